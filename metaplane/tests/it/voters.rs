@@ -120,14 +120,15 @@ async fn a_follower_serves_nobody_and_names_the_leader() {
     }
 }
 
-/// Whether a voter reports another leader than `old`, which may be itself.
-async fn knows_another(voter: &MetaConfig, old: &MetaConfig) -> bool {
+/// The leader that a voter names, which may be itself. `None`: the voter knows none yet, or it was
+/// elected and doesn't serve yet.
+async fn leader_named_by(voter: &MetaConfig) -> Option<String> {
     match ask(&voter.listen, &Request::Admin(AdminCall::Voters)).await {
-        Ok(_) => true,
+        Ok(_) => Some(voter.listen.clone()),
         Err(RpcError::Status { status: Status::NotLeader, message, .. }) => {
-            !message.is_empty() && message != old.listen
+            Some(message).filter(|leader| !leader.is_empty())
         }
-        Err(_) => false,
+        Err(e) => panic!("{e}"),
     }
 }
 
@@ -144,8 +145,14 @@ async fn a_leader_that_stops_hands_over_and_no_call_fails() {
             stopping.await;
             // Without a new leader, the others would name the old one until they notice its end.
             let (a, b) = (&configs[(leads + 1) % 3], &configs[(leads + 2) % 3]);
-            let old = &configs[leads];
-            assert!(knows_another(a, old).await || knows_another(b, old).await, "no successor");
+            let (old, end) = (&configs[leads].listen, Instant::now() + PATIENCE);
+            loop {
+                let named = [leader_named_by(a).await, leader_named_by(b).await];
+                if named.iter().flatten().any(|leader| leader != old) {
+                    break;
+                }
+                assert!(named.contains(&None) && Instant::now() < end, "no successor");
+            }
         };
         let making = async {
             for i in 0..60 {
