@@ -19,7 +19,7 @@
 
 use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, PgId, ShardRef};
 use ebb_metaplane_protocol::admin::CutOff;
-use ebb_metaplane_protocol::placement::primary_of;
+use ebb_metaplane_protocol::placement::{members_of, spread};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 
 /// Group moves at the same time. Each move freezes its group for a moment.
@@ -201,6 +201,7 @@ fn groups(status: &ClusterStatus, actions: &mut Vec<Action>) {
     // A silent node keeps its groups: it may have dirty data, and its process is restarted.
     let holders: Vec<&NodeInfo> =
         status.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
+    let (among_takers, among_holders) = (primaries(status, &takers), primaries(status, &holders));
     let mut room = MOVES_MAX.saturating_sub(status.moves.len());
     for (pg, entry) in status.map.groups() {
         if status.moves.contains(&pg) {
@@ -219,7 +220,7 @@ fn groups(status: &ClusterStatus, actions: &mut Vec<Action>) {
         if let Some(lost) = entry.primary().and_then(|p| cut_off(status, p.node)) {
             // This move freezes nothing, so it doesn't count against MOVES_MAX.
             if !lost.waiting.contains(&pg)
-                && let Some(to) = primary_of(pg, &takers)
+                && let Some(to) = among_takers(pg)
             {
                 actions.push(Action::Admin(AdminCall::MovePg { pg, to: vec![to] }));
             }
@@ -228,7 +229,14 @@ fn groups(status: &ClusterStatus, actions: &mut Vec<Action>) {
         if room == 0 {
             continue;
         }
-        let Some(to) = target(pg, entry.primary(), &takers, &holders) else { continue };
+        let to = match (among_holders(pg), entry.primary()) {
+            (wanted, now) if wanted == now => continue,
+            (None, _) => Vec::new(),
+            (Some(wanted), _) if alive(status, wanted.node) => vec![wanted],
+            // The wanted node is silent: the group stays, unless it has no primary.
+            (Some(_), None) if let Some(other) = among_takers(pg) => vec![other],
+            (Some(_), _) => continue,
+        };
         // A group without a primary gets one at once; only real moves count against MOVES_MAX.
         if !entry.members.is_empty() {
             room -= 1;
@@ -237,23 +245,12 @@ fn groups(status: &ClusterStatus, actions: &mut Vec<Action>) {
     }
 }
 
-/// The members that a group should have; `None`: it stays as it is.
-fn target(
-    pg: PgId,
-    now: Option<ShardRef>,
-    takers: &[&NodeInfo],
-    holders: &[&NodeInfo],
-) -> Option<Vec<ShardRef>> {
-    let want = primary_of(pg, holders);
-    if want == now {
-        return None;
-    }
-    match want {
-        None => Some(Vec::new()),
-        Some(w) if takers.iter().any(|t| t.id == w.node) => Some(vec![w]),
-        // The best node is silent: the group stays, unless it has no primary.
-        Some(_) if now.is_some() => None,
-        Some(_) => primary_of(pg, takers).map(|t| vec![t]),
+/// The core that should be the primary of a group, among these nodes.
+fn primaries(status: &ClusterStatus, nodes: &[&NodeInfo]) -> impl Fn(PgId) -> Option<ShardRef> {
+    let spread = spread(&status.map, nodes);
+    move |pg| match status.map.replicas(pg, status.replicas) {
+        0 | 1 => spread.get(&pg).copied(),
+        _ => members_of(pg, nodes, 1).pop(),
     }
 }
 

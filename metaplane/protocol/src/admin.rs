@@ -4,7 +4,7 @@ use crate::check::{CheckProgress, Repair, Strays};
 use crate::dump::{DumpPage, LoadStep, Record};
 use crate::job::JobTotals;
 use crate::op::Name;
-use crate::placement::members_of;
+use crate::placement::{members_of, spread};
 use crate::xattr::Limits;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{
@@ -304,14 +304,18 @@ impl GroupStates {
 }
 
 impl ClusterStatus {
-    /// Groups whose members aren't those that [`members_of`] returns: they are moving, or wait for
-    /// a cut-off node.
+    /// Groups whose members aren't those that [`crate::placement`] wants: they are moving, or wait
+    /// for a cut-off node.
     pub fn misplaced(&self) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
-        let count = |pg| usize::from(self.map.replicas(pg, self.replicas).max(1));
+        let spread = spread(&self.map, &active);
+        let wanted = |pg: PgId| match self.map.replicas(pg, self.replicas) {
+            0 | 1 => spread.get(&pg).copied().into_iter().collect(),
+            copies => members_of(pg, &active, usize::from(copies)),
+        };
         let away = |(pg, entry): &(PgId, &PgEntry)| {
-            !entry.syncing.is_empty() || entry.members != members_of(*pg, &active, count(*pg))
+            !entry.syncing.is_empty() || entry.members != wanted(*pg)
         };
         self.map.groups().filter(|g| !g.1.members.is_empty()).filter(away).count()
     }

@@ -1,7 +1,10 @@
-//! Weighted rendezvous hashing: each placement group goes to the core with the best score. So a new
-//! or removed node moves only the groups that it wins or loses. The other members are the best
-//! cores of the next best nodes: if a node is lost, its successor is the core that would have been
-//! the best without it.
+//! Which cores should have which placement groups.
+//!
+//! * Groups with one copy: [`spread`] gives each core its exact share, and moves as few groups as
+//!   that takes. The fullest core decides when the cluster must grow, so an uneven spread costs
+//!   nodes.
+//! * Groups with several copies: [`members_of`] uses weighted rendezvous hashing. Its result
+//!   doesn't depend on the present members, which change many times during one move.
 //!
 //! In this crate because two others use it: the controller plans the primaries, and the leader the
 //! members. The state machine doesn't use it, because scores are floating-point numbers.
@@ -10,7 +13,61 @@
 //! Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998), in the weighted form of
 //! Schindelhauer and Schomaker (2005).
 
-use ebb_dataplane_protocol::{CoreId, NodeInfo, PgId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, NodeInfo, PgId, ShardRef};
+use std::collections::BTreeMap;
+
+/// The core that should have each group with one copy. Empty without nodes.
+///
+/// In each pool, a core keeps its first groups up to its share. The other groups go to cores that
+/// have less than their share. The result stays the same while these moves are carried out.
+pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, ShardRef> {
+    let per_pool = usize::from(map.pg_count().per_pool().max(1));
+    let groups: Vec<_> = map.groups().map(|(pg, entry)| (pg, entry.primary())).collect();
+    let shares = shares(per_pool, nodes);
+    let mut placed = BTreeMap::new();
+    for pool in groups.chunks(per_pool) {
+        let (mut room, mut surplus) = (shares.clone(), Vec::new());
+        for &(pg, now) in pool {
+            match now.and_then(|core| Some((core, room.get_mut(&core)?))) {
+                Some((core, room)) if *room > 0 => {
+                    *room -= 1;
+                    placed.insert(pg, core);
+                }
+                _ => surplus.push((pg, now.filter(|core| shares.contains_key(core)))),
+            }
+        }
+        let free = room.into_iter().flat_map(|(core, room)| std::iter::repeat_n(core, room));
+        for ((pg, now), to) in surplus.into_iter().zip(free) {
+            // A move between two cores of one node would need a flush.
+            placed.insert(pg, now.filter(|now| now.node == to.node).unwrap_or(to));
+        }
+    }
+    placed
+}
+
+/// How many of `groups` each core should have. Nodes count by capacity. With this method
+/// (Sainte-Laguë, 1910) no share grows when a node joins, and none shrinks when a node leaves.
+fn shares(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<ShardRef, usize> {
+    let mut counts: Vec<_> = nodes.iter().map(|node| (*node, 0_usize)).collect();
+    let claim =
+        |(node, has): &(&NodeInfo, usize)| node.capacity_bytes.max(1) as f64 / (2 * has + 1) as f64;
+    for _ in 0..groups {
+        let all = counts.iter_mut();
+        let next = all.max_by(|a, b| claim(a).total_cmp(&claim(b)).then(b.0.id.cmp(&a.0.id)));
+        if let Some((_, has)) = next {
+            *has += 1;
+        }
+    }
+    let mut shares = BTreeMap::new();
+    for (node, has) in counts {
+        let cores = node.ports.len();
+        for i in 0..cores {
+            let core = ShardRef { node: node.id, core: CoreId(i as u16) };
+            shares.insert(core, has / cores + usize::from(i < has % cores));
+        }
+    }
+    shares
+}
 
 /// SplitMix64's finaliser.
 pub(crate) fn mix(mut z: u64) -> u64 {
@@ -28,8 +85,8 @@ fn score(pg: PgId, shard: ShardRef, weight: f64) -> f64 {
     -weight / u.ln()
 }
 
-/// The core that should be a group's primary; `None` without nodes. Nodes count by capacity.
-pub fn primary_of(pg: PgId, nodes: &[&NodeInfo]) -> Option<ShardRef> {
+/// The core with the best score for a group; `None` without nodes. Nodes count by capacity.
+fn primary_of(pg: PgId, nodes: &[&NodeInfo]) -> Option<ShardRef> {
     let mut best: Option<(f64, ShardRef)> = None;
     for node in nodes {
         let weight = node.capacity_bytes.max(1) as f64 / node.ports.len().max(1) as f64;
@@ -44,7 +101,7 @@ pub fn primary_of(pg: PgId, nodes: &[&NodeInfo]) -> Option<ShardRef> {
     best.map(|(_, shard)| shard)
 }
 
-/// The best `count` cores for a group, each on another node. The first is [`primary_of`].
+/// The best `count` cores for a group, each on another node. The first should be its primary.
 pub fn members_of(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<ShardRef> {
     let mut best: Vec<(f64, ShardRef)> = Vec::with_capacity(nodes.len());
     for node in nodes {
@@ -59,7 +116,7 @@ pub fn members_of(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<ShardRef> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ebb_dataplane_protocol::{NodeId, NodeState};
+    use ebb_dataplane_protocol::{NodeId, NodeState, PgEntry};
     use std::collections::HashMap;
 
     fn node(id: u32, cores: usize, capacity: u64) -> NodeInfo {
@@ -91,6 +148,57 @@ mod tests {
         );
         let share = moved.len() as f64 / before.len() as f64;
         assert!((0.17..0.23).contains(&share), "got {share}, not a fifth");
+    }
+
+    /// Carries out the moves of [`spread`] in a random order. Returns old and new core of each.
+    fn settle(map: &mut ClusterMap, seed: u64) -> Vec<(Option<ShardRef>, ShardRef)> {
+        let wanted = |map: &ClusterMap| spread(map, &map.nodes.iter().collect::<Vec<_>>());
+        let goal = wanted(map);
+        let mut order: Vec<_> = goal.iter().collect();
+        order.sort_by_key(|(pg, _)| mix(seed ^ u64::from(pg.0)));
+        let mut moves = Vec::new();
+        for (pg, to) in order {
+            let entry = &mut map.pgs[usize::from(pg.0)];
+            if entry.primary() != Some(*to) {
+                moves.push((entry.primary(), *to));
+                entry.members = vec![*to];
+                assert_eq!(wanted(map), goal, "seed {seed}: a move changed the goal");
+            }
+        }
+        moves
+    }
+
+    #[test]
+    fn groups_are_spread_evenly_and_only_move_to_a_new_node_or_from_one_that_leaves() {
+        for seed in 0..40 {
+            let cores = 1 + seed as usize % 3;
+            let pgs = vec![PgEntry::default(); 64];
+            let mut map = ClusterMap { per_pool: 64, pgs, ..ClusterMap::default() };
+            for id in 1..30 {
+                let dice = mix(seed << 8 | u64::from(id)) as usize;
+                let changed = if map.nodes.len() > 1 && dice.is_multiple_of(3) {
+                    map.nodes.remove(dice / 3 % map.nodes.len()).id
+                } else {
+                    map.nodes.push(node(id, cores, 100));
+                    NodeId(id)
+                };
+                for (from, to) in settle(&mut map, seed) {
+                    let is_needed = to.node == changed || from.is_some_and(|c| c.node == changed);
+                    assert!(is_needed, "seed {seed}: from {from:?} to {to:?}");
+                }
+                let most = 64_usize.div_ceil(map.nodes.len()).div_ceil(cores);
+                for entry in &map.pgs {
+                    let has = map.pgs.iter().filter(|e| e.members == entry.members).count();
+                    assert!(has <= most, "seed {seed}: a core has {has} groups, not {most}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_larger_node_has_a_larger_share() {
+        let shares = shares(64, &[&node(1, 1, 100), &node(2, 2, 300)]);
+        assert_eq!(shares.into_values().collect::<Vec<_>>(), [16, 24, 24]);
     }
 
     #[test]
