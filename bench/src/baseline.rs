@@ -257,17 +257,17 @@ const REDIS_BYTES_PER_S: u64 = 500_000_000;
 const REDIS_VALUES_BYTES: u64 = 512 << 20;
 
 /// A Redis server that was started for the measurement.
-struct Redis {
+pub(crate) struct Redis {
     _server: tokio::process::Child,
-    port: String,
+    pub(crate) port: String,
 }
 
-fn redis_failed(why: impl std::fmt::Display) -> BenchError {
+pub(crate) fn redis_failed(why: impl std::fmt::Display) -> BenchError {
     BenchError::Program { program: "redis-server", why: why.to_string() }
 }
 
 impl Redis {
-    async fn start(args: &[&str]) -> Result<Self, BenchError> {
+    pub(crate) async fn start(args: &[&str]) -> Result<Self, BenchError> {
         let port = free_port().map_err(|e| redis_failed(format!("no free port: {e}")))?;
         let mut all = vec!["--port", &port, "--bind", "127.0.0.1", "--save", ""];
         all.extend(args);

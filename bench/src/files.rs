@@ -1,7 +1,7 @@
 //! `ebb bench files`: whole files through the client library (the crate `ebbtide`), and SET and GET
 //! of Redis beside them.
 //!
-//! Each client has a session and a directory of its own, and one call in flight. It puts files of
+//! Each client has a session, a directory in a job, and one call in flight. It puts files of
 //! new names, and gets random ones of those that it has put. A put returns when a data node has the
 //! bytes on its device. The Redis server writes its log without waiting for the disk
 //! (`appendfsync no`), so it promises less.
@@ -67,9 +67,8 @@ pub struct Outcome {
     pub notes: Vec<String>,
 }
 
-/// Most bytes that one client puts in one measurement.
-const BYTES_MAX: u64 = 1 << 30;
-const DIR: &str = ".ebb-bench-files";
+/// Most bytes that all clients put in one measurement: as many as the Redis server keeps.
+const BYTES_MAX: u64 = 512 << 20;
 
 type Key = (u64, u32, &'static str, &'static str);
 
@@ -129,17 +128,19 @@ async fn ours(plan: &Plan, size: u64, clients: u32) -> Result<[Sample; 2], Bench
     for _ in 0..clients {
         open.push(Client::connect(plan.cluster.clone()).await?);
     }
-    let time = Duration::from_secs(plan.seconds);
+    let Some(first) = open.first() else { return Err(BenchError::Plan("no clients".into())) };
+    let job = first.begin_job("bench-files", Default::default()).await?;
+    let (dir, time) = (job.dir(), Duration::from_secs(plan.seconds));
+    let most = (BYTES_MAX / u64::from(clients) / size.max(1)).max(2);
     let tasks = open.iter().cloned().enumerate();
-    let puts = together(tasks.map(|(n, client)| puts(client, format!("{DIR}/{n}"), size, time)));
+    let puts =
+        together(tasks.map(|(n, client)| puts(client, format!("{dir}/{n}"), (size, most), time)));
     let (put, counts) = puts.await?;
     let tasks = open.iter().cloned().zip(counts).enumerate();
     let gets =
-        together(tasks.map(|(n, (client, count))| gets(client, format!("{DIR}/{n}"), count, time)));
+        together(tasks.map(|(n, (client, count))| gets(client, format!("{dir}/{n}"), count, time)));
     let (get, _) = gets.await?;
-    if let Some(first) = open.first() {
-        first.delete_all(DIR).await?;
-    }
+    job.end().await?;
     for client in open {
         client.close().await?;
     }
@@ -170,14 +171,13 @@ where
 async fn puts(
     client: Client,
     dir: String,
-    size: u64,
+    (size, most): (u64, u64),
     time: Duration,
 ) -> Result<Latencies, BenchError> {
     let data = bytes::Bytes::from(vec![0x5a; size as usize]);
     // The first put makes the directory.
     client.put(&format!("{dir}/0"), data.clone()).await?;
     let (begun, mut latencies) = (Instant::now(), histogram());
-    let most = (BYTES_MAX / size.max(1)).max(2);
     while begun.elapsed() < time && latencies.len() < most {
         let at = Instant::now();
         client.put(&format!("{dir}/{}", latencies.len()), data.clone()).await?;

@@ -18,6 +18,7 @@ pub mod meta;
 pub mod mount;
 pub mod recovery;
 pub mod report;
+pub mod sort;
 mod tar;
 
 use ebb_cli::exit::CliError;
@@ -33,6 +34,9 @@ pub enum BenchError {
     /// A call of the crate `ebbtide` failed.
     #[error(transparent)]
     Library(#[from] ebbtide::Error),
+    /// A request to S3 failed.
+    #[error(transparent)]
+    S3(#[from] ebb_s3::S3Error),
     /// The options don't fit together.
     #[error("{0}")]
     Plan(String),

@@ -39,6 +39,7 @@ pub mod path;
 mod pool;
 mod readahead;
 mod reader;
+mod reserve;
 mod sequence;
 mod session;
 mod status;

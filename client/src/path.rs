@@ -159,7 +159,11 @@ impl FileSystem {
 
     /// Reads a whole file into memory. Meant for small files.
     pub async fn read_file(&self, path: &[u8]) -> Result<Bytes> {
-        self.read_opened(self.open_path(path).await?).await
+        match self.read_opened(self.open_path(path).await?).await {
+            // The file was replaced outside, or lost with its node. The path says which.
+            Err(ClientError::Stale) => self.read_opened(self.open_path(path).await?).await,
+            result => result,
+        }
     }
 
     /// The same for an inode.

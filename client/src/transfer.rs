@@ -16,7 +16,7 @@ use crate::status::{Action, action};
 use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::checksum::piece_checksums;
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
-use ebb_dataplane_protocol::header::FLAG_PREFETCH;
+use ebb_dataplane_protocol::header::{FLAG_JOB, FLAG_PREFETCH};
 use ebb_dataplane_protocol::{
     BLOCK_BYTES, CHUNK_BYTES, ChunkIndex, ClusterMap, Generation, Header, Opcode, PgEntry, PgEpoch,
     PgId, RequestId, ShardRef, Status, crc32c,
@@ -73,6 +73,9 @@ pub(crate) async fn write(inode: &OpenInode, start: u64, data: Bytes) -> Result<
     let ticket = inode.shared.cluster.data_sequences.begin();
     let crcs = encode_checksums(&piece_checksums(start % u64::from(CHUNK_BYTES), &data));
     let mut t = Transfer::new(inode, start, end, Some(Outgoing { data, crcs, ticket }));
+    if inode.state().known().in_job {
+        t.flags = FLAG_JOB;
+    }
     loop {
         let (frame, grant) = t.run().await?;
         // Not always the grant's: a repeated write belongs to the generation of its first attempt.

@@ -16,18 +16,15 @@ use crate::error::ClientError;
 use crate::files::{FileHandle, OpenedFile};
 use crate::fs::{FileSystem, Owner, Shared};
 use crate::inode::{OpenInode, Remote};
+use crate::reserve::Reserve;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
 use ebb_metaplane_protocol::op::{Delegation, Naming, Opened, RESERVED_MAX, RETURNS_MAX, Replace};
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// With fewer files in reserve, the client asks for more.
-const RESERVE_LOW: usize = 24;
-/// Unused files are released after this time, because each file in reserve counts as dirty.
-const RESERVE_AGE_MAX: Duration = Duration::from_secs(2);
 /// With more files that are not reported yet, a new one is reported at once.
 const TOLD_LATER_MAX: usize = 256;
 /// Limit of delegated directories. Further ones are returned at once.
@@ -66,9 +63,8 @@ struct Held {
 struct State {
     /// Epoch of the session to which all this belongs.
     epoch: u64,
-    reserve: VecDeque<Opened>,
-    reserving: bool,
-    taken: Option<Instant>,
+    /// For files outside of jobs, and in jobs.
+    reserves: [Reserve; 2],
     held: HashMap<InodeId, Held>,
     /// The latest returned delegation. Replies that arrive later may still contain it.
     returned: u64,
@@ -85,6 +81,10 @@ impl State {
             *self = Self { epoch, ..Self::default() };
         }
         (self.epoch == epoch).then_some(self)
+    }
+
+    fn reserve(&mut self, in_job: bool) -> &mut Reserve {
+        &mut self.reserves[usize::from(in_job)]
     }
 
     fn files(&self, which: Which<'_>) -> Vec<Arc<OpenInode>> {
@@ -230,13 +230,6 @@ impl FileSystem {
         free.then(|| held.touch(now))
     }
 
-    /// Takes a file from the reserve, and asks for more if there are few.
-    fn take_spare(&self, unnamed: &mut State) -> Option<Opened> {
-        let spare = unnamed.reserve.pop_front()?;
-        unnamed.taken = Some(Instant::now());
-        Some(spare)
-    }
-
     /// Creates a file that the metadata plane learns of with its first commit. `None`: the create
     /// needs a request.
     pub(crate) fn create_unnamed(
@@ -250,13 +243,13 @@ impl FileSystem {
         let (_, epoch) = self.shared.cluster.session.current();
         let mut state = self.shared.unnamed.state();
         let unnamed = state.of(epoch)?;
-        if !flags.write || unnamed.reserve.is_empty() {
+        let in_job = unnamed.held.get(&parent)?.attr.as_ref().is_some_and(|dir| dir.in_job);
+        if !flags.write || unnamed.reserve(in_job).is_empty() {
             return None;
         }
         let now = crate::now();
         let directory = self.claim(unnamed, parent, name, now)?;
-        let spare = self.take_spare(unnamed)?;
-        let low = unnamed.reserve.len() < RESERVE_LOW;
+        let spare = unnamed.reserve(in_job).take()?;
         let (mode, gid) = owned_in(directory.as_ref(), mode, owner);
         let attr = Attr {
             mode,
@@ -284,9 +277,7 @@ impl FileSystem {
             file
         });
         drop(state);
-        if low {
-            self.shared.reserve_files();
-        }
+        self.shared.fill_reserve(in_job);
         Some(opened)
     }
 
@@ -298,17 +289,12 @@ impl FileSystem {
 
     /// Creates a file for [`Self::name_file`], and opens it for writing. Until it has its name, no
     /// other client can see it. If the handle is released before that, the file is removed.
-    pub async fn begin_file(&self) -> Result<OpenedFile> {
+    pub async fn begin_file(&self, dir: &Attr) -> Result<OpenedFile> {
         let (_, epoch) = self.shared.cluster.session.current();
-        let (spare, low) = {
-            let mut state = self.shared.unnamed.state();
-            let unnamed = state.of(epoch);
-            unnamed.map_or((None, true), |u| (self.take_spare(u), u.reserve.len() < RESERVE_LOW))
-        };
-        if low {
-            self.shared.reserve_files();
-        }
-        let Some(spare) = spare else { return self.reserve_one().await };
+        let in_job = dir.in_job;
+        let spare = self.shared.unnamed.state().of(epoch).and_then(|u| u.reserve(in_job).take());
+        self.shared.fill_reserve(in_job);
+        let Some(spare) = spare else { return self.reserve_one(in_job).await };
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
         self.opened((OpReply::Opened(Box::new(spare)), epoch), flags)
     }
@@ -364,8 +350,9 @@ impl FileSystem {
         Ok(inode.state().effective())
     }
 
-    async fn reserve_one(&self) -> Result<OpenedFile> {
-        let (reply, epoch) = self.shared.cluster.mutate(Op::Reserve { files: 1 }, None).await?;
+    async fn reserve_one(&self, in_job: bool) -> Result<OpenedFile> {
+        let (reply, epoch) =
+            self.shared.cluster.mutate(Op::Reserve { files: 1, in_job }, None).await?;
         let made = match reply {
             OpReply::Reserved(mut files) => files.pop(),
             _ => None,
@@ -377,8 +364,13 @@ impl FileSystem {
 
     /// Creates a file without a name, and opens it for writing (O_TMPFILE). The file is removed
     /// with its last handle, unless [`Self::link`] gives it a name.
-    pub async fn create_nameless(&self, mode: u32, owner: Owner) -> Result<OpenedFile> {
-        let mut file = self.reserve_one().await?;
+    pub async fn create_nameless(
+        &self,
+        dir: InodeId,
+        mode: u32,
+        owner: Owner,
+    ) -> Result<OpenedFile> {
+        let mut file = self.reserve_one(self.getattr(dir).await?.in_job).await?;
         let (mode, uid, gid) = (Some(mode), Some(owner.uid), Some(owner.gid));
         let set = SetAttr { mode, uid, gid, ..SetAttr::default() };
         file.attr = self.setattr(file.attr.inode, set).await?;
@@ -430,42 +422,32 @@ impl Shared {
         if wanted {
             self.recalled(parent);
         } else {
-            self.reserve_files_if_low();
+            self.fill_reserve(attr.is_some_and(|dir| dir.in_job));
         }
     }
 
-    /// Asks for more files without a name, unless such a request is in flight.
-    pub(crate) fn reserve_files(self: &Arc<Self>) {
+    /// Asks for more files without a name, if the reserve has few.
+    fn fill_reserve(self: &Arc<Self>, in_job: bool) {
         let (_, epoch) = self.cluster.session.current();
-        {
-            let mut state = self.unnamed.state();
-            let Some(state) = state.of(epoch) else { return };
-            if std::mem::replace(&mut state.reserving, true) {
-                return;
-            }
-            state.taken = Some(Instant::now());
+        if !self.unnamed.state().of(epoch).is_some_and(|s| s.reserve(in_job).begin_fill()) {
+            return;
         }
         let shared = Arc::clone(self);
         self.runtime.spawn(async move {
-            let op = Op::Reserve { files: RESERVED_MAX };
-            let made = shared.cluster.mutate(op, Some(epoch)).await;
-            let mut state = shared.unnamed.state();
-            let Some(state) = state.of(epoch) else { return };
-            state.reserving = false;
-            match made {
-                Ok((OpReply::Reserved(files), _)) => state.reserve.extend(files),
-                Ok(_) => {}
-                // Until then, creates are sent as requests.
-                Err(e) => tracing::debug!(error = %e, "could not get files for the reserve"),
+            let op = Op::Reserve { files: RESERVED_MAX, in_job };
+            let files = match shared.cluster.mutate(op, Some(epoch)).await {
+                Ok((OpReply::Reserved(files), _)) => files,
+                Ok(_) => Vec::new(),
+                Err(e) => {
+                    // Until the next request, creates are sent to the metadata plane.
+                    tracing::debug!(error = %e, "could not get files for the reserve");
+                    Vec::new()
+                }
+            };
+            if let Some(state) = shared.unnamed.state().of(epoch) {
+                state.reserve(in_job).end_fill(files);
             }
         });
-    }
-
-    /// Asks for more files if there are few.
-    pub(crate) fn reserve_files_if_low(self: &Arc<Self>) {
-        if self.unnamed.state().reserve.len() < RESERVE_LOW {
-            self.reserve_files();
-        }
     }
 
     pub(crate) async fn tell(&self, which: Which<'_>) -> Result<()> {
@@ -495,9 +477,7 @@ impl Shared {
             };
             let mut files = state.files(Which::All);
             files.retain(old);
-            let idle = state.taken.is_some_and(|at| at.elapsed() >= RESERVE_AGE_MAX);
-            let given_up = if idle { std::mem::take(&mut state.reserve) } else { VecDeque::new() };
-            (files, given_up)
+            (files, state.reserves.iter_mut().flat_map(Reserve::expired).collect::<Vec<_>>())
         };
         for file in idle {
             self.linger(Remote { handle: file.handle, epoch });
@@ -667,6 +647,7 @@ pub(crate) mod tests {
             lineage: Lineage(1),
             dirty: false,
             xattrs: false,
+            in_job: false,
         }
     }
 

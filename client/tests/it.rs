@@ -15,6 +15,7 @@ mod lost_replies;
 mod model;
 mod objects;
 mod outages;
+mod pocket;
 mod reopen;
 mod unnamed;
 mod xattrs;

@@ -6,8 +6,7 @@
 //!   copies their dirty data to other nodes, or writes it to S3 if none stays. A node without
 //!   groups, dirty data and pins becomes `Gone`, and only then its process stops.
 //! * **Zero and back**: without active nodes no group has a primary. A client that needs data sets
-//!   `wake_wanted`, and the cluster gets as many nodes as it had before. So does a new job. While
-//!   there are jobs, a node stays.
+//!   `wake_wanted`, and the cluster gets as many nodes as it had before.
 //! * **Copies**: with several members in a group, the metadata leader plans the moves
 //!   (docs/DECISIONS.md): a copy is cheaper than a flush, and a fail-over must not wait for a
 //!   controller.
@@ -79,9 +78,7 @@ pub fn plan(status: &ClusterStatus, processes: &[NodeProcess]) -> Vec<Action> {
         return actions;
     }
     let is_asleep = status.desired_nodes == 0 && status.wake_nodes > 0;
-    let is_unheld = status.map.groups().all(|(_, group)| group.members.is_empty());
-    let is_needed = status.wake_wanted || status.jobs.jobs > 0 && is_unheld;
-    if is_needed && is_asleep && status.sizing.is_none() {
+    if status.wake_wanted && is_asleep && status.sizing.is_none() {
         actions.push(Action::Admin(AdminCall::SetDesired { nodes: status.wake_nodes }));
         return actions;
     }
@@ -104,7 +101,7 @@ pub(crate) fn alive(status: &ClusterStatus, node: NodeId) -> bool {
 
 /// Starts, activates, drains and retires nodes.
 fn node_set(status: &ClusterStatus, processes: &[NodeProcess], actions: &mut Vec<Action>) {
-    let wish = status.desired_nodes.max(status.jobs.nodes(status.min_in_sync)) as usize;
+    let wish = status.desired_nodes as usize;
     let state = |n: NodeId| status.map.node(n).map(|n| n.state);
     let set = |node, state| Action::Admin(AdminCall::SetNodeState { node, state });
 

@@ -191,22 +191,6 @@ fn out_in_zero_and_back() {
 }
 
 #[test]
-fn a_node_stays_while_there_are_jobs_and_the_first_job_wakes_all() {
-    let mut toy = Toy::new(3);
-    toy.settle();
-    toy.status.jobs.jobs = 1;
-    toy.status.desired_nodes = 0;
-    toy.settle();
-    assert_eq!((toy.processes.len(), toy.held_by(1)), (1, GROUPS));
-    toy.status.jobs.jobs = 0;
-    toy.settle();
-    assert!(toy.processes.is_empty());
-    toy.status.jobs.jobs = 1;
-    toy.settle();
-    assert_eq!(toy.processes.len(), 3, "as many as there were");
-}
-
-#[test]
 fn a_node_with_dirt_is_never_retired() {
     let mut toy = Toy::new(2);
     toy.settle();

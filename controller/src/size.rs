@@ -156,6 +156,13 @@ pub struct Policy {
     pub max: u32,
 }
 
+impl Policy {
+    /// Most [`Sample::keep_bytes`] for which so many nodes are enough.
+    pub(crate) fn room_bytes(&self, nodes: u32) -> u64 {
+        ((f64::from(nodes) * self.node_bytes as f64 * ROOM) as u64).saturating_sub(1)
+    }
+}
+
 /// How many nodes there should be.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Wish {

@@ -98,16 +98,21 @@ impl Sizer {
         if last.is_some_and(|at| now_ms < at + SAMPLE_MS) {
             return None;
         }
-        let sample = self.sample(status, basis.own_devices, now_ms);
-        self.history.push(sample);
+        let mut sample = self.sample(status, basis.own_devices, now_ms);
         let policy = Policy {
-            node_bytes: basis.node_bytes,
+            node_bytes: node_bytes(status).unwrap_or(basis.node_bytes),
             node_bytes_per_s: self.node_bytes_per_s,
             start_ms: basis.start_ms.unwrap_or(self.start_ms),
             copies: copies(status),
             min: sizing.min,
             max: if sizing.max == 0 { basis.room.max(sizing.min) } else { sizing.max },
         };
+        if status.jobs.jobs > 0 && sample.s3_bytes_per_s > 0 {
+            // At the maximum, data of jobs goes to S3 (R89). It doesn't bring more nodes.
+            let most = policy.room_bytes(policy.max.max(status.desired_nodes));
+            sample.keep_bytes = sample.keep_bytes.min(most);
+        }
+        self.history.push(sample);
         let jobs = self.hints.jobs(&status.jobs, (self.bytes_per_s, sample.keep_bytes), now_ms);
         let wish = wish(self.history.samples(), &jobs, &policy, now_ms);
         if wish.nodes > status.desired_nodes && !sizing.dry_run {
@@ -216,6 +221,13 @@ impl Sizer {
         self.readings.push_back(reading);
         sample
     }
+}
+
+/// Mean space for data on the nodes that have reported: a device without its journal and index.
+fn node_bytes(status: &ClusterStatus) -> Option<u64> {
+    let each = status.nodes.iter().map(|n| n.cores.iter().map(|c| c.capacity_bytes).sum::<u64>());
+    let each: Vec<u64> = each.filter(|bytes| *bytes > 0).collect();
+    each.iter().sum::<u64>().checked_div(each.len() as u64)
 }
 
 /// Nodes that dirty data needs: one for each copy. A directory may ask for more copies than the
@@ -374,6 +386,23 @@ mod tests {
         toy.status.wake_wanted = false;
         toy.status.jobs.jobs = 1;
         assert_eq!(toy.run(400, 0.0), 1, "a job does");
+    }
+
+    #[test]
+    fn data_of_jobs_brings_nodes_up_to_the_maximum_and_beyond_it_only_without_s3() {
+        let mut toy = Toy::new(Sizing { max: 3, ..Sizing::default() });
+        toy.status.jobs.jobs = 1;
+        let fill = |toy: &mut Toy| {
+            for core in toy.status.nodes.iter_mut().flat_map(|n| &mut n.cores) {
+                // The journal and the index have a tenth of the device.
+                core.capacity_bytes = NODE / 10 * 9;
+                (core.dirty_bytes, core.pressure_permille) = (core.capacity_bytes / 100 * 82, 820);
+            }
+            toy.run(1, 0.0)
+        };
+        assert_eq!([(); 5].map(|()| fill(&mut toy)), [2, 3, 3, 3, 3]);
+        toy.status.s3_error = Some(("away".into(), 0));
+        assert_eq!(fill(&mut toy), 4);
     }
 
     #[test]

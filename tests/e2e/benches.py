@@ -109,3 +109,13 @@ def test_a_meta_bench_compares_and_leaves_nothing():
         status = json.loads(c.ebb("--json", "status").stdout)
         check(not [s for s in status.get("sessions", []) if "bench" in str(s)], "the benchmark's sessions are closed")
         return f"{alone['per_s']:.0f} creates/s by one client"
+
+
+def test_a_sort_bench_checks_its_numbers_and_leaves_nothing():
+    """The same workers sort through a job, through S3, and through Redis where it is installed."""
+    with cluster(nodes=1) as c:
+        c.extra_env |= json.loads(c.ebb("env", "--json").stdout)
+        p = c.ebb("--json", "bench", "sort", "--workers", 3, "--size", "1MiB", "--runs", 1, "--baseline", "--bucket", "s3://ebb")
+        sides = [by for by, _ in json.loads(p.stdout)["sort"]["rows"]]
+        check(sides == ["ours", *(["redis"] if shutil.which("redis-server") else []), "s3"], p.stdout)
+        check("bench" not in c.s5cmd("ls", "s3://ebb/*").stdout, "the parts in the bucket are removed")

@@ -33,6 +33,17 @@ def dirty(c):
     return sum(core["dirty_bytes"] for node in c.status()["nodes"] for core in node["cores"])
 
 
+def begin(c, m):
+    """Begins a job, and returns its directory below the mount."""
+    return m / c.ebb("job", "begin").stdout.strip().strip("/")
+
+
+def spilled(c):
+    """The keys of files that have no key of their own, and of their checksums."""
+    listed = c.s5cmd("ls", "s3://ebb/.ebb/*").stdout.splitlines()
+    return [line.split()[-1] for line in listed if "jobs/" in line or "tmp/" in line]
+
+
 def test_a_jobs_files_go_with_its_command():
     """Workers use the directory like any other. When their command ends, its space is free, and the bucket never had any of it."""
     with cluster(nodes=2, flush_after_ms=200) as c:
@@ -71,13 +82,13 @@ def test_a_jobs_files_go_with_its_command():
         # While there are jobs.
         refused = c.ebb("down", ok=False)
         check(refused.returncode == 5 and "etl-4" in refused.stderr and "--end-jobs" in refused.stderr, f"down names the job: {refused.stderr}")
-        said = c.ebb("scale", 0, "--wait").stdout
-        check("while there are jobs" in said and len(c.status()["map"]["nodes"]) == 1, f"one node stays: {said}")
-        check("of jobs" in c.ebb("status").stdout, "the status says why")
+        c.ebb("scale", 1, "--wait")
         check((here / "out/part").read_bytes() == b"x" * 100_000, "the job's file has moved to the node that stays")
+        check(not spilled(c), "a shrink sends nothing of a job to S3")
         c.ebb("job", "end", path)
         check(not here.exists(), "its path is gone at once")
-        wait_for("no node", lambda: not c.status()["map"]["nodes"])
+        wait_for("no job", lambda: not jobs(c))
+        c.ebb("scale", 0, "--wait")
         check((m / "kept/part").read_bytes() == b"x" * 100_000, "what was kept comes from the bucket")
         c.ebb("job", "begin")
         c.umount_all()

@@ -52,6 +52,7 @@ MODULES = [
     "moves",
     "sizing",
     "jobs",
+    "spills",
     "pools",
     "partitions",
     "bad_input",
@@ -77,6 +78,7 @@ LONG_TESTS = {
     "partitions.test_members_that_do_not_reach_each_other_go_on_one_without_the_other",
     "partitions.test_random_cuts_lose_nothing_acked",
     "sizing.test_no_call_fails_while_the_cluster_is_resized",
+    "spills.test_a_dead_node_hangs_no_reader",
     "replicas.test_a_lost_device_takes_nothing_acked_along",
     "voters.test_kill9_and_pauses_of_the_leader_fail_no_call",
 }

@@ -29,6 +29,8 @@ pub(crate) enum What {
     Meta(Meta),
     /// Whole files through the client library
     Files(Files),
+    /// A sort by worker processes, which exchange their data in a job
+    Sort(Sort),
     /// Resident memory of servers and mounts, and of the index of a large cache
     Memory(Memory),
     /// How long a node takes to open a full shard; needs no cluster
@@ -101,6 +103,26 @@ pub(crate) struct Mount {
     /// Seconds of random reads
     #[arg(long, value_name = "S", default_value_t = 3)]
     pub seconds: u64,
+}
+
+/// `ebb bench sort`
+#[derive(Args, Debug)]
+pub(crate) struct Sort {
+    /// Number of processes. Each one has a part for each other one
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=128))]
+    pub workers: u64,
+    /// Bytes to sort, 1MiB or more; rounded up to a power of two
+    #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = parse_bytes)]
+    pub size: u64,
+    /// Number of runs; figures are their medians
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub runs: u32,
+    /// Also sort through redis-server, in turns
+    #[arg(long)]
+    pub baseline: bool,
+    /// Also sort through this bucket, below .ebb/, with the AWS_* environment (`ebb env`)
+    #[arg(long, value_name = "s3://BUCKET[/PREFIX]")]
+    pub bucket: Option<String>,
 }
 
 /// `ebb bench meta`

@@ -1,9 +1,9 @@
 //! Turns the arguments into plans, and prints the results. The library has the measurements.
 
-use crate::args::{Chunk, Cli, Files, Memory, Meta, Mount, Recovery, What};
+use crate::args::{Chunk, Cli, Files, Memory, Meta, Mount, Recovery, Sort, What};
 use crate::{engines as engines_command, history};
 use ebb_bench::memory::{Kind, Subject};
-use ebb_bench::{BenchError, chunk, engines, files, index, memory, meta, mount, recovery};
+use ebb_bench::{BenchError, chunk, engines, files, index, memory, meta, mount, recovery, sort};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
@@ -49,6 +49,7 @@ pub(crate) async fn bench(cli: &Cli) -> Result<(), CliError> {
             let document = serde_json::json!({ "machine": machine, "files": outcome });
             print(target, &document, || format!("{machine}\n\n{}", files::table(&outcome)))
         }
+        What::Sort(a) => run_sort(target, a).await,
         What::Memory(a) => {
             let (processes, index) = run_memory(target, a).await?;
             let document = memory_document(&processes, &index);
@@ -198,15 +199,19 @@ async fn run_mount(target: &Target, args: &Mount) -> Result<mount::Outcome, CliE
     Ok(work.await.map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??)
 }
 
-async fn run_files(target: &Target, args: &Files) -> Result<files::Outcome, CliError> {
+fn library_config(target: &Target) -> Result<ebbtide::Config, CliError> {
     let (addresses, key) = find::cluster(target)?;
+    let config = ebbtide::Config::with_key(&addresses.join(","), &key.to_hex());
+    Ok(config.map_err(BenchError::from)?.label("ebb bench"))
+}
+
+async fn run_files(target: &Target, args: &Files) -> Result<files::Outcome, CliError> {
     let redis = match args.baseline {
         false => None,
         true => Some(own_directory(target, "--baseline works beside the cluster's own files")?),
     };
-    let cluster = ebbtide::Config::with_key(&addresses.join(","), &key.to_hex());
     let plan = files::Plan {
-        cluster: cluster.map_err(BenchError::from)?.label("ebb bench"),
+        cluster: library_config(target)?,
         sizes: args.size.clone(),
         clients: args.clients.clone(),
         seconds: args.seconds,
@@ -434,4 +439,25 @@ fn machine() -> String {
         output::bytes(kib * 1024),
         kernel.trim()
     )
+}
+
+/// Runs `ebb bench sort`, or one of its workers.
+async fn run_sort(target: &Target, args: &Sort) -> Result<(), CliError> {
+    let cluster = library_config(target)?;
+    if let Ok(task) = std::env::var(sort::TASK) {
+        let task = serde_json::from_str(&task).map_err(|e| CliError::usage(e.to_string()))?;
+        return Ok(sort::work(task, cluster).await?);
+    }
+    if args.size < 1 << 20 {
+        return Err(CliError::usage("--size must be 1MiB or more"));
+    }
+    let bucket = args.bucket.as_deref().map(|url| {
+        ebb_s3::BucketConfig::from_url(url)
+            .ok_or_else(|| CliError::usage("--bucket must be s3://BUCKET[/PREFIX]"))
+    });
+    let Sort { workers, size: bytes, runs, baseline: redis, .. } = *args;
+    let plan = sort::Plan { cluster, workers, bytes, runs, redis, bucket: bucket.transpose()? };
+    let (machine, outcome) = (machine(), sort::run(&plan, say(target)).await?);
+    let document = serde_json::json!({ "machine": machine, "sort": outcome });
+    print(target, &document, || format!("{machine}\n\n{}", sort::table(&outcome)))
 }

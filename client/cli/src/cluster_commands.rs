@@ -234,13 +234,6 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
     };
     let before = ask_status(&meta).await?;
     admin(&meta, AdminCall::SetDesired { nodes }).await?;
-    let staying = before.jobs.nodes(before.min_in_sync);
-    if nodes < staying && !cli.json {
-        output::line(&format!(
-            "data nodes that stay while there are jobs (`ebb job list`): {staying}. Only data nodes have \
-             the files of jobs"
-        ))?;
-    }
     if !args.wait {
         if !cli.json {
             output::line(&format!("scaling to {nodes}: see `ebb status`"))?;
@@ -260,7 +253,6 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
             Err(e) => return Err(e.into()),
         };
         let held = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
-        let nodes = nodes.max(s.jobs.nodes(s.min_in_sync));
         let groups = if nodes == 0 { 0 } else { s.map.groups().count() };
         let settled =
             s.map.nodes.iter().all(|n| n.state == ebb_dataplane_protocol::NodeState::Active);

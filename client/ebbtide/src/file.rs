@@ -197,7 +197,7 @@ impl Writer {
         let (dir, name) = client.place(path).await?;
         let (fs, on) = (client.fs()?, Error::on(path));
         let (file, temporary) = if fs.names_later_in(&dir) {
-            (fs.begin_file().await.map_err(on)?, None)
+            (fs.begin_file(&dir).await.map_err(on)?, None)
         } else {
             if let Some(version) = how.if_version {
                 let why = format!(

@@ -388,7 +388,7 @@ impl Filesystem for Shim {
     fn tmpfile(
         &self,
         _req: &Request,
-        _parent: INodeNo,
+        parent: INodeNo,
         mode: u32,
         _umask: u32,
         flags: i32,
@@ -398,7 +398,7 @@ impl Filesystem for Shim {
     ) {
         let (owner, caches) = (owner(of), caches(flags));
         self.start(async move |s| {
-            let made = s.fs.create_nameless(mode, owner).await;
+            let made = s.fs.create_nameless(inode(parent), mode, owner).await;
             s.created("tmpfile", None, made, (true, caches), reply);
         });
     }

@@ -153,6 +153,7 @@ pub(crate) mod tests {
             lineage: Lineage(1),
             dirty: false,
             xattrs: false,
+            in_job: false,
         }
     }
 

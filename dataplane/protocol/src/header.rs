@@ -24,7 +24,7 @@ pub const HEADER_BYTES: usize = 64;
 /// "EBB1" read as a little-endian u32.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"EBB1");
 /// Version of the wire protocol.
-pub const WIRE_VERSION: u8 = 19;
+pub const WIRE_VERSION: u8 = 20;
 /// Largest body on a data port.
 pub const BODY_BYTES_MAX_DATA: u32 = 256 << 10;
 /// Largest body on a metadata port.
@@ -41,6 +41,8 @@ pub const FLAG_RANDOM: u16 = 4;
 /// Flag of a read: fetch the range into the cache. The reply has no data; it means that the whole
 /// range was processed.
 pub const FLAG_PREFETCH: u16 = 8;
+/// Flag of a write: the file belongs to a job, and may not take the last of the device (R90).
+pub const FLAG_JOB: u16 = 16;
 /// The kind of request. A reply carries the opcode of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -132,7 +134,7 @@ pub enum BadHeader {
 pub struct Header {
     /// The kind of request.
     pub opcode: Opcode,
-    /// [`FLAG_REPLY`] and the hints of reads; other bits are ignored.
+    /// [`FLAG_REPLY`], [`FLAG_JOB`] and the hints of reads; other bits are ignored.
     pub flags: u16,
     /// Chosen by the caller, echoed in the reply.
     pub request_id: u64,

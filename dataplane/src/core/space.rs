@@ -1,4 +1,5 @@
-//! Space for writes: evicts clean data, oldest first, before a write is refused (`NoSpace`, I11).
+//! Space for writes: evicts clean data before a write is refused (`NoSpace`, I11), and keeps a
+//! part of the device from jobs (R90).
 
 use super::{Buffer, ShardCore, Waiter};
 use ebb_store::StoreStats;
@@ -13,6 +14,8 @@ const FREE_BYTES_MAX: u64 = 256 << 20;
 const LOOK_MS: u64 = 20;
 /// How long a refused write counts as pressure, in ms: a few heartbeats.
 const REFUSED_MS: u64 = 2_000;
+/// Writes of jobs wait above this pressure. The rest is for other files, also while S3 is away.
+const JOBS_PERMILLE_MAX: u16 = 900;
 
 #[derive(Default)]
 pub(crate) struct Space {
@@ -47,6 +50,13 @@ impl<B: Buffer> ShardCore<B> {
     /// A write was refused: only flushes can make space now.
     pub(crate) fn space_refused(&mut self) {
         self.space.refused_until_ms = self.now_ms + REFUSED_MS;
+    }
+
+    /// Whether writes of jobs must wait (R90). Not while other files fill the whole device: then a
+    /// job would wait until their writers are done.
+    pub(crate) fn is_full_for_jobs(&self) -> bool {
+        self.now_ms >= self.space.refused_until_ms
+            && self.store.taken_permille() > JOBS_PERMILLE_MAX
     }
 
     /// See `CoreStats::pressure_permille`.

@@ -17,6 +17,7 @@ use super::{
 };
 use ebb_dataplane_protocol::checksum::{block_pieces, crc32c};
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums};
+use ebb_dataplane_protocol::header::FLAG_JOB;
 use ebb_dataplane_protocol::replica::{Ship, ShippedWrite};
 use ebb_dataplane_protocol::{FileView, Generation, PgId, Status};
 use ebb_store::{BLOCK, EdgeSource, PieceSource, WaitFor, WriteError, WriteOp, WritePlan};
@@ -147,6 +148,7 @@ impl<B: Buffer> ShardCore<B> {
         let Some(task) = self.writes.get_mut(&key) else { return true };
         debug_assert!(task.plan.is_none());
         let (inode, view) = (task.op.inode, Arc::clone(&task.view));
+        let is_job = task.owed.header.flags & FLAG_JOB != 0;
         // A flush may have replaced the view's content since the first check.
         if self.store.content(inode) > view.content {
             self.finish_write(key, Err(Refusal::of(Status::StaleView)));
@@ -156,6 +158,7 @@ impl<B: Buffer> ShardCore<B> {
         if self.is_held(scope) {
             return false;
         }
+        let must_wait = is_job && self.is_full_for_jobs();
         let Some(task) = self.writes.get_mut(&key) else { return true };
         match self.store.begin_write(&task.op) {
             Err(WriteError::Duplicate { generation }) => {
@@ -164,6 +167,11 @@ impl<B: Buffer> ShardCore<B> {
                 task.state = State::Journal;
                 task.duplicate = true;
                 self.write_durable(key);
+                true
+            }
+            begun @ (Ok(_) | Err(WriteError::NoSpace { .. })) if must_wait => {
+                task.plan = begun.ok();
+                self.finish_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
                 true
             }
             Ok(plan) => {

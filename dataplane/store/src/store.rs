@@ -207,16 +207,25 @@ impl Store {
 
     /// How full the store is, and the size of its index.
     pub fn stats(&self) -> StoreStats {
-        const B: u64 = BLOCK as u64;
         let pinned: BTreeSet<InodeId> =
             self.index.pgs.iter().flat_map(|p| p.pinned.keys().copied()).collect();
+        StoreStats { pinned_inodes: pinned.len() as u64, ..self.stats_without_pins() }
+    }
+    /// [`StoreStats::dirty_permille`], with the blocks of writes in flight. Takes constant time.
+    pub fn taken_permille(&self) -> u16 {
+        let s = self.stats_without_pins();
+        let taken = s.capacity_bytes.saturating_sub(s.free_bytes + s.clean_bytes + s.waiting_bytes);
+        StoreStats { dirty_bytes: taken.max(s.dirty_bytes), ..s }.dirty_permille()
+    }
+    fn stats_without_pins(&self) -> StoreStats {
+        const B: u64 = BLOCK as u64;
         StoreStats {
             capacity_bytes: u64::from(self.alloc.capacity()) * B,
             free_bytes: (u64::from(self.available()) + self.remnants.blocks()) * B,
             remnant_bytes: self.remnants.blocks() * B,
             dirty_bytes: self.index.counters.dirty_blocks * B,
             clean_bytes: self.index.counters.clean_blocks * B,
-            pinned_inodes: pinned.len() as u64,
+            pinned_inodes: 0,
             inline_bytes: self.index.inline.len() as u64 * B,
             journal_bytes: self.geometry.journal_bytes,
             journal_used_bytes: u64::from(self.journal.used_pages()) * B,

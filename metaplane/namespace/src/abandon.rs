@@ -38,9 +38,9 @@ pub(crate) fn lost() -> FsError {
     FsError::Io("its data is lost: remove or overwrite it".into())
 }
 
-/// The object that a file goes back to.
+/// The object that a file goes back to. A job's file never goes back to an older version (R91).
 fn base_of(n: &Inode) -> Option<&ebb_dataplane_protocol::Backing> {
-    n.view.backing.as_ref().filter(|_| !n.base_lost)
+    n.view.backing.as_ref().filter(|_| !n.base_lost && !n.is_in_job())
 }
 
 impl Reader<'_> {
@@ -109,9 +109,11 @@ impl Ctx<'_> {
         let alloc_limit = n.reach();
         let linked = n.has_links();
         let elsewhere = self.take_object_elsewhere(id)?;
-        if let Some(b) = n.view.backing.take() {
+        match n.view.backing.take() {
+            Some(b) if n.is_in_job() => self.retire(&b.key, id)?,
             // The object stays: it belongs to the new inode, or another program wrote it.
-            self.disown(&b.key, id)?;
+            Some(b) => self.disown(&b.key, id)?,
+            None => {}
         }
         self.erase(n)?;
         self.notify(Notice::Drop { inode: id, alloc_limit })?;

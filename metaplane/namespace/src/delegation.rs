@@ -140,7 +140,12 @@ impl Ctx<'_> {
     }
 
     /// Makes files without a name, each opened for writing.
-    pub(crate) fn reserve_files(&mut self, session: SessionId, files: u32) -> FsResult<OpOutcome> {
+    pub(crate) fn reserve_files(
+        &mut self,
+        session: SessionId,
+        files: u32,
+        in_job: bool,
+    ) -> FsResult<OpOutcome> {
         self.read().refuse_in_shutdown()?;
         if files == 0 || files > RESERVED_MAX {
             return Err(FsError::Invalid(format!("1 to {RESERVED_MAX} files in one request")));
@@ -155,6 +160,7 @@ impl Ctx<'_> {
             let place = (InodeId::ROOT, b"".as_slice());
             let mut n = Inode::new(id, FileKind::File, place, (0, 0, 0), self.now);
             n.nlink = 0;
+            n.set_in_job(in_job);
             n.grant_write(0, self.now)?;
             let grant = self.read().make_grant(&n, session, GrantMode::Write)?;
             let (attr, lineage) = (n.attr(), n.view.lineage);
@@ -184,6 +190,9 @@ impl Ctx<'_> {
             return Err(FsError::NotFound);
         }
         self.read().job_of(&dir)?;
+        if n.is_in_job() && !dir.is_in_job() {
+            return Err(FsError::CrossDevice);
+        }
         self.read().check_key_length(p.parent, p.name.len())?;
         let (mode, uid, gid) = dir.owner_below(FileKind::File, (p.mode, p.uid, p.gid));
         n.set_mode(mode);

@@ -10,7 +10,7 @@ use crate::inode::{Inode, Loaded};
 use crate::limits::KEY_BYTES_MAX;
 use crate::tables::*;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX, SessionId};
-use ebb_metaplane_protocol::job::RESERVED;
+use ebb_metaplane_protocol::job::{RESERVED, SPILLED};
 use ebb_metaplane_protocol::{Attr, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -95,8 +95,11 @@ pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
 
 impl Reader<'_> {
     /// The temporary key of an inode. Each shard that ever has the inode uses another key.
-    pub(crate) fn temporary_key(&self, inode: InodeId) -> FsResult<String> {
-        let key = format!(".ebb/tmp/{:016x}", inode.0);
+    pub(crate) fn temporary_key(&self, n: &crate::inode::Inode) -> FsResult<String> {
+        let key = match n.is_in_job() {
+            true => format!("{SPILLED}{}/{:016x}", self.counter(Counter::Incarnation)?, n.id.0),
+            false => format!(".ebb/tmp/{:016x}", n.id.0),
+        };
         let shard = self.shard()?;
         Ok(if shard.is_first() { key } else { format!("{key}.{}", shard.own) })
     }
@@ -209,7 +212,7 @@ impl Reader<'_> {
     }
 
     pub(crate) fn target_key(&self, n: &crate::inode::Inode) -> FsResult<Option<String>> {
-        if n.id == InodeId::ROOT || n.nlink == 0 || n.is_in_job() {
+        if !n.has_key() {
             return Ok(None);
         }
         Ok(Some(self.key_in(&self.prefix_of(n.parent)?, &n.name, n.is_dir())?))

@@ -63,9 +63,8 @@ impl Body {
 }
 
 impl Ctx<'_> {
-    /// Dirty(g) → Sealing(g). Skips inodes that aren't dirty, that belong to a job, that have
-    /// unacknowledged cuts (their seal would report bytes that were cut), or whose attributes are
-    /// unknown.
+    /// Dirty(g) → Sealing(g). Skips inodes that aren't dirty, that have unacknowledged cuts (their
+    /// seal would report bytes that were cut), or whose attributes are unknown.
     pub(crate) fn flush_begin(
         &mut self,
         inodes: &[InodeId],
@@ -74,15 +73,14 @@ impl Ctx<'_> {
         let mut tickets = Vec::new();
         for &id in inodes {
             let Some(mut n) = self.read().find_inode(id)? else { continue };
-            // An unlinked open inode isn't dirty; it is stored only to free its key.
+            // An inode without a key is stored only to free its old key, or its node (R89).
             let wanted = match n.phase {
-                Phase::Dirty => n.nlink > 0 || via_temporary,
+                Phase::Dirty => n.has_key() || via_temporary,
                 Phase::Clean => n.nlink == 0 && via_temporary && n.view.backing.is_some(),
                 _ => false,
             };
             if !wanted
                 || n.is_moving()
-                || n.is_in_job()
                 || id == InodeId::ROOT
                 || !n.attrs_complete
                 || !n.view.cuts.is_empty()
@@ -136,7 +134,7 @@ impl Ctx<'_> {
         }
         f.fence = false;
         let target = match f.via_temporary {
-            true => Some(self.read().temporary_key(n.id)?),
+            true => Some(self.read().temporary_key(&n)?),
             false => self.read().target_key(&n)?,
         };
         let Some(target) = target else {

@@ -129,6 +129,10 @@ impl Inode {
     pub(crate) fn stored(&self) -> Option<&Backing> {
         self.view.backing.as_ref().filter(|_| self.phase == Phase::Clean && self.nlink > 0)
     }
+    /// Whether the inode's path is a key in S3.
+    pub(crate) fn has_key(&self) -> bool {
+        self.nlink > 0 && self.id != InodeId::ROOT && !self.is_in_job()
+    }
     pub(crate) fn is_dir(&self) -> bool {
         self.kind == FileKind::Directory
     }
@@ -209,6 +213,7 @@ impl Inode {
             lineage: self.view.lineage,
             dirty: self.queued().is_some() || self.is_in_job(),
             xattrs: self.has_xattrs(),
+            in_job: self.is_in_job(),
         }
     }
 

@@ -147,6 +147,10 @@ impl Ctx<'_> {
             _ => {}
         }
         self.read().check_new_name(parent, name, false)?;
+        let into_job = self.read().dir_inode(parent)?.is_in_job();
+        if n.is_in_job() && !into_job {
+            return Err(FsError::CrossDevice);
+        }
         if n.nlink == 0 {
             // An unlinked file gets no new name. A file that never had one was made for this
             // (O_TMPFILE).
@@ -156,7 +160,7 @@ impl Ctx<'_> {
             self.read().check_quota(parent, 0, n.size)?;
             return self.name_file(n, parent, name.to_vec(), self.now).map(OpOutcome::Attr);
         }
-        if n.is_in_job() != self.read().dir_inode(parent)?.is_in_job() {
+        if into_job && !n.is_in_job() {
             return Err(FsError::CrossDevice);
         }
         if n.is_in_job() {

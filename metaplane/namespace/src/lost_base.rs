@@ -73,6 +73,10 @@ impl Ctx<'_> {
             return Ok(());
         }
         let id = n.id;
+        if n.is_in_job() {
+            // A job has no use for parts of a file.
+            return self.give_up_inode(id);
+        }
         // An earlier conflict may have renamed the file already.
         let aside =
             stepped_aside(&n.name, id) && self.read().target_key(&n)?.as_deref() != Some(s3_key);

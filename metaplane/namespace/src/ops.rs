@@ -124,7 +124,7 @@ impl Ctx<'_> {
                 Ok(OpOutcome::Done)
             }
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
-            Op::Reserve { files } => self.reserve_files(session, *files),
+            Op::Reserve { files, in_job } => self.reserve_files(session, *files, *in_job),
             Op::Publish(p) => self.publish(session, p),
             Op::ReturnNames { dirs } => self.return_names(session, dirs),
             Op::Lock { inode, lock, wait } => {
@@ -206,17 +206,30 @@ impl Ctx<'_> {
         owner: (u32, u32, u32),
         target: &[u8],
     ) -> FsResult<Inode> {
-        let id = self.new_inode_id(parent, kind)?;
-        let owner = self.read().inode(parent)?.owner_below(kind, owner);
-        let mut n = Inode::new(id, kind, (parent, name), owner, self.now);
+        let mut n = self.new_inode(parent, name, kind, owner)?;
         n.target = target.to_vec();
         n.size = kind.inline_size(target);
-        n.mark_dirty(self.now);
         if n.is_dir() {
             let inherited = self.read().inherited(parent)?;
             self.put_xattrs(&mut n, &inherited)?;
         }
         self.place(n.clone())?;
+        Ok(n)
+    }
+
+    /// A dirty inode that a client makes. It isn't saved yet.
+    fn new_inode(
+        &mut self,
+        parent: InodeId,
+        name: &[u8],
+        kind: FileKind,
+        owner: (u32, u32, u32),
+    ) -> FsResult<Inode> {
+        let id = self.new_inode_id(parent, kind)?;
+        let dir = self.read().inode(parent)?;
+        let mut n = Inode::new(id, kind, (parent, name), dir.owner_below(kind, owner), self.now);
+        n.set_in_job(dir.is_in_job());
+        n.mark_dirty(self.now);
         Ok(n)
     }
 
@@ -239,10 +252,8 @@ impl Ctx<'_> {
         open: OpenMode,
     ) -> FsResult<OpOutcome> {
         self.read().check_handle_room(session)?;
-        let id = self.new_inode_id(parent, FileKind::File)?;
-        let owner = self.read().inode(parent)?.owner_below(FileKind::File, owner);
-        let mut n = Inode::new(id, FileKind::File, (parent, name), owner, self.now);
-        n.mark_dirty(self.now);
+        let mut n = self.new_inode(parent, name, FileKind::File, owner)?;
+        let id = n.id;
         if open.write {
             n.grant_write(0, self.now)?;
         }

@@ -5,7 +5,7 @@ use crate::shards::{self, SESSION, SHARDS, TOP};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::job::{HOLD_MS_MAX, JOBS_MAX, RESERVED};
-use ebb_metaplane_protocol::op::{Op, OpenMode};
+use ebb_metaplane_protocol::op::{Op, OpenMode, Replace};
 use ebb_metaplane_protocol::shards::of_name;
 use ebb_metaplane_protocol::{FsError, FsResult, JobHints, JobInfo, NodeCall, Time};
 
@@ -125,6 +125,11 @@ fn no_name_crosses_the_border_of_a_job_and_only_look_ups_find_it() {
     // A file without a name gets its first one anywhere.
     let f = w.reserve(s, 1).expect("made").remove(0);
     w.link(s, f.inode, one, "made first").expect("named");
+    w.close(f).expect("closed");
+    // But not outside, if it was made for a job.
+    let mut f = w.reserve_for(s, 1, true).expect("made").remove(0);
+    assert_eq!(w.link(s, f.inode, d, "x"), Err(FsError::CrossDevice));
+    assert_eq!(w.add(&mut f, d, "x", Replace::Any), Err(FsError::CrossDevice));
     w.close(f).expect("closed");
 
     let top = w.lookup(ROOT, ".ebb").expect("a look-up finds it").inode;

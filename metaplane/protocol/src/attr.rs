@@ -146,6 +146,8 @@ pub struct Attr {
     pub dirty: bool,
     /// Whether it has extended attributes ([`crate::xattr`]).
     pub xattrs: bool,
+    /// Whether it belongs to a job (docs/JOBS.md).
+    pub in_job: bool,
 }
 
 /// A change of attributes; `None` leaves a field as it is.

@@ -8,6 +8,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const RESERVED: &[u8] = b".ebb";
 /// The name below [`RESERVED`] of the directory with all live jobs.
 pub const JOBS: &[u8] = b"jobs";
+/// Prefix of the objects of job files that data nodes couldn't keep. The cluster's incarnation and
+/// a slash follow.
+pub const SPILLED: &str = ".ebb/jobs/";
 /// Maximum number of jobs, including those whose files are being removed.
 pub const JOBS_MAX: usize = 1_024;
 /// Maximum length of a label in bytes. A label has letters, digits, `.`, `_` and `-`.
@@ -74,11 +77,4 @@ pub struct JobTotals {
     pub capacity_bytes: u64,
     /// Sum of [`JobHints::peak_bytes_per_s`] of the live jobs.
     pub peak_bytes_per_s: u64,
-}
-
-impl JobTotals {
-    /// Number of data nodes that stay, even if fewer are wanted: only they have the data of jobs.
-    pub fn nodes(self, min_in_sync: u8) -> u32 {
-        if self.jobs == 0 { 0 } else { min_in_sync.max(1).into() }
-    }
 }

@@ -152,6 +152,8 @@ pub enum Op {
     Reserve {
         /// How many.
         files: u32,
+        /// The files are for a job. The rules of jobs hold for them before they have a name.
+        in_job: bool,
     },
     /// Names a reserved file, and commits what was written. Reply [`OpReply::Published`].
     Publish(Publish),

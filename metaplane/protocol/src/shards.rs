@@ -172,6 +172,11 @@ pub enum ShardCall {
     Held(Vec<(PgId, u64)>),
     /// Stores inodes in S3. Reply `Number`: how many failed.
     Flush(Vec<InodeId>),
+    /// Stores those of the inodes that have no key (R89). Reply `Number`: how many failed.
+    Spill(Vec<InodeId>),
+    /// Gives up the files of jobs that only a lost node had (R91). With a sequence as in `Held`,
+    /// and the map that says which groups the node has. Reply `Done`.
+    GiveUpJobFiles(NodeId, u64, MapVersion),
     /// Stores an inode whose old object blocks a key; with `true` under its temporary key. Reply
     /// `Number`: 0 if it was stored.
     MakeWay(InodeId, bool),

@@ -243,6 +243,7 @@ mod tests {
             lineage: Lineage(u64::MAX),
             dirty: true,
             xattrs: true,
+            in_job: false,
         };
         let plan = StorePlan {
             inode: InodeId(u64::MAX),

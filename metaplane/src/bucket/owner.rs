@@ -451,6 +451,7 @@ impl Service {
             Some(_) => {}
         }
         self.sweep_uploads(owned_since).await;
+        self.sweep_jobs(incarnation);
         Ok(())
     }
 }

@@ -1,17 +1,19 @@
 //! `ebb node abandon`: lists what would be lost with a node that never comes back. With the
-//! operator's consent, removes the node (PROTOCOL R24).
+//! operator's consent, removes the node (PROTOCOL R24). Files of jobs are given up without that
+//! consent, after some seconds (R91).
 //!
 //! The state machine decides everything. This module collects the report and repeats the commands
 //! until nothing of the node is left. If it stops in between, some files are given up but no group:
 //! the node may still come back with the rest.
 
+use super::Stop;
 use super::group_moves::again;
 use crate::service::{Service, fs_error};
 use ebb_dataplane_protocol::{InodeId, NodeId};
 use ebb_metaplane_protocol::admin::{AbandonReport, StrandedFile};
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// Most files named in a report.
@@ -21,8 +23,65 @@ const BATCH: usize = 100;
 /// How long to wait for files whose S3 requests are in flight.
 const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(50);
+/// Files of jobs are given up when their node was cut off for this time. The node's lease comes
+/// before that: together 10 s of silence.
+const JOB_PATIENCE: Duration = Duration::from_millis(6_500);
+/// Pause between two looks for nodes that are cut off.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 impl Service {
+    /// The leader's loop that gives up files of jobs whose only node is lost (R91).
+    pub(crate) async fn run_job_losses(&self, stop: Stop) {
+        // Counted in looks, not by the clock: a leader that was paused could not hear any node.
+        let mut waited = BTreeMap::new();
+        while !stop.sleep(LOOK_EVERY).await {
+            if let Err(error) = self.look_for_job_losses(&mut waited).await {
+                tracing::debug!(%error, "giving up files of jobs failed; it is repeated");
+            }
+        }
+    }
+
+    async fn look_for_job_losses(&self, waited: &mut BTreeMap<NodeId, Duration>) -> FsResult<()> {
+        let map = self.map()?;
+        waited.retain(|node, _| map.node(*node).is_some() && self.is_cut_off(*node));
+        for node in map.nodes.iter().map(|n| n.id) {
+            let Some((since, cut_off)) = self.cut_off(node).await? else { continue };
+            let time = waited.entry(node).or_default();
+            *time = since.min(*time + LOOK_EVERY);
+            if *time < JOB_PATIENCE || map.only_on(node).next().is_none() {
+                continue;
+            }
+            self.give_up_job_files(node, cut_off).await?;
+            for (shard, cut_off) in self.cut_off_elsewhere(node).await? {
+                self.ask_shard(shard, ShardCall::GiveUpJobFiles(node, cut_off, map.version))
+                    .await?;
+            }
+            // Files that were on their way to S3 are left for the next round.
+            *time = Duration::ZERO;
+        }
+        Ok(())
+    }
+
+    /// Gives up this shard's files of jobs whose only copy a lost node may have.
+    pub(crate) async fn give_up_job_files(&self, node: NodeId, cut_off: u64) -> FsResult<()> {
+        let mut files = 0;
+        for batch in Vec::from_iter(self.held_by(node, cut_off)?).chunks(BATCH) {
+            let mut inodes = batch.to_vec();
+            let look = self.voter.step(|_, r| {
+                inodes.retain(|inode| r.attr(*inode).is_ok_and(|(attr, _)| attr.in_job));
+            });
+            look.await.map_err(fs_error)?;
+            if !inodes.is_empty() {
+                files += inodes.len();
+                self.submit_internal(Command::AbandonInodes { node, cut_off, inodes }).await?;
+            }
+        }
+        if files > 0 {
+            tracing::warn!(%node, files, "files of jobs are lost with a silent data node");
+        }
+        Ok(())
+    }
+
     /// Reports what would be lost. With `yes`, gives it up and removes the node from the map.
     pub(crate) async fn abandon(&self, node: NodeId, yes: bool) -> FsResult<AbandonReport> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// Inodes of one batch. Its commands take some milliseconds each, and other requests wait.
-const BATCH_INODES: usize = 200;
+pub(super) const BATCH_INODES: usize = 200;
 /// Batches in flight at once.
 const BATCHES_MAX: usize = 4;
 /// Most files of one PutObjects call, and their bytes.

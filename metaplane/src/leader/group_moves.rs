@@ -317,7 +317,12 @@ impl Service {
         self.cores.order(map, core, request, TIMEOUT).await.map_err(|e| again(&e.to_string()))
     }
 
-    async fn holding(&self, map: &ClusterMap, core: ShardRef, pg: PgId) -> FsResult<PgHolding> {
+    pub(super) async fn holding(
+        &self,
+        map: &ClusterMap,
+        core: ShardRef,
+        pg: PgId,
+    ) -> FsResult<PgHolding> {
         let reply = self.cores.call(map, core, &Control::PgStatus(pg), TIMEOUT).await;
         match reply.map_err(|e| again(&e.to_string()))? {
             ControlReply::Pg(holding) => Ok(holding),

@@ -276,6 +276,23 @@ impl Liveness {
         stats.any(|c| c.pressure_permille >= PRESSURE_PERMILLE)
     }
 
+    /// The cores with this pressure or more, by heartbeats that arrived after `since`.
+    pub(crate) fn cores_above(
+        &self,
+        permille: u16,
+        since: Option<Instant>,
+    ) -> Vec<(ShardRef, CoreStats)> {
+        let mut full = Vec::new();
+        for (node, h) in &self.table().heard {
+            if h.at.elapsed() <= PRESSURE_AGE_MAX && Some(h.at) > since {
+                let cores = (0..).map(|i| ShardRef { node: *node, core: CoreId(i) });
+                full.extend(cores.zip(h.stats.iter().copied()));
+            }
+        }
+        full.retain(|(_, stats)| stats.pressure_permille >= permille);
+        full
+    }
+
     /// Dirty bytes of all nodes.
     pub(crate) fn dirty_bytes(&self) -> u64 {
         self.table().heard.values().flat_map(|h| &h.stats).map(|c| c.dirty_bytes).sum()

@@ -18,6 +18,7 @@ pub(crate) mod replicas;
 pub(crate) mod rescue;
 pub(crate) mod seal;
 pub(crate) mod sessions;
+pub(crate) mod spill;
 pub(crate) mod stand_in;
 pub(crate) mod store;
 pub(crate) mod sweep;
@@ -170,6 +171,8 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
         task!(run_owner);
         task!(run_groups);
         task!(run_replicas);
+        task!(run_spills);
+        task!(run_job_losses);
         let (planning, stop) = (Arc::clone(service), stop.clone());
         tokio::spawn(async move { planning.run_planner(stop, &starting).await });
     } else {

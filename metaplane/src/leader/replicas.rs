@@ -96,8 +96,7 @@ impl Service {
             busy: &busy,
             whole: &self.liveness.whole(),
             handing,
-            // Nodes stay for jobs, also if none is wanted.
-            still: counts.shutting_down || counts.desired_nodes == 0 && counts.jobs.jobs == 0,
+            still: counts.shutting_down || counts.desired_nodes == 0,
         });
         for (pg, step) in steps {
             let Some(group) = map.pgs.get(usize::from(pg.0)) else { continue };

@@ -1,10 +1,14 @@
-//! Aborts multipart uploads that earlier leaders left unfinished. No upload continues under another
-//! leader: a new leader stores each file from the start.
+//! Removes from the bucket what earlier leaders left behind: unfinished multipart uploads, and the
+//! spilled job files of earlier clusters (PROTOCOL R89). No upload continues under another leader:
+//! a new leader stores each file from the start.
 
 use crate::service::Service;
-use futures::StreamExt;
+use ebb_dataplane_protocol::Incarnation;
+use ebb_metaplane_protocol::job::SPILLED;
+use ebb_s3::{Bucket, ListRequest, S3Error};
+use futures::{StreamExt, TryStreamExt};
 
-/// Most aborts in flight.
+/// Most requests in flight.
 const CONCURRENCY: usize = 16;
 
 impl Service {
@@ -26,5 +30,39 @@ impl Service {
                 }
             })
             .await;
+    }
+
+    /// Deletes the spilled job files of earlier incarnations, in the background.
+    pub(crate) fn sweep_jobs(&self, ours: Incarnation) {
+        if ours == Incarnation(1) {
+            return;
+        }
+        let bucket = self.bucket.clone();
+        self.background.spawn(async move {
+            if let Err(error) = delete_spilled(&bucket, ours).await {
+                tracing::warn!(%error, "objects of ended jobs stay until the next leader");
+            }
+        });
+    }
+}
+
+async fn delete_spilled(bucket: &Bucket, ours: Incarnation) -> Result<(), S3Error> {
+    let is_old = |key: &str| {
+        let incarnation = key.strip_prefix(SPILLED).and_then(|rest| rest.split_once('/'));
+        incarnation.is_some_and(|(number, _)| number.parse().is_ok_and(|n: u16| n < ours.0))
+    };
+    let mut request = ListRequest { prefix: SPILLED.into(), ..ListRequest::default() };
+    loop {
+        let mut page = bucket.list(&request).await?;
+        page.objects.retain(|object| is_old(&object.key));
+        futures::stream::iter(page.objects)
+            .map(Ok)
+            .try_for_each_concurrent(CONCURRENCY, |object| async move {
+                bucket.delete_sums(&object.key).await?;
+                bucket.delete(&object.key, None).await
+            })
+            .await?;
+        let Some(next) = page.next else { return Ok(()) };
+        request.continuation = Some(next);
     }
 }

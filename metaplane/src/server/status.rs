@@ -84,17 +84,9 @@ impl Service {
         for c in &cut_off {
             warnings.push(cut_off_text(c, map.groups_of(c.node).count()));
         }
-        let staying = counts.jobs.nodes(min_in_sync);
-        if counts.desired_nodes < staying {
-            warnings.push(format!(
-                "data nodes that stay, although {} are wanted: {staying}. Only data nodes have the files \
-                 of jobs (`ebb job list`)",
-                counts.desired_nodes
-            ));
-        }
         if counts.lost_files > 0 {
             warnings.push(format!(
-                "{} files lost their data with an abandoned node: opening them fails until they are \
+                "{} files lost their data with a data node: opening them fails until they are \
                  removed or overwritten",
                 counts.lost_files
             ));

@@ -71,15 +71,28 @@ impl Service {
 
     /// Flushes those inodes that are in this shard. Returns how many failed.
     pub(crate) async fn flush_own(&self, inodes: Vec<InodeId>) -> FsResult<u64> {
-        let here = inodes.into_iter().filter(|inode| self.shard_of(*inode).is_none()).collect();
+        let here = inodes.iter().copied().filter(|inode| self.shard_of(*inode).is_none()).collect();
         let results = self.flush_with_blockers(here).await;
-        Ok(results.iter().filter(|(_, r)| matches!(r, Flushed::Failed(_))).count() as u64)
+        let failed = results.iter().filter(|(_, r)| matches!(r, Flushed::Failed(_))).count();
+        Ok(failed as u64 + self.spill_own(inodes).await?)
     }
 
-    /// Flushes inodes in all shards. Returns how many failed.
+    /// Flushes inodes in all shards, with or without a key. Returns how many failed.
     pub(crate) async fn flush_anywhere(&self, inodes: Vec<InodeId>) -> u64 {
-        let flush = ShardCall::Flush(inodes.clone());
-        let (own, others) = futures::join!(self.flush_own(inodes), self.ask_others(&flush));
+        self.store_anywhere(ShardCall::Flush(inodes.clone()), self.flush_own(inodes)).await
+    }
+
+    /// The same for only those without a key.
+    pub(crate) async fn spill_anywhere(&self, inodes: Vec<InodeId>) -> u64 {
+        self.store_anywhere(ShardCall::Spill(inodes.clone()), self.spill_own(inodes)).await
+    }
+
+    async fn store_anywhere(
+        &self,
+        call: ShardCall,
+        own: impl Future<Output = FsResult<u64>>,
+    ) -> u64 {
+        let (own, others) = futures::join!(own, self.ask_others(&call));
         let failed = |reply| match reply {
             ShardReply::Number(failed) => failed,
             _ => 1,

@@ -67,6 +67,8 @@ impl Service {
     pub(crate) async fn ask_shard(&self, shard: u8, call: ShardCall) -> FsResult<ShardReply> {
         let patience = match call {
             ShardCall::Flush(_)
+            | ShardCall::Spill(_)
+            | ShardCall::GiveUpJobFiles(..)
             | ShardCall::MakeWay(..)
             | ShardCall::Abandon { .. }
             | ShardCall::AddVoter(..)
@@ -155,6 +157,12 @@ impl Service {
                 ShardReply::Groups(look.await.map_err(fs_error)??)
             }
             ShardCall::Flush(inodes) => ShardReply::Number(self.flush_own(inodes).await?),
+            ShardCall::Spill(inodes) => ShardReply::Number(self.spill_own(inodes).await?),
+            ShardCall::GiveUpJobFiles(node, cut_off, map) => {
+                self.know_map(map).await?;
+                self.give_up_job_files(node, cut_off).await?;
+                ShardReply::Done
+            }
             ShardCall::MakeWay(inode, via) => ShardReply::Number(self.make_way(inode, via).await),
             ShardCall::Dirty(places) => {
                 let look = self.voter.read(|_, r| -> FsResult<Vec<_>> {

@@ -140,6 +140,7 @@ mod tests {
             lineage: Lineage(0),
             dirty: false,
             xattrs: false,
+            in_job: false,
         };
         let entry = |n: &&str| DirEntry { name: n.as_bytes().to_vec(), attr: attr.clone() };
         (names.iter().map(entry).collect(), end)

@@ -89,8 +89,7 @@ impl Reader<'_> {
     /// Whether a clean inode agrees with its object (I3). `moving`: some objects of a renamed
     /// directory may not be marked yet.
     pub(crate) fn is_clean_rightly(&self, n: &Inode, moving: bool) -> FsResult<bool> {
-        let has_key = n.nlink > 0 && n.id != InodeId::ROOT && !n.is_in_job();
-        if n.phase != Phase::Clean || !has_key || n.lost {
+        if n.phase != Phase::Clean || !n.has_key() || n.lost {
             return Ok(true);
         }
         if n.is_dir() && n.view.backing.is_none() {

@@ -35,7 +35,15 @@ impl World {
         }
     }
     pub fn reserve(&mut self, s: SessionId, files: u32) -> FsResult<Vec<OpenFile>> {
-        match self.op(s, Op::Reserve { files })? {
+        self.reserve_for(s, files, false)
+    }
+    pub fn reserve_for(
+        &mut self,
+        s: SessionId,
+        files: u32,
+        in_job: bool,
+    ) -> FsResult<Vec<OpenFile>> {
+        match self.op(s, Op::Reserve { files, in_job })? {
             OpOutcome::Reserved(made) => Ok(made
                 .into_iter()
                 .map(|(attr, handle, grant)| {

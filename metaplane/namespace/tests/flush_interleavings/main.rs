@@ -3,6 +3,7 @@
 //! (I1–I3, I6).
 
 mod run;
+mod spills;
 
 use crate::common::*;
 use ebb_dataplane_protocol::{InodeId, PgId};
@@ -115,10 +116,10 @@ fn at_rest_the_bucket_is_the_tree() {
     assert!(clean > 1_000, "only {clean} checks of the data that a stand-in would serve");
 }
 
-/// Files of jobs are made, moved and named like others, but the bucket never has anything of them.
-/// When their jobs have ended, nothing is left of them.
+/// Files of jobs are made, moved and named like others, but no flush stores them. When their jobs
+/// have ended, nothing is left of them.
 #[test]
-fn nothing_of_a_job_is_ever_in_the_bucket_or_stays_behind() {
+fn nothing_of_a_job_is_flushed_or_stays_behind() {
     let (mut files, mut ended) = (0, 0);
     for seed in seeds(150) {
         println!("seed {seed}");

@@ -34,6 +34,7 @@ fn attr(inode: usize, version: u64) -> Attr {
         lineage: Lineage(0),
         dirty: false,
         xattrs: false,
+        in_job: false,
     }
 }
 

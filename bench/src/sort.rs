@@ -1,0 +1,234 @@
+//! `ebb bench sort`: worker processes sort numbers, and exchange them through a job, through Redis,
+//! or through S3. The workers are the same for all three.
+//!
+//! In the first stage each worker makes numbers, and puts one part for each worker of the second
+//! stage. These get their parts, sort them, and check them. Each worker has one call in flight. The
+//! time includes the start of the processes and their connections, as in a serverless job.
+
+use crate::BenchError;
+use crate::baseline::{Redis, has_redis, redis_failed};
+use crate::report::{columns, median};
+use bytes::Bytes;
+use ebb_s3::{Bucket, BucketConfig, Condition, Metadata};
+use ebbtide::{Client, Config};
+use futures::future::try_join_all;
+use serde::{Deserialize, Serialize};
+use std::time::Instant;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufStream};
+use tokio::net::TcpStream;
+use tokio::process::Command;
+
+/// The environment variable that makes this program a worker. It has a [`Task`] as JSON.
+pub const TASK: &str = "EBB_BENCH_SORT_TASK";
+
+/// The options of a measurement.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The cluster.
+    pub cluster: Config,
+    /// Processes of each stage.
+    pub workers: u64,
+    /// Bytes of all numbers.
+    pub bytes: u64,
+    /// Number of runs. Figures are their medians.
+    pub runs: u32,
+    /// Also sort through a Redis server that writes nothing to disk.
+    pub redis: bool,
+    /// Also sort through this bucket.
+    pub bucket: Option<BucketConfig>,
+}
+
+/// The result of a measurement.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Outcome {
+    /// "ours", "redis" or "s3", with the seconds of each run.
+    pub rows: Vec<(&'static str, Vec<f64>)>,
+    /// Notes for the reader.
+    pub notes: Vec<String>,
+}
+
+/// Where the parts are.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Place {
+    /// The directory of a job.
+    Job(String),
+    /// A port of this machine.
+    Redis(String),
+    S3(Box<BucketConfig>),
+}
+
+/// The work of one process.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Task {
+    place: Place,
+    own: u64,
+    workers: u64,
+    /// The numbers are those below this power of two, each once.
+    numbers: u64,
+    is_first_stage: bool,
+}
+
+fn part(from: u64, to: u64) -> String {
+    format!("{from}/{to}")
+}
+
+/// Runs the plan. `say` gets a line for each step. The parts are removed afterwards.
+pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError> {
+    let mut notes = Vec::new();
+    let with_redis = plan.redis && has_redis(&mut notes).await;
+    let client = Client::connect(plan.cluster.clone()).await?;
+    let (mut ours, mut redis, mut s3) = (Vec::new(), Vec::new(), Vec::new());
+    for run in 1..=plan.runs {
+        say(&format!("run {run}"));
+        let job = client.begin_job("bench-sort", Default::default()).await?;
+        ours.push(sort(plan, Place::Job(job.dir().to_owned())).await?);
+        job.end().await?;
+        if with_redis {
+            let server = Redis::start(&["--appendonly", "no"]).await?;
+            redis.push(sort(plan, Place::Redis(server.port.clone())).await?);
+        }
+        if let Some(mut config) = plan.bucket.clone() {
+            let above = config.prefix.trim_end_matches('/');
+            config.prefix = format!("{above}/.ebb/bench-sort-{}", std::process::id());
+            let sorted = sort(plan, Place::S3(Box::new(config.clone()))).await;
+            let (bucket, all) = (Bucket::connect(config).await, || 0..plan.workers);
+            let keys: Vec<_> = all().flat_map(|from| all().map(move |to| part(from, to))).collect();
+            try_join_all(keys.iter().map(|key| bucket.delete(key, None))).await?;
+            s3.push(sorted?);
+        }
+    }
+    client.close().await?;
+    let mut rows = vec![("ours", ours), ("redis", redis), ("s3", s3)];
+    rows.retain(|(_, seconds)| !seconds.is_empty());
+    Ok(Outcome { rows, notes })
+}
+
+/// Runs both stages, and returns their seconds. A worker is this program with the same arguments.
+async fn sort(plan: &Plan, place: Place) -> Result<f64, BenchError> {
+    let failed = |why: String| BenchError::Program { program: "a worker", why };
+    let (workers, numbers) = (plan.workers, (plan.bytes / 8).next_power_of_two());
+    let worker = async |own, is_first_stage| {
+        let task = Task { place: place.clone(), own, workers, numbers, is_first_stage };
+        let task = serde_json::to_string(&task).map_err(|e| failed(e.to_string()))?;
+        let mut command = Command::new("/proc/self/exe");
+        command.args(std::env::args_os().skip(1)).env(TASK, task).kill_on_drop(true);
+        let status = command.status().await.map_err(|e| failed(e.to_string()))?;
+        if status.success() { Ok(()) } else { Err(failed(status.to_string())) }
+    };
+    let begun = Instant::now();
+    for is_first_stage in [true, false] {
+        try_join_all((0..workers).map(|own| worker(own, is_first_stage))).await?;
+    }
+    Ok(begun.elapsed().as_secs_f64())
+}
+
+/// Does the work of one process. Fails if the sorted numbers aren't exactly those of its range.
+pub async fn work(task: Task, cluster: Config) -> Result<(), BenchError> {
+    let Task { place, own, workers, numbers, is_first_stage } = task;
+    let mut store = Store::connect(place, cluster).await?;
+    let each = numbers.div_ceil(workers);
+    let range = own * each..numbers.min((own + 1) * each);
+    if is_first_stage {
+        let mut parts = vec![Vec::new(); workers as usize];
+        for n in range {
+            // An odd factor permutes the numbers below a power of two.
+            let number = n.wrapping_mul(0x9e37_79b9_7f4a_7c15) & (numbers - 1);
+            parts[(number / each) as usize].extend(number.to_le_bytes());
+        }
+        for (to, bytes) in (0..).zip(parts) {
+            store.put(&part(own, to), bytes).await?;
+        }
+    } else {
+        let mut mine = Vec::new();
+        for from in 0..workers {
+            let bytes = store.get(&part(from, own)).await?;
+            mine.extend(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+        }
+        mine.sort_unstable();
+        if !mine.into_iter().eq(range) {
+            return Err(BenchError::Program { program: "a worker", why: "wrong numbers".into() });
+        }
+    }
+    match store {
+        Store::Job(client, _) => Ok(client.close().await?),
+        Store::Redis(_) | Store::S3(_) => Ok(()),
+    }
+}
+
+/// A connection to a [`Place`].
+enum Store {
+    Job(Client, String),
+    Redis(BufStream<TcpStream>),
+    S3(Bucket),
+}
+
+impl Store {
+    async fn connect(place: Place, cluster: Config) -> Result<Self, BenchError> {
+        Ok(match place {
+            Place::Job(dir) => Self::Job(Client::connect(cluster).await?, dir),
+            Place::Redis(port) => {
+                let stream = TcpStream::connect(format!("127.0.0.1:{port}")).await;
+                let stream = stream.map_err(redis_failed)?;
+                stream.set_nodelay(true).map_err(redis_failed)?;
+                Self::Redis(BufStream::new(stream))
+            }
+            Place::S3(config) => Self::S3(Bucket::connect(*config).await),
+        })
+    }
+
+    async fn put(&mut self, name: &str, bytes: Vec<u8>) -> Result<(), BenchError> {
+        match self {
+            Self::Job(client, dir) => drop(client.put(&format!("{dir}/{name}"), bytes).await?),
+            Self::Redis(stream) => {
+                ask(stream, &[b"SET", name.as_bytes(), &bytes]).await.map_err(redis_failed)?;
+            }
+            Self::S3(bucket) => {
+                bucket.put(name, bytes, &Metadata::new(), &Condition::None).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn get(&mut self, name: &str) -> Result<Bytes, BenchError> {
+        match self {
+            Self::Job(client, dir) => Ok(client.get(&format!("{dir}/{name}")).await?),
+            Self::Redis(stream) => {
+                ask(stream, &[b"GET", name.as_bytes()]).await.map_err(redis_failed)
+            }
+            Self::S3(bucket) => Ok(bucket.get_bytes(name, None, 0..1 << 40).await?),
+        }
+    }
+}
+
+/// Sends a command to Redis (RESP2), and returns the string of the reply.
+async fn ask(stream: &mut BufStream<TcpStream>, words: &[&[u8]]) -> std::io::Result<Bytes> {
+    stream.write_all(format!("*{}\r\n", words.len()).as_bytes()).await?;
+    for word in words {
+        for piece in [format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"] {
+            stream.write_all(piece).await?;
+        }
+    }
+    stream.flush().await?;
+    let mut line = String::new();
+    stream.read_line(&mut line).await?;
+    if line.starts_with('+') {
+        return Ok(Bytes::new());
+    }
+    let length = line.strip_prefix('$').and_then(|length| length.trim().parse().ok());
+    let length: usize = length.ok_or_else(|| std::io::Error::other(line))?;
+    let mut bytes = vec![0; length + 2];
+    stream.read_exact(&mut bytes).await?;
+    Ok(Bytes::from(bytes).slice(..length))
+}
+
+/// The table of all rows.
+pub fn table(outcome: &Outcome) -> String {
+    let ours = outcome.rows.first().map_or(1.0, |(_, seconds)| median(seconds));
+    let line = |(by, seconds): &(&str, Vec<f64>)| {
+        let seconds = median(seconds);
+        vec![(*by).to_owned(), format!("{seconds:.2}"), format!("{:.2}", seconds / ours)]
+    };
+    let lines: Vec<_> = outcome.rows.iter().map(line).collect();
+    let table = columns(&["through", "median s", "this/ours"], &lines);
+    [&[table], &outcome.notes[..]].concat().join("\n")
+}

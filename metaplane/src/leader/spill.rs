@@ -1,0 +1,107 @@
+//! Spills: files without a key go to S3 when their data nodes are full (PROTOCOL R89, I11). These
+//! are the files of jobs, and open files without a name.
+//!
+//! A spill is a flush to a temporary key. Afterwards the file's data is clean, so nodes may drop it
+//! and fetch it again. The object is deleted with its file. `group_moves` spills, too, if no node
+//! is to hold a group.
+
+use super::Stop;
+use super::flusher::{BATCH_INODES, Flushed};
+use crate::service::{Service, fs_error};
+use ebb_dataplane_protocol::control::CoreStats;
+use ebb_dataplane_protocol::{InodeId, ShardRef};
+use ebb_metaplane_protocol::FsResult;
+use futures::future::join_all;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// A core spills from this pressure on. Automatic sizing adds nodes at 800, and writes of jobs wait
+/// at 900 (R90).
+const FULL_PERMILLE: u16 = 850;
+/// A spill lowers the pressure to this.
+const RELIEVED_PERMILLE: u16 = 700;
+/// Most bytes that one core spills before the leader looks at all cores again.
+const ROUND_BYTES_MAX: u64 = 1 << 30;
+/// Time that automatic sizing has to bring more nodes, before the first spill.
+const GRACE: Duration = Duration::from_secs(10);
+/// For this time after a spill, the next one has no [`GRACE`].
+const LATELY: Duration = Duration::from_secs(60);
+/// Pause between two looks at the heartbeats.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+impl Service {
+    /// The leader's loop.
+    pub(crate) async fn run_spills(&self, stop: Stop) {
+        let (mut full_since, mut spilled) = (None, None::<Instant>);
+        while !stop.sleep(LOOK_EVERY).await {
+            let full = self.liveness.cores_above(FULL_PERMILLE, spilled);
+            if full.is_empty() {
+                full_since = None;
+                continue;
+            }
+            let is_new = full_since.get_or_insert_with(Instant::now).elapsed() < GRACE
+                && spilled.is_none_or(|at| at.elapsed() >= LATELY);
+            if is_new && self.sizes_itself() {
+                continue;
+            }
+            let results = join_all(full.iter().map(|(core, stats)| self.relieve(*core, stats)));
+            for error in results.await.into_iter().filter_map(Result::err) {
+                tracing::debug!(%error, "a spill failed; it is repeated");
+            }
+            spilled = Some(Instant::now());
+        }
+    }
+
+    fn sizes_itself(&self) -> bool {
+        let counts = self.voter.peek(|_, r| r.counts());
+        matches!(counts, Ok(Ok(c)) if c.sizing.is_some_and(|sizing| !sizing.dry_run))
+    }
+
+    /// Spills files of a full core, from the groups with the most dirty data.
+    async fn relieve(&self, core: ShardRef, stats: &CoreStats) -> FsResult<()> {
+        let map = self.map()?;
+        let mut groups = Vec::new();
+        for (pg, _) in map.groups().filter(|(_, group)| group.members.contains(&core)) {
+            groups.push(self.holding(&map, core, pg).await?);
+        }
+        groups.sort_by_key(|group| Reverse(group.dirty_bytes));
+        let stays =
+            stats.dirty_bytes / u64::from(stats.pressure_permille) * u64::from(RELIEVED_PERMILLE);
+        let dirty: u64 = groups.iter().map(|group| group.dirty_bytes).sum();
+        let mut surplus = dirty.saturating_sub(stays).min(ROUND_BYTES_MAX);
+        let mut inodes = BTreeSet::new();
+        for group in groups {
+            if surplus == 0 {
+                break;
+            }
+            surplus = surplus.saturating_sub(group.dirty_bytes);
+            inodes.extend(group.dirty_inodes);
+        }
+        for batch in Vec::from_iter(inodes).chunks(BATCH_INODES) {
+            if self.spill_anywhere(batch.to_vec()).await > 0 {
+                return Err(ebb_namespace::again("S3 did not take all files"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores those of the inodes that are in this metadata shard and have no key. Returns how many
+    /// failed.
+    pub(crate) async fn spill_own(&self, mut inodes: Vec<InodeId>) -> FsResult<u64> {
+        let look = self.voter.peek(|_, r| inodes.retain(|inode| r.key_of(*inode) == Ok(None)));
+        look.map_err(fs_error)?;
+        let mut failed = 0;
+        for (_, result) in self.flush_batch(inodes, true).await {
+            match result {
+                Flushed::Done(bytes) => {
+                    self.counts.spilled_bytes.fetch_add(bytes, Ordering::Relaxed);
+                }
+                Flushed::Failed(_) | Flushed::Blocked(_) => failed += 1,
+                Flushed::Skipped => {}
+            }
+        }
+        Ok(failed)
+    }
+}

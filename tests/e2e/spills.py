@@ -1,0 +1,114 @@
+"""Files of jobs when their data nodes are full, leave, or are lost (PROTOCOL R89 to R91)."""
+
+import errno
+import os
+import random
+import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from harness import check, cluster, lives, standing_still, wait_for
+from jobs import begin, spilled
+from lost_nodes import healed, id_of, lose, write
+
+
+def content(n, size):
+    return random.Random(n).randbytes(size)
+
+
+def pressure(c):
+    return max((core["pressure_permille"] for node in c.status()["nodes"] for core in node["cores"]), default=0)
+
+
+def test_a_full_node_spills_and_fails_no_write():
+    """A job writes twice as much as the node holds. While S3 is silent the job waits, and other programs can still write."""
+    with cluster(nodes=1, size="256MiB") as c, ThreadPoolExecutor() as threads:
+        m = c.mount()
+        job, other = begin(c, c.mount("workers")), m / "other"
+        other.mkdir()
+        sizes = [5 << 20] * 60 + [200 << 20]
+        with standing_still(c.pid("s3")):
+            work = threads.submit(lambda: [write(job / str(n), content(n, size)) for n, size in enumerate(sizes)])
+            wait_for("the job to fill its part of the node", lambda: pressure(c) >= 900)
+            write(other / "checkpoint", content(-1, 10 << 20))
+            check(not work.done(), "the job waits for room")
+        work.result()
+        for n, size in enumerate(sizes):
+            check((m / ".ebb/jobs" / job.name / str(n)).read_bytes() == content(n, size), f"file {n}")
+        objects = len(spilled(c))
+        c.ebb("job", "end", job.name)
+        wait_for("the objects to go with their job", lambda: not spilled(c))
+        return f"500 MiB through a node of 256 MiB, {objects} objects"
+
+
+def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
+    """Files of a job and an open file without a name go to S3. A cluster that has only the bucket deletes those of the job."""
+    with cluster(meta_shards=2) as c:
+        m = c.mount()
+        job = begin(c, m)
+        for n in range(50):
+            write(job / str(n), content(n, n * 1000))
+        with open(m / "unlinked", "w+b", buffering=0) as unlinked:
+            (m / "unlinked").unlink()
+            unlinked.write(b"still open")
+            os.fsync(unlinked.fileno())
+            nodes = [c.pid("node-1"), c.pid("node-2")]
+            c.ebb("scale", 0, "--wait", "--deadline", 60)
+            wait_for("the nodes' processes to end", lambda: not any(map(lives, nodes)))
+            os.posix_fadvise(unlinked.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            check(os.pread(unlinked.fileno(), 99, 0) == b"still open", "the file without a name")
+        with open(job / "7", "ab") as f:
+            f.write(b"more")
+        there = c.mount("second") / job.relative_to(m)
+        for n in range(50):
+            check((there / str(n)).read_bytes() == content(n, n * 1000) + b"more" * (n == 7), f"file {n}")
+        wait_for("only the job's objects to stay", lambda: {key.split("/")[0] for key in spilled(c)} == {"jobs"})
+        c.destroy()
+        for entry in c.dir.iterdir():
+            if entry.name != "s3":
+                shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+        c.up(steal_bucket=True)
+        wait_for("the new cluster to delete them", lambda: not spilled(c))
+
+
+def test_a_dead_node_hangs_no_reader():
+    """Without an operator, its files are errors after 10 s, never their older versions in S3. Restarts and pauses lose nothing."""
+    with cluster() as c:
+        m = c.mount()
+        job = begin(c, m)
+        for n in range(40):
+            write(job / str(n), b"old")
+        c.ebb("scale", 0, "--wait")
+        c.ebb("scale", 2, "--wait")
+        for n in range(40):
+            with open(job / str(n), "r+b") as f:
+                f.write(b"new %d" % n)
+
+        def read(mount, n):
+            try:
+                found = (mount / job.relative_to(m) / str(n)).read_bytes()
+            except OSError as e:
+                check(e.errno in (errno.EIO, errno.ESTALE), f"file {n}: {e}")
+                return False
+            check(found == b"new %d" % n, f"file {n} is {found}")
+            return True
+
+        node = c.servers()[0]
+        c.kill9(node)
+        # The pause is the fault: the leader hears no node for longer than a job's files wait.
+        with standing_still(c.pid("meta")):
+            time.sleep(11)
+        second, third = c.mount("second"), c.mount("third")
+        check(all(read(second, n) for n in range(40)), "a restart of a node and a pause of the leader lose nothing")
+        lost, began = id_of(c, node), time.monotonic()
+        lose(c, node)
+        gone = [n for n in range(40) if not read(third, n)]
+        took = time.monotonic() - began
+        check(0 < len(gone) < 40 and took < 45, f"{len(gone)} files are lost, after {took:.1f} s")
+        wait_for("a new node in its place", lambda: healed(c, lost))
+        for n in gone:
+            write(job / str(n), b"new %d" % n)
+        check(all(read(third, n) for n in range(40)), "a worker can write them again")
+        c.ebb("job", "end", job.name)
+        wait_for("the objects to go with their job", lambda: not spilled(c))
+        return f"{len(gone)} of 40 files failed after {took:.1f} s"
