@@ -140,6 +140,7 @@ async fn ours(plan: &Plan, size: u64, clients: u32) -> Result<[Sample; 2], Bench
     let gets =
         together(tasks.map(|(n, (client, count))| gets(client, format!("{dir}/{n}"), count, time)));
     let (get, _) = gets.await?;
+    futures::future::try_join_all(open.iter().map(Client::sync)).await?;
     job.end().await?;
     for client in open {
         client.close().await?;

@@ -248,7 +248,9 @@ impl FileSystem {
         }
         let mut compared = kept.compared;
         let leased = cluster.leased.lease_on(&kept.attr).is_some();
-        let attr = if leased && compared.elapsed() < cluster.config.compare_age_max {
+        // Other tools can't change the file of a job.
+        let is_new = kept.attr.in_job || compared.elapsed() < cluster.config.compare_age_max;
+        let attr = if leased && is_new {
             kept.attr.clone()
         } else {
             compared = Instant::now();

@@ -126,7 +126,8 @@ impl FileSystem {
     /// Makes everything that was written durable and committed. Returns the first error.
     pub async fn sync_all(&self) -> Result<()> {
         let open: Vec<_> = self.shared.inodes().values().cloned().collect();
-        let mut first = Ok(());
+        // New names go first and together, so that they share log entries.
+        let mut first = self.sync_names().await;
         for inode in open {
             inode.drain().await;
             let committed = inode.commit().await;

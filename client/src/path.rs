@@ -19,8 +19,6 @@ const LINKS_MAX: usize = 40;
 const PAGE: u32 = 1000;
 /// Names that are removed at a time.
 const REMOVED_AT_ONCE: usize = 16;
-/// Bytes per read of a whole file.
-const PIECE: u64 = 4 << 20;
 /// Attempts to open a path whose file is replaced again and again.
 const ATTEMPTS: usize = 10;
 
@@ -172,16 +170,17 @@ impl FileSystem {
     }
 
     async fn read_opened(&self, file: OpenedFile) -> Result<Bytes> {
-        let size = file.attr.size;
+        // A read of one readahead block copies nothing.
+        let (size, piece) = (file.attr.size, self.shared.cluster.config.read_block_bytes);
         let result: Result<Bytes> = async {
-            let first = self.read(file.handle, 0, PIECE.min(size)).await?;
+            let first = self.read(file.handle, 0, piece.min(size)).await?;
             if first.len() as u64 >= size {
                 return Ok(first);
             }
             let mut out = BytesMut::with_capacity(size as usize);
             out.extend_from_slice(&first);
             while (out.len() as u64) < size {
-                let piece = self.read(file.handle, out.len() as u64, PIECE).await?;
+                let piece = self.read(file.handle, out.len() as u64, piece).await?;
                 if piece.is_empty() {
                     break;
                 }

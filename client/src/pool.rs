@@ -1,9 +1,7 @@
 //! Connections to the data nodes: one per core and lane, with the grants that each has carried.
 
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::{
-    ClusterMap, GrantTag, Header, InodeId, Opcode, ShardRef, Status, codec,
-};
+use ebb_dataplane_protocol::{ClusterMap, GrantTag, Header, InodeId, Opcode, ShardRef, codec};
 use ebb_rpc::{Connection, Frame, Identity, RpcError};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -48,27 +46,20 @@ impl Link {
         }
     }
 
-    /// Sends a grant to the core.
-    pub(crate) async fn present(
+    /// Sends a grant to the core, and with it a request. Returns both replies.
+    pub(crate) async fn present_and_call(
         &self,
         grant: &ebb_dataplane_protocol::SignedGrant,
-        inode: InodeId,
+        request: Frame,
         timeout: Duration,
-    ) -> Result<(Status, u32), RpcError> {
-        let header = Header { inode, ..Header::request(Opcode::Present, 0) };
-        let body = codec::encode(grant).into();
-        let reply = self.connection.call(header, body, bytes::Bytes::new(), timeout).await?;
-        Ok((reply.header.status, reply.header.retry_after_ms))
+    ) -> Result<[Frame; 2], RpcError> {
+        let header = Header { inode: request.header.inode, ..Header::request(Opcode::Present, 0) };
+        let present = Frame::new(header, codec::encode(grant).into(), bytes::Bytes::new());
+        self.connection.call_all([present, request], timeout).await
     }
 
-    pub(crate) async fn call(
-        &self,
-        header: Header,
-        body: bytes::Bytes,
-        payload: bytes::Bytes,
-        timeout: Duration,
-    ) -> Result<Frame, RpcError> {
-        self.connection.call(header, body, payload, timeout).await
+    pub(crate) async fn call(&self, request: Frame, timeout: Duration) -> Result<Frame, RpcError> {
+        self.connection.call_all([request], timeout).await.map(|[reply]| reply)
     }
 
     pub(crate) fn close(&self) {

@@ -372,25 +372,21 @@ impl<'a> Transfer<'a> {
                 (body.freeze(), out.data.clone())
             }
         };
-        let request = link.call(header, body, payload, timeout);
+        let request = Frame::new(header, body, payload);
         let tag = grant.grant.tag();
         if link.was_shown(self.inode.id, tag) {
-            let frame = request.await?;
+            let frame = link.call(request, timeout).await?;
             let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
             return Ok((status, frame, retry));
         }
         // Marked before the reply, so that other requests can follow under this grant at once.
         link.mark_shown(self.inode.id, Some(tag));
-        let (shown, answered) =
-            tokio::join!(link.present(&grant.signed, self.inode.id, timeout), request);
-        let frame = answered?;
+        let [shown, frame] = link.present_and_call(&grant.signed, request, timeout).await?;
         let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
-        if let Ok((refusal, retry)) = shown
-            && refusal != Status::Ok
-        {
+        if shown.header.status != Status::Ok {
             link.mark_shown(self.inode.id, None);
             if status == Status::NeedGrant {
-                return Ok((refusal, frame, retry));
+                return Ok((shown.header.status, frame, shown.header.retry_after_ms));
             }
         }
         Ok((status, frame, retry))

@@ -27,6 +27,9 @@ use std::time::{Duration, Instant};
 
 /// With more files that are not reported yet, a new one is reported at once.
 const TOLD_LATER_MAX: usize = 256;
+/// New names that no caller waits for are collected for this time. Then they share one write of the
+/// metadata log, and don't delay the next files' data.
+const GATHER: Duration = Duration::from_millis(10);
 /// Limit of delegated directories. Further ones are returned at once.
 const HELD_MAX: usize = 1_024;
 
@@ -65,6 +68,8 @@ struct State {
     epoch: u64,
     /// For files outside of jobs, and in jobs.
     reserves: [Reserve; 2],
+    /// When the names that are being collected will be reported.
+    gathered_at: Option<Instant>,
     held: HashMap<InodeId, Held>,
     /// The latest returned delegation. Replies that arrive later may still contain it.
     returned: u64,
@@ -350,6 +355,20 @@ impl FileSystem {
         Ok(inode.state().effective())
     }
 
+    /// Like [`Self::release`], for a caller that doesn't wait for the result. If the file's name
+    /// isn't reported yet, it is reported with others, at most 10 ms later.
+    pub async fn release_later(&self, handle: FileHandle) -> Result<()> {
+        if self.file(handle)?.inode.is_unnamed() {
+            let at = {
+                let (mut state, now) = (self.shared.unnamed.state(), Instant::now());
+                let at = state.gathered_at.filter(|at| *at > now).unwrap_or(now + GATHER);
+                *state.gathered_at.insert(at)
+            };
+            tokio::time::sleep_until(at.into()).await;
+        }
+        self.release(handle).await
+    }
+
     async fn reserve_one(&self, in_job: bool) -> Result<OpenedFile> {
         let (reply, epoch) =
             self.shared.cluster.mutate(Op::Reserve { files: 1, in_job }, None).await?;
@@ -386,6 +405,11 @@ impl FileSystem {
     /// Makes all new names in a directory durable.
     pub async fn fsync_dir(&self, dir: InodeId) -> Result<()> {
         self.tell(Which::In(dir)).await
+    }
+
+    /// Makes all new names durable.
+    pub async fn sync_names(&self) -> Result<()> {
+        self.tell(Which::All).await
     }
 
     /// Number of files that only this client knows of.

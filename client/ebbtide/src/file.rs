@@ -43,7 +43,7 @@ impl Drop for Opened {
         let Ok(fs) = self.client.fs().cloned() else { return };
         let (handle, path) = (self.handle, std::mem::take(&mut self.path));
         self.client.0.runtime.spawn(async move {
-            match fs.release(handle).await {
+            match fs.release_later(handle).await {
                 // The client was closed, with all its files.
                 Ok(()) | Err(ClientError::BadHandle) => {}
                 Err(e) => tracing::warn!(path, error = %e, "closing a file"),

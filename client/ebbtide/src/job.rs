@@ -4,8 +4,9 @@ use crate::{Client, Error, Result};
 use ebb_client::JobHints;
 use std::time::Duration;
 
-/// A directory that lives as long as the client that began it. Its files never reach S3, and go
-/// with it. Workers use its path, with any client or through a mount.
+/// A directory that lives as long as the client that began it. Its files go with it, and reach S3
+/// only if the data nodes can't keep them. Workers use its path, with any client or through a
+/// mount. A file whose only data node is away for 10 s is lost, and reads of it fail.
 ///
 /// ```no_run
 /// # async fn example(client: ebbtide::Client) -> ebbtide::Result<()> {
@@ -54,6 +55,8 @@ impl Job {
 
     /// Ends the job. When this returns, its path is gone; its files are removed in the background.
     pub async fn end(self) -> Result<()> {
+        // Afterwards the names of the last puts would be refused, and count as lost.
+        let _ = self.client.fs()?.sync_names().await;
         let ended = self.client.fs()?.cluster().end_job(self.number).await;
         ended.map_err(Error::on(&self.dir))
     }

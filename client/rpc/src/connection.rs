@@ -166,27 +166,46 @@ impl Connection {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Frame, RpcError> {
+        let [reply] = self.call_all([Frame::new(header, body, payload)], timeout).await?;
+        Ok(reply)
+    }
+
+    /// Makes a few calls whose requests go out in one system call, in order. So the peer wakes up
+    /// once for all of them.
+    pub async fn call_all<const N: usize>(
+        &self,
+        mut frames: [Frame; N],
+        timeout: Duration,
+    ) -> Result<[Frame; N], RpcError> {
         let inner = &*self.inner;
         let work = async {
-            let _permit = inner.in_flight.acquire().await.map_err(|_| inner.closed_error())?;
-            let id = inner.next_id.fetch_add(1, Ordering::Relaxed);
-            let (tx, rx) = oneshot::channel();
-            let crowded = {
+            let permits = inner.in_flight.acquire_many(N as u32).await;
+            let _permits = permits.map_err(|_| inner.closed_error())?;
+            let (calls, crowded) = {
                 let mut pending = inner.pending();
-                pending.insert(id, tx);
-                pending.len() > CROWD_MIN
+                let crowded = pending.len() >= CROWD_MIN;
+                let calls = frames.each_mut().map(|frame| {
+                    let id = inner.next_id.fetch_add(1, Ordering::Relaxed);
+                    let (tx, rx) = oneshot::channel();
+                    frame.header.request_id = id;
+                    pending.insert(id, tx);
+                    (rx, Forget(inner, id))
+                });
+                (calls, crowded)
             };
-            let _forget = Forget(inner, id);
             // This check must follow the insert: an earlier close would leave the entry behind.
             if self.is_closed() {
                 return Err(inner.closed_error());
             }
-            let frame = Frame::new(Header { request_id: id, ..header }, body, payload);
-            if inner.writer.send(frame, crowded).await.is_err() {
+            if inner.writer.send(frames, crowded).await.is_err() {
                 self.close();
                 return Err(inner.closed_error());
             }
-            rx.await.map_err(|_| inner.closed_error())
+            let mut replies = [const { None }; N];
+            for (reply, (rx, _forget)) in replies.iter_mut().zip(calls) {
+                *reply = Some(rx.await.map_err(|_| inner.closed_error())?);
+            }
+            Ok(replies.map(|reply| reply.expect("each call has its reply")))
         };
         tokio::time::timeout(timeout, work).await.map_err(|_| RpcError::Timeout {
             address: inner.address.clone(),

@@ -187,7 +187,7 @@ impl<H: Handler> Serving<H> {
                 let reply = handler.handle(peer, frame).await;
                 // If the connection is gone, the caller repeats its request on another one.
                 if let Some(writer) = writer.upgrade() {
-                    drop(writer.send(reply, false).await);
+                    drop(writer.send([reply], false).await);
                 }
             });
             // A request that needs no waiting gets its reply here. The others continue as tasks,

@@ -195,13 +195,17 @@ impl FrameWriter {
         Self { shared: Arc::new(Shared { half, line: Mutex::default(), ended }) }
     }
 
-    /// Sends a frame. After an error the connection has ended. `crowded`: other callers probably
-    /// send at the same time.
-    pub(crate) async fn send(&self, frame: Frame, crowded: bool) -> Result<()> {
+    /// Sends frames together. After an error the connection has ended. `crowded`: other callers
+    /// probably send at the same time.
+    pub(crate) async fn send<const N: usize>(
+        &self,
+        frames: [Frame; N],
+        crowded: bool,
+    ) -> Result<()> {
         let shared = &self.shared;
-        let (small, payload) = frame.segments();
-        let bytes = small.len() + payload.len();
-        let mut pieces = VecDeque::from([small, payload]);
+        let mut pieces: VecDeque<Bytes> =
+            frames.into_iter().flat_map(|f| <[_; 2]>::from(f.segments())).collect();
+        let bytes: usize = pieces.iter().map(Bytes::len).sum();
         pieces.retain(|piece| !piece.is_empty());
         if crowded && bytes <= SMALL_BYTES_MAX {
             if shared.ended.is_cancelled() {
