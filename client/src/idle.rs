@@ -11,6 +11,7 @@ use crate::grant::GrantState;
 use crate::inode::Hold;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
+use ebb_metaplane_protocol::query::DirEntry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -115,6 +116,21 @@ impl<T> Idle<T> {
             }
         }
         gone
+    }
+}
+
+impl Idle {
+    /// Notes that a listing has compared these files with their objects.
+    pub(crate) fn compared(&self, entries: &[DirEntry], at: Instant) {
+        let mut state = self.state();
+        // The object of a file with several names may be in another directory.
+        for attr in entries.iter().map(|entry| &entry.attr).filter(|attr| attr.nlink == 1) {
+            if let Some((kept, _)) = state.kept.get_mut(&attr.inode)
+                && is_same(&kept.attr, attr)
+            {
+                kept.compared = kept.compared.max(at);
+            }
+        }
     }
 }
 

@@ -107,11 +107,17 @@ impl Leased {
     ) -> Result<QueryReply> {
         let (attr, lease) = match reply {
             QueryReply::Leased(attr, lease) => (attr, lease),
-            QueryReply::LeasedPage { entries, end, lease } => {
+            QueryReply::LeasedPage { entries, end, lease, compared } => {
                 if let (Some(mut cache), Some(asked), Query::ReadDir { inode, .. }) =
                     (self.cache(), asked.0, query)
                 {
                     cache.told_page(asked, lease, *inode, &entries);
+                }
+                if let Some(asked) = asked.0.filter(|_| compared) {
+                    let borrowers = self.borrowers.lock().unwrap_or_else(PoisonError::into_inner);
+                    for files in borrowers.iter().filter_map(Weak::upgrade) {
+                        files.idle.compared(&entries, asked.at());
+                    }
                 }
                 return Ok(QueryReply::Page { entries, end });
             }
@@ -248,6 +254,15 @@ impl Leased {
         inode: InodeId,
     ) -> Option<Duration> {
         self.cache()?.lease_on_name(place, inode, Instant::now())
+    }
+
+    /// The inode at a path, if the cache has all names on the way. Follows no symbolic link.
+    pub(crate) fn inode_at(&self, path: &[Vec<u8>]) -> Option<InodeId> {
+        let (cache, now) = (self.cache()?, Instant::now());
+        path.iter().try_fold(InodeId::ROOT, |dir, name| {
+            let inode = cache.remembers(dir, name)?;
+            cache.lease_on_name((dir, name), inode, now).map(|_| inode)
+        })
     }
 
     /// Must be called before an operation is sent. Drops what the operation surely changes, and

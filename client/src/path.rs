@@ -129,6 +129,11 @@ impl FileSystem {
         let Some(name) = parts.pop() else {
             return Err(ClientError::Path("the root has no parent".into()));
         };
+        // Each new name drops its directory's attributes from the cache, but a delegation has them.
+        let known = self.shared.cluster.leased.inode_at(&parts);
+        if let Some(parent) = known.and_then(|dir| self.own_directory(dir)) {
+            return Ok((parent, name));
+        }
         let parent = self.resolve_following(&parts.join(&b'/')).await?;
         if parent.kind != FileKind::Directory {
             return Err(FsError::NotDirectory.into());

@@ -2,7 +2,7 @@
 //! data, and no kept handle after an unlink.
 
 use crate::common::{TestCluster, until};
-use ebb_client::{FileSystem, InodeId, OpenFlags, Owner};
+use ebb_client::{Config, FileSystem, InodeId, OpenFlags, Owner, XattrMode};
 use ebb_metaplane_protocol::AdminCall;
 use ebb_s3::{Bucket, Condition, Metadata};
 use std::time::{Duration, Instant};
@@ -55,6 +55,39 @@ async fn what_is_opened_again_soon_is_no_entry_in_the_log() {
             assert!(asked <= ROUNDS / 2, "{asked} questions");
         }
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_listing_compares_for_the_next_opens_unless_each_open_must_ask() {
+    let cluster = TestCluster::start(1).await;
+    let fs = cluster.leased_fs("reader").await;
+    let mut dirs = Vec::new();
+    for name in ["usual", "strict"] {
+        let dir = fs.mkdir(InodeId::ROOT, name.as_bytes(), 0o755, OWNER).await.expect("made").inode;
+        if name == "strict" {
+            fs.set_xattr(dir, b"user.ebb.outside", b"open", XattrMode::Any).await.expect("set");
+        }
+        for n in 0..10 {
+            let path = format!("{name}/{n}").into_bytes();
+            fs.write_file(&path, b"content", 0o644, OWNER).await.expect("written");
+            fs.read_file(&path).await.expect("read");
+        }
+        dirs.push(dir);
+    }
+    let queries_of_opens = async |dir| {
+        // After this time no earlier comparison counts.
+        tokio::time::sleep(Config::default().compare_age_max).await;
+        let entries = fs.list(dir).await.expect("listed");
+        let before = cluster.count("queries").await;
+        for entry in entries {
+            fs.read_inode(&entry.attr).await.expect("read");
+        }
+        cluster.count("queries").await - before
+    };
+    assert!(queries_of_opens(dirs[1]).await >= 10);
+    let is_free = || async { (queries_of_opens(dirs[0]).await == 0).then_some(()) };
+    until("opens need no request", is_free).await;
     cluster.stop().await;
 }
 

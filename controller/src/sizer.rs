@@ -2,7 +2,7 @@
 //! nodes there should be ([`crate::size`]).
 
 use crate::size::{History, Job, Policy, Sample, WAKE_SPEED, Wish, wish};
-use ebb_dataplane_protocol::control::CoreStats;
+use ebb_dataplane_protocol::control::{CoreStats, JOBS_PERMILLE_MAX};
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::NodeStatus;
 use ebb_metaplane_protocol::{ClusterStatus, JobTotals};
@@ -199,7 +199,10 @@ impl Sizer {
             && status.misplaced() == 0;
         let pressed = if is_settled {
             let fullest = cores().map(|(_, core)| core.pressure_permille).max().unwrap_or(0);
-            sum(|c| c.capacity_bytes) / 1000 * u64::from(fullest)
+            // Nobody can see how much more a waiting job wants to write: count one node of it.
+            let jobs_wait = status.jobs.jobs > 0 && fullest >= JOBS_PERMILLE_MAX;
+            let unseen = node_bytes(status).filter(|_| jobs_wait).unwrap_or(0);
+            sum(|c| c.capacity_bytes) / 1000 * u64::from(fullest) + unseen
         } else {
             let before = past_samples.last().map_or(0, |last| last.keep_bytes);
             sum(|c| c.capacity_bytes / 1000 * u64::from(c.pressure_permille)).max(before)
@@ -403,6 +406,17 @@ mod tests {
         assert_eq!([(); 5].map(|()| fill(&mut toy)), [2, 3, 3, 3, 3]);
         toy.status.s3_error = Some(("away".into(), 0));
         assert_eq!(fill(&mut toy), 4);
+    }
+
+    #[test]
+    fn a_job_that_waits_for_room_gets_two_nodes_at_once() {
+        let mut toy = Toy::new(Sizing::default());
+        toy.status.jobs.jobs = 1;
+        assert_eq!(toy.run(10, 0.0), 1);
+        let core = &mut toy.status.nodes[0].cores[0];
+        (core.capacity_bytes, core.dirty_bytes) = (NODE, NODE / 10 * 9);
+        core.pressure_permille = JOBS_PERMILLE_MAX;
+        assert_eq!([toy.run(1, 0.0), toy.run(3, 0.0)], [3, 3]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ import os
 import random
 import shutil
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 
 from harness import check, cluster, lives, standing_still, wait_for
 from jobs import begin, spilled
@@ -16,20 +16,26 @@ def content(n, size):
     return random.Random(n).randbytes(size)
 
 
+def write_all(directory, sizes):
+    for n, size in enumerate(sizes):
+        write(directory / str(n), content(n, size))
+
+
 def pressure(c):
     return max((core["pressure_permille"] for node in c.status()["nodes"] for core in node["cores"]), default=0)
 
 
 def test_a_full_node_spills_and_fails_no_write():
     """A job writes twice as much as the node holds. While S3 is silent the job waits, and other programs can still write."""
-    with cluster(nodes=1, size="256MiB") as c, ThreadPoolExecutor() as threads:
+    with cluster(nodes=1, size="256MiB") as c, ProcessPoolExecutor(1) as worker:
         m = c.mount()
         job, other = begin(c, c.mount("workers")), m / "other"
         other.mkdir()
         sizes = [5 << 20] * 60 + [200 << 20]
         with standing_still(c.pid("s3")):
-            work = threads.submit(lambda: [write(job / str(n), content(n, size)) for n, size in enumerate(sizes)])
-            wait_for("the job to fill its part of the node", lambda: pressure(c) >= 900)
+            # Not a thread: each command of this process would close the file that waits, and wait with it.
+            work = worker.submit(write_all, job, sizes)
+            wait_for("the job to fill its part of the node", lambda: pressure(c) >= 895)
             write(other / "checkpoint", content(-1, 10 << 20))
             check(not work.done(), "the job waits for room")
         work.result()

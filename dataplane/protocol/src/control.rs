@@ -8,6 +8,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Inodes in one batch at most.
 pub const BATCH_MAX: usize = 1000;
+/// Writes of jobs wait above this [`CoreStats::pressure_permille`]. The rest of the core is for
+/// other files, also while S3 is away (R90).
+pub const JOBS_PERMILLE_MAX: u16 = 900;
 
 /// Window entries in one page of a hand-over.
 pub const WINDOW_PAGE: usize = 1024;

@@ -2,6 +2,7 @@
 //! part of the device from jobs (R90).
 
 use super::{Buffer, ShardCore, Waiter};
+use ebb_dataplane_protocol::control::JOBS_PERMILLE_MAX;
 use ebb_store::StoreStats;
 
 /// The least that one eviction frees, so that one journal record makes space for several writes.
@@ -14,8 +15,6 @@ const FREE_BYTES_MAX: u64 = 256 << 20;
 const LOOK_MS: u64 = 20;
 /// How long a refused write counts as pressure, in ms: a few heartbeats.
 const REFUSED_MS: u64 = 2_000;
-/// Writes of jobs wait above this pressure. The rest is for other files, also while S3 is away.
-const JOBS_PERMILLE_MAX: u16 = 900;
 
 #[derive(Default)]
 pub(crate) struct Space {

@@ -107,6 +107,9 @@ pub enum QueryReply {
         end: bool,
         /// Covers the directory, the entries and their attributes.
         lease: Lease,
+        /// The directory's objects were compared with the bucket as lately as an open needs it. So
+        /// the page stands for a [`Query::Freshen`] of each file that has no other name.
+        compared: bool,
     },
     /// Target of a link.
     Link(Vec<u8>),

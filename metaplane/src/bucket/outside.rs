@@ -209,6 +209,12 @@ impl Service {
         Ok(true)
     }
 
+    /// Whether an open of a file in this directory would need no new comparison. Never where
+    /// `user.ebb.outside` sets another age.
+    pub(crate) fn is_compared(&self, dir: InodeId) -> bool {
+        self.comparisons.is_new(dir, self.outside())
+    }
+
     /// How long a client waits for S3 if there is older metadata to return.
     pub(super) fn outside_wait(&self) -> Duration {
         Duration::from_millis(self.config.timings.outside_wait_ms)

@@ -158,7 +158,6 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
     task!(run_moves);
     task!(run_waker);
     task!(run_leases);
-    task!(run_looks);
     if service.shard.has_others() {
         task!(run_transfers);
     }
@@ -179,6 +178,8 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
         task!(run_follow);
         task!(run_guests);
     }
+    let (looks, stop_looks) = (Arc::clone(service), stop.clone());
+    service.background.spawn(async move { looks.run_looks(stop_looks).await });
     let stores = Arc::clone(service);
     service.background.spawn(async move { stores.run_stores(stop).await });
 }

@@ -283,6 +283,7 @@ impl Service {
             Box::pin(self.refresh_names(dir, None)).await?;
         }
         for _ in 0..PAGES_MAX {
+            let compared = self.is_compared(dir);
             // One view for both: between two views, another session could get the names delegated
             // and add some that the page lacks.
             let (page, origin, held, lease) = self
@@ -321,7 +322,7 @@ impl Service {
                 due.into_iter().filter(|id| entries.iter().any(|e| e.attr.inode == *id)).collect();
             if shown.is_empty() {
                 return Ok(match lease {
-                    Some(lease) => QueryReply::LeasedPage { entries, end, lease },
+                    Some(lease) => QueryReply::LeasedPage { entries, end, lease, compared },
                     None => QueryReply::Page { entries, end },
                 });
             }

@@ -56,6 +56,13 @@ pub struct Ticket {
     at: Instant,
 }
 
+impl Ticket {
+    /// The moment before the request was sent.
+    pub fn at(self) -> Instant {
+        self.at
+    }
+}
+
 /// Statistics of a cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
