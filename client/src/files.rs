@@ -426,7 +426,16 @@ impl FileSystem {
 
     async fn settle(file: &OpenFile) -> Result<()> {
         file.inode.drain().await;
-        file.inode.commit().await
+        // Committed data of a job may be given up (R91), so an earlier commit proves nothing.
+        let must_ask = {
+            let state = file.inode.state();
+            state.known().in_job && state.place.is_none() && !state.uncommitted()
+        };
+        file.inode.commit().await?;
+        if must_ask {
+            file.inode.shared.cluster.query(Query::GetAttr(file.inode.id)).await?;
+        }
+        Ok(())
     }
 
     /// Closes a handle, after its last descriptor. Returns an error that no fsync has reported.

@@ -145,7 +145,8 @@ struct Transfer<'a> {
 struct Space {
     until: Instant,
     looked: Instant,
-    dirty: Option<u64>,
+    /// Dirty bytes and flushed parts at the last look.
+    seen: Option<(u64, u64)>,
 }
 
 impl<'a> Transfer<'a> {
@@ -464,20 +465,20 @@ impl<'a> Transfer<'a> {
         let now = Instant::now();
         let patience = self.shared.config.space_patience;
         let space =
-            self.space.get_or_insert(Space { until: now + patience, looked: now, dirty: None });
+            self.space.get_or_insert(Space { until: now + patience, looked: now, seen: None });
         if now >= space.until {
             return Err(ClientError::NoSpace);
         }
         tokio::time::sleep(pause).await;
-        if space.dirty.is_none() || space.looked.elapsed() >= SPACE_LOOK {
+        if space.seen.is_none() || space.looked.elapsed() >= SPACE_LOOK {
             space.looked = Instant::now();
             if let Ok(QueryReply::StatFs(s)) = self.shared.query(Query::StatFs).await {
                 // Full nodes take no new data, so a change means that flushes make progress.
-                if space.dirty.is_some_and(|before| before != s.dirty_bytes) {
+                let seen = (s.dirty_bytes, s.flushed_parts);
+                if space.seen.replace(seen).is_some_and(|before| before != seen) {
                     space.until = Instant::now() + patience;
                     self.deadline = self.deadline.max(space.until + PAUSE_MAX);
                 }
-                space.dirty = Some(s.dirty_bytes);
             }
         }
         self.deadline = self.deadline.max(space.until + PAUSE_MAX);

@@ -79,6 +79,7 @@ LONG_TESTS = {
     "partitions.test_random_cuts_lose_nothing_acked",
     "sizing.test_no_call_fails_while_the_cluster_is_resized",
     "spills.test_a_dead_node_hangs_no_reader",
+    "spills.test_a_full_node_spills_and_fails_no_write",
     "replicas.test_a_lost_device_takes_nothing_acked_along",
     "voters.test_kill9_and_pauses_of_the_leader_fail_no_call",
 }

@@ -1,5 +1,6 @@
 """Files of jobs when their data nodes are full, leave, or are lost (PROTOCOL R89 to R91)."""
 
+import contextlib
 import errno
 import os
 import random
@@ -54,6 +55,8 @@ def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
         job = begin(c, m)
         for n in range(50):
             write(job / str(n), content(n, n * 1000))
+        write(job / "sparse", b"x")
+        os.truncate(job / "sparse", 100 << 20)
         with open(m / "unlinked", "w+b", buffering=0) as unlinked:
             (m / "unlinked").unlink()
             unlinked.write(b"still open")
@@ -68,6 +71,7 @@ def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
         there = c.mount("second") / job.relative_to(m)
         for n in range(50):
             check((there / str(n)).read_bytes() == content(n, n * 1000) + b"more" * (n == 7), f"file {n}")
+        check((there / "sparse").read_bytes() == b"x".ljust(100 << 20, b"\0"), "the file with a hole")
         wait_for("only the job's objects to stay", lambda: {key.split("/")[0] for key in spilled(c)} == {"jobs"})
         c.destroy()
         for entry in c.dir.iterdir():
@@ -106,11 +110,21 @@ def test_a_dead_node_hangs_no_reader():
             time.sleep(11)
         second, third = c.mount("second"), c.mount("third")
         check(all(read(second, n) for n in range(40)), "a restart of a node and a pause of the leader lose nothing")
+        kept_open = [os.open(job / str(n), os.O_WRONLY) for n in range(40)]
         lost, began = id_of(c, node), time.monotonic()
         lose(c, node)
         gone = [n for n in range(40) if not read(third, n)]
         took = time.monotonic() - began
         check(0 < len(gone) < 40 and took < 45, f"{len(gone)} files are lost, after {took:.1f} s")
+        unsynced = []
+        for n, fd in enumerate(kept_open):
+            try:
+                os.fsync(fd)
+            except OSError:
+                unsynced.append(n)
+            with contextlib.suppress(OSError):
+                os.close(fd)
+        check(unsynced == gone, f"fsync fails for the lost files {gone}, not {unsynced}")
         wait_for("a new node in its place", lambda: healed(c, lost))
         for n in gone:
             write(job / str(n), b"new %d" % n)

@@ -92,7 +92,17 @@ impl MetaClient {
     /// A change can return `Elsewhere`. Then it was sent from shard to shard, after an inode that
     /// kept moving, and came back to one. No shard has made the change, or will under this sequence
     /// number (docs/PROTOCOL.md, R70): the caller must use another.
-    pub async fn call_in_doubt(
+    pub fn call_in_doubt<'a>(
+        &'a self,
+        request: &'a Request,
+        patience: Duration,
+    ) -> futures::future::BoxFuture<'a, Result<(Response, bool), RpcError>> {
+        // The box hides the future's type. Otherwise each crate that calls this compiles it again,
+        // and a program with a few async functions above a call exceeds rustc's recursion limit.
+        Box::pin(self.route(request, patience))
+    }
+
+    async fn route(
         &self,
         request: &Request,
         patience: Duration,

@@ -114,8 +114,18 @@ impl FlushDesk {
         f.attempts += 1;
         f.next = Instant::now() + pause;
     }
-    fn succeeded(&self, inode: InodeId) {
-        self.failures().remove(&inode);
+    /// Remembers which inodes failed.
+    pub(super) fn note(&self, results: &[(InodeId, Flushed)]) {
+        for (inode, result) in results {
+            match result {
+                Flushed::Done(_) => drop(self.failures().remove(inode)),
+                Flushed::Failed(why) => self.failed(*inode, why),
+                Flushed::Blocked(_) => {
+                    self.failed(*inode, "its key is busy, or waits for an unanswered request");
+                }
+                Flushed::Skipped => {}
+            }
+        }
     }
     /// Why an inode's last flush failed.
     pub(crate) fn why(&self, inode: InodeId) -> Option<String> {
@@ -208,16 +218,7 @@ impl Service {
             let Flushed::Blocked(blocker) = result else { continue };
             *result = self.unblock(*inode, *blocker).await;
         }
-        for (inode, result) in &results {
-            match result {
-                Flushed::Done(_) => self.flushes.succeeded(*inode),
-                Flushed::Failed(why) => self.flushes.failed(*inode, why),
-                Flushed::Blocked(_) => self
-                    .flushes
-                    .failed(*inode, "its key is busy, or waits for an unanswered request"),
-                Flushed::Skipped => {}
-            }
-        }
+        self.flushes.note(&results);
         results
     }
 

@@ -92,8 +92,10 @@ impl Service {
     pub(crate) async fn spill_own(&self, mut inodes: Vec<InodeId>) -> FsResult<u64> {
         let look = self.voter.peek(|_, r| inodes.retain(|inode| r.key_of(*inode) == Ok(None)));
         look.map_err(fs_error)?;
+        let results = self.flush_batch(inodes, true).await;
+        self.flushes.note(&results);
         let mut failed = 0;
-        for (_, result) in self.flush_batch(inodes, true).await {
+        for (_, result) in results {
             match result {
                 Flushed::Done(bytes) => {
                     self.counts.spilled_bytes.fetch_add(bytes, Ordering::Relaxed);

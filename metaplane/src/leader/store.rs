@@ -385,6 +385,12 @@ impl Service {
         let mut parts: Vec<Part> = futures::stream::iter(0..runs)
             .map(|run| self.part(plan, sealed, map, upload, RunIndex(run)))
             .buffer_unordered(PARTS_IN_FLIGHT)
+            .inspect_ok(|_| {
+                // A flush that fails again and again is no progress for writers that wait.
+                if self.flushes.why(plan.inode).is_none() {
+                    count(&self.counts.parts);
+                }
+            })
             .try_collect()
             .await?;
         parts.sort_by_key(|p| p.number);
@@ -401,12 +407,19 @@ impl Service {
     ) -> Result<Part, StoreOutcome> {
         let (start, end) = (run.start(), (run.start() + RUN_BYTES).min(plan.attr.size));
         let number = run.0 + 1;
-        if plan.attr.kind != FileKind::File || plan.attr.size == 0 {
-            let body = plan.target.clone().unwrap_or_default();
+        let dirty = sealed.extents.iter().any(|e| e.start < end && e.end > start);
+        let is_hole = !dirty && plan.view.backing.as_ref().is_none_or(|b| b.valid_bytes() <= start);
+        let own = if plan.attr.kind != FileKind::File || plan.attr.size == 0 {
+            Some(plan.target.clone().unwrap_or_default())
+        } else {
+            // On the way to zero nodes, groups without dirty data lose their node first.
+            let has_no_node = cores::primary_of_run(map, plan.inode, run).is_none();
+            (is_hole && has_no_node).then(|| vec![0; (end - start) as usize])
+        };
+        if let Some(body) = own {
             let part = self.bucket.upload_part(&plan.key, upload, number, body).await;
             return self.health.note(part).map_err(|e| StoreOutcome::Failed(e.to_string()));
         }
-        let dirty = sealed.extents.iter().any(|e| e.start < end && e.end > start);
         let mut clean = plan.view.backing.as_ref().filter(|b| !dirty && end <= b.valid_bytes());
         let mut last = StoreOutcome::Failed("not tried".into());
         for _ in 0..PART_ATTEMPTS {

@@ -2,7 +2,7 @@
 //! attributes that no HEAD has shown), S3 is asked first and the result is committed. Then the
 //! state alone gives the reply.
 
-use crate::service::{Service, fs_error};
+use crate::service::{PARTS, Service, fs_error};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::Lease;
 use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
@@ -94,11 +94,13 @@ impl Service {
             }
             Query::StatFs => match self.plain(&query).await? {
                 QueryReply::StatFs(mut s) => {
-                    if self.shard.has_others() {
-                        let mut counts = self.voter.peek(|_, r| r.counts()).map_err(fs_error)??;
-                        Box::pin(self.add_others(&mut counts)).await?;
-                        (s.inodes, s.used_bytes) = (counts.inodes, counts.used_bytes);
-                    }
+                    let mut counts = self.voter.peek(|_, r| r.counts()).map_err(fs_error)??;
+                    let others = Box::pin(self.add_others(&mut counts)).await?;
+                    (s.inodes, s.used_bytes) = (counts.inodes, counts.used_bytes);
+                    let counters = others.into_iter().flat_map(|shard| shard.counters);
+                    let parts = counters.filter(|(name, _)| name == PARTS).map(|(_, parts)| parts);
+                    s.flushed_parts =
+                        self.counts.parts.load(Ordering::Relaxed) + parts.sum::<u64>();
                     s.dirty_bytes = self.liveness.dirty_bytes();
                     Ok(QueryReply::StatFs(s))
                 }

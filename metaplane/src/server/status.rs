@@ -86,7 +86,7 @@ impl Service {
         }
         if counts.lost_files > 0 {
             warnings.push(format!(
-                "{} files lost their data with a data node: opening them fails until they are \
+                "{} files lost their data: opening them fails until they are \
                  removed or overwritten",
                 counts.lost_files
             ));
