@@ -31,13 +31,15 @@ def test_more_is_written_than_a_node_holds_long_before_it_is_due():
 @contextlib.contextmanager
 def filled(directory, leave):
     """Fills the disk with another file, except for this many bytes."""
-    space = os.statvfs(directory)
-    size = space.f_bavail * space.f_frsize - leave
     filler = Path(directory) / "filler"
-    try:
+
+    def fill():
+        space = os.statvfs(directory)
         with filler.open("wb") as f:
-            with contextlib.suppress(OSError):
-                os.posix_fallocate(f.fileno(), 0, size)
+            os.posix_fallocate(f.fileno(), 0, space.f_bavail * space.f_frsize - leave)
+    try:
+        # If the server takes a block meanwhile, the call fails and takes nothing.
+        wait_for("the disk to be full", lambda: not refused(fill))
         yield
     finally:
         filler.unlink(missing_ok=True)

@@ -75,7 +75,8 @@ impl Ctx<'_> {
             let Some(mut n) = self.read().find_inode(id)? else { continue };
             // An inode without a key is stored only to free its old key, or its node (R89).
             let wanted = match n.phase {
-                Phase::Dirty => n.has_key() || via_temporary,
+                _ if n.is_in_job() && !n.may_hold_dirty_data() => false,
+                Phase::Dirty => n.queued().is_some() || via_temporary,
                 Phase::Clean => n.nlink == 0 && via_temporary && n.view.backing.is_some(),
                 _ => false,
             };
@@ -94,7 +95,7 @@ impl Ctx<'_> {
             }
             n.phase = Phase::Sealing(Flush {
                 generation,
-                via_temporary,
+                via_temporary: via_temporary || n.is_in_job(),
                 needs_seal,
                 fence: false,
                 limit: u64::MAX,

@@ -225,7 +225,11 @@ impl Inode {
     /// The inode's place in the dirty queue.
     pub(crate) fn queued(&self) -> Option<(Time, u8)> {
         let flushing = matches!(self.phase, Phase::Sealing(_) | Phase::Flushing(_));
-        let waiting = self.nlink > 0 && self.phase == Phase::Dirty && !self.is_in_job();
+        // After its first spill, a job's file is flushed like others. A store that lands late may
+        // replace its base, and only the next flush finds that (R89).
+        let is_flushed =
+            !self.is_in_job() || self.view.backing.is_some() && self.may_hold_dirty_data();
+        let waiting = self.nlink > 0 && self.phase == Phase::Dirty && is_flushed;
         (flushing || waiting).then(|| (self.dirty_since, self.phase.stage()))
     }
 

@@ -1,9 +1,9 @@
 //! Jobs (docs/JOBS.md; PROTOCOL R86 to R91): each has a record, and a directory
 //! `.ebb/jobs/LABEL-NUMBER`.
 //!
-//! Everything from `.ebb` down is marked ([`Inode::is_in_job`]). It has no key in S3. So it isn't
-//! in the dirty queue, and no listing or dump includes it. If data nodes can't keep a file, the
-//! leader stores it at a temporary key, and that object goes with the file.
+//! Everything from `.ebb` down is marked ([`Inode::is_in_job`]). It has no key in S3. So no
+//! listing or dump includes it. If data nodes can't keep a file, the leader stores it at a
+//! temporary key. Only from then on the file enters the dirty queue. The object goes with the file.
 //!
 //! When a job ends, its directory gets the name `LABEL~NUMBER`. From then on no name can be added
 //! anywhere below it, and [`Ctx::job_step`] removes what is there. Open files stay until they are

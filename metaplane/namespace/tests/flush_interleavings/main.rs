@@ -116,8 +116,8 @@ fn at_rest_the_bucket_is_the_tree() {
     assert!(clean > 1_000, "only {clean} checks of the data that a stand-in would serve");
 }
 
-/// Files of jobs are made, moved and named like others, but no flush stores them. When their jobs
-/// have ended, nothing is left of them.
+/// Files of jobs are made, moved and named like others, but only a spill stores them. When their
+/// jobs have ended, nothing is left of them.
 #[test]
 fn nothing_of_a_job_is_flushed_or_stays_behind() {
     let (mut files, mut ended) = (0, 0);
@@ -131,7 +131,10 @@ fn nothing_of_a_job_is_flushed_or_stays_behind() {
             for job in &jobs {
                 files += r.w.tree_below(job.dir, "").len();
             }
-            let of_jobs = |key: &&String| key.starts_with(".ebb/jobs");
+            let is_spilled = |key: &str| {
+                r.spilled.iter().any(|inode| key.ends_with(&format!("{:016x}", inode.0)))
+            };
+            let of_jobs = |key: &&String| key.starts_with(".ebb/jobs") && !is_spilled(key);
             assert_eq!(r.w.bucket.objects.keys().find(of_jobs), None, "seed {seed}");
         }
         for job in r.w.read().jobs().expect("readable") {

@@ -31,6 +31,8 @@ pub(crate) struct Run {
     pub(crate) linked: usize,
     /// Probability of a step with jobs. Then other steps also use the directories of jobs.
     pub(crate) jobs: f64,
+    /// Files that were spilled before they had a name.
+    pub(crate) spilled: Vec<InodeId>,
     pub(crate) byte: u8,
     /// The node that has all groups, where that matters.
     pub(crate) node: Option<NodeId>,
@@ -75,6 +77,7 @@ impl Run {
             links: 0.0,
             linked: 0,
             jobs: 0.0,
+            spilled: Vec::new(),
             byte: 0,
             node: None,
             lost: Vec::new(),
@@ -293,6 +296,7 @@ impl Run {
             // The data must leave its node before the file has a name.
             2 if !self.foreign => {
                 let inode = self.unnamed[i].inode;
+                self.spilled.push(inode);
                 self.w.begin_flush(vec![inode], true);
             }
             3 if !self.delegated.is_empty() => {
