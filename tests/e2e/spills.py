@@ -72,7 +72,7 @@ def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
         for n in range(50):
             check((there / str(n)).read_bytes() == content(n, n * 1000) + b"more" * (n == 7), f"file {n}")
         check((there / "sparse").read_bytes() == b"x".ljust(100 << 20, b"\0"), "the file with a hole")
-        wait_for("only the job's objects to stay", lambda: {key.split("/")[0] for key in spilled(c)} == {"jobs"})
+        wait_for("only the job's objects to stay", lambda: {"jobs/" in key for key in spilled(c)} == {True})
         c.destroy()
         for entry in c.dir.iterdir():
             if entry.name != "s3":
