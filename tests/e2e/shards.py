@@ -68,6 +68,11 @@ def test_three_shards_are_one_tree():
                 os.rename(m / at / "log", m / to / "log")
                 said, at = said + line, to
                 expect(errno.ENOENT, lambda: os.stat(m / dirs[n % len(dirs) - 1] / "log"), "where it was")
+                if n < len(dirs):
+                    # The next write must claim the file's end again, in the shard that has the file now.
+                    with open(other / at / "log", "ab") as between:
+                        between.write(b"from the other mount\n")
+                    said += b"from the other mount\n"
             os.fsync(f.fileno())
             check(os.fstat(f.fileno()).st_ino == inode, "the inode is the same")
         check((other / at / "log").read_bytes() == said, "the file has all data")

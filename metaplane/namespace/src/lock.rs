@@ -188,10 +188,11 @@ impl Ctx<'_> {
         handle: Option<HandleId>,
     ) -> FsResult<OpOutcome> {
         self.read().check_end(session, inode)?;
-        if let Some(handle) = handle
-            && self.read().handle(session, handle)?.is_none_or(|h| h.inode != inode)
-        {
-            return Err(FsError::Stale);
+        if let Some(handle) = handle {
+            self.read().check_handle_here(session, handle)?;
+            if self.read().handle(session, handle)?.is_none_or(|h| h.inode != inode) {
+                return Err(FsError::Stale);
+            }
         }
         let opened = match handle {
             None => self.open(session, inode, OpenMode { write: true, truncate: false })?,
