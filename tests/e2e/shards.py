@@ -62,6 +62,7 @@ def test_three_shards_are_one_tree():
         (m / dirs[-1] / "log").touch()
         with open(m / dirs[-1] / "log", "ab", buffering=0) as f:
             inode, said, at = os.fstat(f.fileno()).st_ino, b"", dirs[-1]
+            os.lockf(f.fileno(), os.F_LOCK, 1 << 20)
             for n in range(4 * len(dirs)):
                 to = dirs[n % len(dirs)]
                 f.write(line := b"%d: from %s to %s\n" % (n, at.encode(), to.encode()) * 50)
@@ -71,6 +72,7 @@ def test_three_shards_are_one_tree():
                 if n < len(dirs):
                     # The next write must claim the file's end again, in the shard that has the file now.
                     with open(other / at / "log", "ab") as between:
+                        expect(errno.EACCES, lambda: os.lockf(between.fileno(), os.F_TEST, 1), "the lock has moved with the file")
                         between.write(b"from the other mount\n")
                     said += b"from the other mount\n"
             os.fsync(f.fileno())

@@ -65,8 +65,12 @@ impl Service {
                 Ok(QueryReply::Attr(self.attr(*inode).await?))
             }
             Query::Locked(inode, lock) => {
-                let look = self.voter.read(|_, r| r.locked(session, *inode, lock)).await;
-                Ok(QueryReply::Locked(look.map_err(fs_error)??))
+                let look = self.voter.read(|_, r| match r.attr(*inode) {
+                    // The file's locks move with it to another metadata shard.
+                    Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) => Err(e),
+                    _ => r.locked(session, *inode, lock),
+                });
+                Ok(QueryReply::Locked(look.await.map_err(fs_error)??))
             }
             Query::Closing(inode) => {
                 self.wakes.lock_waits.closing(session, *inode);
