@@ -331,6 +331,8 @@ impl Ctx<'_> {
             None => {
                 let (parent, name) = (n.parent, n.name.clone());
                 if !n.has_links() {
+                    // The inode stays while it is open, but its object is gone.
+                    n.base_lost = true;
                     n.view.lineage = Lineage(n.view.lineage.0 + 1);
                 }
                 let named = self.read().target_key(&n)?;

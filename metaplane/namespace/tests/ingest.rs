@@ -300,6 +300,36 @@ fn an_object_deleted_outside_is_gone_and_queues_nothing() {
     assert!(w.read().key_work(None, 10, true, Time(w.now)).expect("readable").is_empty());
 }
 
+/// `World` checks the state after each command, as `ebb fsck` does.
+#[test]
+fn an_open_file_whose_object_is_deleted_outside_has_no_claim_to_its_key() {
+    for (is_lent, is_renamed) in [(false, false), (true, false), (false, true), (true, true)] {
+        let mut w = World::new();
+        let s = w.session();
+        let inode = w.put_file(s, ROOT, "a", b"old");
+        w.settle_all();
+        let r = w.read().revalidation(inode).expect("readable").expect("clean");
+        let open = (!is_lent).then(|| w.open(s, inode, READ).expect("opened"));
+        if is_lent {
+            w.done(Command::Borrow(s));
+        }
+        if is_renamed {
+            w.rename(s, (ROOT, "a"), (ROOT, "b")).expect("renamed");
+        }
+        w.bucket.objects.clear();
+        let (lineage, old_etag) = (r.lineage, Some(r.etag));
+        w.done(Command::Adopt(vec![Adopt { inode, lineage, old_etag, object: None }]));
+        assert_eq!((w.attr(inode).nlink, check(&w.kv)), (0, vec![]));
+        w.expected.remove(&inode);
+        // The same bytes have the same etag.
+        w.bucket.foreign_put("a", b"old");
+        open.into_iter().for_each(|f| w.close(f).expect("closed"));
+        w.reap();
+        w.settle_all();
+        assert_eq!(w.bucket.objects["a"].body, b"old");
+    }
+}
+
 #[test]
 fn an_object_deleted_under_a_dirty_file_is_written_again() {
     let mut w = World::new();

@@ -600,7 +600,7 @@ impl Run {
         self.node = Some(node);
     }
 
-    /// Another program replaces the object of a file that is completely clean or completely dirty.
+    /// Another program replaces or deletes the object of a clean file, which may be open.
     pub(crate) fn stranger(&mut self) {
         let files: Vec<_> = self
             .w
@@ -616,6 +616,13 @@ impl Run {
             .collect();
         let Some((inode, key)) = files.choose(&mut self.rng).cloned() else { return };
         let r = self.w.read().revalidation(inode).expect("readable").expect("clean");
+        if self.w.attr(inode).nlink == 1 && self.rng.random_bool(0.2) {
+            self.w.bucket.objects.remove(&key);
+            let (lineage, old_etag) = (r.lineage, Some(r.etag));
+            self.w.done(Command::Adopt(vec![Adopt { inode, lineage, old_etag, object: None }]));
+            self.w.expected.remove(&inode);
+            return;
+        }
         let bytes = [self.bytes(), vec![9; 12]].concat();
         let etag = self.w.bucket.foreign_put(&key, &bytes[..12]);
         if self.rng.random_bool(0.3) {
