@@ -19,6 +19,7 @@ use crate::inode::{OpenInode, Remote};
 use crate::reserve::Reserve;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
+use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::op::{Delegation, Naming, Opened, RESERVED_MAX, RETURNS_MAX, Replace};
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use std::collections::{BTreeMap, HashMap};
@@ -66,8 +67,8 @@ struct Held {
 struct State {
     /// Epoch of the session to which all this belongs.
     epoch: u64,
-    /// For files outside of jobs, and in jobs.
-    reserves: [Reserve; 2],
+    /// One for each [`Purpose`].
+    reserves: [Reserve; 3],
     /// When the names that are being collected will be reported.
     gathered_at: Option<Instant>,
     held: HashMap<InodeId, Held>,
@@ -88,8 +89,8 @@ impl State {
         (self.epoch == epoch).then_some(self)
     }
 
-    fn reserve(&mut self, in_job: bool) -> &mut Reserve {
-        &mut self.reserves[usize::from(in_job)]
+    fn reserve(&mut self, purpose: Purpose) -> &mut Reserve {
+        &mut self.reserves[purpose as usize]
     }
 
     fn files(&self, which: Which<'_>) -> Vec<Arc<OpenInode>> {
@@ -248,13 +249,13 @@ impl FileSystem {
         let (_, epoch) = self.shared.cluster.session.current();
         let mut state = self.shared.unnamed.state();
         let unnamed = state.of(epoch)?;
-        let in_job = unnamed.held.get(&parent)?.attr.as_ref().is_some_and(|dir| dir.in_job);
-        if !flags.write || unnamed.reserve(in_job).is_empty() {
+        let purpose = unnamed.held.get(&parent)?.attr.as_ref().map_or(Purpose::Bucket, Purpose::of);
+        if !flags.write || unnamed.reserve(purpose).is_empty() {
             return None;
         }
         let now = crate::now();
         let directory = self.claim(unnamed, parent, name, now)?;
-        let spare = unnamed.reserve(in_job).take()?;
+        let spare = unnamed.reserve(purpose).take()?;
         let (mode, gid) = owned_in(directory.as_ref(), mode, owner);
         let attr = Attr {
             mode,
@@ -282,7 +283,7 @@ impl FileSystem {
             file
         });
         drop(state);
-        self.shared.fill_reserve(in_job);
+        self.shared.fill_reserve(purpose);
         Some(opened)
     }
 
@@ -296,10 +297,10 @@ impl FileSystem {
     /// other client can see it. If the handle is released before that, the file is removed.
     pub async fn begin_file(&self, dir: &Attr) -> Result<OpenedFile> {
         let (_, epoch) = self.shared.cluster.session.current();
-        let in_job = dir.in_job;
-        let spare = self.shared.unnamed.state().of(epoch).and_then(|u| u.reserve(in_job).take());
-        self.shared.fill_reserve(in_job);
-        let Some(spare) = spare else { return self.reserve_one(in_job).await };
+        let purpose = Purpose::of(dir);
+        let spare = self.shared.unnamed.state().of(epoch).and_then(|u| u.reserve(purpose).take());
+        self.shared.fill_reserve(purpose);
+        let Some(spare) = spare else { return self.reserve_one(purpose).await };
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
         self.opened((OpReply::Opened(Box::new(spare)), epoch), flags)
     }
@@ -369,9 +370,9 @@ impl FileSystem {
         self.release(handle).await
     }
 
-    async fn reserve_one(&self, in_job: bool) -> Result<OpenedFile> {
+    async fn reserve_one(&self, purpose: Purpose) -> Result<OpenedFile> {
         let (reply, epoch) =
-            self.shared.cluster.mutate(Op::Reserve { files: 1, in_job }, None).await?;
+            self.shared.cluster.mutate(Op::Reserve { files: 1, purpose }, None).await?;
         let made = match reply {
             OpReply::Reserved(mut files) => files.pop(),
             _ => None,
@@ -389,7 +390,7 @@ impl FileSystem {
         mode: u32,
         owner: Owner,
     ) -> Result<OpenedFile> {
-        let mut file = self.reserve_one(self.getattr(dir).await?.in_job).await?;
+        let mut file = self.reserve_one(Purpose::of(&self.getattr(dir).await?)).await?;
         let (mode, uid, gid) = (Some(mode), Some(owner.uid), Some(owner.gid));
         let set = SetAttr { mode, uid, gid, ..SetAttr::default() };
         file.attr = self.setattr(file.attr.inode, set).await?;
@@ -446,19 +447,19 @@ impl Shared {
         if wanted {
             self.recalled(parent);
         } else {
-            self.fill_reserve(attr.is_some_and(|dir| dir.in_job));
+            self.fill_reserve(attr.map_or(Purpose::Bucket, Purpose::of));
         }
     }
 
     /// Asks for more files without a name, if the reserve has few.
-    fn fill_reserve(self: &Arc<Self>, in_job: bool) {
+    fn fill_reserve(self: &Arc<Self>, purpose: Purpose) {
         let (_, epoch) = self.cluster.session.current();
-        if !self.unnamed.state().of(epoch).is_some_and(|s| s.reserve(in_job).begin_fill()) {
+        if !self.unnamed.state().of(epoch).is_some_and(|s| s.reserve(purpose).begin_fill()) {
             return;
         }
         let shared = Arc::clone(self);
         self.runtime.spawn(async move {
-            let op = Op::Reserve { files: RESERVED_MAX, in_job };
+            let op = Op::Reserve { files: RESERVED_MAX, purpose };
             let files = match shared.cluster.mutate(op, Some(epoch)).await {
                 Ok((OpReply::Reserved(files), _)) => files,
                 Ok(_) => Vec::new(),
@@ -469,7 +470,7 @@ impl Shared {
                 }
             };
             if let Some(state) = shared.unnamed.state().of(epoch) {
-                state.reserve(in_job).end_fill(files);
+                state.reserve(purpose).end_fill(files);
             }
         });
     }

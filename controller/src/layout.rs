@@ -18,8 +18,8 @@
 use crate::error::ControllerError as Error;
 use crate::tuning::Tuning;
 use crate::voters::{self, Voter, Voters};
-use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::{ClusterId, Medium};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -115,6 +115,19 @@ pub struct Endpoints {
     pub controller_pid: i32,
 }
 
+/// The name of a data node's process and directory is this prefix and a number.
+pub(crate) const fn prefix_of(medium: Medium) -> &'static str {
+    match medium {
+        Medium::Device => "node-",
+        Medium::Memory => "memory-",
+    }
+}
+
+/// The medium of the data node with this name; `None`: it is no name of a data node.
+pub fn medium_of(name: &str) -> Option<Medium> {
+    [Medium::Device, Medium::Memory].into_iter().find(|m| name.starts_with(prefix_of(*m)))
+}
+
 /// Paths inside the cluster's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
@@ -165,7 +178,9 @@ impl Layout {
 
     /// Data nodes that the disk can hold: those that are there, and new ones in its free space.
     pub fn room(&self, node_capacity_bytes: u64) -> u32 {
-        let there = std::fs::read_dir(self.nodes()).map_or(0, |nodes| nodes.count() as u64);
+        let entries = std::fs::read_dir(self.nodes()).into_iter().flatten().flatten();
+        let media = entries.filter_map(|entry| medium_of(entry.file_name().to_str()?));
+        let there = media.filter(|medium| *medium == Medium::Device).count() as u64;
         let existing = self.dir.ancestors().find(|dir| dir.exists());
         let free = existing
             .and_then(|dir| nix::sys::statvfs::statvfs(dir).ok())

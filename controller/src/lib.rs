@@ -12,6 +12,7 @@
 //! * [`tuning`]: the settings of `ebb up --config`.
 //! * [`process`]: one supervised server process.
 //! * [`local`]: the provisioner, which runs a whole cluster on this machine.
+//! * [`memory`]: the memory node of this machine.
 //! * [`voters`]: the metadata servers of this machine.
 //! * [`machines`]: data nodes on other machines, and what a program is to do for them.
 //! * [`exec`]: calls that program.
@@ -22,6 +23,7 @@ pub mod exec;
 pub mod layout;
 pub mod local;
 pub mod machines;
+pub mod memory;
 pub mod plan;
 pub mod process;
 pub mod run;

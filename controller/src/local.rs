@@ -1,11 +1,12 @@
 //! The provisioner: runs all servers of a cluster on this machine, as processes of one program.
 
 use crate::error::ControllerError as Error;
-use crate::layout::{ClusterConfig, Layout, write_atomically};
+use crate::layout::{ClusterConfig, Layout, medium_of, prefix_of, write_atomically};
+use crate::memory;
 use crate::plan::NodeProcess;
 use crate::process::{CommandSpec, Process};
 use crate::voters::{Voters, process_name};
-use ebb_dataplane_protocol::NodeId;
+use ebb_dataplane_protocol::{Medium, NodeId};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -60,6 +61,7 @@ pub struct LocalCluster<L> {
     s3: Option<Process>,
     voters: BTreeMap<u64, Process>,
     nodes: BTreeMap<String, Process>,
+    demand: memory::Demand,
 }
 
 impl<L: Launch> LocalCluster<L> {
@@ -71,11 +73,12 @@ impl<L: Launch> LocalCluster<L> {
         std::fs::create_dir_all(&dir).map_err(Error::file("create", &dir))?;
         for entry in std::fs::read_dir(&dir).map_err(Error::file("read", &dir))? {
             let name = entry.map_err(Error::file("read", &dir))?.file_name();
-            if let Some(name) = name.to_str().filter(|n| n.starts_with("node-")) {
+            if let Some(name) = name.to_str().filter(|n| medium_of(n).is_some()) {
                 nodes.insert(name.to_owned(), Process::adopt(&layout, name));
             }
         }
-        let mut cluster = Self { layout, config, launch, s3, voters: BTreeMap::new(), nodes };
+        let (voters, demand) = Default::default();
+        let mut cluster = Self { layout, config, launch, s3, voters, nodes, demand };
         cluster.find_voters();
         cluster.find_former_voters()?;
         Ok(cluster)
@@ -125,6 +128,9 @@ impl<L: Launch> LocalCluster<L> {
                 if process.check() {
                     Record::keep(&self.layout, process)?;
                     continue;
+                }
+                if medium_of(process.name()) == Some(Medium::Memory) {
+                    memory::make_directory(&self.layout.node(process.name()))?;
                 }
                 let role = Role::Data(process.name().to_owned());
                 process.ensure(
@@ -188,9 +194,10 @@ impl<L: Launch> LocalCluster<L> {
     }
 
     /// The data nodes' processes, with the node ids under which they registered.
-    pub fn node_processes(&self) -> Vec<NodeProcess> {
+    pub fn node_processes(&self, medium: Medium) -> Vec<NodeProcess> {
         self.nodes
             .values()
+            .filter(|p| medium_of(p.name()) == Some(medium))
             .map(|p| {
                 let node = Record::load(&self.layout, p.name()).map(|r| NodeId(r.node));
                 let mut former = Record::ids(&self.layout, p.name());
@@ -200,13 +207,29 @@ impl<L: Launch> LocalCluster<L> {
             .collect()
     }
 
+    /// The number of memory nodes for so many latency-sensitive jobs. The error says to people why
+    /// they get none.
+    pub fn memory_wish(&mut self, jobs: u32, now_ms: u64) -> Result<usize, String> {
+        let bytes = self.config.tuning.memory_bytes;
+        let is_running = self.nodes.keys().any(|name| medium_of(name) == Some(Medium::Memory));
+        let is_wanted = bytes > 0 && self.demand.wants_node(jobs, is_running, now_ms);
+        if is_wanted && !is_running {
+            memory::check(bytes)?;
+        }
+        Ok(usize::from(is_wanted))
+    }
+
     /// Adds a data node. The next `tend` starts it.
-    pub fn start_node(&mut self) -> Result<(), Error> {
+    pub fn start_node(&mut self, medium: Medium) -> Result<(), Error> {
+        let prefix = prefix_of(medium);
         let last =
-            self.nodes.keys().filter_map(|n| n.strip_prefix("node-")?.parse::<u32>().ok()).max();
-        let name = format!("node-{}", last.unwrap_or(0) + 1);
+            self.nodes.keys().filter_map(|n| n.strip_prefix(prefix)?.parse::<u32>().ok()).max();
+        let name = format!("{prefix}{}", last.unwrap_or(0) + 1);
         let dir = self.layout.node(&name);
-        std::fs::create_dir_all(&dir).map_err(Error::file("create", &dir))?;
+        match medium {
+            Medium::Device => std::fs::create_dir_all(&dir).map_err(Error::file("create", &dir))?,
+            Medium::Memory => memory::make_directory(&dir)?,
+        }
         self.nodes.insert(name.clone(), Process::adopt(&self.layout, &name));
         Ok(())
     }
@@ -217,7 +240,17 @@ impl<L: Launch> LocalCluster<L> {
             process.stop(&self.layout, STOP_GRACE).await;
         }
         let _ = std::fs::remove_file(Record::ids_path(&self.layout, name));
-        remove(&self.layout.node(name))
+        self.remove_store(name)
+    }
+
+    fn remove_store(&self, name: &str) -> Result<(), Error> {
+        let dir = self.layout.node(name);
+        if medium_of(name) == Some(Medium::Memory)
+            && let Some(target) = memory::directory(&dir)
+        {
+            remove(&target)?;
+        }
+        remove(&dir)
     }
 
     /// Data nodes that this machine has room for: one for each processor, and those that its disk
@@ -244,11 +277,13 @@ impl<L: Launch> LocalCluster<L> {
     /// everything.
     pub fn wipe(&self) -> Result<(), Error> {
         let voters = self.config.voters();
-        let dirs = voters.iter().map(|v| self.layout.meta(v.id)).chain([self.layout.nodes()]);
-        for dir in dirs {
+        let empty = |dir: PathBuf| {
             remove(&dir)?;
-            std::fs::create_dir(&dir).map_err(Error::file("create", &dir))?;
-        }
+            std::fs::create_dir(&dir).map_err(Error::file("create", &dir))
+        };
+        voters.iter().try_for_each(|v| empty(self.layout.meta(v.id)))?;
+        self.nodes.keys().try_for_each(|name| self.remove_store(name))?;
+        empty(self.layout.nodes())?;
         if let Some(mut voters) = Voters::load(&self.layout)? {
             voters.refound();
             voters.save(&self.layout)?;

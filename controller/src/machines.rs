@@ -170,6 +170,7 @@ impl Machines {
     /// Whether a node wants to join that the program didn't name.
     fn is_strange(&self, status: &ClusterStatus, node: NodeId) -> bool {
         status.map.node(node).is_some_and(|n| n.state == NodeState::Joining)
+            && !status.map.is_in_memory(node)
             && self.staying().all(|m| m.node(status) != Some(node))
     }
 

@@ -100,7 +100,7 @@ impl World {
             for action in self.machines.plan(&self.toy.status, self.now_ms) {
                 match action {
                     Action::Admin(call) => self.toy.carry_out(call),
-                    Action::StartNode => self.machines.start(self.now_ms),
+                    Action::StartNode(_) => self.machines.start(self.now_ms),
                     Action::StopNode(name) => self.machines.stop(&name),
                 }
             }

@@ -13,10 +13,11 @@
 //! * **Lost nodes**: the groups of a node that is cut off go to other nodes at once if S3 has all
 //!   of their data (R24). The others wait for the node, or for `ebb node abandon`. A lost node
 //!   without groups leaves the map when its process has registered with a new store.
+//! * **Memory nodes** (R92) come and go in the same steps, but are counted apart.
 //!
 //! Actions are idempotent. The planner repeats each one until the status shows its effect.
 
-use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, PgId, ShardRef};
+use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState, PgId, ShardRef};
 use ebb_metaplane_protocol::admin::CutOff;
 use ebb_metaplane_protocol::placement::{members_of, spread};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
@@ -39,14 +40,14 @@ pub struct NodeProcess {
 
 /// The nodes that run on other machines: all registered ones, except active nodes that are cut off.
 /// A cut-off node may be lost for good, and then a new machine in its place is not one too many.
-pub fn registered(status: &ClusterStatus) -> Vec<NodeProcess> {
+pub fn registered(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
     let process = |n: &NodeInfo| NodeProcess {
         name: format!("{}:{}", n.host, n.id),
         node: Some(n.id),
         former: Vec::new(),
     };
     let is_lost = |n: &NodeInfo| n.state == NodeState::Active && cut_off(status, n.id).is_some();
-    status.map.nodes.iter().filter(|n| !is_lost(n)).map(process).collect()
+    status.map.nodes.iter().filter(|n| n.medium() == medium && !is_lost(n)).map(process).collect()
 }
 
 /// A step towards the wanted cluster.
@@ -55,7 +56,7 @@ pub enum Action {
     /// Call the metadata plane.
     Admin(AdminCall),
     /// Start one more data node.
-    StartNode,
+    StartNode(Medium),
     /// Stop a data node's process for good and delete its store.
     StopNode(String),
 }
@@ -63,15 +64,29 @@ pub enum Action {
 /// The plan for nodes on other machines, whose processes nobody here starts or stops. A node that
 /// is `Gone` ends by itself.
 pub fn plan_elsewhere(status: &ClusterStatus) -> Vec<AdminCall> {
-    let calls = plan(status, &registered(status)).into_iter().filter_map(|action| match action {
-        Action::Admin(call) => Some(call),
-        Action::StartNode | Action::StopNode(_) => None,
-    });
+    let calls =
+        plan(status, &registered(status, Medium::Device)).into_iter().filter_map(|action| {
+            match action {
+                Action::Admin(call) => Some(call),
+                Action::StartNode(_) | Action::StopNode(_) => None,
+            }
+        });
     calls.collect()
 }
 
-/// Returns the next actions.
-pub fn plan(status: &ClusterStatus, processes: &[NodeProcess]) -> Vec<Action> {
+/// Returns the next actions, where operators start the memory nodes: each one is wanted.
+pub fn plan(status: &ClusterStatus, devices: &[NodeProcess]) -> Vec<Action> {
+    let memory = registered(status, Medium::Memory);
+    plan_with_memory(status, devices, &memory, memory.len())
+}
+
+/// Returns the next actions. Memory nodes are wanted only while other nodes are.
+pub fn plan_with_memory(
+    status: &ClusterStatus,
+    devices: &[NodeProcess],
+    memory: &[NodeProcess],
+    memory_wish: usize,
+) -> Vec<Action> {
     let mut actions = Vec::new();
     if status.shutting_down {
         // `ebb down` flushes without moving groups or starting nodes.
@@ -82,7 +97,14 @@ pub fn plan(status: &ClusterStatus, processes: &[NodeProcess]) -> Vec<Action> {
         actions.push(Action::Admin(AdminCall::SetDesired { nodes: status.wake_nodes }));
         return actions;
     }
-    node_set(status, processes, &mut actions);
+    let wish = status.desired_nodes as usize;
+    actions.extend(node_set(status, Medium::Device, devices, wish));
+    actions.extend(node_set(
+        status,
+        Medium::Memory,
+        memory,
+        if wish == 0 { 0 } else { memory_wish },
+    ));
     groups(status, &mut actions);
     actions
 }
@@ -99,9 +121,14 @@ pub(crate) fn alive(status: &ClusterStatus, node: NodeId) -> bool {
     age_ms(status, node).is_some_and(|age| age <= SILENT_MS_MAX) && cut_off(status, node).is_none()
 }
 
-/// Starts, activates, drains and retires nodes.
-fn node_set(status: &ClusterStatus, processes: &[NodeProcess], actions: &mut Vec<Action>) {
-    let wish = status.desired_nodes as usize;
+/// Starts, activates, drains and retires the nodes of one medium.
+fn node_set(
+    status: &ClusterStatus,
+    medium: Medium,
+    processes: &[NodeProcess],
+    wish: usize,
+) -> Vec<Action> {
+    let (status, mut actions) = (&status.only(medium), Vec::new());
     let state = |n: NodeId| status.map.node(n).map(|n| n.state);
     let set = |node, state| Action::Admin(AdminCall::SetNodeState { node, state });
 
@@ -110,6 +137,10 @@ fn node_set(status: &ClusterStatus, processes: &[NodeProcess], actions: &mut Vec
     let mut registered = 0usize;
     for p in processes {
         match p.node.map(state) {
+            // A memory node that never came up must not be started again for ever.
+            None if medium == Medium::Memory && wish == 0 && status.map.nodes.is_empty() => {
+                actions.push(Action::StopNode(p.name.clone()));
+            }
             // Not registered yet.
             None => staying += 1,
             Some(Some(NodeState::Active | NodeState::Joining)) => {
@@ -131,7 +162,7 @@ fn node_set(status: &ClusterStatus, processes: &[NodeProcess], actions: &mut Vec
         registered += 1;
     }
     for _ in staying..wish {
-        actions.push(Action::StartNode);
+        actions.push(Action::StartNode(medium));
     }
     for node in nodes_in(status, NodeState::Joining) {
         if alive(status, node) {
@@ -157,21 +188,23 @@ fn node_set(status: &ClusterStatus, processes: &[NodeProcess], actions: &mut Vec
             actions.push(Action::Admin(AdminCall::Forget { node: c.node }));
         }
     }
+    actions
 }
 
 /// Whether a cut-off node can leave the map. It has no group, and one of these holds: it was
-/// draining; its process has registered as another node, because its store was deleted; or it never
-/// became active and no process has its id (a `Gone` node was started again before its process was
-/// stopped for good).
+/// draining; it is an active memory node; its process has registered as another node, because its
+/// store was deleted; or it never became active and no process has its id (a `Gone` node was
+/// started again before its process was stopped for good).
 fn forgotten(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
     let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
     let draining = is(NodeState::Draining);
+    let memory = is(NodeState::Active) && status.map.is_in_memory(node);
     // A process that hasn't registered yet may be this node.
     let nobodys = is(NodeState::Joining)
         && processes.iter().all(|p| p.node.is_some_and(|registered| registered != node));
     let replaced = processes.iter().any(|p| p.former.contains(&node))
         && processes.iter().all(|p| p.node != Some(node));
-    status.map.groups_of(node).next().is_none() && (draining || replaced || nobodys)
+    status.map.groups_of(node).next().is_none() && (draining || memory || replaced || nobodys)
 }
 
 /// Whether a node can become `Gone`: it has no group, knows the map that says so, and has reported
@@ -210,7 +243,7 @@ fn groups(status: &ClusterStatus, actions: &mut Vec<Action>) {
             // The leader moves groups with several members. But this planner moves a group when no
             // node is to hold it, or when all its members are cut off.
             let lost = entry.members.iter().all(|m| cut_off(status, m.node).is_some());
-            if !lost && !holders.is_empty() {
+            if !lost && among_holders(pg).is_some() {
                 continue;
             }
         }

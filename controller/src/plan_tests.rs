@@ -48,12 +48,14 @@ pub(crate) struct Toy {
     pub(crate) status: ClusterStatus,
     processes: Vec<NodeProcess>,
     started: u32,
+    memory: Vec<NodeProcess>,
+    memory_wish: usize,
 }
 
 impl Toy {
     pub(crate) fn new(desired: u32) -> Self {
         let status = empty_status(desired);
-        Self { status, processes: vec![], started: 0 }
+        Self { status, processes: vec![], started: 0, memory: vec![], memory_wish: 0 }
     }
 
     fn dirt(&self, node: NodeId) -> u64 {
@@ -99,6 +101,11 @@ impl Toy {
                 self.status.map.version.0 += 1;
             }
             AdminCall::MovePg { pg, to } => {
+                let map = &self.status.map;
+                assert!(
+                    map.is_for_memory(pg) || !to.iter().any(|m| map.is_in_memory(m.node)),
+                    "R92"
+                );
                 let entry = &mut self.status.map.pgs[usize::from(pg.0)];
                 assert_ne!(entry.members, to);
                 *entry =
@@ -118,19 +125,30 @@ impl Toy {
         }
     }
 
+    fn plan(&self) -> Vec<Action> {
+        plan_with_memory(&self.status, &self.processes, &self.memory, self.memory_wish)
+    }
+
     fn turn(&mut self) {
-        for action in plan(&self.status, &self.processes) {
+        for action in self.plan() {
             match action {
-                Action::StartNode => {
+                Action::StartNode(medium) => {
                     let id = self.join(1);
-                    self.processes.push(NodeProcess {
+                    let node = self.status.map.nodes.last_mut().expect("it has joined");
+                    node.store = medium.new_store(node.store);
+                    let processes = match medium {
+                        Medium::Device => &mut self.processes,
+                        Medium::Memory => &mut self.memory,
+                    };
+                    processes.push(NodeProcess {
                         name: format!("node-{}", id.0),
                         node: Some(id),
                         former: vec![],
                     });
                 }
                 Action::StopNode(name) => {
-                    let node = self.processes.iter().find(|p| p.name == name).and_then(|p| p.node);
+                    let mut all = self.processes.iter().chain(&self.memory);
+                    let node = all.find(|p| p.name == name).and_then(|p| p.node);
                     if let Some(node) = node {
                         assert!(
                             self.status.map.groups_of(node).next().is_none(),
@@ -139,6 +157,7 @@ impl Toy {
                         assert_eq!(self.dirt(node), 0, "I8: stopped with dirty data");
                     }
                     self.processes.retain(|p| p.name != name);
+                    self.memory.retain(|p| p.name != name);
                 }
                 Action::Admin(call) => self.carry_out(call),
             }
@@ -155,12 +174,12 @@ impl Toy {
 
     fn settle(&mut self) {
         for _ in 0..100 {
-            if plan(&self.status, &self.processes).is_empty() {
+            if self.plan().is_empty() {
                 return;
             }
             self.turn();
         }
-        panic!("the planner always has another action: {:?}", plan(&self.status, &self.processes));
+        panic!("the planner always has another action: {:?}", self.plan());
     }
 
     fn held_by(&self, node: u32) -> usize {
@@ -188,6 +207,30 @@ fn out_in_zero_and_back() {
     toy.settle();
     assert_eq!(toy.processes.len(), 2);
     assert!(toy.status.map.pgs.iter().all(|pg| pg.members.len() == 1));
+}
+
+#[test]
+fn a_memory_node_takes_its_pool_and_nothing_else_whenever_the_wishes_change() {
+    // Each seed is four changes: of both wishes, with some turns after each.
+    for seed in (0..1 << 20).step_by(9_973) {
+        let mut toy = Toy::new(1);
+        let map = &mut toy.status.map;
+        map.per_pool = 4;
+        map.pgs[60..].fill(PgEntry { min_in_sync: 1, ..PgEntry::default() });
+        for dice in [0, 5, 10, 15].map(|shift| seed >> shift) {
+            (toy.status.desired_nodes, toy.memory_wish) = (dice & 3, dice as usize >> 2 & 1);
+            (0..dice >> 3 & 3).for_each(|_| toy.turn());
+        }
+        toy.settle();
+        let (map, nodes) = (&toy.status.map, toy.status.desired_nodes as usize);
+        let memory = toy.memory_wish.min(nodes);
+        assert_eq!((toy.processes.len(), toy.memory.len()), (nodes, memory), "seed {seed}");
+        for (pg, group) in map.groups() {
+            let wanted = (nodes > 0).then_some(memory > 0 && pg.0 >= 60);
+            assert_eq!(group.primary().map(|p| map.is_in_memory(p.node)), wanted, "seed {seed}");
+        }
+        assert_eq!(toy.status.misplaced() + toy.status.only(Medium::Device).misplaced(), 0);
+    }
 }
 
 #[test]
@@ -305,11 +348,11 @@ fn a_node_that_never_began_and_has_no_process_leaves_the_map() {
 fn nodes_that_others_start_count_like_those_started_here() {
     let mut toy = Toy::new(2);
     toy.settle();
-    assert_eq!(registered(&toy.status).len(), 2);
-    let plan_of = |toy: &Toy| plan(&toy.status, &registered(&toy.status));
+    assert_eq!(registered(&toy.status, Medium::Device).len(), 2);
+    let plan_of = |toy: &Toy| plan(&toy.status, &registered(&toy.status, Medium::Device));
     assert!(plan_of(&toy).is_empty(), "there are as many nodes as wanted");
     toy.status.desired_nodes = 3;
-    assert_eq!(plan_of(&toy), [Action::StartNode], "an operator has to do this");
+    assert_eq!(plan_of(&toy), [Action::StartNode(Medium::Device)], "an operator has to do this");
     toy.status.desired_nodes = 1;
     let drain = AdminCall::SetNodeState { node: NodeId(2), state: NodeState::Draining };
     assert!(plan_of(&toy).contains(&Action::Admin(drain)));

@@ -4,12 +4,12 @@ use crate::error::ControllerError as Error;
 use crate::exec::Exec;
 use crate::layout::{Endpoints, Layout, write_atomically};
 use crate::local::{Launch, LocalCluster};
-use crate::plan::{Action, plan, registered};
+use crate::plan::{Action, plan_elsewhere, plan_with_memory};
 use crate::process;
 use crate::size::Wish;
 use crate::sizer::{Basis, Sizer};
-use ebb_dataplane_protocol::MapVersion;
 use ebb_dataplane_protocol::auth::Role as PeerRole;
+use ebb_dataplane_protocol::{MapVersion, Medium};
 use ebb_metaplane_protocol::admin::Sizing;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use ebb_rpc::{Identity, MetaClient};
@@ -206,6 +206,7 @@ async fn turn<L: Launch>(
         return Ok(Done { actions: vec![Action::Admin(wish)], ..Done::default() });
     }
     if !status.shutting_down {
+        let status = status.only(Medium::Device);
         let elsewhere = status.map.nodes.iter().map(|n| n.capacity_bytes).min();
         let basis = match &exec {
             None => Basis {
@@ -228,27 +229,30 @@ async fn turn<L: Launch>(
     if let Some(exec) = exec {
         return turn_elsewhere(exec, cluster.config.meta_addresses(), meta, &status, now_ms).await;
     }
-    let elsewhere = cluster.config.tuning.nodes_elsewhere;
-    let processes = if elsewhere { registered(&status) } else { cluster.node_processes() };
-    let actions = plan(&status, &processes);
-    let starting = processes.iter().filter(|p| p.node.is_none()).count();
+    let [devices, memory] = [Medium::Device, Medium::Memory].map(|m| cluster.node_processes(m));
+    let actions = if cluster.config.tuning.nodes_elsewhere {
+        plan_elsewhere(&status).into_iter().map(Action::Admin).collect()
+    } else {
+        let wish = cluster.memory_wish(status.jobs.latency_sensitive, now_ms);
+        let warnings = Vec::from_iter(wish.clone().err());
+        if warnings != status.controller_warnings {
+            admin(meta, AdminCall::Warn(warnings)).await?;
+        }
+        plan_with_memory(&status, &devices, &memory, wish.unwrap_or(0))
+    };
+    let starting = devices.iter().chain(&memory).filter(|p| p.node.is_none()).count();
     let done = Done {
         map: status.map.version,
         under_way: status.moves.len() + starting,
         actions: actions.clone(),
     };
     for action in actions {
-        if elsewhere && matches!(action, Action::StartNode | Action::StopNode(_)) {
-            // An operator starts nodes on other machines. A node that is `Gone` gets the order to
-            // stop with its next heartbeat.
-            continue;
-        }
         tracing::info!(?action, "carrying out");
         match action {
             Action::Admin(call) => {
                 admin(meta, call).await?;
             }
-            Action::StartNode => cluster.start_node()?,
+            Action::StartNode(medium) => cluster.start_node(medium)?,
             Action::StopNode(name) => cluster.retire_node(&name).await?,
         }
     }
@@ -268,7 +272,7 @@ async fn turn_elsewhere(
     for action in &actions {
         match action {
             Action::Admin(call) => calls.push(call.clone()),
-            Action::StartNode => exec.machines.start(now_ms),
+            Action::StartNode(_) => exec.machines.start(now_ms),
             Action::StopNode(name) => exec.machines.stop(name),
         }
     }
@@ -360,7 +364,7 @@ mod tests {
     #[test]
     fn steps_follow_each_other_and_nothing_is_hammered() {
         let done = |map, under_way, actions| Done { map: MapVersion(map), under_way, actions };
-        let start = || vec![Action::StartNode];
+        let start = || vec![Action::StartNode(Medium::Device)];
         let mut pace = Pace::default();
         let mut after = |done: Done, times| {
             (0..times).for_each(|_| pace.after(done.clone()));

@@ -440,7 +440,12 @@ mod tests {
             let mut toy = Toy::new(Sizing::default());
             toy.start_ms = Some(start_ms);
             assert_eq!(toy.run(60, 0.1), 1);
-            toy.status.jobs = JobTotals { jobs: 1, peak_bytes_per_s: speed, capacity_bytes: 1 };
+            toy.status.jobs = JobTotals {
+                jobs: 1,
+                peak_bytes_per_s: speed,
+                capacity_bytes: 1,
+                ..JobTotals::default()
+            };
             assert_eq!(toy.run(5, 0.1), nodes, "starts take {start_ms} ms");
             toy.status.jobs = JobTotals::default();
             assert_eq!(toy.run(700, 0.1), 1, "the job has ended");

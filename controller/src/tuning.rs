@@ -21,6 +21,8 @@ pub struct Tuning {
     pub index_bytes: u64,
     /// Bytes of RAM of each data node for copies of blocks that are read often; 0: none.
     pub dram_bytes: u64,
+    /// Bytes of the memory node that latency-sensitive jobs get; 0: they use devices.
+    pub memory_bytes: u64,
     /// Data nodes run on other machines. `ebb up` starts none.
     pub nodes_elsewhere: bool,
     /// Program that starts and stops data nodes on other machines. Empty: operators do.
@@ -43,6 +45,7 @@ impl Default for Tuning {
             arena_bytes: 128 << 20,
             index_bytes: 144 << 20,
             dram_bytes: 32 << 20,
+            memory_bytes: 1 << 30,
             nodes_elsewhere: false,
             exec: PathBuf::new(),
             meta_shards: 1,
@@ -76,6 +79,14 @@ impl Tuning {
         within("arena_bytes", self.arena_bytes, 48 << 20, memory)?;
         within("index_bytes", self.index_bytes, 16 << 20, memory)?;
         within("dram_bytes", self.dram_bytes, 0, memory)?;
+        if self.memory_bytes > 0 {
+            within(
+                "memory_bytes",
+                self.memory_bytes,
+                u64::from(self.cores_per_node) << 26,
+                1 << 44,
+            )?;
+        }
         within("meta_shards", self.meta_shards.into(), 1, 64)?;
         if self.exec != Path::new("") && !(self.exec.is_absolute() && self.exec.is_file()) {
             let exec = self.exec.display();

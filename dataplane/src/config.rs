@@ -30,6 +30,10 @@ pub struct NodeConfig {
     /// core, in order. A new device must be blank.
     #[serde(default)]
     pub devices: Vec<PathBuf>,
+    /// `dir` is on tmpfs, so the node may hold only files of latency-sensitive jobs. Used only when
+    /// the shard files are made.
+    #[serde(default)]
+    pub memory: bool,
     /// Address to listen on.
     #[serde(default = "localhost")]
     pub listen: String,

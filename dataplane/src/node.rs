@@ -13,7 +13,7 @@ use crate::reactor_glue::{Caller, CoreError, CoreSetup, Glue, Mail};
 use crate::resolve;
 use crate::shards::{DirectoryLock, Shard, ShardError};
 use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::{CoreId, NodeId, ShardRef};
+use ebb_dataplane_protocol::{CoreId, Medium, NodeId, ShardRef};
 use ebb_ring::MailSender;
 use ebb_rpc::{Identity, MetaClient};
 use ebb_s3::{Bucket, BucketConfig};
@@ -143,7 +143,8 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     let (_lock, shards) = blocking(0, move || prepare_shards(&prepare)).await??;
     let store = match shards.iter().find_map(Shard::store_id) {
         Some(store) => store,
-        None => random()?,
+        None if config.memory => Medium::Memory.new_store(random()?),
+        None => Medium::Device.new_store(random()?),
     };
     let binding = config.clone();
     let (listeners, ports) = blocking(0, move || listen(&binding)).await??;

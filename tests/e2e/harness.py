@@ -231,6 +231,13 @@ class Cluster:
         for path in list(self.mounts):
             subprocess.run(["umount", "-l", str(path)], stderr=subprocess.DEVNULL)
         self.mounts.clear()
+        free_memory(self.dir)
+
+
+def free_memory(directory):
+    """Removes what a cluster's memory nodes have on tmpfs."""
+    for link in Path(directory).glob("nodes/memory-*"):
+        shutil.rmtree(link.resolve(), ignore_errors=True)
 
 
 @contextlib.contextmanager
@@ -306,6 +313,8 @@ class Mark:
             point = line.split()[1].replace("\\040", " ")
             if point.startswith(self.base + "/"):
                 subprocess.run(["umount", "-l", point], stderr=subprocess.DEVNULL)
+        for directory in Path(self.base).glob("*/cluster"):
+            free_memory(directory)
         shutil.rmtree(self.base, ignore_errors=True)
 
 

@@ -33,9 +33,9 @@ def dirty(c):
     return sum(core["dirty_bytes"] for node in c.status()["nodes"] for core in node["cores"])
 
 
-def begin(c, m):
+def begin(c, m, *hints):
     """Begins a job, and returns its directory below the mount."""
-    return m / c.ebb("job", "begin").stdout.strip().strip("/")
+    return m / c.ebb("job", "begin", *hints).stdout.strip().strip("/")
 
 
 def spilled(c):

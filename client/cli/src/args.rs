@@ -343,7 +343,7 @@ pub(crate) enum JobWhat {
 /// What a job will probably need. Hints limit nothing.
 #[derive(Args, Debug)]
 pub(crate) struct Hints {
-    /// The job waits for single requests
+    /// Keep the job's files in memory while there is room; a reboot loses them
     #[arg(long)]
     pub latency_sensitive: bool,
     /// Number of its workers

@@ -85,7 +85,8 @@ fn print_status(
         if s.moves.is_empty() { String::new() } else { format!(", {} moving", s.moves.len()) },
         if s.shutting_down { ", SHUTTING DOWN" } else { "" },
     ))?;
-    let others = s.map.groups().any(|(pg, _)| s.map.copies(pg).is_some());
+    let others =
+        s.map.groups().any(|(pg, _)| s.map.copies(pg).is_some() && !s.map.is_for_memory(pg));
     if s.replicas > 1 || others {
         let g = &s.groups;
         output::line(&format!(
@@ -151,7 +152,7 @@ fn print_status(
         };
         let (hits, misses) = (sum(|c| c.hits), sum(|c| c.misses));
         output::line(&format!(
-            "  node {:<3} {:<9} {}:{} {} groups, {} dirty, {} clean of {}, hit rate {}{}, heartbeat {}",
+            "  node {:<3} {:<9} {}:{} {} groups, {} dirty, {} clean of {}{}, hit rate {}{}, heartbeat {}",
             node.id,
             format!("{:?}", node.state).to_lowercase(),
             node.host,
@@ -160,6 +161,7 @@ fn print_status(
             output::bytes(sum(|c| c.dirty_bytes)),
             output::bytes(sum(|c| c.clean_bytes)),
             output::bytes(node.capacity_bytes),
+            if s.map.is_in_memory(node.id) { " in memory" } else { "" },
             if hits + misses == 0 {
                 "-".into()
             } else {
@@ -256,7 +258,8 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
         let groups = if nodes == 0 { 0 } else { s.map.groups().count() };
         let settled =
             s.map.nodes.iter().all(|n| n.state == ebb_dataplane_protocol::NodeState::Active);
-        if s.map.nodes.len() == nodes as usize && settled && held == groups && s.moves.is_empty() {
+        let devices = s.map.nodes.iter().filter(|n| !s.map.is_in_memory(n.id)).count();
+        if devices == nodes as usize && settled && held == groups && s.moves.is_empty() {
             spinner.finish_and_clear();
             let ms = started.elapsed().as_millis() as u64;
             if cli.json {

@@ -1,10 +1,11 @@
 //! Starts the servers of a local cluster: writes their configuration files and command lines.
 
 use ebb_cli::exit::CliError;
-use ebb_controller::layout::{ClusterConfig, Layout, write_atomically};
+use ebb_controller::layout::{ClusterConfig, Layout, medium_of, write_atomically};
 use ebb_controller::local::Record;
 use ebb_controller::process::CommandSpec;
 use ebb_controller::{ControllerError, Launch, Role};
+use ebb_dataplane_protocol::Medium;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -136,16 +137,22 @@ fn data_config(
     config: &ClusterConfig,
     ready: PathBuf,
 ) -> Result<String, String> {
+    let memory = medium_of(name) == Some(Medium::Memory);
     let node = ebb_dataplane::NodeConfig {
         dir: layout.node(name),
         devices: Vec::new(),
+        memory,
         listen: config.host.clone(),
         advertise: None,
         // The node keeps its earlier ports, so that clients find it again.
         ports: Record::load(layout, name).map(|r| r.ports).unwrap_or_default(),
         cores: config.tuning.cores_per_node,
         cpus: vec![],
-        capacity_bytes: config.node_capacity_bytes,
+        capacity_bytes: if memory {
+            config.tuning.memory_bytes
+        } else {
+            config.node_capacity_bytes
+        },
         arena_bytes: config.tuning.arena_bytes,
         index_bytes: config.tuning.index_bytes,
         dram_bytes: config.tuning.dram_bytes,

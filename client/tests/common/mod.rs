@@ -157,6 +157,7 @@ impl TestCluster {
                 cores: 1,
                 cpus: Vec::new(),
                 devices: Vec::new(),
+                memory: false,
                 capacity_bytes,
                 arena_bytes: 64 << 20,
                 dram_bytes: 8 << 20,

@@ -239,6 +239,8 @@ pub struct PgCount(u16);
 impl PgCount {
     /// Pools of a cluster that has several.
     pub const POOLS: u16 = 16;
+    /// The pool of latency-sensitive jobs. Memory nodes hold no other (PROTOCOL R92).
+    pub const MEMORY_POOL: u16 = Self::POOLS - 1;
     /// Most groups in a pool if there are several pools.
     pub const PER_POOL_MAX: u16 = 256;
     const POOLED: u16 = 1 << 15;
@@ -303,19 +305,25 @@ impl Copies {
     pub const REPLICAS_MAX: u8 = 5;
 
     /// The pool whose files have these copies. Each valid pair has its own pool, so that no table
-    /// is needed. `None`: `min_in_sync` is zero or above `replicas`, or `replicas` is above
-    /// [`Self::REPLICAS_MAX`].
+    /// is needed. `None`: `min_in_sync` is zero, above `replicas` or above four, or `replicas` is
+    /// above [`Self::REPLICAS_MAX`].
     pub const fn pool(self) -> Option<u16> {
         let (replicas, least) = (self.replicas as u16, self.min_in_sync as u16);
         if least == 0 || least > replicas || self.replicas > Self::REPLICAS_MAX {
             return None;
         }
-        Some(replicas * (replicas - 1) / 2 + least)
+        match replicas * (replicas - 1) / 2 + least {
+            PgCount::MEMORY_POOL => None,
+            pool => Some(pool),
+        }
     }
 
     /// The copies of a pool. `None` for pool 0, which uses the cluster's own setting
     /// (`--replicas`), and for numbers that are no pool.
     pub fn of_pool(pool: u16) -> Option<Self> {
+        if pool == PgCount::MEMORY_POOL {
+            return Some(Self { replicas: 1, min_in_sync: 1 });
+        }
         let all = (1..=Self::REPLICAS_MAX).flat_map(|replicas| {
             (1..=replicas).map(move |min_in_sync| Self { replicas, min_in_sync })
         });
@@ -389,16 +397,16 @@ mod tests {
     }
 
     #[test]
-    fn every_pool_but_the_first_stands_for_its_own_copies() {
+    fn every_pool_but_the_first_and_the_last_stands_for_its_own_copies() {
         assert_eq!(Copies::of_pool(0), None);
         let copies: Vec<_> =
-            (1..PgCount::POOLS).map(|p| Copies::of_pool(p).expect("all used")).collect();
+            (1..PgCount::MEMORY_POOL).map(|p| Copies::of_pool(p).expect("all used")).collect();
         for (i, c) in copies.iter().enumerate() {
             assert_eq!(c.pool(), Some(i as u16 + 1));
             assert!(!copies[..i].contains(c));
         }
         assert_eq!(Copies::of_pool(PgCount::POOLS), None);
-        for (replicas, min_in_sync) in [(0, 0), (2, 0), (2, 3), (6, 1), (255, 255)] {
+        for (replicas, min_in_sync) in [(0, 0), (2, 0), (2, 3), (5, 5), (6, 1), (255, 255)] {
             assert_eq!(Copies { replicas, min_in_sync }.pool(), None);
         }
     }

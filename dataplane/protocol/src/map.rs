@@ -58,6 +58,35 @@ pub struct NodeInfo {
     pub capacity_bytes: u64,
 }
 
+/// Where a node keeps its data. The identity of its store says it, so it never changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Medium {
+    /// The data survives a reboot.
+    Device,
+    /// The data is lost with a reboot. Such a node has only files of jobs (PROTOCOL R92).
+    Memory,
+}
+
+impl Medium {
+    /// The upper half of the identity of a store in memory.
+    const MARK: u128 = u64::from_be_bytes(*b"inmemory") as u128;
+
+    /// The identity of a new store, from 128 random bits.
+    pub const fn new_store(self, random: u128) -> u128 {
+        match self {
+            Self::Device => random,
+            Self::Memory => Self::MARK << 64 | random as u64 as u128,
+        }
+    }
+}
+
+impl NodeInfo {
+    /// Where the node keeps its data.
+    pub const fn medium(&self) -> Medium {
+        if self.store >> 64 == Medium::MARK { Medium::Memory } else { Medium::Device }
+    }
+}
+
 /// One core of one node.
 #[derive(
     Clone,
@@ -189,7 +218,19 @@ impl ClusterMap {
     }
     /// The copies that the group's pool asks for; `None`: the cluster's own setting applies.
     pub fn copies(&self, pg: PgId) -> Option<Copies> {
-        Copies::of_pool(pg.0.checked_div(self.per_pool)?)
+        match (pg.0.checked_div(self.per_pool)?, self.group(pg).map(|e| e.min_in_sync)) {
+            // Before wire version 21 this pool stood for five copies. Such a cluster keeps them.
+            (PgCount::MEMORY_POOL, Some(5)) => Some(Copies { replicas: 5, min_in_sync: 5 }),
+            (pool, _) => Copies::of_pool(pool),
+        }
+    }
+    /// Whether a memory node may hold the group. Other nodes may hold any group.
+    pub fn is_for_memory(&self, pg: PgId) -> bool {
+        pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_POOL) && self.replicas(pg, 0) == 1
+    }
+    /// Whether this is a memory node.
+    pub fn is_in_memory(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|n| n.medium() == Medium::Memory)
     }
     /// In-sync members that a group should have. `own`: the cluster's setting, for groups whose
     /// pool doesn't ask for another number.

@@ -4,9 +4,13 @@
 //! bytes, has reached the end of the file. A write that can't continue is an error. This module
 //! never retries a failed device operation: after a failed write or sync, the contents of the
 //! device are unknown, so the shard has to fail.
+//!
+//! Operations on a file on tmpfs are plain system calls. The ring would hand each one to a worker
+//! thread of the kernel, which takes longer than the copy itself.
 
 use std::ops::Range;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
 use nix::errno::Errno;
@@ -195,10 +199,12 @@ impl Reactor {
         Ok(())
     }
 
-    fn start_disk(&mut self, file: FileId, op: Op) -> Result<Key, Op> {
+    fn start_disk(&mut self, file: FileId, mut op: Op) -> Result<Key, Op> {
         if self.disk_in_flight >= self.cfg.disk_ops_max {
             return Err(op);
         }
+        let in_memory = self.files.get(file.0).filter(|slot| slot.file.is_in_memory);
+        let copied = in_memory.map(|slot| copy(&slot.file, &mut op));
         let key = self.start(op)?;
         self.disk_in_flight += 1;
         if self.disk_in_flight == FULL {
@@ -206,6 +212,11 @@ impl Reactor {
         }
         if let Some(slot) = self.files.get_mut(file.0) {
             slot.in_flight += 1;
+        }
+        if let Some(result) = copied {
+            self.runnable.pop_back();
+            self.complete(key, result, 0);
+            self.has_copied = true;
         }
         Ok(key)
     }
@@ -279,6 +290,22 @@ impl Reactor {
         let result = if res < 0 { Err(disk_error(DiskOp::Sync, 0, 0, res)) } else { Ok(()) };
         self.ready.push(Event::Synced { op: OpId(key), file: FileId(file), token, result });
     }
+}
+
+/// Carries out an operation on a file in memory. Returns what its completion would have: the number
+/// of bytes, or a negative errno.
+fn copy(file: &DeviceFile, op: &mut Op) -> i32 {
+    let file = file.as_file();
+    let done = match op {
+        Op::Read(read) => file.read_at(&mut read.buf[read.range.clone()], read.offset),
+        Op::Write(write) => write.segments.as_slice().iter().try_fold(0, |done, segment| {
+            file.write_all_at(segment.bytes(), write.offset + done as u64)?;
+            Ok(done + segment.bytes().len())
+        }),
+        // Memory has nothing to sync.
+        _ => Ok(0),
+    };
+    done.map_or_else(|e| -e.raw_os_error().unwrap_or(libc::EIO), |bytes| bytes as i32)
 }
 
 fn disk_error(op: DiskOp, offset: u64, len: usize, res: i32) -> DiskError {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
+use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use nix::unistd::{Whence, lseek};
 
 use crate::arena::Buf;
@@ -51,6 +52,8 @@ pub struct DeviceFile {
     path: PathBuf,
     align: DioAlign,
     is_block: bool,
+    /// The file is on tmpfs.
+    pub(crate) is_in_memory: bool,
 }
 
 /// Writes zeros to a file. It shares the file's lock with its [`DeviceFile`]: other processes can
@@ -143,7 +146,16 @@ impl DeviceFile {
         if most as usize > BLOCK {
             return Err(FileError::Alignment { path: path.to_owned(), align: most });
         }
-        Ok(DeviceFile { file: Arc::new(file), path: path.to_owned(), align, is_block })
+        // The name of a block device is on a tmpfs, too: /dev.
+        let is_in_memory =
+            !is_block && fstatfs(file.as_fd()).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC);
+        Ok(DeviceFile {
+            file: Arc::new(file),
+            path: path.to_owned(),
+            align,
+            is_block,
+            is_in_memory,
+        })
     }
 
     /// The path of the file.

@@ -81,6 +81,10 @@ pub struct Reactor {
     pub(crate) disk_full_since: Option<Instant>,
     /// An urgent device operation waits: it is submitted before sends.
     pub(crate) urgent: bool,
+    /// An operation on a file in memory has completed since the last turn.
+    pub(crate) has_copied: bool,
+    /// The last turn did not enter the kernel.
+    was_short: bool,
     pub(crate) stopping: bool,
     arena: Arena,
     waker: Waker,
@@ -120,6 +124,8 @@ impl Reactor {
             disk_in_flight: 0,
             disk_full_since: None,
             urgent: false,
+            has_copied: false,
+            was_short: false,
             stopping: false,
             arena: built.arena,
             waker,
@@ -208,6 +214,14 @@ impl Reactor {
         events: &mut Vec<Event>,
     ) -> Result<(), TurnError> {
         self.stats.turns += 1;
+        // Replies that follow from a copy share a send with those that wait. At least every second
+        // turn enters the kernel, so that copies can't keep the connections waiting.
+        self.was_short = std::mem::take(&mut self.has_copied) && !self.was_short;
+        if self.was_short {
+            self.urgent = false;
+            events.append(&mut self.ready);
+            return Ok(());
+        }
         let resume = self.resume_listeners();
         let timeout = match (timeout, resume) {
             (Some(a), Some(b)) => Some(a.min(b)),

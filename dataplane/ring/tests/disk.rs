@@ -6,12 +6,16 @@ use std::time::{Duration, Instant};
 
 use common::*;
 use ebb_ring::{
-    Buf, Class, Config, DeviceFile, Durability, Event, FileError, OpenMode, Pool, Reactor, Refusal,
-    Segment, SetupWarning, Token,
+    Buf, Class, Config, DeviceFile, Durability, Event, FileError, FileId, OpenMode, Pool, Reactor,
+    Refusal, Segment, SetupWarning, Token,
 };
 
 fn round_trip(mut reactor: Reactor) {
     let (_dir, file) = device(&mut reactor, 32 << 20);
+    round_trip_on(reactor, file);
+}
+
+fn round_trip_on(mut reactor: Reactor, file: FileId) {
     for (n, class) in Class::ALL.into_iter().enumerate() {
         let offset = (n as u64) * (8 << 20);
         let len = class.bytes();
@@ -46,6 +50,29 @@ fn what_is_written_is_read_with_registered_buffers() {
         println!("not registered on this machine: {:?}", reactor.warnings());
     }
     round_trip(reactor);
+}
+
+#[test]
+fn a_file_in_memory_works_the_same_and_keeps_no_connection_waiting() {
+    let (mut reactor, dir) = (reactor(), tempfile::tempdir_in("/dev/shm").unwrap());
+    let file = match DeviceFile::open(&dir.path().join("shard"), OpenMode::CreateNew) {
+        Err(FileError::NoDirectIo { .. }) => return println!("tmpfs has O_DIRECT from Linux 6.6"),
+        file => reactor.add_file(file.unwrap()).unwrap(),
+    };
+    let (conn, _client) = pair(&mut reactor);
+    reactor.send(conn, Token(0), b"reply".to_vec()).unwrap();
+    reactor.sync(file, Token(0)).unwrap();
+    let mut is_sent = false;
+    // Each sync starts the next one, until the reply is sent.
+    until(&mut reactor, |reactor, event| {
+        match event {
+            Event::Sent { .. } => is_sent = true,
+            _ if is_sent => return true,
+            _ => assert!(reactor.sync(file, Token(0)).is_ok()),
+        }
+        false
+    });
+    round_trip_on(reactor, file);
 }
 
 #[test]

@@ -210,6 +210,7 @@ impl World {
         let config = NodeConfig {
             dir: dir.path().join("node"),
             devices: Vec::new(),
+            memory: false,
             listen: "127.0.0.1".into(),
             advertise: None,
             ports: Vec::new(),

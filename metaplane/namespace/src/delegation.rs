@@ -15,6 +15,7 @@ use crate::limits::{HANDLES_PER_SESSION_MAX, KEY_BYTES_MAX};
 use crate::tables::Ctx;
 use ebb_dataplane_protocol::{GrantMode, InodeId, NAME_BYTES_MAX, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::op::{
     Delegation, Name, Naming, Publish, RESERVED_MAX, RETURNS_MAX, Replace,
 };
@@ -144,7 +145,7 @@ impl Ctx<'_> {
         &mut self,
         session: SessionId,
         files: u32,
-        in_job: bool,
+        purpose: Purpose,
     ) -> FsResult<OpOutcome> {
         self.read().refuse_in_shutdown()?;
         if files == 0 || files > RESERVED_MAX {
@@ -154,13 +155,14 @@ impl Ctx<'_> {
         if s.handles.saturating_add(files) > HANDLES_PER_SESSION_MAX {
             return Err(FsError::NotPermitted("too many open files in this session".into()));
         }
+        let pool = self.memory_pool_if(purpose == Purpose::JobInMemory)?;
         let mut reserved = Vec::new();
         for _ in 0..files {
-            let id = self.new_inode_id(InodeId::ROOT, FileKind::File)?;
+            let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;
             let place = (InodeId::ROOT, b"".as_slice());
             let mut n = Inode::new(id, FileKind::File, place, (0, 0, 0), self.now);
             n.nlink = 0;
-            n.set_in_job(in_job);
+            n.set_in_job(purpose != Purpose::Bucket);
             n.grant_write(0, self.now)?;
             let grant = self.read().make_grant(&n, session, GrantMode::Write)?;
             let (attr, lineage) = (n.attr(), n.view.lineage);

@@ -331,6 +331,17 @@ impl Ctx<'_> {
     /// that made it. In a cluster with one shard, a file gets its parent's value there, and
     /// directories are spread.
     pub(crate) fn new_inode_id(&mut self, parent: InodeId, kind: FileKind) -> FsResult<InodeId> {
+        let pool = self.pool_for(parent, kind)?;
+        self.new_inode_id_in(pool, parent, kind)
+    }
+
+    /// The same in a given pool.
+    pub(crate) fn new_inode_id_in(
+        &mut self,
+        pool: u16,
+        parent: InodeId,
+        kind: FileKind,
+    ) -> FsResult<InodeId> {
         let n = self.next(Counter::NextInode)?;
         let incarnation = Incarnation(self.read().counter(Counter::Incarnation)? as u16);
         if n >= InodeId::counter_end(incarnation) {
@@ -342,7 +353,6 @@ impl Ctx<'_> {
             FileKind::Directory => (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u16,
             _ => parent.shard() & 0xff,
         };
-        let pool = self.pool_for(parent, kind)?;
         Ok(InodeId::new(pool << 8 | shard, incarnation, n))
     }
 

@@ -1,4 +1,4 @@
-//! Jobs (docs/JOBS.md; PROTOCOL R86 to R91): each has a record, and a directory
+//! Jobs (docs/JOBS.md; PROTOCOL R86 to R92): each has a record, and a directory
 //! `.ebb/jobs/LABEL-NUMBER`.
 //!
 //! Everything from `.ebb` down is marked ([`Inode::is_in_job`]). It has no key in S3. So no
@@ -100,6 +100,7 @@ impl Reader<'_> {
             sum.jobs += 1;
             if !job.has_ended {
                 let JobHints { capacity_bytes, peak_bytes_per_s, .. } = job.hints;
+                sum.latency_sensitive += u32::from(job.hints.latency_sensitive);
                 sum.capacity_bytes = sum.capacity_bytes.saturating_add(capacity_bytes);
                 sum.peak_bytes_per_s = sum.peak_bytes_per_s.saturating_add(peak_bytes_per_s);
             }
@@ -178,18 +179,25 @@ impl Ctx<'_> {
                 "there are {JOBS_MAX} jobs already: `ebb job end` ends one"
             )));
         }
-        let mut dir = InodeId::ROOT;
+        let pool = self.memory_pool_if(hints.latency_sensitive)?;
+        let mut jobs = InodeId::ROOT;
         for name in [RESERVED, JOBS] {
-            dir = match self.read().entry(dir, name)? {
+            jobs = match self.read().entry(jobs, name)? {
                 Some(there) => there,
-                None => self.make(dir, name, FileKind::Directory, (0o755, 0, 0), &[])?.id,
+                None => self.make(jobs, name, FileKind::Directory, (0o755, 0, 0), &[])?.id,
             };
         }
         let number = self.next(Counter::NextJob)?;
         let name = format!("{label}-{number}");
         // The mode of /tmp: workers of any user may use the directory.
         let owner = (0o1777, 0, 0);
-        let dir = self.make(dir, name.as_bytes(), FileKind::Directory, owner, &[])?.id;
+        let dir = self.new_inode_id_in(pool, jobs, FileKind::Directory)?;
+        let mut n = Inode::new(dir, FileKind::Directory, (jobs, name.as_bytes()), owner, self.now);
+        let inherited = self.read().inherited(jobs)?;
+        self.put_xattrs(&mut n, &inherited)?;
+        n.set_in_job(true);
+        n.mark_dirty(self.now);
+        self.place(n)?;
         let (label, begun) = (label.to_owned(), self.now);
         let job = Job { label, dir, holder: session, until, begun, hints, has_ended: false };
         self.put_job(number, &job);

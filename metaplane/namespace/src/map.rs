@@ -67,9 +67,12 @@ pub(crate) fn refused<T>(why: impl Into<String>) -> FsResult<T> {
     Err(FsError::Invalid(why.into()))
 }
 
-/// Checks that the map has a core.
-pub(crate) fn known_core(map: &ClusterMap, core: ShardRef) -> FsResult<()> {
+/// Checks that the map has a core, and that the core may hold a group (R92).
+pub(crate) fn may_hold(map: &ClusterMap, core: ShardRef, pg: PgId) -> FsResult<()> {
     match map.address(core) {
+        Some(_) if map.is_in_memory(core.node) && !map.is_for_memory(pg) => {
+            refused(format!("node {} is a memory node: it can't hold group {pg}", core.node))
+        }
         Some(_) => Ok(()),
         None => refused(format!("no core {} on node {}", core.core, core.node)),
     }
@@ -196,7 +199,7 @@ impl Ctx<'_> {
     ) -> FsResult<()> {
         let mut map = self.read().map()?;
         for m in members {
-            known_core(&map, *m)?;
+            may_hold(&map, *m, pg)?;
         }
         let version = MapVersion(map.version.0 + 1);
         let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {

@@ -9,7 +9,7 @@
 
 use crate::Reader;
 use crate::counters::Counter;
-use crate::map::{known_core, refused};
+use crate::map::{may_hold, refused};
 use crate::tables::Ctx;
 use ebb_dataplane_protocol::{MapVersion, NodeId, PgEntry, PgEpoch, PgId, ShardRef};
 use ebb_metaplane_protocol::FsResult;
@@ -96,7 +96,7 @@ impl Ctx<'_> {
     }
 
     pub(crate) fn add_member(&mut self, pg: PgId, from: PgEpoch, member: ShardRef) -> FsResult<()> {
-        known_core(&self.read().map()?, member)?;
+        may_hold(&self.read().map()?, member, pg)?;
         self.change_group(pg, from, |entry, _| {
             if entry.members.is_empty() {
                 return refused(format!("group {pg} has no member"));

@@ -124,7 +124,7 @@ impl Ctx<'_> {
                 Ok(OpOutcome::Done)
             }
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
-            Op::Reserve { files, in_job } => self.reserve_files(session, *files, *in_job),
+            Op::Reserve { files, purpose } => self.reserve_files(session, *files, *purpose),
             Op::Publish(p) => self.publish(session, p),
             Op::ReturnNames { dirs } => self.return_names(session, dirs),
             Op::Lock { inode, lock, wait } => {
@@ -234,7 +234,7 @@ impl Ctx<'_> {
     }
 
     /// Saves a new inode and its entry.
-    fn place(&mut self, n: Inode) -> FsResult<()> {
+    pub(crate) fn place(&mut self, n: Inode) -> FsResult<()> {
         let (parent, is_dir, below) = (n.parent, n.is_dir(), n.name.len());
         self.put_entry(parent, &n.name, n.id);
         self.save(Loaded::created(n))?;

@@ -5,6 +5,9 @@
 //!
 //! A file stays in its pool wherever it is moved. A new directory inherits its parent's policy, and
 //! keeps it. The leader gives a pool's groups their members.
+//!
+//! Latency-sensitive jobs have a pool of their own (R92). The ids of their directories name it,
+//! too, and so pass it on.
 
 use crate::Reader;
 use crate::counters::Counter;
@@ -70,13 +73,27 @@ impl Reader<'_> {
 impl Ctx<'_> {
     /// The pool of a new inode. Makes the pool's groups if necessary.
     pub(crate) fn pool_for(&mut self, parent: InodeId, kind: FileKind) -> FsResult<u16> {
+        let inherited = self.memory_pool_if(parent.pool() == PgCount::MEMORY_POOL)?;
         if kind != FileKind::File {
-            return Ok(0);
+            return Ok(inherited);
         }
         let Some(parent) = self.read().find_inode(parent)? else { return Ok(0) };
-        let pool = self.read().policy(&parent)?.and_then(Copies::pool).unwrap_or(0);
+        let pool = match self.read().policy(&parent)?.and_then(Copies::pool) {
+            Some(pool) => pool,
+            None if parent.is_in_job() => inherited,
+            None => 0,
+        };
         self.open_pool(pool)?;
         Ok(pool)
+    }
+
+    /// The pool of latency-sensitive jobs, if it is wanted and the cluster has pools. Otherwise 0.
+    pub(crate) fn memory_pool_if(&mut self, is_wanted: bool) -> FsResult<u16> {
+        if !is_wanted || !self.read().pg_count()?.is_pooled() {
+            return Ok(0);
+        }
+        self.open_pool(PgCount::MEMORY_POOL)?;
+        Ok(PgCount::MEMORY_POOL)
     }
 
     /// Makes the groups of a pool, if they don't exist. Each begins at the primary of the

@@ -4,9 +4,10 @@ use crate::common::{READ, World, check, dump};
 use crate::shards::{self, SESSION, SHARDS, TOP};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
-use ebb_metaplane_protocol::job::{HOLD_MS_MAX, JOBS_MAX, RESERVED};
+use ebb_metaplane_protocol::job::{HOLD_MS_MAX, JOBS_MAX, Purpose, RESERVED};
 use ebb_metaplane_protocol::op::{Op, OpenMode, Replace};
 use ebb_metaplane_protocol::shards::of_name;
+use ebb_metaplane_protocol::xattr::{REPLICAS, XattrMode};
 use ebb_metaplane_protocol::{FsError, FsResult, JobHints, JobInfo, NodeCall, Time};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -15,6 +16,24 @@ pub(crate) fn begin(w: &mut World, s: SessionId, label: &str, hold_ms: u64) -> F
     let hints = JobHints { capacity_bytes: 10, peak_bytes_per_s: 3, ..JobHints::default() };
     match w.op(s, Op::BeginJob { label: label.into(), hints, hold_ms })? {
         OpOutcome::Job(job) => Ok(job),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Begins a latency-sensitive job. Returns its directory.
+pub(crate) fn begin_in_memory(w: &mut World, s: SessionId) -> InodeId {
+    let hints = JobHints { latency_sensitive: true, ..JobHints::default() };
+    match w.op(s, Op::BeginJob { label: "fast".into(), hints, hold_ms: HOLD_MS_MAX }) {
+        Ok(OpOutcome::Job(job)) => job.dir,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn register(w: &mut World, store: u128) -> ShardRef {
+    let (host, ports) = ("h".into(), vec![1]);
+    let call = NodeCall::Register { store, host, ports, capacity_bytes: 1 << 30, boot: 1 };
+    match w.apply(Command::RegisterNode(call)) {
+        CommandReply::Node(Ok(node)) => ShardRef { node, core: CoreId(0) },
         other => panic!("{other:?}"),
     }
 }
@@ -127,10 +146,12 @@ fn no_name_crosses_the_border_of_a_job_and_only_look_ups_find_it() {
     w.link(s, f.inode, one, "made first").expect("named");
     w.close(f).expect("closed");
     // But not outside, if it was made for a job.
-    let mut f = w.reserve_for(s, 1, true).expect("made").remove(0);
-    assert_eq!(w.link(s, f.inode, d, "x"), Err(FsError::CrossDevice));
-    assert_eq!(w.add(&mut f, d, "x", Replace::Any), Err(FsError::CrossDevice));
-    w.close(f).expect("closed");
+    for purpose in [Purpose::Job, Purpose::JobInMemory] {
+        let mut f = w.reserve_for(s, 1, purpose).expect("made").remove(0);
+        assert_eq!(w.link(s, f.inode, d, "x"), Err(FsError::CrossDevice));
+        assert_eq!(w.add(&mut f, d, "x", Replace::Any), Err(FsError::CrossDevice));
+        w.close(f).expect("closed");
+    }
 
     let top = w.lookup(ROOT, ".ebb").expect("a look-up finds it").inode;
     let all = w.lookup(top, "jobs").expect("there").inode;
@@ -204,16 +225,7 @@ fn an_ended_job_takes_no_new_name_and_goes_in_bounded_steps() {
 fn what_only_a_lost_node_had_of_a_job_is_lost_and_goes_with_the_job() {
     let mut w = World::new();
     let s = w.session();
-    let store = NodeCall::Register {
-        store: 1,
-        host: "h".into(),
-        ports: vec![1],
-        capacity_bytes: 1 << 30,
-        boot: 1,
-    };
-    let CommandReply::Node(Ok(node)) = w.apply(Command::RegisterNode(store)) else {
-        panic!("refused")
-    };
+    let node = register(&mut w, 1).node;
     for pg in (0..64).map(PgId) {
         let members = vec![ShardRef { node, core: CoreId(0) }];
         w.done(Command::SetPg { pg, from: PgEpoch(0), members });
@@ -235,6 +247,30 @@ fn what_only_a_lost_node_had_of_a_job_is_lost_and_goes_with_the_job() {
     step_jobs(&mut w, 9);
     w.settle_all();
     assert_eq!(w.read().counts().expect("readable").inodes, 3, "the root, .ebb and .ebb/jobs");
+}
+
+#[test]
+fn a_memory_node_gets_only_files_of_latency_sensitive_jobs() {
+    let mut w = World::new();
+    let s = w.session();
+    let [device, memory] =
+        [Medium::Device, Medium::Memory].map(|m| register(&mut w, m.new_store(1)));
+    let (fast, plain) = (begin_in_memory(&mut w, s), begin(&mut w, s, "a", 0).expect("begun").dir);
+    let [below, copied] = ["below", "copied"].map(|name| w.mkdir(s, fast, name).expect("made"));
+    let (name, value) = (REPLICAS.to_vec(), Some(b"2".to_vec()));
+    w.op(s, Op::SetXattr { inode: copied, name, value, how: XattrMode::Any }).expect("set");
+    assert_eq!(Purpose::of(&w.attr(below)), Purpose::JobInMemory);
+    for (dir, may) in [(fast, true), (below, true), (copied, false), (plain, false), (ROOT, false)]
+    {
+        let pg = PgId::of(w.put_file(s, dir, "f", b"bytes"), RunIndex(0), PgCount::new(64));
+        let epoch = |w: &World| w.read().map().expect("readable").group(pg).expect("open").epoch;
+        w.done(Command::SetPg { pg, from: epoch(&w), members: vec![device] });
+        let added = w.apply(Command::AddMember { pg, from: epoch(&w), member: memory });
+        let moved = w.apply(Command::SetPg { pg, from: epoch(&w), members: vec![memory] });
+        for reply in [added, moved] {
+            assert_eq!(!matches!(reply, CommandReply::Refused(_)), may, "{dir}: {reply:?}");
+        }
+    }
 }
 
 /// With several metadata shards, one has all jobs. No rename between shards crosses their border.

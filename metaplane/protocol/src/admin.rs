@@ -8,7 +8,7 @@ use crate::placement::{members_of, spread};
 use crate::xattr::Limits;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{
-    ClusterMap, InodeId, NodeId, NodeInfo, NodeState, PgEntry, PgId, ShardRef,
+    ClusterMap, InodeId, Medium, NodeId, NodeInfo, NodeState, PgEntry, PgId, ShardRef,
 };
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -317,7 +317,19 @@ impl ClusterStatus {
         let away = |(pg, entry): &(PgId, &PgEntry)| {
             !entry.syncing.is_empty() || entry.members != wanted(*pg)
         };
-        self.map.groups().filter(|g| !g.1.members.is_empty()).filter(away).count()
+        let is_held = |entry: &PgEntry| entry.primary().and_then(|p| self.map.address(p)).is_some();
+        self.map.groups().filter(|g| is_held(g.1)).filter(away).count()
+    }
+
+    /// The status with only the nodes of one medium. All groups stay as they are.
+    #[must_use]
+    pub fn only(&self, medium: Medium) -> Self {
+        let stays = |node| self.map.is_in_memory(node) == (medium == Medium::Memory);
+        let mut part = self.clone();
+        part.map.nodes.retain(|n| stays(n.id));
+        part.nodes.retain(|n| stays(n.node));
+        part.cut_off.retain(|c| stays(c.node));
+        part
     }
 }
 

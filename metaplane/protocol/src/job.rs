@@ -1,7 +1,7 @@
 //! Jobs: directories that live as long as somebody holds them (docs/JOBS.md).
 
-use crate::attr::Time;
-use ebb_dataplane_protocol::InodeId;
+use crate::attr::{Attr, Time};
+use ebb_dataplane_protocol::{InodeId, PgCount};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The reserved name in the root. Look-ups find it, and listings don't show it.
@@ -18,12 +18,35 @@ pub const LABEL_BYTES_MAX: usize = 64;
 /// Maximum time for which a job lives without its holder, in ms: 30 days.
 pub const HOLD_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 
+/// What a file without a name is made for. The rules of jobs hold for it before it has a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Purpose {
+    /// A directory outside of jobs.
+    Bucket,
+    /// A directory of a job.
+    Job,
+    /// A directory of a latency-sensitive job (PROTOCOL R92).
+    JobInMemory,
+}
+
+impl Purpose {
+    /// The purpose of new files in a directory.
+    pub fn of(dir: &Attr) -> Self {
+        match (dir.in_job, dir.inode.pool()) {
+            (false, _) => Self::Bucket,
+            (true, PgCount::MEMORY_POOL) => Self::JobInMemory,
+            (true, _) => Self::Job,
+        }
+    }
+}
+
 /// What a job will probably need; 0: not known. Hints promise nothing and limit nothing.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct JobHints {
-    /// The job waits for single requests, not for many at a time.
+    /// The job waits for single requests, not for many at a time. Its files have one copy, in the
+    /// memory of a data node if there is room. They are lost if that node's machine reboots.
     pub latency_sensitive: bool,
     /// Number of its workers.
     pub concurrency: u32,
@@ -73,6 +96,8 @@ impl JobInfo {
 pub struct JobTotals {
     /// Number of jobs, including those whose files are being removed.
     pub jobs: u32,
+    /// Number of live jobs with [`JobHints::latency_sensitive`].
+    pub latency_sensitive: u32,
     /// Sum of [`JobHints::capacity_bytes`] of the live jobs.
     pub capacity_bytes: u64,
     /// Sum of [`JobHints::peak_bytes_per_s`] of the live jobs.

@@ -1,7 +1,7 @@
 //! Operations of a client that change the namespace. Each is one log entry, atomic, exactly once.
 
 use crate::attr::{Attr, FileKind, SetAttr, Time};
-use crate::job::{JobHints, JobInfo};
+use crate::job::{JobHints, JobInfo, Purpose};
 use crate::lock::Lock;
 use crate::xattr::XattrMode;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Lineage, SignedGrant};
@@ -152,8 +152,8 @@ pub enum Op {
     Reserve {
         /// How many.
         files: u32,
-        /// The files are for a job. The rules of jobs hold for them before they have a name.
-        in_job: bool,
+        /// What the files are for.
+        purpose: Purpose,
     },
     /// Names a reserved file, and commits what was written. Reply [`OpReply::Published`].
     Publish(Publish),

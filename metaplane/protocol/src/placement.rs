@@ -5,6 +5,7 @@
 //!   nodes.
 //! * Groups with several copies: [`members_of`] uses weighted rendezvous hashing. Its result
 //!   doesn't depend on the present members, which change many times during one move.
+//! * Memory nodes get the groups of latency-sensitive jobs, and no others (PROTOCOL R92).
 //!
 //! In this crate because two others use it: the controller plans the primaries, and the leader the
 //! members. The state machine doesn't use it, because scores are floating-point numbers.
@@ -13,7 +14,7 @@
 //! Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998), in the weighted form of
 //! Schindelhauer and Schomaker (2005).
 
-use ebb_dataplane_protocol::{ClusterMap, CoreId, NodeInfo, PgId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, Medium, NodeInfo, PgId, ShardRef};
 use std::collections::BTreeMap;
 
 /// The core that should have each group with one copy. Empty without nodes.
@@ -23,9 +24,12 @@ use std::collections::BTreeMap;
 pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, ShardRef> {
     let per_pool = usize::from(map.pg_count().per_pool().max(1));
     let groups: Vec<_> = map.groups().map(|(pg, entry)| (pg, entry.primary())).collect();
-    let shares = shares(per_pool, nodes);
+    let (memory, devices): (Vec<&NodeInfo>, Vec<_>) =
+        nodes.iter().partition(|node| node.medium() == Medium::Memory);
     let mut placed = BTreeMap::new();
     for pool in groups.chunks(per_pool) {
+        let is_in_memory = !memory.is_empty() && map.is_for_memory(pool[0].0);
+        let shares = shares(per_pool, if is_in_memory { &memory } else { &devices });
         let (mut room, mut surplus) = (shares.clone(), Vec::new());
         for &(pg, now) in pool {
             match now.and_then(|core| Some((core, room.get_mut(&core)?))) {
@@ -104,7 +108,7 @@ fn primary_of(pg: PgId, nodes: &[&NodeInfo]) -> Option<ShardRef> {
 /// The best `count` cores for a group, each on another node. The first should be its primary.
 pub fn members_of(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<ShardRef> {
     let mut best: Vec<(f64, ShardRef)> = Vec::with_capacity(nodes.len());
-    for node in nodes {
+    for node in nodes.iter().filter(|node| node.medium() == Medium::Device) {
         let Some(shard) = primary_of(pg, &[node]) else { continue };
         let weight = node.capacity_bytes.max(1) as f64 / node.ports.len().max(1) as f64;
         best.push((score(pg, shard, weight), shard));

@@ -52,7 +52,8 @@ pub fn copies_text(copies: Copies) -> String {
 /// The copies that a directory's attributes set for files made there.
 pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == REPLICAS)?;
-    copies_of_text(value)
+    // A bucket may have `5/5` from an earlier version, which allowed it.
+    copies_of_text(if value == b"5/5" { b"5/4" } else { value })
 }
 
 /// On a directory: the maximum number of bytes and names below it. `10GiB`, `10GiB/100000`,
@@ -170,7 +171,7 @@ pub fn change(
     let at = xattrs.binary_search_by(|(n, _)| n.as_slice().cmp(name));
     if name == REPLICAS && value.is_some_and(|v| copies_of_text(v).is_none()) {
         return Err(FsError::Invalid(
-            "user.ebb.replicas is a number of copies, 1 to 5, or with those that writes need: 3/2"
+            "user.ebb.replicas is a number of copies, 1 to 5, or with the 1 to 4 that writes need: 3/2"
                 .into(),
         ));
     }
@@ -457,13 +458,13 @@ mod tests {
 
     #[test]
     fn copies_are_asked_for_in_a_few_characters() {
-        for pool in 1..16 {
+        for pool in 1..15 {
             let copies = Copies::of_pool(pool).expect("a pool");
             assert_eq!(copies_of_text(copies_text(copies).as_bytes()), Some(copies));
         }
         assert_eq!(copies_of_text(b"3/1"), copies_of_text(b"3"));
         let mut xattrs = Xattrs::new();
-        for bad in ["", "0", "6", "3/", "3/0", "3/4", "33", "3/22", " 3", "-1", "three"] {
+        for bad in ["", "0", "6", "3/", "3/0", "3/4", "5/5", "33", "3/22", " 3", "-1", "three"] {
             let refused = set(&mut xattrs, REPLICAS, bad.as_bytes()).expect_err(bad);
             assert_eq!(refused.errno(), 22, "{bad}");
         }

@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 /// A core spills from this pressure on. Automatic sizing adds nodes at 800, and writes of jobs wait
 /// at 900 (R90).
 const FULL_PERMILLE: u16 = 850;
+/// From this pressure of a memory node on, new files go to devices. The rest is for files that grow.
+const MEMORY_SHORT_PERMILLE: u16 = 500;
 /// A spill lowers the pressure to this.
 const RELIEVED_PERMILLE: u16 = 700;
 /// Most bytes that one core spills before the leader looks at all cores again.
@@ -43,7 +45,8 @@ impl Service {
             }
             let is_new = full_since.get_or_insert_with(Instant::now).elapsed() < GRACE
                 && spilled.is_none_or(|at| at.elapsed() >= LATELY);
-            if is_new && self.sizes_itself() {
+            // Automatic sizing adds no memory nodes.
+            if is_new && self.sizes_itself() && !self.is_any_in_memory(&full) {
                 continue;
             }
             let results = join_all(full.iter().map(|(core, stats)| self.relieve(*core, stats)));
@@ -52,6 +55,16 @@ impl Service {
             }
             spilled = Some(Instant::now());
         }
+    }
+
+    /// Whether new files of latency-sensitive jobs should go to devices.
+    pub(crate) fn is_memory_short(&self) -> bool {
+        let pressed = self.liveness.cores_above(MEMORY_SHORT_PERMILLE, None);
+        !pressed.is_empty() && self.is_any_in_memory(&pressed)
+    }
+
+    fn is_any_in_memory(&self, cores: &[(ShardRef, CoreStats)]) -> bool {
+        self.map().is_ok_and(|map| cores.iter().any(|(core, _)| map.is_in_memory(core.node)))
     }
 
     fn sizes_itself(&self) -> bool {

@@ -7,6 +7,7 @@ use super::names::Adding;
 use crate::service::{Service, fs_error};
 use ebb_dataplane_protocol::{Grant, HandleId, InodeId, Sequence, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
+use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lease::Told;
 use ebb_metaplane_protocol::lock::{Lock, LockMode};
 use ebb_metaplane_protocol::op::{Naming, Publish, Published};
@@ -69,6 +70,11 @@ impl Service {
         | Op::Publish(Publish { how: Naming::Added { delegate, .. }, .. }) = &mut op
         {
             *delegate &= adding.as_ref().is_some_and(Adding::is_owners) && !self.shard.has_others();
+        }
+        if let Op::Reserve { purpose: purpose @ Purpose::JobInMemory, .. } = &mut op
+            && self.is_memory_short()
+        {
+            *purpose = Purpose::Job;
         }
         let mut admitted = false;
         let begun = Instant::now();

@@ -32,6 +32,7 @@ impl Nodes {
             let config = ebb_dataplane::NodeConfig {
                 dir: world.dir.path().join(format!("node{n}")),
                 devices: Vec::new(),
+                memory: false,
                 listen: "127.0.0.1".to_owned(),
                 advertise: None,
                 ports: Vec::new(),

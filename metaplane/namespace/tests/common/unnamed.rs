@@ -4,6 +4,7 @@ use super::{OpenFile, WRITE, World};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::op::{CommitWrite, Delegation, Naming, Op, Publish, Replace};
 use ebb_metaplane_protocol::{Attr, FsResult};
 
@@ -35,15 +36,15 @@ impl World {
         }
     }
     pub fn reserve(&mut self, s: SessionId, files: u32) -> FsResult<Vec<OpenFile>> {
-        self.reserve_for(s, files, false)
+        self.reserve_for(s, files, Purpose::Bucket)
     }
     pub fn reserve_for(
         &mut self,
         s: SessionId,
         files: u32,
-        in_job: bool,
+        purpose: Purpose,
     ) -> FsResult<Vec<OpenFile>> {
-        match self.op(s, Op::Reserve { files, in_job })? {
+        match self.op(s, Op::Reserve { files, purpose })? {
             OpOutcome::Reserved(made) => Ok(made
                 .into_iter()
                 .map(|(attr, handle, grant)| {

@@ -485,7 +485,7 @@ impl Run {
         let r = self.w.read();
         for (inode, want) in &self.w.expected {
             let Ok(grant) = r.grant_view(*inode) else { continue };
-            let pg = PgId::of(*inode, RunIndex(0), 64);
+            let pg = PgId::of(*inode, RunIndex(0), PgCount::new(64));
             let held = r.held_in(pg, u64::MAX, None, usize::MAX).expect("readable");
             let may = grant.alloc_limit > 0 && grant.generation > grant.view.clean_generation;
             assert_eq!(held.contains(inode), may, "{inode}: the table is wrong");

@@ -42,6 +42,9 @@ fn a_spilled_file_is_complete_or_lost_and_its_object_goes_with_its_job() {
         let mut r = Run::new(seed, false);
         r.register(1);
         r.jobs = 0.03;
+        if seed.is_multiple_of(10) {
+            crate::jobs::begin_in_memory(&mut r.w, r.sessions[0]);
+        }
         for _ in 0..100 {
             r.steps(5);
             let Some((file, path)) = files(&r.w).choose(&mut r.rng).cloned() else { continue };

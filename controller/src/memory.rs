@@ -1,0 +1,88 @@
+//! The memory node of this machine (docs/JOBS.md): when it is wanted, and its directory.
+//!
+//! The node's directory in the cluster is a symbolic link to one on tmpfs. So its data survives a
+//! restart of its process, but no reboot. The planner starts and stops the node.
+
+use crate::error::ControllerError as Error;
+use nix::libc::{O_DIRECT, O_TMPFILE};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+const TMPFS: &str = "/dev/shm";
+/// The node stays for this time after the last job that wanted it, for the next one.
+const LINGER_MS: u64 = 60_000;
+
+/// Remembers when a job last wanted the memory node.
+#[derive(Debug, Default)]
+pub struct Demand {
+    until_ms: u64,
+}
+
+impl Demand {
+    /// Whether the node should run. `jobs`: the number of latency-sensitive jobs.
+    pub fn wants_node(&mut self, jobs: u32, is_running: bool, now_ms: u64) -> bool {
+        if jobs > 0 {
+            self.until_ms = now_ms + LINGER_MS;
+        }
+        jobs > 0 || (is_running && now_ms < self.until_ms)
+    }
+}
+
+/// Checks that this machine can have a node of `bytes`. The error is a warning for people.
+pub fn check(bytes: u64) -> Result<(), String> {
+    let refused = |why: String| Err(format!("latency-sensitive jobs use devices, because {why}"));
+    if let Err(e) =
+        std::fs::File::options().write(true).custom_flags(O_DIRECT | O_TMPFILE).open(TMPFS)
+    {
+        return refused(format!("{TMPFS} takes no file with O_DIRECT, which needs Linux 6.6: {e}"));
+    }
+    let free = nix::sys::statvfs::statvfs(TMPFS)
+        .map_or(0, |fs| fs.blocks_available() * fs.fragment_size());
+    if free < bytes {
+        let mib = bytes >> 20;
+        return refused(format!(
+            "{TMPFS} has no room for {mib} MiB: make it larger, or `memory_bytes` smaller"
+        ));
+    }
+    Ok(())
+}
+
+/// The directory that `link` leads to. After a reboot another user may have made one of that name.
+pub(crate) fn directory(link: &Path) -> Option<PathBuf> {
+    let target = link.read_link().ok()?;
+    let found = target.symlink_metadata().ok()?;
+    (found.is_dir() && found.uid() == nix::unistd::geteuid().as_raw()).then_some(target)
+}
+
+/// Makes `link` lead to a private directory on tmpfs, unless it does already.
+pub(crate) fn make_directory(link: &Path) -> Result<(), Error> {
+    if directory(link).is_some() {
+        return Ok(());
+    }
+    let random = getrandom::u64().map_err(|e| Error::file("create", link)(e.into()))?;
+    let target = Path::new(TMPFS).join(format!("ebb-{random:016x}"));
+    // The link comes first: a crash in between must not leave a directory that nothing leads to.
+    let _ = std::fs::remove_file(link);
+    std::os::unix::fs::symlink(&target, link).map_err(Error::file("create", link))?;
+    std::fs::DirBuilder::new().mode(0o700).create(&target).map_err(Error::file("create", &target))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_node_comes_with_a_job_and_waits_a_minute_for_the_next() {
+        let mut demand = Demand::default();
+        assert!(!demand.wants_node(0, false, 0));
+        assert!(demand.wants_node(1, false, 5));
+        assert!(!demand.wants_node(0, false, 6), "no node starts for a job that has ended");
+        assert!(demand.wants_node(0, true, LINGER_MS + 4));
+        assert!(!demand.wants_node(0, true, LINGER_MS + 5));
+    }
+
+    #[test]
+    fn too_little_memory_is_a_warning() {
+        assert!(check(u64::MAX).is_err_and(|why| why.contains(TMPFS)));
+    }
+}

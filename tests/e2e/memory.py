@@ -1,0 +1,95 @@
+"""Latency-sensitive jobs and their memory node (PROTOCOL R92)."""
+
+import errno
+import shutil
+
+from harness import check, cluster, wait_for
+from jobs import begin, spilled
+from lost_nodes import write
+from spills import content, write_all
+
+SIZE = 128 << 20
+
+
+def in_memory(c):
+    """The core of the memory node, if that has all its groups."""
+    status = c.status()
+    holders = {member["node"] for group in status["map"]["pgs"][-64:] for member in group["members"] + group["syncing"]}
+    memory = {node["id"] for node in status["map"]["nodes"] if node["capacity_bytes"] <= SIZE}
+    cores = [core for node in status["nodes"] if node["node"] in memory for core in node["cores"]]
+    return cores[0] if holders == memory and len(cores) == 1 else {}
+
+
+def directory(c):
+    link, = (c.dir / "nodes").glob("memory-*")
+    return link.name, link.resolve()
+
+
+def read_all(c, mount, job, sizes):
+    there = c.mount(mount) / ".ebb/jobs" / job.name
+    for n, size in enumerate(sizes):
+        check((there / str(n)).read_bytes() == content(n, size), f"{mount}: file {n}")
+
+
+def test_files_in_memory_survive_a_kill_and_a_scale_in_to_zero():
+    """The node comes with the job, while the job writes. `ebb down` frees its memory."""
+    with cluster(nodes=1, meta_shards=2, memory_bytes=SIZE) as c:
+        job, sizes = begin(c, c.mount(), "--latency-sensitive"), [100_000] * 40
+        write_all(job, sizes)
+        wait_for("the files to be in memory", lambda: in_memory(c).get("dirty_bytes", 0) >= sum(sizes))
+        name, first = directory(c)
+        c.kill9(name)
+        read_all(c, "killed", job, sizes)
+        check(not spilled(c), "nothing went to S3")
+        c.ebb("scale", 0, "--wait")
+        wait_for("the memory to be free", lambda: not first.exists())
+        read_all(c, "woken", job, sizes)
+        wait_for("a new memory node", lambda: in_memory(c))
+        _, second = directory(c)
+        c.down("--end-jobs")
+        check(not second.exists(), "the memory is free after `ebb down`")
+
+
+def test_lost_memory_takes_only_files_of_its_jobs_along():
+    """As in a reboot. Files that came when the memory was half full are on the device."""
+    with cluster(nodes=1, memory_bytes=SIZE) as c:
+        m = c.mount()
+        fast, plain = begin(c, m, "--latency-sensitive"), begin(c, m)
+        room = wait_for("a memory node", lambda: in_memory(c).get("capacity_bytes"))
+        write(m / "checkpoint", b"dirty")
+        write_all(plain, [1000] * 20)
+        write(fast / "large", bytes(room * 6 // 10))
+        wait_for("the leader to know", lambda: in_memory(c).get("pressure_permille", 0) >= 500)
+        late = c.mount("late") / fast.relative_to(m) / "late"
+        late.mkdir()
+        write_all(late, [1000] * 60)
+        name, memory = directory(c)
+        shutil.rmtree(memory)
+        c.kill9(name)
+        other = c.mount("other")
+
+        def read(path):
+            try:
+                return (other / fast.relative_to(m) / path).read_bytes()
+            except OSError as e:
+                check(e.errno in (errno.EIO, errno.ESTALE), f"{path}: {e}")
+                return None
+
+        check((other / "checkpoint").read_bytes() == b"dirty", "an ordinary file")
+        read_all(c, "plain", plain, [1000] * 20)
+        check(read("large") is None, "the file in memory is lost")
+        found = [read(f"late/{n}") for n in range(60)]
+        check(any(found) and all(data in (None, content(n, 1000)) for n, data in enumerate(found)), "later files are on the device")
+        wait_for("a new memory node, and no other", lambda: in_memory(c))
+        write(fast / "large", b"again")
+        check(read("large") == b"again", "the job goes on")
+        return f"{sum(map(bool, found))} of 60 later files were on the device"
+
+
+def test_a_job_uses_devices_if_the_machine_lacks_the_memory():
+    """`ebb status` says why."""
+    with cluster(nodes=1, memory_bytes=1 << 43) as c:
+        job = begin(c, c.mount(), "--latency-sensitive")
+        write_all(job, [1000] * 5)
+        read_all(c, "other", job, [1000] * 5)
+        wait_for("the warning", lambda: any("memory_bytes" in warning for warning in c.status()["warnings"]))
