@@ -145,7 +145,7 @@ struct Transfer<'a> {
 struct Space {
     until: Instant,
     looked: Instant,
-    /// Dirty bytes and flushed parts at the last look.
+    /// Dirty bytes and upload steps at the last look.
     seen: Option<(u64, u64)>,
 }
 
@@ -474,7 +474,7 @@ impl<'a> Transfer<'a> {
             space.looked = Instant::now();
             if let Ok(QueryReply::StatFs(s)) = self.shared.query(Query::StatFs).await {
                 // Full nodes take no new data, so a change means that flushes make progress.
-                let seen = (s.dirty_bytes, s.flushed_parts);
+                let seen = (s.dirty_bytes, s.upload_steps);
                 if space.seen.replace(seen).is_some_and(|before| before != seen) {
                     space.until = Instant::now() + patience;
                     self.deadline = self.deadline.max(space.until + PAUSE_MAX);

@@ -23,8 +23,8 @@ use tokio::sync::{Notify, Semaphore};
 /// Most HEAD requests in flight for listings and look-ups.
 pub(crate) const HEADS_MAX: usize = 32;
 
-/// The name of [`Counts::parts`].
-pub(crate) const PARTS: &str = "flushed_parts";
+/// The name of [`Counts::upload_steps`].
+pub(crate) const UPLOAD_STEPS: &str = "upload_steps";
 
 /// Counters of this process.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub(crate) struct Counts {
     pub(crate) adopted: AtomicU64,
     pub(crate) flushed: AtomicU64,
     pub(crate) flushed_bytes: AtomicU64,
-    pub(crate) parts: AtomicU64,
+    pub(crate) upload_steps: AtomicU64,
     pub(crate) spilled_bytes: AtomicU64,
     pub(crate) flush_failures: AtomicU64,
     pub(crate) flush_aborts: AtomicU64,
@@ -69,7 +69,7 @@ impl Counts {
             get("outside_changes", &self.adopted),
             get("flushed", &self.flushed),
             get("flushed_bytes", &self.flushed_bytes),
-            get(PARTS, &self.parts),
+            get(UPLOAD_STEPS, &self.upload_steps),
             get("spilled_bytes", &self.spilled_bytes),
             get("flush_failures", &self.flush_failures),
             get("flush_aborts", &self.flush_aborts),

@@ -104,16 +104,19 @@ class Cluster:
         config.write_text(f'[server]\ndir = "{self.dir.parent}/far-s3"\nlisten = "127.0.0.1:{port}"\naccess_key = "{key}"\n'
                           f'secret_key = "{key}"\nbuckets = ["ebb"]\nadmin = "127.0.0.1:{admin}"\n')
         subprocess.Popen([EBB, "serve", "s3", "--config", config], env=self.env(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        delay = json.dumps([{"kind": {"delay": {"ms": ms}}}]).encode()
 
         def is_far():
             with contextlib.suppress(OSError):
-                request = urllib.request.Request(f"http://127.0.0.1:{admin}/_ebb/faults", data=delay, method="PUT")
-                return urllib.request.urlopen(request).status < 300
+                return self.s3_faults({"kind": {"delay": {"ms": ms}}})
         wait_for("the S3 server", is_far)
         url = f"http://127.0.0.1:{port}"
         self.extra_env |= {"AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": key, "AWS_REGION": "us-east-1", "S3_ENDPOINT_URL": url}
         self.up_options |= {"bucket": "s3://ebb", "s3_endpoint": url}
+
+    def s3_faults(self, *faults):
+        """Sets the faults of the server of `s3_at_a_distance`."""
+        request = urllib.request.Request(f"http://127.0.0.1:{self.s3_admin}/_ebb/faults", data=json.dumps(faults).encode(), method="PUT")
+        return urllib.request.urlopen(request).status < 300
 
     def up(self, inside=(), ok=True, **more):
         shards = {"meta_shards": int(os.environ["EBB_E2E_META_SHARDS"])} if "EBB_E2E_META_SHARDS" in os.environ else {}

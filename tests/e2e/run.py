@@ -82,6 +82,7 @@ LONG_TESTS = {
     "memory.test_lost_memory_takes_only_files_of_its_jobs_along",
     "spills.test_a_dead_node_hangs_no_reader",
     "spills.test_a_full_node_spills_and_fails_no_write",
+    "spills.test_a_writer_waits_while_s3_joins_the_parts_of_its_file",
     "replicas.test_a_lost_device_takes_nothing_acked_along",
     "voters.test_kill9_and_pauses_of_the_leader_fail_no_call",
 }

@@ -72,7 +72,7 @@ impl Machine {
                         .sum(),
                     // Only the nodes know it; the server adds it from their heartbeats.
                     dirty_bytes: 0,
-                    flushed_parts: 0,
+                    upload_steps: 0,
                 }))
             }
         }

@@ -149,6 +149,6 @@ pub struct StatFs {
     pub capacity_bytes: u64,
     /// Bytes not yet in S3.
     pub dirty_bytes: u64,
-    /// Counts parts of large files that went to S3. Their bytes are dirty until the last part.
-    pub flushed_parts: u64,
+    /// Grows while large files go to S3. Their bytes are dirty until the upload is complete.
+    pub upload_steps: u64,
 }

@@ -27,6 +27,8 @@ use std::time::Duration;
 
 /// Most parts of one file in flight.
 const PARTS_IN_FLIGHT: usize = 8;
+/// While S3 joins the parts of an object, each such time counts as progress.
+const COMPLETE_STEP: Duration = Duration::from_secs(5);
 /// Attempts for one part. A repeated part replaces the first one.
 const PART_ATTEMPTS: usize = 3;
 /// Shortest timeout of an upload. It grows with the bytes.
@@ -342,8 +344,18 @@ impl Service {
                 return outcome;
             }
         };
-        let completed =
-            self.bucket.complete_multipart(&plan.key, &upload, &parts, &condition(&sent)).await;
+        let completed = {
+            let sent = condition(&sent);
+            let mut request =
+                std::pin::pin!(self.bucket.complete_multipart(&plan.key, &upload, &parts, &sent));
+            // S3 may need minutes for a large object. The request has a timeout of its own.
+            loop {
+                match tokio::time::timeout(COMPLETE_STEP, &mut request).await {
+                    Ok(completed) => break completed,
+                    Err(_) => self.note_progress(plan),
+                }
+            }
+        };
         let outcome = outcome(self.health.note(completed));
         if let StoreOutcome::Stored { etag, .. } = &outcome {
             if plan.attr.size > RUN_BYTES {
@@ -363,6 +375,13 @@ impl Service {
             return StoreOutcome::ConditionFailed;
         }
         outcome
+    }
+
+    /// Keeps writers that wait for space from giving up, unless this file's last flush failed.
+    fn note_progress(&self, plan: &StorePlan) {
+        if self.flushes.why(plan.inode).is_none() {
+            count(&self.counts.upload_steps);
+        }
     }
 
     /// Aborts an upload. Returns `true` if it can't be completed any more.
@@ -385,12 +404,7 @@ impl Service {
         let mut parts: Vec<Part> = futures::stream::iter(0..runs)
             .map(|run| self.part(plan, sealed, map, upload, RunIndex(run)))
             .buffer_unordered(PARTS_IN_FLIGHT)
-            .inspect_ok(|_| {
-                // A flush that fails again and again is no progress for writers that wait.
-                if self.flushes.why(plan.inode).is_none() {
-                    count(&self.counts.parts);
-                }
-            })
+            .inspect_ok(|_| self.note_progress(plan))
             .try_collect()
             .await?;
         parts.sort_by_key(|p| p.number);

@@ -2,7 +2,7 @@
 //! attributes that no HEAD has shown), S3 is asked first and the result is committed. Then the
 //! state alone gives the reply.
 
-use crate::service::{PARTS, Service, fs_error};
+use crate::service::{Service, UPLOAD_STEPS, fs_error};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::Lease;
 use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
@@ -102,9 +102,10 @@ impl Service {
                     let others = Box::pin(self.add_others(&mut counts)).await?;
                     (s.inodes, s.used_bytes) = (counts.inodes, counts.used_bytes);
                     let counters = others.into_iter().flat_map(|shard| shard.counters);
-                    let parts = counters.filter(|(name, _)| name == PARTS).map(|(_, parts)| parts);
-                    s.flushed_parts =
-                        self.counts.parts.load(Ordering::Relaxed) + parts.sum::<u64>();
+                    let steps =
+                        counters.filter(|(name, _)| name == UPLOAD_STEPS).map(|(_, steps)| steps);
+                    s.upload_steps =
+                        self.counts.upload_steps.load(Ordering::Relaxed) + steps.sum::<u64>();
                     s.dirty_bytes = self.liveness.dirty_bytes();
                     Ok(QueryReply::StatFs(s))
                 }
