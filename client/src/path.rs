@@ -1,17 +1,18 @@
-//! Functions on whole files by path, for the command line. Paths start at the root of the file
-//! system, with or without a leading slash.
+//! Functions on whole files by path, for the command line and the crate `ebbtide`. Paths start at
+//! the root of the file system, with or without a leading slash.
 
 use crate::error::ClientError;
 use crate::files::{OpenedFile, not_a_file};
 use crate::fs::{FileSystem, Owner};
 use crate::unnamed::Which;
-use crate::{OpenFlags, Result};
-use bytes::{Bytes, BytesMut};
+use crate::{Advice, FileHandle, OpenFlags, Result};
+use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::query::DirEntry;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use futures::stream::{StreamExt, TryStreamExt};
+use std::ops::Range;
 
 /// Limit of symbolic links in one path.
 const LINKS_MAX: usize = 40;
@@ -175,28 +176,37 @@ impl FileSystem {
     }
 
     async fn read_opened(&self, file: OpenedFile) -> Result<Bytes> {
-        // A read of one readahead block copies nothing.
-        let (size, piece) = (file.attr.size, self.shared.cluster.config.read_block_bytes);
-        let result: Result<Bytes> = async {
-            let first = self.read(file.handle, 0, piece.min(size)).await?;
-            if first.len() as u64 >= size {
-                return Ok(first);
-            }
-            let mut out = BytesMut::with_capacity(size as usize);
-            out.extend_from_slice(&first);
-            while (out.len() as u64) < size {
-                let piece = self.read(file.handle, out.len() as u64, piece).await?;
-                if piece.is_empty() {
-                    break;
-                }
-                out.extend_from_slice(&piece);
-            }
-            Ok(out.freeze())
+        if file.attr.size > self.shared.cluster.config.read_block_bytes {
+            self.advise(file.handle, 0..file.attr.size, Advice::Sequential)?;
         }
-        .await;
+        let result = self.read_range(file.handle, 0..file.attr.size).await;
         let released = self.release(file.handle).await;
         let bytes = result?;
         released.map(|()| bytes)
+    }
+
+    /// Reads a range of any length into one buffer; less at the end of the file.
+    pub async fn read_range(&self, handle: FileHandle, range: Range<u64>) -> Result<Bytes> {
+        let block = self.shared.cluster.config.read_block_bytes;
+        let end = range.end.min(self.file(handle)?.inode.state().size());
+        let length = end.saturating_sub(range.start);
+        if length <= block {
+            return self.read(handle, range.start, length).await;
+        }
+        let mut all = Vec::new();
+        all.try_reserve_exact(length as usize)
+            .map_err(|_| FsError::Invalid(format!("{length} bytes don't fit into memory")))?;
+        let mut at = range.start;
+        while at < end {
+            // A read within one readahead block copies nothing.
+            let piece = self.read(handle, at, (block - at % block).min(end - at)).await?;
+            if piece.is_empty() {
+                break;
+            }
+            all.extend_from_slice(&piece);
+            at += piece.len() as u64;
+        }
+        Ok(all.into())
     }
 
     /// Creates a file, or replaces its content. When this returns, it is durable and committed.

@@ -28,11 +28,12 @@ async fn files_of_a_job_go_with_its_holder_and_what_was_kept_stays() {
     assert_eq!(driver.read_file(&path("out/7")).await.expect("read"), data);
     // An existing file is replaced only by a complete copy.
     worker.write_file(b"/result", b"old", 0o600, OWNER).await.expect("written");
-    assert!(driver.keep(&path("nothing"), b"/result").await.is_err());
+    assert!(driver.copy(&path("nothing"), b"/result").await.is_err());
     assert_eq!(driver.read_file(b"/result").await.expect("read"), &b"old"[..]);
-    assert_eq!(driver.keep(&path("out/7"), b"/result").await.expect("kept"), 1 << 20);
-    assert_eq!(driver.keep(&path("out"), b"/all").await.expect("kept"), 20 << 20);
-    assert!(driver.keep(&path("out"), b"/all").await.is_err(), "it isn't empty");
+    assert_eq!(driver.copy(&path("out/7"), b"/result").await.expect("kept").bytes, 1 << 20);
+    assert_eq!(driver.copy(&path("out"), b"/all").await.expect("kept").bytes, 20 << 20);
+    assert!(driver.copy(&path("out"), b"/all").await.is_err(), "it isn't empty");
+    assert!(driver.copy(b"/all", b"/all/again").await.is_err(), "into itself");
     let names = |entries: Vec<ebb_client::DirEntry>| -> Vec<String> {
         entries.into_iter().map(|e| String::from_utf8_lossy(&e.name).into_owned()).collect()
     };

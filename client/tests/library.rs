@@ -245,3 +245,35 @@ async fn a_jobs_files_go_with_it_and_what_is_kept_stays() {
     worker.close().await.expect("closed");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_program_without_async_code_has_jobs_readers_and_writers() {
+    use std::io::{Read, Seek, SeekFrom, Write};
+    let cluster = TestCluster::start(1).await;
+    let config = Config::new(&cluster.address, cluster.path("key")).expect("a valid key");
+    let program = move || -> std::io::Result<()> {
+        let client = ebbtide::blocking::Client::connect(config)?;
+        let hints = JobHints { latency_sensitive: true, ..JobHints::default() };
+        let job = client.begin_job("blocking", hints)?;
+        let [first, second] = ["first", "second"].map(|name| format!("{}/{name}", job.dir()));
+        let mut data = vec![0_u8; 5_000_001];
+        StdRng::seed_from_u64(1).fill(&mut data[..]);
+        let mut writer = client.writer(&first)?;
+        data.chunks(70_001).try_for_each(|piece| writer.write_all(piece))?;
+        writer.flush()?;
+        assert_eq!(kind(client.stat(&first)), ErrorKind::NotFound);
+        writer.finish()?;
+        client.copy(&first, &second, Put::default())?;
+        job.keep(&second, "kept")?;
+        job.end()?;
+        assert!(client.get("kept")? == data);
+        assert!(client.get_range("kept", 7..u64::MAX)? == data[7..]);
+        let (mut reader, mut end) = (client.reader("kept")?, Vec::new());
+        reader.seek(SeekFrom::End(-100_000))?;
+        reader.read_to_end(&mut end)?;
+        assert!(end == data[data.len() - 100_000..]);
+        Ok(client.close()?)
+    };
+    tokio::task::spawn_blocking(program).await.expect("no panic").expect("no error");
+    cluster.stop().await;
+}

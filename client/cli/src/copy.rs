@@ -3,7 +3,8 @@
 
 use ebb_cli::exit::CliError;
 use ebb_client::{
-    Advice, Attr, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr, Time, TimeChange,
+    Advice, Attr, Copied, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr, Time,
+    TimeChange,
 };
 use indicatif::ProgressBar;
 use std::ffi::OsStr;
@@ -20,17 +21,6 @@ use tokio::task::JoinSet;
 const BLOCK_BYTES: usize = 1 << 20;
 /// Files queued ahead of the workers.
 const QUEUE_MAX: usize = 256;
-
-/// What was copied.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Copied {
-    /// Files and links.
-    pub files: u64,
-    /// Directories.
-    pub directories: u64,
-    /// Bytes.
-    pub bytes: u64,
-}
 
 /// One side of a copy.
 #[derive(Clone, Debug)]
@@ -123,9 +113,18 @@ impl Copier {
             (Place::Local(_), Place::Local(_)) => {
                 Err(CliError::usage("one side must be ebb:/path; for local copies use cp"))
             }
-            (Place::Ebb(_), Place::Ebb(_)) => Err(CliError::usage(
-                "ebb cp can't copy inside the file system yet: mount it, and use cp",
-            )),
+            (Place::Ebb(s), Place::Ebb(t)) => {
+                let failed = |e| CliError::from(e).context(&format!("{source} to {target}"));
+                if !recursive
+                    && self.fs.resolve_following(s).await.map_err(failed)?.kind
+                        == FileKind::Directory
+                {
+                    return Err(CliError::usage(format!(
+                        "{source} is a directory: use --recursive"
+                    )));
+                }
+                return self.fs.copy(s, t).await.map_err(failed);
+            }
         };
         // Waits for the running copies before it returns a result.
         let rest = self.drain(0).await;

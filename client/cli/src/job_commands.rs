@@ -221,7 +221,7 @@ async fn keep(cli: &Cli, args: &JobKeep) -> Result<(), CliError> {
             let names = ebb_client::path::components(from)?;
             to = [&to[..], names.last().map_or(b"", Vec::as_slice)].join(&b'/');
         }
-        fs.keep(from, &to).await.map_err(on(&args.source))
+        Ok(fs.copy(from, &to).await.map_err(on(&args.source))?.bytes)
     })
     .await?;
     match cli.json {

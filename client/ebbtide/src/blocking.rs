@@ -12,12 +12,14 @@
 //! # Ok::<(), ebbtide::Error>(())
 //! ```
 
-use crate::{Config, Error, ErrorKind, Meta, Put, Result};
+use crate::{Config, Error, ErrorKind, JobHints, Meta, Put, Result};
 use bytes::Bytes;
 use futures::stream::TryStreamExt;
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::runtime::{Builder, Runtime};
 
 /// A connection to a cluster. Clones are cheap and share it. Must not be used in async code.
@@ -37,7 +39,7 @@ impl Client {
         Ok(Self { client, runtime: Arc::new(runtime) })
     }
 
-    /// The async client, which has more calls, and its runtime.
+    /// The async client and its runtime, for several calls at a time.
     pub fn as_async(&self) -> (&crate::Client, &Runtime) {
         (&self.client, &self.runtime)
     }
@@ -87,6 +89,11 @@ impl Client {
         self.runtime.block_on(self.client.list(dir).try_collect())
     }
 
+    /// Everything below a directory. See [`crate::Client::walk`].
+    pub fn walk(&self, dir: &str) -> Result<Vec<Meta>> {
+        self.runtime.block_on(self.client.walk(dir).try_collect())
+    }
+
     /// See [`crate::Client::create_dir`].
     pub fn create_dir(&self, path: &str) -> Result<()> {
         self.runtime.block_on(self.client.create_dir(path))
@@ -107,6 +114,39 @@ impl Client {
         self.runtime.block_on(self.client.rename(from, to))
     }
 
+    /// See [`crate::Client::rename_with`].
+    pub fn rename_with(&self, from: &str, to: &str, if_absent: bool) -> Result<()> {
+        self.runtime.block_on(self.client.rename_with(from, to, if_absent))
+    }
+
+    /// See [`crate::Client::copy`].
+    pub fn copy(&self, from: &str, to: &str, how: Put) -> Result<Meta> {
+        self.runtime.block_on(self.client.copy(from, to, how))
+    }
+
+    /// See [`crate::Client::reader`].
+    pub fn reader(&self, path: &str) -> Result<Reader> {
+        let reader = self.runtime.block_on(self.client.reader(path))?;
+        Ok(Reader { reader, runtime: Arc::clone(&self.runtime) })
+    }
+
+    /// See [`crate::Client::writer`].
+    pub fn writer(&self, path: &str) -> Result<Writer> {
+        self.writer_with(path, Put::default())
+    }
+
+    /// See [`crate::Client::writer_with`].
+    pub fn writer_with(&self, path: &str, how: Put) -> Result<Writer> {
+        let writer = self.runtime.block_on(self.client.writer_with(path, how))?;
+        Ok(Writer { writer, runtime: Arc::clone(&self.runtime) })
+    }
+
+    /// See [`crate::Client::begin_job`].
+    pub fn begin_job(&self, label: &str, hints: JobHints) -> Result<Job> {
+        let job = self.runtime.block_on(self.client.begin_job(label, hints))?;
+        Ok(Job { job, runtime: Arc::clone(&self.runtime) })
+    }
+
     /// See [`crate::Client::sync`].
     pub fn sync(&self) -> Result<()> {
         self.runtime.block_on(self.client.sync())
@@ -115,5 +155,85 @@ impl Client {
     /// See [`crate::Client::close`].
     pub fn close(&self) -> Result<()> {
         self.runtime.block_on(self.client.close())
+    }
+}
+
+/// An open file, with [`io::Read`] and [`io::Seek`]. See [`crate::Reader`].
+#[derive(Debug)]
+pub struct Reader {
+    reader: crate::Reader,
+    runtime: Arc<Runtime>,
+}
+
+impl Reader {
+    /// See [`crate::Reader::meta`].
+    pub fn meta(&self) -> &Meta {
+        self.reader.meta()
+    }
+
+    /// See [`crate::Reader::read_at`].
+    pub fn read_at(&self, range: Range<u64>) -> Result<Bytes> {
+        self.runtime.block_on(self.reader.read_at(range))
+    }
+}
+
+impl io::Read for Reader {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        self.runtime.block_on(self.reader.read(buf))
+    }
+}
+
+impl io::Seek for Reader {
+    fn seek(&mut self, to: io::SeekFrom) -> io::Result<u64> {
+        self.runtime.block_on(self.reader.seek(to))
+    }
+}
+
+/// A file that is being written, with [`io::Write`]. Nobody sees it before [`Self::finish`].
+#[derive(Debug)]
+pub struct Writer {
+    writer: crate::Writer,
+    runtime: Arc<Runtime>,
+}
+
+impl Writer {
+    /// See [`crate::Writer::finish`].
+    pub fn finish(self) -> Result<Meta> {
+        self.runtime.block_on(self.writer.finish())
+    }
+}
+
+impl io::Write for Writer {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.runtime.block_on(self.writer.write(data))?;
+        Ok(data.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.runtime.block_on(self.writer.flush())
+    }
+}
+
+/// A directory that lives as long as the client that began it. See [`crate::Job`].
+#[derive(Debug)]
+pub struct Job {
+    job: crate::Job,
+    runtime: Arc<Runtime>,
+}
+
+impl Job {
+    /// See [`crate::Job::dir`].
+    pub fn dir(&self) -> &str {
+        self.job.dir()
+    }
+
+    /// See [`crate::Job::keep`].
+    pub fn keep(&self, from: &str, to: &str) -> Result<u64> {
+        self.runtime.block_on(self.job.keep(from, to))
+    }
+
+    /// See [`crate::Job::end`].
+    pub fn end(self) -> Result<()> {
+        self.runtime.block_on(self.job.end())
     }
 }

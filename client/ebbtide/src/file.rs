@@ -3,7 +3,7 @@
 use crate::client::{Client, Put, random};
 use crate::meta::Meta;
 use crate::{Error, ErrorKind, Result};
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use ebb_client::{Advice, ClientError, FileHandle, InodeId, OpenFlags, Replace};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use std::io::SeekFrom;
@@ -13,8 +13,8 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
 use tokio_util::sync::ReusableBoxFuture;
 
-/// Most bytes of one read from the data nodes.
-const PIECE: u64 = 4 << 20;
+/// Most bytes that one poll writes.
+const PIECE: usize = 4 << 20;
 /// Permission bits of new files.
 const MODE: u32 = 0o644;
 
@@ -64,22 +64,7 @@ async fn read(
     path: String,
     range: Range<u64>,
 ) -> Result<Bytes> {
-    let (fs, on) = (client.fs()?, Error::on(&path));
-    let piece = |at: u64| fs.read(handle, at, PIECE.min(range.end.saturating_sub(at)));
-    let first = piece(range.start).await.map_err(&on)?;
-    let length = range.end.saturating_sub(range.start);
-    if first.is_empty() || first.len() as u64 >= length {
-        return Ok(first);
-    }
-    let mut all = BytesMut::from(first);
-    while (all.len() as u64) < length {
-        let next = piece(range.start + all.len() as u64).await.map_err(&on)?;
-        if next.is_empty() {
-            break;
-        }
-        all.extend_from_slice(&next);
-    }
-    Ok(all.freeze())
+    client.fs()?.read_range(handle, range).await.map_err(Error::on(&path))
 }
 
 impl Reader {
@@ -259,6 +244,16 @@ impl Writer {
     }
 }
 
+impl Client {
+    /// Puts a copy of a file, in one step. The bytes pass through this client.
+    pub async fn copy(&self, from: &str, to: &str, how: Put) -> Result<Meta> {
+        let (reader, writer) = (self.reader(from).await?, self.writer_with(to, how).await?);
+        let copied = self.fs()?.copy_content(reader.file.handle, writer.file.handle).await;
+        copied.map_err(Error::on(&format!("{from} to {to}")))?;
+        writer.finish().await
+    }
+}
+
 /// `flush` waits until a data node has the bytes; `shutdown` doesn't give the file its name, only
 /// [`Writer::finish`] does.
 impl AsyncWrite for Writer {
@@ -273,7 +268,7 @@ impl AsyncWrite for Writer {
             this.doing = None;
             done?;
         }
-        let data = &data[..data.len().min(PIECE as usize)];
+        let data = &data[..data.len().min(PIECE)];
         let fs = this.file.client.fs()?;
         let tried = fs.try_write(this.file.handle, this.written, data);
         if tried.map_err(Error::on(&this.file.path))?.is_none() {

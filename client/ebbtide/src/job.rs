@@ -30,7 +30,8 @@ pub struct Job {
 
 impl Client {
     /// Begins a job. Several jobs may have the same label: 1 to 64 letters, digits, `.`, `_`, `-`.
-    /// Hints say what it will probably need; they limit nothing.
+    /// Hints say what it will probably need; they limit nothing. With
+    /// [`JobHints::latency_sensitive`] its files are in memory, and small puts are much faster.
     pub async fn begin_job(&self, label: &str, hints: JobHints) -> Result<Job> {
         let begun = self.fs()?.cluster().begin_job(label, hints, Duration::ZERO).await;
         let info = begun.map_err(Error::on(label))?;
@@ -49,8 +50,8 @@ impl Job {
     /// its bytes.
     pub async fn keep(&self, from: &str, to: &str) -> Result<u64> {
         self.client.place(to).await?;
-        let kept = self.client.fs()?.keep(from.as_bytes(), to.as_bytes()).await;
-        kept.map_err(Error::on(&format!("{from} to {to}")))
+        let kept = self.client.fs()?.copy(from.as_bytes(), to.as_bytes()).await;
+        kept.map(|copied| copied.bytes).map_err(Error::on(&format!("{from} to {to}")))
     }
 
     /// Ends the job. When this returns, its path is gone; its files are removed in the background.

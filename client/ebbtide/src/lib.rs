@@ -34,6 +34,8 @@ mod file;
 mod job;
 mod meta;
 
+/// The content of a file. Clones and slices share its memory.
+pub use bytes::Bytes;
 pub use client::{Client, Put};
 pub use config::Config;
 pub use ebb_client::JobHints;

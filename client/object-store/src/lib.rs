@@ -226,29 +226,21 @@ impl ObjectStore for EbbtideStore {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        let reader = self.client.reader(from.as_ref()).await.map_err(on(from))?;
         let how = Put { if_absent: options.mode == CopyMode::Create, ..SYNC };
-        let mut writer = self.client.writer_with(to.as_ref(), how).await.map_err(on(to))?;
-        let mut at = 0;
-        loop {
-            let piece = reader.read_at(at..at + PIECE).await.map_err(on(from))?;
-            if piece.is_empty() {
-                break;
-            }
-            writer.write(&piece).await.map_err(on(to))?;
-            at += piece.len() as u64;
-        }
-        writer.finish().await.map_err(on(to)).map(drop)
+        let copied = self.client.copy(from.as_ref(), to.as_ref(), how).await;
+        copied.map(drop).map_err(|e| on_either(from, to, e))
     }
 
     async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
         let if_absent = options.target_mode == RenameTargetMode::Create;
         let renamed = self.client.rename_with(from.as_ref(), to.as_ref(), if_absent).await;
-        renamed.map_err(|e| match e.kind() {
-            ErrorKind::AlreadyExists => on(to)(e),
-            _ => on(from)(e),
-        })
+        renamed.map_err(|e| on_either(from, to, e))
     }
+}
+
+/// The error of a copy or a rename, with the path that it is about.
+fn on_either(from: &Path, to: &Path, e: ebbtide::Error) -> Error {
+    on(if e.kind() == ErrorKind::AlreadyExists { to } else { from })(e)
 }
 
 fn result(

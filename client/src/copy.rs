@@ -1,0 +1,117 @@
+//! Copies within the file system. The bytes pass through this client.
+
+use crate::error::ClientError;
+use crate::fs::{FileSystem, Owner};
+use crate::{Advice, FileHandle, OpenFlags, Result};
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange};
+
+/// What [`FileSystem::copy`] has copied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Copied {
+    /// Files, links and special files.
+    pub files: u64,
+    /// Directories.
+    pub directories: u64,
+    /// Bytes of the files.
+    pub bytes: u64,
+}
+
+impl FileSystem {
+    /// Copies a file, or a directory with everything below it, also across the border of a job. The
+    /// copy gets its name last: before that, nobody sees a part of it, and a file of that name
+    /// stays. EINVAL for a copy of a directory into itself.
+    pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<Copied> {
+        let source = self.resolve_following(from).await?;
+        let (parent, name) = self.resolve_parent(to).await?;
+        let mut random = [0; 8];
+        getrandom::fill(&mut random)
+            .map_err(|e| ClientError::Metadata(format!("no random bytes: {e}")))?;
+        let copy = format!(".ebb-copy-{:016x}", u64::from_le_bytes(random)).into_bytes();
+        let copied = match self.copy_tree(source, parent.inode, &copy).await {
+            Ok(copied) => {
+                let named = self.rename(parent.inode, &copy, parent.inode, &name, 0).await;
+                named.map(|()| copied)
+            }
+            Err(e) => Err(e),
+        };
+        if copied.is_err() {
+            let _ = self.remove_tree(parent.inode, &copy).await;
+        }
+        copied
+    }
+
+    async fn copy_tree(&self, source: Attr, target: InodeId, name: &[u8]) -> Result<Copied> {
+        let mut copied = Copied::default();
+        let mut left = vec![(source, target, name.to_vec())];
+        while let Some((source, dir, name)) = left.pop() {
+            let owner = Owner { uid: source.uid, gid: source.gid };
+            if source.inode == target {
+                return Err(
+                    FsError::Invalid("a directory can't be copied into itself".into()).into()
+                );
+            }
+            copied.files += u64::from(source.kind != FileKind::Directory);
+            match source.kind {
+                FileKind::File | FileKind::HardLink => {
+                    copied.bytes += self.copy_file(&source, dir, &name).await?;
+                }
+                FileKind::Directory => {
+                    copied.directories += 1;
+                    let made = self.mkdir(dir, &name, source.mode, owner).await?.inode;
+                    let entries = self.list(source.inode).await?;
+                    left.extend(entries.into_iter().map(|e| (e.attr, made, e.name)));
+                }
+                FileKind::Symlink => {
+                    let target = self.readlink(source.inode).await?;
+                    self.symlink(dir, &name, &target, owner).await?;
+                }
+                kind => {
+                    // The size of a device is its number.
+                    let special = (kind, source.size as u32);
+                    self.mknod(dir, &name, special, source.mode, owner).await?;
+                }
+            }
+        }
+        Ok(copied)
+    }
+
+    /// Writes all bytes of one open file to another. Returns their number.
+    pub async fn copy_content(&self, from: FileHandle, to: FileHandle) -> Result<u64> {
+        self.advise(from, 0..u64::MAX, Advice::Sequential)?;
+        let mut at = 0;
+        loop {
+            let block = self.read(from, at, self.shared.cluster.config.read_block_bytes).await?;
+            if block.is_empty() {
+                return Ok(at);
+            }
+            self.write(to, at, &block).await?;
+            at += block.len() as u64;
+        }
+    }
+
+    async fn copy_file(&self, source: &Attr, dir: InodeId, name: &[u8]) -> Result<u64> {
+        let owner = Owner { uid: source.uid, gid: source.gid };
+        let from = self.open(source.inode, OpenFlags::default()).await?.handle;
+        let flags = OpenFlags { write: true, truncate: false, exclusive: true };
+        let copied = match self.create(dir, name, source.mode, owner, flags).await {
+            Ok(to) => {
+                let copied: Result<u64> = async {
+                    let bytes = self.copy_content(from, to.handle).await?;
+                    let mtime = Some(TimeChange::At(source.mtime));
+                    let set = SetAttr { mtime, ..SetAttr::default() };
+                    self.setattr(to.attr.inode, set).await?;
+                    self.flush(to.handle).await?;
+                    Ok(bytes)
+                }
+                .await;
+                let released = self.release(to.handle).await;
+                copied.and_then(|bytes| released.map(|()| bytes))
+            }
+            Err(e) => Err(e),
+        };
+        let _ = self.release(from).await;
+        copied
+    }
+}
