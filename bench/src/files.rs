@@ -1,17 +1,20 @@
 //! `ebb bench files`: whole files through the client library (the crate `ebbtide`), and SET and GET
 //! of Redis beside them.
 //!
-//! Each client has a session, a directory in a job, and one call in flight. It puts files of
-//! new names, and gets random ones of those that it has put. A put returns when a data node has the
-//! bytes on its device. The Redis server writes its log without waiting for the disk
-//! (`appendfsync no`), so it promises less.
+//! Each client has a session, a directory in a job, and one call in flight. It puts files of new
+//! names, gets some of them for the first time, and then gets those again and again. A put returns
+//! when a data node has the bytes on its device, or in its memory for a latency-sensitive job. The
+//! latter is like the Redis server, which doesn't wait for its disk (`appendfsync no`).
 
 use crate::BenchError;
 use crate::baseline;
 use crate::chunk::histogram;
 use crate::meta::Sample;
 use crate::report::{Bar, Limit, columns, median, number};
-use ebbtide::{Client, Config};
+use ebb_dataplane_protocol::Medium;
+use ebb_metaplane_protocol::ClusterStatus;
+use ebb_rpc::MetaClient;
+use ebbtide::{Client, Config, JobHints};
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -21,6 +24,8 @@ use std::time::{Duration, Instant};
 pub struct Plan {
     /// The cluster.
     pub cluster: Config,
+    /// The same cluster, for its status.
+    pub meta: MetaClient,
     /// Bytes of the files.
     pub sizes: Vec<u64>,
     /// Numbers of clients.
@@ -36,9 +41,9 @@ pub struct Plan {
 /// One figure: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
-    /// "put" or "get".
+    /// "put", "first get" or "get".
     pub call: &'static str,
-    /// "ours" or "redis".
+    /// "device", "memory" or "redis".
     pub by: &'static str,
     /// Bytes of a file.
     pub size: u64,
@@ -67,8 +72,13 @@ pub struct Outcome {
     pub notes: Vec<String>,
 }
 
-/// Most bytes that all clients put in one measurement: as many as the Redis server keeps.
-const BYTES_MAX: u64 = 512 << 20;
+/// Most bytes that all clients put in one measurement: less than half of a memory node.
+const BYTES_MAX: u64 = 384 << 20;
+/// Files that all clients get: few enough that each is read again soon.
+const KNOWN_MAX: u64 = 1_000;
+const CALLS: [&str; 3] = ["put", "first get", "get"];
+/// How long a measurement waits for a memory node, and for the removal of earlier files.
+const PATIENCE: Duration = Duration::from_secs(15);
 
 type Key = (u64, u32, &'static str, &'static str);
 
@@ -85,9 +95,14 @@ pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError>
             plan.sizes.iter().flat_map(|s| plan.clients.iter().map(move |c| (s, c)))
         {
             say(&format!("run {run}: {size} bytes, clients: {clients}"));
-            let [put, get] = ours(plan, size, clients).await?;
-            all.push(((size, clients, "put", "ours"), put));
-            all.push(((size, clients, "get", "ours"), get));
+            for (by, medium) in [("device", Medium::Device), ("memory", Medium::Memory)] {
+                match ours(plan, medium, size, clients).await? {
+                    Some(samples) => all.extend(
+                        CALLS.map(|call| (size, clients, call, by)).into_iter().zip(samples),
+                    ),
+                    None => outcome.notes.push("no memory node came: see `ebb status`".into()),
+                }
+            }
             let Some(dir) = redis else { continue };
             let [set, get] = baseline::redis_values(dir, size, clients, plan.seconds).await?;
             for (call, s) in [("put", set), ("get", get)] {
@@ -97,7 +112,8 @@ pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError>
         }
     }
     let mut keys: Vec<Key> = all.iter().map(|(key, _)| *key).collect();
-    keys.sort_by_key(|(size, clients, call, by)| (*size, *clients, *call == "get", *by == "redis"));
+    keys.sort_by_key(|(size, clients, call, by)| (*size, *clients, *call != "put", *call, *by));
+    outcome.notes.dedup();
     keys.dedup();
     outcome.rows = keys.into_iter().map(|key| row(key, &all)).collect();
     Ok(outcome)
@@ -108,7 +124,7 @@ fn row(key: Key, all: &[(Key, Sample)]) -> Row {
     let figure = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
     let ((size, clients, call, by), per_s) = (key, figure(|s| s.per_s));
     let p50_us = figure(|s| s.p50_us);
-    let is_small = size <= 1024 && clients == 1 && by == "ours";
+    let is_small = size <= 1024 && clients == 1 && by != "redis" && call != "first get";
     Row {
         call,
         by,
@@ -122,30 +138,72 @@ fn row(key: Key, all: &[(Key, Sample)]) -> Row {
     }
 }
 
-/// Puts, then gets, by as many clients.
-async fn ours(plan: &Plan, size: u64, clients: u32) -> Result<[Sample; 2], BenchError> {
+/// Waits for a state of the cluster. `false`: it didn't come in time.
+async fn wait_for(plan: &Plan, is_it: impl Fn(&ClusterStatus) -> bool) -> bool {
+    let begun = Instant::now();
+    while begun.elapsed() < PATIENCE {
+        if ebb_controller::run::status(&plan.meta).await.is_ok_and(|status| is_it(&status)) {
+            return true;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    false
+}
+
+fn has_memory_node(status: &ClusterStatus) -> bool {
+    let mut primaries = status.map.groups().filter_map(|(_, group)| group.primary());
+    primaries.any(|core| status.map.is_in_memory(core.node)) && status.misplaced() == 0
+}
+
+/// Measures [`CALLS`] with as many clients. `None`: the cluster has no node of this medium.
+async fn ours(
+    plan: &Plan,
+    medium: Medium,
+    size: u64,
+    clients: u32,
+) -> Result<Option<[Sample; 3]>, BenchError> {
     let mut open = Vec::new();
     for _ in 0..clients {
         open.push(Client::connect(plan.cluster.clone()).await?);
     }
     let Some(first) = open.first() else { return Err(BenchError::Plan("no clients".into())) };
-    let job = first.begin_job("bench-files", Default::default()).await?;
-    let (dir, time) = (job.dir(), Duration::from_secs(plan.seconds));
-    let most = (BYTES_MAX / u64::from(clients) / size.max(1)).max(2);
-    let tasks = open.iter().cloned().enumerate();
-    let puts =
-        together(tasks.map(|(n, client)| puts(client, format!("{dir}/{n}"), (size, most), time)));
-    let (put, counts) = puts.await?;
-    let tasks = open.iter().cloned().zip(counts).enumerate();
-    let gets =
-        together(tasks.map(|(n, (client, count))| gets(client, format!("{dir}/{n}"), count, time)));
-    let (get, _) = gets.await?;
-    futures::future::try_join_all(open.iter().map(Client::sync)).await?;
+    let hints = JobHints { latency_sensitive: medium == Medium::Memory, ..JobHints::default() };
+    let job = first.begin_job("bench-files", hints).await?;
+    let mut samples = None;
+    if medium == Medium::Device || wait_for(plan, has_memory_node).await {
+        samples = Some(calls(&open, job.dir(), size, Duration::from_secs(plan.seconds)).await?);
+    }
     job.end().await?;
     for client in open {
         client.close().await?;
     }
-    Ok([put, get])
+    // The removal of these files must not slow the next measurement down.
+    wait_for(plan, |s| {
+        s.jobs.jobs == 0 && s.nodes.iter().flat_map(|n| &n.cores).all(|c| c.dirty_bytes == 0)
+    })
+    .await;
+    Ok(samples)
+}
+
+async fn calls(
+    open: &[Client],
+    dir: &str,
+    size: u64,
+    time: Duration,
+) -> Result<[Sample; 3], BenchError> {
+    let clients = open.len() as u64;
+    let each = || open.iter().cloned().zip((0..).map(|n| format!("{dir}/{n}")));
+    let most = (BYTES_MAX / clients / size.max(1)).max(1);
+    let (put, counts) =
+        together(each().map(|(client, dir)| puts(client, dir, (size, most), time))).await?;
+    futures::future::try_join_all(open.iter().map(Client::sync)).await?;
+    let get = |time| {
+        let known = counts.iter().map(|count| (*count).min(KNOWN_MAX / clients).max(1));
+        together(
+            each().zip(known).map(move |((client, dir), known)| gets(client, dir, known, time)),
+        )
+    };
+    Ok([put, get(Duration::ZERO).await?.0, get(time).await?.0])
 }
 
 /// Latencies in ns.
@@ -187,16 +245,15 @@ async fn puts(
     Ok(latencies)
 }
 
+/// Gets each of the first `known` files, and goes on until `time` is over.
 async fn gets(
     client: Client,
     dir: String,
-    count: u64,
+    known: u64,
     time: Duration,
 ) -> Result<Latencies, BenchError> {
     let (begun, mut latencies) = (Instant::now(), histogram());
-    // Few enough that each is read again soon, as the results of a job are.
-    let known = count.clamp(1, 1_000);
-    while begun.elapsed() < time {
+    while begun.elapsed() < time || latencies.len() < known {
         let at = Instant::now();
         client.get(&format!("{dir}/{}", latencies.len().wrapping_mul(7919) % known)).await?;
         latencies.saturating_record(at.elapsed().as_nanos() as u64);
@@ -209,8 +266,8 @@ pub fn table(outcome: &Outcome) -> String {
     let mut lines = Vec::new();
     for row in &outcome.rows {
         let same = |r: &&Row| (r.call, r.size, r.clients) == (row.call, row.size, row.clients);
-        let ours = outcome.rows.iter().filter(same).find(|r| r.by == "ours");
-        let ratio = ours.filter(|_| row.by != "ours").map(|ours| ours.per_s / row.per_s);
+        let redis = outcome.rows.iter().filter(same).find(|r| r.by == "redis");
+        let ratio = redis.filter(|_| row.by != "redis").map(|redis| row.per_s / redis.per_s);
         lines.push(vec![
             format!("{} {}", row.call, ebb_cli::output::bytes(row.size)),
             row.by.to_owned(),
@@ -223,7 +280,7 @@ pub fn table(outcome: &Outcome) -> String {
             row.bar.as_ref().map_or_else(String::new, ToString::to_string),
         ]);
     }
-    let header = ["call", "by", "clients", "/s", "MB/s", "p50 µs", "p99 µs", "ours/this", ""];
+    let header = ["call", "by", "clients", "/s", "MB/s", "p50 µs", "p99 µs", "of Redis", ""];
     let mut text = format!("medians of {} runs\n{}", outcome.runs, columns(&header, &lines));
     for note in &outcome.notes {
         text += &format!("\n{note}");

@@ -211,6 +211,7 @@ async fn run_files(target: &Target, args: &Files) -> Result<files::Outcome, CliE
         true => Some(own_directory(target, "--baseline works beside the cluster's own files")?),
     };
     let plan = files::Plan {
+        meta: find::meta(target)?,
         cluster: library_config(target)?,
         sizes: args.size.clone(),
         clients: args.clients.clone(),
