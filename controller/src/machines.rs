@@ -13,7 +13,7 @@
 //! * Each start has a new name, so that nothing late of an old one is taken for the new one.
 
 use crate::plan::{Action, NodeProcess, alive, plan, registered};
-use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState};
+use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use serde::{Deserialize, Serialize};
 
@@ -194,7 +194,7 @@ impl Machines {
                     && self.staying().all(|m| m.node(status) != Some(node))
             })
         };
-        let others = registered(status).into_iter().filter(is_other);
+        let others = registered(status, Medium::Device).into_iter().filter(is_other);
         let all = own.chain(others);
         all.filter(|p| p.node.is_none_or(|node| !lost.contains(&node))).collect()
     }
