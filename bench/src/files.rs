@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// The options of a measurement.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Plan {
     /// The cluster.
     pub cluster: Config,

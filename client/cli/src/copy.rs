@@ -114,7 +114,7 @@ impl Copier {
                 Err(CliError::usage("one side must be ebb:/path; for local copies use cp"))
             }
             (Place::Ebb(s), Place::Ebb(t)) => {
-                let failed = |e| CliError::from(e).context(&format!("{source} to {target}"));
+                let failed = |e| CliError::from(e).context(format!("{source} to {target}"));
                 if !recursive
                     && self.fs.resolve_following(s).await.map_err(failed)?.kind
                         == FileKind::Directory
