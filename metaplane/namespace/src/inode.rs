@@ -421,9 +421,7 @@ impl Ctx<'_> {
         if n.nlink == 0 {
             self.kv.delete(&key(LINGERING, &[&id]));
         }
-        if self.read().shard()?.has_others() {
-            self.forget_provenance(n.id)?;
-        }
+        self.forget_provenance(n.id)?;
         self.kv.delete(&key(INODE, &[&id]));
         Ok(())
     }

@@ -128,9 +128,6 @@ impl Ctx<'_> {
             Op::Publish(p) => self.publish(session, p),
             Op::ReturnNames { dirs } => self.return_names(session, dirs),
             Op::Lock { inode, lock, wait } => {
-                if self.read().shard()?.has_others() {
-                    self.read().inode(*inode)?;
-                }
                 self.lock(session, *inode, lock, *wait).map(|()| OpOutcome::Done)
             }
             Op::Append { inode, handle } => self.append(session, *inode, *handle),

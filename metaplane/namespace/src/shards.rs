@@ -67,6 +67,10 @@ impl Reader<'_> {
         if !self.shard()?.has_others() {
             return Ok(());
         }
+        if let Op::Lock { inode, .. } = op {
+            // A lock needs no inode, so nothing else would notice that the file has moved.
+            self.inode(*inode)?;
+        }
         let touches = op.touches();
         match (touches.removes, touches.adds, touches.inode) {
             (None, None, _) => Ok(()),

@@ -641,6 +641,9 @@ impl Ctx<'_> {
 
     /// Tells the shards that know where an inode went that it is deleted.
     pub(crate) fn forget_provenance(&mut self, inode: InodeId) -> FsResult<()> {
+        if !self.read().shard()?.has_others() {
+            return Ok(());
+        }
         let Some(origin) = self.read().provenance(inode)? else { return Ok(()) };
         self.kv.delete(&key(PROVENANCE, &[&be(inode.0)]));
         origin.known_to.iter().try_for_each(|shard| self.send(*shard, Fact::Ended(inode)))

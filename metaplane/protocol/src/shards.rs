@@ -49,6 +49,10 @@ impl Shard {
     pub const fn is_first(self) -> bool {
         self.own == 0
     }
+    /// Whether this shard knows only a part of an inode: several shards share the root.
+    pub const fn has_part_of(self, inode: InodeId) -> bool {
+        self.has_others() && inode.0 == InodeId::ROOT.0
+    }
     /// The other shards.
     pub fn others(self) -> impl Iterator<Item = u8> {
         (0..self.count).filter(move |s| *s != self.own)

@@ -158,14 +158,10 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
     task!(run_moves);
     task!(run_waker);
     task!(run_leases);
-    if service.shard.has_others() {
-        task!(run_transfers);
-    }
+    task!(run_transfers);
     if service.shard.is_first() {
         // Work that exists once in a cluster.
-        if service.shard.has_others() {
-            task!(run_balance);
-        }
+        task!(run_balance);
         task!(run_sessions);
         task!(run_owner);
         task!(run_groups);

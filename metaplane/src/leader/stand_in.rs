@@ -209,11 +209,9 @@ impl Service {
                 Ok((waiting, others))
             });
             let (mut waiting, others) = waiting.map_err(fs_error)??;
-            if self.shard.has_others() {
-                // An error is ignored here: the stand-in itself checks again.
-                waiting.extend(self.held_elsewhere(&others).await.unwrap_or_default());
-                waiting.sort_unstable();
-            }
+            // An error is ignored here: the stand-in itself checks again.
+            waiting.extend(self.held_elsewhere(&others).await.unwrap_or_default());
+            waiting.sort_unstable();
             found.push(CutOff { node, since_ms: since.as_millis() as u64, waiting });
         }
         Ok(found)

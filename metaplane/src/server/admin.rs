@@ -95,8 +95,7 @@ impl Service {
         call: AdminCall,
     ) -> FsResult<AdminReply> {
         // Other metadata servers ask only about this shard: the first one asks all.
-        if self.shard.has_others()
-            && asker != Role::Meta
+        if asker != Role::Meta
             && let Some(reply) = Box::pin(self.admin_elsewhere(&call)).await?
         {
             return Ok(reply);
@@ -575,14 +574,14 @@ impl Service {
             self.still_leads(term)?;
             let left = self.left_to_store(&mut stored).await? + self.left_elsewhere().await?;
             // A message between shards may give work to one that had none when it was asked.
-            let is_certain = was_done || !self.shard.has_others();
-            was_done = left == 0;
-            if was_done && is_certain {
+            if left == 0 && was_done {
                 self.put_to_sleep().await?;
                 self.flushes.all.store(false, Ordering::Release);
                 break FlushReport::default();
             }
-            if begun.elapsed() >= SHUTDOWN_SLICE {
+            was_done = left == 0;
+            // A report with nothing left would say that the bucket sleeps.
+            if !was_done && begun.elapsed() >= SHUTDOWN_SLICE {
                 break FlushReport {
                     remaining: left,
                     failed: self.failing()?,

@@ -329,10 +329,8 @@ impl Service {
                 if attrs.iter().any(|a| a.inode == inode) {
                     continue;
                 }
-                // Each shard knows only a part of the root.
-                let is_part = inode == InodeId::ROOT && self.shard.has_others();
                 match r.attr(inode)? {
-                    (attr, false) if !is_part => attrs.push(attr),
+                    (attr, false) if !self.shard.has_part_of(inode) => attrs.push(attr),
                     _ => return Ok(None),
                 }
             }
@@ -363,7 +361,7 @@ impl Service {
     /// Attributes of an inode, if they are complete and no client still caches older ones. The
     /// caller has just had a command applied here.
     fn known_attr(&self, inode: InodeId) -> Option<Attr> {
-        if inode == InodeId::ROOT && self.shard.has_others() {
+        if self.shard.has_part_of(inode) {
             return None;
         }
         let look = self.voter.peek(|_, r| (r.attr(inode), self.voter.leases().is_settled(inode)));

@@ -29,9 +29,7 @@ impl Service {
         session: SessionId,
         query: Query,
     ) -> FsResult<QueryReply> {
-        if self.shard.has_others()
-            && let Some(reply) = Box::pin(self.root_query(session, &query)).await
-        {
+        if let Some(reply) = self.root_query(session, &query).await {
             return reply;
         }
         match &query {
@@ -130,9 +128,7 @@ impl Service {
         inode: InodeId,
     ) -> FsResult<(Attr, Option<Lease>)> {
         match inode {
-            InodeId::ROOT if self.shard.has_others() => {
-                Ok((Box::pin(self.root(session)).await?.0, None))
-            }
+            _ if self.shard.has_part_of(inode) => Ok((Box::pin(self.root(session)).await?.0, None)),
             _ => self.own_attr(session, inode).await,
         }
     }

@@ -168,6 +168,9 @@ impl Service {
         self: &Arc<Self>,
         call: &AdminCall,
     ) -> FsResult<Option<AdminReply>> {
+        if !self.shard.has_others() {
+            return Ok(None);
+        }
         let ask = |shard: u8| async move {
             let request = Request::Admin(call.clone());
             match self.request_shard(shard, &request, PATIENCE_ADMIN).await? {

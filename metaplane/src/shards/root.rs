@@ -104,14 +104,14 @@ impl Service {
         }
         match query {
             Query::ReadDir { inode: InodeId::ROOT, after, limit } => {
-                Some(self.root_names(after, *limit).await)
+                Some(Box::pin(self.root_names(after, *limit)).await)
             }
-            Query::GetAttr(InodeId::ROOT) | Query::Freshen(InodeId::ROOT) => {
-                Some(self.root(session).await.map(|(attr, leases)| match leases.is_empty() {
+            Query::GetAttr(InodeId::ROOT) | Query::Freshen(InodeId::ROOT) => Some(
+                Box::pin(self.root(session)).await.map(|(attr, leases)| match leases.is_empty() {
                     true => QueryReply::Attr(attr),
                     false => QueryReply::LeasedRoot(attr, leases),
-                }))
-            }
+                }),
+            ),
             _ => None,
         }
     }

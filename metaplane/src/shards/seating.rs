@@ -108,7 +108,7 @@ impl Service {
 
     /// Moves leads, so that no voter leads many shards while another leads few.
     pub(crate) async fn run_balance(self: &std::sync::Arc<Self>, stop: Stop) {
-        while !stop.sleep(BALANCE_EVERY).await {
+        while self.shard.has_others() && !stop.sleep(BALANCE_EVERY).await {
             if let Err(e) = self.balance().await {
                 tracing::debug!(error = %e, "spreading the leads failed");
             }

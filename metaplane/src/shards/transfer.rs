@@ -190,7 +190,7 @@ impl Service {
     pub(crate) async fn run_transfers(self: &Arc<Self>, stop: Stop) {
         let tick = self.config.timings.tick();
         let mut looked = Instant::now();
-        while !stop.wait(&self.wakes.transfers, tick).await {
+        while self.shard.has_others() && !stop.wait(&self.wakes.transfers, tick).await {
             if !matches!(self.voter.peek(|_, r| r.has_transfers()), Ok(true)) {
                 continue;
             }

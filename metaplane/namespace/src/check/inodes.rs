@@ -137,7 +137,7 @@ impl Check {
         }
         let incarnation = Incarnation(r.counter(Counter::Incarnation)? as u16);
         let shard = r.shard()?;
-        let is_own = !shard.has_others() || of_inode(id, shard.count) == shard.own;
+        let is_own = of_inode(id, shard.count) == shard.own;
         if is_own
             && id
                 == InodeId::new(id.shard(), incarnation, id.0 & ((1 << InodeId::COUNTER_BITS) - 1))
