@@ -5,9 +5,11 @@
 //! device, the journal write with RWF_DSYNC, then the tickets in order (I1).
 
 use super::kept::Kept;
-use super::{Buffer, Command, Pending, Purpose, ShardCore, Token};
+use super::{Buffer, Buffers, Command, Pending, Purpose, Token};
+use ebb_dataplane_protocol::hash::HashMap;
 use ebb_store::{
-    AlignedBuf, BatchId, CheckpointStep, CheckpointToken, JournalBatch, RelocationMove,
+    AlignedBuf, BatchId, CheckpointStep, CheckpointToken, JournalBatch, RelocationMove, Store,
+    Ticket,
 };
 use std::sync::Arc;
 
@@ -100,56 +102,75 @@ fn place(runs: &mut [Option<Run>], m: MoveTo, bytes: &[u8]) -> Option<Run> {
     if run.unread == 0 { slot.take() } else { None }
 }
 
-impl<B: Buffer> ShardCore<B> {
-    /// Takes the successful completion of a device write. `true`: it was a journal batch, and the
-    /// write of the next one is among the commands. The caller should start that now and pass the
-    /// completion to [`ShardCore::handle`] afterwards, so that both happen in parallel. Calling
-    /// this is optional.
-    pub fn batch_written(&mut self, token: Token) -> bool {
-        let Some(Pending::Journal(Step::Batch(id))) = self.pending.get(&token) else {
-            return false;
-        };
-        let id = *id;
-        self.next_batch(id) && self.journal.in_flight
+/// The error says why the store must stop.
+pub(super) type Result<T> = std::result::Result<T, &'static str>;
+
+fn out_of_order(error: impl std::fmt::Display) -> &'static str {
+    let why = "steps of the journal or the checkpoint are out of order";
+    tracing::error!(%error, "{why}");
+    why
+}
+
+/// The parts of a core that the journal may touch. It knows no request: it returns the tickets that
+/// have become durable, and the core acts on them.
+pub(super) struct Journal<'a, B> {
+    pub(super) driver: &'a mut Driver,
+    pub(super) store: &'a mut Store,
+    pub(super) buffers: &'a mut dyn Buffers<B>,
+    pub(super) out: &'a mut Vec<Command<B>>,
+    pub(super) pending: &'a mut HashMap<Token, Pending>,
+    pub(super) last_id: &'a mut u64,
+    /// Set when the store may have room for waiting writes.
+    pub(super) has_room: &'a mut bool,
+}
+
+impl<B: Buffer> Journal<'_, B> {
+    fn expect(&mut self, step: Step) -> Token {
+        *self.last_id += 1;
+        self.pending.insert(Token(*self.last_id), Pending::Journal(step));
+        Token(*self.last_id)
     }
 
-    /// The batch is durable: starts the next one. `false`: the journal has failed.
-    fn next_batch(&mut self, id: BatchId) -> bool {
-        if self.store.failed() {
-            return false;
+    /// Starts the next batch, if this write was a batch. Returns whether one was started.
+    pub(super) fn batch_written(&mut self, token: Token) -> Result<bool> {
+        match self.pending.get(&token) {
+            Some(&Pending::Journal(Step::Batch(id))) if !self.store.failed() => {
+                self.next_batch(id).map(|()| self.driver.in_flight)
+            }
+            _ => Ok(false),
         }
-        if let Err(e) = self.store.batch_written(id) {
-            tracing::error!(error = %e, "the journal's batches are out of order");
-            self.fail_store("the journal's batches are out of order");
-            return false;
-        }
-        self.journal.in_flight = false;
-        self.journal.written = Some(id);
-        if let Some((offset, bytes)) = self.journal.to_keep.take() {
-            self.journal.kept.keep(offset, bytes);
-        }
-        self.begin_batch();
-        true
     }
 
-    pub(crate) fn drive_journal(&mut self) {
-        if self.store.failed() {
-            return;
+    /// The batch is durable: starts the next one.
+    fn next_batch(&mut self, id: BatchId) -> Result<()> {
+        self.store.batch_written(id).map_err(out_of_order)?;
+        self.driver.in_flight = false;
+        self.driver.written = Some(id);
+        if let Some((offset, bytes)) = self.driver.to_keep.take() {
+            self.driver.kept.keep(offset, bytes);
         }
         self.begin_batch();
-        self.drive_checkpoint();
+        Ok(())
+    }
+
+    pub(super) fn drive(&mut self) -> Result<()> {
+        if self.store.failed() {
+            return Ok(());
+        }
+        self.begin_batch();
+        self.drive_checkpoint()
     }
 
     fn begin_batch(&mut self) {
-        if !self.journal.in_flight
+        if !self.driver.in_flight
             && let Some(batch) = self.store.take_batch()
         {
-            self.journal.in_flight = true;
+            self.driver.in_flight = true;
             // Taking a batch makes room in the backlog.
-            self.retry_waiting = true;
+            *self.has_room = true;
             if batch.sync_data_first {
-                self.journal.syncing = Some(batch);
-                let token = self.expect(Pending::Journal(Step::Synced));
+                self.driver.syncing = Some(batch);
+                let token = self.expect(Step::Synced);
                 self.out.push(Command::Sync { token });
             } else {
                 self.write_batch(batch);
@@ -160,67 +181,68 @@ impl<B: Buffer> ShardCore<B> {
     fn write_batch(&mut self, batch: JournalBatch) {
         let JournalBatch { id, offset, inline, .. } = batch;
         let bytes = Arc::new(batch.bytes);
-        self.journal.to_keep = inline.then(|| (offset, Arc::clone(&bytes)));
-        let token = self.expect(Pending::Journal(Step::Batch(id)));
+        self.driver.to_keep = inline.then(|| (offset, Arc::clone(&bytes)));
+        let token = self.expect(Step::Batch(id));
         self.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
     }
 
-    fn drive_checkpoint(&mut self) {
+    fn drive_checkpoint(&mut self) -> Result<()> {
         if self.store.checkpoint_due() {
             self.store.begin_checkpoint();
-        } else if self.journal.kept.wants_moving() {
+        } else if self.driver.kept.wants_moving() {
             self.store.begin_relocation();
         }
-        if self.store.is_relocating() && !self.journal.relocating {
-            self.journal.relocating = true;
-            self.journal.kept.pass_began();
+        if self.store.is_relocating() && !self.driver.relocating {
+            self.driver.relocating = true;
+            self.driver.kept.pass_began();
         }
         self.read_moves();
-        if self.journal.step.is_some() {
-            return;
+        if self.driver.step.is_some() {
+            return Ok(());
         }
         let step = self.store.checkpoint_step();
-        if self.journal.relocating && !self.store.is_relocating() {
-            self.journal.relocating = false;
-            self.journal.kept.pass_ended();
+        if self.driver.relocating && !self.store.is_relocating() {
+            self.driver.relocating = false;
+            self.driver.kept.pass_ended();
         }
         match step {
             CheckpointStep::Idle | CheckpointStep::Wait => {}
             CheckpointStep::Relocate { token, moves } => {
-                self.journal.step = Some(token);
-                (self.journal.runs, self.journal.unread) = in_runs(moves);
-                self.journal.unwritten = self.journal.runs.len();
-                if self.journal.unwritten == 0 {
-                    self.checkpoint_step_done(token);
+                self.driver.step = Some(token);
+                (self.driver.runs, self.driver.unread) = in_runs(moves);
+                self.driver.unwritten = self.driver.runs.len();
+                if self.driver.unwritten == 0 {
+                    self.checkpoint_step_done(token)?;
                 } else {
                     self.read_moves();
                 }
             }
             CheckpointStep::Write { token, offset, bytes } => {
-                self.journal.step = Some(token);
-                let token = self.expect(Pending::Journal(Step::Checkpoint(token)));
+                self.driver.step = Some(token);
+                let token = self.expect(Step::Checkpoint(token));
                 let bytes = Arc::new(bytes);
                 self.out.push(Command::WriteMeta { token, offset, bytes, durable: false });
             }
             CheckpointStep::Sync { token } => {
-                self.journal.step = Some(token);
-                let token = self.expect(Pending::Journal(Step::Checkpoint(token)));
+                self.driver.step = Some(token);
+                let token = self.expect(Step::Checkpoint(token));
                 self.out.push(Command::Sync { token });
             }
             CheckpointStep::WriteDurable { token, offset, bytes } => {
-                self.journal.step = Some(token);
-                let token = self.expect(Pending::Journal(Step::Checkpoint(token)));
+                self.driver.step = Some(token);
+                let token = self.expect(Step::Checkpoint(token));
                 let bytes = Arc::new(bytes);
                 self.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
             }
         }
+        Ok(())
     }
 
     fn read_moves(&mut self) {
-        while self.journal.reading < MOVES_READ_MAX
-            && let Some(m) = self.journal.unread.pop()
+        while self.driver.reading < MOVES_READ_MAX
+            && let Some(m) = self.driver.unread.pop()
         {
-            let Driver { kept, runs, .. } = &mut self.journal;
+            let Driver { kept, runs, .. } = &mut *self.driver;
             if let Some(bytes) = kept.get(m.from, m.bytes as usize) {
                 if let Some(run) = place(runs, m, bytes) {
                     self.write_run(run);
@@ -228,92 +250,82 @@ impl<B: Buffer> ShardCore<B> {
                 continue;
             }
             let Some(buf) = self.buffers.take(m.bytes as usize, Purpose::Flush) else {
-                self.journal.unread.push(m);
+                self.driver.unread.push(m);
                 return;
             };
-            self.journal.reading += 1;
-            let token = self.expect(Pending::Journal(Step::MoveRead(m)));
+            self.driver.reading += 1;
+            let token = self.expect(Step::MoveRead(m));
             let range = 0..m.bytes as usize;
             self.out.push(Command::Read { token, offset: m.from, buf, range });
         }
     }
 
     fn write_run(&mut self, run: Run) {
-        let token = self.expect(Pending::Journal(Step::RunWritten));
+        let token = self.expect(Step::RunWritten);
         let bytes = Arc::new(run.bytes);
         self.out.push(Command::WriteMeta { token, offset: run.to, bytes, durable: false });
     }
 
     /// The data of a move was read. Its checksum moves with it, so readers will find damaged data.
     /// But if the device cannot be read at all, the shard stops.
-    pub(crate) fn journal_read(&mut self, step: Step, buf: B, ok: bool) {
+    pub(super) fn read_done(&mut self, step: Step, buf: B, ok: bool) -> Result<()> {
         let Step::MoveRead(m) = step else {
             debug_assert!(false, "only moves are read");
-            return;
+            return Ok(());
         };
-        self.journal.reading -= 1;
+        self.driver.reading -= 1;
         if !ok {
-            return self.fail_store("a device read failed during a checkpoint");
+            return Err("a device read failed during a checkpoint");
         }
-        if let Some(run) = place(&mut self.journal.runs, m, &buf.bytes()[..m.bytes as usize]) {
+        if let Some(run) = place(&mut self.driver.runs, m, &buf.bytes()[..m.bytes as usize]) {
             self.write_run(run);
         }
         drop(buf);
         self.read_moves();
+        Ok(())
     }
 
-    pub(crate) fn journal_step_done(&mut self, step: Step, ok: bool) {
-        if !ok || self.store.failed() {
-            return;
+    /// A write or a sync has ended. Returns the tickets that are durable now, in order.
+    pub(super) fn step_done(&mut self, step: Step) -> Result<Vec<Ticket>> {
+        // A failed write has stopped the store.
+        if self.store.failed() {
+            return Ok(Vec::new());
         }
         match step {
             Step::Synced => {
-                if let Some(batch) = self.journal.syncing.take() {
+                if let Some(batch) = self.driver.syncing.take() {
                     self.write_batch(batch);
                 }
             }
             Step::Batch(id) => {
-                if self.journal.written != Some(id) && !self.next_batch(id) {
-                    return;
+                if self.driver.written != Some(id) {
+                    self.next_batch(id)?;
                 }
-                self.journal.written = None;
-                match self.store.batch_durable(id) {
-                    Ok(tickets) => {
-                        debug_assert!(tickets.is_sorted());
-                        self.retry_waiting = true;
-                        for ticket in tickets {
-                            self.ticket_durable(ticket);
-                        }
-                    }
-                    Err(e) => {
-                        tracing::error!(error = %e, "the journal's batches are out of order");
-                        self.fail_store("the journal's batches are out of order");
-                    }
-                }
+                self.driver.written = None;
+                *self.has_room = true;
+                return self.store.batch_durable(id).map_err(out_of_order);
             }
-            Step::Checkpoint(token) => self.checkpoint_step_done(token),
+            Step::Checkpoint(token) => self.checkpoint_step_done(token)?,
             Step::RunWritten => {
-                self.journal.unwritten -= 1;
-                if self.journal.unwritten == 0
-                    && let Some(step) = self.journal.step
+                self.driver.unwritten -= 1;
+                if self.driver.unwritten == 0
+                    && let Some(step) = self.driver.step
                 {
                     // The sync is here and not in the batch that records the moves: all writes of
                     // that batch would wait for it.
-                    let token = self.expect(Pending::Journal(Step::MovesSynced(step)));
+                    let token = self.expect(Step::MovesSynced(step));
                     self.out.push(Command::Sync { token });
                 }
             }
-            Step::MovesSynced(token) => self.checkpoint_step_done(token),
+            Step::MovesSynced(token) => self.checkpoint_step_done(token)?,
             Step::MoveRead(_) => debug_assert!(false, "a read is not a write"),
         }
+        Ok(Vec::new())
     }
 
-    fn checkpoint_step_done(&mut self, token: CheckpointToken) {
-        self.journal.step = None;
-        self.retry_waiting = true;
-        if let Err(e) = self.store.checkpoint_done(token) {
-            tracing::error!(error = %e, "the checkpoint's steps are out of order");
-            self.fail_store("the checkpoint's steps are out of order");
-        }
+    fn checkpoint_step_done(&mut self, token: CheckpointToken) -> Result<()> {
+        self.driver.step = None;
+        *self.has_room = true;
+        self.store.checkpoint_done(token).map_err(out_of_order)
     }
 }

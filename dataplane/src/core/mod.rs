@@ -337,8 +337,33 @@ impl<B: Buffer> ShardCore<B> {
         self.keep_space();
         self.keep_scrubbing();
         self.forget_remnants();
-        self.drive_journal();
+        self.with_journal(|journal| journal.drive());
         self.expire();
+    }
+
+    /// Takes the successful completion of a device write. `true`: it was a journal batch, and the
+    /// write of the next one is among the commands. The caller should start that now and pass the
+    /// completion to [`ShardCore::handle`] afterwards, so that both happen in parallel. Calling
+    /// this is optional.
+    pub fn batch_written(&mut self, token: Token) -> bool {
+        self.with_journal(|journal| journal.batch_written(token))
+    }
+
+    /// Lends the journal its parts. If it fails, the store stops.
+    fn with_journal<T: Default>(
+        &mut self,
+        work: impl FnOnce(&mut journal::Journal<'_, B>) -> journal::Result<T>,
+    ) -> T {
+        let result = work(&mut journal::Journal {
+            driver: &mut self.journal,
+            store: &mut self.store,
+            buffers: &mut *self.buffers,
+            out: &mut self.out,
+            pending: &mut self.pending,
+            last_id: &mut self.last_id,
+            has_room: &mut self.retry_waiting,
+        });
+        result.inspect_err(|why| self.fail_store(why)).unwrap_or_default()
     }
 
     /// Takes the commands collected so far.
@@ -540,7 +565,7 @@ impl<B: Buffer> ShardCore<B> {
             Some(Pending::Target(id, piece)) => self.target_read(id, piece, buf, ok),
             Some(Pending::Temporary(id, piece)) => self.temporary_read(id, piece, buf, ok),
             Some(Pending::Edge(key, edge)) => self.edge_read(key, edge, buf, ok),
-            Some(Pending::Journal(step)) => self.journal_read(step, buf, ok),
+            Some(Pending::Journal(step)) => self.with_journal(|j| j.read_done(step, buf, ok)),
             Some(Pending::Scrub(piece)) => self.scrub_read(piece, &buf, ok),
             Some(Pending::CopyRead(stream, piece)) => self.copy_read(stream, piece, buf, ok),
             other => debug_assert!(false, "a read completion for {other:?}"),
@@ -556,7 +581,11 @@ impl<B: Buffer> ShardCore<B> {
             Some(Pending::WriteData(key)) => self.data_written(key),
             Some(Pending::FillData(no)) => self.fill_written(no),
             Some(Pending::ShippedData(owed)) => self.shipped_written(owed),
-            Some(Pending::Journal(step)) => self.journal_step_done(step, ok),
+            Some(Pending::Journal(step)) => {
+                let tickets = self.with_journal(|journal| journal.step_done(step));
+                debug_assert!(tickets.is_sorted());
+                tickets.into_iter().for_each(|ticket| self.ticket_durable(ticket));
+            }
             other => debug_assert!(false, "a write completion for {other:?}"),
         }
     }
