@@ -45,6 +45,7 @@ impl FileSystem {
     async fn copy_tree(&self, source: Attr, target: InodeId, name: &[u8]) -> Result<Copied> {
         let mut copied = Copied::default();
         let mut left = vec![(source, target, name.to_vec())];
+        let mut times = Vec::new();
         while let Some((source, dir, name)) = left.pop() {
             let owner = Owner { uid: source.uid, gid: source.gid };
             if source.inode == target {
@@ -60,6 +61,7 @@ impl FileSystem {
                 FileKind::Directory => {
                     copied.directories += 1;
                     let made = self.mkdir(dir, &name, source.mode, owner).await?.inode;
+                    times.push((made, mtime_of(&source)));
                     let entries = self.list(source.inode).await?;
                     left.extend(entries.into_iter().map(|e| (e.attr, made, e.name)));
                 }
@@ -70,9 +72,14 @@ impl FileSystem {
                 kind => {
                     // The size of a device is its number.
                     let special = (kind, source.size as u32);
-                    self.mknod(dir, &name, special, source.mode, owner).await?;
+                    let made = self.mknod(dir, &name, special, source.mode, owner).await?;
+                    times.push((made.inode, mtime_of(&source)));
                 }
             }
+        }
+        // Last, because each new name changes the time of its directory.
+        for (inode, set) in times {
+            self.setattr(inode, set).await?;
         }
         Ok(copied)
     }
@@ -99,9 +106,7 @@ impl FileSystem {
             Ok(to) => {
                 let copied: Result<u64> = async {
                     let bytes = self.copy_content(from, to.handle).await?;
-                    let mtime = Some(TimeChange::At(source.mtime));
-                    let set = SetAttr { mtime, ..SetAttr::default() };
-                    self.setattr(to.attr.inode, set).await?;
+                    self.setattr(to.attr.inode, mtime_of(source)).await?;
                     self.flush(to.handle).await?;
                     Ok(bytes)
                 }
@@ -114,4 +119,8 @@ impl FileSystem {
         let _ = self.release(from).await;
         copied
     }
+}
+
+fn mtime_of(source: &Attr) -> SetAttr {
+    SetAttr { mtime: Some(TimeChange::At(source.mtime)), ..SetAttr::default() }
 }
