@@ -5,7 +5,7 @@
 //! are refused (ENOSPC, in `prepare` and where the bucket is listed). All else continues: writes to
 //! existing files, removals, renames, flushes.
 
-use crate::service::Service;
+use crate::base::Base;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_voter::raft::disk;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ impl Room {
     }
 }
 
-impl Service {
+impl Base {
     /// Checks the disk periodically until `stop`.
     pub(crate) async fn watch_room(self: Arc<Self>, stop: CancellationToken) {
         let dir = &self.config.dir;

@@ -7,14 +7,16 @@
 //! ([`MetaError`]).
 
 use crate::background::Background;
+use crate::base::Base;
+use crate::bucket::Objects;
 use crate::bucket::owner::down;
 use crate::config::MetaConfig;
 use crate::error::MetaError;
-use crate::leader::cores::Cores;
-use crate::leader::flusher::FlushDesk;
+use crate::flush::Flusher;
+use crate::nodes::Nodes;
+use crate::peers::Peers;
 use crate::server::Port;
-use crate::service::{HEADS_MAX, Service};
-use crate::shards::Peers;
+use crate::service::Service;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::header::BODY_BYTES_MAX_META;
@@ -29,11 +31,10 @@ use std::fs::File;
 use std::future::Future;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 /// How long requests in progress may take to end at a stop.
@@ -127,43 +128,34 @@ impl Shared {
             std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
         }
         let voter = Voter::start(&config.voter(), &self.address, Ground::machine(identity)).await?;
-        let bucket_json =
-            serde_json::to_string(&config.bucket).map_err(|e| MetaError::Config(e.to_string()))?;
-        Ok(Service {
+        let base = Arc::new(Base {
+            config,
             cluster: self.cluster,
             shard,
             peers: Peers::new(shard, &self.servers, &self.identity),
             key: self.key.clone(),
             voter,
             background: Arc::clone(&self.background),
-            bucket: self.bucket.clone(),
-            conditions: OnceLock::new(),
-            bucket_json,
-            cores: Cores::new(self.identity.clone()),
-            liveness: Default::default(),
-            sessions: Default::default(),
-            health: Default::default(),
             room: Default::default(),
             wakes: Default::default(),
             counts: Default::default(),
-            heads: Semaphore::new(HEADS_MAX),
-            listings: Default::default(),
-            looks: Default::default(),
-            comparisons: Default::default(),
-            wake_wanted: AtomicBool::new(false),
+        });
+        let objects = Arc::new(Objects::new(Arc::clone(&base), self.bucket.clone())?);
+        let nodes = Arc::new(Nodes::new(Arc::clone(&base), self.identity.clone()));
+        let flusher = Flusher::new(Arc::clone(&base), Arc::clone(&objects), Arc::clone(&nodes));
+        Ok(Service {
+            base,
+            objects,
+            nodes,
+            flusher: Arc::new(flusher),
+            port: Arc::clone(&self.port),
+            lock_waits: Default::default(),
+            sessions: Default::default(),
             resized: Default::default(),
             controller_warnings: Default::default(),
-            owned_in: AtomicU64::new(0),
-            settled_in: AtomicU64::new(0),
-            ownership: Default::default(),
-            port: Arc::clone(&self.port),
-            flushes: FlushDesk::new(),
-            movers: Default::default(),
-            hand_overs: Default::default(),
             names: Default::default(),
             checks: Default::default(),
             dumps: Default::default(),
-            config,
         })
     }
 }
@@ -179,7 +171,7 @@ async fn serve_shards(
     let (cluster, address) = (shared.cluster, &shared.address);
     let stop = CancellationToken::new();
     for service in &shards {
-        service.background.spawn(Arc::clone(service).watch_room(stop.clone()));
+        service.background.spawn(Arc::clone(&service.base).watch_room(stop.clone()));
     }
     // The port opens now, because voters need it to elect a leader. It serves nothing else yet.
     let ready = Arc::new(AtomicBool::new(false));
@@ -255,9 +247,9 @@ async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<
     begun?;
     let are_new = found.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&true);
     for service in &shards[1..] {
-        match shards[0].conditions.get() {
+        match shards[0].objects.conditions.get() {
             Some(known) => {
-                let _ = service.conditions.set(*known);
+                let _ = service.objects.conditions.set(*known);
             }
             None => {
                 let (service, stop) = (Arc::clone(service), stop.clone());
@@ -304,7 +296,7 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
         // Another voter leads and owns the bucket. This one takes over when it is elected.
         return Ok(());
     }
-    match service.attach(true).await {
+    match service.objects.attach(true).await {
         // This voter was elected and has lost the lead again, which takes other voters.
         Err(MetaError::Voter(VoterError::Raft(e))) if !service.voter.raft().is_leader() => {
             tracing::info!(error = e, "another voter leads");
@@ -318,7 +310,7 @@ fn note(service: &Service, conditions: Conditions) {
     for name in conditions.missing() {
         tracing::warn!(condition = name, "the S3 server lacks a condition");
     }
-    let _ = service.conditions.set(conditions);
+    let _ = service.objects.conditions.set(conditions);
 }
 
 impl Service {
@@ -346,8 +338,8 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
         // A server that accepts connections but never replies counts as unavailable. The probe has
         // no timeout: it is many requests, which take long on a slow server.
         let left = patience.saturating_sub(begun.elapsed());
-        let error = match tokio::time::timeout(left, service.bucket.check()).await {
-            Ok(Ok(_)) => match ebb_s3::probe::probe(&service.bucket).await {
+        let error = match tokio::time::timeout(left, service.objects.bucket.check()).await {
+            Ok(Ok(_)) => match ebb_s3::probe::probe(&service.objects.bucket).await {
                 Ok(conditions) => return Ok(conditions),
                 Err(e) => e,
             },

@@ -1,8 +1,9 @@
 //! Completes the attributes of inodes that only a LIST has shown, before a client sees them. Sends
 //! one HEAD for each, many at once.
 
+use super::Objects;
 use super::attributes;
-use crate::service::{Service, fs_error};
+use crate::base::fs_error;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{Adopt, IngestAttrs};
 use ebb_metaplane_protocol::{Command, FsResult};
@@ -17,7 +18,7 @@ enum Found {
     Known,
 }
 
-impl Service {
+impl Objects {
     /// Completes the attributes of those inodes that lack some.
     pub(crate) async fn hydrate(&self, inodes: Vec<InodeId>) -> FsResult<()> {
         let found: Vec<Found> = futures::stream::iter(inodes)

@@ -4,7 +4,8 @@
 //! state again. Each page carries the sequence that the state machine had before the LIST: names
 //! that changed since then are skipped.
 
-use crate::service::{Service, count};
+use super::Objects;
+use crate::base::count;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
@@ -42,7 +43,7 @@ impl<K: Eq + Hash> Locks<K> {
     }
 }
 
-impl Service {
+impl Objects {
     /// Lists one more page of a directory. Returns `true` if the listing is complete.
     pub(crate) async fn list_page(&self, dir: InodeId) -> FsResult<bool> {
         let lock = self.listings.lock(dir);
@@ -82,7 +83,7 @@ impl Service {
 
     /// Loads a directory's attributes: they say how many copies the files entered there get.
     pub(super) async fn know_policy(&self, dir: InodeId) -> FsResult<()> {
-        match self.voter.peek(|_, r| r.attr(dir)).map_err(crate::service::fs_error)? {
+        match self.voter.peek(|_, r| r.attr(dir)).map_err(crate::base::fs_error)? {
             Ok((_, true)) => self.hydrate(vec![dir]).await,
             // The command will report the error.
             Ok((_, false)) | Err(_) => Ok(()),
@@ -96,7 +97,7 @@ impl Service {
             let (prefix, origin) = r.directory_origin(dir)?;
             Ok((prefix, origin, r.sequence()?))
         });
-        read.map_err(crate::service::fs_error)?
+        read.map_err(crate::base::fs_error)?
     }
 
     /// Lists a whole directory.
@@ -111,7 +112,7 @@ impl Service {
             let dirs = self
                 .voter
                 .peek(|_, r| r.incomplete_under(root, 32))
-                .map_err(crate::service::fs_error)??;
+                .map_err(crate::base::fs_error)??;
             if dirs.is_empty() {
                 return Ok(());
             }
@@ -126,10 +127,10 @@ impl Service {
         if lock.try_lock().is_err() {
             return;
         }
-        let service = Arc::clone(self);
+        let objects = Arc::clone(self);
         tokio::spawn(async move {
             for _ in 0..BACKGROUND_PAGES_MAX {
-                match service.list_page(dir).await {
+                match objects.list_page(dir).await {
                     Ok(false) => {}
                     Ok(true) => return,
                     Err(e) => {

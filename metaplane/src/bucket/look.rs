@@ -1,14 +1,15 @@
 //! Looks up a name in a directory that isn't completely listed: a HEAD of the file's key and a LIST
 //! below the directory's key. Commits what it finds.
 
+use super::Objects;
 use super::attributes;
-use crate::service::{Service, count};
+use crate::base::count;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_s3::{ListRequest, ObjectInfo, S3Error};
 
-impl Service {
+impl Objects {
     /// The HEAD of an object. `None`: there is no such object.
     pub(crate) async fn head(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
         let _permit = self.heads.acquire().await;
@@ -39,8 +40,7 @@ impl Service {
     ) -> FsResult<bool> {
         self.know_policy(dir).await?;
         let failed = |e: S3Error| super::fs_error(&e);
-        let listed_at =
-            self.voter.peek(|_, r| r.sequence()).map_err(crate::service::fs_error)??;
+        let listed_at = self.voter.peek(|_, r| r.sequence()).map_err(crate::base::fs_error)??;
         let (file, below) = tokio::join!(self.head(file_key), self.any_below(dir_key));
         let entry = match (file.map_err(failed)?, below.map_err(failed)?) {
             (Some(info), _) => IngestEntry {

@@ -10,9 +10,87 @@ pub(crate) mod owner;
 pub(crate) mod relist;
 pub(crate) mod revalidate;
 mod seen;
+mod sweep;
 
+use crate::base::Base;
+use crate::error::MetaError;
+use crate::s3_health::S3Health;
+use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsError;
-use ebb_s3::{ErrorKind, S3Error};
+use ebb_s3::{Bucket, Conditions, ErrorKind, S3Error};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use tokio::sync::Semaphore;
+
+/// Most HEAD requests in flight for listings and look-ups.
+const HEADS_MAX: usize = 32;
+
+/// What the leader knows of the bucket, and its connection to S3. It never calls a data node.
+pub(crate) struct Objects {
+    base: Arc<Base>,
+    pub(crate) bucket: Bucket,
+    /// What the S3 server supports, found when the bucket is attached.
+    pub(crate) conditions: OnceLock<Conditions>,
+    /// The bucket's configuration for data nodes.
+    pub(crate) bucket_json: String,
+    pub(crate) health: S3Health,
+    heads: Semaphore,
+    /// Directories that are being listed.
+    listings: list::Locks<InodeId>,
+    /// Keys from which a look at the bucket is running.
+    looks: list::Locks<String>,
+    comparisons: outside::Comparisons,
+    /// The Raft term in which this process took ownership of the bucket. It may change the bucket
+    /// only while it leads in that term. 0: never.
+    pub(crate) owned_in: AtomicU64,
+    /// The term in which the doubtful S3 requests of the last leader were recorded.
+    pub(crate) settled_in: AtomicU64,
+    ownership: owner::Ownership,
+}
+
+impl std::ops::Deref for Objects {
+    type Target = Base;
+
+    fn deref(&self) -> &Base {
+        &self.base
+    }
+}
+
+impl Objects {
+    pub(crate) fn new(base: Arc<Base>, bucket: Bucket) -> Result<Self, MetaError> {
+        let json = serde_json::to_string(&base.config.bucket);
+        Ok(Self {
+            base,
+            bucket,
+            bucket_json: json.map_err(|e| MetaError::Config(e.to_string()))?,
+            heads: Semaphore::new(HEADS_MAX),
+            conditions: Default::default(),
+            health: Default::default(),
+            listings: Default::default(),
+            looks: Default::default(),
+            comparisons: Default::default(),
+            owned_in: Default::default(),
+            settled_in: Default::default(),
+            ownership: Default::default(),
+        })
+    }
+
+    /// The conditional requests that the S3 server honours. Before the probe: none, which is safe.
+    pub(crate) fn conditions(&self) -> Conditions {
+        self.conditions.get().copied().unwrap_or_default()
+    }
+
+    pub(crate) fn owns_bucket(&self) -> bool {
+        let term = self.owned_in.load(Ordering::Acquire);
+        term != 0 && self.voter.leading_term() == Some(term)
+    }
+
+    /// Whether files may be stored: this leader owns the bucket and recorded the last one's doubts.
+    pub(crate) fn may_store(&self) -> bool {
+        let settled = self.settled_in.load(Ordering::Acquire);
+        self.owns_bucket() && self.voter.leading_term() == Some(settled)
+    }
+}
 
 /// The error that a client gets for a failed S3 call.
 pub(crate) fn fs_error(e: &S3Error) -> FsError {

@@ -6,10 +6,10 @@
 //! again before it is too old. After a pause, a client waits for one look, and for a second at
 //! most. While S3 is unavailable, clients get the known metadata.
 
+use super::Objects;
 use super::seen::{Seen, after, before, below};
 use super::{attributes, relist};
-use crate::leader::Stop;
-use crate::service::{Service, count, fs_error};
+use crate::base::{Stop, count, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
@@ -103,7 +103,7 @@ fn instant(at: Time) -> Option<Instant> {
     Instant::now().checked_sub(Duration::from_nanos(age))
 }
 
-impl Service {
+impl Objects {
     fn outside(&self) -> Duration {
         Duration::from_millis(self.config.timings.outside_ms)
     }
@@ -201,8 +201,8 @@ impl Service {
             self.look_ahead(from);
             return Ok(false);
         }
-        let service = Arc::clone(self);
-        let refresh = tokio::spawn(async move { service.refresh_now(dir, &prefix, name).await });
+        let objects = Arc::clone(self);
+        let refresh = tokio::spawn(async move { objects.refresh_now(dir, &prefix, name).await });
         if tokio::time::timeout(self.outside_wait(), refresh).await.is_err() {
             self.health.silent("a LIST took too long");
         }
@@ -236,8 +236,8 @@ impl Service {
             if !is_seen(&key, Some(&format!("{key}0"))) {
                 let _ = self.look_from(&key).await;
             }
-            let service = Arc::clone(self);
-            tokio::spawn(async move { service.list_names(dir).await });
+            let objects = Arc::clone(self);
+            tokio::spawn(async move { objects.list_names(dir).await });
             return;
         }
         self.list_names(dir).await;
@@ -269,14 +269,14 @@ impl Service {
         if !self.comparisons.state().ahead.insert(from.to_owned()) {
             return;
         }
-        let (service, from) = (Arc::clone(self), from.to_owned());
+        let (objects, from) = (Arc::clone(self), from.to_owned());
         tokio::spawn(async move {
-            if service.health.is_worth_trying()
-                && let Err(e) = service.look_from(&from).await
+            if objects.health.is_worth_trying()
+                && let Err(e) = objects.look_from(&from).await
             {
                 tracing::debug!(from, error = %e, "looking for changes in the bucket");
             }
-            service.comparisons.state().ahead.remove(&from);
+            objects.comparisons.state().ahead.remove(&from);
         });
     }
 

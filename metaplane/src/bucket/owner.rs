@@ -4,10 +4,10 @@
 //! takes it with the next incarnation. If another running cluster owns it, it is refused, unless
 //! the configuration says to steal it.
 
+use super::Objects;
+use crate::base::Stop;
 use crate::config::MetaConfig;
 use crate::error::{MetaError, endpoint};
-use crate::leader::Stop;
-use crate::service::Service;
 use ebb_dataplane_protocol::Incarnation;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
@@ -86,7 +86,7 @@ fn millis() -> i64 {
     now().0 / 1_000_000
 }
 
-impl Service {
+impl Objects {
     async fn read_owner(&self) -> Result<Option<(Owner, Etag)>, S3Error> {
         let info = match self.bucket.head(KEY).await {
             Ok(info) => info,

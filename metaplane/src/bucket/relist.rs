@@ -1,8 +1,9 @@
 //! Lists a large directory's own names again, page by page, and compares them with the known ones:
 //! other programs may have made or removed some. ([`super::outside`] decides how often.)
 
+use super::Objects;
 use super::attributes;
-use crate::service::{Service, count, fs_error};
+use crate::base::{count, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
@@ -15,7 +16,7 @@ const PAGES_MAX: usize = 1_000;
 /// Entries compared in one read of the state. This takes about a millisecond; then other tasks run.
 const STEP: usize = 200;
 
-impl Service {
+impl Objects {
     /// Lists a directory again and commits the changes.
     pub(super) async fn relist(&self, dir: InodeId) -> FsResult<()> {
         let begun = now();

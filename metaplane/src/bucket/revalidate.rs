@@ -1,15 +1,16 @@
 //! Compares a clean file with its object in S3, and adopts changes. If S3 doesn't reply in time,
 //! the known metadata stays in use.
 
+use super::Objects;
 use super::attributes;
-use crate::service::{Service, count, fs_error};
+use crate::base::{count, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::Adopt;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::Revalidation;
 use std::time::Instant;
 
-impl Service {
+impl Objects {
     /// Compares a file with its object now. A difference counts as an outside change only if this
     /// cluster has no S3 request in flight for the file (R35).
     pub(crate) async fn compare(&self, inode: InodeId) -> FsResult<()> {

@@ -6,90 +6,21 @@
 //! again. A donor that doesn't reply keeps its group while it may have the only copy of some data.
 //! Otherwise the group gets a stand-in (`stand_in`).
 
-use super::{Stop, cores};
-use crate::service::{Service, count};
-use ebb_dataplane_protocol::control::{Control, ControlReply, PgHolding};
+use crate::base::{Stop, again, count};
+use crate::nodes::move_desk::Leave;
+use crate::service::Service;
+use ebb_dataplane_protocol::control::{Control, PgHolding};
 use ebb_dataplane_protocol::{ClusterMap, InodeId, PgEntry, PgId, ShardRef};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-/// Most groups that move at once.
-const MOVES_MAX: usize = 16;
 /// Rounds of flushing before the freeze. Data that is written faster is flushed after it.
 const ROUNDS_BEFORE_FREEZE: usize = 3;
-/// The timeout of a call.
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two checks of a group.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Pause after a failure.
 const PAUSE_FAILED: Duration = Duration::from_millis(500);
-
-#[derive(Debug, Default)]
-struct Desk {
-    wanted: BTreeMap<PgId, Vec<ShardRef>>,
-    moving: BTreeSet<PgId>,
-    /// Old members that still have to release a group, and how.
-    releases: Vec<(PgId, ShardRef, Leave)>,
-}
-
-/// How an old member leaves a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Leave {
-    /// It has only clean data.
-    Release,
-    /// It was still being copied to: an incomplete copy is dropped.
-    Discard,
-}
-
-/// The wanted targets of groups.
-#[derive(Debug, Default)]
-pub(crate) struct MoveDesk(Mutex<Desk>);
-
-impl MoveDesk {
-    fn desk(&self) -> MutexGuard<'_, Desk> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-    /// Requests a move. Replaces an older request for the same group.
-    pub(crate) fn want(&self, pg: PgId, to: Vec<ShardRef>) {
-        self.desk().wanted.insert(pg, to);
-    }
-    fn wish(&self, pg: PgId) -> Option<Vec<ShardRef>> {
-        self.desk().wanted.get(&pg).cloned()
-    }
-    fn fulfilled(&self, pg: PgId, to: &[ShardRef]) {
-        let mut desk = self.desk();
-        if desk.wanted.get(&pg).is_some_and(|w| w == to) {
-            desk.wanted.remove(&pg);
-        }
-    }
-    fn begin(&self) -> Option<PgId> {
-        let mut desk = self.desk();
-        if desk.moving.len() >= MOVES_MAX {
-            return None;
-        }
-        let next = desk.wanted.keys().find(|pg| !desk.moving.contains(pg)).copied()?;
-        desk.moving.insert(next);
-        Some(next)
-    }
-    fn end(&self, pg: PgId) {
-        self.desk().moving.remove(&pg);
-    }
-    fn clear(&self) {
-        *self.desk() = Desk::default();
-    }
-    /// Groups with a requested move.
-    pub(crate) fn wanted(&self) -> Vec<PgId> {
-        self.desk().wanted.keys().copied().collect()
-    }
-    fn owe_release(&self, pg: PgId, donor: ShardRef, how: Leave) {
-        self.desk().releases.push((pg, donor, how));
-    }
-    fn take_releases(&self) -> Vec<(PgId, ShardRef, Leave)> {
-        std::mem::take(&mut self.desk().releases)
-    }
-}
 
 /// Whether S3 has everything that a core holds of a group.
 fn is_clean(holding: &PgHolding) -> bool {
@@ -111,7 +42,7 @@ pub(crate) fn are_there(map: &ClusterMap, to: &[ShardRef]) -> FsResult<()> {
 impl Service {
     /// The leader's loop.
     pub(crate) async fn run_groups(self: &Arc<Self>, stop: Stop) {
-        self.movers.clear();
+        self.nodes.movers.clear();
         while let Err(e) = self.forget_old_moves().await {
             tracing::debug!(error = %e, "cancelling moves of the last leader failed");
             if stop.sleep(PAUSE_FAILED).await {
@@ -120,11 +51,11 @@ impl Service {
         }
         let tick = self.config.timings.tick();
         while !stop.wait(&self.wakes.groups, tick).await {
-            while let Some(pg) = self.movers.begin() {
+            while let Some(pg) = self.nodes.movers.begin() {
                 let (service, stop) = (Arc::clone(self), stop.clone());
                 tokio::spawn(async move {
                     service.move_group(pg, &stop).await;
-                    service.movers.end(pg);
+                    service.nodes.movers.end(pg);
                     service.wakes.groups.notify_one();
                 });
             }
@@ -152,7 +83,7 @@ impl Service {
 
     async fn move_group(&self, pg: PgId, stop: &Stop) {
         while !stop.is_set() {
-            let wish = self.movers.wish(pg);
+            let wish = self.nodes.movers.wish(pg);
             let done = match &wish {
                 Some(to) => self.move_once(pg, to, stop).await,
                 None => self.stay(pg).await,
@@ -161,11 +92,11 @@ impl Service {
                 (Ok(()), None) => return,
                 (Ok(()), Some(to)) => {
                     count(&self.counts.pg_moves);
-                    self.movers.fulfilled(pg, &to);
+                    self.nodes.movers.fulfilled(pg, &to);
                 }
                 (Err(FsError::Invalid(why)), Some(to)) => {
                     tracing::warn!(%pg, why, "the group can't move there");
-                    self.movers.fulfilled(pg, &to);
+                    self.nodes.movers.fulfilled(pg, &to);
                 }
                 (Err(e), _) => {
                     tracing::debug!(%pg, error = %e, "moving a group failed; it is repeated");
@@ -185,12 +116,12 @@ impl Service {
         }
         are_there(&map, to)?;
         let Some(donor) = group.primary() else {
-            self.clear_for(&map, pg, &group, to).await?;
-            self.hand_windows_over(&map, pg, &group, to).await?;
+            self.nodes.clear_for(&map, pg, &group, to).await?;
+            self.nodes.hand_windows_over(&map, pg, &group, to).await?;
             return self.set_group(pg, &group, to).await;
         };
-        if self.is_cut_off(donor.node) {
-            return self.stand_in(&map, pg, &group, to).await;
+        if self.nodes.is_cut_off(donor.node) {
+            return self.nodes.stand_in(&map, pg, &group, to).await;
         }
         if !to.is_empty() && map.replicas(pg, self.config.replicas) > 1 {
             return Err(FsError::Invalid(
@@ -200,32 +131,32 @@ impl Service {
         // Another core of the same node can't have a copy beside this one.
         let copied_to = to.first().copied().filter(|to| to.node != donor.node);
         if let Some(to) = copied_to
-            && (group.has_others() || !is_clean(&self.holding(&map, donor, pg).await?))
+            && (group.has_others() || !is_clean(&self.nodes.holding(&map, donor, pg).await?))
         {
             return self.move_by_copy(pg, to, stop).await;
         }
-        self.clear_for(&map, pg, &group, to).await?;
+        self.nodes.clear_for(&map, pg, &group, to).await?;
         if !group.moving {
             self.submit_internal(Command::PgMoving(pg, true)).await?;
         }
         for _ in 0..ROUNDS_BEFORE_FREEZE {
-            let holding = self.holding(&map, donor, pg).await?;
+            let holding = self.nodes.holding(&map, donor, pg).await?;
             if is_clean(&holding) || copied_to.is_some() || stop.is_set() {
                 break;
             }
             self.flush_holding(&holding).await;
         }
         // From here on the donor refuses writes: its journaled freeze is its ack of the new epoch.
-        self.order(&map, donor, &Control::Freeze(pg, group.epoch)).await?;
+        self.nodes.order(&map, donor, &Control::Freeze(pg, group.epoch)).await?;
         loop {
             if stop.is_set() {
                 return Err(again("the leader is changing"));
             }
-            if self.movers.wish(pg).is_none_or(|now| now != to) {
+            if self.nodes.movers.wish(pg).is_none_or(|now| now != to) {
                 return Err(again("the group has a new target by now"));
             }
             are_there(&self.map()?, to)?;
-            let holding = self.holding(&map, donor, pg).await?;
+            let holding = self.nodes.holding(&map, donor, pg).await?;
             if is_clean(&holding) {
                 break;
             }
@@ -239,11 +170,11 @@ impl Service {
             self.wakes.notices.notify_one();
             tokio::time::sleep(PAUSE).await;
         }
-        self.hand_windows_over(&map, pg, &group, to).await?;
+        self.nodes.hand_windows_over(&map, pg, &group, to).await?;
         self.set_group(pg, &group, to).await?;
         // The other members applied the same flushes as the primary: their copies are clean.
-        group.members.iter().for_each(|m| self.movers.owe_release(pg, *m, Leave::Release));
-        group.syncing.iter().for_each(|m| self.movers.owe_release(pg, *m, Leave::Discard));
+        group.members.iter().for_each(|m| self.nodes.movers.owe_release(pg, *m, Leave::Release));
+        group.syncing.iter().for_each(|m| self.nodes.movers.owe_release(pg, *m, Leave::Discard));
         Ok(())
     }
 
@@ -256,14 +187,14 @@ impl Service {
             if stop.is_set() {
                 return Err(again("the leader is changing"));
             }
-            if self.movers.wish(pg).is_none_or(|now| now != [to]) {
+            if self.nodes.movers.wish(pg).is_none_or(|now| now != [to]) {
                 return Err(again("the group has a new target by now"));
             }
             let map = self.map()?;
             are_there(&map, &[to])?;
             let group = entry(&map, pg)?.clone();
             let Some(primary) = group.primary() else { return Err(again("it has no primary")) };
-            if self.is_cut_off(primary.node) {
+            if self.nodes.is_cut_off(primary.node) {
                 return Err(again("its primary is cut off"));
             }
             let from = group.epoch;
@@ -273,15 +204,15 @@ impl Service {
                 self.submit_internal(drop).await?;
                 self.leave(pg, old, group.members.contains(&old)).await;
             } else if group.members.contains(&to) {
-                self.hand_over(&map, pg, &group, to).await?;
+                self.nodes.hand_over(&map, pg, &group, to).await?;
             } else if group.syncing.contains(&to) {
                 was_added = true;
                 // The request tells the primary of the newest map.
-                self.holding(&map, primary, pg).await?;
+                self.nodes.holding(&map, primary, pg).await?;
                 tokio::time::sleep(PAUSE).await;
             } else if was_added {
                 // It had no room, or wasn't reached. What is flushed needs no copy.
-                self.flush_holding(&self.holding(&map, primary, pg).await?).await;
+                self.flush_holding(&self.nodes.holding(&map, primary, pg).await?).await;
                 return Err(again("the target did not take the copy"));
             } else if let Some(other) = group.holders().find(|m| *m != primary) {
                 // Left over from another move.
@@ -301,7 +232,7 @@ impl Service {
         let Ok(map) = self.map() else { return };
         let Ok(group) = entry(&map, pg) else { return };
         let discard = Control::DiscardPg(pg, group.epoch, was_in_sync);
-        if let Err(error) = self.order(&map, old, &discard).await {
+        if let Err(error) = self.nodes.order(&map, old, &discard).await {
             tracing::debug!(%pg, %error, "a dropped member keeps its data for now");
         }
     }
@@ -313,27 +244,10 @@ impl Service {
         Ok(())
     }
 
-    async fn order(&self, map: &ClusterMap, core: ShardRef, request: &Control) -> FsResult<()> {
-        self.cores.order(map, core, request, TIMEOUT).await.map_err(|e| again(&e.to_string()))
-    }
-
-    pub(super) async fn holding(
-        &self,
-        map: &ClusterMap,
-        core: ShardRef,
-        pg: PgId,
-    ) -> FsResult<PgHolding> {
-        let reply = self.cores.call(map, core, &Control::PgStatus(pg), TIMEOUT).await;
-        match reply.map_err(|e| again(&e.to_string()))? {
-            ControlReply::Pg(holding) => Ok(holding),
-            other => Err(again(&cores::unexpected(core, &other).to_string())),
-        }
-    }
-
     /// Flushes the dirty inodes that a core reported.
     async fn flush_holding(&self, holding: &PgHolding) {
         let inodes: Vec<InodeId> = holding.dirty_inodes.clone();
-        if self.flush_anywhere(inodes).await > 0 {
+        if self.flusher.flush_anywhere(inodes).await > 0 {
             tokio::time::sleep(PAUSE_FAILED).await;
         }
     }
@@ -342,8 +256,8 @@ impl Service {
     /// reads the map after its return.
     async fn release_groups(&self) {
         let Ok(map) = self.map() else { return };
-        self.discard_left_overs(&map).await;
-        for (pg, donor, how) in self.movers.take_releases() {
+        self.nodes.discard_left_overs(&map).await;
+        for (pg, donor, how) in self.nodes.movers.take_releases() {
             let Ok(group) = entry(&map, pg) else { continue };
             if map.node(donor.node).is_none() || group.holders().any(|m| m == donor) {
                 continue;
@@ -352,17 +266,13 @@ impl Service {
                 Leave::Release => Control::ReleasePg(pg, group.epoch),
                 Leave::Discard => Control::DiscardPg(pg, group.epoch, false),
             };
-            if let Err(e) = self.cores.order(&map, donor, &release, TIMEOUT).await {
+            if let Err(e) = self.nodes.order(&map, donor, &release).await {
                 tracing::debug!(%pg, error = %e, "releasing a group failed");
                 let lease = Duration::from_millis(self.config.timings.lease_ms);
-                if self.liveness.is_alive(donor.node, lease * 10) {
-                    self.movers.owe_release(pg, donor, how);
+                if self.nodes.liveness.is_alive(donor.node, lease * 10) {
+                    self.nodes.movers.owe_release(pg, donor, how);
                 }
             }
         }
     }
-}
-
-pub(crate) fn again(why: &str) -> FsError {
-    FsError::Again { retry_after_ms: 500, why: why.to_owned() }
 }

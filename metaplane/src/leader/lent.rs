@@ -1,8 +1,8 @@
 //! Lent files (docs/PROTOCOL.md, R59): clients have them open for reading, without a handle in the
 //! log. The leader recalls a lent file that has no name any more.
 
-use super::Stop;
-use crate::service::{Service, fs_error};
+use crate::base::{Stop, fs_error};
+use crate::service::Service;
 use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::lease::Lease;
 use ebb_metaplane_protocol::query::LentFile;

@@ -4,62 +4,21 @@
 //! bounded part of it, and reports by commands. All lasting state is in the state machine. So a
 //! loop can be stopped at any await, and another leader can resume its work.
 
-pub(crate) mod abandon;
-pub(crate) mod cores;
-pub(crate) mod flusher;
 pub(crate) mod group_moves;
-pub(crate) mod keys;
 pub(crate) mod lent;
-pub(crate) mod liveness;
-pub(crate) mod members;
-pub(crate) mod notices;
 pub(crate) mod planner;
-pub(crate) mod replicas;
-pub(crate) mod rescue;
-pub(crate) mod seal;
 pub(crate) mod sessions;
-pub(crate) mod spill;
-pub(crate) mod stand_in;
-pub(crate) mod store;
-pub(crate) mod sweep;
 pub(crate) mod walks;
-pub(crate) mod windows;
 
+use crate::base::Stop;
 use crate::service::Service;
 use ebb_metaplane_protocol::lease::LEASE;
 use openraft::async_runtime::WatchReceiver;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-/// Ends the loops of a leadership.
-#[derive(Clone, Debug)]
-pub(crate) struct Stop(CancellationToken);
-
-impl Stop {
-    /// Sleeps. Returns `true` if the loop must end.
-    pub(crate) async fn sleep(&self, pause: Duration) -> bool {
-        tokio::select! {
-            () = self.0.cancelled() => true,
-            () = tokio::time::sleep(pause) => self.0.is_cancelled(),
-        }
-    }
-    /// Sleeps until woken. Returns `true` if the loop must end.
-    pub(crate) async fn wait(&self, wake: &Notify, pause: Duration) -> bool {
-        tokio::select! {
-            () = self.0.cancelled() => true,
-            () = wake.notified() => self.0.is_cancelled(),
-            () = tokio::time::sleep(pause) => self.0.is_cancelled(),
-        }
-    }
-    /// Whether the loop must end.
-    pub(crate) fn is_set(&self) -> bool {
-        self.0.is_cancelled()
-    }
-}
 
 /// The leadership of one term.
 struct Lead {
@@ -100,9 +59,9 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
             let stop = CancellationToken::new();
             // Clears what was remembered from an earlier lead. Not when the same lead continues:
             // its proposals may still be applied (a stand-in, R23), and nobody else led meanwhile.
-            service.liveness.clear();
+            service.nodes.liveness.clear();
             service.voter.leases().lead(service.shard.own, term);
-            service.flushes.begin_lead();
+            service.flusher.flushes.begin_lead();
             if let Ok(Ok(stamped)) = service.voter.peek(|_, r| r.clock()) {
                 ebb_voter::raft::clock::begin_at(stamped);
             }
@@ -147,13 +106,13 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
 /// Starts the loops of a leadership.
 fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
     macro_rules! task {
-        ($name:ident) => {{
+        ($($name:ident).+) => {{
             let (service, stop) = (Arc::clone(service), stop.clone());
-            tokio::spawn(async move { service.$name(stop).await });
+            tokio::spawn(async move { service.$($name).+(stop).await });
         }};
     }
     task!(run_membership);
-    task!(run_notices);
+    task!(nodes.run_notices);
     task!(run_lent);
     task!(run_moves);
     task!(run_waker);
@@ -163,18 +122,18 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
         // Work that exists once in a cluster.
         task!(run_balance);
         task!(run_sessions);
-        task!(run_owner);
+        task!(objects.run_owner);
         task!(run_groups);
-        task!(run_replicas);
-        task!(run_spills);
-        task!(run_job_losses);
+        task!(nodes.run_replicas);
+        task!(flusher.run_spills);
+        task!(nodes.run_job_losses);
         let (planning, stop) = (Arc::clone(service), stop.clone());
         tokio::spawn(async move { planning.run_planner(stop, &starting).await });
     } else {
         task!(run_follow);
         task!(run_guests);
     }
-    let (looks, stop_looks) = (Arc::clone(service), stop.clone());
+    let (looks, stop_looks) = (Arc::clone(&service.objects), stop.clone());
     service.background.spawn(async move { looks.run_looks(stop_looks).await });
     let stores = Arc::clone(service);
     service.background.spawn(async move { stores.run_stores(stop).await });
@@ -205,7 +164,7 @@ impl Service {
             _ => return false,
         }
         let formatted = match self.shard.is_first() {
-            true => self.attach(true).await.map_err(|e| e.to_string()),
+            true => self.objects.attach(true).await.map_err(|e| e.to_string()),
             false => self.format_shard().await.map_err(|e| e.to_string()),
         };
         if let Err(error) = formatted {
@@ -257,13 +216,17 @@ impl Service {
 
     /// Starts the loops that change S3, after it recorded the last leader's doubtful requests.
     async fn run_stores(self: &Arc<Self>, stop: Stop) {
-        while let Err(e) = self.recover().await {
+        while let Err(e) = self.flusher.recover().await {
             tracing::debug!(error = %e, "taking over from the last leader");
             if stop.sleep(Duration::from_millis(200)).await {
                 return;
             }
         }
-        self.settled_in.store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
-        futures::future::join(self.run_keys(stop.clone()), self.run_flusher(stop.clone())).await;
+        self.objects.settled_in.store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
+        futures::future::join(
+            self.flusher.run_keys(stop.clone()),
+            self.flusher.run_flusher(stop.clone()),
+        )
+        .await;
     }
 }

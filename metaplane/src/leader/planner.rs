@@ -2,8 +2,8 @@
 //! nodes, spreads the placement groups over them, and removes nodes. The controller's planner
 //! decides, a pure function that the program passes in. Operators start and stop the processes.
 
+use crate::base::Stop;
 use crate::config::Planner;
-use crate::leader::Stop;
 use crate::service::Service;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_metaplane_protocol::{AdminCall, FsResult};

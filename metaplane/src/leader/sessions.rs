@@ -3,8 +3,8 @@
 //!
 //! A new leader has no renewals in memory, so it first gives every session a full lease.
 
-use super::Stop;
-use crate::service::{Service, count, fs_error};
+use crate::base::{Stop, count, fs_error};
+use crate::service::Service;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::limits::SESSION_TTL_MS;

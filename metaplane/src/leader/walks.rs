@@ -1,8 +1,8 @@
 //! Long walks, with one bounded step per command: over the files of a renamed directory (PROTOCOL
 //! §9), over all inodes after a directory got a quota, and over the files of jobs that have ended.
 
-use super::Stop;
-use crate::service::{Service, fs_error};
+use crate::base::{Stop, fs_error};
+use crate::service::Service;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_voter::raft::clock::now;
 

@@ -1,9 +1,10 @@
 //! Requests of operators and the controller: scale, groups, flush, evict, warm, shutdown.
 
-use crate::leader::cores;
-use crate::leader::flusher::{Flushed, is_ready};
+use crate::base::fs_error;
+use crate::flush::flusher::{Flushed, is_ready};
 use crate::leader::group_moves::are_there;
-use crate::service::{Service, fs_error};
+use crate::nodes::cores;
+use crate::service::Service;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control};
 use ebb_dataplane_protocol::{
@@ -152,7 +153,7 @@ impl Service {
                     return Err(FsError::Invalid(format!("there is no placement group {pg}")));
                 }
                 are_there(&map, &to)?;
-                self.movers.want(pg, to);
+                self.nodes.movers.want(pg, to);
                 self.wakes.groups.notify_one();
                 Ok(AdminReply::Done)
             }
@@ -181,18 +182,20 @@ impl Service {
                 Ok(AdminReply::Flushed(self.shut_down(abandon).await?))
             }
             AdminCall::Resume => {
-                self.flushes.all.store(false, Ordering::Release);
+                self.flusher.flushes.all.store(false, Ordering::Release);
                 // Before the bucket was put to sleep, this needs no S3, which may be unavailable.
-                if !self.owns_bucket() {
-                    self.wake_bucket().await?;
+                if !self.objects.owns_bucket() {
+                    self.objects.wake_bucket().await?;
                 }
                 self.shut_others_down(false).await?;
                 self.submit_internal(Command::SetShutdown(false)).await.map(done)
             }
             AdminCall::Abandon { node, yes } => {
-                Ok(AdminReply::Abandoned(self.abandon(node, yes).await?))
+                Ok(AdminReply::Abandoned(self.nodes.abandon(node, yes).await?))
             }
-            AdminCall::Forget { node } => self.forget_node(node).await.map(|()| AdminReply::Done),
+            AdminCall::Forget { node } => {
+                self.nodes.forget_node(node).await.map(|()| AdminReply::Done)
+            }
             AdminCall::Path(inode) => {
                 let path = self.voter.read(|_, r| r.path_of(inode)).await.map_err(fs_error)??;
                 Ok(AdminReply::Path(path))
@@ -249,7 +252,7 @@ impl Service {
                 return Err(FsError::Invalid(format!("node {node} still holds groups")));
             }
             // I8: the node itself must have reported this, under a map in which it holds nothing.
-            if !self.liveness.is_clean(node, map.version) {
+            if !self.nodes.liveness.is_clean(node, map.version) {
                 return Err(FsError::Again {
                     retry_after_ms: 500,
                     why: format!("node {node} has not reported yet that it holds nothing"),
@@ -369,7 +372,7 @@ impl Service {
         let begun = Instant::now();
         while !waiting.is_empty() {
             self.still_leads(term)?;
-            if !self.may_store() && begun.elapsed() < TAKEN_OVER_MAX {
+            if !self.objects.may_store() && begun.elapsed() < TAKEN_OVER_MAX {
                 // A new leader first has to take ownership of the bucket.
                 tokio::time::sleep(PAUSE_MIN).await;
                 continue;
@@ -394,20 +397,21 @@ impl Service {
                 };
                 if d.needs_attrs {
                     attrs.push(id);
-                } else if is_ready(&d) && !self.flushes.is_active(id) {
+                } else if is_ready(&d) && !self.flusher.flushes.is_active(id) {
                     ready.push(id);
-                } else if matches!(d.stage, FlushStage::Flushing(..)) && !self.flushes.is_active(id)
+                } else if matches!(d.stage, FlushStage::Flushing(..))
+                    && !self.flusher.flushes.is_active(id)
                 {
                     self.wakes.keys.notify_one();
                 }
             }
             if !attrs.is_empty() {
-                self.hydrate(attrs).await?;
+                self.objects.hydrate(attrs).await?;
             }
             let mut paused = ready.is_empty();
             let mut failed = false;
             for batch in ready.chunks(WALK_STEP) {
-                for (id, result) in self.flush_with_blockers(batch.to_vec()).await {
+                for (id, result) in self.flusher.flush_with_blockers(batch.to_vec()).await {
                     match result {
                         Flushed::Done(bytes) => {
                             waiting.remove(&id);
@@ -433,7 +437,7 @@ impl Service {
             let given_up: Vec<InodeId> = failures
                 .iter()
                 // Not while another flush has it: that one may succeed.
-                .filter(|(id, f)| f.is_hopeless() && !self.flushes.is_active(**id))
+                .filter(|(id, f)| f.is_hopeless() && !self.flusher.flushes.is_active(**id))
                 .filter(|(id, _)| waiting.contains(id))
                 .map(|(id, _)| *id)
                 .collect();
@@ -455,16 +459,6 @@ impl Service {
         Ok(())
     }
 
-    pub(crate) fn path_text(&self, inode: InodeId) -> String {
-        let path = self.voter.peek(|_, r| r.path_of(inode));
-        match path {
-            Ok(Ok(parts)) => {
-                parts.iter().map(|p| format!("/{}", String::from_utf8_lossy(p))).collect::<String>()
-            }
-            _ => format!("inode {inode}"),
-        }
-    }
-
     async fn evict(&self, root: InodeId) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
         let holders: HashSet<ShardRef> = map.pgs.iter().filter_map(|g| g.primary()).collect();
@@ -473,7 +467,8 @@ impl Service {
             async move {
                 let request = Control::EvictClean(inodes);
                 for core in holders {
-                    self.cores
+                    self.nodes
+                        .cores
                         .order(map, *core, &request, TIMEOUT)
                         .await
                         .map_err(|e| FsError::Io(e.to_string()))?;
@@ -500,7 +495,7 @@ impl Service {
     }
 
     async fn warm(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
-        self.list_below(root).await?;
+        self.objects.list_below(root).await?;
         let (mut walk, _) = self.voter.peek(|_, r| r.dirty_walk(root)).map_err(fs_error)??;
         let mut inodes = vec![root];
         loop {
@@ -537,7 +532,8 @@ impl Service {
             let Some(core) = cores::primary_of_run(&map, inode, run) else { continue };
             let end = (run.start() + RUN_BYTES).min(attr.size);
             let request = Control::Warm(grant.clone(), ByteRange { start: run.start(), end });
-            self.cores
+            self.nodes
+                .cores
                 .order(&map, core, &request, WARM_TIMEOUT)
                 .await
                 .map_err(|e| FsError::Io(e.to_string()))?;
@@ -549,23 +545,23 @@ impl Service {
     /// bucket has everything.
     async fn shut_down(self: &Arc<Self>, abandon: bool) -> FsResult<FlushReport> {
         let term = self.voter.leading_term();
-        if !self.owns_bucket() && !self.is_attached().await {
+        if !self.objects.owns_bucket() && !self.objects.is_attached().await {
             self.wakes.owner.notify_one();
             return Err(ebb_namespace::again("the new leader doesn't own the bucket yet"));
         }
         self.submit_internal(Command::SetShutdown(true)).await?;
         self.shut_others_down(true).await?;
         if abandon {
-            self.put_to_sleep().await?;
+            self.objects.put_to_sleep().await?;
             return Ok(FlushReport::default());
         }
-        if !self.owns_bucket()
+        if !self.objects.owns_bucket()
             && self.counts_now()?.dirty_inodes + self.left_elsewhere().await? == 0
         {
             // An earlier call has put the bucket to sleep.
             return Ok(FlushReport::default());
         }
-        self.flushes.all.store(true, Ordering::Release);
+        self.flusher.flushes.all.store(true, Ordering::Release);
         let before = self.counts.flushed.load(Ordering::Relaxed);
         let bytes = self.counts.flushed_bytes.load(Ordering::Relaxed);
         let begun = Instant::now();
@@ -575,8 +571,8 @@ impl Service {
             let left = self.left_to_store(&mut stored).await? + self.left_elsewhere().await?;
             // A message between shards may give work to one that had none when it was asked.
             if left == 0 && was_done {
-                self.put_to_sleep().await?;
-                self.flushes.all.store(false, Ordering::Release);
+                self.objects.put_to_sleep().await?;
+                self.flusher.flushes.all.store(false, Ordering::Release);
                 break FlushReport::default();
             }
             was_done = left == 0;
@@ -648,7 +644,7 @@ impl Service {
         });
         Ok(dirty
             .iter()
-            .filter_map(|d| Some((self.path_text(d.inode), self.flushes.why(d.inode)?)))
+            .filter_map(|d| Some((self.path_text(d.inode), self.flusher.flushes.why(d.inode)?)))
             .take(FAILED_NAMED)
             .chain(jobs.take(FAILED_NAMED))
             .chain(waiting)

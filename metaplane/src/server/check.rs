@@ -4,7 +4,8 @@
 //! Bounded (I9): one check at a time. Past a limit, findings that wait to be fetched are only
 //! counted. A check ends when nobody asks for it any more. Repairs are ordinary commands.
 
-use crate::service::{Service, fs_error};
+use crate::base::fs_error;
+use crate::service::Service;
 use ebb_dataplane_protocol::control::{Control, ControlReply};
 use ebb_dataplane_protocol::{PgId, ShardRef};
 use ebb_metaplane_protocol::check::{BATCH_MAX, CheckProgress, Finding, Stray, Strays};
@@ -156,7 +157,7 @@ impl Service {
         }
         let map = &map;
         let ask = |(core, pg): (ShardRef, PgId)| async move {
-            (core, pg, self.cores.call(map, core, &Control::PgStatus(pg), CORE_TIMEOUT).await)
+            (core, pg, self.nodes.cores.call(map, core, &Control::PgStatus(pg), CORE_TIMEOUT).await)
         };
         let answers = futures::stream::iter(held.into_iter().map(ask));
         let mut answers = answers.buffer_unordered(CORES_AT_ONCE);

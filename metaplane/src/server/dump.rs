@@ -3,7 +3,8 @@
 //! The caller sends its position with each call. The leader keeps one snapshot at a time, until no
 //! caller asks for it any more.
 
-use crate::service::{Service, fs_error};
+use crate::base::fs_error;
+use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::dump::{DumpPage, RECORDS_MAX};
 use ebb_metaplane_protocol::{FsError, FsResult};

@@ -16,7 +16,8 @@ mod query;
 pub(crate) mod status;
 
 pub(crate) use self::mutate::Call;
-use crate::service::{Service, count, fs_error};
+use crate::base::{count, fs_error};
+use crate::service::Service;
 use bytes::Bytes;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{Opcode, RequestId, Status, codec};

@@ -4,7 +4,8 @@
 //! Rare calls are boxed: otherwise each request's future has room for the largest of them.
 
 use super::names::Adding;
-use crate::service::{Service, fs_error};
+use crate::base::fs_error;
+use crate::service::Service;
 use ebb_dataplane_protocol::{Grant, HandleId, InodeId, Sequence, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::Purpose;
@@ -72,7 +73,7 @@ impl Service {
             *delegate &= adding.as_ref().is_some_and(Adding::is_owners) && !self.shard.has_others();
         }
         if let Op::Reserve { purpose: purpose @ Purpose::JobInMemory, .. } = &mut op
-            && self.is_memory_short()
+            && self.flusher.is_memory_short()
         {
             *purpose = Purpose::Job;
         }
@@ -114,7 +115,7 @@ impl Service {
                 Box::pin(self.open_pool(pool)).await?;
             }
             if let Some(key) = why.strip_prefix(why::UNSHOWN) {
-                let looked = Box::pin(self.look_for_unshown(key)).await;
+                let looked = Box::pin(self.objects.look_for_unshown(key)).await;
                 refusal = looked.err().map(answer_of).transpose()?;
                 continue;
             }
@@ -182,7 +183,7 @@ impl Service {
         let lockers = |session, inode, lock: &Lock| {
             self.voter.peek(|_, r| r.lockers(session, inode, lock)).map_err(fs_error)?
         };
-        let waits = &self.wakes.lock_waits;
+        let waits = &self.lock_waits;
         let patience = Instant::now() + LOCK_WAIT_MAX;
         let mut waiting = None;
         loop {
@@ -396,8 +397,8 @@ impl Service {
     pub(crate) async fn freshen(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         let due = self.voter.peek(|_, r| r.attr(inode)).map_err(fs_error)?;
         match due {
-            Ok((_, true)) => Box::pin(self.hydrate(vec![inode])).await,
-            Ok((_, false)) => self.refresh_file(inode, true).await.map(drop),
+            Ok((_, true)) => Box::pin(self.objects.hydrate(vec![inode])).await,
+            Ok((_, false)) => self.objects.refresh_file(inode, true).await.map(drop),
             // The command will return the error.
             Err(_) => Ok(()),
         }
@@ -410,15 +411,15 @@ impl Service {
         let inodes: Vec<InodeId> =
             touches.inode.into_iter().chain(named.0).chain(named.1).collect();
         if reason == why::ATTRIBUTES {
-            return self.hydrate(inodes).await;
+            return self.objects.hydrate(inodes).await;
         }
         let before = self.inodes_known()?;
         for dir in inodes {
             if !touches.is_rename() {
-                self.list_page(dir).await?;
+                self.objects.list_page(dir).await?;
                 continue;
             }
-            let listing = self.list_below(dir);
+            let listing = self.objects.list_below(dir);
             tokio::pin!(listing);
             loop {
                 tokio::select! {

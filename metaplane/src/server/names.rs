@@ -1,6 +1,7 @@
 //! Sessions that alone add names to a directory, and operations that wait for them (PROTOCOL R40).
 
-use crate::service::{Service, fs_error};
+use crate::base::fs_error;
+use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::own::{Intent, Owners};
 use ebb_metaplane_protocol::{FsResult, Op};

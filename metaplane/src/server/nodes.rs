@@ -1,8 +1,9 @@
 //! Data nodes: registration and heartbeats. The reply to a heartbeat renews the lease of all groups
 //! of the node and carries the map if it is newer.
 
-use crate::leader::liveness::Heard;
-use crate::service::{Service, fs_error};
+use crate::base::fs_error;
+use crate::nodes::liveness::Heard;
+use crate::service::Service;
 use ebb_dataplane_protocol::replica::Wishes;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
 use ebb_rpc::Secret;
@@ -18,11 +19,11 @@ impl Service {
                     return Err(super::unexpected(&reply));
                 };
                 let node = node?;
-                self.liveness.registered(node, boot);
+                self.nodes.liveness.registered(node, boot);
                 self.wakes.groups.notify_one();
                 let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
                 tracing::info!(%node, "a data node registered");
-                let bucket_config = Secret::BucketConfig.seal(&self.key, &self.bucket_json);
+                let bucket_config = Secret::BucketConfig.seal(&self.key, &self.objects.bucket_json);
                 let bucket_config = bucket_config.map_err(|e| FsError::Io(e.to_string()))?;
                 Ok(NodeReply::Registered { node, map, bucket_config })
             }
@@ -39,7 +40,7 @@ impl Service {
                 let clock_ahead_ms = (day.0 - clock::day().0) / 1_000_000;
                 // Before the map is read: a stand-in that is decided later waits for this lease,
                 // and one that is being decided isn't in the map yet (R23).
-                let leased = self.liveness.begin_lease(node);
+                let leased = self.nodes.liveness.begin_lease(node);
                 // Confirms that this process still leads: only the leader may give leases.
                 let (map, known) = self
                     .voter
@@ -60,11 +61,11 @@ impl Service {
                         s3_error,
                         clock_ahead_ms,
                     };
-                    self.liveness.heard(node, heard);
+                    self.nodes.liveness.heard(node, heard);
                     if asks {
                         self.wakes.members.notify_one();
                     }
-                    if self.liveness.pressed() {
+                    if self.nodes.liveness.pressed() {
                         self.wakes.flush.notify_one();
                     }
                 }

@@ -2,7 +2,8 @@
 //! attributes that no HEAD has shown), S3 is asked first and the result is committed. Then the
 //! state alone gives the reply.
 
-use crate::service::{Service, UPLOAD_STEPS, fs_error};
+use crate::base::{UPLOAD_STEPS, fs_error};
+use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::Lease;
 use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
@@ -59,7 +60,7 @@ impl Service {
                 })
             }
             Query::Compare(inode) => {
-                Box::pin(self.compare(*inode)).await?;
+                Box::pin(self.objects.compare(*inode)).await?;
                 Ok(QueryReply::Attr(self.attr(*inode).await?))
             }
             Query::Locked(inode, lock) => {
@@ -71,7 +72,7 @@ impl Service {
                 Ok(QueryReply::Locked(look.await.map_err(fs_error)??))
             }
             Query::Closing(inode) => {
-                self.wakes.lock_waits.closing(session, *inode);
+                self.lock_waits.closing(session, *inode);
                 Ok(QueryReply::Locked(None))
             }
             Query::Jobs => self.plain(&query).await,
@@ -90,7 +91,7 @@ impl Service {
             Query::Map { wake, .. } => {
                 let reply = self.plain(&query).await?;
                 if *wake {
-                    self.wake_wanted.store(true, Ordering::Release);
+                    self.nodes.wake_wanted.store(true, Ordering::Release);
                 }
                 Ok(reply)
             }
@@ -104,7 +105,7 @@ impl Service {
                         counters.filter(|(name, _)| name == UPLOAD_STEPS).map(|(_, steps)| steps);
                     s.upload_steps =
                         self.counts.upload_steps.load(Ordering::Relaxed) + steps.sum::<u64>();
-                    s.dirty_bytes = self.liveness.dirty_bytes();
+                    s.dirty_bytes = self.nodes.liveness.dirty_bytes();
                     Ok(QueryReply::StatFs(s))
                 }
                 other => Ok(other),
@@ -147,14 +148,14 @@ impl Service {
             });
             let (attr, due, lease) = look.await.map_err(fs_error)??;
             if due {
-                Box::pin(self.hydrate(vec![inode])).await?;
+                Box::pin(self.objects.hydrate(vec![inode])).await?;
                 continue;
             }
             if asked || attr.kind == FileKind::Directory {
                 return Ok((attr, lease));
             }
             asked = true;
-            if !Box::pin(self.refresh_file(attr.inode, false)).await? {
+            if !Box::pin(self.objects.refresh_file(attr.inode, false)).await? {
                 return Ok((attr, lease));
             }
         }
@@ -224,22 +225,22 @@ impl Service {
                         return Ok((Some(attr), lease));
                     }
                     asked = true;
-                    if !Box::pin(self.refresh_file(attr.inode, false)).await? {
+                    if !Box::pin(self.objects.refresh_file(attr.inode, false)).await? {
                         return Ok((Some(attr), lease));
                     }
                 }
                 LookupState::Found { attr, needs_attrs: true } => {
-                    Box::pin(self.hydrate(vec![attr.inode])).await?;
+                    Box::pin(self.objects.hydrate(vec![attr.inode])).await?;
                 }
                 LookupState::Absent => {
-                    if asked || !Box::pin(self.refresh_names(parent, Some(name))).await? {
+                    if asked || !Box::pin(self.objects.refresh_names(parent, Some(name))).await? {
                         return Ok((None, lease));
                     }
                     asked = true;
                 }
                 LookupState::AskS3 { file_key, dir_key } => {
-                    self.list_in_background(parent);
-                    if !Box::pin(self.look_up(parent, name, &file_key, &dir_key)).await? {
+                    self.objects.list_in_background(parent);
+                    if !Box::pin(self.objects.look_up(parent, name, &file_key, &dir_key)).await? {
                         return Ok((None, None));
                     }
                 }
@@ -263,8 +264,8 @@ impl Service {
                 // The command will report the error.
                 Ok(LookupState::Absent) | Err(_) => return Ok(None),
                 Ok(LookupState::AskS3 { file_key, dir_key }) => {
-                    self.list_in_background(parent);
-                    if !Box::pin(self.look_up(parent, name, &file_key, &dir_key)).await? {
+                    self.objects.list_in_background(parent);
+                    if !Box::pin(self.objects.look_up(parent, name, &file_key, &dir_key)).await? {
                         return Ok(None);
                     }
                 }
@@ -283,10 +284,10 @@ impl Service {
     ) -> FsResult<QueryReply> {
         let limit = limit.clamp(1, PAGE_ENTRIES_MAX);
         if after.is_empty() {
-            Box::pin(self.refresh_names(dir, None)).await?;
+            Box::pin(self.objects.refresh_names(dir, None)).await?;
         }
         for _ in 0..PAGES_MAX {
-            let compared = self.is_compared(dir);
+            let compared = self.objects.is_compared(dir);
             // One view for both: between two views, another session could get the names delegated
             // and add some that the page lacks.
             let (page, origin, held, lease) = self
@@ -315,7 +316,7 @@ impl Service {
                 if !full && (sure == 0 || end) {
                     // No entry is certain, or more may follow the last one. A page goes out only
                     // when its certain entries fill it, or after S3 was asked for more.
-                    Box::pin(self.list_page(dir)).await?;
+                    Box::pin(self.objects.list_page(dir)).await?;
                     continue;
                 }
                 entries.truncate(sure);
@@ -329,7 +330,7 @@ impl Service {
                     None => QueryReply::Page { entries, end },
                 });
             }
-            Box::pin(self.hydrate(shown)).await?;
+            Box::pin(self.objects.hydrate(shown)).await?;
         }
         Err(changing())
     }

@@ -1,6 +1,7 @@
 //! The cluster's state, for `ebb status` and the controller.
 
-use crate::service::{Service, fs_error};
+use crate::base::fs_error;
+use crate::service::Service;
 use ebb_metaplane_protocol::admin::{CutOff, GroupStates, NodeStatus};
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};
 use ebb_voter::raft::clock::{day, now};
@@ -63,24 +64,25 @@ impl Service {
             Vec::new()
         });
         let oldest = counts.dirty_oldest.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
-        let mut moves = self.movers.wanted();
+        let mut moves = self.nodes.movers.wanted();
         moves.extend(map.groups().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
         moves.sort_unstable();
         moves.dedup();
-        warnings.extend(self.conditions().missing().into_iter().map(|name| {
+        warnings.extend(self.objects.conditions().missing().into_iter().map(|name| {
             format!(
                 "the S3 server lacks the condition {name}: a change that another program makes at \
                  the same moment may be overwritten"
             )
         }));
         // A new leader first gets some time to take ownership.
-        if !self.owns_bucket()
-            && (self.is_attached().await || self.liveness.leads_for() > ATTACHED_WITHIN)
+        if !self.objects.owns_bucket()
+            && (self.objects.is_attached().await
+                || self.nodes.liveness.leads_for() > ATTACHED_WITHIN)
         {
             warnings.push("the cluster doesn't own the bucket now: nothing is stored".into());
         }
         warnings.extend(self.room_warning());
-        let cut_off = self.cut_offs(&map).await?;
+        let cut_off = self.nodes.cut_offs(&map).await?;
         for c in &cut_off {
             warnings.push(cut_off_text(c, map.groups_of(c.node).count()));
         }
@@ -91,7 +93,8 @@ impl Service {
                 counts.lost_files
             ));
         }
-        let nodes: Vec<NodeStatus> = map.nodes.iter().map(|n| self.liveness.status(n.id)).collect();
+        let nodes: Vec<NodeStatus> =
+            map.nodes.iter().map(|n| self.nodes.liveness.status(n.id)).collect();
         // The leader's clock jumped, or the clock of an earlier leader was ahead.
         let jumped_ms = (day().0 - now().0) / 1_000_000;
         if jumped_ms.abs() > CLOCKS_DIFFER_MS {
@@ -135,12 +138,12 @@ impl Service {
         // Unlinked files that a session may have open. At most one page of them is counted.
         counters.push(("lingering_files".into(), self.lingering()?));
         counters.push(("moves_pending".into(), counts.moves));
-        counters.push(("dirty_bytes".into(), self.liveness.dirty_bytes()));
+        counters.push(("dirty_bytes".into(), self.nodes.liveness.dirty_bytes()));
         // A wake is wanted until each group has a member.
         let unheld = map.groups().any(|(_, g)| g.members.is_empty());
-        let wake_wanted = self.wake_wanted.load(Ordering::Acquire) && unheld;
+        let wake_wanted = self.nodes.wake_wanted.load(Ordering::Acquire) && unheld;
         if !unheld {
-            self.wake_wanted.store(false, Ordering::Release);
+            self.nodes.wake_wanted.store(false, Ordering::Release);
         }
         let bucket = &self.config.bucket;
         let groups = GroupStates::of(&map, replicas);
@@ -176,7 +179,7 @@ impl Service {
             bucket: format!("s3://{}/{}", bucket.bucket, bucket.key_prefix()),
             warnings,
             controller_warnings,
-            s3_error: self.health.last_error(),
+            s3_error: self.objects.health.last_error(),
             quotas,
             jobs: counts.jobs,
             shutting_down: counts.shutting_down,

@@ -4,8 +4,8 @@
 //! An old map does no harm: nodes refuse grants whose map is older than their group's primary
 //! (PROTOCOL R26), and a leader's requests that name an older map.
 
-use crate::leader::Stop;
-use crate::service::{Service, fs_error};
+use crate::base::{Stop, fs_error};
+use crate::service::Service;
 use ebb_dataplane_protocol::{MapVersion, SessionId};
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::shards::{Followed, ShardCall, ShardReply, unexpected};
@@ -40,8 +40,8 @@ impl Service {
         Ok(Followed {
             incarnation: map.incarnation,
             map: (map.version > have).then_some(map),
-            owns_bucket: self.owns_bucket(),
-            pressed: self.liveness.pressed(),
+            owns_bucket: self.objects.owns_bucket(),
+            pressed: self.nodes.liveness.pressed(),
             nodes: (counts.desired_nodes, counts.wake_nodes),
         })
     }
@@ -79,14 +79,14 @@ impl Service {
                 Ok(owns) => {
                     heard = Instant::now();
                     if owns && !std::mem::replace(&mut swept, true) {
-                        self.sweep_uploads(SystemTime::now()).await;
+                        self.objects.sweep_uploads(SystemTime::now()).await;
                     }
                     continue;
                 }
                 Err(e) => tracing::debug!(error = %e, "the first metadata shard doesn't reply"),
             }
             if heard.elapsed() > OWNED_MAX {
-                self.owned_in.store(0, Ordering::Release);
+                self.objects.owned_in.store(0, Ordering::Release);
             }
             if stop.sleep(PAUSE).await {
                 return;
@@ -108,7 +108,7 @@ impl Service {
             followed if followed.incarnation == incarnation => followed,
             other => {
                 // This shard's state belongs to another incarnation of the cluster.
-                self.owned_in.store(0, Ordering::Release);
+                self.objects.owned_in.store(0, Ordering::Release);
                 return Err(FsError::Io(format!(
                     "this shard's state is of incarnation {incarnation}, but the cluster has incarnation {}",
                     other.incarnation
@@ -121,11 +121,11 @@ impl Service {
             self.wakes.notices.notify_one();
             self.wakes.flush.notify_one();
         }
-        if self.liveness.press(pressed) {
+        if self.nodes.liveness.press(pressed) {
             self.wakes.flush.notify_one();
         }
         let term = self.voter.leading_term().filter(|_| owns_bucket).unwrap_or(0);
-        if self.owned_in.swap(term, Ordering::AcqRel) != term {
+        if self.objects.owned_in.swap(term, Ordering::AcqRel) != term {
             self.wakes.stirred.notify_one();
             self.wakes.flush.notify_one();
         }

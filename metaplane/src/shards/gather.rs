@@ -1,8 +1,8 @@
 //! Operations on all metadata shards, run by the first shard's leader: counts, flushes, shutdown.
 
-use crate::leader::flusher::Flushed;
+use crate::base::fs_error;
 use crate::server::status::QUOTAS_SHOWN;
-use crate::service::{Service, fs_error};
+use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, PgId};
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardCounts, ShardReply, of_inode, unexpected};
@@ -67,67 +67,6 @@ impl Service {
             renames += c.renames;
         }
         Ok(renames)
-    }
-
-    /// Flushes those inodes that are in this shard. Returns how many failed.
-    pub(crate) async fn flush_own(&self, inodes: Vec<InodeId>) -> FsResult<u64> {
-        let here = inodes.iter().copied().filter(|inode| self.shard_of(*inode).is_none()).collect();
-        let results = self.flush_with_blockers(here).await;
-        let failed = results.iter().filter(|(_, r)| matches!(r, Flushed::Failed(_))).count();
-        Ok(failed as u64 + self.spill_own(inodes).await?)
-    }
-
-    /// Flushes inodes in all shards, with or without a key. Returns how many failed.
-    pub(crate) async fn flush_anywhere(&self, inodes: Vec<InodeId>) -> u64 {
-        self.store_anywhere(ShardCall::Flush(inodes.clone()), self.flush_own(inodes)).await
-    }
-
-    /// The same for only those without a key.
-    pub(crate) async fn spill_anywhere(&self, inodes: Vec<InodeId>) -> u64 {
-        self.store_anywhere(ShardCall::Spill(inodes.clone()), self.spill_own(inodes)).await
-    }
-
-    async fn store_anywhere(
-        &self,
-        call: ShardCall,
-        own: impl Future<Output = FsResult<u64>>,
-    ) -> u64 {
-        let (own, others) = futures::join!(own, self.ask_others(&call));
-        let failed = |reply| match reply {
-            ShardReply::Number(failed) => failed,
-            _ => 1,
-        };
-        own.unwrap_or(1) + others.map_or(1, |all| all.into_iter().map(failed).sum())
-    }
-
-    /// The other shard that has an inode. `None`: this one has it.
-    pub(crate) fn shard_of(&self, inode: InodeId) -> Option<u8> {
-        if !self.shard.has_others() {
-            return None;
-        }
-        match self.voter.peek(|_, r| r.attr(inode)) {
-            Ok(Err(FsError::Elsewhere { shard, .. })) => Some(shard),
-            _ => None,
-        }
-    }
-
-    /// Asks another shard to move an inode's object away from a key that this shard needs.
-    pub(crate) async fn ask_for_way(
-        &self,
-        shard: u8,
-        inode: InodeId,
-        via_temporary: bool,
-    ) -> Flushed {
-        match self.ask_shard(shard, ShardCall::MakeWay(inode, via_temporary)).await {
-            Ok(ShardReply::Number(0)) => Flushed::Done(0),
-            _ => Flushed::Skipped,
-        }
-    }
-
-    /// Executes that request. Returns 0 if the object was moved.
-    pub(super) async fn make_way(&self, inode: InodeId, via_temporary: bool) -> u64 {
-        let results = self.flush_batch(vec![inode], via_temporary).await;
-        results.iter().filter(|(_, r)| !matches!(r, Flushed::Done(_))).count() as u64
     }
 
     /// Tells all other shards that the cluster shuts down, or that the shutdown was cancelled.

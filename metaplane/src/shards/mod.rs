@@ -11,96 +11,21 @@ mod seating;
 pub(crate) mod seats;
 pub(crate) mod transfer;
 
+use crate::base::fs_error;
 use crate::server::admin::Stored;
-use crate::service::{Service, fs_error};
+use crate::service::Service;
 use ebb_dataplane_protocol::InodeId;
-use ebb_dataplane_protocol::auth::Role;
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::shards::{Shard, ShardCall, ShardReply, unexpected};
-use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Request, Response};
-use ebb_rpc::{Identity, LeaderClient};
-use futures::future::join_all;
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// The timeout for another shard's leader: longer than an election.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The same for requests that store files or wait for a new voter.
-const PATIENCE_LONG: Duration = Duration::from_secs(120);
-
-/// The same while a client waits, which can ask other servers itself.
-const PATIENCE_CLIENT: Duration = Duration::from_secs(1);
-
 /// How long the reply to messages waits for deletes in S3.
 const DELETES_WAIT: Duration = Duration::from_secs(2);
 
-/// The leaders of all shards, by their number.
-pub(crate) struct Peers(Vec<LeaderClient>);
-
-impl Peers {
-    /// `addresses` are those of the voters, as known at the start.
-    pub(crate) fn new(shard: Shard, addresses: &[String], identity: &Identity) -> Self {
-        let client = |shard| {
-            let identity =
-                Identity { lane: u32::from(shard), role: Role::Meta, ..identity.clone() };
-            LeaderClient::new(addresses.to_vec(), identity)
-        };
-        Self(if shard.has_others() { (0..shard.count).map(client).collect() } else { Vec::new() })
-    }
-
-    /// The servers that may have the shard.
-    fn addresses(&self, shard: u8) -> Vec<String> {
-        self.0.get(usize::from(shard)).map(LeaderClient::known_addresses).unwrap_or_default()
-    }
-
-    /// The address of the shard's leader.
-    async fn leader(&self, shard: u8) -> Option<String> {
-        let peer = self.0.get(usize::from(shard))?;
-        peer.call(&Request::Shard(ShardCall::Sequence), PATIENCE_CLIENT).await.ok()?;
-        peer.leader().await
-    }
-}
-
 impl Service {
-    /// Sends a request to the leader of another shard.
-    pub(crate) async fn ask_shard(&self, shard: u8, call: ShardCall) -> FsResult<ShardReply> {
-        let patience = match call {
-            ShardCall::Flush(_)
-            | ShardCall::Spill(_)
-            | ShardCall::GiveUpJobFiles(..)
-            | ShardCall::MakeWay(..)
-            | ShardCall::Abandon { .. }
-            | ShardCall::AddVoter(..)
-            | ShardCall::RemoveVoter(..) => PATIENCE_LONG,
-            _ => PATIENCE,
-        };
-        match self.request_shard(shard, &Request::Shard(call), patience).await? {
-            Response::Shard(reply) => reply,
-            other => Err(FsError::Io(format!("unexpected reply of a metadata shard: {other:?}"))),
-        }
-    }
-
-    async fn request_shard(
-        &self,
-        shard: u8,
-        request: &Request,
-        patience: Duration,
-    ) -> FsResult<Response> {
-        let peer = self.peers.0.get(usize::from(shard));
-        let peer = peer.ok_or_else(|| FsError::Invalid(format!("there is no shard {shard}")))?;
-        peer.call(request, patience).await.map_err(|e| FsError::Again {
-            retry_after_ms: 100,
-            why: format!("metadata shard {shard}: {e}"),
-        })
-    }
-
-    /// Sends the same request to the leaders of all other shards.
-    async fn ask_others(&self, call: &ShardCall) -> FsResult<Vec<ShardReply>> {
-        let asked = self.shard.others().map(|shard| self.ask_shard(shard, call.clone()));
-        join_all(asked).await.into_iter().collect()
-    }
-
     /// Executes a request of another shard's leader.
     pub(crate) async fn answer_shard(self: &Arc<Self>, call: ShardCall) -> FsResult<ShardReply> {
         let done = |_| ShardReply::Done;
@@ -156,14 +81,16 @@ impl Service {
                 });
                 ShardReply::Groups(look.await.map_err(fs_error)??)
             }
-            ShardCall::Flush(inodes) => ShardReply::Number(self.flush_own(inodes).await?),
-            ShardCall::Spill(inodes) => ShardReply::Number(self.spill_own(inodes).await?),
+            ShardCall::Flush(inodes) => ShardReply::Number(self.flusher.flush_own(inodes).await?),
+            ShardCall::Spill(inodes) => ShardReply::Number(self.flusher.spill_own(inodes).await?),
             ShardCall::GiveUpJobFiles(node, cut_off, map) => {
                 self.know_map(map).await?;
-                self.give_up_job_files(node, cut_off).await?;
+                self.nodes.give_up_job_files(node, cut_off).await?;
                 ShardReply::Done
             }
-            ShardCall::MakeWay(inode, via) => ShardReply::Number(self.make_way(inode, via).await),
+            ShardCall::MakeWay(inode, via) => {
+                ShardReply::Number(self.flusher.make_way(inode, via).await)
+            }
             ShardCall::Dirty(places) => {
                 let look = self.voter.read(|_, r| -> FsResult<Vec<_>> {
                     let one = |(pg, inode)| Ok((r.may_hold(pg, inode)?, r.attr(inode).is_ok()));
@@ -173,17 +100,17 @@ impl Service {
             }
             ShardCall::Abandon { node, cut_off, map, yes } => {
                 self.know_map(map).await?;
-                ShardReply::Abandoned(self.give_up(node, cut_off, yes).await?)
+                ShardReply::Abandoned(self.nodes.give_up(node, cut_off, yes).await?)
             }
             ShardCall::Counts => ShardReply::Counts(self.own_counts().await?),
             ShardCall::ShutDown(down) => {
                 if !down {
-                    self.flushes.all.store(false, Ordering::Release);
+                    self.flusher.flushes.all.store(false, Ordering::Release);
                 }
                 self.submit_internal(Command::SetShutdown(down)).await.map(done)?
             }
             ShardCall::Drain => {
-                self.flushes.all.store(true, Ordering::Release);
+                self.flusher.flushes.all.store(true, Ordering::Release);
                 ShardReply::Number(self.left_to_store(&mut Stored::default()).await?)
             }
             ShardCall::Prepare(p) => ShardReply::Payload(self.prepare_rename(p).await?),

@@ -3,8 +3,8 @@
 //! serve meanwhile: a new voter catches up before an old one leaves.
 
 use super::seats::{self, Seats, Step};
-use crate::leader::Stop;
-use crate::service::{Service, fs_error};
+use crate::base::{Stop, fs_error};
+use crate::service::Service;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{AdminCall, FsError, FsResult};

@@ -5,9 +5,9 @@
 //! All lasting state is in the two state machines. So a new leader of either shard can continue
 //! from any step.
 
-use crate::leader::Stop;
+use crate::base::{Stop, fs_error};
 use crate::server::Call;
-use crate::service::{Service, fs_error};
+use crate::service::Service;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::{OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
@@ -116,7 +116,7 @@ impl Service {
             && let Some(dir) = self.know(*new_parent, new_name).await?
         {
             // Only whether the directory is empty must be known.
-            self.list_page(dir).await?;
+            self.objects.list_page(dir).await?;
             return Err(FsError::Again { retry_after_ms: 1, why: why::MOVING.to_owned() });
         }
         Ok(decided)
@@ -161,7 +161,7 @@ impl Service {
                 Err(e) => return Err(e),
             };
             match inode {
-                Some(inode) if why == why::LISTING => self.list_below(inode).await?,
+                Some(inode) if why == why::LISTING => self.objects.list_below(inode).await?,
                 Some(inode) if why == why::ATTRIBUTES => self.hydrate_below(inode).await?,
                 _ => rest(&mut pause).await,
             }
@@ -183,7 +183,7 @@ impl Service {
     /// Loads the attributes of an inode and of everything below it.
     async fn hydrate_below(&self, inode: InodeId) -> FsResult<()> {
         let due = self.voter.peek(|_, r| r.attributes_due(inode)).map_err(fs_error)??;
-        self.hydrate(due).await
+        self.objects.hydrate(due).await
     }
 
     /// The leader's loop: ends transactions of earlier leaders, and sends messages.

@@ -4,10 +4,11 @@
 //! else is looked up, and what stays in doubt stays unsettled. Data comes from the nodes that hold
 //! it. The leader itself writes only markers, links and empty files. S3 copies unchanged data.
 
-use super::cores;
-use super::seal::Sealed;
+use super::Flusher;
+use crate::base::{count, fs_error};
 use crate::bucket::attributes;
-use crate::service::{Service, count, fs_error};
+use crate::nodes::cores;
+use crate::nodes::seal::Sealed;
 use ebb_dataplane_protocol::control::{
     Control, ControlReply, PutCondition, PutObject, StoreOutcome, UploadPart,
 };
@@ -119,7 +120,7 @@ pub(crate) fn length_of(plan: &StorePlan) -> u64 {
     }
 }
 
-impl Service {
+impl Flusher {
     /// A read-mode grant with the plan's view.
     pub(crate) fn plan_grant(&self, plan: &StorePlan, map: &ClusterMap) -> SignedGrant {
         let grant = Grant {
@@ -150,7 +151,7 @@ impl Service {
         if honoured {
             return Ok(plan.condition.clone());
         }
-        let found = match self.head(&plan.key).await {
+        let found = match self.objects.head(&plan.key).await {
             Ok(found) => found,
             Err(e) => return Err(StoreOutcome::Failed(e.to_string())),
         };
@@ -163,7 +164,7 @@ impl Service {
     }
 
     fn put_honours(&self) -> Honours {
-        let c = self.conditions();
+        let c = self.objects.conditions();
         Honours { if_absent: c.put_if_absent, if_match: c.put_if_match }
     }
 
@@ -176,11 +177,11 @@ impl Service {
     ) -> Result<Option<ObjectInfo>, StoreOutcome> {
         let more = async {
             match plan.foreign {
-                true => self.bucket.tags_and_grants(&base.key).await,
+                true => self.objects.bucket.tags_and_grants(&base.key).await,
                 false => Ok(Metadata::new()),
             }
         };
-        let (info, more) = tokio::join!(self.head(&base.key), more);
+        let (info, more) = tokio::join!(self.objects.head(&base.key), more);
         let failed = |e: S3Error| StoreOutcome::Failed(e.to_string());
         let (info, more) = (info.map_err(failed)?, more.map_err(failed)?);
         Ok(info.filter(|info| info.etag.as_str() == base.etag).map(|mut info| {
@@ -213,8 +214,8 @@ impl Service {
             Ok(metadata) => metadata,
             Err(outcome) => return outcome,
         };
-        let put = self.bucket.put(&plan.key, body, &metadata, &condition(&sent)).await;
-        outcome(self.health.note(put))
+        let put = self.objects.bucket.put(&plan.key, body, &metadata, &condition(&sent)).await;
+        outcome(self.objects.health.note(put))
     }
 
     /// Copies the clean object, with new metadata.
@@ -222,7 +223,7 @@ impl Service {
         let Some(backing) = &plan.view.backing else {
             return StoreOutcome::Failed("there is no object to copy".into());
         };
-        let c = self.conditions();
+        let c = self.objects.conditions();
         let honours = Honours { if_absent: c.copy_if_absent, if_match: c.copy_if_match };
         let sent = match self.guard(plan, honours).await {
             Ok(sent) => sent,
@@ -243,13 +244,14 @@ impl Service {
         }
         let etag = Etag::new(&backing.etag);
         let copied = self
+            .objects
             .bucket
             .copy(&backing.key, Some(&etag), &plan.key, Some(&metadata), &condition(&sent))
             .await;
-        match self.health.note(copied) {
+        match self.objects.health.note(copied) {
             // S3 doesn't say which of the two conditions failed.
             Err(e) if matches!(outcome_of(&e), StoreOutcome::ConditionFailed) => {
-                match self.head(&backing.key).await {
+                match self.objects.head(&backing.key).await {
                     Ok(Some(info)) if info.etag == etag => StoreOutcome::ConditionFailed,
                     Ok(_) => StoreOutcome::BaseGone,
                     Err(e) => StoreOutcome::Failed(e.to_string()),
@@ -295,7 +297,7 @@ impl Service {
         let bytes = items.iter().map(|i| i.size).sum();
         let n = items.len();
         let request = Control::PutObjects(items);
-        match self.cores.call(map, core, &request, upload_timeout(bytes)).await {
+        match self.nodes.cores.call(map, core, &request, upload_timeout(bytes)).await {
             Ok(ControlReply::Stored(outcomes)) if outcomes.len() == n => outcomes,
             Ok(other) => {
                 let why = cores::unexpected(core, &other).to_string();
@@ -318,14 +320,14 @@ impl Service {
         sealed: &Sealed,
         map: &ClusterMap,
     ) -> StoreOutcome {
-        let c = self.conditions();
+        let c = self.objects.conditions();
         let honours = Honours { if_absent: c.complete_if_absent, if_match: c.complete_if_match };
         let metadata = match self.metadata_of(plan).await {
             Ok(metadata) => metadata,
             Err(outcome) => return outcome,
         };
-        let created = self.bucket.create_multipart(&plan.key, &metadata).await;
-        let upload = match self.health.note(created) {
+        let created = self.objects.bucket.create_multipart(&plan.key, &metadata).await;
+        let upload = match self.objects.health.note(created) {
             Ok(upload) => upload,
             // An upload that was created without a reply is swept at the next start.
             Err(e) => return StoreOutcome::Failed(e.to_string()),
@@ -346,8 +348,9 @@ impl Service {
         };
         let completed = {
             let sent = condition(&sent);
-            let mut request =
-                std::pin::pin!(self.bucket.complete_multipart(&plan.key, &upload, &parts, &sent));
+            let mut request = std::pin::pin!(
+                self.objects.bucket.complete_multipart(&plan.key, &upload, &parts, &sent)
+            );
             // S3 may need minutes for a large object. The request has a timeout of its own.
             loop {
                 match tokio::time::timeout(COMPLETE_STEP, &mut request).await {
@@ -356,12 +359,12 @@ impl Service {
                 }
             }
         };
-        let outcome = outcome(self.health.note(completed));
+        let outcome = outcome(self.objects.health.note(completed));
         if let StoreOutcome::Stored { etag, .. } = &outcome {
             if plan.attr.size > RUN_BYTES {
                 let crcs: Vec<_> = parts.into_iter().map(|p| p.crcs).collect();
                 let (etag, size) = (Etag::new(etag), plan.attr.size);
-                let put = self.bucket.put_sums(&plan.key, &etag, size, &crcs).await;
+                let put = self.objects.bucket.put_sums(&plan.key, &etag, size, &crcs).await;
                 if let Err(e) = put {
                     tracing::warn!(error = %e, "an object's checksums were not stored; reads of it are unchecked");
                 }
@@ -386,7 +389,7 @@ impl Service {
 
     /// Aborts an upload. Returns `true` if it can't be completed any more.
     pub(crate) async fn abort(&self, key: &str, upload: &UploadId) -> bool {
-        let aborted = self.bucket.abort_multipart(key, upload).await;
+        let aborted = self.objects.bucket.abort_multipart(key, upload).await;
         if let Err(e) = &aborted {
             tracing::warn!(error = %e, "an upload was not aborted; it is swept at the next start");
         }
@@ -431,8 +434,8 @@ impl Service {
             (is_hole && has_no_node).then(|| vec![0; (end - start) as usize])
         };
         if let Some(body) = own {
-            let part = self.bucket.upload_part(&plan.key, upload, number, body).await;
-            return self.health.note(part).map_err(|e| StoreOutcome::Failed(e.to_string()));
+            let part = self.objects.bucket.upload_part(&plan.key, upload, number, body).await;
+            return self.objects.health.note(part).map_err(|e| StoreOutcome::Failed(e.to_string()));
         }
         let mut clean = plan.view.backing.as_ref().filter(|b| !dirty && end <= b.valid_bytes());
         let mut last = StoreOutcome::Failed("not tried".into());
@@ -442,6 +445,7 @@ impl Service {
                     let base = Etag::new(&b.etag);
                     let range = (start > 0 || end < b.length).then_some(start..end);
                     let copied = self
+                        .objects
                         .bucket
                         .upload_part_copy(&plan.key, upload, number, &b.key, Some(&base), range)
                         .await;
@@ -451,7 +455,12 @@ impl Service {
                             // bytes.
                             let same = end == b.length || end == run.start() + RUN_BYTES;
                             let crcs = match same && b.length > RUN_BYTES {
-                                true => self.bucket.part_sums(&b.key, &base, b.length, run.0).await,
+                                true => {
+                                    self.objects
+                                        .bucket
+                                        .part_sums(&b.key, &base, b.length, run.0)
+                                        .await
+                                }
                                 false => Vec::new(),
                             };
                             StoreOutcome::Stored { etag: part.etag.as_str().to_owned(), crcs }
@@ -504,7 +513,7 @@ impl Service {
             run,
             length,
         });
-        match self.cores.call(map, core, &request, upload_timeout(u64::from(length))).await {
+        match self.nodes.cores.call(map, core, &request, upload_timeout(u64::from(length))).await {
             Ok(ControlReply::Part(outcome)) => outcome,
             Ok(other) => StoreOutcome::Failed(cores::unexpected(core, &other).to_string()),
             Err(e) => StoreOutcome::Failed(e.to_string()),
@@ -542,7 +551,7 @@ impl Service {
             }
         };
         let landed = matches!(result, AttemptResult::Stored { .. });
-        if lost && !landed && !stores_fenced(&self.conditions(), &plan.condition) {
+        if lost && !landed && !stores_fenced(&self.objects.conditions(), &plan.condition) {
             return (AttemptResult::Ambiguous, true);
         }
         (result, lost && !landed)
@@ -552,7 +561,7 @@ impl Service {
     pub(crate) async fn forget_sums(&self, key: &str, had: &PutCondition) {
         if let PutCondition::IfMatch(etag) = had
             && Etag::new(etag).is_of_parts()
-            && let Err(e) = self.bucket.delete_sums(key).await
+            && let Err(e) = self.objects.bucket.delete_sums(key).await
         {
             tracing::debug!(error = %e, "checksums of a deleted object were not deleted");
         }
@@ -561,15 +570,15 @@ impl Service {
     /// Checks the object with a file's clean bytes after a flush didn't find it.
     pub(crate) async fn look_at_base(&self, plan: &StorePlan) -> FsResult<()> {
         let Some(base) = &plan.view.backing else { return Ok(()) };
-        let info = self.head(&base.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
+        let info = self.objects.head(&base.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let found = match info {
             None => BaseFound::Gone,
             Some(info) if info.etag.as_str() == base.etag => return Ok(()),
             Some(info) => match self.left_over(&base.key, &info)? {
                 Some(found) => BaseFound::LeftOver(found),
-                None => {
-                    BaseFound::Foreign(attributes::foreign(&self.bucket, &base.key, &info).await?)
-                }
+                None => BaseFound::Foreign(
+                    attributes::foreign(&self.objects.bucket, &base.key, &info).await?,
+                ),
             },
         };
         tracing::info!(key = base.key, "another program changed the base object of a dirty file");
@@ -580,7 +589,7 @@ impl Service {
 
     /// Looks up in S3 what happened to a store.
     pub(crate) async fn look(&self, look: &Look<'_>) -> FsResult<AttemptResult> {
-        let found = self.head(look.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
+        let found = self.objects.head(look.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let not_done = |why: &str| {
             // A refused request had no effect. A lost one may still be in flight.
             if look.definite {
@@ -607,7 +616,7 @@ impl Service {
         if let Some(found) = self.left_over(look.key, &info)? {
             return Ok(AttemptResult::LeftOver(found));
         }
-        let object = attributes::foreign(&self.bucket, look.key, &info).await?;
+        let object = attributes::foreign(&self.objects.bucket, look.key, &info).await?;
         Ok(AttemptResult::Foreign(object))
     }
 
@@ -628,12 +637,7 @@ impl Service {
 
     /// Asks the controller for data nodes: some data is needed that no node holds.
     pub(crate) fn want_nodes(&self) {
-        self.wake_wanted.store(true, std::sync::atomic::Ordering::Release);
-    }
-
-    /// The cluster map as applied on this server.
-    pub(crate) fn map(&self) -> FsResult<ClusterMap> {
-        self.voter.peek(|_, r| r.map()).map_err(fs_error)?
+        self.nodes.wake_wanted.store(true, std::sync::atomic::Ordering::Release);
     }
 }
 

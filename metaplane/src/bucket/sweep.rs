@@ -2,7 +2,7 @@
 //! spilled job files of earlier clusters (PROTOCOL R89). No upload continues under another leader:
 //! a new leader stores each file from the start.
 
-use crate::service::Service;
+use super::Objects;
 use ebb_dataplane_protocol::Incarnation;
 use ebb_metaplane_protocol::job::SPILLED;
 use ebb_s3::{Bucket, ListRequest, S3Error};
@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt};
 /// Most requests in flight.
 const CONCURRENCY: usize = 16;
 
-impl Service {
+impl Objects {
     /// Aborts all uploads under the prefix that began before this process owned the bucket.
     pub(crate) async fn sweep_uploads(&self, owned_since: std::time::SystemTime) {
         let uploads = match self.bucket.list_multipart_uploads("").await {

@@ -7,9 +7,9 @@
 //! entries when it releases the group. A late release, after the group came back, is recognized by
 //! its epoch.
 
+use super::Nodes;
 use super::cores;
-use super::group_moves::again;
-use crate::service::{Service, fs_error};
+use crate::base::{again, fs_error};
 use ebb_dataplane_protocol::control::{Control, ControlReply, WINDOW_PAGE, WindowEntry};
 use ebb_dataplane_protocol::{ClusterMap, PgEntry, PgEpoch, PgId, Sequence, SessionId, ShardRef};
 use ebb_metaplane_protocol::{Command, FsResult};
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// The timeout of a call.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Service {
+impl Nodes {
     /// Hands the windows of a group over. `group` is its entry in the map. Its primary, if there is
     /// one, is frozen and has no dirty data.
     pub(crate) async fn hand_windows_over(

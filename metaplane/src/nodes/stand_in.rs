@@ -7,9 +7,9 @@
 //! its last check and its proposal, while another leads and then it leads again, isn't fenced. This
 //! needs the votes of others, so it can't happen with one voter.
 
-use super::group_moves::again;
+use super::Nodes;
 use super::liveness::Bar;
-use crate::service::{Service, count, fs_error};
+use crate::base::{again, count, fs_error};
 use ebb_dataplane_protocol::control::Control;
 use ebb_dataplane_protocol::{ClusterMap, CoreId, NodeId, PgEntry, PgEpoch, PgId, ShardRef};
 use ebb_metaplane_protocol::admin::CutOff;
@@ -18,10 +18,7 @@ use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The timeout of a call.
-const TIMEOUT: Duration = Duration::from_secs(5);
-
-impl Service {
+impl Nodes {
     /// A node without a lease from this leader for this long has no lease at all (R23).
     pub(crate) fn lease_wait(&self) -> Duration {
         let t = &self.config.timings;
@@ -91,7 +88,7 @@ impl Service {
     }
 
     /// Gives a group of a node that is cut off to other cores.
-    pub(super) async fn stand_in(
+    pub(crate) async fn stand_in(
         &self,
         map: &ClusterMap,
         pg: PgId,
@@ -108,7 +105,7 @@ impl Service {
             // There are no windows to take. But after this, a release of an older epoch doesn't
             // drop the windows of this one.
             let take = Control::TakeWindows(pg, next, Vec::new());
-            self.tell(map, *core, &take).await?;
+            self.order(map, *core, &take).await?;
         }
         let back = || again("the group's old node is back");
         // All in-sync members must be cut off: one in contact would take over instead.
@@ -144,7 +141,7 @@ impl Service {
 
     /// Makes the new members drop old data, which is left if they held the group before and lost it
     /// while cut off.
-    pub(super) async fn clear_for(
+    pub(crate) async fn clear_for(
         &self,
         map: &ClusterMap,
         pg: PgId,
@@ -155,18 +152,14 @@ impl Service {
             return Ok(());
         }
         for core in to.iter().filter(|core| group.holders().all(|m| m != **core)) {
-            self.tell(map, *core, &Control::DiscardPg(pg, group.epoch, false)).await?;
+            self.order(map, *core, &Control::DiscardPg(pg, group.epoch, false)).await?;
         }
         Ok(())
     }
 
-    async fn tell(&self, map: &ClusterMap, core: ShardRef, request: &Control) -> FsResult<()> {
-        self.cores.order(map, core, request, TIMEOUT).await.map_err(|e| again(&e.to_string()))
-    }
-
     /// Makes nodes that came back drop dirty data and pins of groups that got a stand-in. All of it
     /// is in S3 or was given up.
-    pub(super) async fn discard_left_overs(&self, map: &ClusterMap) {
+    pub(crate) async fn discard_left_overs(&self, map: &ClusterMap) {
         for (node, pg) in self.liveness.left_over(map) {
             let (Some(info), Some(group)) = (map.node(node), map.pgs.get(usize::from(pg.0))) else {
                 continue;
@@ -174,7 +167,7 @@ impl Service {
             for core in 0..info.ports.len() {
                 let shard = ShardRef { node, core: CoreId(core as u16) };
                 if let Err(e) =
-                    self.tell(map, shard, &Control::DiscardPg(pg, group.epoch, false)).await
+                    self.order(map, shard, &Control::DiscardPg(pg, group.epoch, false)).await
                 {
                     tracing::debug!(%pg, %node, error = %e, "dropping old data of a group failed");
                 }

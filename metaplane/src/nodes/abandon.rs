@@ -6,9 +6,8 @@
 //! until nothing of the node is left. If it stops in between, some files are given up but no group:
 //! the node may still come back with the rest.
 
-use super::Stop;
-use super::group_moves::again;
-use crate::service::{Service, fs_error};
+use super::Nodes;
+use crate::base::{Stop, again, fs_error};
 use ebb_dataplane_protocol::{InodeId, NodeId};
 use ebb_metaplane_protocol::admin::{AbandonReport, StrandedFile};
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
@@ -29,7 +28,7 @@ const JOB_PATIENCE: Duration = Duration::from_millis(6_500);
 /// Pause between two looks for nodes that are cut off.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-impl Service {
+impl Nodes {
     /// The leader's loop that gives up files of jobs whose only node is lost (R91).
     pub(crate) async fn run_job_losses(&self, stop: Stop) {
         // Counted in looks, not by the clock: a leader that was paused could not hear any node.

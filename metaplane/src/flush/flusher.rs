@@ -4,10 +4,10 @@
 //! once. A flush is triggered by age, an explicit request, a group that moves, or a shutdown. An
 //! inode is in one batch at a time. After a failure it waits before the next attempt.
 
-use super::Stop;
-use super::seal::{Sealed, ToSeal};
+use super::Flusher;
 use super::store::{Way, length_of, way};
-use crate::service::{Service, count, fs_error};
+use crate::base::{Stop, count, fs_error};
+use crate::nodes::seal::{Sealed, ToSeal};
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::control::{PutObject, StoreOutcome};
 use ebb_metaplane_protocol::flush::*;
@@ -154,12 +154,12 @@ pub(crate) enum Flushed {
     Skipped,
 }
 
-impl Service {
+impl Flusher {
     /// The leader's flush loop.
     pub(crate) async fn run_flusher(self: &Arc<Self>, stop: Stop) {
         let tick = self.config.timings.tick();
         while !stop.wait(&self.wakes.flush, tick).await {
-            if !self.may_store() {
+            if !self.objects.may_store() {
                 continue;
             }
             if let Err(e) = self.flush_due(&stop).await {
@@ -175,7 +175,7 @@ impl Service {
             let older_than = if self.flushes.all.load(Ordering::Acquire) {
                 Time(i64::MAX)
             } else {
-                let age = if self.liveness.pressed() { age.min(PRESSED_AGE_MS) } else { age };
+                let age = if self.nodes.liveness.pressed() { age.min(PRESSED_AGE_MS) } else { age };
                 Time(now().0.saturating_sub(age.saturating_mul(1_000_000)))
             };
             let Ok(slot) = Arc::clone(&self.flushes.batches).acquire_owned().await else {
@@ -194,16 +194,16 @@ impl Service {
                 batch.iter().filter(|d| is_ready(d)).map(|d| d.inode).collect();
             let attrs: Vec<InodeId> =
                 batch.iter().filter(|d| d.needs_attrs).map(|d| d.inode).collect();
-            let service = Arc::clone(self);
+            let flusher = Arc::clone(self);
             tokio::spawn(async move {
                 let _slot = slot;
                 if !attrs.is_empty()
-                    && let Err(e) = service.hydrate(attrs).await
+                    && let Err(e) = flusher.objects.hydrate(attrs).await
                 {
                     tracing::debug!(error = %e, "loading attributes before a flush failed");
                 }
-                let ready = ready.into_iter().filter(|id| !service.flushes.is_waiting(*id));
-                service.flush_with_blockers(ready.collect()).await;
+                let ready = ready.into_iter().filter(|id| !flusher.flushes.is_waiting(*id));
+                flusher.flush_with_blockers(ready.collect()).await;
             });
         }
     }
@@ -272,7 +272,7 @@ impl Service {
         if inodes.is_empty() {
             return Vec::new();
         }
-        if !self.may_store() {
+        if !self.objects.may_store() {
             let not_yet = || Flushed::Failed("this leader doesn't own the bucket yet".into());
             return inodes.into_iter().map(|id| (id, not_yet())).collect();
         }
@@ -319,7 +319,7 @@ impl Service {
             })
             .collect();
         let mut sealed =
-            if to_seal.is_empty() { HashMap::new() } else { self.seal(&to_seal).await? };
+            if to_seal.is_empty() { HashMap::new() } else { self.nodes.seal(&to_seal).await? };
         let mut seals = Vec::with_capacity(tickets.len());
         let mut extents: HashMap<InodeId, Sealed> = HashMap::new();
         let mut aborted = Vec::new();

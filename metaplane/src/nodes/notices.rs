@@ -4,10 +4,11 @@
 //! own notices, and the next round tries it again. Groups without a member and nodes that are gone
 //! need no notices.
 
+use super::Nodes;
 use super::cores;
+use super::seal;
 use super::seal::ToSeal;
-use super::{Stop, seal};
-use crate::service::{Service, fs_error};
+use crate::base::{Stop, fs_error};
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control, FlushDone};
 use ebb_dataplane_protocol::{ClusterMap, InodeId, MapVersion, ShardRef, SignedGrant};
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
@@ -96,7 +97,7 @@ fn bounds(notice: &Notice) -> (InodeId, u64) {
     }
 }
 
-impl Service {
+impl Nodes {
     /// The leader's loop.
     pub(crate) async fn run_notices(&self, stop: Stop) {
         let tick = self.config.timings.tick();

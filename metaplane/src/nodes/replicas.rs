@@ -9,10 +9,9 @@
 //!
 //! All state is in the map, except the targets of hand-overs. A new leader cancels those (`mover`).
 
-use super::Stop;
-use super::group_moves::again;
+use super::Nodes;
 use super::members::{Known, Step, plan};
-use crate::service::{Service, count, fs_error};
+use crate::base::{Stop, again, count, fs_error};
 use ebb_dataplane_protocol::control::Control;
 use ebb_dataplane_protocol::{ClusterMap, NodeId, PgEntry, PgEpoch, PgId, ShardRef};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
@@ -46,7 +45,7 @@ impl HandOvers {
     }
 }
 
-impl Service {
+impl Nodes {
     /// The leader's loop.
     pub(crate) async fn run_replicas(self: &Arc<Self>, stop: Stop) {
         self.hand_overs.table().clear();
@@ -118,17 +117,17 @@ impl Service {
         let (command, counter) = match step {
             Step::TakeOver(to) => return self.take_over(pg, group, to).await,
             Step::HandOver(to) => {
-                let (service, map, group) = (Arc::clone(self), map.clone(), group.clone());
+                let (nodes, map, group) = (Arc::clone(self), map.clone(), group.clone());
                 self.hand_overs.table().insert(pg, None);
                 tokio::spawn(async move {
-                    match service.hand_over(&map, pg, &group, to).await {
-                        Ok(()) => drop(service.hand_overs.table().remove(&pg)),
+                    match nodes.hand_over(&map, pg, &group, to).await {
+                        Ok(()) => drop(nodes.hand_overs.table().remove(&pg)),
                         Err(e) => {
                             tracing::warn!(%pg, error = %e, "handing a group over failed");
-                            service.hand_overs.table().insert(pg, Some(Instant::now()));
+                            nodes.hand_overs.table().insert(pg, Some(Instant::now()));
                         }
                     }
-                    service.wakes.members.notify_one();
+                    nodes.wakes.members.notify_one();
                 });
                 return Ok(());
             }
@@ -184,7 +183,7 @@ impl Service {
 
     /// Makes an in-sync member the primary. The old one stays a member. Its journaled freeze lasts
     /// until the new epoch, even over a restart. It is lifted if that epoch doesn't come.
-    pub(super) async fn hand_over(
+    pub(crate) async fn hand_over(
         &self,
         map: &ClusterMap,
         pg: PgId,

@@ -5,8 +5,9 @@
 //! all cores with its data are primaries in this map or an older one. And a group moves only when
 //! it has no dirty data.
 
+use super::Nodes;
 use super::cores::{self, CoreError};
-use crate::service::{Service, fs_error};
+use crate::base::fs_error;
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control, ControlReply, SealItem};
 use ebb_dataplane_protocol::{ByteRange, Generation, InodeId, ShardRef};
 use ebb_metaplane_protocol::FsResult;
@@ -30,7 +31,7 @@ pub(crate) struct ToSeal {
     pub(crate) alloc_limit: u64,
 }
 
-impl Service {
+impl Nodes {
     /// Seals inodes. An inode whose primaries didn't all reply in time has an error.
     pub(crate) async fn seal(
         &self,

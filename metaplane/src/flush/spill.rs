@@ -5,9 +5,9 @@
 //! and fetch it again. The object is deleted with its file. `group_moves` spills, too, if no node
 //! is to hold a group.
 
-use super::Stop;
+use super::Flusher;
 use super::flusher::{BATCH_INODES, Flushed};
-use crate::service::{Service, fs_error};
+use crate::base::{Stop, fs_error};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{InodeId, ShardRef};
 use ebb_metaplane_protocol::FsResult;
@@ -33,12 +33,12 @@ const LATELY: Duration = Duration::from_secs(60);
 /// Pause between two looks at the heartbeats.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-impl Service {
+impl Flusher {
     /// The leader's loop.
     pub(crate) async fn run_spills(&self, stop: Stop) {
         let (mut full_since, mut spilled) = (None, None::<Instant>);
         while !stop.sleep(LOOK_EVERY).await {
-            let full = self.liveness.cores_above(FULL_PERMILLE, spilled);
+            let full = self.nodes.liveness.cores_above(FULL_PERMILLE, spilled);
             if full.is_empty() {
                 full_since = None;
                 continue;
@@ -59,7 +59,7 @@ impl Service {
 
     /// Whether new files of latency-sensitive jobs should go to devices.
     pub(crate) fn is_memory_short(&self) -> bool {
-        let pressed = self.liveness.cores_above(MEMORY_SHORT_PERMILLE, None);
+        let pressed = self.nodes.liveness.cores_above(MEMORY_SHORT_PERMILLE, None);
         !pressed.is_empty() && self.is_any_in_memory(&pressed)
     }
 
@@ -77,7 +77,7 @@ impl Service {
         let map = self.map()?;
         let mut groups = Vec::new();
         for (pg, _) in map.groups().filter(|(_, group)| group.members.contains(&core)) {
-            groups.push(self.holding(&map, core, pg).await?);
+            groups.push(self.nodes.holding(&map, core, pg).await?);
         }
         groups.sort_by_key(|group| Reverse(group.dirty_bytes));
         let stays =

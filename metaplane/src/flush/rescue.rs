@@ -5,10 +5,10 @@
 //! else (I4), to `name.conflict-<id>/<offset>-<length>`. Only this inode uses these keys. Each
 //! object comes from an upload that is aborted when in doubt, so nothing takes effect late.
 
-use super::seal::Sealed;
+use super::Flusher;
 use super::store::length_of;
 use crate::bucket::attributes;
-use crate::service::Service;
+use crate::nodes::seal::Sealed;
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_dataplane_protocol::{ByteRange, ClusterMap, RUN_BYTES, RunIndex};
 use ebb_metaplane_protocol::flush::{RescuedRange, StorePlan};
@@ -58,7 +58,7 @@ fn place(runs: &[RunIndex], at: u64) -> u64 {
     before * RUN_BYTES + at % RUN_BYTES
 }
 
-impl Service {
+impl Flusher {
     /// Stores the dirty ranges. An error says why they aren't stored yet.
     pub(crate) async fn rescue(
         &self,
@@ -89,7 +89,7 @@ impl Service {
             .try_collect::<Vec<_>>()
             .await;
         // A late delete can only hit a later temporary object, and that rescue is repeated.
-        if let Err(e) = self.bucket.delete(&source, None).await {
+        if let Err(e) = self.objects.bucket.delete(&source, None).await {
             tracing::warn!(key = source, error = %e, "a temporary object was not deleted");
         }
         let mut stored = stored?;
@@ -167,6 +167,7 @@ impl Service {
             let end = (at + COPY_PART_BYTES).min(length);
             let number = parts.len() as u32 + 1;
             let copied = self
+                .objects
                 .bucket
                 .upload_part_copy(&key, &upload, number, source, Some(etag), from + at..from + end)
                 .await;
@@ -184,7 +185,10 @@ impl Service {
     }
 
     async fn begin(&self, key: &str, metadata: &Metadata) -> Result<UploadId, String> {
-        self.health.note(self.bucket.create_multipart(key, metadata).await).map_err(|e| failed(&e))
+        self.objects
+            .health
+            .note(self.objects.bucket.create_multipart(key, metadata).await)
+            .map_err(|e| failed(&e))
     }
 
     /// Completes an upload. If that fails, aborts it and checks whether it was complete before.
@@ -196,12 +200,13 @@ impl Service {
         (plan, length): (&StorePlan, u64),
     ) -> Result<Etag, String> {
         parts.sort_by_key(|p| p.number);
-        let done = self.bucket.complete_multipart(key, upload, &parts, &Condition::None).await;
-        match self.health.note(done) {
+        let done =
+            self.objects.bucket.complete_multipart(key, upload, &parts, &Condition::None).await;
+        match self.objects.health.note(done) {
             Ok(etag) => Ok(etag),
             Err(e) => {
                 self.abort(key, upload).await;
-                match self.head(key).await {
+                match self.objects.head(key).await {
                     Ok(Some(info))
                         if info.size == length
                             && attributes::is_ours(self.cluster, &info, &[plan.nonce]) =>

@@ -5,10 +5,10 @@
 //! state machine makes a late arrival harmless (R33), and requests one more look afterwards (R32).
 //! A request without a condition that fences it is given up only after it expired.
 
-use super::Stop;
+use super::Flusher;
 use super::store::{Look, is_fenced};
+use crate::base::{Stop, count, fs_error};
 use crate::bucket::attributes;
-use crate::service::{Service, count, fs_error};
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_metaplane_protocol::flush::{AttemptResult, KeyWork, KeyWorkKind};
 use ebb_metaplane_protocol::{Command, CommandReply, FsResult};
@@ -35,7 +35,7 @@ struct Memory {
     doubts: HashMap<u128, Instant>,
 }
 
-impl Service {
+impl Flusher {
     /// A new leader's first step: marks the S3 requests of the last leader as doubtful, and aborts
     /// the seals that it began.
     pub(crate) async fn recover(&self) -> FsResult<()> {
@@ -81,7 +81,7 @@ impl Service {
         let tick = self.config.timings.tick();
         let mut memory = Memory::default();
         while !stop.wait(&self.wakes.keys, tick).await {
-            if !self.owns_bucket() {
+            if !self.objects.owns_bucket() {
                 continue;
             }
             if let Err(e) = self.work_keys(&stop, &mut memory).await {
@@ -184,7 +184,7 @@ impl Service {
         let CommandReply::Keys(begun) = reply else { return Ok(()) };
         let mut looks = futures::stream::iter(begun)
             .map(|key| async move {
-                let result = match self.head(&key).await {
+                let result = match self.objects.head(&key).await {
                     Ok(Some(info)) => match self.left_over(&key, &info) {
                         Ok(found) => found.map_or(AttemptResult::Deleted, AttemptResult::LeftOver),
                         Err(e) => AttemptResult::Failed(e.to_string()),
@@ -209,7 +209,7 @@ impl Service {
             PutCondition::IfMatch(etag) => Some(Etag::new(etag)),
             _ => None,
         };
-        let honoured = self.conditions().delete_if_match;
+        let honoured = self.objects.conditions().delete_if_match;
         if !honoured || expected.is_none() {
             // Without the condition: a check first. Another program may write in between.
             match self.look_delete(&w.key, expected.as_ref()).await {
@@ -219,7 +219,7 @@ impl Service {
             }
         }
         let condition = expected.as_ref().filter(|_| honoured);
-        match self.health.note(self.bucket.delete(&w.key, condition).await) {
+        match self.objects.health.note(self.objects.bucket.delete(&w.key, condition).await) {
             Ok(()) => (AttemptResult::Deleted, false),
             Err(e) => match e.kind {
                 ErrorKind::Ambiguous if !honoured => (AttemptResult::Ambiguous, true),
@@ -235,7 +235,7 @@ impl Service {
 
     /// Looks up the outcome of a delete. `Failed`: the object is still there, unchanged.
     async fn look_delete(&self, key: &str, expected: Option<&Etag>) -> FsResult<AttemptResult> {
-        let found = self.head(key).await.map_err(|e| crate::bucket::fs_error(&e))?;
+        let found = self.objects.head(key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let Some(info) = found else { return Ok(AttemptResult::Deleted) };
         if expected.is_none_or(|e| *e == info.etag) {
             return Ok(AttemptResult::Failed("the object is still there".into()));
@@ -243,7 +243,7 @@ impl Service {
         if let Some(found) = self.left_over(key, &info)? {
             return Ok(AttemptResult::LeftOver(found));
         }
-        Ok(AttemptResult::Foreign(attributes::foreign(&self.bucket, key, &info).await?))
+        Ok(AttemptResult::Foreign(attributes::foreign(&self.objects.bucket, key, &info).await?))
     }
 
     async fn resolve_keys(&self, work: Vec<KeyWork>, memory: &mut Memory) -> FsResult<()> {
@@ -266,7 +266,7 @@ impl Service {
                 }
             };
             let since = *memory.doubts.entry(nonce).or_insert_with(Instant::now);
-            let fenced = is_fenced(&self.conditions(), &w);
+            let fenced = is_fenced(&self.objects.conditions(), &w);
             let landed = matches!(result, AttemptResult::Stored { .. });
             if !fenced && !landed && since.elapsed() < self.request_valid() {
                 // Without a fence, the request takes effect whenever it arrives.

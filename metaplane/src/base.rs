@@ -1,0 +1,191 @@
+//! What all parts of one metadata shard share in this process: its voter, its counters, and the
+//! notifications of its loops. [`crate::service`] describes the parts.
+
+use crate::background::Background;
+use crate::config::MetaConfig;
+use crate::peers::Peers;
+use crate::room::Room;
+use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId};
+use ebb_metaplane_protocol::shards::Shard;
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
+use ebb_voter::Voter;
+use ebb_voter::raft::propose::ProposeError;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+/// The name of [`Counts::upload_steps`].
+pub(crate) const UPLOAD_STEPS: &str = "upload_steps";
+
+/// Counters of this process.
+#[derive(Debug, Default)]
+pub(crate) struct Counts {
+    pub(crate) queries: AtomicU64,
+    pub(crate) mutations: AtomicU64,
+    pub(crate) heads: AtomicU64,
+    pub(crate) lists: AtomicU64,
+    pub(crate) adopted: AtomicU64,
+    pub(crate) flushed: AtomicU64,
+    pub(crate) flushed_bytes: AtomicU64,
+    pub(crate) upload_steps: AtomicU64,
+    pub(crate) spilled_bytes: AtomicU64,
+    pub(crate) flush_failures: AtomicU64,
+    pub(crate) flush_aborts: AtomicU64,
+    pub(crate) doubts: AtomicU64,
+    pub(crate) keys_deleted: AtomicU64,
+    pub(crate) notices: AtomicU64,
+    pub(crate) sessions_expired: AtomicU64,
+    pub(crate) pg_moves: AtomicU64,
+    pub(crate) stand_ins: AtomicU64,
+    pub(crate) take_overs: AtomicU64,
+    pub(crate) hand_overs: AtomicU64,
+    pub(crate) members_added: AtomicU64,
+    pub(crate) members_in_sync: AtomicU64,
+    pub(crate) members_dropped: AtomicU64,
+}
+
+pub(crate) fn count(counter: &AtomicU64) {
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+impl Counts {
+    /// Name and value of each counter.
+    pub(crate) fn named(&self) -> Vec<(String, u64)> {
+        let get = |name: &str, c: &AtomicU64| (name.to_owned(), c.load(Ordering::Relaxed));
+        vec![
+            get("queries", &self.queries),
+            get("mutations", &self.mutations),
+            get("s3_heads", &self.heads),
+            get("s3_lists", &self.lists),
+            get("outside_changes", &self.adopted),
+            get("flushed", &self.flushed),
+            get("flushed_bytes", &self.flushed_bytes),
+            get(UPLOAD_STEPS, &self.upload_steps),
+            get("spilled_bytes", &self.spilled_bytes),
+            get("flush_failures", &self.flush_failures),
+            get("flush_aborts", &self.flush_aborts),
+            get("s3_doubts", &self.doubts),
+            get("keys_deleted", &self.keys_deleted),
+            get("notices_delivered", &self.notices),
+            get("sessions_expired", &self.sessions_expired),
+            get("pg_moves", &self.pg_moves),
+            get("stand_ins", &self.stand_ins),
+            get("take_overs", &self.take_overs),
+            get("hand_overs", &self.hand_overs),
+            get("members_added", &self.members_added),
+            get("members_in_sync", &self.members_in_sync),
+            get("members_dropped", &self.members_dropped),
+        ]
+    }
+}
+
+/// Notifications that wake the leader's loops.
+#[derive(Debug, Default)]
+pub(crate) struct Wakes {
+    pub(crate) flush: Notify,
+    pub(crate) notices: Notify,
+    /// Every primary acknowledged some notices. Wakes all tasks that wait for acknowledgements.
+    pub(crate) acked: Notify,
+    pub(crate) keys: Notify,
+    pub(crate) moves: Notify,
+    pub(crate) groups: Notify,
+    /// A primary has a request about its group's members.
+    pub(crate) members: Notify,
+    pub(crate) owner: Notify,
+    /// A command was applied that may have left work for the loops.
+    pub(crate) stirred: Notify,
+    /// A lock ended. Wakes all tasks that wait for a lock.
+    pub(crate) unlocked: Notify,
+    /// A file lost its last name while a session may have it open without a handle (R59).
+    pub(crate) lent: Notify,
+    /// There is a message for another metadata shard.
+    pub(crate) transfers: Notify,
+}
+
+/// Ends the loops of a leadership.
+#[derive(Clone, Debug)]
+pub(crate) struct Stop(pub(crate) CancellationToken);
+
+impl Stop {
+    /// Sleeps. Returns `true` if the loop must end.
+    pub(crate) async fn sleep(&self, pause: Duration) -> bool {
+        tokio::select! {
+            () = self.0.cancelled() => true,
+            () = tokio::time::sleep(pause) => self.0.is_cancelled(),
+        }
+    }
+    /// Sleeps until woken. Returns `true` if the loop must end.
+    pub(crate) async fn wait(&self, wake: &Notify, pause: Duration) -> bool {
+        tokio::select! {
+            () = self.0.cancelled() => true,
+            () = wake.notified() => self.0.is_cancelled(),
+            () = tokio::time::sleep(pause) => self.0.is_cancelled(),
+        }
+    }
+    /// Whether the loop must end.
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.is_cancelled()
+    }
+}
+
+/// The error that a client gets for a failed proposal.
+pub(crate) fn fs_error(e: ProposeError) -> FsError {
+    match e {
+        ProposeError::NotLeader(hint) => FsError::NotLeader(hint),
+        ProposeError::Stopped(why) => FsError::Again { retry_after_ms: 100, why },
+    }
+}
+
+/// An error after which a step of the leader is repeated.
+pub(crate) fn again(why: &str) -> FsError {
+    FsError::Again { retry_after_ms: 500, why: why.to_owned() }
+}
+
+/// The state that every part may touch. Each part dereferences to it.
+pub(crate) struct Base {
+    pub(crate) config: MetaConfig,
+    pub(crate) cluster: ClusterId,
+    pub(crate) shard: Shard,
+    pub(crate) peers: Peers,
+    pub(crate) key: ClusterKey,
+    pub(crate) voter: Voter,
+    pub(crate) background: Arc<Background>,
+    pub(crate) room: Room,
+    pub(crate) wakes: Wakes,
+    pub(crate) counts: Counts,
+}
+
+impl Base {
+    /// Commits a command and wakes the loops that may have to act on it.
+    pub(crate) async fn submit(&self, command: Command) -> FsResult<CommandReply> {
+        let reply = self.voter.submit(command).await.map_err(fs_error)?;
+        self.wakes.stirred.notify_one();
+        Ok(reply)
+    }
+
+    /// Commits a command of the server itself. A refusal is a bug, or a race that is retried.
+    pub(crate) async fn submit_internal(&self, command: Command) -> FsResult<CommandReply> {
+        match self.submit(command).await? {
+            CommandReply::Refused(why) => Err(FsError::Invalid(why)),
+            reply => Ok(reply),
+        }
+    }
+
+    /// The cluster map as applied on this server.
+    pub(crate) fn map(&self) -> FsResult<ClusterMap> {
+        self.voter.peek(|_, r| r.map()).map_err(fs_error)?
+    }
+
+    pub(crate) fn path_text(&self, inode: InodeId) -> String {
+        let path = self.voter.peek(|_, r| r.path_of(inode));
+        match path {
+            Ok(Ok(parts)) => {
+                parts.iter().map(|p| format!("/{}", String::from_utf8_lossy(p))).collect::<String>()
+            }
+            _ => format!("inode {inode}"),
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Brings the bucket up to date: stores dirty files, moves and deletes objects, spills. This takes
+//! both the data nodes and S3.
+
+mod anywhere;
+pub(crate) mod flusher;
+mod keys;
+mod rescue;
+mod spill;
+mod store;
+
+use crate::base::Base;
+use crate::bucket::Objects;
+use crate::nodes::Nodes;
+use flusher::FlushDesk;
+use std::sync::Arc;
+
+/// The flushes that are running or have failed.
+pub(crate) struct Flusher {
+    base: Arc<Base>,
+    objects: Arc<Objects>,
+    nodes: Arc<Nodes>,
+    pub(crate) flushes: FlushDesk,
+}
+
+impl std::ops::Deref for Flusher {
+    type Target = Base;
+
+    fn deref(&self) -> &Base {
+        &self.base
+    }
+}
+
+impl Flusher {
+    pub(crate) fn new(base: Arc<Base>, objects: Arc<Objects>, nodes: Arc<Nodes>) -> Self {
+        Self { base, objects, nodes, flushes: FlushDesk::new() }
+    }
+}

@@ -1,0 +1,96 @@
+//! Sends requests to the leaders of the other metadata shards. [`crate::shards`] answers them.
+
+use crate::base::Base;
+use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::auth::Role;
+use ebb_metaplane_protocol::shards::{Shard, ShardCall, ShardReply};
+use ebb_metaplane_protocol::{FsError, FsResult, Request, Response};
+use ebb_rpc::{Identity, LeaderClient};
+use futures::future::join_all;
+use std::time::Duration;
+
+/// The timeout for another shard's leader: longer than an election.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The same for requests that store files or wait for a new voter.
+const PATIENCE_LONG: Duration = Duration::from_secs(120);
+
+/// The same while a client waits, which can ask other servers itself.
+const PATIENCE_CLIENT: Duration = Duration::from_secs(1);
+
+/// The leaders of all shards, by their number.
+pub(crate) struct Peers(Vec<LeaderClient>);
+
+impl Peers {
+    /// `addresses` are those of the voters, as known at the start.
+    pub(crate) fn new(shard: Shard, addresses: &[String], identity: &Identity) -> Self {
+        let client = |shard| {
+            let identity =
+                Identity { lane: u32::from(shard), role: Role::Meta, ..identity.clone() };
+            LeaderClient::new(addresses.to_vec(), identity)
+        };
+        Self(if shard.has_others() { (0..shard.count).map(client).collect() } else { Vec::new() })
+    }
+
+    /// The servers that may have the shard.
+    pub(crate) fn addresses(&self, shard: u8) -> Vec<String> {
+        self.0.get(usize::from(shard)).map(LeaderClient::known_addresses).unwrap_or_default()
+    }
+
+    /// The address of the shard's leader.
+    pub(crate) async fn leader(&self, shard: u8) -> Option<String> {
+        let peer = self.0.get(usize::from(shard))?;
+        peer.call(&Request::Shard(ShardCall::Sequence), PATIENCE_CLIENT).await.ok()?;
+        peer.leader().await
+    }
+}
+
+impl Base {
+    /// Sends a request to the leader of another shard.
+    pub(crate) async fn ask_shard(&self, shard: u8, call: ShardCall) -> FsResult<ShardReply> {
+        let patience = match call {
+            ShardCall::Flush(_)
+            | ShardCall::Spill(_)
+            | ShardCall::GiveUpJobFiles(..)
+            | ShardCall::MakeWay(..)
+            | ShardCall::Abandon { .. }
+            | ShardCall::AddVoter(..)
+            | ShardCall::RemoveVoter(..) => PATIENCE_LONG,
+            _ => PATIENCE,
+        };
+        match self.request_shard(shard, &Request::Shard(call), patience).await? {
+            Response::Shard(reply) => reply,
+            other => Err(FsError::Io(format!("unexpected reply of a metadata shard: {other:?}"))),
+        }
+    }
+
+    pub(crate) async fn request_shard(
+        &self,
+        shard: u8,
+        request: &Request,
+        patience: Duration,
+    ) -> FsResult<Response> {
+        let peer = self.peers.0.get(usize::from(shard));
+        let peer = peer.ok_or_else(|| FsError::Invalid(format!("there is no shard {shard}")))?;
+        peer.call(request, patience).await.map_err(|e| FsError::Again {
+            retry_after_ms: 100,
+            why: format!("metadata shard {shard}: {e}"),
+        })
+    }
+
+    /// Sends the same request to the leaders of all other shards.
+    pub(crate) async fn ask_others(&self, call: &ShardCall) -> FsResult<Vec<ShardReply>> {
+        let asked = self.shard.others().map(|shard| self.ask_shard(shard, call.clone()));
+        join_all(asked).await.into_iter().collect()
+    }
+
+    /// The other shard that has an inode. `None`: this one has it.
+    pub(crate) fn shard_of(&self, inode: InodeId) -> Option<u8> {
+        if !self.shard.has_others() {
+            return None;
+        }
+        match self.voter.peek(|_, r| r.attr(inode)) {
+            Ok(Err(FsError::Elsewhere { shard, .. })) => Some(shard),
+            _ => None,
+        }
+    }
+}
