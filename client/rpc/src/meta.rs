@@ -10,7 +10,7 @@ use crate::error::RpcError;
 use crate::frame::Frame;
 use crate::handshake::Identity;
 use ebb_dataplane_protocol::Status;
-use ebb_metaplane_protocol::{Request, Response};
+use ebb_metaplane_protocol::{AdminCall, Request, Response};
 use std::pin::Pin;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of one attempt. A listing or a flush may take long.
+/// Timeout of one attempt. A listing may take long.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a connect if there are other addresses to try.
 const CONNECT_ONE_OF_TIMEOUT: Duration = Duration::from_secs(1);
@@ -200,7 +200,12 @@ impl LeaderClient {
     ) -> Result<Response, RpcError> {
         let connection = self.connection(deadline).await?;
         let left = deadline.saturating_duration_since(Instant::now()).max(BACKOFF_MIN);
-        let result = connection.meta_of(request, left.min(ATTEMPT_TIMEOUT)).await;
+        let timeout = match request {
+            // A second flush would only run beside the first, whose report would be lost.
+            Request::Admin(AdminCall::Flush { .. }) => left,
+            _ => left.min(ATTEMPT_TIMEOUT),
+        };
+        let result = connection.meta_of(request, timeout).await;
         if let Ok((_, membership)) = &result {
             self.inner.heard_of(*membership);
         }

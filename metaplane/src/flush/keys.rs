@@ -39,6 +39,9 @@ impl Flusher {
     /// A new leader's first step: marks the S3 requests of the last leader as doubtful, and aborts
     /// the seals that it began.
     pub(crate) async fn recover(&self) -> FsResult<()> {
+        // If a lead continues in its term, its last commands may still be in flight (R93). This
+        // one changes nothing, and is applied after them.
+        self.submit(Command::FlushAbort(Vec::new())).await?;
         let mut after: Option<String> = None;
         loop {
             let from = after.clone();

@@ -328,20 +328,26 @@ impl Service {
     /// Waits for the pending deletes, for each key once. Includes the objects at keys of other
     /// metadata shards that files left.
     async fn finish_deletes(&self, term: Option<u64>, report: &mut FlushReport) -> FsResult<()> {
-        let begun = Instant::now();
         let mut after: Option<String> = None;
         loop {
             let due = self.voter.step(|_, r| r.deletes_due(after.as_deref(), WALK_STEP)).await;
-            let due = due.map_err(fs_error)??;
+            let mut due = due.map_err(fs_error)??;
             let Some(last) = due.last() else { break };
             after = Some(last.clone());
-            self.still_leads(term)?;
-            let due = self.wait_for_deletes(due, begun + BLOCKED_MAX).await?;
-            if !due.is_empty() {
-                not_deleted(report, due);
-                return Ok(());
+            let mut progressed = Instant::now();
+            while !due.is_empty() {
+                self.still_leads(term)?;
+                let before = due.len();
+                due = self.wait_for_deletes(due, Instant::now() + PAUSE_MAX).await?;
+                if due.len() < before {
+                    progressed = Instant::now();
+                } else if progressed.elapsed() >= BLOCKED_MAX {
+                    not_deleted(report, due);
+                    return Ok(());
+                }
             }
         }
+        let begun = Instant::now();
         let last = self.voter.peek(|_, r| r.last_message()).map_err(fs_error)??;
         loop {
             let untaken =

@@ -31,6 +31,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
+/// Pause before a command that Raft did not take is proposed again.
+const PROPOSE_PAUSE: Duration = Duration::from_millis(20);
+
 /// A voter.
 pub struct Voter {
     pub raft: Raft,
@@ -213,7 +216,7 @@ impl Voter {
     /// doesn't lead. The command may or may not have been applied then.
     pub async fn submit(&self, command: Command) -> Result<CommandReply, ProposeError> {
         let mut ended = self.ended.subscribe();
-        let submitted = self.proposer.submit(command);
+        let submitted = self.propose(command);
         tokio::pin!(submitted);
         let (reply, waits) = if self.reads.is_sole() {
             submitted.await?
@@ -227,6 +230,22 @@ impl Voter {
         };
         self.settle(&waits, &mut ended).await?;
         Ok(reply)
+    }
+
+    /// Proposes a command until Raft takes it. Raft refuses commands already after a shorter silence
+    /// of the majority than ends the lead. But a command may fail only with its lead (R93).
+    async fn propose(&self, mut command: Command) -> Result<(CommandReply, Waits), ProposeError> {
+        let term = self.leading_term();
+        loop {
+            command = match self.proposer.submit(command).await? {
+                Ok(applied) => return Ok(applied),
+                Err(returned) => *returned,
+            };
+            Box::pin(tokio::time::sleep(PROPOSE_PAUSE)).await;
+            if Some(self.serves().map_err(ProposeError::NotLeader)?) != term {
+                return Err(ProposeError::NotLeader(None));
+            }
+        }
     }
 
     /// Returns when no client uses outdated cached metadata any more (docs/PROTOCOL.md, R53).

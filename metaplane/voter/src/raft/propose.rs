@@ -10,7 +10,7 @@ use crate::leases::Waits;
 use ebb_metaplane_protocol::{Command, CommandReply, LogEntry, Time};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::ClientWriteResult;
 use openraft::raft::linearizable_read::LinearizerOption;
@@ -42,7 +42,11 @@ pub enum ProposeError {
 /// Returns the time for entries.
 pub type Clock = Arc<dyn Fn() -> Time + Send + Sync>;
 
-type Answer = oneshot::Sender<Result<(CommandReply, Waits), ProposeError>>;
+/// A command's reply, and the changes that must settle before the caller passes it on. `Err` is the
+/// command itself, which is not in the log: this node leads, but no majority has replied lately.
+pub type Outcome = Result<(CommandReply, Waits), Box<Command>>;
+
+type Answer = oneshot::Sender<Result<Outcome, ProposeError>>;
 
 /// Raft calls this with an entry's outcome, on the task that applied it. Saves a channel.
 pub struct Callback<T>(Box<dyn FnOnce(T) + Send>);
@@ -80,9 +84,8 @@ impl Proposer {
     }
 
     /// Executes a command. Returns its reply after the command was committed and applied. Dropping
-    /// the future doesn't cancel the command. The caller must not pass the reply on before the
-    /// returned changes have settled.
-    pub async fn submit(&self, command: Command) -> Result<(CommandReply, Waits), ProposeError> {
+    /// the future doesn't cancel the command.
+    pub async fn submit(&self, command: Command) -> Result<Outcome, ProposeError> {
         let (answer, reply) = oneshot::channel();
         let stopped = || ProposeError::Stopped("shutting down".into());
         // No command waits and an entry may be sent: skips the queue.
@@ -126,10 +129,18 @@ impl Way {
     /// without an outcome, their channels close.
     async fn send(&self, slot: Slot, commands: Vec<Command>, answers: Vec<Answer>) {
         let proposal = Proposal::new(LogEntry { now: (self.clock)(), commands });
+        let sent = proposal.clone();
         let done = Callback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
             drop(slot);
             match result {
                 Ok(written) => distribute(answers, written.data),
+                Err(ClientWriteError::ForwardToLeader(f))
+                    if f.reason == ForwardReason::LeaseExpired =>
+                {
+                    for (answer, command) in answers.into_iter().zip(&sent.entry().commands) {
+                        drop(answer.send(Ok(Err(Box::new(command.clone())))));
+                    }
+                }
                 Err(e) => refuse(answers, &refusal(&e)),
             }
         }));
@@ -148,7 +159,7 @@ fn distribute(answers: Vec<Answer>, applied: Applied) {
             ProposeError::Stopped("the state machine gave fewer replies than commands".into())
         });
         // If the caller is gone, it will repeat the command with the same sequence.
-        drop(answer.send(reply));
+        drop(answer.send(reply.map(Ok)));
     }
 }
 

@@ -23,6 +23,7 @@ mod lives;
 mod net;
 pub(crate) mod runtime;
 mod seen;
+mod silence;
 mod troubles;
 mod world;
 
