@@ -25,6 +25,19 @@ impl FileSystem {
     pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<Copied> {
         let source = self.resolve_following(from).await?;
         let (parent, name) = self.resolve_parent(to).await?;
+        // The rename at the end would refuse the second case, too, but only after all the work.
+        match self.lookup(parent.inode, &name).await {
+            Ok(old) if old.inode == source.inode => {
+                return Err(FsError::Invalid("they are the same file".into()).into());
+            }
+            Ok(old)
+                if old.kind == FileKind::Directory
+                    && !self.readdir(old.inode, b"", 1).await?.0.is_empty() =>
+            {
+                return Err(FsError::NotEmpty.into());
+            }
+            _ => {}
+        }
         let mut random = [0; 8];
         getrandom::fill(&mut random)
             .map_err(|e| ClientError::Metadata(format!("no random bytes: {e}")))?;

@@ -34,6 +34,7 @@ async fn files_of_a_job_go_with_its_holder_and_what_was_kept_stays() {
     assert_eq!(driver.copy(&path("out"), b"/all").await.expect("kept").bytes, 20 << 20);
     assert!(driver.copy(&path("out"), b"/all").await.is_err(), "it isn't empty");
     assert!(driver.copy(b"/all", b"/all/again").await.is_err(), "into itself");
+    assert!(driver.copy(b"/all/7", b"/all/7").await.is_err(), "onto itself");
     let names = |entries: Vec<ebb_client::DirEntry>| -> Vec<String> {
         entries.into_iter().map(|e| String::from_utf8_lossy(&e.name).into_owned()).collect()
     };

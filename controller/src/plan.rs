@@ -132,13 +132,16 @@ fn node_set(
     let state = |n: NodeId| status.map.node(n).map(|n| n.state);
     let set = |node, state| Action::Admin(AdminCall::SetNodeState { node, state });
 
+    let none_serves =
+        status.map.nodes.iter().all(|n| n.state == NodeState::Joining && !alive(status, n.id));
+
     // Processes that count as wanted nodes: those that run or start, except draining ones.
     let mut staying = 0usize;
     let mut registered = 0usize;
     for p in processes {
         match p.node.map(state) {
             // A memory node that never came up must not be started again for ever.
-            None if medium == Medium::Memory && wish == 0 && status.map.nodes.is_empty() => {
+            None if medium == Medium::Memory && wish == 0 && none_serves => {
                 actions.push(Action::StopNode(p.name.clone()));
             }
             // Not registered yet.
@@ -192,19 +195,18 @@ fn node_set(
 }
 
 /// Whether a cut-off node can leave the map. It has no group, and one of these holds: it was
-/// draining; it is an active memory node; its process has registered as another node, because its
-/// store was deleted; or it never became active and no process has its id (a `Gone` node was
-/// started again before its process was stopped for good).
+/// draining; its process has registered as another node, because its store was deleted; or it never
+/// became active and no process has its id (a `Gone` node was started again before its process was
+/// stopped for good).
 fn forgotten(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
     let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
     let draining = is(NodeState::Draining);
-    let memory = is(NodeState::Active) && status.map.is_in_memory(node);
     // A process that hasn't registered yet may be this node.
     let nobodys = is(NodeState::Joining)
         && processes.iter().all(|p| p.node.is_some_and(|registered| registered != node));
     let replaced = processes.iter().any(|p| p.former.contains(&node))
         && processes.iter().all(|p| p.node != Some(node));
-    status.map.groups_of(node).next().is_none() && (draining || memory || replaced || nobodys)
+    status.map.groups_of(node).next().is_none() && (draining || replaced || nobodys)
 }
 
 /// Whether a node can become `Gone`: it has no group, knows the map that says so, and has reported
@@ -267,6 +269,10 @@ fn groups(status: &ClusterStatus, actions: &mut Vec<Action>) {
             (Some(_), None) if let Some(other) = among_takers(pg) => vec![other],
             (Some(_), _) => continue,
         };
+        // Data that doesn't fit into memory waits for S3. It must leave room for other moves.
+        if room <= MOVES_MAX / 2 && to.iter().any(|core| status.map.is_in_memory(core.node)) {
+            continue;
+        }
         // A group without a primary gets one at once; only real moves count against MOVES_MAX.
         if !entry.members.is_empty() {
             room -= 1;

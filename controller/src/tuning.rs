@@ -5,6 +5,9 @@ use crate::error::ControllerError as Error;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
+/// Least bytes of each core of a memory node.
+const MEMORY_CORE_BYTES_MIN: u64 = 64 << 20;
+
 /// The settings. A key that the file leaves out has its default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -66,6 +69,11 @@ impl Tuning {
         Ok(tuning)
     }
 
+    /// Cores of the memory node: as many as other nodes have, if it is large enough.
+    pub fn memory_cores(&self) -> u16 {
+        (self.memory_bytes / MEMORY_CORE_BYTES_MIN).clamp(1, self.cores_per_node.into()) as u16
+    }
+
     fn check(&self) -> Result<(), String> {
         let within = |key: &str, value: u64, least: u64, most: u64| {
             if (least..=most).contains(&value) {
@@ -80,12 +88,7 @@ impl Tuning {
         within("index_bytes", self.index_bytes, 16 << 20, memory)?;
         within("dram_bytes", self.dram_bytes, 0, memory)?;
         if self.memory_bytes > 0 {
-            within(
-                "memory_bytes",
-                self.memory_bytes,
-                u64::from(self.cores_per_node) << 26,
-                1 << 44,
-            )?;
+            within("memory_bytes", self.memory_bytes, MEMORY_CORE_BYTES_MIN, 1 << 44)?;
         }
         within("meta_shards", self.meta_shards.into(), 1, 64)?;
         if self.exec != Path::new("") && !(self.exec.is_absolute() && self.exec.is_file()) {

@@ -1,7 +1,7 @@
 //! The configuration of a metadata server. Plain data (TOML); the only I/O is reading the key file.
 
 use crate::error::MetaError;
-use crate::shards::seats::founders;
+use crate::seats::founders;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_metaplane_protocol::shards::SHARDS_MAX;

@@ -22,6 +22,7 @@ mod nodes;
 mod peers;
 mod room;
 mod s3_health;
+mod seats;
 mod server;
 mod service;
 mod shards;

@@ -268,8 +268,7 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
             return output::line(&format!("{nodes} data nodes, after {}", output::age(ms)));
         }
         spinner.set_message(format!(
-            "{} nodes, {held} of {} groups held, {} moving, {} files not in S3",
-            s.map.nodes.len(),
+            "{devices} nodes, {held} of {} groups held, {} moving, {} files not in S3",
             s.map.groups().count(),
             s.moves.len(),
             s.dirty_inodes

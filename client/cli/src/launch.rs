@@ -146,7 +146,7 @@ fn data_config(
         advertise: None,
         // The node keeps its earlier ports, so that clients find it again.
         ports: Record::load(layout, name).map(|r| r.ports).unwrap_or_default(),
-        cores: config.tuning.cores_per_node,
+        cores: if memory { config.tuning.memory_cores() } else { config.tuning.cores_per_node },
         cpus: vec![],
         capacity_bytes: if memory {
             config.tuning.memory_bytes

@@ -3,12 +3,14 @@
 use crate::args::{Cli, Down, Up};
 use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
+use ebb_controller::layout::medium_of;
 use ebb_controller::layout::{ClusterConfig, ClusterIdHex, Layout};
 use ebb_controller::process;
 use ebb_controller::run::{DOWN_FILE, admin, admin_within, status};
 use ebb_controller::tuning::Tuning;
 use ebb_controller::voters::{Voters, process_name};
 use ebb_dataplane_protocol::ClusterId;
+use ebb_dataplane_protocol::Medium;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
@@ -370,7 +372,7 @@ async fn wait_until_serving(
                     let all = groups > 0 && held == groups;
                     let asleep = wish == 0 && s.wake_nodes > 0;
                     if (wish > 0 && (all || nodes_elsewhere)) || asleep {
-                        return Ok(s);
+                        return Ok(s.only(Medium::Device));
                     }
                     last = format!("{held} of {groups} placement groups have a node");
                     progress(&last);
@@ -421,6 +423,10 @@ fn ailing(layout: &Layout, voters: &[String]) -> Option<(String, String)> {
     for entry in dir.flatten() {
         let name = entry.file_name().into_string().ok()?;
         let Some(server) = name.strip_suffix(".failed") else { continue };
+        if medium_of(server) == Some(Medium::Memory) {
+            // Its jobs use devices.
+            continue;
+        }
         let words = std::fs::read_to_string(entry.path()).unwrap_or_default();
         let failure = (server.to_owned(), words);
         let own_trouble = failure.1.starts_with("1\n");

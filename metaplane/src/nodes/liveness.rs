@@ -27,6 +27,8 @@ const PRESSURE_AGE_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Heard {
     pub(crate) at: Instant,
     pub(crate) boot: u128,
+    /// It is a memory node, which gets no room from a flush.
+    pub(crate) is_in_memory: bool,
     pub(crate) map_version: MapVersion,
     pub(crate) stats: Vec<CoreStats>,
     pub(crate) dirty_groups: Vec<PgId>,
@@ -272,7 +274,7 @@ impl Liveness {
             return true;
         }
         let lately = table.heard.values().filter(|h| h.at.elapsed() <= PRESSURE_AGE_MAX);
-        let mut stats = lately.flat_map(|h| &h.stats);
+        let mut stats = lately.filter(|h| !h.is_in_memory).flat_map(|h| &h.stats);
         stats.any(|c| c.pressure_permille >= PRESSURE_PERMILLE)
     }
 

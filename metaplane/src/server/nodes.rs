@@ -53,6 +53,7 @@ impl Service {
                     let at = Instant::now();
                     let heard = Heard {
                         at,
+                        is_in_memory: map.is_in_memory(node),
                         boot,
                         map_version,
                         stats,

@@ -8,7 +8,6 @@ pub(crate) mod follow;
 mod gather;
 mod root;
 mod seating;
-pub(crate) mod seats;
 pub(crate) mod transfer;
 
 use crate::base::fs_error;

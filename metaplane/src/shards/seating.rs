@@ -1,9 +1,9 @@
-//! Changes which servers vote and lead in which metadata shard, as [`super::seats`] plans. The
+//! Changes which servers vote and lead in which metadata shard, as [`crate::seats`] plans. The
 //! first shard's leader moves votes when an operator asks, and spreads leads by itself. All shards
 //! serve meanwhile: a new voter catches up before an old one leaves.
 
-use super::seats::{self, Seats, Step};
 use crate::base::{Stop, fs_error};
+use crate::seats::{self, Seats, Step};
 use crate::service::Service;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
