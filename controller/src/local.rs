@@ -89,7 +89,10 @@ impl<L: Launch> LocalCluster<L> {
     pub fn tend(&mut self) -> Result<(), Error> {
         let known = self.config.clone();
         if let Some(s3) = &mut self.s3 {
-            s3.ensure(&self.layout, &self.launch.command(&Role::S3, &self.layout, &self.config)?)?;
+            if !s3.check() {
+                let spec = self.launch.command(&Role::S3, &self.layout, &self.config)?;
+                s3.ensure(&self.layout, &spec)?;
+            }
             if let Some(port) = port_of(s3, &self.layout) {
                 self.config.s3_port = port;
             }

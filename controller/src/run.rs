@@ -307,7 +307,12 @@ async fn resize(meta: &MetaClient, status: &ClusterStatus, wish: Wish) -> Result
 
 /// Reads the cluster's status.
 pub async fn status(meta: &MetaClient) -> Result<ClusterStatus, Error> {
-    match admin(meta, AdminCall::Status).await? {
+    status_within(meta, PATIENCE).await
+}
+
+/// Reads the cluster's status, with another timeout.
+pub async fn status_within(meta: &MetaClient, patience: Duration) -> Result<ClusterStatus, Error> {
+    match admin_within(meta, AdminCall::Status, patience).await? {
         AdminReply::Status(status) => Ok(*status),
         other => Err(unexpected(&other)),
     }

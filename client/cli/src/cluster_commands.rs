@@ -5,13 +5,15 @@ use crate::{file_commands, meta_commands};
 use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
 use ebb_controller::process;
-use ebb_controller::run::{admin, status as ask_status};
+use ebb_controller::run::{admin_within, status_within};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_metaplane_protocol::admin::{FlushReport, Sizing, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(100);
+/// Time limit of a short call: longer than the election of a leader.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(6);
 /// Time limit of a flush. The server replies when the flush is done.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(3600);
 
@@ -30,7 +32,7 @@ struct Said<'a> {
 pub(crate) async fn status(cli: &Cli) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let dead = dead_controller(cli);
-    let mut status = ask_status(&meta).await.map_err(|e| match &dead {
+    let mut status = status_within(&meta, PATIENCE).await.map_err(|e| match &dead {
         Some(warning) => CliError::from(e).context(warning),
         None => e.into(),
     })?;
@@ -227,15 +229,15 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
         }
         Nodes::Auto => {
             let sizing = Sizing { min: args.min, max: args.max, dry_run: args.dry_run };
-            admin(&meta, AdminCall::Size(sizing)).await?;
+            admin_within(&meta, AdminCall::Size(sizing), PATIENCE).await?;
             return match cli.json {
                 true => Ok(()),
                 false => output::line("the load decides from now on: see `ebb status`"),
             };
         }
     };
-    let before = ask_status(&meta).await?;
-    admin(&meta, AdminCall::SetDesired { nodes }).await?;
+    let before = status_within(&meta, PATIENCE).await?;
+    admin_within(&meta, AdminCall::SetDesired { nodes }, PATIENCE).await?;
     if !args.wait {
         if !cli.json {
             output::line(&format!("scaling to {nodes}: see `ebb status`"))?;
@@ -245,7 +247,7 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
     let started = Instant::now();
     let spinner = output::spinner("scaling", cli.json);
     loop {
-        let s = match ask_status(&meta).await {
+        let s = match status_within(&meta, PATIENCE).await {
             Ok(s) => s,
             Err(e) if started.elapsed() < Duration::from_secs(args.deadline) => {
                 tracing::debug!(error = %e, "asking again");
@@ -274,7 +276,8 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
             s.dirty_inodes
         ));
         if started.elapsed() > Duration::from_secs(args.deadline) {
-            admin(&meta, AdminCall::SetDesired { nodes: before.desired_nodes }).await?;
+            admin_within(&meta, AdminCall::SetDesired { nodes: before.desired_nodes }, PATIENCE)
+                .await?;
             let why = s.s3_error.map(|(e, _)| format!("; S3 says: {e}")).unwrap_or_default();
             return Err(CliError::unsafe_to_go_on(format!(
                 "not done after {} s: {} files are not in S3{why}; the wanted size is {} nodes again, and no data was dropped",

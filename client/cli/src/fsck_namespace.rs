@@ -21,7 +21,7 @@ const NAMED_MAX: usize = 20;
 /// Repairs can reveal further findings, so checks and repairs alternate, at most this many times.
 const ROUNDS_MAX: usize = 20;
 /// Looks at the data nodes. Data that a node is about to drop is gone by the last one.
-const STRAY_LOOKS: usize = 10;
+const STRAY_LOOKS: usize = 30;
 const STRAY_PAUSE: Duration = Duration::from_millis(500);
 
 /// The result of a whole check.

@@ -3,7 +3,7 @@
 use crate::args::{Cli, Node, NodeAbandon, NodeWhat};
 use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
-use ebb_controller::run::status;
+use ebb_controller::run::status_within;
 use ebb_dataplane_protocol::NodeId;
 use ebb_metaplane_protocol::admin::AbandonReport;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Request, Response};
@@ -62,7 +62,7 @@ fn listed(s: &ClusterStatus) -> Vec<Listed> {
 }
 
 async fn list(cli: &Cli) -> Result<(), CliError> {
-    let nodes = listed(&status(&find::meta(cli)?).await?);
+    let nodes = listed(&status_within(&find::meta(cli)?, crate::cluster_commands::PATIENCE).await?);
     if cli.json {
         return output::json(&nodes);
     }

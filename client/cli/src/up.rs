@@ -621,7 +621,7 @@ async fn flush_all(
             return Ok(());
         }
         progress(format!("flushing to S3: {} left", report.remaining));
-        if report.remaining < best {
+        if report.remaining < best || report.flushed > 0 {
             best = report.remaining;
             since = Instant::now();
         }
