@@ -39,16 +39,18 @@ def test_tree_survives_flush_zero_and_wake():
 
 def test_down_goes_on_as_long_as_files_get_into_the_bucket():
     """The flush takes several times the patience of `ebb down`, which counts only the time without progress."""
-    with cluster(flush_after_ms=3_600_000) as c:
+    with cluster(flush_after_ms=3_600_000, s3_ms=1) as c:
         mnt = c.mount()
         for i in range(3_000):
             (mnt / f"f{i}").touch()
+        # There are at most 64 requests at a time.
+        c.s3_faults({"kind": {"delay": {"ms": 250}}, "op": "put"})
         begun = time.monotonic()
-        c.down("--patience", 1)
+        c.down("--patience", 5)
         took = time.monotonic() - begun
         c.up()
         check(len(c.bucket_sizes()) == 3_000, "all of them are in the bucket")
-        check(took > 2, f"`ebb down` took only {took:.1f} s, less than its patience")
+        check(took > 10, f"`ebb down` took only {took:.1f} s, less than twice its patience")
         return f"{took:.1f} s"
 
 

@@ -165,7 +165,7 @@ def test_a_load_that_is_killed_goes_on():
         wait_for("the metadata server to lead again", lambda: c.ebb("status", ok=False).returncode == 0, 30)
         had = inodes()
         check(1 < had <= names, f"the load was interrupted in the middle: {had}")
-        p = c.ebb("mount", c.dir.parent / "early", ok=False)
+        p = c.ebb("ls", "ebb:/", ok=False)
         check(p.returncode != 0, "no client sees half a namespace")
         c.ebb("meta", "load", dump)
         check(inodes() == names + 1, f"{inodes()} inodes")

@@ -20,8 +20,12 @@ def id_of(c, name):
 
 def lose(c, name):
     """kill -9 of a node, and deletes its directory. The controller starts it again."""
-    shutil.rmtree(c.dir / "nodes" / name)
-    return c.kill9(name)
+    directory = (c.dir / "nodes" / name).resolve()
+    # In one step, because the node and the controller still write there.
+    gone = directory.rename(directory.with_name(f"lost-{directory.name}"))
+    pid = c.kill9(name)
+    shutil.rmtree(gone)
+    return pid
 
 
 def healed(c, lost):

@@ -1,11 +1,10 @@
 """Latency-sensitive jobs and their memory node (PROTOCOL R92)."""
 
 import errno
-import shutil
 
 from harness import check, cluster, wait_for
 from jobs import begin, spilled
-from lost_nodes import write
+from lost_nodes import lose, write
 from spills import content, write_all
 
 SIZE = 128 << 20
@@ -63,9 +62,7 @@ def test_lost_memory_takes_only_files_of_its_jobs_along():
         late = c.mount("late") / fast.relative_to(m) / "late"
         late.mkdir()
         write_all(late, [1000] * 60)
-        name, memory = directory(c)
-        shutil.rmtree(memory)
-        c.kill9(name)
+        lose(c, directory(c)[0])
         other = c.mount("other")
 
         def read(path):

@@ -27,8 +27,12 @@ ROOT = Path(__file__).parents[2]
 
 def open_to_others(root):
     """Files that other users than the owner can read, write or run."""
-    found = [Path(d) / name for d, dirs, files in os.walk(root) for name in ["", *dirs, *files]]
-    return sorted({f"{p} {stat.filemode(p.lstat().st_mode)}" for p in found if not p.is_symlink() and p.lstat().st_mode & 0o077})
+    modes = {}
+    for path in [Path(d) / name for d, dirs, files in os.walk(root) for name in ["", *dirs, *files]]:
+        # The servers rename and remove files meanwhile.
+        with contextlib.suppress(FileNotFoundError):
+            modes[path] = path.lstat().st_mode
+    return sorted(f"{path} {stat.filemode(mode)}" for path, mode in modes.items() if not stat.S_ISLNK(mode) and mode & 0o077)
 
 
 def test_files_are_their_owners_alone():
@@ -309,7 +313,7 @@ def test_three_machines_as_the_operations_page_has_them():
             lost = next(n["id"] for n in page.status()["map"]["nodes"] if n["host"] == net.address("three"))
             page.power_off("three")
             write()
-            wait_for("`ebb status` to show the loss", lambda: [c["node"] for c in page.status()["cut_off"]] == [lost], 30)
+            wait_for("`ebb status` to show the loss", lambda: [c["node"] for c in (page.status() or {}).get("cut_off", [])] == [lost], 30)
             told = json.loads(page.ebb("--json", "node", "abandon", lost).stdout)
             check(not told["files"], f"no data is lost: {told}")
             page.ebb("node", "abandon", lost, "--yes")

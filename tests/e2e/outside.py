@@ -46,12 +46,14 @@ def test_cached_files_need_no_s3_however_far_it_is():
             check(sum(len(os.listdir(d)) for d in m.iterdir()) == 400, "all names")
             return time.monotonic() - begun
         read_all()
-        before, seconds = requests(), 0.0
+        counts, seconds = [requests()], 0.0
         for _ in range(3):
             seconds += read_all()
-        after = requests()
-        heads, lists = (after[n] - before[n] for n in ("s3_heads", "s3_lists"))
-        check(heads <= 5, f"{heads} HEADs for 1,200 opens")
+            counts.append(requests())
+        heads, lists = (counts[-1][n] - counts[0][n] for n in ("s3_heads", "s3_lists"))
+        each = sorted(b["s3_heads"] - a["s3_heads"] for a, b in zip(counts, counts[1:]))
+        # The median: if the machine stalls for seconds, the last look is too old, and opens have to ask.
+        check(each[1] <= 2, f"{each} HEADs for 400 opens each")
         check(lists <= 10 + 4 * seconds, f"{lists} LISTs in {seconds:.1f} s")
         c.s5cmd("pipe", "s3://ebb/d7/f7", data="changed by others")
         wait_for("the mount to show what other tools changed", lambda: (m / "d7/f7").read_text() == "changed by others", 10)

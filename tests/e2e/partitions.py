@@ -159,7 +159,8 @@ def nothing_stale(found, changed):
 
 def served_no_longer_than_its_lease(found, names, cut, healed):
     """Checks how long the node that was cut off at `cut` served clients that knew no other primary."""
-    last = max((r[1] - cut for name in names for r in found[name].reads if r[1] < healed), default=0.0)
+    # The node served a read after its begin. Its end also counts the time until the reader ran again.
+    last = max((r[0] - cut for name in names for r in found[name].reads if r[1] < healed), default=0.0)
     check(last < LEASE + DRIFT, f"it served for {last:.2f} s after it was cut off")
     return last
 
@@ -217,8 +218,8 @@ def test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up():
         groups, n1 = c.groups(), c.id_of("n1")
         its = [name for name in names if groups[group_of(m / name)][0] == n1]
         check(its, "the node has some of the files")
-        cut = time.monotonic()
         net.cut("n1", "meta")
+        cut = time.monotonic()
         net.cut("other", "meta")
         wait_for("other nodes to take over its groups", lambda: all(g[0] != n1 for g in c.groups()))
         took = time.monotonic() - cut
@@ -304,8 +305,8 @@ def test_what_only_a_cut_off_node_has_waits_for_it_and_nothing_old_is_served():
         go_on("everybody to write", found, 10)
         groups, n1 = c.groups(), c.id_of("n1")
         its = [name for name in names if groups[group_of(m / name)] == [n1]]
-        cut = time.monotonic()
         net.cut("n1", "meta")
+        cut = time.monotonic()
         net.cut("other", "meta")
 
         def stood_in():

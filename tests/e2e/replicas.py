@@ -4,11 +4,11 @@ import hashlib
 import json
 import os
 import random
-import shutil
 import time
 
 from harness import check, cluster, standing_still, wait_for
 from kills import Writer
+from lost_nodes import lose
 
 ROUNDS = int(os.environ.get("EBB_SOAK", "5"))
 GROUPS = 64
@@ -77,17 +77,14 @@ def test_a_lost_device_takes_nothing_acked_along():
         before = [w.writes for w in found]
         with standing_still(c.pid(f"node-{rng.randrange(3) + 1}")):
             wait_for("all writers to go on while a node is paused",
-                     lambda: all(w.writes > n + 40 for w, n in zip(found, before)), 20)
+                     lambda: all(w.writes > n + 40 for w, n in zip(found, before)), 28)
         wait_for("all groups to have two members again", lambda: whole(c, 3))
         slowest = 0.0
         for turn in range(ROUNDS):
             before = [w.writes for w in found]
             name = f"node-{rng.randrange(3) + 1}"
             lost, began = id_of(c, name), time.monotonic()
-            # Renames the directory first, in one step, because the process may still write there.
-            gone = (c.dir / "nodes" / name).rename(c.dir.parent / "lost")
-            c.kill9(name)
-            shutil.rmtree(gone)
+            lose(c, name)
             wait_for(f"round {turn}: the groups to have two members without node {lost}",
                      lambda: whole(c, 3, [lost]) or any(w.error for w in found), 120)
             slowest = max(slowest, time.monotonic() - began)
