@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 /// A core spills from this pressure on. Automatic sizing adds nodes at 800, and writes of jobs wait
 /// at 900 (R90).
 const FULL_PERMILLE: u16 = 850;
-/// From this pressure of a memory node on, new files go to devices. The rest is for files that grow.
+/// From this pressure of a memory node on, new files go to devices. Others may still grow.
 const MEMORY_SHORT_PERMILLE: u16 = 500;
 /// A spill lowers the pressure to this.
 const RELIEVED_PERMILLE: u16 = 700;

@@ -232,7 +232,7 @@ impl Voter {
         Ok(reply)
     }
 
-    /// Proposes a command until Raft takes it. Raft refuses commands already after a shorter silence
+    /// Proposes a command until Raft takes it. Raft refuses commands after a shorter silence
     /// of the majority than ends the lead. But a command may fail only with its lead (R93).
     async fn propose(&self, mut command: Command) -> Result<(CommandReply, Waits), ProposeError> {
         let term = self.leading_term();
