@@ -2,7 +2,7 @@
 
 use crate::error::ClientError;
 use crate::fs::{FileSystem, Owner};
-use crate::{Advice, FileHandle, OpenFlags, Result};
+use crate::{Advice, FileHandle, OpenFlags, OpenedFile, Replace, Result};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange};
@@ -22,6 +22,9 @@ impl FileSystem {
     /// Copies a file, or a directory with everything below it, also across the border of a job. The
     /// copy gets its name last: before that, nobody sees a part of it, and a file of that name
     /// stays. EINVAL for a copy of a directory into itself.
+    ///
+    /// If this process dies, a part of the copy may stay beside the target, as `.ebb-copy-…`. Not
+    /// for a single file, where [`Self::names_later_in`] holds.
     pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<Copied> {
         let source = self.resolve_following(from).await?;
         let (parent, name) = self.resolve_parent(to).await?;
@@ -37,6 +40,11 @@ impl FileSystem {
                 return Err(FsError::NotEmpty.into());
             }
             _ => {}
+        }
+        if source.kind == FileKind::File && self.names_later_in(&parent) {
+            let file = self.begin_file(&parent).await?;
+            let bytes = self.copy_file(&source, file, Some((parent.inode, &name))).await?;
+            return Ok(Copied { files: 1, directories: 0, bytes });
         }
         let mut random = [0; 8];
         getrandom::fill(&mut random)
@@ -69,7 +77,9 @@ impl FileSystem {
             copied.files += u64::from(source.kind != FileKind::Directory);
             match source.kind {
                 FileKind::File | FileKind::HardLink => {
-                    copied.bytes += self.copy_file(&source, dir, &name).await?;
+                    let flags = OpenFlags { write: true, truncate: false, exclusive: true };
+                    let file = self.create(dir, &name, source.mode, owner, flags).await?;
+                    copied.bytes += self.copy_file(&source, file, None).await?;
                 }
                 FileKind::Directory => {
                     copied.directories += 1;
@@ -111,26 +121,29 @@ impl FileSystem {
         }
     }
 
-    async fn copy_file(&self, source: &Attr, dir: InodeId, name: &[u8]) -> Result<u64> {
-        let owner = Owner { uid: source.uid, gid: source.gid };
-        let from = self.open(source.inode, OpenFlags::default()).await?.handle;
-        let flags = OpenFlags { write: true, truncate: false, exclusive: true };
-        let copied = match self.create(dir, name, source.mode, owner, flags).await {
-            Ok(to) => {
-                let copied: Result<u64> = async {
-                    let bytes = self.copy_content(from, to.handle).await?;
-                    self.setattr(to.attr.inode, mtime_of(source)).await?;
-                    self.flush(to.handle).await?;
-                    Ok(bytes)
-                }
-                .await;
-                let released = self.release(to.handle).await;
-                copied.and_then(|bytes| released.map(|()| bytes))
+    /// Fills a new file, and closes it. `place`: the name that it gets, if it has none yet.
+    async fn copy_file(
+        &self,
+        source: &Attr,
+        to: OpenedFile,
+        place: Option<(InodeId, &[u8])>,
+    ) -> Result<u64> {
+        let copied: Result<u64> = async {
+            let from = self.open(source.inode, OpenFlags::default()).await?.handle;
+            let bytes = self.copy_content(from, to.handle).await;
+            let _ = self.release(from).await;
+            let bytes = bytes?;
+            if let Some(place) = place {
+                let owner = (source.mode, Owner { uid: source.uid, gid: source.gid });
+                self.name_file(to.handle, place, owner, (Replace::Any, true)).await?;
             }
-            Err(e) => Err(e),
-        };
-        let _ = self.release(from).await;
-        copied
+            self.setattr(to.attr.inode, mtime_of(source)).await?;
+            self.flush(to.handle).await?;
+            Ok(bytes)
+        }
+        .await;
+        let released = self.release(to.handle).await;
+        copied.and_then(|bytes| released.map(|()| bytes))
     }
 }
 

@@ -66,6 +66,7 @@ def test_cp_copies_both_ways():
         c.ebb("cp", "-r", "ebb:/inside", c.dir.parent / "again")
         same(want, digest(c.dir.parent / "again"), "after `ebb cp` within the file system")
         c.ebb("rm", "-r", "ebb:/inside")
+        check("not a directory" in c.ebb("cp", __file__, "ebb:/inside/", ok=False).stderr, "a slash at the end asks for a directory")
         names = c.ebb("ls", "ebb:/copy").stdout.split("\n")
         check(len([n for n in names if n]) == len(list(tree.iterdir())), "ls lists the same names")
         c.ebb("mv", "ebb:/copy", "ebb:/moved")

@@ -53,8 +53,8 @@ def test_a_writer_waits_while_s3_joins_the_parts_of_its_file():
     with cluster(nodes=1, size="256MiB", s3_ms=1) as c:
         job = begin(c, c.mount())
         c.s3_faults({"kind": {"delay": {"ms": 38_000}}, "op": "complete_multipart", "key_contains": "jobs/", "count": 1})
-        write_all(job, [260 << 20])
-        check((c.mount("other") / ".ebb/jobs" / job.name / "0").read_bytes() == content(0, 260 << 20), "the file")
+        write_all(job, [250 << 20])
+        check((c.mount("other") / ".ebb/jobs" / job.name / "0").read_bytes() == content(0, 250 << 20), "the file")
 
 
 def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():

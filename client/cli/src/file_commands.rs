@@ -61,12 +61,13 @@ pub(crate) async fn cp(cli: &Cli, args: &Cp) -> Result<(), CliError> {
     let Some((target, sources)) = args.paths.split_last() else {
         return Err(CliError::usage("ebb cp SOURCE… TARGET"));
     };
+    let must_be_directory = sources.len() > 1 || (target.ends_with('/') && !args.recursive);
     let target = Place::parse(target);
     let started = std::time::Instant::now();
     let (mut files, mut directories, mut bytes) = (0, 0, 0);
     with_fs(cli, async |fs| {
         let into = is_directory(fs, &target).await;
-        if sources.len() > 1 && !into {
+        if must_be_directory && !into {
             return Err(CliError::usage(format!("{target} is not a directory")));
         }
         for source in sources {

@@ -555,6 +555,8 @@ pub(crate) async fn down(cli: &Cli, args: &Down) -> Result<(), CliError> {
     }
     output::line(if args.keep {
         "the cluster is down; dirty data stays in its directory for the next `ebb up`"
+    } else if args.abandon {
+        "the cluster is down; data that the bucket didn't have was dropped"
     } else {
         "the cluster is down; everything is in the bucket"
     })
@@ -575,7 +577,9 @@ async fn down_elsewhere(cli: &Cli, args: &Down) -> Result<(), CliError> {
     if cli.json {
         return output::json(&serde_json::json!({ "down": false, "flushed": true }));
     }
-    output::line("everything is in the bucket; now stop the servers on their machines")
+    let state =
+        if args.abandon { "dirty data was given up" } else { "everything is in the bucket" };
+    output::line(&format!("{state}; now stop the servers on their machines"))
 }
 
 /// The S3 errors of metadata servers and data nodes, for the message of a failure.

@@ -209,7 +209,7 @@ impl Client {
     }
 
     /// Waits until a file exists, for at most `patience`. Costs few requests: the cluster tells
-    /// this client when somebody adds the name.
+    /// this client when somebody adds the name. After that time: [`ErrorKind::NotFound`].
     pub async fn wait_for(&self, path: &str, patience: Duration) -> Result<Meta> {
         let (end, mut pause) = (Instant::now() + patience, WAIT_MIN);
         loop {
@@ -340,7 +340,8 @@ impl Client {
         }
     }
 
-    /// Renames a file or directory, also over an existing file. Creates missing directories.
+    /// Renames a file or directory, also over an existing file. Creates missing directories. No
+    /// rename leads into a job or out of it: use [`Self::copy`] or [`crate::Job::keep`].
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
         self.rename_with(from, to, false).await
     }

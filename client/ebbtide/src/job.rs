@@ -31,7 +31,8 @@ pub struct Job {
 impl Client {
     /// Begins a job. Several jobs may have the same label: 1 to 64 letters, digits, `.`, `_`, `-`.
     /// Hints say what it will probably need; they limit nothing. With
-    /// [`JobHints::latency_sensitive`] its files are in memory, and small puts are much faster.
+    /// [`JobHints::latency_sensitive`] its files are in memory: puts are faster, and a reboot of
+    /// the data node loses them.
     pub async fn begin_job(&self, label: &str, hints: JobHints) -> Result<Job> {
         let begun = self.fs()?.cluster().begin_job(label, hints, Duration::ZERO).await;
         let info = begun.map_err(Error::on(label))?;
@@ -47,7 +48,8 @@ impl Job {
     }
 
     /// Copies a file or directory out of the job. Others see the complete copy, or nothing. Returns
-    /// its bytes.
+    /// its bytes. Both paths begin at the root, so `from` begins with [`Self::dir`]. A file at `to`
+    /// is replaced; a directory with entries is [`crate::ErrorKind::NotEmpty`].
     pub async fn keep(&self, from: &str, to: &str) -> Result<u64> {
         self.client.place(to).await?;
         let kept = self.client.fs()?.copy(from.as_bytes(), to.as_bytes()).await;

@@ -19,8 +19,10 @@
 //!   files as in a mount, and the same keys as in the bucket. Missing directories are created.
 //! - **A file is there completely, or not at all.** [`Client::put`] and [`Client::writer`] replace
 //!   a file in one step. Whoever reads the old file meanwhile reads it to its end.
-//! - **What a call has written is on a data node** when the call returns, and in S3 some seconds
-//!   later. [`Put::sync`] and [`Client::sync`] say when the name is durable, too.
+//! - **A file is on a data node** when [`Client::put`] or [`Writer::finish`] returns, and in S3
+//!   some seconds later. [`Put::sync`] and [`Client::sync`] say when the name is durable, too.
+//! - **Data between the steps of a program** belongs in a [`Job`]: a directory that needs no S3,
+//!   may be in memory, and goes when the work is done.
 //! - **Calls wait** while servers restart or lead elections, for up to a minute. Then they return
 //!   an error of the kind [`ErrorKind::Unavailable`].
 //! - A process needs one [`Client`]. Its clones share connections, caches and buffers, which take

@@ -33,7 +33,7 @@ pub enum Kind {
 }
 
 /// A version of a file, as text for an etag. Two files, and two versions of one, never have the
-/// same one. A cluster that is started again gives other versions.
+/// same one. After `ebb down` and `ebb up`, a file may have another version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Version {
     inode: u64,
