@@ -433,3 +433,13 @@ fn reasons_are_sentences_with_figures() {
     let case = Case { policy: QUICK, ..case };
     assert_eq!(case.nodes(), 1, "hints don't count where nodes start quickly");
 }
+
+#[test]
+fn a_hint_that_lies_brings_no_more_than_the_maximum_and_soon_none() {
+    let one = Sample { wish: 1, active: 1, ..Sample::default() };
+    let nodes = |age_ms| {
+        let jobs = vec![Job { age_ms, hint_bytes_per_s: 9_999 * GB, ..Job::default() }];
+        Case { jobs, ..Case::steady(Policy { max: 7, ..SLOW }, 9, one) }.nodes()
+    };
+    assert_eq!([0, 2 * SLOW.start_ms].map(nodes), [7, 1]);
+}
