@@ -33,8 +33,9 @@ async fn write_and_lose(
     file: &OpenedFile,
 ) -> tokio::task::JoinHandle<()> {
     let session = fs.cluster().session();
-    fs.write(file.handle, 0, &[b'a'; LEN]).await.expect("buffered");
+    // Before the write: the client sends the first bytes of a new file at once.
     cluster.rules.lose_next_write_of(session);
+    fs.write(file.handle, 0, &[b'a'; LEN]).await.expect("buffered");
     let (fs, handle) = (fs.clone(), file.handle);
     let writer = tokio::spawn(async move {
         fs.fsync(handle).await.expect("the repeated write is answered");

@@ -57,7 +57,8 @@ impl Rules {
     }
     /// Waits until the reply was dropped.
     pub async fn lost(&self, session: SessionId) {
-        self.until(|s| s.held.contains(&session)).await;
+        let dropped = self.until(|s| s.held.contains(&session));
+        tokio::time::timeout(super::PATIENCE, dropped).await.expect("a reply is dropped");
     }
     /// Lets the session's writes pass again.
     pub fn release(&self, session: SessionId) {
