@@ -67,6 +67,8 @@ async fn who_says_that_it_reads_on_finds_the_next_bytes_there() {
     .await;
     // The client doesn't ask the nodes for its own readahead data, until it has dropped that.
     let asked = async || sum(&cluster, |c| c.reads).await;
+    until("the block and its window were read", || async { (asked().await >= 9).then_some(()) })
+        .await;
     fs.advise(file, 0..u64::MAX, Advice::DontNeed).expect("advice");
     fs.advise(file, 0..0, Advice::Random).expect("advice");
     let before = until("nobody reads", || async {

@@ -63,6 +63,9 @@ async fn an_open_for_reading_is_no_entry_in_the_log() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     let files = make(&other, FILES).await;
+    // A flush between open and read would make the reader ask for a new grant.
+    let call = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
+    other.cluster().admin(call, Duration::from_secs(60)).await.expect("a flush");
     let fs = cluster.leased_fs("borrower").await;
     let before = cluster.count("mutations").await;
     let handles = open(&fs, &files).await;
@@ -156,7 +159,8 @@ async fn who_is_gone_keeps_nothing() {
     let files = make(&other, 20).await;
     let fs = cluster.leased_fs("borrower").await;
     open(&fs, &files).await;
-    cluster.end_session(fs.cluster().session()).await;
+    // This closes no file. A client that went on would open them again, in a new session.
+    fs.cluster().close().await.expect("the session ends");
     for no in 0..files.len() {
         other.unlink(InodeId::ROOT, &name(no)).await.expect("an unlink");
     }

@@ -174,8 +174,8 @@ async fn an_unanswered_write_of_a_lost_node_is_an_error_and_not_applied_again() 
     let (writer, other) = (cluster.fs("writer").await, cluster.fs("other").await);
     let file = create_on(&writer, &map, lost, "f").await;
     let session = writer.cluster().session();
-    writer.write(file.handle, 0, &[b'a'; LEN]).await.expect("buffered");
     cluster.rules.lose_next_write_of(session);
+    writer.write(file.handle, 0, &[b'a'; LEN]).await.expect("buffered");
     let asking = tokio::spawn({
         let (fs, handle) = (writer.clone(), file.handle);
         async move { fs.flush(handle).await }

@@ -179,7 +179,9 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const ENDS: Duration = Duration::from_secs(15);
 
 async fn impatient(cluster: &TestCluster, segment_bytes: usize) -> FileSystem {
-    let config = Config { patience: PATIENCE, segment_bytes, ..Config::default() };
+    // Only the calls of the test commit.
+    let write_age_max = Duration::from_secs(3_600);
+    let config = Config { patience: PATIENCE, segment_bytes, write_age_max, ..Config::default() };
     FileSystem::new(&cluster.connect_with("impatient", config).await)
 }
 

@@ -314,7 +314,8 @@ async fn what_stays_open_is_told_and_what_is_not_used_given_back() {
     // The reserve is released, too, because its files would count as dirty on every node.
     let inodes = async || other.statfs().await.expect("counts").inodes;
     let begun = Instant::now();
-    while inodes().await > 60 {
+    let most = names(&other, dir).await.len() as u64 + 30;
+    while inodes().await > most {
         assert!(begun.elapsed() < Duration::from_secs(20), "{} inodes stay", inodes().await);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

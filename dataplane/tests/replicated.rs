@@ -82,7 +82,7 @@ async fn an_acked_write_is_on_the_backups_device_after_both_are_killed() {
 
     first.kill9();
     second.kill9();
-    world.meta().acks.clear();
+    world.meta().behind.insert(one);
     world.meta().map.nodes.retain(|n| n.id == two);
     let second = world.spawn_with(&beside).await;
     members(&world, &[two], &[], true).await;
@@ -114,7 +114,7 @@ async fn without_its_backup_a_primary_acks_nothing_until_the_backup_is_dropped()
     assert_eq!(before.present(&file).await, Status::Ok);
     before.write(&file, 0, 0, b"on both").await;
     second.kill9();
-    world.meta().acks.remove(&two);
+    world.meta().behind.insert(two);
 
     let late = {
         let (before, file) = (before.clone(), file.clone());
@@ -152,8 +152,8 @@ async fn a_silent_backup_is_given_up_and_not_waited_for_when_it_is_added_again()
     let before = client(&world, first.port(), 11).await;
     assert_eq!(before.present(&file).await, Status::Ok);
     before.write(&file, 0, 0, b"on both").await;
-    second.signal(nix::sys::signal::Signal::SIGSTOP);
-    world.meta().acks.remove(&two);
+    second.pause().await;
+    world.meta().behind.insert(two);
 
     let late = {
         let (before, file) = (before.clone(), file.clone());
@@ -189,6 +189,7 @@ async fn a_silent_backup_is_given_up_and_not_waited_for_when_it_is_added_again()
     assert_eq!(after.read(&file, 0, 8192, 6).await, b"on one");
     world.beats(2).await;
     assert!(!given_up(), "it doesn't count, so the primary need not drop it");
+    world.meta().behind.remove(&two);
     second.signal(nix::sys::signal::Signal::SIGCONT);
     eventually("the member gets a copy and may become in-sync", || {
         let wishes = world.meta().wishes.get(&one).cloned().unwrap_or_default();
@@ -276,7 +277,7 @@ async fn a_cut_reaches_the_groups_that_are_taken_over_after_it_was_presented() {
     // The core takes over the other groups first. No stream of this group is left.
     first.kill9();
     second.kill9();
-    world.meta().acks.clear();
+    world.meta().behind.insert(one);
     let second = world.spawn_with(&beside).await;
     world.beats(2).await;
     world

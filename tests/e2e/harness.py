@@ -184,6 +184,7 @@ class Cluster:
         pid = self.pid(name)
         check(pid, f"{name} has no pid")
         os.kill(pid, signal.SIGKILL)
+        wait_for(f"{name} to die", lambda: not lives(pid), pause=0.001)
         return pid
 
     def logs(self, lines=8):

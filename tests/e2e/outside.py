@@ -56,7 +56,16 @@ def test_cached_files_need_no_s3_however_far_it_is():
         check(each[1] <= 2, f"{each} HEADs for 400 opens each")
         check(lists <= 10 + 4 * seconds, f"{lists} LISTs in {seconds:.1f} s")
         c.s5cmd("pipe", "s3://ebb/d7/f7", data="changed by others")
-        wait_for("the mount to show what other tools changed", lambda: (m / "d7/f7").read_text() == "changed by others", 10)
+
+        def is_shown():
+            try:
+                return (m / "d7/f7").read_text() == "changed by others"
+            except OSError as e:
+                # The change was noticed between open and read.
+                check(e.errno == errno.ESTALE, f"an error of a read: {e}")
+                return False
+
+        wait_for("the mount to show what other tools changed", is_shown, 10)
         return f"3 times 400 files in {seconds:.1f} s: {heads} HEADs, {lists} LISTs"
 
 

@@ -102,6 +102,7 @@ def test_a_program_starts_nodes_on_other_machines():
         c.kill9("controller")
         c.up(exec=str(program))
         wait_for("another start", lambda: len(active()) == 2, 60)
+        wait_for("the old machine to be given back", lambda: len(list(machines.iterdir())) == 2, 30)
         left = {p.name for p in machines.iterdir()}
         check(len(left) == 2 and left != started, f"nobody knew how that start ended: {started}, then {left}")
         check((m / "file").read_bytes() == data, "the file is as it was")

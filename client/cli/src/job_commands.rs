@@ -51,8 +51,17 @@ async fn run(cli: &Cli, args: &JobRun) -> Result<(), CliError> {
     let what = format!("ebb job run {}", args.command[0].to_string_lossy());
     let (code, ended) = with_fs_as(cli, &what, async |fs| {
         let cluster = fs.cluster();
+        // From here on, signals don't end this process before its job.
+        let catch = |kind| {
+            signal(kind).map_err(|e| CliError::with_code(format!("cannot catch signals: {e}"), 127))
+        };
+        let signals = [
+            catch(SignalKind::terminate())?,
+            catch(SignalKind::hangup())?,
+            catch(SignalKind::interrupt())?,
+        ];
         let job = cluster.begin_job(&args.label, (&args.hints).into(), Duration::ZERO).await?;
-        let code = execute(&args.command, &job).await;
+        let code = execute(&args.command, &job, signals).await;
         let ended = cluster.end_job(job.number).await;
         Ok((code?, ended))
     })
@@ -73,13 +82,13 @@ async fn run(cli: &Cli, args: &JobRun) -> Result<(), CliError> {
 
 /// Runs the command with the job's directory in its environment. Returns its exit code, as a shell
 /// has it.
-async fn execute(command: &[OsString], job: &JobInfo) -> Result<u8, CliError> {
+async fn execute(
+    command: &[OsString],
+    job: &JobInfo,
+    [mut terminate, mut hang_up, mut interrupt]: [tokio::signal::unix::Signal; 3],
+) -> Result<u8, CliError> {
     let shown = command[0].to_string_lossy();
     let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {shown}: {e}"), 127);
-    // From here on, signals don't end this process before the command.
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let mut hang_up = signal(SignalKind::hangup()).map_err(failed)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut child = Command::new(&command[0])
         .args(&command[1..])
         .env("EBB_JOB", directory(job).await)

@@ -228,7 +228,7 @@ pub fn mounts() -> Vec<PathBuf> {
 pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
     let look = |error: io::Error| match error.raw_os_error() {
         Some(libc::ENOENT) => MountError::Missing(point.to_owned()),
-        Some(libc::ENOTCONN) => MountError::DeadMount(point.to_owned()),
+        Some(libc::ENOTCONN | libc::ECONNABORTED) => MountError::DeadMount(point.to_owned()),
         Some(libc::ENOTDIR) => MountError::NotDirectory(point.to_owned()),
         _ => MountError::Look { path: point.to_owned(), error },
     };
@@ -236,7 +236,7 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
     // The kernel may still have the attributes of a dead mount in its cache, but never a listing.
     let is_dead = || {
         let listed = std::fs::read_dir(&path);
-        listed.is_err_and(|e| e.raw_os_error() == Some(libc::ENOTCONN))
+        listed.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)))
     };
     while let Some(Mounted { kind, source: source_name, .. }) = mountinfo::at(&path) {
         if !is_dead() {

@@ -90,7 +90,7 @@ fn a_connection_made_here_carries_bytes_both_ways() {
 #[test]
 fn a_refused_attempt_says_so_and_leaves_nothing() {
     let mut reactor = Reactor::new(Config { conns_max: 1, ..small() }).unwrap();
-    let addr = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let addr = ([127, 0, 0, 1], 1).into();
     for _ in 0..20 {
         let conn = reactor.connect(addr, Token(7), LONG).unwrap();
         assert_eq!(reactor.connect(addr, Token(7), LONG), Err(Refusal::NoRoom));

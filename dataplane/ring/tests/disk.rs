@@ -92,8 +92,8 @@ fn a_device_is_full_while_sixteen_operations_wait_for_it() {
     };
     (0..15).for_each(|n| ask(&mut reactor, n));
     assert_eq!(reactor.stats().disk_full, Duration::ZERO);
-    ask(&mut reactor, 15);
     let started = Instant::now();
+    ask(&mut reactor, 15);
     while reactor.stats().disk_full < Duration::from_millis(2) {
         assert!(started.elapsed() < DEADLINE, "the time doesn't count");
     }

@@ -110,12 +110,12 @@ async fn lost_reply_of_delete_is_ambiguous_and_a_look_resolves_it() {
 #[tokio::test]
 async fn a_late_reply_to_a_mutation_is_ambiguous() {
     let w = world().await;
-    let hasty = client_with(&w.server, |c| c.timeouts.request_ms = 300).await;
+    let hasty = client_with(&w.server, |c| c.timeouts.request_ms = 3_000).await;
     let (_, metadata) = tag(5);
-    strike(&w, Operation::Put, FaultKind::DelayReply { ms: 3_000 });
+    strike(&w, Operation::Put, FaultKind::DelayReply { ms: 30_000 });
     is(hasty.put("k", b"data", &metadata, &ALWAYS).await, ErrorKind::Ambiguous);
     assert_eq!(nonce_there(&w.bucket, "k").await, Some(5));
-    let slow = Fault::next(Operation::Head, 1, FaultKind::DelayReply { ms: 3_000 });
+    let slow = Fault::next(Operation::Head, 1, FaultKind::DelayReply { ms: 30_000 });
     assert!(w.server.faults().add(slow));
     hasty.head("k").await.expect("a read with a late reply is retried");
 }
@@ -217,11 +217,8 @@ async fn a_wrong_etag_in_a_reply_is_looked_up() {
 
 #[tokio::test]
 async fn nobody_listening_is_certain_for_mutations_too() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = free.local_addr().expect("bound");
-    drop(free);
     let config = ebb_s3::BucketConfig::new("tide")
-        .with_endpoint(format!("http://{address}"))
+        .with_endpoint("http://127.0.0.1:1")
         .with_credentials("a", "b");
     let bucket = Bucket::connect(config).await;
     let begun = Instant::now();

@@ -215,10 +215,12 @@ async fn acknowledged_objects_survive_sigkill() {
             assert!(known, "round {round}: '{key}' has neither an old nor a new value");
             *allowed = vec![there];
         }
+        let acks = std::sync::Arc::new(tokio::sync::Semaphore::new(0));
         // Four writers with separate keys; the kill comes while they write.
         let writers: Vec<_> = (0..4u64)
             .map(|writer| {
                 let (bucket, mut random) = (bucket.clone(), Random::new(random.next()));
+                let acks = acks.clone();
                 tokio::spawn(async move {
                     let mut log: Vec<(String, Option<Vec<u8>>, bool)> = Vec::new();
                     loop {
@@ -230,6 +232,7 @@ async fn acknowledged_objects_survive_sigkill() {
                             None => bucket.delete(&key, None).await,
                         };
                         log.push((key, value, result.is_ok()));
+                        acks.add_permits(usize::from(result.is_ok()));
                         if let Err(e) = result {
                             let expected = [ErrorKind::Ambiguous, ErrorKind::Connect];
                             assert!(expected.contains(&e.kind), "{e}");
@@ -239,6 +242,8 @@ async fn acknowledged_objects_survive_sigkill() {
                 })
             })
             .collect();
+        let some = tokio::time::timeout(Duration::from_secs(60), acks.acquire_many(9)).await;
+        some.expect("mutations are acknowledged").expect("open").forget();
         tokio::time::sleep(Duration::from_millis(150 + random.below(400))).await;
         process.child.kill().expect("killed");
         for writer in writers {

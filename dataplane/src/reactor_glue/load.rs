@@ -55,6 +55,8 @@ mod tests {
     #[test]
     fn the_kernel_says_how_long_a_thread_was_awake() {
         let start = std::time::Instant::now();
+        // The kernel updates its count when a thread goes to sleep.
+        std::thread::sleep(std::time::Duration::from_millis(1));
         let then = Load::now(0, 0, 0);
         while Load::now(0, 0, 0).awake_ms < then.awake_ms + 20 {
             assert!(start.elapsed().as_secs() < 60, "it never gets on");

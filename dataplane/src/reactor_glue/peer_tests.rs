@@ -288,6 +288,8 @@ fn a_break_ends_every_call_once_and_nothing_of_the_link_comes_later() {
         s.write_all(&half[..200_000]).expect("sent");
     });
     let mut core = Core::new("127.0.0.1", port);
+    // The pause begins when the link breaks, so the clock stands from here on.
+    (core.now, core.stopped) = (now_ms(), true);
     for _ in 0..6 {
         let buf = core.slot();
         core.call(b"before", |c| c.want = Some(Want { buf, range: 0..600_000 }));
@@ -365,8 +367,7 @@ fn a_break_of_one_channel_leaves_the_other_alone() {
 
 #[test]
 fn who_cannot_be_reached_is_tried_less_and_less_often() {
-    let port = TcpListener::bind("127.0.0.1:0").expect("bound").local_addr().expect("addr").port();
-    let mut core = Core::new("127.0.0.1", port);
+    let mut core = Core::new("127.0.0.1", 1);
     let mut pauses = Vec::new();
     for _ in 0..5 {
         let buf = core.slot();

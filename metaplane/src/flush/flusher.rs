@@ -75,6 +75,11 @@ impl FlushDesk {
         self.all.store(false, Ordering::Release);
     }
 
+    /// Whether a flush runs, or isn't counted yet.
+    pub(crate) fn is_busy(&self) -> bool {
+        !self.active().is_empty()
+    }
+
     fn active(&self) -> MutexGuard<'_, HashSet<InodeId>> {
         self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -286,7 +291,6 @@ impl Flusher {
                 }
             }
         }
-        drop(claim);
         for result in results.values() {
             match result {
                 Flushed::Done(bytes) => {

@@ -575,6 +575,7 @@ impl Service {
         let mut report = loop {
             self.still_leads(term)?;
             let left = self.left_to_store(&mut stored).await? + self.left_elsewhere().await?;
+            let left = left.max(u64::from(self.flusher.flushes.is_busy()));
             // A message between shards may give work to one that had none when it was asked.
             if left == 0 && was_done {
                 self.objects.put_to_sleep().await?;

@@ -481,8 +481,8 @@ async fn a_leader_killed_in_the_middle_of_flushes_and_moves_loses_nothing() {
     let world = World::new().await;
     let mut config = world.config(7, "meta");
     config.timings.flush_after_ms = 20;
-    let port = std::net::TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr());
-    config.listen = format!("127.0.0.1:{}", port.expect("a port").port());
+    let port = std::net::TcpListener::bind(own_address()).and_then(|l| l.local_addr());
+    config.listen = port.expect("a port").to_string();
     let mut process = Process::start(&config).await;
     let address = process.address.clone();
     let nodes = Nodes::start(&world, &address, 2).await;

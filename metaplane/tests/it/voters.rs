@@ -17,7 +17,7 @@ const ROOT: InodeId = InodeId::ROOT;
 
 fn free_addresses<const N: usize>() -> [String; N] {
     // All are bound at the same time, so that they differ.
-    let listeners = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let listeners = [(); N].map(|()| TcpListener::bind(own_address()).expect("a port"));
     listeners.map(|l| l.local_addr().expect("an address").to_string())
 }
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 pub const BUCKET: &str = "shore";
 pub const SECRET: &str = "what-the-tide-pool-hides";
@@ -42,7 +43,7 @@ impl World {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let config = ServerConfig {
             dir: dir.path().join("s3"),
-            listen: "127.0.0.1:0".parse().expect("an address"),
+            listen: own_address(),
             access_key: "tide".into(),
             secret_key: SECRET.into(),
             buckets: vec![BUCKET.into()],
@@ -165,6 +166,12 @@ impl Meta {
     }
 }
 
+/// Any port of a loopback address that no other process uses. So a free port stays free.
+pub fn own_address() -> std::net::SocketAddr {
+    let [_, a, b, c] = std::process::id().to_be_bytes();
+    ([127, 64 + a, b, c], 0).into()
+}
+
 static CLIENTS: AtomicU64 = AtomicU64::new(1);
 
 /// A client with a session.
@@ -172,6 +179,8 @@ pub struct Client {
     pub meta: MetaClient,
     pub session: SessionId,
     sequence: AtomicU64,
+    /// Renews the session until the client is dropped.
+    _renewing: AbortOnDropHandle<()>,
 }
 
 impl Client {
@@ -183,7 +192,14 @@ impl Client {
         let Response::Session(Ok(SessionReply::Opened { session, .. })) = reply else {
             panic!("no session: {reply:?}")
         };
-        Self { meta, session, sequence: AtomicU64::new(1) }
+        let (leader, renew) = (meta.clone(), Request::Session(SessionCall::Renew(session)));
+        let _renewing = AbortOnDropHandle::new(tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(Duration::from_secs(10)).await;
+                let _ = leader.call(&renew, PATIENCE).await;
+            }
+        }));
+        Self { meta, session, sequence: AtomicU64::new(1), _renewing }
     }
 
     pub fn request(&self, op: Op) -> Request {
@@ -339,10 +355,16 @@ impl Client {
     }
 
     pub async fn shutdown(&self) -> FlushReport {
+        let mut flushed = 0;
         loop {
             match self.admin(AdminCall::Shutdown { abandon: false }).await.expect("shut down") {
-                AdminReply::Flushed(report) if report.remaining == 0 => return report,
-                AdminReply::Flushed(report) => assert!(report.failed.is_empty(), "{report:?}"),
+                AdminReply::Flushed(report) if report.remaining == 0 => {
+                    return FlushReport { flushed: flushed + report.flushed, ..report };
+                }
+                AdminReply::Flushed(report) => {
+                    assert!(report.failed.is_empty(), "{report:?}");
+                    flushed += report.flushed;
+                }
                 other => panic!("not a report: {other:?}"),
             }
         }

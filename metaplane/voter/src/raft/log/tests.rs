@@ -79,6 +79,7 @@ async fn entries_survive_reopening_across_segments_and_beyond_the_cache() {
         for e in read {
             assert_eq!(e, entry(e.log_id.leader_id.term, e.log_id.index, 300));
         }
+        log.close().await.expect("closed");
     }
     assert!(
         segment::list(&Machine, dir.path()).expect("listed").len() > 2,
