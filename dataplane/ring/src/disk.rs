@@ -204,7 +204,7 @@ impl Reactor {
             return Err(op);
         }
         let in_memory = self.files.get(file.0).filter(|slot| slot.file.is_in_memory);
-        let copied = in_memory.map(|slot| copy(&slot.file, &mut op));
+        let copied = in_memory.map(|slot| do_inline(&slot.file, &mut op));
         let key = self.start(op)?;
         self.disk_in_flight += 1;
         if self.disk_in_flight == FULL {
@@ -216,7 +216,7 @@ impl Reactor {
         if let Some(result) = copied {
             self.runnable.pop_back();
             self.complete(key, result, 0);
-            self.has_copied = true;
+            self.has_done_inline = true;
         }
         Ok(key)
     }
@@ -294,7 +294,7 @@ impl Reactor {
 
 /// Carries out an operation on a file in memory. Returns what its completion would have: the number
 /// of bytes, or a negative errno.
-fn copy(file: &DeviceFile, op: &mut Op) -> i32 {
+fn do_inline(file: &DeviceFile, op: &mut Op) -> i32 {
     let file = file.as_file();
     let done = match op {
         Op::Read(read) => file.read_at(&mut read.buf[read.range.clone()], read.offset),

@@ -82,7 +82,7 @@ pub struct Reactor {
     /// An urgent device operation waits: it is submitted before sends.
     pub(crate) urgent: bool,
     /// An operation on a file in memory has completed since the last turn.
-    pub(crate) has_copied: bool,
+    pub(crate) has_done_inline: bool,
     /// The last turn did not enter the kernel.
     was_short: bool,
     pub(crate) stopping: bool,
@@ -124,7 +124,7 @@ impl Reactor {
             disk_in_flight: 0,
             disk_full_since: None,
             urgent: false,
-            has_copied: false,
+            has_done_inline: false,
             was_short: false,
             stopping: false,
             arena: built.arena,
@@ -216,7 +216,7 @@ impl Reactor {
         self.stats.turns += 1;
         // Replies that follow from a copy share a send with those that wait. At least every second
         // turn enters the kernel, so that copies can't keep the connections waiting.
-        self.was_short = std::mem::take(&mut self.has_copied) && !self.was_short;
+        self.was_short = std::mem::take(&mut self.has_done_inline) && !self.was_short;
         if self.was_short {
             self.urgent = false;
             events.append(&mut self.ready);

@@ -134,7 +134,7 @@ impl<B: Buffer> ShardCore<B> {
     /// Starts to assemble a range. The result goes to the function for `then`.
     pub(crate) fn assemble(&mut self, wanted: Wanted, then: For) {
         assert!(wanted.blocks.start < wanted.blocks.end);
-        let id = AsmId(self.next_id());
+        let id = AsmId(self.io.next_id());
         let blocks = wanted.blocks.len();
         let assembly = Assembly {
             wanted,
@@ -251,7 +251,9 @@ impl<B: Buffer> ShardCore<B> {
         for blocks in misses {
             let to = Target::Assembly(id);
             let seq = wanted.sequential;
-            self.want_fill(wanted.inode, wanted.chunk, &wanted.view, blocks, seq, to);
+            self.with_filler(|filler| {
+                filler.want_fill(wanted.inode, wanted.chunk, &wanted.view, blocks, seq, to)
+            });
         }
         if let Some(a) = self.assemblies.get_mut(&id) {
             a.fills -= 1;
@@ -373,10 +375,8 @@ impl<B: Buffer> ShardCore<B> {
             let offset = piece.offset;
             let what =
                 if target { Pending::Target(id, piece) } else { Pending::Temporary(id, piece) };
-            self.last_id += 1;
-            let token = super::Token(self.last_id);
-            self.pending.insert(token, what);
-            self.out.push(Command::Read { token, offset, buf, range });
+            let token = self.io.expect(what);
+            self.io.out.push(Command::Read { token, offset, buf, range });
         }
         if a.device_reads == 0 && a.todo.is_empty() {
             if let Some(guard) = a.guard.take() {
@@ -442,7 +442,7 @@ impl<B: Buffer> ShardCore<B> {
                 match self.store.evict_clean(&[inode]) {
                     Ok(Some(ticket)) => {
                         self.stats.checksum_repairs += 1;
-                        return self.wait_ticket(ticket, Waiter::Repair(id));
+                        return self.io.wait_ticket(ticket, Waiter::Repair(id));
                     }
                     Ok(None) => return self.replan(id),
                     Err(_) => {}

@@ -136,7 +136,7 @@ pub(crate) fn is_harmless(body: &[u8]) -> bool {
 impl<B: Buffer> ShardCore<B> {
     pub(crate) fn control(&mut self, owed: Owed, body: &[u8]) {
         let Ok(control) = codec::decode::<Control>(body) else {
-            return self.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         };
         let count = match &control {
             Control::Seal(_, v) => v.len(),
@@ -148,7 +148,7 @@ impl<B: Buffer> ShardCore<B> {
             _ => 1,
         };
         if count > BATCH_MAX {
-            return self.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         }
         let by_map = match &control {
             Control::Seal(v, _)
@@ -164,7 +164,7 @@ impl<B: Buffer> ShardCore<B> {
         // the epoch in which this core became a member again, even an in-sync one (R45).
         if let Control::ReleasePg(pg, epoch) | Control::DiscardPg(pg, epoch, _) = &control {
             let followed = self.placement.followed(*pg).map(|(known, ..)| known);
-            let known = followed.or_else(|| self.lead_epoch(*pg));
+            let known = followed.or_else(|| self.replication.lead_epoch(*pg));
             if self.placement.map().is_none() {
                 return self.await_map(MapVersion(1), owed, None, body);
             }
@@ -277,13 +277,13 @@ impl<B: Buffer> ShardCore<B> {
             }
             Control::Warm(grant, range) => {
                 let Some(grant) = self.open_meta_grant(&grant, None) else {
-                    return self.refuse(owed, Refusal::of(Status::Forbidden));
+                    return self.io.refuse(owed, Refusal::of(Status::Forbidden));
                 };
                 if self.placement.version() < grant.least_map_version {
                     return self.await_map(grant.least_map_version, owed, None, body);
                 }
                 match self.view_steps(&grant) {
-                    Err(refusal) => self.refuse(owed, refusal),
+                    Err(refusal) => self.io.refuse(owed, refusal),
                     Ok(steps) => {
                         self.run_control(owed, steps, Finish::Warm(Box::new(grant), range));
                     }
@@ -300,7 +300,7 @@ impl<B: Buffer> ShardCore<B> {
         let mut steps = Vec::with_capacity(grants.len());
         for signed in grants {
             let Some(grant) = self.open_meta_grant(signed, None) else {
-                return self.refuse(owed, Refusal::of(Status::Forbidden));
+                return self.io.refuse(owed, Refusal::of(Status::Forbidden));
             };
             if self.placement.version() < grant.least_map_version {
                 return self.await_map(grant.least_map_version, owed, None, body);
@@ -317,7 +317,7 @@ impl<B: Buffer> ShardCore<B> {
     }
 
     pub(crate) fn control_reply(&mut self, owed: Owed, reply: &ControlReply) {
-        self.reply(owed, Status::Ok, codec::encode(reply));
+        self.io.reply(owed, Status::Ok, codec::encode(reply));
     }
 
     /// A request may name a group whose primary is another core by now. The metadata plane sends it
@@ -349,7 +349,7 @@ impl<B: Buffer> ShardCore<B> {
         steps: Vec<Step>,
         finish: Finish,
     ) -> ControlId {
-        let id = ControlId(self.next_id());
+        let id = ControlId(self.io.next_id());
         let task = ControlTask {
             owed,
             steps,
@@ -368,10 +368,10 @@ impl<B: Buffer> ShardCore<B> {
     /// Before the reply, all members must have what this core's leads began with. The core may have
     /// done the request before a restart or an earlier lead, and not remember it.
     fn await_what_leads_began_with(&mut self, id: ControlId) {
-        let all = self.led_groups().into_iter().filter_map(|pg| {
+        let all = self.replication.led_groups().into_iter().filter_map(|pg| {
             let barrier = Barrier::All(0);
-            self.open_op_within(pg, barrier)?;
-            let (lead, _) = self.op_newest(pg)?;
+            self.replication.open_op_within(pg, barrier)?;
+            let (lead, _) = self.replication.op_newest(pg)?;
             Some(Awaited { pg, lead, barrier })
         });
         let all: Vec<Awaited> = all.collect();
@@ -383,8 +383,8 @@ impl<B: Buffer> ShardCore<B> {
     /// Before the reply, all members must have every mutation so far, in each group that this core
     /// leads.
     fn await_all_since(&mut self, id: ControlId) {
-        let all = self.led_groups().into_iter().filter_map(|pg| {
-            let (lead, newest) = self.op_newest(pg)?;
+        let all = self.replication.led_groups().into_iter().filter_map(|pg| {
+            let (lead, newest) = self.replication.op_newest(pg)?;
             Some(Awaited { pg, lead, barrier: Barrier::Since(newest) })
         });
         let all: Vec<Awaited> = all.collect();
@@ -412,18 +412,18 @@ impl<B: Buffer> ShardCore<B> {
                     // The steps were journaled only in the groups that this core led when the task
                     // began.
                     let Some(task) = self.controls.remove(&id) else { return };
-                    return self.refuse(task.owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
+                    return self.io.refuse(task.owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
                 }
                 self.grants.install_view(inode, view, self.placement.version());
                 self.step_taken(id, None);
                 continue;
             }
-            if step.scope().is_some_and(|scope| self.is_held(scope)) {
+            if step.scope().is_some_and(|scope| self.replication.is_held(scope, &self.store)) {
                 self.parked_controls.push_back(id);
                 return;
             }
             if let Step::FlushDone(pg, done) = &step
-                && self.awaits_copies(Scope { inode: done.inode, pg: *pg })
+                && self.replication.awaits_copies(Scope { inode: done.inode, pg: *pg })
             {
                 self.parked_controls.push_back(id);
                 return;
@@ -442,12 +442,12 @@ impl<B: Buffer> ShardCore<B> {
                     let Some(task) = self.controls.remove(&id) else { return };
                     return match e {
                         ControlError::Failed => {
-                            self.refuse(task.owed, Refusal::of(Status::Io));
+                            self.io.refuse(task.owed, Refusal::of(Status::Io));
                         }
                         e => match task.finish {
                             Finish::Present(_) => {
                                 tracing::warn!(error = %e, "a view was refused");
-                                self.refuse(task.owed, Refusal::of(Status::Internal));
+                                self.io.refuse(task.owed, Refusal::of(Status::Internal));
                             }
                             _ => {
                                 let text = e.to_string();
@@ -478,7 +478,7 @@ impl<B: Buffer> ShardCore<B> {
             Some(ticket) if !task.durable && self.store.is_durable(ticket) => {
                 self.control_durable(id);
             }
-            Some(ticket) if !task.durable => self.wait_ticket(ticket, Waiter::Control(id)),
+            Some(ticket) if !task.durable => self.io.wait_ticket(ticket, Waiter::Control(id)),
             _ => self.finish_control(id),
         }
     }
@@ -535,11 +535,11 @@ impl<B: Buffer> ShardCore<B> {
     /// Sends a completed step to the other members of its group.
     fn ship_step(&mut self, id: ControlId, step: &Step, ticket: Option<Ticket>) {
         let Some((pg, ship)) = step.ship() else { return };
-        if let Some(ticket) = ticket.filter(|_| self.leads(pg)) {
-            self.ship(pg, ticket, ship, Vec::new());
+        if let Some(ticket) = ticket.filter(|_| self.replication.leads(pg)) {
+            self.with_primary(|primary| primary.ship(pg, ticket, ship, Vec::new()));
         }
         // This also holds if the step changed nothing: the members may not have its first run yet.
-        let Some((lead, newest)) = self.op_newest(pg) else { return };
+        let Some((lead, newest)) = self.replication.op_newest(pg) else { return };
         let barrier = match step {
             // A view waits only for itself, and for its inode's part of what the lead began with.
             // So an open of a file does not wait until the whole group is copied.
@@ -555,7 +555,7 @@ impl<B: Buffer> ShardCore<B> {
     /// Ends a task with a refusal.
     pub(crate) fn refuse_control(&mut self, id: ControlId, refusal: Refusal) {
         if let Some(task) = self.controls.remove(&id) {
-            self.refuse(task.owed, refusal);
+            self.io.refuse(task.owed, refusal);
         }
     }
 
@@ -563,13 +563,13 @@ impl<B: Buffer> ShardCore<B> {
         if let Some(task) = self.controls.get(&id) {
             let mut barriers = task.barriers.clone();
             while let Some(Awaited { pg, lead, barrier }) = barriers.last().copied() {
-                if self.op_newest(pg).is_none_or(|(now, _)| now != lead) {
+                if self.replication.op_newest(pg).is_none_or(|(now, _)| now != lead) {
                     // The group has or had another primary, so it is unknown whether all members
                     // have the steps.
                     let stale = Refusal { refresh: true, ..Refusal::of(Status::StaleEpoch) };
                     return self.refuse_control(id, stale);
                 }
-                if let Some(number) = self.open_op_within(pg, barrier) {
+                if let Some(number) = self.replication.open_op_within(pg, barrier) {
                     if let Some(task) = self.controls.get_mut(&id) {
                         task.barriers = barriers;
                     }
@@ -589,7 +589,7 @@ impl<B: Buffer> ShardCore<B> {
             }
             Finish::Present(grant) => {
                 self.grants.install(&grant);
-                self.reply(task.owed, Status::Ok, Vec::new());
+                self.io.reply(task.owed, Status::Ok, Vec::new());
             }
             Finish::Warm(grant, range) => self.warm(task.owed, *grant, range),
         }
@@ -624,7 +624,7 @@ impl<B: Buffer> ShardCore<B> {
         peer: Option<PeerInfo>,
         body: &[u8],
     ) {
-        self.out.push(Command::RefreshMap);
+        self.io.out.push(Command::RefreshMap);
         let (since_ms, body) = (self.now_ms, body.to_vec());
         self.await_map.push_back(AwaitsMap { version, owed, peer, body, since_ms });
     }
@@ -649,7 +649,7 @@ impl<B: Buffer> ShardCore<B> {
         {
             let owed = first.owed;
             self.await_map.pop_front();
-            self.refuse(owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
+            self.io.refuse(owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
         }
     }
 
@@ -680,7 +680,7 @@ impl<B: Buffer> ShardCore<B> {
         ids.sort_unstable();
         for id in ids {
             if let Some(task) = self.controls.remove(&id) {
-                self.refuse(task.owed, Refusal::after(Status::Io, RETRY_BUSY_MS));
+                self.io.refuse(task.owed, Refusal::after(Status::Io, RETRY_BUSY_MS));
             }
         }
     }

@@ -11,10 +11,11 @@
 //! bytes; the rest of the last block is zero. If the bytes cannot be cached, they are only served.
 
 use super::assembly::AsmId;
+use super::parts::Filler;
 use super::placement::Refusal;
 use super::warm::WarmId;
 use super::write::WriteKey;
-use super::{Buffer, Command, FetchError, Job, Pending, Purpose, ShardCore, Starved, Waiter, Work};
+use super::{Buffer, Command, FetchError, Job, Pending, Purpose, Starved, Waiter, Work};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
@@ -55,8 +56,6 @@ pub(crate) enum Target {
     Assembly(AsmId),
     Edge(WriteKey, usize),
     Warm(WarmId),
-    /// Nothing: the fill reads ahead.
-    Ahead,
 }
 
 #[derive(Debug)]
@@ -82,6 +81,44 @@ pub(crate) struct FillTask<B> {
     ahead: bool,
     /// Whether the group's former primary was asked.
     pub(crate) asked: bool,
+}
+
+/// What has happened for a [`Target`].
+pub(super) enum Progress<B> {
+    /// The target waits for one more fill.
+    Waits,
+    /// The blocks are in `buf`, from the byte `at`.
+    Served {
+        blocks: Range<u32>,
+        buf: Arc<B>,
+        at: usize,
+        crcs: Vec<u32>,
+    },
+    Failed(Refusal),
+}
+
+impl<B> FillTask<B> {
+    /// Some of the fill's blocks, if they are here.
+    fn serve(&self, blocks: Range<u32>) -> Option<Progress<B>> {
+        let State::Here { buf, crcs } = &self.state else { return None };
+        let at = (blocks.start - self.blocks.start) as usize;
+        let crcs = crcs[at..at + blocks.len()].to_vec();
+        Some(Progress::Served { blocks, buf: Arc::clone(buf), at: at * BLOCK, crcs })
+    }
+}
+
+/// All fills of a core.
+pub(super) struct Fills<B> {
+    pub(super) tasks: HashMap<FillNo, FillTask<B>>,
+    granules: HashMap<FillKey, [Option<FillNo>; GRANULES]>,
+    pub(super) read_ahead: ReadAhead,
+}
+
+impl<B> Fills<B> {
+    pub(super) fn new() -> Self {
+        let (tasks, granules, read_ahead) = Default::default();
+        Self { tasks, granules, read_ahead }
+    }
 }
 
 /// Recognises sequential readers.
@@ -119,7 +156,7 @@ fn valid_in_chunk(view: &FileView, chunk: ChunkIndex) -> u32 {
     valid.saturating_sub(chunk.start()).min(u64::from(CHUNK_BYTES)) as u32
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Filler<'_, B> {
     /// Requests missing blocks: joins the fills that cover them, or starts new ones.
     pub(crate) fn want_fill(
         &mut self,
@@ -134,7 +171,7 @@ impl<B: Buffer> ShardCore<B> {
         let mut at = blocks.start;
         while at < blocks.end {
             let granule = at / GRANULE_BLOCKS;
-            let covering = self.granules.get(&key).and_then(|g| g[granule as usize]);
+            let covering = self.fills.granules.get(&key).and_then(|g| g[granule as usize]);
             let no = match covering {
                 Some(no) => no,
                 None => {
@@ -154,7 +191,7 @@ impl<B: Buffer> ShardCore<B> {
                     }
                 }
             };
-            let Some(end) = self.fills.get(&no).map(|f| f.blocks.end.min(blocks.end)) else {
+            let Some(end) = self.fills.tasks.get(&no).map(|f| f.blocks.end.min(blocks.end)) else {
                 debug_assert!(false, "a granule names a fill that ended");
                 return;
             };
@@ -176,7 +213,7 @@ impl<B: Buffer> ShardCore<B> {
         let run_end =
             (ChunkIndex::of_offset(from.saturating_sub(1)).0 / RUN_CHUNKS + 1) * RUN_CHUNKS;
         let mut at = from;
-        while at < from + AHEAD_BYTES && self.read_ahead.alive < AHEAD_MAX {
+        while at < from + AHEAD_BYTES && self.fills.read_ahead.alive < AHEAD_MAX {
             let chunk = ChunkIndex::of_offset(at);
             let block = ((at - chunk.start()) / BLOCK as u64) as u32;
             let granule = block / GRANULE_BLOCKS;
@@ -188,7 +225,7 @@ impl<B: Buffer> ShardCore<B> {
             let to_block = (granule / FILL_GRANULES_MAX + 1) * FILL_GRANULES_MAX * GRANULE_BLOCKS;
             at = chunk.start() + u64::from(to_block) * BLOCK as u64;
             let key = (inode, chunk, view.content);
-            if self.granules.get(&key).is_some_and(|g| g[granule as usize].is_some()) {
+            if self.fills.granules.get(&key).is_some_and(|g| g[granule as usize].is_some()) {
                 continue;
             }
             let base = super::grants::base_of(view);
@@ -201,9 +238,8 @@ impl<B: Buffer> ShardCore<B> {
             if !missing {
                 continue;
             }
-            match self.new_fill(key, view, granule, to_block, true) {
-                Ok(no) => self.attach(no, Target::Ahead, 0..0),
-                Err(_) => return,
+            if self.new_fill(key, view, granule, to_block, true).is_err() {
+                return;
             }
         }
     }
@@ -216,13 +252,13 @@ impl<B: Buffer> ShardCore<B> {
         to_block: u32,
         ahead: bool,
     ) -> Result<FillNo, Refusal> {
-        if self.fills.len() >= FILLS_MAX {
+        if self.fills.tasks.len() >= FILLS_MAX {
             return Err(Refusal::after(Status::Busy, super::RETRY_BUSY_MS));
         }
         let valid = valid_in_chunk(view, key.1);
         let first = granule * GRANULE_BLOCKS;
-        let no = FillNo(self.next_id());
-        let table = self.granules.entry(key).or_insert([None; GRANULES]);
+        let no = FillNo(self.io.next_id());
+        let table = self.fills.granules.entry(key).or_insert([None; GRANULES]);
         // The fill ends where another one begins.
         let mut end = first;
         while end < to_block && table[(end / GRANULE_BLOCKS) as usize].is_none() {
@@ -250,18 +286,18 @@ impl<B: Buffer> ShardCore<B> {
             asked: false,
         };
         if ahead {
-            self.read_ahead.alive += 1;
+            self.fills.read_ahead.alive += 1;
         }
-        self.fills.insert(no, fill);
+        self.fills.tasks.insert(no, fill);
         if !self.start_fill(no) {
-            self.starve(Starved::Fill(no));
+            self.starved.push_back((Starved::Fill(no), self.now_ms));
         }
         Ok(no)
     }
 
     /// Starts a fill. `false`: no buffer is free.
     pub(crate) fn start_fill(&mut self, no: FillNo) -> bool {
-        let Some(fill) = self.fills.get(&no) else { return true };
+        let Some(fill) = self.fills.tasks.get(&no) else { return true };
         if fill.view.backing.is_none() {
             self.fill_failed(no, Refusal::of(Status::Internal));
             return true;
@@ -272,7 +308,9 @@ impl<B: Buffer> ShardCore<B> {
             None => {
                 // Takes the buffer of a fill that only waits for the journal. Its bytes are on the
                 // device; a read before its record is durable fetches them again.
-                let Some(oldest) = self.read_ahead.committed.pop_front() else { return false };
+                let Some(oldest) = self.fills.read_ahead.committed.pop_front() else {
+                    return false;
+                };
                 self.end_fill(oldest);
                 match self.buffers.take(bytes, Purpose::Fill) {
                     Some(buf) => buf,
@@ -288,7 +326,7 @@ impl<B: Buffer> ShardCore<B> {
 
     /// Fetches a fill's bytes from S3.
     pub(crate) fn fetch(&mut self, no: FillNo, buf: B) {
-        let Some(fill) = self.fills.get(&no) else { return };
+        let Some(fill) = self.fills.tasks.get(&no) else { return };
         let Some(backing) = fill.view.backing.as_ref() else { return };
         let start = fill.key.1.start() + u64::from(fill.blocks.start) * BLOCK as u64;
         let work = Work::Fetch {
@@ -299,60 +337,25 @@ impl<B: Buffer> ShardCore<B> {
             buf,
             at: 0,
         };
-        let token = self.expect(Pending::Fetch(no));
-        self.out.push(Command::Job(Job { token, work }));
+        let token = self.io.expect(Pending::Fetch(no));
+        self.io.out.push(Command::Job(Job { token, work }));
     }
 
     /// Adds a waiter, or answers it immediately if the bytes are here.
     fn attach(&mut self, no: FillNo, to: Target, blocks: Range<u32>) {
-        match to {
-            Target::Assembly(id) => self.assembly_waits(id),
-            Target::Warm(id) => self.warm_waits(id),
-            Target::Edge(..) | Target::Ahead => {}
+        self.progress.push((to, Progress::Waits));
+        let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
+        if std::mem::take(&mut fill.ahead) {
+            self.fills.read_ahead.alive -= 1;
         }
-        let Some(fill) = self.fills.get_mut(&no) else { return };
-        if !matches!(to, Target::Ahead) && std::mem::take(&mut fill.ahead) {
-            self.read_ahead.alive -= 1;
-        }
-        match &fill.state {
-            State::Coming => fill.waiters.push((to, blocks)),
-            State::Here { buf, crcs } => {
-                let (buf, crcs, first) = (Arc::clone(buf), crcs.clone(), fill.blocks.start);
-                self.serve(to, blocks, first, &buf, &crcs);
-            }
+        match fill.serve(blocks.clone()) {
+            Some(served) => self.progress.push((to, served)),
+            None => fill.waiters.push((to, blocks)),
         }
     }
 
     fn attach_failed(&mut self, to: Target, refusal: Refusal) {
-        match to {
-            Target::Assembly(id) => {
-                self.assembly_waits(id);
-                self.assembly_fill_failed(id, refusal);
-            }
-            Target::Edge(key, _) => self.edge_failed(key, refusal),
-            Target::Warm(id) => {
-                self.warm_waits(id);
-                self.warmed(id);
-            }
-            Target::Ahead => {}
-        }
-    }
-
-    fn serve(&mut self, to: Target, blocks: Range<u32>, first: u32, buf: &Arc<B>, crcs: &[u32]) {
-        match to {
-            Target::Assembly(id) => {
-                let at = (blocks.start - first) as usize;
-                let crcs = &crcs[at..at + blocks.len()];
-                self.assembly_filled(id, blocks, buf, at * BLOCK, crcs);
-            }
-            Target::Edge(key, edge) => {
-                let at = (blocks.start - first) as usize * BLOCK;
-                self.merge_edge(key, edge, &buf.bytes()[at..at + BLOCK]);
-                self.edge_done(key);
-            }
-            Target::Warm(id) => self.warmed(id),
-            Target::Ahead => {}
-        }
+        self.progress.extend([(to, Progress::Waits), (to, Progress::Failed(refusal))]);
     }
 
     pub(crate) fn fetched(&mut self, no: FillNo, mut buf: B, result: Result<(), FetchError>) {
@@ -364,21 +367,21 @@ impl<B: Buffer> ShardCore<B> {
             };
             return self.fill_failed(no, refusal);
         }
-        let Some(fill) = self.fills.get_mut(&no) else { return };
+        let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
         let bytes = fill.blocks.len() * BLOCK;
         buf.bytes_mut()[fill.valid as usize..bytes].fill(0);
         let crcs: Vec<u32> = buf.bytes()[..bytes].chunks(BLOCK).map(crc32c).collect();
-        let buf = Arc::new(buf);
-        fill.state = State::Here { buf: Arc::clone(&buf), crcs: crcs.clone() };
-        let (first, waiters) = (fill.blocks.start, std::mem::take(&mut fill.waiters));
-        for (to, blocks) in waiters {
-            self.serve(to, blocks, first, &buf, &crcs);
+        fill.state = State::Here { buf: Arc::new(buf), crcs };
+        for (to, blocks) in std::mem::take(&mut fill.waiters) {
+            self.progress.extend(fill.serve(blocks).map(|served| (to, served)));
         }
-        self.cache_fill(no, buf);
     }
 
-    fn cache_fill(&mut self, no: FillNo, buf: Arc<B>) {
-        let Some(fill) = self.fills.get(&no) else { return };
+    /// Writes the bytes of a fill to the device, if they have just arrived.
+    pub(super) fn cache_fill(&mut self, no: FillNo) {
+        let Some(fill) = self.fills.tasks.get(&no) else { return };
+        let State::Here { buf, .. } = &fill.state else { return };
+        let buf = Arc::clone(buf);
         let (inode, chunk, content) = fill.key;
         // The file has a newer content by now: the bytes are served, but not cached.
         let current = self.grants.view(inode).is_none_or(|v| v.content == content)
@@ -386,7 +389,7 @@ impl<B: Buffer> ShardCore<B> {
         if !current || self.dropped.peek(&inode).is_some() {
             return self.end_fill(no);
         }
-        let Some(fill) = self.fills.get_mut(&no) else { return };
+        let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
         let op = FillOp {
             inode,
             chunk,
@@ -400,17 +403,22 @@ impl<B: Buffer> ShardCore<B> {
                 fill.plan = Some(plan.id);
                 fill.writes = plan.writes.len();
                 for w in plan.writes {
-                    let token = self.expect(Pending::FillData(no));
+                    let token = self.io.expect(Pending::FillData(no));
                     let buf = Arc::clone(&buf);
-                    self.out.push(Command::Write { token, offset: w.offset, buf, range: w.range });
+                    self.io.out.push(Command::Write {
+                        token,
+                        offset: w.offset,
+                        buf,
+                        range: w.range,
+                    });
                 }
-                if self.fills.get(&no).is_some_and(|f| f.writes == 0) {
+                if self.fills.tasks.get(&no).is_some_and(|f| f.writes == 0) {
                     self.commit_fill(no);
                 }
             }
             Err(WriteError::NoSpace { needed, evictable }) => {
                 if evictable > 0 {
-                    self.evict_for(needed);
+                    self.space.evict_for(needed, self.store, self.io);
                 }
                 self.end_fill(no);
             }
@@ -422,7 +430,7 @@ impl<B: Buffer> ShardCore<B> {
     }
 
     pub(crate) fn fill_written(&mut self, no: FillNo) {
-        let Some(fill) = self.fills.get_mut(&no) else { return };
+        let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
         fill.writes -= 1;
         if fill.writes == 0 {
             self.commit_fill(no);
@@ -430,14 +438,14 @@ impl<B: Buffer> ShardCore<B> {
     }
 
     fn commit_fill(&mut self, no: FillNo) {
-        let Some(fill) = self.fills.get_mut(&no) else { return };
+        let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
         let (Some(plan), State::Here { crcs, .. }) = (fill.plan.take(), &fill.state) else {
             return;
         };
         match self.store.commit_fill(plan, crcs) {
             Ok(ticket) => {
-                self.read_ahead.committed.push_back(no);
-                self.wait_ticket(ticket, Waiter::Fill(no));
+                self.fills.read_ahead.committed.push_back(no);
+                self.io.wait_ticket(ticket, Waiter::Fill(no));
             }
             Err(e) => {
                 tracing::debug!(error = %e, "fill not cached");
@@ -448,29 +456,24 @@ impl<B: Buffer> ShardCore<B> {
 
     pub(crate) fn fill_durable(&mut self, no: FillNo) {
         // Tickets become durable in order, so this fill is one of the first.
-        self.read_ahead.committed.retain(|other| *other != no);
+        self.fills.read_ahead.committed.retain(|other| *other != no);
         self.end_fill(no);
     }
 
     fn fill_failed(&mut self, no: FillNo, refusal: Refusal) {
-        let waiters = self.fills.get_mut(&no).map(|f| std::mem::take(&mut f.waiters));
+        let waiters = self.fills.tasks.get_mut(&no).map(|f| std::mem::take(&mut f.waiters));
         // Removes the fill first, so that a new request starts a new one.
         self.end_fill(no);
         for (to, _) in waiters.unwrap_or_default() {
-            match to {
-                Target::Assembly(id) => self.assembly_fill_failed(id, refusal),
-                Target::Edge(key, _) => self.edge_failed(key, refusal),
-                Target::Warm(id) => self.warmed(id),
-                Target::Ahead => {}
-            }
+            self.progress.push((to, Progress::Failed(refusal)));
         }
     }
 
     fn end_fill(&mut self, no: FillNo) {
-        let Some(fill) = self.fills.remove(&no) else { return };
+        let Some(fill) = self.fills.tasks.remove(&no) else { return };
         debug_assert!(fill.waiters.is_empty());
         if fill.ahead {
-            self.read_ahead.alive -= 1;
+            self.fills.read_ahead.alive -= 1;
         }
         if let Some(plan) = fill.plan {
             self.store.abort_fill(plan);
@@ -479,12 +482,12 @@ impl<B: Buffer> ShardCore<B> {
     }
 
     fn forget_granules(&mut self, key: FillKey, no: FillNo) {
-        let Some(table) = self.granules.get_mut(&key) else { return };
+        let Some(table) = self.fills.granules.get_mut(&key) else { return };
         for slot in table.iter_mut().filter(|slot| **slot == Some(no)) {
             *slot = None;
         }
         if table.iter().all(Option::is_none) {
-            self.granules.remove(&key);
+            self.fills.granules.remove(&key);
         }
     }
 }

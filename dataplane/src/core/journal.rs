@@ -4,9 +4,9 @@
 //! one journal write (group commit). The order for a batch: one fdatasync if data went to the
 //! device, the journal write with RWF_DSYNC, then the tickets in order (I1).
 
+use super::io::Io;
 use super::kept::Kept;
 use super::{Buffer, Buffers, Command, Pending, Purpose, Token};
-use ebb_dataplane_protocol::hash::HashMap;
 use ebb_store::{
     AlignedBuf, BatchId, CheckpointStep, CheckpointToken, JournalBatch, RelocationMove, Store,
     Ticket,
@@ -117,23 +117,19 @@ pub(super) struct Journal<'a, B> {
     pub(super) driver: &'a mut Driver,
     pub(super) store: &'a mut Store,
     pub(super) buffers: &'a mut dyn Buffers<B>,
-    pub(super) out: &'a mut Vec<Command<B>>,
-    pub(super) pending: &'a mut HashMap<Token, Pending>,
-    pub(super) last_id: &'a mut u64,
+    pub(super) io: &'a mut Io<B>,
     /// Set when the store may have room for waiting writes.
     pub(super) has_room: &'a mut bool,
 }
 
 impl<B: Buffer> Journal<'_, B> {
     fn expect(&mut self, step: Step) -> Token {
-        *self.last_id += 1;
-        self.pending.insert(Token(*self.last_id), Pending::Journal(step));
-        Token(*self.last_id)
+        self.io.expect(Pending::Journal(step))
     }
 
     /// Starts the next batch, if this write was a batch. Returns whether one was started.
     pub(super) fn batch_written(&mut self, token: Token) -> Result<bool> {
-        match self.pending.get(&token) {
+        match self.io.pending.get(&token) {
             Some(&Pending::Journal(Step::Batch(id))) if !self.store.failed() => {
                 self.next_batch(id).map(|()| self.driver.in_flight)
             }
@@ -171,7 +167,7 @@ impl<B: Buffer> Journal<'_, B> {
             if batch.sync_data_first {
                 self.driver.syncing = Some(batch);
                 let token = self.expect(Step::Synced);
-                self.out.push(Command::Sync { token });
+                self.io.out.push(Command::Sync { token });
             } else {
                 self.write_batch(batch);
             }
@@ -183,7 +179,7 @@ impl<B: Buffer> Journal<'_, B> {
         let bytes = Arc::new(batch.bytes);
         self.driver.to_keep = inline.then(|| (offset, Arc::clone(&bytes)));
         let token = self.expect(Step::Batch(id));
-        self.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
+        self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
     }
 
     fn drive_checkpoint(&mut self) -> Result<()> {
@@ -221,18 +217,18 @@ impl<B: Buffer> Journal<'_, B> {
                 self.driver.step = Some(token);
                 let token = self.expect(Step::Checkpoint(token));
                 let bytes = Arc::new(bytes);
-                self.out.push(Command::WriteMeta { token, offset, bytes, durable: false });
+                self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: false });
             }
             CheckpointStep::Sync { token } => {
                 self.driver.step = Some(token);
                 let token = self.expect(Step::Checkpoint(token));
-                self.out.push(Command::Sync { token });
+                self.io.out.push(Command::Sync { token });
             }
             CheckpointStep::WriteDurable { token, offset, bytes } => {
                 self.driver.step = Some(token);
                 let token = self.expect(Step::Checkpoint(token));
                 let bytes = Arc::new(bytes);
-                self.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
+                self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
             }
         }
         Ok(())
@@ -256,14 +252,14 @@ impl<B: Buffer> Journal<'_, B> {
             self.driver.reading += 1;
             let token = self.expect(Step::MoveRead(m));
             let range = 0..m.bytes as usize;
-            self.out.push(Command::Read { token, offset: m.from, buf, range });
+            self.io.out.push(Command::Read { token, offset: m.from, buf, range });
         }
     }
 
     fn write_run(&mut self, run: Run) {
         let token = self.expect(Step::RunWritten);
         let bytes = Arc::new(run.bytes);
-        self.out.push(Command::WriteMeta { token, offset: run.to, bytes, durable: false });
+        self.io.out.push(Command::WriteMeta { token, offset: run.to, bytes, durable: false });
     }
 
     /// The data of a move was read. Its checksum moves with it, so readers will find damaged data.
@@ -314,7 +310,7 @@ impl<B: Buffer> Journal<'_, B> {
                     // The sync is here and not in the batch that records the moves: all writes of
                     // that batch would wait for it.
                     let token = self.expect(Step::MovesSynced(step));
-                    self.out.push(Command::Sync { token });
+                    self.io.out.push(Command::Sync { token });
                 }
             }
             Step::MovesSynced(token) => self.checkpoint_step_done(token)?,

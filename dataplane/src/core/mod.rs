@@ -21,9 +21,11 @@ mod dram;
 mod event;
 mod fill;
 mod grants;
+mod io;
 mod journal;
 mod kept;
 mod lru;
+mod parts;
 mod peer_read;
 mod placement;
 mod present;
@@ -47,8 +49,7 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
     ChunkIndex, ClusterId, Header, InodeId, MapVersion, Opcode, PgId, Status,
 };
-use ebb_store::{Store, Ticket};
-use fill::{FillKey, FillTask, GRANULES};
+use ebb_store::Store;
 use grants::Grants;
 use lru::Lru;
 use placement::{Placement, Refusal};
@@ -192,11 +193,7 @@ pub struct ShardCore<B> {
     /// Counters; the glue adds those of connections and frames.
     pub stats: CoreStats,
     now_ms: u64,
-    out: Vec<Command<B>>,
-    last_id: u64,
-    requests: usize,
-    pending: HashMap<Token, Pending>,
-    tickets: BTreeMap<Ticket, Vec<Waiter>>,
+    io: io::Io<B>,
     starved: VecDeque<(Starved, u64)>,
     assemblies: HashMap<AsmId, Assembly<B>>,
     reads: HashMap<u64, read::ReadTask>,
@@ -207,9 +204,7 @@ pub struct ShardCore<B> {
     waiting: BTreeMap<(InodeId, ChunkIndex), VecDeque<WriteKey>>,
     retry_waiting: bool,
     space: space::Space,
-    fills: HashMap<fill::FillNo, FillTask<B>>,
-    granules: HashMap<FillKey, [Option<fill::FillNo>; GRANULES]>,
-    read_ahead: fill::ReadAhead,
+    fills: fill::Fills<B>,
     controls: HashMap<ControlId, ControlTask>,
     parked_controls: VecDeque<ControlId>,
     await_map: VecDeque<control::AwaitsMap>,
@@ -250,11 +245,7 @@ impl<B: Buffer> ShardCore<B> {
             leads: 0,
             stats,
             now_ms: 0,
-            out: Vec::new(),
-            last_id: 0,
-            requests: 0,
-            pending: HashMap::default(),
-            tickets: BTreeMap::new(),
+            io: io::Io::new(),
             starved: VecDeque::new(),
             assemblies: HashMap::default(),
             reads: HashMap::default(),
@@ -263,9 +254,7 @@ impl<B: Buffer> ShardCore<B> {
             waiting: BTreeMap::new(),
             retry_waiting: false,
             space: space::Space::default(),
-            fills: HashMap::default(),
-            granules: HashMap::default(),
-            read_ahead: fill::ReadAhead::default(),
+            fills: fill::Fills::new(),
             controls: HashMap::default(),
             parked_controls: VecDeque::new(),
             await_map: VecDeque::new(),
@@ -304,9 +293,9 @@ impl<B: Buffer> ShardCore<B> {
                 }
                 self.note_moves(before);
                 self.thaw_returned();
-                self.regroup_follows();
-                self.regroup_leads();
-                self.early_go_on();
+                self.follower().regroup_follows();
+                self.with_primary(|primary| primary.regroup_leads());
+                self.follower().early_go_on();
                 self.map_came();
             }
         }
@@ -331,8 +320,8 @@ impl<B: Buffer> ShardCore<B> {
         self.retry_starved();
         self.retry_writes();
         self.retry_controls();
-        self.pump_all();
-        self.drive_copies();
+        self.follower().pump_all();
+        self.with_primary(|primary| primary.drive_copies());
         self.start_uploads();
         self.keep_space();
         self.keep_scrubbing();
@@ -349,33 +338,16 @@ impl<B: Buffer> ShardCore<B> {
         self.with_journal(|journal| journal.batch_written(token))
     }
 
-    /// Lends the journal its parts. If it fails, the store stops.
-    fn with_journal<T: Default>(
-        &mut self,
-        work: impl FnOnce(&mut journal::Journal<'_, B>) -> journal::Result<T>,
-    ) -> T {
-        let result = work(&mut journal::Journal {
-            driver: &mut self.journal,
-            store: &mut self.store,
-            buffers: &mut *self.buffers,
-            out: &mut self.out,
-            pending: &mut self.pending,
-            last_id: &mut self.last_id,
-            has_room: &mut self.retry_waiting,
-        });
-        result.inspect_err(|why| self.fail_store(why)).unwrap_or_default()
-    }
-
     /// Takes the commands collected so far.
     pub fn drain(&mut self) -> std::vec::Drain<'_, Command<B>> {
-        for command in &self.out {
+        for command in &self.io.out {
             match command {
                 Command::Write { offset, range, .. } => self.dram.forget(*offset, range.len()),
                 Command::WriteMeta { offset, bytes, .. } => self.dram.forget(*offset, bytes.len()),
                 _ => {}
             }
         }
-        self.out.drain(..)
+        self.io.out.drain(..)
     }
 
     /// Whether something waits that no completion will wake: the caller should soon take a turn.
@@ -394,10 +366,10 @@ impl<B: Buffer> ShardCore<B> {
 
     /// Whether nothing is in progress: all requests are answered and the journal is quiet.
     pub fn is_idle(&self) -> bool {
-        self.requests == 0
-            && self.pending.is_empty()
-            && self.tickets.is_empty()
-            && self.fills.is_empty()
+        self.io.requests == 0
+            && self.io.pending.is_empty()
+            && self.io.tickets.is_empty()
+            && self.fills.tasks.is_empty()
     }
 
     /// Counts of everything in progress, in one line, for logs.
@@ -405,14 +377,14 @@ impl<B: Buffer> ShardCore<B> {
         format!(
             "requests {} pending {} tickets {} starved {} assemblies {} writes {} waiting {} fills {} \
              controls {} parked {} uploads {} warms {} journal {:?} store {:?}",
-            self.requests,
-            self.pending.len(),
-            self.tickets.len(),
+            self.io.requests,
+            self.io.pending.len(),
+            self.io.tickets.len(),
             self.starved.len(),
             self.assemblies.len(),
             self.writes.len(),
             self.waiting.len(),
-            self.fills.len(),
+            self.fills.tasks.len(),
             self.controls.len(),
             self.parked_controls.len(),
             self.uploads.len(),
@@ -446,7 +418,7 @@ impl<B: Buffer> ShardCore<B> {
             stats: self.counters(),
             map_version: self.placement.version(),
             dirty_groups,
-            wishes: self.wishes(),
+            wishes: self.replication.wishes(&self.placement, self.now_ms),
         }
     }
 
@@ -465,38 +437,24 @@ impl<B: Buffer> ShardCore<B> {
             journal_batches: s.batches,
             journal_records: s.records,
             pressure_permille: self.pressure(&s),
-            members_syncing: self.members_syncing(),
+            members_syncing: self.replication.members_syncing(),
             dram_bytes: self.dram.bytes(),
+            refused_frames: self.stats.refused_frames + self.io.bad_requests,
+            evicted_bytes: self.space.evicted_bytes,
             ..self.stats
         }
-    }
-
-    fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
-    }
-
-    fn expect(&mut self, what: Pending) -> Token {
-        let token = Token(self.next_id());
-        let before = self.pending.insert(token, what);
-        assert!(before.is_none(), "a token was used twice");
-        token
-    }
-
-    fn wait_ticket(&mut self, ticket: Ticket, who: Waiter) {
-        self.tickets.entry(ticket).or_default().push(who);
     }
 
     // --- requests -------------------------------------------------------------------------------
 
     fn request(&mut self, r: Request<B>) {
         let owed = Owed { conn: r.conn, header: r.header };
-        self.requests += 1;
+        self.io.requests += 1;
         if r.header.is_reply() {
-            return self.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         }
-        if self.requests > REQUESTS_MAX {
-            return self.refuse(owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
+        if self.io.requests > REQUESTS_MAX {
+            return self.io.refuse(owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
         }
         let allowed = match r.header.opcode {
             Opcode::Ping => true,
@@ -510,12 +468,12 @@ impl<B: Buffer> ShardCore<B> {
             Opcode::PeerRead => r.peer.role == Role::Node,
             Opcode::Replicate => r.peer.role == Role::Node,
             Opcode::Hello | Opcode::Prove | Opcode::Meta | Opcode::Raft => {
-                return self.refuse(owed, Refusal::of(Status::BadRequest));
+                return self.io.refuse(owed, Refusal::of(Status::BadRequest));
             }
         };
         if !allowed {
             self.stats.refused_frames += 1;
-            return self.refuse(owed, Refusal::of(Status::Forbidden));
+            return self.io.refuse(owed, Refusal::of(Status::Forbidden));
         }
         match r.header.opcode {
             Opcode::Present => self.present(owed, r.peer, &r.body),
@@ -523,64 +481,36 @@ impl<B: Buffer> ShardCore<B> {
             Opcode::Write => self.write(owed, r.peer, &r.body, r.payload),
             Opcode::Control => self.control(owed, &r.body),
             Opcode::PeerRead => self.peer_read(owed, &r.body),
-            Opcode::Replicate => self.replicate(owed, r.peer, &r.body, r.payload),
-            _ => self.reply(owed, Status::Ok, Vec::new()),
+            Opcode::Replicate => self.follower().replicate(owed, r.peer, &r.body, r.payload),
+            _ => self.io.reply(owed, Status::Ok, Vec::new()),
         }
-    }
-
-    /// Answers with a status and a body.
-    fn reply(&mut self, owed: Owed, status: Status, body: Vec<u8>) {
-        let header = owed.header.reply(status).with_body(&body);
-        self.send(Reply { conn: owed.conn, header, body, payload: Vec::new() });
-    }
-
-    fn refuse(&mut self, owed: Owed, refusal: Refusal) {
-        if refusal.refresh {
-            self.out.push(Command::RefreshMap);
-        }
-        match refusal.status {
-            Status::BadRequest => self.stats.refused_frames += 1,
-            Status::Ok => debug_assert!(false, "a refusal with status Ok"),
-            _ => {}
-        }
-        let mut header = owed.header.reply(refusal.status).with_body(&[]);
-        header.retry_after_ms = refusal.retry_after_ms;
-        self.send(Reply { conn: owed.conn, header, body: Vec::new(), payload: Vec::new() });
-    }
-
-    fn send(&mut self, reply: Reply<B>) {
-        assert!(self.requests > 0, "more replies than requests");
-        self.requests -= 1;
-        debug_assert_eq!(
-            reply.payload.iter().map(Piece::len).sum::<usize>(),
-            reply.header.payload_bytes as usize
-        );
-        self.out.push(Command::Reply(reply));
     }
 
     // --- completions -----------------------------------------------------------------------------
 
     fn read_done(&mut self, token: Token, buf: B, ok: bool) {
-        match self.pending.remove(&token) {
+        match self.io.pending.remove(&token) {
             Some(Pending::Target(id, piece)) => self.target_read(id, piece, buf, ok),
             Some(Pending::Temporary(id, piece)) => self.temporary_read(id, piece, buf, ok),
             Some(Pending::Edge(key, edge)) => self.edge_read(key, edge, buf, ok),
             Some(Pending::Journal(step)) => self.with_journal(|j| j.read_done(step, buf, ok)),
             Some(Pending::Scrub(piece)) => self.scrub_read(piece, &buf, ok),
-            Some(Pending::CopyRead(stream, piece)) => self.copy_read(stream, piece, buf, ok),
+            Some(Pending::CopyRead(stream, piece)) => {
+                self.with_primary(|primary| primary.copy_read(stream, piece, buf, ok))
+            }
             other => debug_assert!(false, "a read completion for {other:?}"),
         }
     }
 
     fn written(&mut self, token: Token, ok: bool) {
-        let what = self.pending.remove(&token);
+        let what = self.io.pending.remove(&token);
         if !ok {
             self.fail_store("a device write or sync failed");
         }
         match what {
             Some(Pending::WriteData(key)) => self.data_written(key),
-            Some(Pending::FillData(no)) => self.fill_written(no),
-            Some(Pending::ShippedData(owed)) => self.shipped_written(owed),
+            Some(Pending::FillData(no)) => self.with_filler(|filler| filler.fill_written(no)),
+            Some(Pending::ShippedData(owed)) => self.follower().shipped_written(owed),
             Some(Pending::Journal(step)) => {
                 let tickets = self.with_journal(|journal| journal.step_done(step));
                 debug_assert!(tickets.is_sorted());
@@ -592,11 +522,13 @@ impl<B: Buffer> ShardCore<B> {
 
     fn job_done(&mut self, done: JobDone<B>) {
         match done {
-            JobDone::Fetched { token, buf, result } => match self.pending.remove(&token) {
-                Some(Pending::Fetch(no)) => self.fetched(no, buf, result),
+            JobDone::Fetched { token, buf, result } => match self.io.pending.remove(&token) {
+                Some(Pending::Fetch(no)) => {
+                    self.fill_answered(no, |filler| filler.fetched(no, buf, result))
+                }
                 other => debug_assert!(false, "a fetch completion for {other:?}"),
             },
-            JobDone::Stored { token, outcome } => match self.pending.remove(&token) {
+            JobDone::Stored { token, outcome } => match self.io.pending.remove(&token) {
                 Some(Pending::Upload(id)) => self.uploaded(id, outcome),
                 other => debug_assert!(false, "a store completion for {other:?}"),
             },
@@ -604,31 +536,29 @@ impl<B: Buffer> ShardCore<B> {
     }
 
     fn answered(&mut self, answer: Answer<B>) {
-        match self.pending.remove(&answer.token) {
-            Some(Pending::Asked(no, pg)) => self.holder_answered(no, pg, answer),
+        match self.io.pending.remove(&answer.token) {
+            Some(Pending::Asked(no, pg)) => {
+                self.fill_answered(no, |filler| filler.holder_answered(no, pg, answer))
+            }
             Some(Pending::Ship(pg, shard, stream, what)) => {
-                self.ship_answered(pg, shard, stream, what, &answer);
+                self.with_primary(|primary| {
+                    primary.ship_answered(pg, shard, stream, what, &answer)
+                });
             }
             other => debug_assert!(false, "an answer for {other:?}"),
         }
-    }
-
-    /// A ticket is durable: its mutation took effect.
-    fn ticket_durable(&mut self, ticket: Ticket) {
-        let waiters = self.tickets.remove(&ticket).unwrap_or_default();
-        self.durable_here(ticket, waiters);
     }
 
     fn run_waiter(&mut self, waiter: Waiter) {
         match waiter {
             Waiter::Write(key) => self.write_durable(key),
             Waiter::Control(id) => self.control_durable(id),
-            Waiter::Fill(no) => self.fill_durable(no),
+            Waiter::Fill(no) => self.with_filler(|filler| filler.fill_durable(no)),
             Waiter::Space => self.space_freed(),
             Waiter::Repair(id) => self.replan(id),
             Waiter::RepairWrite(key) => self.restart_write(key),
             Waiter::Read(id) => self.read_again(id),
-            Waiter::Told(told) => self.reply(told.owed, Status::Ok, Vec::new()),
+            Waiter::Told(told) => self.io.reply(told.owed, Status::Ok, Vec::new()),
         }
     }
 
@@ -636,7 +566,7 @@ impl<B: Buffer> ShardCore<B> {
     fn fail_store(&mut self, why: &'static str) {
         if !self.store.failed() {
             self.store.fail();
-            self.out.push(Command::Failed(why));
+            self.io.out.push(Command::Failed(why));
         }
         self.fail_waiting();
     }
@@ -655,7 +585,7 @@ impl<B: Buffer> ShardCore<B> {
             let settled = match who {
                 Starved::Assembly(id) => self.start_assembly(id),
                 Starved::Edge(key, edge) => self.start_edge(key, edge),
-                Starved::Fill(no) => self.start_fill(no),
+                Starved::Fill(no) => self.with_filler(|filler| filler.start_fill(no)),
             };
             if !settled {
                 self.starved.push_back((who, since));
@@ -679,7 +609,7 @@ impl<B: Buffer> ShardCore<B> {
         }
         self.expire_writes();
         self.expire_map_waiters();
-        self.expire_early();
+        self.follower().expire_early();
     }
 
     fn give_up(&mut self, who: Starved) -> bool {

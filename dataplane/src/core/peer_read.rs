@@ -16,6 +16,7 @@
 
 use super::assembly::{Assembled, For, Wanted};
 use super::fill::FillNo;
+use super::parts::Filler;
 use super::placement::Refusal;
 use super::{
     Answer, Buffer, Call, Channel, Command, Owed, PeerError, Pending, Purpose, Reply, ShardCore,
@@ -65,28 +66,10 @@ pub(crate) struct PeerServe {
     blocks: Range<u32>,
 }
 
-impl<B: Buffer> ShardCore<B> {
-    // --- the new primary -------------------------------------------------------------------------
-
-    /// A newer map came: notes the former primaries of groups that this core leads now.
-    pub(crate) fn note_moves(&mut self, before: Option<Arc<ClusterMap>>) {
-        let Some(before) = before.filter(|b| b.version < self.placement.version()) else { return };
-        for (n, old) in before.pgs.iter().enumerate() {
-            let pg = PgId(n as u16);
-            if self.placement.own_epoch(pg).is_none() {
-                self.moved.holders.remove(&pg);
-                continue;
-            }
-            if let Some(shard) = old.primary().filter(|s| !self.placement.is_me(*s)) {
-                let until_ms = self.now_ms + KEPT_MS;
-                self.moved.holders.insert(pg, Holder { shard, until_ms, nothing: 0 });
-            }
-        }
-    }
-
+impl<B: Buffer> Filler<'_, B> {
     /// Asks the former primary of a fill's group. Returns the buffer if there is none.
     pub(crate) fn ask_holder(&mut self, no: FillNo, buf: B) -> Option<B> {
-        let Some(fill) = self.fills.get_mut(&no) else { return Some(buf) };
+        let Some(fill) = self.fills.tasks.get_mut(&no) else { return Some(buf) };
         let (inode, chunk, content) = fill.key;
         if fill.asked || self.moved.asked >= ASKED_MAX {
             return Some(buf);
@@ -111,8 +94,8 @@ impl<B: Buffer> ShardCore<B> {
         };
         let body = PeerRead { content, valid_bytes }.encode().to_vec();
         self.moved.asked += 1;
-        let token = self.expect(Pending::Asked(no, pg));
-        self.out.push(Command::Call(Call {
+        let token = self.io.expect(Pending::Asked(no, pg));
+        self.io.out.push(Command::Call(Call {
             token,
             peer,
             channel: Channel::Bulk,
@@ -133,7 +116,7 @@ impl<B: Buffer> ShardCore<B> {
             debug_assert!(false, "an answer without the call's buffer");
             return;
         };
-        let bytes = self.fills.get(&no).map_or(0, |f| f.blocks.len() * BLOCK);
+        let bytes = self.fills.tasks.get(&no).map_or(0, |f| f.blocks.len() * BLOCK);
         let good = match &answer.outcome {
             Ok((header, body)) if header.status == Status::Ok => {
                 let good = header.payload_bytes as usize == bytes
@@ -161,8 +144,24 @@ impl<B: Buffer> ShardCore<B> {
             self.fetch(no, buf);
         }
     }
+}
 
-    // --- the former primary ----------------------------------------------------------------------
+impl<B: Buffer> ShardCore<B> {
+    /// A newer map came: notes the former primaries of groups that this core leads now.
+    pub(crate) fn note_moves(&mut self, before: Option<Arc<ClusterMap>>) {
+        let Some(before) = before.filter(|b| b.version < self.placement.version()) else { return };
+        for (n, old) in before.pgs.iter().enumerate() {
+            let pg = PgId(n as u16);
+            if self.placement.own_epoch(pg).is_none() {
+                self.moved.holders.remove(&pg);
+                continue;
+            }
+            if let Some(shard) = old.primary().filter(|s| !self.placement.is_me(*s)) {
+                let until_ms = self.now_ms + KEPT_MS;
+                self.moved.holders.insert(pg, Holder { shard, until_ms, nothing: 0 });
+            }
+        }
+    }
 
     /// This core released a group: keeps what is left of it for a while.
     pub(crate) fn note_released(&mut self, pg: PgId) {
@@ -189,7 +188,7 @@ impl<B: Buffer> ShardCore<B> {
             h.length > 0 && h.offset.is_multiple_of(block) && h.length.is_multiple_of(block);
         let inside = u64::from(h.offset) + u64::from(h.length) <= u64::from(CHUNK_BYTES);
         let Some(ask) = PeerRead::decode(body).filter(|_| aligned && inside) else {
-            return self.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         };
         let blocks = h.offset / block..(h.offset + h.length) / block;
         let backing = Backing {
@@ -199,7 +198,7 @@ impl<B: Buffer> ShardCore<B> {
             limit: ask.valid_bytes,
         };
         let view = FileView { content: ask.content, backing: Some(backing), ..FileView::default() };
-        let id = self.next_id();
+        let id = self.io.next_id();
         self.peer_serves.insert(id, PeerServe { owed, blocks: blocks.clone() });
         let wanted = Wanted {
             inode: h.inode,
@@ -218,14 +217,14 @@ impl<B: Buffer> ShardCore<B> {
         let Some(PeerServe { owed, blocks }) = self.peer_serves.remove(&id) else { return };
         let done = match outcome {
             Ok(done) => done,
-            Err(refusal) if refusal.status == Status::Busy => return self.refuse(owed, refusal),
-            Err(_) => return self.refuse(owed, Refusal::of(Status::NotHere)),
+            Err(refusal) if refusal.status == Status::Busy => return self.io.refuse(owed, refusal),
+            Err(_) => return self.io.refuse(owed, Refusal::of(Status::NotHere)),
         };
         let bytes = blocks.len() * BLOCK;
         let body = encode_checksums(&done.crcs);
         let payload = done.into_pieces(bytes);
         let header = owed.header.reply(Status::Ok).with_body(&body).with_payload(bytes as u32);
-        self.send(Reply { conn: owed.conn, header, body, payload });
+        self.io.send(Reply { conn: owed.conn, header, body, payload });
     }
 }
 

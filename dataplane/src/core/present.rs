@@ -19,20 +19,20 @@ use std::sync::Arc;
 impl<B: Buffer> ShardCore<B> {
     pub(crate) fn present(&mut self, owed: Owed, peer: PeerInfo, body: &[u8]) {
         let Ok(signed) = codec::decode::<SignedGrant>(body) else {
-            return self.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         };
         let grant = match self.open_grant(&signed) {
             Some(grant) if grant.session == peer.session => grant,
             _ => {
                 self.stats.refused_grants += 1;
-                return self.refuse(owed, Refusal::of(Status::Forbidden));
+                return self.io.refuse(owed, Refusal::of(Status::Forbidden));
             }
         };
         if self.placement.version() < grant.least_map_version {
             return self.await_map(grant.least_map_version, owed, Some(peer), body);
         }
         match self.view_steps(&grant) {
-            Err(refusal) => self.refuse(owed, refusal),
+            Err(refusal) => self.io.refuse(owed, refusal),
             Ok(steps) => self.run_control(owed, steps, Finish::Present(Box::new(grant))),
         }
     }

@@ -22,11 +22,11 @@ impl<B: Buffer> ShardCore<B> {
         let header = owed.header;
         let context = match DataContext::decode(body) {
             Some((context, [])) if header.payload_bytes == 0 => context,
-            _ => return self.refuse(owed, Refusal::of(Status::BadRequest)),
+            _ => return self.io.refuse(owed, Refusal::of(Status::BadRequest)),
         };
         let admitted = match self.admit(&header, peer, context, false) {
             Ok(admitted) => admitted,
-            Err(refusal) => return self.refuse(owed, refusal),
+            Err(refusal) => return self.io.refuse(owed, refusal),
         };
         let start = header.offset / BLOCK as u32;
         let end = (header.offset + header.length).div_ceil(BLOCK as u32);
@@ -39,9 +39,9 @@ impl<B: Buffer> ShardCore<B> {
         let sequential = if header.has(FLAG_SEQUENTIAL | FLAG_RANDOM) {
             header.has(FLAG_SEQUENTIAL)
         } else {
-            self.read_ahead.is_sequential(header.inode, admitted.context.session, at, to)
+            self.fills.read_ahead.is_sequential(header.inode, admitted.context.session, at, to)
         };
-        let id = self.next_id();
+        let id = self.io.next_id();
         let task = ReadTask { owed, claim: admitted.claim, blocks: start..end };
         self.reads.insert(id, task);
         let wanted = Wanted {
@@ -67,7 +67,7 @@ impl<B: Buffer> ShardCore<B> {
     /// Refuses a read that waits.
     pub(crate) fn refuse_read(&mut self, id: u64, refusal: Refusal) {
         if let Some((task, _)) = self.parked_reads.remove(&id) {
-            self.refuse(task.owed, refusal);
+            self.io.refuse(task.owed, refusal);
         }
     }
 
@@ -77,11 +77,11 @@ impl<B: Buffer> ShardCore<B> {
         let held = self.placement.still_holds(&task.claim, self.now_ms);
         let done = match held.and(outcome) {
             Ok(done) => done,
-            Err(refusal) => return self.refuse(task.owed, refusal),
+            Err(refusal) => return self.io.refuse(task.owed, refusal),
         };
         // Nobody may see data that a takeover could undo (R42).
         let (pg, key) = (task.claim.pg, (task.claim.inode, task.claim.chunk));
-        if let Some(number) = self.open_op_of(pg, key) {
+        if let Some(number) = self.replication.open_op_of(pg, key) {
             self.parked_reads.insert(id, (task, done));
             return self.wait_op(pg, number, vec![Waiter::Read(id)]);
         }
@@ -104,6 +104,6 @@ impl<B: Buffer> ShardCore<B> {
             task.owed.header.reply(Status::Ok).with_body(&body).with_payload(bytes as u32);
         header.offset = task.blocks.start * BLOCK as u32;
         header.length = bytes as u32;
-        self.send(Reply { conn: task.owed.conn, header, body, payload });
+        self.io.send(Reply { conn: task.owed.conn, header, body, payload });
     }
 }

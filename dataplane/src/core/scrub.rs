@@ -52,8 +52,8 @@ impl<B: Buffer> ShardCore<B> {
         };
         self.scrub.in_flight = true;
         let offset = piece.offset;
-        let token = self.expect(Pending::Scrub(piece));
-        self.out.push(Command::Read { token, offset, buf, range: 0..bytes });
+        let token = self.io.expect(Pending::Scrub(piece));
+        self.io.out.push(Command::Read { token, offset, buf, range: 0..bytes });
     }
 
     fn passed(&mut self) {

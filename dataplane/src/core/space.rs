@@ -1,9 +1,10 @@
 //! Space for writes: evicts clean data before a write is refused (`NoSpace`, I11), and keeps a
 //! part of the device from jobs (R90).
 
+use super::io::Io;
 use super::{Buffer, ShardCore, Waiter};
 use ebb_dataplane_protocol::control::JOBS_PERMILLE_MAX;
-use ebb_store::StoreStats;
+use ebb_store::{Store, StoreStats};
 
 /// The least that one eviction frees, so that one journal record makes space for several writes.
 const EVICT_BYTES_MIN: u64 = 8 << 20;
@@ -24,19 +25,25 @@ pub(crate) struct Space {
     look_at_ms: u64,
     /// Until this time a refused write counts as pressure.
     refused_until_ms: u64,
+    pub(super) evicted_bytes: u64,
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl Space {
     /// Makes space for a write. `false`: there is no clean data left.
-    pub(crate) fn evict_for(&mut self, needed: u64) -> bool {
-        if self.space.evicting {
+    pub(crate) fn evict_for<B: Buffer>(
+        &mut self,
+        needed: u64,
+        store: &mut Store,
+        io: &mut Io<B>,
+    ) -> bool {
+        if self.evicting {
             return true;
         }
-        match self.store.evict(needed.max(EVICT_BYTES_MIN)) {
+        match store.evict(needed.max(EVICT_BYTES_MIN)) {
             Ok(Some((bytes, ticket))) => {
-                self.space.evicting = true;
-                self.stats.evicted_bytes += bytes;
-                self.wait_ticket(ticket, Waiter::Space);
+                self.evicting = true;
+                self.evicted_bytes += bytes;
+                io.wait_ticket(ticket, Waiter::Space);
                 true
             }
             Ok(None) => false,
@@ -47,10 +54,12 @@ impl<B: Buffer> ShardCore<B> {
     }
 
     /// A write was refused: only flushes can make space now.
-    pub(crate) fn space_refused(&mut self) {
-        self.space.refused_until_ms = self.now_ms + REFUSED_MS;
+    pub(crate) fn refused(&mut self, now_ms: u64) {
+        self.refused_until_ms = now_ms + REFUSED_MS;
     }
+}
 
+impl<B: Buffer> ShardCore<B> {
     /// Whether writes of jobs must wait (R90). Not while other files fill the whole device: then a
     /// job would wait until their writers are done.
     pub(crate) fn is_full_for_jobs(&self) -> bool {
@@ -78,7 +87,7 @@ impl<B: Buffer> ShardCore<B> {
         let wanted = (s.capacity_bytes / FREE_SHARE).min(FREE_BYTES_MAX);
         // Also counts freed bytes that still wait for readers or for the journal.
         if s.clean_bytes > 0 && s.free_bytes + s.waiting_bytes < wanted {
-            self.evict_for(wanted - s.free_bytes);
+            self.space.evict_for(wanted - s.free_bytes, &mut self.store, &mut self.io);
         }
     }
 }

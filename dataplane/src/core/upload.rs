@@ -67,7 +67,7 @@ pub(crate) struct Upload<B> {
 
 impl<B: Buffer> ShardCore<B> {
     pub(crate) fn put_objects(&mut self, task: PutTask) {
-        let id = self.next_id();
+        let id = self.io.next_id();
         let items = task.items.clone();
         self.puts.insert(id, task);
         if items.is_empty() {
@@ -98,7 +98,7 @@ impl<B: Buffer> ShardCore<B> {
 
     pub(crate) fn upload_part(&mut self, owed: Owed, part: UploadPart) {
         if u64::from(part.length) > RUN_BYTES || part.length == 0 {
-            return self.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         }
         let kind =
             Kind::Part { key: part.key, upload_id: part.upload_id, part_number: part.part_number };
@@ -119,7 +119,7 @@ impl<B: Buffer> ShardCore<B> {
 
     pub(crate) fn copy_part(&mut self, owed: Owed, part: CopyPart) {
         if part.range.start >= part.range.end {
-            return self.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         }
         self.queue_upload(Upload {
             asker: Asker::Part(owed),
@@ -137,7 +137,7 @@ impl<B: Buffer> ShardCore<B> {
     }
 
     fn queue_upload(&mut self, upload: Upload<B>) {
-        let id = UploadId(self.next_id());
+        let id = UploadId(self.io.next_id());
         self.uploads.insert(id, upload);
         self.upload_queue.push_back(id);
         self.start_uploads();
@@ -262,8 +262,8 @@ impl<B: Buffer> ShardCore<B> {
                 range: part.range.start..part.range.end,
             },
         };
-        let token = self.expect(Pending::Upload(id));
-        self.out.push(Command::Job(Job { token, work }));
+        let token = self.io.expect(Pending::Upload(id));
+        self.io.out.push(Command::Job(Job { token, work }));
     }
 
     pub(crate) fn uploaded(&mut self, id: UploadId, outcome: StoreOutcome) {

@@ -51,7 +51,7 @@ impl<B: Buffer> ShardCore<B> {
         range: ByteRange,
     ) {
         if self.warms.len() >= PREFETCHES_MAX {
-            return self.refuse(owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
+            return self.io.refuse(owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
         }
         self.begin_warm(owed, inode, view, range);
     }
@@ -59,7 +59,7 @@ impl<B: Buffer> ShardCore<B> {
     fn begin_warm(&mut self, owed: Owed, inode: InodeId, view: Arc<FileView>, range: ByteRange) {
         let end = range.end.min(base_of(&view).valid_bytes);
         let at = range.start / BLOCK as u64 * BLOCK as u64;
-        let id = WarmId(self.next_id());
+        let id = WarmId(self.io.next_id());
         let task = WarmTask { owed, inode, view, at, end, in_flight: 0, stepping: false };
         self.warms.insert(id, task);
         self.step_warm(id);
@@ -101,7 +101,7 @@ impl<B: Buffer> ShardCore<B> {
             let owed = task.owed;
             self.warms.remove(&id);
             match owed.header.opcode {
-                Opcode::Read => self.reply(owed, Status::Ok, Vec::new()),
+                Opcode::Read => self.io.reply(owed, Status::Ok, Vec::new()),
                 _ => self.control_reply(owed, &ControlReply::Done),
             }
         }
@@ -122,7 +122,9 @@ impl<B: Buffer> ShardCore<B> {
         }
         for piece in plan.pieces {
             if piece.source == PieceSource::Miss {
-                self.want_fill(inode, chunk, view, piece.blocks, false, Target::Warm(id));
+                self.with_filler(|filler| {
+                    filler.want_fill(inode, chunk, view, piece.blocks, false, Target::Warm(id))
+                });
             }
         }
     }

@@ -74,7 +74,7 @@ impl<B: Buffer> ShardCore<B> {
         let parsed =
             DataContext::decode(body).and_then(|(c, rest)| Some((c, decode_checksums(rest)?)));
         let (Some((context, crcs)), Some(buf)) = (parsed, payload) else {
-            return self.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         };
         let head = header.offset as usize % BLOCK;
         let len = header.length as usize;
@@ -82,11 +82,11 @@ impl<B: Buffer> ShardCore<B> {
             || buf.bytes().len() < (head + len).next_multiple_of(BLOCK)
             || crcs.len() != block_pieces(u64::from(header.offset), len).count()
         {
-            return self.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         }
         let admitted = match self.admit(&header, peer, context, true) {
             Ok(admitted) => admitted,
-            Err(refusal) => return self.refuse(owed, refusal),
+            Err(refusal) => return self.io.refuse(owed, refusal),
         };
         let payload = &buf.bytes()[head..head + len];
         let sound = block_pieces(u64::from(header.offset), len)
@@ -94,7 +94,7 @@ impl<B: Buffer> ShardCore<B> {
             .all(|(piece, crc)| crc32c(&payload[piece]) == *crc);
         if !sound {
             self.stats.checksum_errors += 1;
-            return self.refuse(owed, Refusal::of(Status::Corrupt));
+            return self.io.refuse(owed, Refusal::of(Status::Corrupt));
         }
         let op = WriteOp {
             inode: header.inode,
@@ -107,7 +107,7 @@ impl<B: Buffer> ShardCore<B> {
             answered_below: context.answered_below,
             base: super::grants::base_of(&admitted.view),
         };
-        let key = WriteKey(self.next_id());
+        let key = WriteKey(self.io.next_id());
         let task = WriteTask {
             owed,
             op,
@@ -155,7 +155,7 @@ impl<B: Buffer> ShardCore<B> {
             return true;
         }
         let scope = self.store.scope_of(inode, task.op.chunk);
-        if self.is_held(scope) {
+        if self.replication.is_held(scope, &self.store) {
             return false;
         }
         let must_wait = is_job && self.is_full_for_jobs();
@@ -181,9 +181,9 @@ impl<B: Buffer> ShardCore<B> {
                 let pg = task.pg;
                 let edges = plan.edges.len();
                 task.plan = Some(plan);
-                if self.has_full_member(pg) {
+                if self.replication.has_full_member(pg) {
                     // R56. Duplicates were answered above.
-                    self.space_refused();
+                    self.space.refused(self.now_ms);
                     self.finish_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
                     return true;
                 }
@@ -201,10 +201,12 @@ impl<B: Buffer> ShardCore<B> {
             Err(WriteError::NoSpace { needed, .. }) => {
                 // The write waits in the queue for space that comes soon (from an eviction in the
                 // journal, or a reader of freed blocks) or that can be made (I11).
-                if self.evict_for(needed) || self.store.stats().waiting_bytes > 0 {
+                if self.space.evict_for(needed, &mut self.store, &mut self.io)
+                    || self.store.stats().waiting_bytes > 0
+                {
                     return false;
                 }
-                self.space_refused();
+                self.space.refused(self.now_ms);
                 self.finish_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
                 true
             }
@@ -263,15 +265,17 @@ impl<B: Buffer> ShardCore<B> {
             }
             EdgeSource::Device { offset, .. } => {
                 let Some(buf) = self.buffers.take(BLOCK, Purpose::Edge) else { return false };
-                let token = self.expect(Pending::Edge(key, edge));
-                self.out.push(Command::Read { token, offset, buf, range: 0..BLOCK });
+                let token = self.io.expect(Pending::Edge(key, edge));
+                self.io.out.push(Command::Read { token, offset, buf, range: 0..BLOCK });
                 true
             }
             EdgeSource::Miss { .. } => {
                 let (op, block) = (task.op, source.block);
                 let view = Arc::clone(&task.view);
                 let to = super::fill::Target::Edge(key, edge);
-                self.want_fill(op.inode, op.chunk, &view, block..block + 1, false, to);
+                self.with_filler(|filler| {
+                    filler.want_fill(op.inode, op.chunk, &view, block..block + 1, false, to)
+                });
                 true
             }
         }
@@ -347,9 +351,9 @@ impl<B: Buffer> ShardCore<B> {
         let buf = Arc::new(buf);
         task.shared = Some(Arc::clone(&buf));
         for w in writes {
-            let token = self.expect(Pending::WriteData(key));
+            let token = self.io.expect(Pending::WriteData(key));
             let buf = Arc::clone(&buf);
-            self.out.push(Command::Write { token, offset: w.offset, buf, range: w.range });
+            self.io.out.push(Command::Write { token, offset: w.offset, buf, range: w.range });
         }
     }
 
@@ -387,7 +391,7 @@ impl<B: Buffer> ShardCore<B> {
         match self.store.evict_clean(&[op.inode]) {
             Ok(Some(ticket)) => {
                 self.stats.checksum_repairs += 1;
-                self.wait_ticket(ticket, Waiter::RepairWrite(key));
+                self.io.wait_ticket(ticket, Waiter::RepairWrite(key));
                 true
             }
             Ok(None) => {
@@ -428,7 +432,7 @@ impl<B: Buffer> ShardCore<B> {
             Ok(ticket) => {
                 task.state = State::Journal;
                 let (op, crcs) = (task.op, std::mem::take(&mut task.crcs));
-                self.wait_ticket(ticket, Waiter::Write(key));
+                self.io.wait_ticket(ticket, Waiter::Write(key));
                 self.ship_write(op, ticket, crcs, data);
             }
             Err(WriteError::Wait(_)) => {
@@ -446,7 +450,7 @@ impl<B: Buffer> ShardCore<B> {
         let Some(task) = self.writes.get(&key) else { return };
         let (generation, pg, duplicate) = (task.op.generation, task.pg, task.duplicate);
         let chunk = (task.op.inode, task.op.chunk);
-        if duplicate && let Some(open) = self.open_op_of(pg, chunk) {
+        if duplicate && let Some(open) = self.replication.open_op_of(pg, chunk) {
             return self.wait_op(pg, open, vec![Waiter::Write(key)]);
         }
         self.finish_write(key, Ok(generation));
@@ -461,7 +465,7 @@ impl<B: Buffer> ShardCore<B> {
         data: Option<Arc<B>>,
     ) {
         let pg = self.store.scope_of(op.inode, op.chunk).pg;
-        let Some(data) = data.filter(|_| self.leads(pg)) else { return };
+        let Some(data) = data.filter(|_| self.replication.leads(pg)) else { return };
         let bytes = crcs.len() * BLOCK;
         let ship = Ship::Write(ShippedWrite {
             inode: op.inode,
@@ -474,7 +478,7 @@ impl<B: Buffer> ShardCore<B> {
             answered_below: op.answered_below,
             crcs,
         });
-        self.ship(pg, ticket, ship, vec![(data, 0..bytes)]);
+        self.with_primary(|primary| primary.ship(pg, ticket, ship, vec![(data, 0..bytes)]));
     }
 
     /// Ends a write that is durable here but must not be acked.
@@ -512,9 +516,9 @@ impl<B: Buffer> ShardCore<B> {
                 debug_assert_eq!(task.pg, task.claim.pg);
                 self.stats.writes += 1;
                 self.stats.write_bytes += u64::from(task.op.len);
-                self.reply(task.owed, Status::Ok, WriteReply { generation }.encode());
+                self.io.reply(task.owed, Status::Ok, WriteReply { generation }.encode());
             }
-            Err(refusal) => self.refuse(task.owed, refusal),
+            Err(refusal) => self.io.refuse(task.owed, refusal),
         }
     }
 

@@ -11,12 +11,14 @@
 //! the copy of its inode, or waits while that is under way. Other mutations go to all members
 //! immediately.
 
+use super::Replication;
 use super::lead::{Payload, What};
-use crate::core::{Buffer, Command, Pending, Purpose, ShardCore};
+use crate::core::parts::Primary;
+use crate::core::{Buffer, Command, Pending, Purpose};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::replica::{CHUNKS_NAMED_MAX, STAGE_BLOCKS_MAX, Ship};
 use ebb_dataplane_protocol::{ChunkIndex, InodeId, PgId, ShardRef, crc32c};
-use ebb_store::{BLOCK, ChunkCopy, Scope, Ticket, WINDOW_PAGE};
+use ebb_store::{BLOCK, ChunkCopy, Scope, Store, Ticket, WINDOW_PAGE};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
@@ -145,23 +147,25 @@ impl<B> Copying<B> {
     }
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B> Replication<B> {
     /// Whether new mutations of an inode must wait: for a copy, or, after a takeover, until the
     /// records of the last primary's stream are durable. Before that, the store does not order them
     /// with this core's own writes, and would merge blocks with older data.
-    pub(crate) fn is_held(&self, scope: Scope) -> bool {
-        let appended = self.replication.last.get(&scope.pg);
-        appended.is_some_and(|last| !self.store.is_durable(*last))
-            || self.replication.copies.iter().any(|c| c.held == Some(scope))
+    pub(crate) fn is_held(&self, scope: Scope, store: &Store) -> bool {
+        let appended = self.last.get(&scope.pg);
+        appended.is_some_and(|last| !store.is_durable(*last))
+            || self.copies.iter().any(|c| c.held == Some(scope))
     }
+}
 
+impl<B: Buffer> Primary<'_, B> {
     /// Ends the copies to a member, or all copies of a group.
     pub(crate) fn abandon_copy(&mut self, pg: PgId, member: Option<ShardRef>) {
         for c in &mut self.replication.copies {
             if c.pg == pg && member.is_none_or(|m| m == c.member) {
                 c.over = true;
                 c.held = None;
-                self.retry_waiting = true;
+                *self.retry_waiting = true;
             }
         }
     }
@@ -185,7 +189,7 @@ impl<B: Buffer> ShardCore<B> {
                 if let Some(job) = c.chunk {
                     self.store.release(job.copy.guard);
                 }
-                self.retry_waiting = true;
+                *self.retry_waiting = true;
                 return;
             }
             c.over = true;
@@ -194,7 +198,7 @@ impl<B: Buffer> ShardCore<B> {
         }
         let ended = self.step_copy(&mut c);
         if ended {
-            self.retry_waiting = true;
+            *self.retry_waiting = true;
         } else {
             self.replication.copies.push(c);
         }
@@ -260,7 +264,7 @@ impl<B: Buffer> ShardCore<B> {
             return false;
         }
         loop {
-            if self.stream_backlog(c.pg, c.member) > AHEAD_MAX {
+            if self.replication.stream_backlog(c.pg, c.member) > AHEAD_MAX {
                 return false;
             }
             match &mut c.at {
@@ -314,9 +318,9 @@ impl<B: Buffer> ShardCore<B> {
                         .flatten()
                         .collect();
                     self.send_entries(c, &rest);
-                    let next = self.next_op(c.pg);
+                    let next = self.replication.next_op(c.pg);
                     self.copy_send(c, What::End(next), Ship::End, Vec::new());
-                    self.stream_copied(c.pg, c.member);
+                    self.replication.stream_copied(c.pg, c.member);
                     return true;
                 }
             }
@@ -356,9 +360,9 @@ impl<B: Buffer> ShardCore<B> {
             c.at = At::Scopes;
             c.done.insert(scope);
             c.held = None;
-            self.retry_waiting = true;
+            *self.retry_waiting = true;
             c.first.retain(|key| key.0 != scope.inode);
-            let what = What::Scope(scope.inode, self.next_op(c.pg));
+            let what = What::Scope(scope.inode, self.replication.next_op(c.pg));
             self.copy_send(c, what, Ship::Scope(state), Vec::new());
             return true;
         };
@@ -409,11 +413,9 @@ impl<B: Buffer> ShardCore<B> {
             let Some(buf) = self.buffers.take(bytes, Purpose::Copy) else { break };
             let Some(blocks) = job.todo.pop_front() else { break };
             let piece = job.first + job.pieces.len();
-            self.last_id += 1;
-            let token = crate::core::Token(self.last_id);
-            self.pending.insert(token, Pending::CopyRead(c.stream, piece));
+            let token = self.io.expect(Pending::CopyRead(c.stream, piece));
             let offset = job.copy.blocks[blocks.start].0;
-            self.out.push(Command::Read { token, offset, buf, range: 0..bytes });
+            self.io.out.push(Command::Read { token, offset, buf, range: 0..bytes });
             job.outstanding += 1;
             job.pieces.push_back(PieceRead { blocks, buf: None });
         }
@@ -447,7 +449,7 @@ impl<B: Buffer> ShardCore<B> {
         for list in job.copy.lists {
             let mut what = What::Copy;
             if list.last {
-                what = What::Chunk(list.inode, list.chunk, self.next_op(c.pg));
+                what = What::Chunk(list.inode, list.chunk, self.replication.next_op(c.pg));
                 let key = (list.inode, list.chunk);
                 let entries = c.windows.as_mut().and_then(|w| w.remove(&key));
                 self.send_entries(c, &entries.unwrap_or_default());
@@ -456,7 +458,7 @@ impl<B: Buffer> ShardCore<B> {
         }
         // Waiting writes have a turn before the next chunk.
         c.held = None;
-        self.retry_waiting = true;
+        *self.retry_waiting = true;
         false
     }
 

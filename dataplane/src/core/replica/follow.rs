@@ -4,10 +4,9 @@
 //! in order, and each reply is sent when its record is durable.
 
 use super::Told;
+use crate::core::parts::Follower;
 use crate::core::placement::Refusal;
-use crate::core::{
-    Buffer, Command, ConnRef, Owed, PATIENCE_MS, PeerInfo, Pending, ShardCore, Waiter,
-};
+use crate::core::{Buffer, Command, ConnRef, Owed, PATIENCE_MS, PeerInfo, Pending, Waiter};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::replica::{
     CopiedExtent, STAGE_BLOCKS_MAX, Ship, Shipped, ShippedWrite,
@@ -113,7 +112,7 @@ enum State {
     Plain,
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Follower<'_, B> {
     /// Handles a request of a group's primary.
     pub(crate) fn replicate(
         &mut self,
@@ -123,7 +122,7 @@ impl<B: Buffer> ShardCore<B> {
         payload: Option<B>,
     ) {
         let Ok(shipped) = codec::decode::<Shipped>(body) else {
-            return self.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         };
         let pg = shipped.pg;
         let from = peer.node.map(|n| n.from);
@@ -132,7 +131,7 @@ impl<B: Buffer> ShardCore<B> {
         // because the order must stay.
         let waits = !self.replication.early.is_empty();
         if waits || self.placement.version() < shipped.map_version {
-            self.out.push(Command::RefreshMap);
+            self.io.out.push(Command::RefreshMap);
             let (body, since_ms) = (body.to_vec(), self.now_ms);
             let version = shipped.map_version;
             let early = Early { owed, peer, body, payload, version, since_ms };
@@ -146,7 +145,7 @@ impl<B: Buffer> ShardCore<B> {
             Some(*leader) == from && shipped.map_version >= *since
         };
         let Some((epoch, leader, _)) = follows.filter(serves) else {
-            return self.refuse(owed, Refusal::of(Status::StaleEpoch));
+            return self.io.refuse(owed, Refusal::of(Status::StaleEpoch));
         };
         if shipped.ship == Ship::Begin {
             self.end_follow(pg);
@@ -165,7 +164,7 @@ impl<B: Buffer> ShardCore<B> {
         }
         let sound = payload_is_sound(&shipped.ship, payload.as_ref());
         let Some(follow) = self.replication.follows.get_mut(&pg) else {
-            return self.refuse(owed, stale);
+            return self.io.refuse(owed, stale);
         };
         if follow.conn != owed.conn
             || follow.stream != shipped.stream
@@ -173,12 +172,12 @@ impl<B: Buffer> ShardCore<B> {
             || follow.leader != leader
             || follow.queue.len() >= QUEUE_MAX
         {
-            return self.refuse(owed, stale);
+            return self.io.refuse(owed, stale);
         }
         if !sound {
             self.stats.checksum_errors += 1;
             self.end_follow(pg);
-            return self.refuse(owed, Refusal::of(Status::Corrupt));
+            return self.io.refuse(owed, Refusal::of(Status::Corrupt));
         }
         follow.epoch = epoch;
         follow.next += 1;
@@ -210,7 +209,7 @@ impl<B: Buffer> ShardCore<B> {
         let late = |e: &Early<B>| self.now_ms >= e.since_ms.saturating_add(PATIENCE_MS);
         if self.replication.early.front().is_some_and(late) {
             for early in std::mem::take(&mut self.replication.early) {
-                self.refuse(early.owed, Refusal::of(Status::StaleEpoch));
+                self.io.refuse(early.owed, Refusal::of(Status::StaleEpoch));
             }
         }
     }
@@ -241,7 +240,7 @@ impl<B: Buffer> ShardCore<B> {
             self.store.unstage(copy.staged, &copy.used);
         }
         for item in follow.queue {
-            self.refuse(item.owed, Refusal::of(Status::StaleEpoch));
+            self.io.refuse(item.owed, Refusal::of(Status::StaleEpoch));
             if item.outstanding > 0 {
                 self.replication.orphans.push(item);
             } else {
@@ -319,7 +318,7 @@ impl<B: Buffer> ShardCore<B> {
                     tracing::warn!(%pg, place, ship = ?item.ship, "a shipped mutation was refused");
                     self.give_back(item);
                     self.end_follow(pg);
-                    return self.refuse(owed, Refusal::of(Status::Internal));
+                    return self.io.refuse(owed, Refusal::of(Status::Internal));
                 }
             }
         }
@@ -339,7 +338,7 @@ impl<B: Buffer> ShardCore<B> {
                 Ok(state) => item.state = state,
                 Err(WriteError::NoSpace { needed, .. }) => {
                     no_space = true;
-                    self.evict_for(needed);
+                    self.space.evict_for(needed, self.store, self.io);
                     break;
                 }
                 Err(_) => break,
@@ -352,11 +351,9 @@ impl<B: Buffer> ShardCore<B> {
             let Some(buf) = &item.buf else { continue };
             item.outstanding = writes.len();
             for w in writes {
-                let token = self.next_id();
-                let token = crate::core::Token(token);
-                self.pending.insert(token, Pending::ShippedData(item.owed));
+                let token = self.io.expect(Pending::ShippedData(item.owed));
                 let (buf, range) = (Arc::clone(buf), w.range.clone());
-                self.out.push(Command::Write { token, offset: w.offset, buf, range });
+                self.io.out.push(Command::Write { token, offset: w.offset, buf, range });
             }
         }
         let since_ms = follow.no_space_since_ms.unwrap_or(self.now_ms);
@@ -545,14 +542,14 @@ impl<B: Buffer> ShardCore<B> {
     /// The mutation is appended: answers the primary when it, and all before it, are durable.
     fn told(&mut self, pg: PgId, owed: Owed, ticket: Option<Ticket>) {
         let Some(follow) = self.replication.follows.get_mut(&pg) else {
-            return self.refuse(owed, Refusal::of(Status::StaleEpoch));
+            return self.io.refuse(owed, Refusal::of(Status::StaleEpoch));
         };
         follow.last = follow.last.max(ticket);
         match follow.last {
             Some(last) if !self.store.is_durable(last) => {
-                self.wait_ticket(last, Waiter::Told(Told { owed }));
+                self.io.wait_ticket(last, Waiter::Told(Told { owed }));
             }
-            _ => self.reply(owed, Status::Ok, Vec::new()),
+            _ => self.io.reply(owed, Status::Ok, Vec::new()),
         }
     }
 }

@@ -13,10 +13,11 @@
 //! Limit: a group that needs its full member must wait for space from elsewhere, because its own
 //! flushes wait for that member too.
 
+use super::Replication;
 use super::lead::Member;
+use crate::core::Buffer;
+use crate::core::parts::{Follower, Outcome, Primary};
 use crate::core::placement::Refusal;
-use crate::core::write::RETRY_SPACE_MS;
-use crate::core::{Buffer, RETRY_BUSY_MS, ShardCore, Waiter};
 use ebb_dataplane_protocol::{PgId, ShardRef, Status};
 
 /// How long a member keeps a mutation without space: well below the primary's timeout, which would
@@ -30,9 +31,7 @@ const SYNCING_AGAIN_MS: u64 = 10_000;
 /// (30 s), and a flush makes some sooner: a drop costs a new copy.
 const FULL_MS: u64 = 5_000;
 
-impl<B: Buffer> ShardCore<B> {
-    // --- the member's side -----------------------------------------------------------------------
-
+impl<B: Buffer> Follower<'_, B> {
     /// Ends a stream whose oldest mutation lacked space for too long. `true`: the stream ended.
     pub(super) fn refuse_for_space(&mut self, pg: PgId) -> bool {
         let now_ms = self.now_ms;
@@ -42,15 +41,15 @@ impl<B: Buffer> ShardCore<B> {
         };
         tracing::warn!(%pg, "no space for what the primary of a group sent");
         // Flushes make space: the metadata plane learns of the need with the next heartbeat.
-        self.space_refused();
+        self.space.refused(self.now_ms);
         // This refusal goes before those of later mutations, because the first one names the cause.
-        self.refuse(item, Refusal::of(Status::NoSpace));
+        self.io.refuse(item, Refusal::of(Status::NoSpace));
         self.end_follow(pg);
         true
     }
+}
 
-    // --- the primary's side ----------------------------------------------------------------------
-
+impl<B: Buffer> Primary<'_, B> {
     /// A member answered `NoSpace`: its stream is over.
     pub(super) fn member_is_full(&mut self, pg: PgId, shard: ShardRef) {
         let now_ms = self.now_ms;
@@ -70,35 +69,22 @@ impl<B: Buffer> ShardCore<B> {
         } else {
             lead.ops.take_waiters()
         };
-        self.space_refused();
-        for waiter in waits {
-            self.refuse_for_member(waiter);
-        }
+        self.space.refused(self.now_ms);
+        self.wake(waits, Outcome::MemberFull);
     }
+}
 
-    fn refuse_for_member(&mut self, waiter: Waiter) {
-        let busy = Refusal::after(Status::Busy, RETRY_BUSY_MS);
-        match waiter {
-            // The write is in the journal and its sequence in the window. So a retry waits again,
-            // and the write is not applied twice.
-            Waiter::Write(key) => {
-                self.end_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
-            }
-            Waiter::Control(id) => self.refuse_control(id, busy),
-            Waiter::Read(id) => self.refuse_read(id, busy),
-            other => self.run_waiter(other),
-        }
-    }
-
+impl<B> Replication<B> {
     /// Whether new writes to a group would wait for a member without space.
     pub(crate) fn has_full_member(&self, pg: PgId) -> bool {
-        let lead = self.replication.leads.get(&pg);
+        let lead = self.leads.get(&pg);
         lead.is_some_and(|l| l.members.values().any(|m| m.required && m.full_since_ms.is_some()))
     }
+}
 
-    /// Whether a full member should be dropped: it was full for long, and enough others remain.
-    pub(super) fn is_full_for_long(&self, pg: PgId, m: &Member<B>) -> bool {
-        let long = |since_ms: u64| self.now_ms >= since_ms.saturating_add(FULL_MS);
-        m.full_since_ms.is_some_and(long) && self.placement.spares(pg, m.in_sync)
+impl<B> Member<B> {
+    /// Whether the member should be dropped, if enough others remain.
+    pub(super) fn is_full_for_long(&self, now_ms: u64) -> bool {
+        self.full_since_ms.is_some_and(|since_ms| now_ms >= since_ms.saturating_add(FULL_MS))
     }
 }

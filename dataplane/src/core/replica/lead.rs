@@ -1,9 +1,11 @@
 //! The primary's side: orders mutations, sends them to members, and counts acks (R41–R43, R47).
 
+use super::Replication;
 use super::ops::{Look, Ops, Touches};
 use crate::core::call::{Answer, Call, Channel, LinkId, PeerError};
-use crate::core::placement::Refusal;
-use crate::core::{Buffer, Command, Pending, ShardCore, Waiter};
+use crate::core::parts::{Outcome, Primary};
+use crate::core::placement::Placement;
+use crate::core::{Buffer, Command, Pending, Waiter};
 use ebb_dataplane_protocol::replica::{Ship, Shipped, Wish, Wishes};
 use ebb_dataplane_protocol::{
     ChunkIndex, Header, InodeId, MapVersion, Opcode, PgEpoch, PgId, ShardRef, Status, codec,
@@ -176,7 +178,203 @@ impl<B> Stream<B> {
     }
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B> Replication<B> {
+    /// Number of members without a complete copy.
+    pub(crate) fn members_syncing(&self) -> u64 {
+        let members = self.leads.values().flat_map(|l| l.members.values());
+        members.filter(|m| m.stream.as_ref().is_none_or(|s| !s.whole)).count() as u64
+    }
+
+    /// The changes of members that this core asks for.
+    pub(crate) fn wishes(&self, placement: &Placement, now_ms: u64) -> Wishes {
+        let mut wishes = Wishes::default();
+        for (pg, lead) in &self.leads {
+            for (shard, m) in &lead.members {
+                let wish = Wish { pg: *pg, epoch: lead.epoch, member: *shard };
+                let whole = m.stream.as_ref().is_some_and(|s| s.whole);
+                if m.asked && !m.in_sync && whole {
+                    wishes.in_sync.push(wish);
+                }
+                let long = |since_ms: u64| now_ms >= since_ms.saturating_add(UNREACHABLE_MS);
+                let silent = self.silent.get(shard);
+                let silent = silent.filter(|s| s.failed && long(s.since_ms));
+                let lost = match &m.stream {
+                    // It answers, but is full: enough others must remain if it is dropped.
+                    _ if m.full_since_ms.is_some() => {
+                        m.is_full_for_long(now_ms) && placement.spares(*pg, m.in_sync)
+                    }
+                    None => long(m.broken_since_ms),
+                    // Beginning a stream may take longer than the pause between two attempts. And a
+                    // stream without traffic does not notice that its link ended, so other groups'
+                    // streams on that link count as lost too.
+                    Some(s) => silent.is_some_and(|ended| !s.begun || s.link <= Some(ended.link)),
+                };
+                if m.required && lost {
+                    wishes.unreachable.push(wish);
+                }
+            }
+        }
+        wishes.in_sync.sort_unstable();
+        wishes.unreachable.sort_unstable();
+        wishes
+    }
+
+    /// Whether the group's mutations must be sent to other members.
+    pub(crate) fn leads(&self, pg: PgId) -> bool {
+        self.leads.contains_key(&pg)
+    }
+
+    /// The epoch in which this core leads other members of the group, by its map.
+    pub(crate) fn lead_epoch(&self, pg: PgId) -> Option<PgEpoch> {
+        self.leads.get(&pg).map(|lead| lead.epoch)
+    }
+
+    /// Whether a member has the data that a mutation builds upon. A write's blocks were merged with
+    /// older data, acked or not. A flush's result says which of the *primary's* data is in S3. If
+    /// the chunk, or for a flush the whole inode, is not copied yet, the mutation comes with the
+    /// copy.
+    fn is_aligned(&self, pg: PgId, touches: Touches, shard: ShardRef) -> bool {
+        let (inode, chunk) = match touches {
+            Touches::Nothing | Touches::Everything => return true,
+            Touches::Chunk(inode, chunk) => (inode, Some(chunk)),
+            Touches::Scope(inode) => (inode, None),
+        };
+        let lead = self.leads.get(&pg);
+        let Some(m) = lead.and_then(|l| l.members.get(&shard)) else { return true };
+        let Some(stream) = &m.stream else { return false };
+        let scope = Scope { inode, pg };
+        stream.copied || self.copies.iter().any(|c| c.is_past(stream.id, scope, chunk))
+    }
+
+    fn skip(&mut self, pg: PgId, shard: ShardRef, number: u64, touches: Touches) {
+        let Some(lead) = self.leads.get_mut(&pg) else { return };
+        let Some(m) = lead.members.get_mut(&shard) else { return };
+        let Some(stream) = m.stream.as_mut().filter(|s| s.begun) else { return };
+        if stream.skipped.len() >= SKIPPED_LOOK {
+            stream.skipped.retain(|n| lead.ops.is_open(*n));
+        }
+        stream.skipped.insert(number);
+        let id = stream.id;
+        let (inode, chunk) = match touches {
+            Touches::Chunk(inode, chunk) => (inode, Some(chunk)),
+            Touches::Scope(inode) => (inode, None),
+            Touches::Nothing | Touches::Everything => return,
+        };
+        for c in self.copies.iter_mut().filter(|c| c.is_of(id)) {
+            c.want(inode, chunk);
+        }
+    }
+
+    /// Whether a flush's result must wait until its inode is copied to the members that count.
+    /// These copies come next. It also waits for a copy of the inode that is under way to any
+    /// member: that one has dirty chunks already, and would keep them.
+    pub(crate) fn awaits_copies(&mut self, scope: Scope) -> bool {
+        let Some(lead) = self.leads.get(&scope.pg) else { return false };
+        let whole = Touches::Scope(scope.inode);
+        let late: Vec<ShardRef> = lead
+            .members
+            .iter()
+            .filter(|(shard, m)| m.required && !self.is_aligned(scope.pg, whole, **shard))
+            .map(|(shard, _)| *shard)
+            .collect();
+        for c in self.copies.iter_mut().filter(|c| c.pg == scope.pg) {
+            if late.contains(&c.member) {
+                c.want(scope.inode, None);
+            }
+        }
+        !late.is_empty() || self.copies.iter().any(|c| c.is_amid(scope))
+    }
+
+    /// Number of requests in a member's stream that are queued or unanswered.
+    pub(crate) fn stream_backlog(&self, pg: PgId, shard: ShardRef) -> usize {
+        let lead = self.leads.get(&pg);
+        let stream = lead.and_then(|l| l.members.get(&shard)).and_then(|m| m.stream.as_ref());
+        stream.map_or(0, |s| s.in_flight + s.queue.len())
+    }
+
+    /// The end mark is being sent: from now on answers wait for this member, whatever the map says.
+    /// Once the mark is acked, the member may become in-sync, and then it must have everything that
+    /// was answered in between (R47).
+    pub(crate) fn stream_copied(&mut self, pg: PgId, shard: ShardRef) {
+        let lead = self.leads.get_mut(&pg);
+        if let Some(m) = lead.and_then(|l| l.members.get_mut(&shard))
+            && let Some(stream) = &mut m.stream
+        {
+            stream.copied = true;
+            m.asked = true;
+            m.required = true;
+        }
+    }
+
+    /// Number of the group's next mutation.
+    pub(crate) fn next_op(&self, pg: PgId) -> u64 {
+        self.leads.get(&pg).map_or(0, |l| l.ops.next())
+    }
+
+    /// The newest write of a chunk that is durable here but not on all members that count. If it is
+    /// from before the lead, the chunk is copied next.
+    pub(crate) fn open_op_of(&mut self, pg: PgId, key: (InodeId, ChunkIndex)) -> Option<u64> {
+        let lead = self.leads.get(&pg)?;
+        if let Some(number) = lead.ops.newest_of(key.0, key.1) {
+            return Some(number);
+        }
+        let touches = Touches::Chunk(key.0, key.1);
+        if !lead.ops.is_open(0) || lead.members.values().all(|m| !m.required || m.has(0, touches)) {
+            return None;
+        }
+        for c in self.copies.iter_mut().filter(|c| c.pg == pg) {
+            c.want(key.0, Some(key.1));
+        }
+        Some(0)
+    }
+
+    /// The id of the group's lead and its newest mutation. A repeated request waits for all
+    /// mutations up to that one.
+    pub(crate) fn op_newest(&self, pg: PgId) -> Option<(u64, u64)> {
+        let lead = self.leads.get(&pg)?;
+        Some((lead.id, lead.ops.next().checked_sub(1)?))
+    }
+
+    /// The groups that this core leads together with other members.
+    pub(crate) fn led_groups(&self) -> Vec<PgId> {
+        let mut groups: Vec<PgId> = self.leads.keys().copied().collect();
+        groups.sort_unstable();
+        groups
+    }
+
+    /// A mutation within `barrier` that a member still lacks. If it is from before the lead, its
+    /// inode is copied next.
+    pub(crate) fn open_op_within(&mut self, pg: PgId, barrier: Barrier) -> Option<u64> {
+        let lead = self.leads.get(&pg)?;
+        let (newest, inode) = match barrier {
+            Barrier::All(newest) => return lead.ops.open_below(newest),
+            Barrier::Since(newest) => return lead.ops.open_below(newest).filter(|n| *n > 0),
+            Barrier::Inode(newest, inode) => (newest, inode),
+        };
+        let touches = Touches::Scope(inode);
+        let begun_with = || lead.members.values().any(|m| m.required && !m.has(0, touches));
+        match lead.ops.open_below(newest)? {
+            0 if begun_with() => {
+                for c in self.copies.iter_mut().filter(|c| c.pg == pg) {
+                    c.want(inode, None);
+                }
+                Some(0)
+            }
+            0 => None,
+            number => Some(number),
+        }
+    }
+
+    /// Lets requests wait for a mutation. Returns them if all members have it already.
+    pub(crate) fn wait_op(&mut self, pg: PgId, number: u64, waiters: Vec<Waiter>) -> Vec<Waiter> {
+        match self.leads.get_mut(&pg) {
+            Some(lead) => lead.ops.wait(number, waiters).err().unwrap_or_default(),
+            None => waiters,
+        }
+    }
+}
+
+impl<B: Buffer> Primary<'_, B> {
     // --- the map ---------------------------------------------------------------------------------
 
     /// The map or the lease changed: updates the groups that this core leads, and their members.
@@ -207,7 +405,7 @@ impl<B: Buffer> ShardCore<B> {
             // with the copies. They begin when all of it is durable: a new inode isn't found
             // before.
             let before = self.store.newest();
-            let id = self.next_id();
+            let id = self.io.next_id();
             let lead = self.replication.leads.entry(pg).or_insert_with(|| Lead {
                 id,
                 since,
@@ -246,69 +444,10 @@ impl<B: Buffer> ShardCore<B> {
         let leads = &self.replication.leads;
         self.replication.silent.retain(|s, _| leads.values().any(|l| l.members.contains_key(s)));
         // The lead is over: other members may lack these mutations, so they must not be acked.
-        for waiter in over {
-            self.refuse_waiter(waiter);
-        }
-    }
-
-    fn refuse_waiter(&mut self, waiter: Waiter) {
-        let stale = Refusal { refresh: true, ..Refusal::of(Status::StaleEpoch) };
-        match waiter {
-            Waiter::Write(key) => self.end_write(key, Err(stale)),
-            Waiter::Control(id) => self.refuse_control(id, stale),
-            other => self.run_waiter(other),
-        }
-    }
-
-    /// Number of members without a complete copy.
-    pub(crate) fn members_syncing(&self) -> u64 {
-        let members = self.replication.leads.values().flat_map(|l| l.members.values());
-        members.filter(|m| m.stream.as_ref().is_none_or(|s| !s.whole)).count() as u64
-    }
-
-    /// The changes of members that this core asks for.
-    pub(crate) fn wishes(&self) -> Wishes {
-        let mut wishes = Wishes::default();
-        for (pg, lead) in &self.replication.leads {
-            for (shard, m) in &lead.members {
-                let wish = Wish { pg: *pg, epoch: lead.epoch, member: *shard };
-                let whole = m.stream.as_ref().is_some_and(|s| s.whole);
-                if m.asked && !m.in_sync && whole {
-                    wishes.in_sync.push(wish);
-                }
-                let long = |since_ms: u64| self.now_ms >= since_ms.saturating_add(UNREACHABLE_MS);
-                let silent = self.replication.silent.get(shard);
-                let silent = silent.filter(|s| s.failed && long(s.since_ms));
-                let lost = match &m.stream {
-                    // It answers, but is full: enough others must remain if it is dropped.
-                    _ if m.full_since_ms.is_some() => self.is_full_for_long(*pg, m),
-                    None => long(m.broken_since_ms),
-                    // Beginning a stream may take longer than the pause between two attempts. And a
-                    // stream without traffic does not notice that its link ended, so other groups'
-                    // streams on that link count as lost too.
-                    Some(s) => silent.is_some_and(|ended| !s.begun || s.link <= Some(ended.link)),
-                };
-                if m.required && lost {
-                    wishes.unreachable.push(wish);
-                }
-            }
-        }
-        wishes.in_sync.sort_unstable();
-        wishes.unreachable.sort_unstable();
-        wishes
+        self.wake(over, Outcome::LeadOver);
     }
 
     // --- shipping --------------------------------------------------------------------------------
-
-    /// Whether the group's mutations must be sent to other members.
-    pub(crate) fn leads(&self, pg: PgId) -> bool {
-        self.replication.leads.contains_key(&pg)
-    }
-
-    /// The epoch in which this core leads other members of the group, by its map.
-    pub(crate) fn lead_epoch(&self, pg: PgId) -> Option<PgEpoch> {
-        self.replication.leads.get(&pg).map(|lead| lead.epoch)
-    }
 
     /// Sends an appended mutation to the other members; its ticket then waits for them.
     pub(crate) fn ship(&mut self, pg: PgId, ticket: Ticket, ship: Ship, payload: Payload<B>) {
@@ -335,69 +474,13 @@ impl<B: Buffer> ShardCore<B> {
             }
         }
         for shard in shards {
-            if self.is_aligned(pg, touches, shard) {
+            if self.replication.is_aligned(pg, touches, shard) {
                 self.stats.replicated += 1;
                 self.stream_send(pg, shard, What::Op(number), ship.clone(), payload.clone());
             } else {
-                self.skip(pg, shard, number, touches);
+                self.replication.skip(pg, shard, number, touches);
             }
         }
-    }
-
-    /// Whether a member has the data that a mutation builds upon. A write's blocks were merged with
-    /// older data, acked or not. A flush's result says which of the *primary's* data is in S3. If
-    /// the chunk, or for a flush the whole inode, is not copied yet, the mutation comes with the
-    /// copy.
-    fn is_aligned(&self, pg: PgId, touches: Touches, shard: ShardRef) -> bool {
-        let (inode, chunk) = match touches {
-            Touches::Nothing | Touches::Everything => return true,
-            Touches::Chunk(inode, chunk) => (inode, Some(chunk)),
-            Touches::Scope(inode) => (inode, None),
-        };
-        let lead = self.replication.leads.get(&pg);
-        let Some(m) = lead.and_then(|l| l.members.get(&shard)) else { return true };
-        let Some(stream) = &m.stream else { return false };
-        let scope = Scope { inode, pg };
-        stream.copied || self.replication.copies.iter().any(|c| c.is_past(stream.id, scope, chunk))
-    }
-
-    fn skip(&mut self, pg: PgId, shard: ShardRef, number: u64, touches: Touches) {
-        let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
-        let Some(m) = lead.members.get_mut(&shard) else { return };
-        let Some(stream) = m.stream.as_mut().filter(|s| s.begun) else { return };
-        if stream.skipped.len() >= SKIPPED_LOOK {
-            stream.skipped.retain(|n| lead.ops.is_open(*n));
-        }
-        stream.skipped.insert(number);
-        let id = stream.id;
-        let (inode, chunk) = match touches {
-            Touches::Chunk(inode, chunk) => (inode, Some(chunk)),
-            Touches::Scope(inode) => (inode, None),
-            Touches::Nothing | Touches::Everything => return,
-        };
-        for c in self.replication.copies.iter_mut().filter(|c| c.is_of(id)) {
-            c.want(inode, chunk);
-        }
-    }
-
-    /// Whether a flush's result must wait until its inode is copied to the members that count.
-    /// These copies come next. It also waits for a copy of the inode that is under way to any
-    /// member: that one has dirty chunks already, and would keep them.
-    pub(crate) fn awaits_copies(&mut self, scope: Scope) -> bool {
-        let Some(lead) = self.replication.leads.get(&scope.pg) else { return false };
-        let whole = Touches::Scope(scope.inode);
-        let late: Vec<ShardRef> = lead
-            .members
-            .iter()
-            .filter(|(shard, m)| m.required && !self.is_aligned(scope.pg, whole, **shard))
-            .map(|(shard, _)| *shard)
-            .collect();
-        for c in self.replication.copies.iter_mut().filter(|c| c.pg == scope.pg) {
-            if late.contains(&c.member) {
-                c.want(scope.inode, None);
-            }
-        }
-        !late.is_empty() || self.replication.copies.iter().any(|c| c.is_amid(scope))
     }
 
     /// Queues a request in a member's stream, if there is one.
@@ -443,7 +526,6 @@ impl<B: Buffer> ShardCore<B> {
     fn stream_push(&mut self, pg: PgId, shard: ShardRef) {
         loop {
             let map_version = self.placement.version();
-            let token = self.next_id();
             let to_peer = self.replication.in_flight.get(&shard).copied().unwrap_or(0);
             let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
             let epoch = lead.epoch;
@@ -468,9 +550,8 @@ impl<B: Buffer> ShardCore<B> {
             let header = Header { pg, ..Header::request(Opcode::Replicate, 0) };
             let header = header.with_payload(bytes as u32);
             let body = codec::encode(&shipped);
-            let token = crate::core::Token(token);
-            self.pending.insert(token, Pending::Ship(pg, shard, id, what));
-            self.out.push(Command::Call(Call {
+            let token = self.io.expect(Pending::Ship(pg, shard, id, what));
+            self.io.out.push(Command::Call(Call {
                 token,
                 peer: shard,
                 link,
@@ -561,7 +642,7 @@ impl<B: Buffer> ShardCore<B> {
                 m.copied_to = m.copied_to.max(next);
                 if !m.in_sync {
                     // Somebody waits for the copy, mostly to move the group.
-                    self.out.push(Command::RefreshMap);
+                    self.io.out.push(Command::RefreshMap);
                 }
                 self.settle_ops(pg, &Look::All);
             }
@@ -599,7 +680,7 @@ impl<B: Buffer> ShardCore<B> {
         }
         due.sort_unstable();
         for (pg, shard) in due {
-            let id = self.next_id();
+            let id = self.io.next_id();
             let Some(lead) = self.replication.leads.get_mut(&pg) else { continue };
             let Some(m) = lead.members.get_mut(&shard) else { continue };
             m.stream = Some(Stream {
@@ -621,43 +702,18 @@ impl<B: Buffer> ShardCore<B> {
         }
     }
 
-    /// Number of requests in a member's stream that are queued or unanswered.
-    pub(crate) fn stream_backlog(&self, pg: PgId, shard: ShardRef) -> usize {
-        let lead = self.replication.leads.get(&pg);
-        let stream = lead.and_then(|l| l.members.get(&shard)).and_then(|m| m.stream.as_ref());
-        stream.map_or(0, |s| s.in_flight + s.queue.len())
-    }
-
-    /// The end mark is being sent: from now on answers wait for this member, whatever the map says.
-    /// Once the mark is acked, the member may become in-sync, and then it must have everything that
-    /// was answered in between (R47).
-    pub(crate) fn stream_copied(&mut self, pg: PgId, shard: ShardRef) {
-        let lead = self.replication.leads.get_mut(&pg);
-        if let Some(m) = lead.and_then(|l| l.members.get_mut(&shard))
-            && let Some(stream) = &mut m.stream
-        {
-            stream.copied = true;
-            m.asked = true;
-            m.required = true;
-        }
-    }
-
-    /// Number of the group's next mutation.
-    pub(crate) fn next_op(&self, pg: PgId) -> u64 {
-        self.replication.leads.get(&pg).map_or(0, |l| l.ops.next())
-    }
-
     // --- counting --------------------------------------------------------------------------------
 
-    /// A ticket is durable here: its waiters continue, or wait for other members too.
-    pub(crate) fn durable_here(&mut self, ticket: Ticket, waiters: Vec<Waiter>) {
-        let Some((pg, id, number)) = self.replication.shipped.remove(&ticket) else {
-            return waiters.into_iter().for_each(|waiter| self.run_waiter(waiter));
-        };
+    /// A mutation is durable here: its waiters continue, or wait for other members too.
+    pub(crate) fn durable_here(
+        &mut self,
+        (pg, id, number): (PgId, u64, u64),
+        waiters: Vec<Waiter>,
+    ) {
         let lead = self.replication.leads.get_mut(&pg).filter(|lead| lead.id == id);
         let Some(lead) = lead.filter(|lead| lead.ops.is_open(number)) else {
             // The group has or had another primary, so it is unknown whether all members have this.
-            return waiters.into_iter().for_each(|waiter| self.refuse_waiter(waiter));
+            return self.wake(waiters, Outcome::LeadOver);
         };
         lead.ops.durable(number);
         drop(lead.ops.wait(number, waiters));
@@ -667,77 +723,13 @@ impl<B: Buffer> ShardCore<B> {
         self.stats.replication_waits += u64::from(waits);
     }
 
-    pub(crate) fn wait_op(&mut self, pg: PgId, number: u64, waiters: Vec<Waiter>) {
-        let waits = match self.replication.leads.get_mut(&pg) {
-            Some(lead) => lead.ops.wait(number, waiters),
-            None => Err(waiters),
-        };
-        if let Err(waiters) = waits {
-            waiters.into_iter().for_each(|w| self.run_waiter(w));
-        }
-    }
-
-    /// The newest write of a chunk that is durable here but not on all members that count. If it is
-    /// from before the lead, the chunk is copied next.
-    pub(crate) fn open_op_of(&mut self, pg: PgId, key: (InodeId, ChunkIndex)) -> Option<u64> {
-        let lead = self.replication.leads.get(&pg)?;
-        if let Some(number) = lead.ops.newest_of(key.0, key.1) {
-            return Some(number);
-        }
-        let touches = Touches::Chunk(key.0, key.1);
-        if !lead.ops.is_open(0) || lead.members.values().all(|m| !m.required || m.has(0, touches)) {
-            return None;
-        }
-        for c in self.replication.copies.iter_mut().filter(|c| c.pg == pg) {
-            c.want(key.0, Some(key.1));
-        }
-        Some(0)
-    }
-
     /// More data from before the lead was copied: its waiters check again.
     fn wake_early(&mut self, pg: PgId) {
         let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
         let parts =
             |w: &Waiter| matches!(w, Waiter::Read(_) | Waiter::Write(_) | Waiter::Control(_));
         let early = lead.ops.take_early(parts);
-        early.into_iter().for_each(|w| self.run_waiter(w));
-    }
-
-    /// The id of the group's lead and its newest mutation. A repeated request waits for all
-    /// mutations up to that one.
-    pub(crate) fn op_newest(&self, pg: PgId) -> Option<(u64, u64)> {
-        let lead = self.replication.leads.get(&pg)?;
-        Some((lead.id, lead.ops.next().checked_sub(1)?))
-    }
-
-    /// The groups that this core leads together with other members.
-    pub(crate) fn led_groups(&self) -> Vec<PgId> {
-        let mut groups: Vec<PgId> = self.replication.leads.keys().copied().collect();
-        groups.sort_unstable();
-        groups
-    }
-
-    /// A mutation within `barrier` that a member still lacks. If it is from before the lead, its
-    /// inode is copied next.
-    pub(crate) fn open_op_within(&mut self, pg: PgId, barrier: Barrier) -> Option<u64> {
-        let lead = self.replication.leads.get(&pg)?;
-        let (newest, inode) = match barrier {
-            Barrier::All(newest) => return lead.ops.open_below(newest),
-            Barrier::Since(newest) => return lead.ops.open_below(newest).filter(|n| *n > 0),
-            Barrier::Inode(newest, inode) => (newest, inode),
-        };
-        let touches = Touches::Scope(inode);
-        let begun_with = || lead.members.values().any(|m| m.required && !m.has(0, touches));
-        match lead.ops.open_below(newest)? {
-            0 if begun_with() => {
-                for c in self.replication.copies.iter_mut().filter(|c| c.pg == pg) {
-                    c.want(inode, None);
-                }
-                Some(0)
-            }
-            0 => None,
-            number => Some(number),
-        }
+        self.wake(early, Outcome::Ready);
     }
 
     /// Answers the mutations in `look` that all members that count have.
@@ -747,8 +739,11 @@ impl<B: Buffer> ShardCore<B> {
         let everywhere = |number: u64, touches: Touches| {
             members.values().filter(|m| m.required).all(|m| m.has(number, touches))
         };
-        for waiter in lead.ops.settle(look, everywhere) {
-            self.run_waiter(waiter);
-        }
+        let settled = lead.ops.settle(look, everywhere);
+        self.wake(settled, Outcome::Ready);
+    }
+
+    pub(super) fn wake(&mut self, waiters: Vec<Waiter>, outcome: Outcome) {
+        self.woken.extend(waiters.into_iter().map(|waiter| (waiter, outcome)));
     }
 }

@@ -1,0 +1,73 @@
+//! What a core has begun and not ended: commands for its caller, completions and tickets that it
+//! waits for, and requests without a reply. Every part of the core may use it.
+
+use super::placement::Refusal;
+use super::{Buffer, Command, Owed, Pending, Piece, Reply, Token, Waiter};
+use ebb_dataplane_protocol::Status;
+use ebb_dataplane_protocol::hash::HashMap;
+use ebb_store::Ticket;
+use std::collections::BTreeMap;
+
+pub(crate) struct Io<B> {
+    pub(super) out: Vec<Command<B>>,
+    pub(super) pending: HashMap<Token, Pending>,
+    pub(super) tickets: BTreeMap<Ticket, Vec<Waiter>>,
+    /// Requests without a reply.
+    pub(super) requests: usize,
+    /// Requests that were refused as malformed.
+    pub(super) bad_requests: u64,
+    last_id: u64,
+}
+
+impl<B: Buffer> Io<B> {
+    pub(super) fn new() -> Self {
+        let (out, pending, tickets) = Default::default();
+        Self { out, pending, tickets, requests: 0, bad_requests: 0, last_id: 0 }
+    }
+
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    pub(super) fn expect(&mut self, what: Pending) -> Token {
+        let token = Token(self.next_id());
+        let before = self.pending.insert(token, what);
+        assert!(before.is_none(), "a token was used twice");
+        token
+    }
+
+    pub(super) fn wait_ticket(&mut self, ticket: Ticket, who: Waiter) {
+        self.tickets.entry(ticket).or_default().push(who);
+    }
+
+    /// Answers with a status and a body.
+    pub(super) fn reply(&mut self, owed: Owed, status: Status, body: Vec<u8>) {
+        let header = owed.header.reply(status).with_body(&body);
+        self.send(Reply { conn: owed.conn, header, body, payload: Vec::new() });
+    }
+
+    pub(super) fn refuse(&mut self, owed: Owed, refusal: Refusal) {
+        if refusal.refresh {
+            self.out.push(Command::RefreshMap);
+        }
+        match refusal.status {
+            Status::BadRequest => self.bad_requests += 1,
+            Status::Ok => debug_assert!(false, "a refusal with status Ok"),
+            _ => {}
+        }
+        let mut header = owed.header.reply(refusal.status).with_body(&[]);
+        header.retry_after_ms = refusal.retry_after_ms;
+        self.send(Reply { conn: owed.conn, header, body: Vec::new(), payload: Vec::new() });
+    }
+
+    pub(super) fn send(&mut self, reply: Reply<B>) {
+        assert!(self.requests > 0, "more replies than requests");
+        self.requests -= 1;
+        debug_assert_eq!(
+            reply.payload.iter().map(Piece::len).sum::<usize>(),
+            reply.header.payload_bytes as usize
+        );
+        self.out.push(Command::Reply(reply));
+    }
+}

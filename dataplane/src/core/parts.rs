@@ -1,0 +1,200 @@
+//! The parts of a core that know no client's request: journal, fills, and both sides of
+//! replication. Each part borrows only the fields that it may touch, as openraft's handlers do. A
+//! part never calls back: it notes which waiters may go on, and the core runs them afterwards.
+
+use super::fill::{FillNo, Fills, Progress, Target};
+use super::grants::Grants;
+use super::io::Io;
+use super::journal::{self, Journal};
+use super::lru::Lru;
+use super::peer_read::Moved;
+use super::placement::{Placement, Refusal};
+use super::replica::Replication;
+use super::space::Space;
+use super::write::RETRY_SPACE_MS;
+use super::{Buffer, Buffers, RETRY_BUSY_MS, ShardCore, Starved, Waiter};
+use ebb_dataplane_protocol::control::CoreStats;
+use ebb_dataplane_protocol::{InodeId, PgId, Status};
+use ebb_store::{BLOCK, Store, Ticket};
+use std::collections::VecDeque;
+
+/// Fetches missing blocks ([`super::fill`]).
+pub(super) struct Filler<'a, B> {
+    pub(super) fills: &'a mut Fills<B>,
+    pub(super) moved: &'a mut Moved,
+    pub(super) starved: &'a mut VecDeque<(Starved, u64)>,
+    pub(super) store: &'a mut Store,
+    pub(super) space: &'a mut Space,
+    pub(super) buffers: &'a mut dyn Buffers<B>,
+    pub(super) io: &'a mut Io<B>,
+    pub(super) stats: &'a mut CoreStats,
+    pub(super) grants: &'a mut Grants,
+    pub(super) dropped: &'a Lru<InodeId, ()>,
+    pub(super) placement: &'a Placement,
+    pub(super) now_ms: u64,
+    pub(super) progress: Vec<(Target, Progress<B>)>,
+}
+
+/// Sends mutations and copies to the other members of groups ([`super::replica::lead`]).
+pub(super) struct Primary<'a, B> {
+    pub(super) replication: &'a mut Replication<B>,
+    pub(super) store: &'a mut Store,
+    pub(super) space: &'a mut Space,
+    pub(super) buffers: &'a mut dyn Buffers<B>,
+    pub(super) io: &'a mut Io<B>,
+    pub(super) stats: &'a mut CoreStats,
+    pub(super) retry_waiting: &'a mut bool,
+    pub(super) placement: &'a Placement,
+    pub(super) now_ms: u64,
+    pub(super) woken: Vec<(Waiter, Outcome)>,
+}
+
+/// How the wait for the other members of a group has ended.
+#[derive(Clone, Copy)]
+pub(super) enum Outcome {
+    /// The members that count have what was waited for, or more of it.
+    Ready,
+    /// This core is not the primary any more, and members may lack the mutation.
+    LeadOver,
+    /// A member that counts has no space (R56).
+    MemberFull,
+}
+
+/// Applies what primaries send ([`super::replica::follow`]).
+pub(super) struct Follower<'a, B> {
+    pub(super) replication: &'a mut Replication<B>,
+    pub(super) store: &'a mut Store,
+    pub(super) space: &'a mut Space,
+    pub(super) io: &'a mut Io<B>,
+    pub(super) stats: &'a mut CoreStats,
+    pub(super) placement: &'a Placement,
+    pub(super) now_ms: u64,
+}
+
+impl<B: Buffer> ShardCore<B> {
+    /// Lends the journal its parts. If it fails, the store stops.
+    pub(super) fn with_journal<T: Default>(
+        &mut self,
+        work: impl FnOnce(&mut Journal<'_, B>) -> journal::Result<T>,
+    ) -> T {
+        let result = work(&mut Journal {
+            driver: &mut self.journal,
+            store: &mut self.store,
+            buffers: &mut *self.buffers,
+            io: &mut self.io,
+            has_room: &mut self.retry_waiting,
+        });
+        result.inspect_err(|why| self.fail_store(why)).unwrap_or_default()
+    }
+
+    pub(super) fn with_filler<T>(&mut self, work: impl FnOnce(&mut Filler<'_, B>) -> T) -> T {
+        let mut filler = Filler {
+            fills: &mut self.fills,
+            moved: &mut self.moved,
+            starved: &mut self.starved,
+            store: &mut self.store,
+            space: &mut self.space,
+            buffers: &mut *self.buffers,
+            io: &mut self.io,
+            stats: &mut self.stats,
+            grants: &mut self.grants,
+            dropped: &self.dropped,
+            placement: &self.placement,
+            now_ms: self.now_ms,
+            progress: Vec::new(),
+        };
+        let result = work(&mut filler);
+        for (target, progress) in filler.progress {
+            self.fill_progressed(target, progress);
+        }
+        result
+    }
+
+    /// Takes the answer for a fill. Its waiters get the bytes before they are cached.
+    pub(super) fn fill_answered(&mut self, no: FillNo, take: impl FnOnce(&mut Filler<'_, B>)) {
+        self.with_filler(take);
+        self.with_filler(|filler| filler.cache_fill(no));
+    }
+
+    fn fill_progressed(&mut self, target: Target, progress: Progress<B>) {
+        match (target, progress) {
+            (Target::Assembly(id), Progress::Waits) => self.assembly_waits(id),
+            (Target::Assembly(id), Progress::Served { blocks, buf, at, crcs }) => {
+                self.assembly_filled(id, blocks, &buf, at, &crcs);
+            }
+            (Target::Assembly(id), Progress::Failed(why)) => self.assembly_fill_failed(id, why),
+            (Target::Edge(..), Progress::Waits) => {}
+            (Target::Edge(key, edge), Progress::Served { buf, at, .. }) => {
+                self.merge_edge(key, edge, &buf.bytes()[at..at + BLOCK]);
+                self.edge_done(key);
+            }
+            (Target::Edge(key, _), Progress::Failed(why)) => self.edge_failed(key, why),
+            (Target::Warm(id), Progress::Waits) => self.warm_waits(id),
+            (Target::Warm(id), _) => self.warmed(id),
+        }
+    }
+
+    pub(super) fn follower(&mut self) -> Follower<'_, B> {
+        Follower {
+            replication: &mut self.replication,
+            store: &mut self.store,
+            space: &mut self.space,
+            io: &mut self.io,
+            stats: &mut self.stats,
+            placement: &self.placement,
+            now_ms: self.now_ms,
+        }
+    }
+
+    pub(super) fn with_primary(&mut self, work: impl FnOnce(&mut Primary<'_, B>)) {
+        let mut primary = Primary {
+            replication: &mut self.replication,
+            store: &mut self.store,
+            space: &mut self.space,
+            buffers: &mut *self.buffers,
+            io: &mut self.io,
+            stats: &mut self.stats,
+            retry_waiting: &mut self.retry_waiting,
+            placement: &self.placement,
+            now_ms: self.now_ms,
+            woken: Vec::new(),
+        };
+        work(&mut primary);
+        for (waiter, outcome) in primary.woken {
+            self.wait_ended(waiter, outcome);
+        }
+    }
+
+    fn wait_ended(&mut self, waiter: Waiter, outcome: Outcome) {
+        let stale = Refusal { refresh: true, ..Refusal::of(Status::StaleEpoch) };
+        let busy = Refusal::after(Status::Busy, RETRY_BUSY_MS);
+        match (waiter, outcome) {
+            (Waiter::Write(key), Outcome::LeadOver) => self.end_write(key, Err(stale)),
+            (Waiter::Control(id), Outcome::LeadOver) => self.refuse_control(id, stale),
+            // The write is in the journal and its sequence in the window. So a retry waits again,
+            // and the write is not applied twice.
+            (Waiter::Write(key), Outcome::MemberFull) => {
+                self.end_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
+            }
+            (Waiter::Control(id), Outcome::MemberFull) => self.refuse_control(id, busy),
+            (Waiter::Read(id), Outcome::MemberFull) => self.refuse_read(id, busy),
+            (waiter, _) => self.run_waiter(waiter),
+        }
+    }
+
+    /// A ticket is durable: its waiters go on, or wait for the other members too.
+    pub(super) fn ticket_durable(&mut self, ticket: Ticket) {
+        let waiters = self.io.tickets.remove(&ticket).unwrap_or_default();
+        match self.replication.shipped.remove(&ticket) {
+            Some(mutation) => self.with_primary(|primary| primary.durable_here(mutation, waiters)),
+            None => waiters.into_iter().for_each(|waiter| self.run_waiter(waiter)),
+        }
+    }
+
+    /// Runs waiters when all members of a group have the mutation of this number.
+    pub(super) fn wait_op(&mut self, pg: PgId, number: u64, waiters: Vec<Waiter>) {
+        for waiter in self.replication.wait_op(pg, number, waiters) {
+            self.run_waiter(waiter);
+        }
+    }
+}
