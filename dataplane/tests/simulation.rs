@@ -51,3 +51,12 @@ fn a_starved_core_is_slow_but_never_stuck() {
         assert!(sim.tally.acked > 0);
     }
 }
+
+#[test]
+fn a_job_leaves_room_for_other_files_and_its_data_survives_crashes() {
+    for seed in seeds(3) {
+        let [job, others] = Sim::new(seed, 48 << 20).fill_with_a_job_first();
+        println!("seed {seed}: a job wrote {job} bytes, then others {others}");
+        assert!(job > 4 * others && others > job / 20);
+    }
+}

@@ -140,3 +140,20 @@ fn waits_that_are_known_late_cost_no_nodes() {
         }
     }
 }
+
+/// A job runs for the whole trace, and announces a thousand times what any node can do.
+#[test]
+fn a_hint_that_lies_costs_the_maximum_for_minutes_only() {
+    for seed in SEEDS {
+        let [honest, lying] = [0.0, 1e3 * SLOW.speed].map(|peak| {
+            let mut trace = traces::day_and_night(&mut Dice(seed), &SLOW);
+            let (end, first) = (trace.load.len(), trace.need(0, &SLOW));
+            let (speed, stored) = (vec![0.0; end], vec![0.0; end]);
+            trace.jobs.push(traces::Work { start: 60, end, hint: (peak, 0.0), speed, stored });
+            serve_by_rule(&trace, &SLOW, first, Luck::new(seed + 1000, end), false).paid
+        });
+        let minutes = (lying - honest) / 64.0 / 60.0;
+        println!("seed {seed}: as much as all 64 nodes for {minutes:.1} minutes");
+        assert!(minutes > 0.0 && minutes < 30.0);
+    }
+}

@@ -57,6 +57,8 @@ pub enum What {
     /// A cut, and the version of the view that has it.
     Cut(usize, ViewVersion),
     Evict,
+    /// The test itself looks at the reply.
+    Collected,
 }
 
 impl What {
@@ -535,7 +537,7 @@ impl Sim {
                 let _ = w;
             }
             What::Read { file, at, expected } => self.send_read(file, at, expected, o.session),
-            What::Present | What::Evict | What::OldRead { .. } => {}
+            What::Present | What::Evict | What::Collected | What::OldRead { .. } => {}
             What::Seal(file) => {
                 let f = &self.files.all[file];
                 let items = vec![seal_item(f.inode, f.sealed)];

@@ -3,6 +3,7 @@
 
 mod device;
 mod files;
+mod jobs;
 
 use device::Device;
 use ebb_dataplane::core::*;
@@ -135,6 +136,8 @@ pub struct Sim {
     next_request: u64,
     /// Refused writes that will be sent again.
     retries: Vec<files::Write>,
+    /// Header and body of each reply to [`What::Collected`].
+    collected: Vec<(Header, Vec<u8>)>,
     traced: bool,
     /// Wrong answers of the former primary since the core was opened.
     lies: u64,
@@ -181,6 +184,7 @@ impl Sim {
             requests: HashMap::new(),
             next_request: 1,
             retries: Vec::new(),
+            collected: Vec::new(),
             lies: 0,
             traced: std::env::var_os("EBB_SIM_TRACE").is_some(),
             tally: Tally::default(),
@@ -469,7 +473,10 @@ impl Sim {
     fn replied(&mut self, reply: Reply<Slot>) {
         let h = reply.header;
         let o = self.requests.remove(&h.request_id).expect("a reply without its request");
-        self.answer(o, h.status, reply);
+        match o.what {
+            What::Collected => self.collected.push((h, reply.body)),
+            _ => self.answer(o, h.status, reply),
+        }
     }
 }
 

@@ -9,6 +9,7 @@ mod delegations;
 #[path = "flush_interleavings/main.rs"]
 mod flush_interleavings;
 mod ingest;
+mod job_model;
 mod jobs;
 mod lent;
 mod links;

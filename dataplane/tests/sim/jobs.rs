@@ -1,0 +1,100 @@
+//! A job fills the core while S3 is away (R90), and the core crashes now and then (I1).
+
+use super::*;
+use ebb_dataplane_protocol::checksum::piece_checksums;
+use ebb_dataplane_protocol::data::DataContext;
+use ebb_dataplane_protocol::header::FLAG_JOB;
+
+const SESSION: SessionId = SessionId(1);
+
+/// What a new file gets.
+fn content(inode: InodeId) -> Vec<u8> {
+    vec![inode.0 as u8; 4096 * (1 + inode.0 as usize % 61)]
+}
+
+fn checksums(inode: InodeId) -> Vec<u8> {
+    encode_checksums(&piece_checksums(0, &content(inode)))
+}
+
+impl Sim {
+    /// Reads or writes whole files, all at once. Returns the replies.
+    fn call(&mut self, opcode: Opcode, flags: u16, files: &[InodeId]) -> Vec<(Header, Vec<u8>)> {
+        let asked = Outstanding { session: SESSION, what: What::Collected };
+        let (generation, map_version) = (Generation(1), MapVersion(1));
+        let view =
+            FileView { version: ViewVersion(1), content: ContentId(1), ..Default::default() };
+        for &inode in files {
+            let grant = Grant {
+                cluster: CLUSTER,
+                inode,
+                mode: GrantMode::Write,
+                generation,
+                session: SESSION,
+                view: view.clone(),
+                least_map_version: map_version,
+                alloc_limit: CHUNK_BYTES.into(),
+            };
+            let body = codec::encode(&SignedGrant::sign(&grant, &key()));
+            self.send(Role::Client, Header::request(Opcode::Present, 0), body, None, asked.clone());
+        }
+        self.settle();
+        assert!(self.collected.drain(..).all(|(reply, _)| reply.status == Status::Ok));
+        for &inode in files {
+            let (data, pg) = (content(inode), PgId::of_chunk(inode, ChunkIndex(0), PGS));
+            let length = data.len() as u32;
+            let mut header = Header { inode, pg, length, flags, ..Header::request(opcode, 0) };
+            let context = DataContext {
+                generation,
+                view_version: view.version,
+                map_version,
+                pg_epoch: PgEpoch(1),
+                content: view.content,
+                session: SESSION,
+                sequence: Sequence(self.next_request),
+                answered_below: Sequence(0),
+            };
+            let (mut body, mut payload) = (context.encode().to_vec(), None);
+            if opcode == Opcode::Write {
+                body.extend(checksums(inode));
+                header = header.with_payload(length);
+                payload.insert(self.memory.payload(data.len())).bytes_mut().copy_from_slice(&data);
+            }
+            self.send(Role::Client, header, body, payload, asked.clone());
+        }
+        self.settle();
+        std::mem::take(&mut self.collected)
+    }
+
+    /// Writes new files until the core is full for them. Returns those that were acknowledged.
+    fn fill(&mut self, flags: u16) -> Vec<InodeId> {
+        let mut acked = Vec::new();
+        loop {
+            if self.rng.random_bool(0.03) {
+                self.crash();
+            }
+            let files = [(); 2].map(|()| InodeId(self.rng.random_range(1_000..1 << 40)));
+            let before = acked.len();
+            for (reply, _) in self.call(Opcode::Write, flags, &files) {
+                match reply.status {
+                    Status::Ok => acked.push(reply.inode),
+                    refused => assert_eq!(refused, Status::NoSpace),
+                }
+            }
+            if acked.len() == before {
+                return acked;
+            }
+        }
+    }
+
+    /// Returns how many bytes a job could write, and how many other files could write after it.
+    pub fn fill_with_a_job_first(&mut self) -> [usize; 2] {
+        let acked = [FLAG_JOB, 0].map(|flags| self.fill(flags));
+        self.crash();
+        for files in acked.concat().chunks(2) {
+            for (reply, body) in self.call(Opcode::Read, 0, files) {
+                assert_eq!((reply.status, body), (Status::Ok, checksums(reply.inode)));
+            }
+        }
+        acked.map(|files| files.into_iter().map(|file| content(file).len()).sum())
+    }
+}
