@@ -9,6 +9,7 @@ use crate::names::Names;
 use crate::pool::Pool;
 use crate::sequence::Sequencer;
 use crate::session::{self, Session};
+use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, MapVersion, NodeId, RequestId, SessionId};
 use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
@@ -72,6 +73,7 @@ impl std::fmt::Debug for Cluster {
 impl Cluster {
     /// Opens a session at one of the metadata servers `addresses` (host:port). `ebb status` shows
     /// `label`. A wrong key fails at once, other errors after `config.patience`.
+    #[boxed]
     pub async fn connect(
         addresses: Vec<String>,
         key: ClusterKey,
@@ -207,6 +209,7 @@ impl Shared {
     }
 
     /// Like [`Self::query`], with a given session and without the cache.
+    #[boxed]
     pub(crate) async fn query_as(&self, session: SessionId, query: Query) -> Result<QueryReply> {
         let deadline = self.deadline();
         loop {
@@ -254,6 +257,7 @@ impl Shared {
     }
 
     /// The same, but returns an `Again` with this `reason` as an error instead of a retry.
+    #[boxed]
     pub(crate) async fn mutate_until(
         &self,
         op: Op,

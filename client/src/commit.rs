@@ -5,6 +5,7 @@ use crate::Result;
 use crate::cluster::turn;
 use crate::error::ClientError;
 use crate::inode::OpenInode;
+use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::HandleId;
 use ebb_metaplane_protocol::attr::{FileKind, SetAttr, TimeChange};
 use ebb_metaplane_protocol::op::{CommitWrite, Naming, Publish, Published};
@@ -164,6 +165,7 @@ impl OpenInode {
         committed
     }
 
+    #[boxed]
     async fn commit_pending(&self, deadline: tokio::time::Instant) -> Result<()> {
         let Some((commit, changes)) = self.pending_commit() else {
             let mut state = self.state();

@@ -3,6 +3,7 @@
 use crate::error::ClientError;
 use crate::fs::{FileSystem, Owner};
 use crate::{Advice, FileHandle, OpenFlags, OpenedFile, Replace, Result};
+use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange};
@@ -25,6 +26,7 @@ impl FileSystem {
     ///
     /// If this process dies, a part of the copy may stay beside the target, as `.ebb-copy-…`. Not
     /// for a single file, where [`Self::names_later_in`] holds.
+    #[boxed]
     pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<Copied> {
         let source = self.resolve_following(from).await?;
         let (parent, name) = self.resolve_parent(to).await?;
@@ -41,8 +43,8 @@ impl FileSystem {
             }
             _ => {}
         }
-        if source.kind == FileKind::File && self.names_later_in(&parent) {
-            let file = self.begin_file(&parent).await?;
+        if source.kind == FileKind::File && self.names_later_in(&parent).await? {
+            let file = self.begin_file(&parent, &name).await?;
             let bytes = self.copy_file(&source, file, Some((parent.inode, &name))).await?;
             return Ok(Copied { files: 1, directories: 0, bytes });
         }
@@ -133,11 +135,12 @@ impl FileSystem {
             let bytes = self.copy_content(from, to.handle).await;
             let _ = self.release(from).await;
             let bytes = bytes?;
+            let mut inode = to.attr.inode;
             if let Some(place) = place {
                 let owner = (source.mode, Owner { uid: source.uid, gid: source.gid });
-                self.name_file(to.handle, place, owner, (Replace::Any, true)).await?;
+                inode = self.name_file(to.handle, place, owner, (Replace::Any, true)).await?.inode;
             }
-            self.setattr(to.attr.inode, mtime_of(source)).await?;
+            self.setattr(inode, mtime_of(source)).await?;
             self.flush(to.handle).await?;
             Ok(bytes)
         }

@@ -11,6 +11,7 @@ use crate::lent::Taken;
 use crate::readahead::Detector;
 use crate::unnamed::Which;
 use crate::writer::Unsent;
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{GrantMode, InodeId, Lineage};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, without_privileges};
@@ -439,6 +440,7 @@ impl FileSystem {
     }
 
     /// Closes a handle, after its last descriptor. Returns an error that no fsync has reported.
+    #[boxed]
     pub async fn release(&self, handle: FileHandle) -> Result<()> {
         let file = self.shared.files().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;

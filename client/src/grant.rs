@@ -4,6 +4,7 @@ use crate::Result;
 use crate::cluster::turn;
 use crate::error::ClientError;
 use crate::inode::{Hold, OpenInode, Remote};
+use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{Grant, GrantMode, HandleId, SignedGrant};
 use ebb_metaplane_protocol::op::{OpenMode, Opened};
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
@@ -146,6 +147,7 @@ impl OpenInode {
 
     /// Opens another handle of this file. `None`: the file no longer exists, and is marked as
     /// stale.
+    #[boxed]
     pub(crate) async fn open_anew(&self, write: bool, deadline: Instant) -> Result<Option<Remote>> {
         let open = OpenMode { write, truncate: false };
         let op = Op::Open { inode: self.id, open };

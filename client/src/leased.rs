@@ -19,8 +19,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// The metadata shard that lends files. It does so only if it is the only shard.
-const LENDER: u8 = 0;
 /// Pause after a call that returned no lease.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -158,7 +156,7 @@ impl Leased {
 
     /// Must be called before a file is borrowed. `None`: no file can be lent now.
     pub(crate) fn ticket(&self) -> Option<Ticket> {
-        self.cache().filter(|cache| cache.epoch() != 0).map(|cache| cache.asks(Instant::now()))
+        self.cache().filter(|cache| cache.epoch(0) != 0).map(|cache| cache.asks(Instant::now()))
     }
 
     /// Stores the attributes that came with a lent file.
@@ -316,9 +314,7 @@ impl Leased {
     fn watch(&self, shard: u8) -> Option<Watch> {
         let _forgetting = self.forgetting();
         let mut watch = self.cache()?.watch(shard);
-        if shard == LENDER {
-            self.loans().tell(&mut watch);
-        }
+        self.loans().tell(shard, &mut watch);
         Some(watch)
     }
 
@@ -355,7 +351,7 @@ pub(crate) async fn watch(shared: Weak<Shared>) {
             others.spawn(watch_other(Weak::clone(&shared), shard));
         }
         watched = watched.max(shards);
-        if !once(&strong, LENDER).await {
+        if !once(&strong, 0).await {
             drop(strong);
             tokio::time::sleep(PAUSE).await;
         }
@@ -394,9 +390,7 @@ async fn once(shared: &Arc<Shared>, shard: u8) -> bool {
             if shared.session.current().1 == epoch {
                 shared.leased.answered(shard, &watch, sent, &answer);
                 shared.leased.return_names(&answer.names);
-                if shard == LENDER {
-                    shared.leased.heed(shared, &answer.wanted, answer.epoch);
-                }
+                shared.leased.heed(shared, &answer.wanted, answer.epoch);
             }
             let Watched { epoch, lease_ms, .. } = answer;
             epoch != 0 && lease_ms != 0

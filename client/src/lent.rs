@@ -10,7 +10,7 @@ use crate::fs::{FileSystem, Shared};
 use crate::grant::GrantState;
 use crate::inode::{Hold, OpenInode};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::lease::{Lease, Ticket};
+use ebb_metaplane_protocol::lease::{Lease, Ticket, shard_of};
 use ebb_metaplane_protocol::query::LentFile;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use std::collections::HashSet;
@@ -151,15 +151,16 @@ impl Shared {
         self.files().values().filter(has).cloned().collect()
     }
 
-    /// Returns the loans of these files, and all of another epoch. Files that are still open get a
-    /// handle first.
+    /// Returns the loans of these files, and all of other epochs of this epoch's metadata shard.
+    /// Files that are still open get a handle first.
     pub(crate) async fn return_loans(
         self: &Arc<Self>,
         wanted: &HashSet<InodeId>,
         epoch: u64,
     ) -> Result<()> {
+        let is_old = |of: u64| of != epoch && shard_of(of) == shard_of(epoch);
         let is_one =
-            |inode: InodeId, loan: &Loan| loan.lease.epoch != epoch || wanted.contains(&inode);
+            |inode: InodeId, loan: &Loan| is_old(loan.lease.epoch) || wanted.contains(&inode);
         for (inode, kept) in self.idle.drain(|inode, kept| match &kept.hold {
             Hold::Loan(loan) => is_one(inode, loan),
             Hold::Handle(_) => false,

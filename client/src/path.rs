@@ -258,7 +258,8 @@ impl FileSystem {
             }
             let (dirs, files): (Vec<_>, Vec<_>) =
                 page.into_iter().partition(|entry| entry.attr.kind == FileKind::Directory);
-            let removed = files.iter().map(|entry| self.unlink(dir, &entry.name));
+            // Collected: with a closure in it, rustc does not see that the future is `Send`.
+            let removed: Vec<_> = files.iter().map(|entry| self.unlink(dir, &entry.name)).collect();
             futures::stream::iter(removed)
                 .buffer_unordered(REMOVED_AT_ONCE)
                 .try_collect::<()>()

@@ -13,6 +13,7 @@ use crate::inode::OpenInode;
 use crate::pool::Link;
 use crate::sequence::Ticket;
 use crate::status::{Action, action};
+use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::checksum::piece_checksums;
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
@@ -229,6 +230,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Sends the request until the reply is `Ok`.
+    #[boxed]
     async fn run(&mut self) -> Result<(Frame, Arc<GrantState>)> {
         loop {
             let grant = match &self.unknown_under {

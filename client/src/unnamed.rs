@@ -16,11 +16,13 @@ use crate::error::ClientError;
 use crate::files::{FileHandle, OpenedFile};
 use crate::fs::{FileSystem, Owner, Shared};
 use crate::inode::{OpenInode, Remote};
-use crate::reserve::Reserve;
+use crate::reserve::{Need, Reserve};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::op::{Delegation, Naming, Opened, RESERVED_MAX, RETURNS_MAX, Replace};
+use ebb_metaplane_protocol::shards::{of_inode, of_place};
+use ebb_metaplane_protocol::xattr::copies_of;
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -54,6 +56,8 @@ pub(crate) enum Which<'a> {
 
 /// A directory whose names are delegated to this client.
 struct Held {
+    /// The metadata shard that made `stamp`.
+    shard: u8,
     stamp: u64,
     name_bytes_max: usize,
     /// The directory's attributes, as this client shows them.
@@ -67,13 +71,12 @@ struct Held {
 struct State {
     /// Epoch of the session to which all this belongs.
     epoch: u64,
-    /// One for each [`Purpose`].
-    reserves: [Reserve; 3],
+    reserve: Reserve,
     /// When the names that are being collected will be reported.
     gathered_at: Option<Instant>,
     held: HashMap<InodeId, Held>,
-    /// The latest returned delegation. Replies that arrive later may still contain it.
-    returned: u64,
+    /// The latest returned delegation of each metadata shard. Later replies may still contain it.
+    returned: HashMap<u8, u64>,
     /// Delegations to return.
     due: Vec<(InodeId, u64)>,
     /// Files that are not reported yet, by directory and name.
@@ -87,10 +90,6 @@ impl State {
             *self = Self { epoch, ..Self::default() };
         }
         (self.epoch == epoch).then_some(self)
-    }
-
-    fn reserve(&mut self, purpose: Purpose) -> &mut Reserve {
-        &mut self.reserves[purpose as usize]
     }
 
     fn files(&self, which: Which<'_>) -> Vec<Arc<OpenInode>> {
@@ -122,7 +121,8 @@ impl State {
                 continue;
             }
             if let Some(held) = self.held.remove(&dir) {
-                self.returned = self.returned.max(held.stamp);
+                let returned = self.returned.entry(held.shard).or_default();
+                *returned = held.stamp.max(*returned);
                 self.due.push((dir, held.stamp));
             }
         }
@@ -162,7 +162,7 @@ impl Unnamed {
     pub(crate) fn delegated(
         &self,
         epoch: u64,
-        dir: InodeId,
+        (shard, dir): (u8, InodeId),
         given: Delegation,
         attr: Option<&Attr>,
         wanted: bool,
@@ -176,11 +176,13 @@ impl Unnamed {
             return;
         }
         // This reply arrived after the return, or there are too many delegations.
-        if given.stamp <= state.returned || wanted || state.held.len() >= HELD_MAX {
+        let is_late = state.returned.get(&shard).is_some_and(|last| given.stamp <= *last);
+        if is_late || wanted || state.held.len() >= HELD_MAX {
             state.due.push((dir, given.stamp));
             return;
         }
         let held = Held {
+            shard,
             stamp: given.stamp,
             name_bytes_max: given.name_bytes_max as usize,
             attr: attr.cloned(),
@@ -250,12 +252,13 @@ impl FileSystem {
         let mut state = self.shared.unnamed.state();
         let unnamed = state.of(epoch)?;
         let purpose = unnamed.held.get(&parent)?.attr.as_ref().map_or(Purpose::Bucket, Purpose::of);
-        if !flags.write || unnamed.reserve(purpose).is_empty() {
+        let need = self.shared.need(purpose, (parent, name));
+        if !flags.write || unnamed.reserve.lacks(need) {
             return None;
         }
         let now = crate::now();
         let directory = self.claim(unnamed, parent, name, now)?;
-        let spare = unnamed.reserve(purpose).take()?;
+        let spare = unnamed.reserve.take(need)?;
         let (mode, gid) = owned_in(directory.as_ref(), mode, owner);
         let attr = Attr {
             mode,
@@ -283,24 +286,27 @@ impl FileSystem {
             file
         });
         drop(state);
-        self.shared.fill_reserve(purpose);
+        self.shared.fill_reserve(need);
         Some(opened)
     }
 
     /// Whether files in a directory can be created with [`Self::begin_file`]: the directory has no
-    /// number of copies of its own (`user.ebb.replicas`), and there is one metadata shard.
-    pub fn names_later_in(&self, dir: &Attr) -> bool {
-        !dir.xattrs && self.shared.cluster.meta.shards() == 1
+    /// number of copies of its own (`user.ebb.replicas`).
+    pub async fn names_later_in(&self, dir: &Attr) -> Result<bool> {
+        Ok(!dir.xattrs || copies_of(&self.xattrs(dir.inode).await?).is_none())
     }
 
     /// Creates a file for [`Self::name_file`], and opens it for writing. Until it has its name, no
     /// other client can see it. If the handle is released before that, the file is removed.
-    pub async fn begin_file(&self, dir: &Attr) -> Result<OpenedFile> {
+    pub async fn begin_file(&self, dir: &Attr, name: &[u8]) -> Result<OpenedFile> {
         let (_, epoch) = self.shared.cluster.session.current();
-        let purpose = Purpose::of(dir);
-        let spare = self.shared.unnamed.state().of(epoch).and_then(|u| u.reserve(purpose).take());
-        self.shared.fill_reserve(purpose);
-        let Some(spare) = spare else { return self.reserve_one(purpose).await };
+        let mut need = self.shared.need(Purpose::of(dir), (dir.inode, name));
+        let spare = self.shared.unnamed.state().of(epoch).and_then(|unnamed| {
+            need = unnamed.reserve.follow(need);
+            unnamed.reserve.take(need)
+        });
+        self.shared.fill_reserve(need);
+        let Some(spare) = spare else { return self.reserve_one(need).await };
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
         self.opened((OpReply::Opened(Box::new(spare)), epoch), flags)
     }
@@ -315,6 +321,35 @@ impl FileSystem {
     ///
     /// Where [`Self::names_later_in`] is false, use [`Self::create`] and [`Self::rename`].
     pub async fn name_file(
+        &self,
+        handle: FileHandle,
+        place: (InodeId, &[u8]),
+        owner: (u32, Owner),
+        how: (Replace, bool),
+    ) -> Result<Attr> {
+        let mut named = self.publish(handle, place, owner, how).await;
+        let shard = |file| of_inode(file, self.shared.cluster.meta.shards());
+        let mut refused = self.inode_of(handle)?;
+        // If the directory has moved to another metadata shard, a copy made there gets the name.
+        while let Err(ClientError::Fs(FsError::CrossDevice)) = named {
+            let copy = self.reserve_one(self.shared.need(Purpose::Bucket, place)).await?;
+            let has_moved = shard(copy.attr.inode) != shard(refused);
+            refused = copy.attr.inode;
+            if has_moved {
+                named = match Box::pin(self.copy_content(handle, copy.handle)).await {
+                    Ok(_) => self.publish(copy.handle, place, owner, how).await,
+                    Err(e) => Err(e),
+                };
+            }
+            self.release(copy.handle).await?;
+            if !has_moved {
+                break;
+            }
+        }
+        named
+    }
+
+    async fn publish(
         &self,
         handle: FileHandle,
         (parent, name): (InodeId, &[u8]),
@@ -332,7 +367,9 @@ impl FileSystem {
             let few = state.files.len() < TOLD_LATER_MAX;
             // A name that surely doesn't exist has no version.
             let free = !matches!(replace, Replace::Version(..));
-            let held = state.of(epoch).filter(|_| free);
+            let shards = self.shared.cluster.meta.shards();
+            let is_beside = of_inode(inode.id, shards) == of_place(parent, name, shards);
+            let held = state.of(epoch).filter(|_| free && is_beside);
             let claimed = held.and_then(|u| self.claim(u, parent, name, now));
             if let Some(directory) = &claimed {
                 let (mode, gid) = owned_in(directory.as_ref(), mode, owner);
@@ -370,14 +407,14 @@ impl FileSystem {
         self.release(handle).await
     }
 
-    async fn reserve_one(&self, purpose: Purpose) -> Result<OpenedFile> {
-        let (reply, epoch) =
-            self.shared.cluster.mutate(Op::Reserve { files: 1, purpose }, None).await?;
+    async fn reserve_one(&self, need: Need) -> Result<OpenedFile> {
+        let (reply, epoch) = self.shared.cluster.mutate(need.op(1), None).await?;
         let made = match reply {
             OpReply::Reserved(mut files) => files.pop(),
             _ => None,
         };
         let made = made.ok_or_else(|| ClientError::Metadata("no file in the reply".into()))?;
+        self.shared.unnamed.state().reserve.made(need, &made);
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
         self.opened((OpReply::Opened(Box::new(made)), epoch), flags)
     }
@@ -390,7 +427,8 @@ impl FileSystem {
         mode: u32,
         owner: Owner,
     ) -> Result<OpenedFile> {
-        let mut file = self.reserve_one(Purpose::of(&self.getattr(dir).await?)).await?;
+        let need = self.shared.need(Purpose::of(&self.getattr(dir).await?), (dir, b""));
+        let mut file = self.reserve_one(need).await?;
         let (mode, uid, gid) = (Some(mode), Some(owner.uid), Some(owner.gid));
         let set = SetAttr { mode, uid, gid, ..SetAttr::default() };
         file.attr = self.setattr(file.attr.inode, set).await?;
@@ -443,23 +481,28 @@ impl Shared {
         wanted: bool,
     ) {
         let Some(given) = given else { return };
-        self.unnamed.delegated(epoch, parent, given, attr, wanted);
+        let shard = of_inode(parent, self.cluster.meta.shards());
+        self.unnamed.delegated(epoch, (shard, parent), given, attr, wanted);
         if wanted {
             self.recalled(parent);
         } else {
-            self.fill_reserve(attr.map_or(Purpose::Bucket, Purpose::of));
+            self.fill_reserve(self.need(attr.map_or(Purpose::Bucket, Purpose::of), (parent, b"")));
         }
     }
 
+    fn need(&self, purpose: Purpose, place: (InodeId, &[u8])) -> Need {
+        Need::new(purpose, place, self.cluster.meta.shards())
+    }
+
     /// Asks for more files without a name, if the reserve has few.
-    fn fill_reserve(self: &Arc<Self>, purpose: Purpose) {
+    fn fill_reserve(self: &Arc<Self>, need: Need) {
         let (_, epoch) = self.cluster.session.current();
-        if !self.unnamed.state().of(epoch).is_some_and(|s| s.reserve(purpose).begin_fill()) {
+        if !self.unnamed.state().of(epoch).is_some_and(|s| s.reserve.begin_fill(need)) {
             return;
         }
         let shared = Arc::clone(self);
         self.runtime.spawn(async move {
-            let op = Op::Reserve { files: RESERVED_MAX, purpose };
+            let op = need.op(RESERVED_MAX);
             let files = match shared.cluster.mutate(op, Some(epoch)).await {
                 Ok((OpReply::Reserved(files), _)) => files,
                 Ok(_) => Vec::new(),
@@ -470,7 +513,7 @@ impl Shared {
                 }
             };
             if let Some(state) = shared.unnamed.state().of(epoch) {
-                state.reserve(purpose).end_fill(files);
+                state.reserve.end_fill(need, files);
             }
         });
     }
@@ -502,7 +545,7 @@ impl Shared {
             };
             let mut files = state.files(Which::All);
             files.retain(old);
-            (files, state.reserves.iter_mut().flat_map(Reserve::expired).collect::<Vec<_>>())
+            (files, state.reserve.expired().collect::<Vec<_>>())
         };
         for file in idle {
             self.linger(Remote { handle: file.handle, epoch });
@@ -600,18 +643,18 @@ pub(crate) mod tests {
     #[test]
     fn a_delegation_that_nobody_here_believes_in_is_given_back() {
         let u = Unnamed::default();
-        u.delegated(1, DIR, given(5), None, false);
+        u.delegated(1, (0, DIR), given(5), None, false);
         assert!(due(&u, 1, Duration::MAX).is_empty(), "the delegation is still valid");
         assert_eq!(due(&u, 1, Duration::ZERO), [(DIR, 5)], "it is unused");
         // An old reply arrives after the return. The metadata plane may have received the return,
         // or not.
-        u.delegated(1, DIR, given(5), None, false);
+        u.delegated(1, (0, DIR), given(5), None, false);
         assert_eq!(due(&u, 1, Duration::MAX), [(DIR, 5)]);
         // A later delegation counts. After a recall it is returned, too.
-        u.delegated(1, DIR, given(6), None, false);
+        u.delegated(1, (0, DIR), given(6), None, false);
         u.told(1, DIR, None, true);
         assert_eq!(due(&u, 1, Duration::MAX), [(DIR, 6)]);
-        u.delegated(1, DIR, given(8), None, true);
+        u.delegated(1, (0, DIR), given(8), None, true);
         assert_eq!(due(&u, 1, Duration::MAX), [(DIR, 8)]);
     }
 
@@ -619,7 +662,7 @@ pub(crate) mod tests {
     fn no_more_directories_are_held_than_allowed() {
         let u = Unnamed::default();
         for n in 0..=HELD_MAX as u64 {
-            u.delegated(1, InodeId(n + 2), given(n + 1), None, false);
+            u.delegated(1, (0, InodeId(n + 2)), given(n + 1), None, false);
         }
         let last = HELD_MAX as u64;
         assert_eq!(due(&u, 1, Duration::MAX), [(InodeId(last + 2), last + 1)]);
@@ -628,10 +671,10 @@ pub(crate) mod tests {
     #[test]
     fn what_was_an_earlier_sessions_is_nothing_to_the_next() {
         let u = Unnamed::default();
-        u.delegated(1, DIR, given(5), None, false);
+        u.delegated(1, (0, DIR), given(5), None, false);
         assert!(due(&u, 2, Duration::ZERO).is_empty(), "the delegation ended with its session");
         // A late reply to the earlier session changes nothing.
-        u.delegated(1, DIR, given(9), None, false);
+        u.delegated(1, (0, DIR), given(9), None, false);
         assert!(due(&u, 1, Duration::ZERO).is_empty() && due(&u, 2, Duration::ZERO).is_empty());
     }
 
@@ -639,7 +682,7 @@ pub(crate) mod tests {
     fn a_directorys_times_never_go_back() {
         let at = |t| Attr { ctime: Time(t), mtime: Time(t), ..directory() };
         let u = Unnamed::default();
-        u.delegated(1, DIR, given(5), Some(&at(100)), false);
+        u.delegated(1, (0, DIR), given(5), Some(&at(100)), false);
         let touched = |now| {
             let mut state = u.state();
             let held = state.of(1).and_then(|s| s.held.get_mut(&DIR)).expect("held");

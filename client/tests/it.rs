@@ -17,5 +17,6 @@ mod objects;
 mod outages;
 mod pocket;
 mod reopen;
+mod shards;
 mod unnamed;
 mod xattrs;

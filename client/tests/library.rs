@@ -207,7 +207,9 @@ async fn a_directory_with_a_policy_takes_whole_files_too() {
     client.create_dir("d").await.expect("made");
     let dir = fs.resolve(b"d").await.expect("there");
     fs.set_xattr(dir.inode, b"user.any", b"x", XattrMode::Any).await.expect("set");
-    client.put("d/f", "one").await.expect("put");
+    let if_version = Some(client.put("d/f", "zero").await.expect("put").version);
+    client.put_with("d/f", "one", Put { if_version, ..Put::default() }).await.expect("replaced");
+    fs.set_xattr(dir.inode, b"user.ebb.replicas", b"1", XattrMode::Any).await.expect("set");
     client.put("d/f", "two").await.expect("replaced");
     let new = Put { if_absent: true, ..Put::default() };
     assert_eq!(kind(client.put_with("d/f", "x", new).await), ErrorKind::AlreadyExists);
@@ -275,5 +277,46 @@ async fn a_program_without_async_code_has_jobs_readers_and_writers() {
         Ok(client.close()?)
     };
     tokio::task::spawn_blocking(program).await.expect("no panic").expect("no error");
+    cluster.stop().await;
+}
+
+/// This doesn't compile if the future of a call isn't `Send`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn every_call_runs_in_a_spawned_task() {
+    let cluster = TestCluster::start(1).await;
+    let client = connect(&cluster, "spawned").await;
+    let task = tokio::spawn(async move {
+        let job = client.begin_job("spawned", JobHints::default()).await?;
+        let path = format!("{}/f", job.dir());
+        client.put(&path, "bytes").await?;
+        client.wait_for(&path, Duration::MAX).await?;
+        client.create_dir("d").await?;
+        job.keep(&path, "d/kept").await?;
+        job.end().await?;
+        client.copy("d/kept", "d/copy", Put::default()).await?;
+        client.rename("d/copy", "d/moved").await?;
+        assert_eq!(client.get_ranges("d/moved", &[0..1, 4..5]).await?, ["b", "s"]);
+        assert_eq!(client.get_and_delete("d/moved").await?, client.get("d/kept").await?);
+        assert_eq!(names(&client, "d").await, ["d/kept"]);
+        client.delete_all("d").await?;
+        client.sync().await?;
+        client.close().await
+    });
+    task.await.expect("no panic").expect("all calls succeed");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_walk_goes_on_after_a_directory_that_was_removed() {
+    let cluster = TestCluster::start(1).await;
+    let client = connect(&cluster, "walker").await;
+    for path in ["t/a/f", "t/b/f"] {
+        client.put(path, "x").await.expect("put");
+    }
+    let mut walk = std::pin::pin!(client.walk("t").map_ok(|meta| meta.path));
+    assert_eq!(walk.try_next().await.expect("listed").as_deref(), Some("t/a"));
+    client.delete_all("t/a").await.expect("removed");
+    assert_eq!(walk.try_collect::<Vec<_>>().await.expect("the rest"), ["t/b", "t/b/f"]);
+    client.close().await.expect("closed");
     cluster.stop().await;
 }

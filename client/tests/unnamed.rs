@@ -14,17 +14,17 @@ const OWNER: Owner = Owner { uid: 5, gid: 6 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 const EXCLUSIVE: OpenFlags = OpenFlags { exclusive: true, ..WRITE };
 
-async fn make(fs: &FileSystem, dir: InodeId, name: &str) -> OpenedFile {
+pub(crate) async fn make(fs: &FileSystem, dir: InodeId, name: &str) -> OpenedFile {
     fs.create(dir, name.as_bytes(), 0o640, OWNER, EXCLUSIVE).await.expect("a create")
 }
 
-async fn close(fs: &FileSystem, file: &OpenedFile) {
+pub(crate) async fn close(fs: &FileSystem, file: &OpenedFile) {
     fs.flush(file.handle).await.expect("a close");
     fs.release(file.handle).await.expect("a release");
 }
 
 /// A directory that `fs` fills up to the first file that needs no request. That file is open.
-async fn filling(fs: &FileSystem, dir: &str) -> (InodeId, String, OpenedFile) {
+pub(crate) async fn filling(fs: &FileSystem, dir: &str) -> (InodeId, String, OpenedFile) {
     let dir = fs.mkdir(InodeId::ROOT, dir.as_bytes(), 0o755, OWNER).await.expect("a mkdir").inode;
     for n in 0.. {
         assert!(n < 2_000, "no file was created without a request");
@@ -38,7 +38,7 @@ async fn filling(fs: &FileSystem, dir: &str) -> (InodeId, String, OpenedFile) {
     unreachable!()
 }
 
-async fn names(fs: &FileSystem, dir: InodeId) -> BTreeSet<String> {
+pub(crate) async fn names(fs: &FileSystem, dir: InodeId) -> BTreeSet<String> {
     let all = fs.list(dir).await.expect("a listing");
     all.into_iter().map(|e| String::from_utf8(e.name).expect("text")).collect()
 }

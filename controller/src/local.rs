@@ -132,8 +132,12 @@ impl<L: Launch> LocalCluster<L> {
                     Record::keep(&self.layout, process)?;
                     continue;
                 }
-                if medium_of(process.name()) == Some(Medium::Memory) {
-                    memory::make_directory(&self.layout.node(process.name()))?;
+                if medium_of(process.name()) == Some(Medium::Memory)
+                    && let Err(error) = memory::make_directory(&self.layout.node(process.name()))
+                {
+                    // The other nodes take its groups. `memory_wish` has the warning.
+                    tracing::debug!(%error, "cannot start the memory node");
+                    continue;
                 }
                 let role = Role::Data(process.name().to_owned());
                 process.ensure(
@@ -214,7 +218,8 @@ impl<L: Launch> LocalCluster<L> {
     /// they get none.
     pub fn memory_wish(&mut self, jobs: u32, now_ms: u64) -> Result<usize, String> {
         let bytes = self.config.tuning.memory_bytes;
-        let is_running = self.nodes.keys().any(|name| medium_of(name) == Some(Medium::Memory));
+        let mut nodes = self.nodes.keys().filter(|name| medium_of(name) == Some(Medium::Memory));
+        let is_running = nodes.any(|name| memory::directory(&self.layout.node(name)).is_some());
         let is_wanted = bytes > 0 && self.demand.wants_node(jobs, is_running, now_ms);
         if is_wanted && !is_running {
             memory::check(bytes)?;

@@ -19,6 +19,7 @@
 
 use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState, PgId, ShardRef};
 use ebb_metaplane_protocol::admin::CutOff;
+use ebb_metaplane_protocol::job::CUT_OFF_WAIT_MS;
 use ebb_metaplane_protocol::placement::{members_of, spread};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 
@@ -189,6 +190,12 @@ fn node_set(
     for c in &status.cut_off {
         if forgotten(status, processes, c.node) {
             actions.push(Action::Admin(AdminCall::Forget { node: c.node }));
+        }
+        let may_hold_jobs =
+            status.jobs.jobs > 0 && !c.waiting.is_empty() && c.since_ms < CUT_OFF_WAIT_MS;
+        let has_new_store = |p: &NodeProcess| p.node.is_some() && p.former.contains(&c.node);
+        if may_hold_jobs && processes.iter().any(has_new_store) {
+            actions.push(Action::Admin(AdminCall::StoreLost { node: c.node }));
         }
     }
     actions

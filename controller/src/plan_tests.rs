@@ -345,6 +345,19 @@ fn a_node_that_never_began_and_has_no_process_leaves_the_map() {
 }
 
 #[test]
+fn jobs_do_not_wait_for_a_store_that_was_replaced() {
+    let mut toy = Toy::new(2);
+    toy.settle();
+    let node = toy.processes[0].node.expect("registered");
+    toy.status.jobs.jobs = 1;
+    toy.status.cut_off = vec![CutOff { node, since_ms: 1, waiting: vec![PgId(0)] }];
+    let lost = Action::Admin(AdminCall::StoreLost { node });
+    assert!(!plan(&toy.status, &toy.processes).contains(&lost), "the node may come back");
+    (toy.processes[0].node, toy.processes[0].former) = (Some(NodeId(9)), vec![node]);
+    assert!(plan(&toy.status, &toy.processes).contains(&lost));
+}
+
+#[test]
 fn nodes_that_others_start_count_like_those_started_here() {
     let mut toy = Toy::new(2);
     toy.settle();

@@ -22,7 +22,11 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::runtime::{Builder, Runtime};
 
-/// A connection to a cluster. Clones are cheap and share it. Must not be used in async code.
+/// A connection to a cluster. Clones are cheap and share it, across threads too.
+///
+/// # Panics
+///
+/// In async code, calls panic, and so may dropping the client. Use [`crate::Client`] there.
 #[derive(Clone, Debug)]
 pub struct Client {
     client: crate::Client,
@@ -189,7 +193,8 @@ impl io::Seek for Reader {
     }
 }
 
-/// A file that is being written, with [`io::Write`]. Nobody sees it before [`Self::finish`].
+/// A file that is being written, with [`io::Write`]. Call [`Self::finish`], or it is discarded. See
+/// [`crate::Writer`].
 #[derive(Debug)]
 pub struct Writer {
     writer: crate::Writer,
@@ -214,7 +219,7 @@ impl io::Write for Writer {
     }
 }
 
-/// A directory that lives as long as the client that began it. See [`crate::Job`].
+/// A temporary directory that workers share. See [`crate::Job`].
 #[derive(Debug)]
 pub struct Job {
     job: crate::Job,

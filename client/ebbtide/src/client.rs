@@ -11,6 +11,7 @@ use ebb_client::{
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
+use nix::libc::{ENOENT, ENOTDIR, EPERM, ESTALE};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,17 +47,18 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// How a file is put.
+/// Options for writing a file. The default replaces any existing file, and does not sync.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Put {
     /// Fail with [`ErrorKind::AlreadyExists`] if the file exists, instead of replacing it.
     pub if_absent: bool,
     /// Replace only this version. Otherwise fail with [`ErrorKind::Changed`], or with
-    /// [`ErrorKind::NotFound`] if there is no file.
+    /// [`ErrorKind::NotFound`] if there is no file. Overrides `if_absent`.
+    ///
+    /// Fails with [`ErrorKind::Invalid`] in a directory with `user.ebb.replicas`.
     pub if_version: Option<Version>,
-    /// Return when the name is durable, too. Without it, a name that this client has just put may
-    /// be lost if this process and its connection die within the next second; then the file doesn't
-    /// exist.
+    /// Wait until the file's name is durable, as well as its bytes. Without this, the put may be
+    /// lost if this process dies within about a second. It does not wait for S3.
     pub sync: bool,
 }
 
@@ -93,6 +95,8 @@ fn is_missing(e: &ClientError) -> bool {
 impl Client {
     /// Connects to a cluster. Must be called in a tokio runtime, which then does the background
     /// work.
+    ///
+    /// Every failure is [`ErrorKind::NoCluster`], including a timeout.
     pub async fn connect(config: Config) -> Result<Self> {
         let limits = ebb_client::Config {
             lease_metadata: true,
@@ -127,12 +131,14 @@ impl Client {
         Err(Error::new(ErrorKind::Other, why))
     }
 
-    /// Puts a file with this content, in one step. Returns what is known of it.
+    /// Creates or replaces a file in one step, and creates missing directories.
+    ///
+    /// The put may be lost if this process dies right afterwards: see [`Put::sync`].
     pub async fn put(&self, path: &str, data: impl Into<Bytes>) -> Result<Meta> {
         self.put_with(path, data, Put::default()).await
     }
 
-    /// The same with conditions.
+    /// Like [`Self::put`], with the options of [`Put`].
     pub async fn put_with(&self, path: &str, data: impl Into<Bytes>, how: Put) -> Result<Meta> {
         let data = data.into();
         let mut attempt = 1;
@@ -144,7 +150,7 @@ impl Client {
             };
             match put.await {
                 // The session ended before the file had a name, so the file is gone.
-                Err(e) if e.errno() == nix::libc::ESTALE && how.if_version.is_none() => {
+                Err(e) if e.errno() == ESTALE && how.if_version.is_none() => {
                     if attempt == ATTEMPTS {
                         return Err(e);
                     }
@@ -155,17 +161,17 @@ impl Client {
         }
     }
 
-    /// The content of a file.
+    /// Reads a whole file into memory. For a large file, use [`Self::reader`].
     pub async fn get(&self, path: &str) -> Result<Bytes> {
         self.fs()?.read_file(path.as_bytes()).await.map_err(Error::on(path))
     }
 
-    /// A part of a file; shorter if the file ends before.
+    /// Reads a range of bytes. The result is shorter, or empty, if the file ends first.
     pub async fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes> {
         self.reader(path).await?.read_at(range).await
     }
 
-    /// Several parts of a file, read at the same time.
+    /// Like [`Self::get_range`] for several ranges at once. The results are in the same order.
     pub async fn get_ranges(&self, path: &str, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
         let reader = &self.reader(path).await?;
         let parts = stream::iter(ranges.to_vec()).map(|range| reader.read_at(range));
@@ -202,19 +208,22 @@ impl Client {
         }
     }
 
-    /// What is known of a file or directory. Follows symbolic links.
+    /// The metadata of a file or directory. Follows symbolic links.
     pub async fn stat(&self, path: &str) -> Result<Meta> {
         let attr = self.fs()?.resolve_following(path.as_bytes()).await.map_err(Error::on(path))?;
         Ok(Meta::new(trimmed(path).to_owned(), &attr))
     }
 
-    /// Waits until a file exists, for at most `patience`. Costs few requests: the cluster tells
-    /// this client when somebody adds the name. After that time: [`ErrorKind::NotFound`].
+    /// Waits until a file or directory exists. Fails with [`ErrorKind::NotFound`] after `patience`.
+    ///
+    /// The parent directory need not exist yet. Waiting costs few requests. While servers don't
+    /// reply, the call may take longer: see [`Config::patience`]. A file that is written through a
+    /// mount exists before it is complete.
     pub async fn wait_for(&self, path: &str, patience: Duration) -> Result<Meta> {
-        let (end, mut pause) = (Instant::now() + patience, WAIT_MIN);
+        let (begun, mut pause) = (Instant::now(), WAIT_MIN);
         loop {
             match self.stat(path).await {
-                Err(e) if e.kind() == ErrorKind::NotFound && Instant::now() < end => {}
+                Err(e) if e.kind() == ErrorKind::NotFound && begun.elapsed() < patience => {}
                 result => return result,
             }
             tokio::time::sleep(pause).await;
@@ -223,6 +232,9 @@ impl Client {
     }
 
     /// The entries of a directory, in the order of their names.
+    ///
+    /// Read the stream with `TryStreamExt` of the crate `futures`. If the directory is missing, it
+    /// yields [`ErrorKind::NotFound`]. Changes during the listing may or may not show.
     pub fn list(&self, dir: &str) -> impl Stream<Item = Result<Meta>> + Send + 'static + use<> {
         let (client, dir) = (self.clone(), trimmed(dir).to_owned());
         // The next page begins after this name; `None`: there is none.
@@ -250,11 +262,20 @@ impl Client {
     }
 
     /// Everything below a directory: each directory comes before its entries.
+    ///
+    /// Like [`Self::list`], this is not a snapshot. The stream ends at its first error.
     pub fn walk(&self, dir: &str) -> impl Stream<Item = Result<Meta>> + Send + 'static + use<> {
         let open = vec![self.list(dir).boxed()];
         let all = stream::try_unfold((self.clone(), open), async |(client, mut open)| {
             while let Some(last) = open.last_mut() {
-                let Some(meta) = last.try_next().await? else {
+                let next = match last.try_next().await {
+                    // Another client has removed or replaced this subdirectory.
+                    Err(e) if open.len() > 1 && matches!(e.errno(), ENOENT | ENOTDIR | ESTALE) => {
+                        None
+                    }
+                    next => next?,
+                };
+                let Some(meta) = next else {
                     open.pop();
                     continue;
                 };
@@ -307,7 +328,7 @@ impl Client {
                 match self.directory(&dir).await {
                     Ok(dir) => Ok((dir, name)),
                     // Nobody makes directories beside jobs: the job has ended.
-                    Err(refused) if refused.errno() == nix::libc::EPERM => Err(on(e)),
+                    Err(refused) if refused.errno() == EPERM => Err(on(e)),
                     Err(e) => Err(e),
                 }
             }
@@ -315,7 +336,7 @@ impl Client {
         }
     }
 
-    /// Removes a file, or an empty directory.
+    /// Removes a file, or an empty directory. Fails with [`ErrorKind::NotFound`] if it is missing.
     pub async fn delete(&self, path: &str) -> Result<()> {
         let (fs, on) = (self.fs()?, Error::on(path));
         let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
@@ -328,6 +349,9 @@ impl Client {
     }
 
     /// Removes a file, or a directory with everything below it. Does nothing if it doesn't exist.
+    ///
+    /// This is not atomic: after an error, some files may be gone. It may fail with
+    /// [`ErrorKind::NotFound`] if another client removes files there at the same time.
     pub async fn delete_all(&self, path: &str) -> Result<()> {
         let fs = self.fs()?;
         let removed = async {
@@ -335,13 +359,21 @@ impl Client {
             fs.remove_tree(dir.inode, &name).await
         };
         match removed.await {
-            Err(e) if is_missing(&e) => Ok(()),
+            // If only an entry below it was missing, others may be left.
+            Err(e)
+                if is_missing(&e)
+                    && fs.resolve(path.as_bytes()).await.is_err_and(|e| is_missing(&e)) =>
+            {
+                Ok(())
+            }
             result => result.map_err(Error::on(path)),
         }
     }
 
-    /// Renames a file or directory, also over an existing file. Creates missing directories. No
-    /// rename leads into a job or out of it: use [`Self::copy`] or [`crate::Job::keep`].
+    /// Renames a file or directory. Replaces a file at `to`, and creates missing directories.
+    ///
+    /// A rename into or out of a job fails with [`ErrorKind::Other`] (`EXDEV`). Use [`Self::copy`]
+    /// or [`crate::Job::keep`] instead.
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
         self.rename_with(from, to, false).await
     }
@@ -364,24 +396,28 @@ impl Client {
         Reader::open(self, path).await
     }
 
-    /// Begins a file, which gets its name with [`Writer::finish`].
+    /// Starts writing a file. [`Writer::finish`] makes it appear at `path`, replacing any file
+    /// there.
     pub async fn writer(&self, path: &str) -> Result<Writer> {
         self.writer_with(path, Put::default()).await
     }
 
-    /// The same with conditions.
+    /// Like [`Self::writer`], with the options of [`Put`]. [`Writer::finish`] checks the
+    /// conditions.
     pub async fn writer_with(&self, path: &str, how: Put) -> Result<Writer> {
         Writer::begin(self, path, how).await
     }
 
-    /// Returns when everything that this client has put so far is durable, with its names.
+    /// Waits until all puts of this client are durable in the cluster, with their names. It does
+    /// not wait for S3: see [`Meta::in_s3`].
     pub async fn sync(&self) -> Result<()> {
         self.fs()?.sync_all().await.map_err(Error::on("sync"))
     }
 
-    /// Syncs, and ends the connection. Calls after this fail.
+    /// Syncs, ends this client's jobs, and disconnects. Later calls fail, on all clones.
     ///
-    /// A client that is dropped without this stays in `ebb status` until its session expires.
+    /// Dropping a client does not sync, so its last puts may be lost. The cluster notices after 30
+    /// to 40 s that it is gone.
     pub async fn close(&self) -> Result<()> {
         let fs = self.fs()?;
         self.0.is_closed.store(true, Ordering::Release);

@@ -5,7 +5,10 @@ use ebb_dataplane_protocol::auth::ClusterKey;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The cluster to connect to, and limits of the client.
+/// The cluster to connect to, and options of the client.
+///
+/// The constructors don't connect. They fail with [`ErrorKind::NoCluster`] if they find no server
+/// address or no valid key.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub(crate) servers: Vec<String>,
@@ -20,6 +23,8 @@ fn no_cluster(text: String) -> Error {
 
 impl Config {
     /// A cluster by its metadata servers, `host:port[,…]`, and a file with its key.
+    ///
+    /// `ebb up` keeps the key in `~/.ebb/key` by default.
     pub fn new(servers: &str, key_file: impl AsRef<Path>) -> Result<Self> {
         let path = key_file.as_ref();
         let key = std::fs::read_to_string(path);
@@ -27,7 +32,7 @@ impl Config {
         Self::with_key(servers, &key)
     }
 
-    /// The same with the key itself: 64 hexadecimal digits, as in the key file.
+    /// Like [`Self::new`], with the key itself: 64 hexadecimal digits, as in the key file.
     pub fn with_key(servers: &str, key: &str) -> Result<Self> {
         let key = ClusterKey::from_hex(key).map_err(|e| no_cluster(format!("the key: {e}")))?;
         let servers = servers.split(',').map(str::trim).filter(|s| !s.is_empty());
@@ -54,8 +59,12 @@ impl Config {
         Self::new(&servers.join(","), dir.join("key"))
     }
 
-    /// The cluster that the command line uses, too: `EBB_CLUSTER` and `EBB_KEY_FILE`, else the one
-    /// in the directory `EBB_DIR`, which is `~/.ebb` by default.
+    /// Finds the cluster from environment variables, as the command `ebb` does.
+    ///
+    /// - `EBB_CLUSTER`: the metadata servers, `host:port[,…]`. Without it, the cluster is the one
+    ///   that runs in `EBB_DIR`.
+    /// - `EBB_KEY_FILE`: the key file for `EBB_CLUSTER`. The default is `key` in `EBB_DIR`.
+    /// - `EBB_DIR`: the directory of a local cluster. The default is `~/.ebb`.
     pub fn from_env() -> Result<Self> {
         let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         let dir = match set("EBB_DIR") {

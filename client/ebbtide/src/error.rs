@@ -3,7 +3,7 @@
 use ebb_client::ClientError;
 use ebb_metaplane_protocol::FsError;
 
-/// Why a call failed. The text names the path.
+/// Why a call failed. Match on [`Self::kind`]. The message names the path, if there is one.
 #[derive(Clone, Debug)]
 pub struct Error {
     kind: ErrorKind,
@@ -11,31 +11,35 @@ pub struct Error {
     text: String,
 }
 
-/// What a program may want to tell apart.
+/// The category of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// There is no such file or directory.
+    /// There is no such file or directory, or its job has ended. Also the timeout of
+    /// [`crate::Client::wait_for`].
     NotFound,
-    /// The file exists, and must not.
+    /// The file exists, and the call was told not to replace it.
     AlreadyExists,
-    /// The file isn't the version that the caller named.
+    /// The file isn't the version in [`crate::Put::if_version`], or an open file is no longer
+    /// valid.
     Changed,
     /// The path is a directory, and must be a file.
     IsDirectory,
-    /// A part of the path is no directory.
+    /// The path, or a part of it, must be a directory and isn't.
     NotDirectory,
     /// The directory has entries.
     NotEmpty,
     /// The path or another argument is invalid.
     Invalid,
-    /// The data nodes are full, or a quota is.
+    /// The data nodes are full, or a quota is used up.
     NoSpace,
-    /// No cluster was found, or its key is another one.
+    /// No cluster was found or reached, or the key is wrong.
     NoCluster,
-    /// The cluster or S3 did not reply in time. A later attempt may succeed.
+    /// The cluster or S3 did not reply in time. A later attempt may succeed. A change that fails
+    /// this way may still have happened.
     Unavailable,
-    /// The connection to the cluster was lost during a change, which may have happened or not.
+    /// The connection was lost during a change. Check whether the change happened before you repeat
+    /// it.
     MayHaveHappened,
     /// Something else; the text says what.
     Other,

@@ -21,7 +21,8 @@ const MODE: u32 = 0o644;
 /// A call that began in a poll.
 type Doing<T> = ReusableBoxFuture<'static, Result<T>>;
 
-/// An open file. It stays readable when the path gets another file.
+/// An open file, with tokio's `AsyncRead` and `AsyncSeek`. If the file is replaced, this still
+/// reads the old one.
 pub struct Reader {
     file: Opened,
     meta: Meta,
@@ -76,18 +77,18 @@ impl Reader {
         Ok(Self { file, meta, at: 0, rest: Bytes::new(), reading: None })
     }
 
-    /// What is known of the file, as of its opening.
+    /// The file's metadata when it was opened.
     pub fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// A part of the file; shorter if the file ends before. Doesn't move the position of
-    /// [`AsyncRead`]. Several calls may run at a time.
+    /// Reads a range of bytes. The result is shorter, or empty, if the file ends first. Doesn't
+    /// move the position of `AsyncRead`. Several calls may run at a time.
     pub async fn read_at(&self, range: Range<u64>) -> Result<Bytes> {
         read(self.file.client.clone(), self.file.handle, self.meta.path.clone(), range).await
     }
 
-    /// Reads ahead from here on: the whole range will be needed soon.
+    /// Hints that this range of bytes will be read soon. Returns at once.
     pub fn will_need(&self, range: Range<u64>) -> Result<()> {
         let fs = self.file.client.fs()?;
         fs.advise(self.file.handle, range, Advice::WillNeed).map_err(Error::on(&self.meta.path))
@@ -143,8 +144,11 @@ impl AsyncSeek for Reader {
     }
 }
 
-/// A file that is being written. Nobody sees it before [`Self::finish`]. If this is dropped first,
-/// nothing stays.
+/// A file that is being written, with tokio's `AsyncWrite`.
+///
+/// Only [`Self::finish`] makes it appear at its path; `flush` and `shutdown` don't. Dropping the
+/// writer discards the file. In a directory with `user.ebb.replicas`, listings show the unfinished
+/// file as `.ebb-…`.
 pub struct Writer {
     file: Opened,
     dir: InodeId,
@@ -181,12 +185,12 @@ impl Writer {
     pub(crate) async fn begin(client: &Client, path: &str, how: Put) -> Result<Self> {
         let (dir, name) = client.place(path).await?;
         let (fs, on) = (client.fs()?, Error::on(path));
-        let (file, temporary) = if fs.names_later_in(&dir) {
-            (fs.begin_file(&dir).await.map_err(on)?, None)
+        let (file, temporary) = if fs.names_later_in(&dir).await.map_err(&on)? {
+            (fs.begin_file(&dir, &name).await.map_err(on)?, None)
         } else {
             if let Some(version) = how.if_version {
                 let why = format!(
-                    "{path}: version {version} can't be replaced here, because files of this directory have copies of their own, or the cluster has several metadata shards"
+                    "{path}: version {version} can't be replaced here, because files of this directory have copies of their own"
                 );
                 return Err(Error::new(ErrorKind::Invalid, why));
             }
@@ -201,20 +205,23 @@ impl Writer {
         Ok(Self { file, dir: dir.inode, name, temporary, how, written: 0, doing, flushing })
     }
 
-    /// Adds bytes to the end. Returns when the data is in the buffer of this client.
+    /// Writes all of `data` at the current position, and moves past it. Returns when this client
+    /// has buffered the data, so a later call may report the error.
     pub async fn write(&mut self, data: &[u8]) -> Result<()> {
         self.write_at(self.written, data).await?;
         self.written += data.len() as u64;
         Ok(())
     }
 
-    /// Writes bytes at an offset. Several calls may run at a time. What is left out is zeros.
+    /// Writes bytes at an offset. Doesn't move the position of [`Self::write`]. Several calls may
+    /// run at a time. Gaps read as zeros.
     pub async fn write_at(&self, offset: u64, data: &[u8]) -> Result<()> {
         let written = self.file.client.fs()?.write(self.file.handle, offset, data).await;
         written.map_err(Error::on(&self.file.path))
     }
 
-    /// Gives the file its name: from now on others see it. Returns what is known of it.
+    /// Waits until a data node has all bytes, then makes the file appear at its path. See [`Put`]
+    /// for conditions and durability.
     pub async fn finish(mut self) -> Result<Meta> {
         if let Some(doing) = self.doing.take() {
             doing.await?;

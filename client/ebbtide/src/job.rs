@@ -4,9 +4,13 @@ use crate::{Client, Error, Result};
 use ebb_client::JobHints;
 use std::time::Duration;
 
-/// A directory that lives as long as the client that began it. Its files go with it, and reach S3
-/// only if the data nodes can't keep them. Workers use its path, with any client or through a
-/// mount. A file whose only data node is away for 10 s is lost, and reads of it fail.
+/// A temporary directory that workers share. [`Client::begin_job`] creates one.
+///
+/// Workers need only the path, [`Self::dir`], and any client or mount. When the job ends, its files
+/// are removed: save results with [`Self::keep`] first.
+///
+/// Its files go to S3 only if the data nodes can't keep them. By default each has one copy. If that
+/// data node is unreachable for 10 s, the file is lost: reads fail until it is written again.
 ///
 /// ```no_run
 /// # async fn example(client: ebbtide::Client) -> ebbtide::Result<()> {
@@ -19,8 +23,8 @@ use std::time::Duration;
 /// # }
 /// ```
 ///
-/// If this is dropped without [`Self::end`], the job ends with its client's session: at once when
-/// the client is closed, 30 s after a crash.
+/// Dropping this does not end the job. Without [`Self::end`], it ends when the client that began it
+/// is closed, or 30 to 40 s after that client crashes or is cut off from the cluster.
 #[derive(Debug)]
 pub struct Job {
     client: Client,
@@ -29,10 +33,12 @@ pub struct Job {
 }
 
 impl Client {
-    /// Begins a job. Several jobs may have the same label: 1 to 64 letters, digits, `.`, `_`, `-`.
-    /// Hints say what it will probably need; they limit nothing. With
-    /// [`JobHints::latency_sensitive`] its files are in memory: puts are faster, and a reboot of
-    /// the data node loses them.
+    /// Begins a job, with a new directory. A cluster has at most 1,024 jobs at a time.
+    ///
+    /// The label has 1 to 64 ASCII letters, digits, `.`, `_` or `-`, and need not be unique. Hints
+    /// limit nothing; pass `JobHints::default()` if you have none. With
+    /// [`JobHints::latency_sensitive`], files are in memory if there is room: puts are faster, and
+    /// a reboot of the data node loses them.
     pub async fn begin_job(&self, label: &str, hints: JobHints) -> Result<Job> {
         let begun = self.fs()?.cluster().begin_job(label, hints, Duration::ZERO).await;
         let info = begun.map_err(Error::on(label))?;
@@ -42,14 +48,20 @@ impl Client {
 }
 
 impl Job {
-    /// The path of its directory.
+    /// The path of its directory: `.ebb/jobs/LABEL-NUMBER`, without a slash at either end.
     pub fn dir(&self) -> &str {
         &self.dir
     }
 
-    /// Copies a file or directory out of the job. Others see the complete copy, or nothing. Returns
-    /// its bytes. Both paths begin at the root, so `from` begins with [`Self::dir`]. A file at `to`
-    /// is replaced; a directory with entries is [`crate::ErrorKind::NotEmpty`].
+    /// Copies a file or directory out of the job. Returns the number of bytes copied.
+    ///
+    /// Both paths begin at the root, so `from` begins with [`Self::dir`]. A file at `to` is
+    /// replaced. If `to` is a directory with entries, this fails with
+    /// [`crate::ErrorKind::NotEmpty`].
+    ///
+    /// The copy appears at `to` in one step. It is durable in the cluster when this returns, and
+    /// reaches S3 later. The bytes pass through this client. If it dies meanwhile, a partial copy
+    /// may stay beside `to`, as `.ebb-copy-…`.
     pub async fn keep(&self, from: &str, to: &str) -> Result<u64> {
         self.client.place(to).await?;
         let kept = self.client.fs()?.copy(from.as_bytes(), to.as_bytes()).await;

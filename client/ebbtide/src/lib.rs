@@ -1,4 +1,8 @@
-//! Files of an Ebbtide cluster, without a mount: over TCP, from any process.
+//! Reads and writes the files of an Ebbtide cluster over TCP, without a mount.
+//!
+//! Ebbtide is a shared file system in front of an S3 bucket. Its *data nodes* hold the content of
+//! files and write it to S3. Its *metadata servers* hold the names. The command `ebb up` starts a
+//! cluster on this machine.
 //!
 //! ```no_run
 //! # async fn example() -> ebbtide::Result<()> {
@@ -11,20 +15,24 @@
 //! # }
 //! ```
 //!
-//! Without async code, use [`blocking::Client`], which has the same calls.
+//! [`Client`] needs a tokio runtime. Without async code, use [`blocking::Client`], which has the
+//! same calls. For DataFusion, use the crate `ebbtide-object-store`.
 //!
 //! # What to expect
 //!
-//! - **Paths** begin at the root of the file system, with or without a slash. They are the same
-//!   files as in a mount, and the same keys as in the bucket. Missing directories are created.
+//! - **Paths** begin at the root, with or without a leading slash. They are the same as in a mount,
+//!   and as the keys in the bucket. A name has at most 255 bytes, a key 1,024. Writes create
+//!   missing directories.
 //! - **A file is there completely, or not at all.** [`Client::put`] and [`Client::writer`] replace
 //!   a file in one step. Whoever reads the old file meanwhile reads it to its end.
-//! - **A file is on a data node** when [`Client::put`] or [`Writer::finish`] returns, and in S3
-//!   some seconds later. [`Put::sync`] and [`Client::sync`] say when the name is durable, too.
-//! - **Data between the steps of a program** belongs in a [`Job`]: a directory that needs no S3,
-//!   may be in memory, and goes when the work is done.
-//! - **Calls wait** while servers restart or lead elections, for up to a minute. Then they return
-//!   an error of the kind [`ErrorKind::Unavailable`].
+//! - **The bytes are on a data node** when [`Client::put`] or [`Writer::finish`] returns, and in S3
+//!   some seconds later ([`Meta::in_s3`]). Until then they have one copy by default: they survive a
+//!   restart of that node, but not the loss of its disk.
+//! - **Call [`Client::close`] before the process exits**, or the last puts may be lost. To make
+//!   them durable earlier, use [`Put::sync`] or [`Client::sync`].
+//! - **Temporary data** belongs in a [`Job`]: a directory that is removed when the work is done.
+//! - **Calls wait** while servers restart or elect a leader. After [`Config::patience`] (60 s by
+//!   default) they fail with [`ErrorKind::Unavailable`].
 //! - A process needs one [`Client`]. Its clones share connections, caches and buffers, which take
 //!   less than 200 MiB. After a fork, the child must connect again.
 

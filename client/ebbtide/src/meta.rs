@@ -4,24 +4,25 @@ use crate::{Error, ErrorKind};
 use ebb_client::{Attr, FileKind, InodeId, Replace, Time};
 use std::time::{Duration, SystemTime};
 
-/// A file or a directory.
+/// The metadata of a file or directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta {
     /// Its path from the root, without a slash at the beginning.
     pub path: String,
     /// What it is.
     pub kind: Kind,
-    /// Bytes of a file; else 0.
+    /// The size of a file in bytes; 0 for other kinds.
     pub size: u64,
     /// When it was last written.
     pub modified: SystemTime,
     /// Changes whenever the file or its attributes change.
     pub version: Version,
     /// Whether S3 has all of it. Otherwise only data nodes have its latest changes.
+    /// Always false in a job.
     pub in_s3: bool,
 }
 
-/// What a path shows.
+/// The type of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
     /// A file.
@@ -32,8 +33,10 @@ pub enum Kind {
     Other,
 }
 
-/// A version of a file, as text for an etag. Two files, and two versions of one, never have the
-/// same one. After `ebb down` and `ebb up`, a file may have another version.
+/// Identifies one version of one file, like an ETag. See [`crate::Put::if_version`].
+///
+/// `to_string` and `parse` convert it to text and back. After `ebb down` and `ebb up`, an unchanged
+/// file may have a different version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Version {
     inode: u64,

@@ -25,8 +25,9 @@ const NAMES: Duration = Duration::from_millis(20);
 const LATE_MAX: Duration = Duration::from_millis(30);
 /// After another client has changed a directory, its names get no lifetime for this time.
 const SHARED: Duration = Duration::from_secs(5);
-/// Time limit of a look-up that waits until the kernel has dropped another name.
-const DROP_MAX: Duration = Duration::from_millis(20);
+/// Time limit of a look-up that waits until the kernel has dropped another name. Long enough for
+/// another call in that directory to end. A rename into it waits for itself, and so for all of it.
+const DROP_MAX: Duration = Duration::from_millis(250);
 /// Limit of directories with a record.
 const DIRECTORIES_MAX: usize = 100_000;
 

@@ -1,4 +1,5 @@
-//! Ebbtide for programs that use the crate [`object_store`], such as DataFusion.
+//! Ebbtide for programs that use the crate [object_store](https://docs.rs/object_store) 0.14, such
+//! as DataFusion.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -12,9 +13,25 @@
 //! # }
 //! ```
 //!
-//! Each object is a file: a mount shows it, and the bucket gets it at the same key. All conditions
-//! are supported, also [`PutMode::Update`]. Attributes and tags are not: a put that has some fails
-//! with [`Error::NotImplemented`]. A directory stays when its last object is deleted.
+//! # DataFusion
+//!
+//! Pass the store, in an `Arc`, to `SessionContext::register_object_store` with a URL of your
+//! choice, such as `ebbtide://files`. Then `ebbtide://files/tables/a.parquet` is the file
+//! `tables/a.parquet`. DataFusion must use the same version of `object_store` as this crate.
+//!
+//! # What to expect
+//!
+//! - Each object is a file, and a mount shows it. So `a` and `a/b` can't both be objects.
+//! - A put is durable in the cluster when it returns. Outside jobs, the bucket gets it some seconds
+//!   later, at the same key.
+//! - Conditional gets and puts work. `PutMode::Update` needs the ETag, and fails in a directory
+//!   with the extended attribute `user.ebb.replicas`.
+//! - Puts with attributes or tags, and gets of a version, fail with `Error::NotImplemented`.
+//! - Deleting a missing object fails with `Error::NotFound`. A directory stays when its last object
+//!   is deleted, and is still listed as a common prefix.
+//! - Timeouts and a full cluster are `Error::Generic`, with an [`ebbtide::Error`] as the source.
+
+pub use object_store;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -48,7 +65,9 @@ impl std::fmt::Display for EbbtideStore {
 }
 
 impl EbbtideStore {
-    /// The whole file system of a cluster.
+    /// A store for all files of a cluster. Keep a clone of the client to close it at the end.
+    ///
+    /// For one directory, such as a job's, wrap the store in `object_store::prefix::PrefixStore`.
     pub fn new(client: Client) -> Self {
         Self { client }
     }

@@ -8,6 +8,7 @@ use crate::error::RpcError;
 use crate::frame::{Frame, READ_AHEAD_BYTES};
 use crate::handshake::{self, Identity};
 use crate::writer::FrameWriter;
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use ebb_dataplane_protocol::control::{Control, ControlReply};
 use ebb_dataplane_protocol::hash::HashMap;
@@ -93,6 +94,7 @@ impl std::fmt::Debug for Connection {
 
 impl Connection {
     /// Connects, and runs the handshake that proves both sides (I12). `timeout` covers both steps.
+    #[boxed]
     pub async fn connect(
         address: &str,
         identity: &Identity,

@@ -9,6 +9,7 @@ use crate::connection::{Connection, WeakConnection};
 use crate::error::RpcError;
 use crate::frame::Frame;
 use crate::handshake::Identity;
+use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::Status;
 use ebb_metaplane_protocol::{AdminCall, Request, Response};
 use std::pin::Pin;
@@ -143,6 +144,7 @@ impl LeaderClient {
     }
 
     /// Returns the leader's reply. Tries for at most `patience`; a wrong key fails at once.
+    #[boxed]
     pub async fn call(&self, request: &Request, patience: Duration) -> Result<Response, RpcError> {
         self.call_in_doubt(request, patience).await.map(|(response, _)| response)
     }

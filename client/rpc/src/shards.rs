@@ -7,10 +7,10 @@
 use crate::error::RpcError;
 use crate::handshake::Identity;
 use crate::meta::LeaderClient;
-use ebb_dataplane_protocol::HandleId;
-use ebb_metaplane_protocol::shards::{elsewhere, of_handle, of_request};
+use async_recursion::async_recursion as boxed;
+use ebb_metaplane_protocol::shards::{elsewhere, of_request, split};
 use ebb_metaplane_protocol::{Op, OpReply, Request, Response};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -92,26 +92,18 @@ impl MetaClient {
     /// A change can return `Elsewhere`. Then it was sent from shard to shard, after an inode that
     /// kept moving, and came back to one. No shard has made the change, or will under this sequence
     /// number (docs/PROTOCOL.md, R70): the caller must use another.
-    pub fn call_in_doubt<'a>(
-        &'a self,
-        request: &'a Request,
-        patience: Duration,
-    ) -> futures::future::BoxFuture<'a, Result<(Response, bool), RpcError>> {
-        // The box hides the future's type. Otherwise each crate that calls this compiles it again,
-        // and a program with a few async functions above a call exceeds rustc's recursion limit.
-        Box::pin(self.route(request, patience))
-    }
-
-    async fn route(
+    #[boxed]
+    pub async fn call_in_doubt(
         &self,
         request: &Request,
         patience: Duration,
     ) -> Result<(Response, bool), RpcError> {
         let count = self.shards();
         if count > 1
-            && let Request::Mutate { op: Op::ReleaseMany { handles }, .. } = request
+            && let Request::Mutate { op, .. } = request
+            && let Some(parts) = split(op, count)
         {
-            return Box::pin(self.release(request, handles, count, patience)).await;
+            return Box::pin(self.call_each(request, parts, count, patience)).await;
         }
         let deadline = Instant::now() + patience;
         let asked = of_request(request, count);
@@ -158,25 +150,22 @@ impl MetaClient {
         })
     }
 
-    /// Releases handles of several shards, each at its own shard.
-    async fn release(
+    /// Sends each part of an operation to its own shard.
+    async fn call_each(
         &self,
         request: &Request,
-        handles: &[HandleId],
+        parts: Vec<Op>,
         count: u8,
         patience: Duration,
     ) -> Result<(Response, bool), RpcError> {
-        let mut by_shard: BTreeMap<u8, Vec<HandleId>> = BTreeMap::new();
-        for handle in handles {
-            by_shard.entry(of_handle(*handle, count)).or_default().push(*handle);
-        }
         let deadline = Instant::now() + patience;
         let mut all = (Response::Op(Ok(OpReply::Done)), false);
-        for (shard, handles) in by_shard {
+        for own in parts {
             let mut part = request.clone();
             if let Request::Mutate { op, .. } = &mut part {
-                *op = Op::ReleaseMany { handles };
+                *op = own;
             }
+            let shard = of_request(&part, count);
             let left = deadline.saturating_duration_since(Instant::now());
             let (response, doubt) = self.shard(shard).call_in_doubt(&part, left).await?;
             all.1 |= doubt;

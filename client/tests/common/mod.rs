@@ -83,7 +83,12 @@ impl TestCluster {
 
     /// The same, with another size of the nodes.
     pub async fn start_with(nodes: usize, capacity_bytes: u64) -> Self {
-        Self::start_as(nodes, capacity_bytes, None).await
+        Self::start_as(nodes, capacity_bytes, None, 1).await
+    }
+
+    /// One data node, and several metadata shards.
+    pub async fn start_with_shards(shards: u8) -> Self {
+        Self::start_as(1, 512 << 20, None, shards).await
     }
 
     /// The same, with a proxy before each node that can drop replies.
@@ -92,13 +97,14 @@ impl TestCluster {
         // same ports on the second.
         let [a, b, ..] = std::process::id().to_le_bytes();
         let address = |last: u8| format!("127.{}.{b}.{last}", a | 1);
-        Self::start_as(nodes, 512 << 20, Some((address(1), address(2)))).await
+        Self::start_as(nodes, 512 << 20, Some((address(1), address(2))), 1).await
     }
 
     async fn start_as(
         nodes: usize,
         capacity_bytes: u64,
         proxied: Option<(String, String)>,
+        shards: u8,
     ) -> Self {
         let _ = tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
@@ -128,6 +134,7 @@ impl TestCluster {
             &key_file,
             s3.bucket_config(BUCKET),
         );
+        meta.shards = shards;
         meta.ready_file = Some(ready.clone());
         let meta = tokio::spawn(async move {
             ebb_metaplane::run(meta, told(stopped)).await.expect("the metadata server runs");

@@ -204,7 +204,7 @@ impl Ctx<'_> {
         for entry in &mut map.pgs {
             entry.leave(node, version);
         }
-        self.put_map(&map);
+        self.maps().put_map(&map);
         self.kv.put(&key(ABANDONED, &[&store.to_be_bytes()]), &be(u64::from(node.0)));
         self.kv.delete(&key(NODE_BOOT, &[&be(u64::from(node.0))]));
         Ok(())

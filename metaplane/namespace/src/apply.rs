@@ -1,9 +1,12 @@
 //! Dispatches commands to the modules.
 
+use crate::check::repair::Repairer;
 use crate::counters::Counter;
 use crate::directory::Directory;
+use crate::dump::Loader;
 use crate::entry_cache::EntryCache;
 use crate::inode::{Inode, Loaded};
+use crate::job::Jobs;
 use crate::kv::Kv;
 use crate::tables::Ctx;
 use crate::{Machine, Reader};
@@ -36,9 +39,9 @@ fn begin(kv: &mut dyn Kv, now: Time) -> FsResult<Ctx<'_>> {
     let clock = Reader(&*kv).clock()?;
     let mut ctx = Ctx { kv, now: now.max(clock), sequence: 0 };
     if ctx.now != clock {
-        ctx.set_counter(Counter::Clock, ctx.now.0 as u64);
+        ctx.kv.set_counter(Counter::Clock, ctx.now.0 as u64);
     }
-    ctx.sequence = ctx.next(Counter::Sequence)?;
+    ctx.sequence = ctx.kv.next(Counter::Sequence)?;
     Ok(ctx)
 }
 
@@ -80,44 +83,46 @@ impl Ctx<'_> {
             }
             Command::RenewSessions(ids) => done(self.renew_sessions(ids)),
             Command::EndSessions(ids) => done(self.end_sessions(ids)),
-            Command::RegisterNode(call) => CommandReply::Node(self.register_node(call)),
-            Command::SetNodeState(node, state) => done(self.set_node_state(*node, *state)),
+            Command::RegisterNode(call) => CommandReply::Node(self.maps().register_node(call)),
+            Command::SetNodeState(node, state) => done(self.maps().set_node_state(*node, *state)),
             Command::SetDesired(nodes) => {
-                self.set_desired(*nodes);
+                self.maps().set_desired(*nodes);
                 CommandReply::Done
             }
             Command::SetSizing(sizing) => {
-                self.set_counter(Counter::Sizing, sizing.map_or(0, Sizing::to_bits));
+                self.kv.set_counter(Counter::Sizing, sizing.map_or(0, Sizing::to_bits));
                 CommandReply::Done
             }
-            Command::Resize(nodes) => done(self.resize(*nodes)),
-            Command::PgMoving(pg, moving) => done(self.pg_moving(*pg, *moving)),
+            Command::Resize(nodes) => done(self.maps().resize(*nodes)),
+            Command::PgMoving(pg, moving) => done(self.maps().pg_moving(*pg, *moving)),
             Command::KeepWindows { pg, from, entries } => {
-                done(self.keep_windows(*pg, *from, entries))
+                done(self.maps().keep_windows(*pg, *from, entries))
             }
-            Command::SetPg { pg, from, members } => done(self.set_pg(*pg, *from, members)),
+            Command::SetPg { pg, from, members } => done(self.maps().set_pg(*pg, *from, members)),
             Command::StandIn { pg, from, members, cut_off } => {
-                done(self.stand_in(*pg, *from, members, *cut_off))
+                done(self.maps().stand_in(*pg, *from, members, *cut_off))
             }
             Command::AbandonInodes { node, cut_off, inodes } => {
                 done(self.abandon_inodes(*node, *cut_off, inodes))
             }
             Command::RemoveNode { node, cut_off } => done(self.remove_node(*node, *cut_off)),
             Command::SetReplication { replicas, min_in_sync } => {
-                done(self.set_replication(*replicas, *min_in_sync))
+                done(self.maps().set_replication(*replicas, *min_in_sync))
             }
-            Command::AddMember { pg, from, member } => done(self.add_member(*pg, *from, *member)),
+            Command::AddMember { pg, from, member } => {
+                done(self.maps().add_member(*pg, *from, *member))
+            }
             Command::MemberInSync { pg, from, member } => {
-                done(self.member_in_sync(*pg, *from, *member))
+                done(self.maps().member_in_sync(*pg, *from, *member))
             }
             Command::DropMember { pg, from, member, planned } => {
-                done(self.drop_member(*pg, *from, *member, *planned))
+                done(self.maps().drop_member(*pg, *from, *member, *planned))
             }
             Command::TakeOver { pg, from, to, keep_old } => {
-                done(self.take_over(*pg, *from, *to, *keep_old))
+                done(self.maps().take_over(*pg, *from, *to, *keep_old))
             }
             Command::SetShutdown(down) => {
-                self.set_counter(Counter::ShuttingDown, u64::from(*down));
+                self.kv.set_counter(Counter::ShuttingDown, u64::from(*down));
                 CommandReply::Done
             }
             Command::FlushBegin { inodes, via_temporary } => {
@@ -150,18 +155,18 @@ impl Ctx<'_> {
             }
             Command::Rescued(rescue) => done(self.rescued(rescue)),
             Command::MoveStep(limit) => done(self.move_step(*limit)),
-            Command::Load(step, records) => done(self.load(*step, records)),
+            Command::Load(step, records) => done(Loader { ctx: self }.load(*step, records)),
             Command::SetLeases(given) => {
-                self.set_counter(Counter::Leases, u64::from(*given));
+                self.kv.set_counter(Counter::Leases, u64::from(*given));
                 CommandReply::Done
             }
             Command::Borrow(session) => done(self.borrow(*session)),
             Command::Reap(inodes) => done(self.reap(inodes)),
-            Command::CountQuotas(limit) => done(self.count_quotas(*limit)),
-            Command::Repair(repairs) => done(self.repair_all(repairs)),
+            Command::CountQuotas(limit) => done(self.quotas().count_quotas(*limit)),
+            Command::Repair(repairs) => done(Repairer { ctx: self }.repair_all(repairs)),
             Command::Shard(command) => self.shard_command(command),
-            Command::Stay { pg, from } => done(self.stay(*pg, *from)),
-            Command::JobStep(names) => done(self.job_step(*names)),
+            Command::Stay { pg, from } => done(self.maps().stay(*pg, *from)),
+            Command::JobStep(names) => done(Jobs { ctx: self }.job_step(*names)),
             Command::UnshownGone(keys) => {
                 self.forget_unshown(keys);
                 CommandReply::Done
@@ -179,16 +184,16 @@ impl Ctx<'_> {
         if self.read().is_formatted()? {
             return Err(FsError::Invalid("the state machine is formatted already".into()));
         }
-        self.set_counter(Counter::Formatted, 1);
-        self.set_counter(Counter::ClusterHigh, (cluster.0 >> 64) as u64);
-        self.set_counter(Counter::ClusterLow, cluster.0 as u64);
-        self.set_counter(Counter::Incarnation, u64::from(incarnation.0));
+        self.kv.set_counter(Counter::Formatted, 1);
+        self.kv.set_counter(Counter::ClusterHigh, (cluster.0 >> 64) as u64);
+        self.kv.set_counter(Counter::ClusterLow, cluster.0 as u64);
+        self.kv.set_counter(Counter::Incarnation, u64::from(incarnation.0));
         // A mount may outlive its cluster: no new session may get its session's number.
-        self.set_counter(Counter::NextSession, u64::from(incarnation.0) << SESSION_BITS);
+        self.kv.set_counter(Counter::NextSession, u64::from(incarnation.0) << SESSION_BITS);
         let count = PgCount::new(pg_count);
-        self.set_counter(Counter::PgCount, u64::from(count.raw()));
+        self.kv.set_counter(Counter::PgCount, u64::from(count.raw()));
         // The root's id is 1 in every incarnation.
-        self.set_counter(Counter::NextInode, InodeId::ROOT.0);
+        self.kv.set_counter(Counter::NextInode, InodeId::ROOT.0);
         let mut root = Inode::new(
             InodeId::ROOT,
             FileKind::Directory,
@@ -200,7 +205,7 @@ impl Ctx<'_> {
             root.dir = Some(Directory::listing());
         }
         self.save(Loaded::created(root))?;
-        self.put_map(&ClusterMap {
+        self.maps().put_map(&ClusterMap {
             version: MapVersion(1),
             cluster,
             incarnation,

@@ -1,7 +1,8 @@
 //! Counters and small settings: fixed 8-byte values, so that every count is O(1).
 
 use crate::Reader;
-use crate::tables::{Ctx, META, corrupt};
+use crate::kv::Kv;
+use crate::tables::{META, corrupt};
 use ebb_metaplane_protocol::FsResult;
 
 /// A counter; its number is part of the format.
@@ -99,16 +100,16 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
+impl dyn Kv + '_ {
     pub(crate) fn set_counter(&mut self, c: Counter, v: u64) {
-        self.kv.put(&[META, c as u8], &v.to_le_bytes());
+        self.put(&[META, c as u8], &v.to_le_bytes());
     }
     /// Adds to a counter (never below zero) and returns the new value.
     pub(crate) fn add(&mut self, c: Counter, by: i64) -> FsResult<u64> {
         if by == 0 {
-            return self.read().counter(c);
+            return Reader(self).counter(c);
         }
-        let v = self.read().counter(c)?.saturating_add_signed(by);
+        let v = Reader(self).counter(c)?.saturating_add_signed(by);
         self.set_counter(c, v);
         Ok(v)
     }

@@ -155,7 +155,7 @@ impl Ctx<'_> {
         if s.handles.saturating_add(files) > HANDLES_PER_SESSION_MAX {
             return Err(FsError::NotPermitted("too many open files in this session".into()));
         }
-        let pool = self.memory_pool_if(purpose == Purpose::JobInMemory)?;
+        let pool = self.maps().memory_pool_if(purpose == Purpose::JobInMemory)?;
         let mut reserved = Vec::new();
         for _ in 0..files {
             let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;

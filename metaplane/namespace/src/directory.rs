@@ -115,7 +115,7 @@ impl Reader<'_> {
     /// Whether a directory is completely listed and has no entry, so that its maker knows all names
     /// (R40).
     pub fn is_empty_for_sure(&self, dir: InodeId) -> FsResult<bool> {
-        let n = self.find_inode(dir)?;
+        let n = self.find_inode(dir)?.filter(|n| !n.is_moving());
         let complete = n.is_some_and(|n| n.dir.as_ref().is_some_and(Directory::is_complete));
         Ok(complete && !self.has_entries(dir))
     }
@@ -374,7 +374,7 @@ impl Ctx<'_> {
     pub(crate) fn brought(&mut self, dir: InodeId) -> FsResult<()> {
         let n = self.read().inode(dir)?;
         if n.dir.as_ref().is_some_and(Directory::is_complete) {
-            self.add(Counter::NamesBrought, 1)?;
+            self.kv.add(Counter::NamesBrought, 1)?;
         }
         Ok(())
     }

@@ -132,25 +132,30 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
+/// Loads a dump.
+pub(crate) struct Loader<'a, 'k> {
+    pub(crate) ctx: &'a mut Ctx<'k>,
+}
+
+impl Loader<'_, '_> {
     pub(crate) fn load(&mut self, step: LoadStep, records: &[Record]) -> FsResult<()> {
         match step {
             LoadStep::Begin => self.begin_load(),
             LoadStep::Records => {
-                if self.read().counter(Counter::Loading)? == 0 {
+                if self.ctx.read().counter(Counter::Loading)? == 0 {
                     return Err(FsError::Invalid("no load has begun".into()));
                 }
                 records.iter().try_for_each(|r| self.load_record(r))
             }
             LoadStep::End => {
-                self.set_counter(Counter::Loading, 0);
+                self.ctx.kv.set_counter(Counter::Loading, 0);
                 Ok(())
             }
         }
     }
 
     fn begin_load(&mut self) -> FsResult<()> {
-        let r = self.read();
+        let r = self.ctx.read();
         if r.counter(Counter::Loading)? != 0 {
             return Ok(());
         }
@@ -168,7 +173,7 @@ impl Ctx<'_> {
         if r.counter(Counter::Sessions)? > 0 {
             return Err(FsError::Invalid("the file system is mounted: unmount it first".into()));
         }
-        self.set_counter(Counter::Loading, 1);
+        self.ctx.kv.set_counter(Counter::Loading, 1);
         Ok(())
     }
 
@@ -177,22 +182,22 @@ impl Ctx<'_> {
             return self.load_root(d);
         }
         let top = d.path.split('/').next().unwrap_or_default();
-        if self.read().name_elsewhere(InodeId::ROOT, top.as_bytes())?.is_some() {
+        if self.ctx.read().name_elsewhere(InodeId::ROOT, top.as_bytes())?.is_some() {
             let object = d.object.as_ref();
-            return object.map_or(Ok(()), |o| self.load_object_elsewhere(&o.key, &o.etag));
+            return object.map_or(Ok(()), |o| self.ctx.load_object_elsewhere(&o.key, &o.etag));
         }
         let (above, name) = d.path.rsplit_once('/').unwrap_or(("", &d.path));
-        let Some(parent) = self.read().resolve(above)? else {
+        let Some(parent) = self.ctx.read().resolve(above)? else {
             return refuse(&d.path, "its directory is not before it");
         };
-        if self.read().entry(parent, name.as_bytes())?.is_some() {
+        if self.ctx.read().entry(parent, name.as_bytes())?.is_some() {
             // Loaded before: a repeated request, or a continued load.
             return Ok(());
         }
         if let Err(e) = check_name(parent, name.as_bytes()) {
             return refuse(&d.path, &e.to_string());
         }
-        if !self.read().dir_inode(parent).is_ok_and(|p| p.is_dir()) {
+        if !self.ctx.read().dir_inode(parent).is_ok_and(|p| p.is_dir()) {
             return refuse(&d.path, "it is not in a directory");
         }
         if d.kind == FileKind::HardLink {
@@ -200,28 +205,28 @@ impl Ctx<'_> {
         }
         let is_dir = d.kind == FileKind::Directory;
         let below = name.len() + usize::from(is_dir);
-        if self.read().check_key_length(parent, below).is_err() {
+        if self.ctx.read().check_key_length(parent, below).is_err() {
             return refuse(&d.path, "too long");
         }
         if d.target.len() > SYMLINK_BYTES_MAX {
             return refuse(&d.path, "the link's target is too long");
         }
-        let id = self.new_inode_id(parent, d.kind)?;
+        let id = self.ctx.new_inode_id(parent, d.kind)?;
         let (place, owner) = ((parent, name.as_bytes()), (d.mode, d.uid, d.gid));
-        let mut n = Inode::new(id, d.kind, place, owner, self.now);
+        let mut n = Inode::new(id, d.kind, place, owner, self.ctx.now);
         self.fill(&mut n, d)?;
         let key = n.view.backing.as_ref().map(|b| b.key.clone());
         let listed = d.listed;
-        self.save(Loaded::created(n))?;
+        self.ctx.save(Loaded::created(n))?;
         if let Some(key) = key {
-            self.load_object(&key, id)?;
+            self.ctx.load_object(&key, id)?;
         }
-        self.put_entry(parent, name.as_bytes(), id);
-        self.note_depth(parent, below)?;
+        self.ctx.put_entry(parent, name.as_bytes(), id);
+        self.ctx.note_depth(parent, below)?;
         if is_dir {
-            self.update(parent, |p| p.nlink += 1)?;
+            self.ctx.update(parent, |p| p.nlink += 1)?;
             if !listed {
-                self.add_incomplete(parent, 1)?;
+                self.ctx.add_incomplete(parent, 1)?;
             }
         }
         Ok(())
@@ -231,28 +236,28 @@ impl Ctx<'_> {
     fn load_link(&mut self, d: &Record, (parent, name): (InodeId, &str)) -> FsResult<()> {
         let path = str::from_utf8(&d.target).unwrap_or_default();
         let top = path.split('/').next().unwrap_or_default();
-        if self.read().name_elsewhere(InodeId::ROOT, top.as_bytes())?.is_some() {
+        if self.ctx.read().name_elsewhere(InodeId::ROOT, top.as_bytes())?.is_some() {
             // The dump comes from a cluster with fewer shards: one file becomes two.
             let size = d.object.as_ref().map_or(0, |o| o.length);
             let (kind, target, lost) = (FileKind::File, Vec::new(), d.object.is_none());
             return self.load_record(&Record { kind, target, size, lost, ..d.clone() });
         }
-        let file = match self.read().resolve(path)? {
-            Some(file) if !path.is_empty() => self.read().inode(file)?,
+        let file = match self.ctx.read().resolve(path)? {
+            Some(file) if !path.is_empty() => self.ctx.read().inode(file)?,
             _ => return refuse(&d.path, "the file that it names is not before it"),
         };
         if file.is_dir() || file.nlink >= LINKS_MAX {
             return refuse(&d.path, "the file that it names can't have another name");
         }
-        if self.read().check_key_length(parent, name.len()).is_err() {
+        if self.ctx.read().check_key_length(parent, name.len()).is_err() {
             return refuse(&d.path, "too long");
         }
-        let id = self.new_inode_id(parent, FileKind::HardLink)?;
+        let id = self.ctx.new_inode_id(parent, FileKind::HardLink)?;
         let place = (parent, name.as_bytes());
-        let mut link = Inode::new(id, FileKind::HardLink, place, (0, 0, 0), self.now);
+        let mut link = Inode::new(id, FileKind::HardLink, place, (0, 0, 0), self.ctx.now);
         link.target = be(file.id.0).to_vec();
         let object = match &d.object {
-            Some(o) if self.read().owner_of(&o.key)?.is_none() => Some(o),
+            Some(o) if self.ctx.read().owner_of(&o.key)?.is_none() => Some(o),
             _ => None,
         };
         if let Some(o) = object {
@@ -265,19 +270,19 @@ impl Ctx<'_> {
         }
         link.lost = file.lost;
         if !link.is_settled_at(&d.path) {
-            let now = self.now;
+            let now = self.ctx.now;
             link.mark_dirty(now);
         }
-        self.put_link(Loaded::created(link))?;
+        self.ctx.put_link(Loaded::created(link))?;
         if let Some(o) = object {
-            self.load_object(&o.key, id)?;
+            self.ctx.load_object(&o.key, id)?;
         }
-        self.note_depth(parent, name.len())?;
-        self.update(file.id, |n| n.nlink += 1)
+        self.ctx.note_depth(parent, name.len())?;
+        self.ctx.update(file.id, |n| n.nlink += 1)
     }
 
     fn load_root(&mut self, d: &Record) -> FsResult<()> {
-        let mut n = self.read().inode(InodeId::ROOT)?;
+        let mut n = self.ctx.read().inode(InodeId::ROOT)?;
         n.set_mode(d.mode);
         (n.uid, n.gid) = (d.uid, d.gid);
         self.load_xattrs(&mut n, d)?;
@@ -288,12 +293,12 @@ impl Ctx<'_> {
             let deepest = dir.deepest;
             *dir = Directory { incomplete, deepest, ..Directory::complete(Time(0)) };
         }
-        self.save(n)
+        self.ctx.save(n)
     }
 
     fn load_xattrs(&mut self, n: &mut Inode, d: &Record) -> FsResult<()> {
         match xattr::of_text(&d.xattrs) {
-            Some(xattrs) => self.put_xattrs(n, &xattrs),
+            Some(xattrs) => self.ctx.put_xattrs(n, &xattrs),
             None => refuse(&d.path, "its extended attributes are invalid"),
         }
     }
@@ -313,7 +318,7 @@ impl Ctx<'_> {
         }
         // An object has one owner: the second file had lost it in a conflict before the dump.
         let object = match &d.object {
-            Some(o) if self.read().owner_of(&o.key)?.is_none() => Some(o),
+            Some(o) if self.ctx.read().owner_of(&o.key)?.is_none() => Some(o),
             _ => None,
         };
         if let Some(o) = object {
@@ -340,7 +345,7 @@ impl Ctx<'_> {
         let key = format!("{}{}", d.path, if n.is_dir() { "/" } else { "" });
         let seen_only = n.is_dir() && !kept && n.meta_version == n.stored_meta;
         if !seen_only && !n.is_settled_at(&key) {
-            let now = self.now;
+            let now = self.ctx.now;
             n.mark_dirty(now);
         }
         Ok(())

@@ -76,7 +76,7 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     pub(crate) fn open_handle(&mut self, h: &Handle) -> FsResult<HandleId> {
-        let id = HandleId(self.next(Counter::NextHandle)?);
+        let id = HandleId(self.kv.next(Counter::NextHandle)?);
         for (place, row) in rows(id, h) {
             self.kv.put_new(&place, &row);
         }

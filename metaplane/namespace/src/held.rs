@@ -104,6 +104,24 @@ impl Reader<'_> {
     }
 }
 
+impl Maps<'_> {
+    /// Replaces the lost member of a group (R23, R24). The check for data that only the lost node
+    /// may have, and the new epoch, are one command. A grant from before it counts in the check. A
+    /// grant from after it names a map that only the new member knows (R26).
+    pub(crate) fn stand_in(
+        &mut self,
+        pg: PgId,
+        from: PgEpoch,
+        members: &[ShardRef],
+        cut_off: u64,
+    ) -> FsResult<()> {
+        if !self.read().may_stand_in(pg, cut_off)? {
+            return Err(FsError::Invalid(format!("group {pg} holds data that S3 does not")));
+        }
+        self.change_members(pg, from, members, true)
+    }
+}
+
 impl Ctx<'_> {
     /// Updates the table when the range of an inode's unstored bytes has changed.
     pub(crate) fn note_held(
@@ -128,21 +146,5 @@ impl Ctx<'_> {
             self.kv.put_new(&place(*pg, inode), &since);
         }
         Ok(())
-    }
-
-    /// Replaces the lost member of a group (R23, R24). The check for data that only the lost node
-    /// may have, and the new epoch, are one command. A grant from before it counts in the check. A
-    /// grant from after it names a map that only the new member knows (R26).
-    pub(crate) fn stand_in(
-        &mut self,
-        pg: PgId,
-        from: PgEpoch,
-        members: &[ShardRef],
-        cut_off: u64,
-    ) -> FsResult<()> {
-        if !self.read().may_stand_in(pg, cut_off)? {
-            return Err(FsError::Invalid(format!("group {pg} holds data that S3 does not")));
-        }
-        self.change_members(pg, from, members, true)
     }
 }

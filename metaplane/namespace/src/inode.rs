@@ -342,17 +342,12 @@ impl Ctx<'_> {
         parent: InodeId,
         kind: FileKind,
     ) -> FsResult<InodeId> {
-        let n = self.next(Counter::NextInode)?;
+        let n = self.kv.next(Counter::NextInode)?;
         let incarnation = Incarnation(self.read().counter(Counter::Incarnation)? as u16);
         if n >= InodeId::counter_end(incarnation) {
             return Err(FsError::NoSpace);
         }
-        let own = self.read().shard()?;
-        let shard = match kind {
-            _ if own.has_others() => u16::from(own.own),
-            FileKind::Directory => (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u16,
-            _ => parent.shard() & 0xff,
-        };
+        let shard = self.read().shard_bits(n, parent, kind)?;
         Ok(InodeId::new(pool << 8 | shard, incarnation, n))
     }
 
@@ -372,22 +367,22 @@ impl Ctx<'_> {
             if let Some((since, stage)) = now_queued {
                 self.kv.put_new(&key(DIRTY, &[&be_time(since), &id]), &[stage]);
             }
-            self.add(
+            self.kv.add(
                 Counter::DirtyInodes,
                 i64::from(now_queued.is_some()) - i64::from(queued.is_some()),
             )?;
         }
         self.note_held(inode.id, held, inode.held())?;
         if inode.lost != lost {
-            self.add(Counter::LostFiles, i64::from(inode.lost) - i64::from(lost))?;
+            self.kv.add(Counter::LostFiles, i64::from(inode.lost) - i64::from(lost))?;
         }
         if inode.used() != used {
-            self.add(Counter::UsedBytes, (inode.used() as i64).wrapping_sub(used as i64))?;
+            self.kv.add(Counter::UsedBytes, (inode.used() as i64).wrapping_sub(used as i64))?;
         }
-        self.recharge(inode.id, charge, inode.charge())?;
+        self.quotas().recharge(inode.id, charge, inode.charge())?;
         let (place, record) = (key(INODE, &[&id]), codec::encode(&inode));
         if is_new {
-            self.add(Counter::Inodes, 1)?;
+            self.kv.add(Counter::Inodes, 1)?;
             self.kv.put_new(&place, &record);
         } else {
             self.kv.put(&place, &record);
@@ -403,20 +398,20 @@ impl Ctx<'_> {
         let id = be(n.id.0);
         if let Some((since, _)) = n.queued {
             self.kv.delete(&key(DIRTY, &[&be_time(since), &id]));
-            self.add(Counter::DirtyInodes, -1)?;
+            self.kv.add(Counter::DirtyInodes, -1)?;
         }
         self.note_held(n.inode.id, n.held, None)?;
-        self.add(Counter::LostFiles, -i64::from(n.lost))?;
-        self.recharge(n.id, n.charge, None)?;
-        self.add(Counter::UsedBytes, (n.used as i64).wrapping_neg())?;
-        self.add(Counter::Inodes, -1)?;
+        self.kv.add(Counter::LostFiles, -i64::from(n.lost))?;
+        self.quotas().recharge(n.id, n.charge, None)?;
+        self.kv.add(Counter::UsedBytes, (n.used as i64).wrapping_neg())?;
+        self.kv.add(Counter::Inodes, -1)?;
         if let Some(file) = n.inode.link_of() {
             self.kv.delete(&key(LINK, &[&be(file.0), &id]));
         }
         self.unjoin(&mut n.inode);
         if n.has_xattrs() {
             self.kv.delete(&key(XATTR, &[&id]));
-            self.limit(n.id, None)?;
+            self.quotas().limit(n.id, None)?;
         }
         if n.nlink == 0 {
             self.kv.delete(&key(LINGERING, &[&id]));

@@ -6,7 +6,7 @@
 //! temporary key. Only from then on the file enters the dirty queue. The object goes with the file.
 //!
 //! When a job ends, its directory gets the name `LABEL~NUMBER`. From then on no name can be added
-//! anywhere below it, and [`Ctx::job_step`] removes what is there. Open files stay until they are
+//! anywhere below it, and [`Jobs::job_step`] removes what is there. Open files stay until they are
 //! closed, as after an unlink.
 
 use crate::Reader;
@@ -143,9 +143,14 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
+/// Begins, holds and ends jobs.
+pub(crate) struct Jobs<'a, 'k> {
+    pub(crate) ctx: &'a mut Ctx<'k>,
+}
+
+impl Jobs<'_, '_> {
     fn put_job(&mut self, number: u64, job: &Job) {
-        self.kv.put(&key(JOB, &[&be(number)]), &codec::encode(job));
+        self.ctx.kv.put(&key(JOB, &[&be(number)]), &codec::encode(job));
     }
 
     fn hold_end(&self, hold_ms: u64) -> FsResult<Time> {
@@ -153,13 +158,13 @@ impl Ctx<'_> {
             let days = HOLD_MS_MAX / (24 * 3_600 * 1_000);
             return Err(FsError::Invalid(format!("a job can be held for {days} days at most")));
         }
-        Ok(Time(self.now.0.saturating_add(hold_ms as i64 * 1_000_000)))
+        Ok(Time(self.ctx.now.0.saturating_add(hold_ms as i64 * 1_000_000)))
     }
 
     fn live_job(&self, number: u64) -> FsResult<Job> {
-        self.read().check_here(InodeId::ROOT, RESERVED)?;
-        match self.read().job(number)? {
-            Some(job) if self.read().is_live(&job, self.now)? => Ok(job),
+        self.ctx.read().check_here(InodeId::ROOT, RESERVED)?;
+        match self.ctx.read().job(number)? {
+            Some(job) if self.ctx.read().is_live(&job, self.ctx.now)? => Ok(job),
             _ => Err(FsError::NoJob(number)),
         }
     }
@@ -173,35 +178,36 @@ impl Ctx<'_> {
     ) -> FsResult<OpOutcome> {
         check_label(label)?;
         let until = self.hold_end(hold_ms)?;
-        self.read().refuse_in_shutdown()?;
-        if self.read().scan_prefix(&[JOB], None, JOBS_MAX).len() >= JOBS_MAX {
+        self.ctx.read().refuse_in_shutdown()?;
+        if self.ctx.read().scan_prefix(&[JOB], None, JOBS_MAX).len() >= JOBS_MAX {
             return Err(FsError::NotPermitted(format!(
                 "there are {JOBS_MAX} jobs already: `ebb job end` ends one"
             )));
         }
-        let pool = self.memory_pool_if(hints.latency_sensitive)?;
+        let pool = self.ctx.maps().memory_pool_if(hints.latency_sensitive)?;
         let mut jobs = InodeId::ROOT;
         for name in [RESERVED, JOBS] {
-            jobs = match self.read().entry(jobs, name)? {
+            jobs = match self.ctx.read().entry(jobs, name)? {
                 Some(there) => there,
-                None => self.make(jobs, name, FileKind::Directory, (0o755, 0, 0), &[])?.id,
+                None => self.ctx.make(jobs, name, FileKind::Directory, (0o755, 0, 0), &[])?.id,
             };
         }
-        let number = self.next(Counter::NextJob)?;
+        let number = self.ctx.kv.next(Counter::NextJob)?;
         let name = format!("{label}-{number}");
         // The mode of /tmp: workers of any user may use the directory.
         let owner = (0o1777, 0, 0);
-        let dir = self.new_inode_id_in(pool, jobs, FileKind::Directory)?;
-        let mut n = Inode::new(dir, FileKind::Directory, (jobs, name.as_bytes()), owner, self.now);
-        let inherited = self.read().inherited(jobs)?;
-        self.put_xattrs(&mut n, &inherited)?;
+        let dir = self.ctx.new_inode_id_in(pool, jobs, FileKind::Directory)?;
+        let mut n =
+            Inode::new(dir, FileKind::Directory, (jobs, name.as_bytes()), owner, self.ctx.now);
+        let inherited = self.ctx.read().inherited(jobs)?;
+        self.ctx.put_xattrs(&mut n, &inherited)?;
         n.set_in_job(true);
-        n.mark_dirty(self.now);
-        self.place(n)?;
-        let (label, begun) = (label.to_owned(), self.now);
+        n.mark_dirty(self.ctx.now);
+        self.ctx.place(n)?;
+        let (label, begun) = (label.to_owned(), self.ctx.now);
         let job = Job { label, dir, holder: session, until, begun, hints, has_ended: false };
         self.put_job(number, &job);
-        Ok(OpOutcome::Job(self.read().job_info(number, job)?))
+        Ok(OpOutcome::Job(self.ctx.read().job_info(number, job)?))
     }
 
     pub(crate) fn hold_job(
@@ -213,7 +219,7 @@ impl Ctx<'_> {
         let mut job = self.live_job(number)?;
         (job.holder, job.until) = (session, self.hold_end(hold_ms)?);
         self.put_job(number, &job);
-        Ok(OpOutcome::Job(self.read().job_info(number, job)?))
+        Ok(OpOutcome::Job(self.ctx.read().job_info(number, job)?))
     }
 
     pub(crate) fn end_job(&mut self, number: u64) -> FsResult<OpOutcome> {
@@ -224,15 +230,15 @@ impl Ctx<'_> {
 
     /// Takes the name of a job's directory, which closes everything below it to new names.
     fn close_job(&mut self, number: u64, mut job: Job) -> FsResult<()> {
-        if let Some(n) = self.read().find_inode(job.dir)? {
+        if let Some(n) = self.ctx.read().find_inode(job.dir)? {
             let mut name = n.name.clone();
             if let Some(at) = name.iter().rposition(|b| *b == b'-') {
                 name[at] = ENDED;
             }
-            self.delete_entry(n.parent, &n.name);
-            self.put_entry(n.parent, &name, n.id);
-            self.touch_dir(n.parent, 0)?;
-            self.update(n.id, |n| n.name = name)?;
+            self.ctx.delete_entry(n.parent, &n.name);
+            self.ctx.put_entry(n.parent, &name, n.id);
+            self.ctx.touch_dir(n.parent, 0)?;
+            self.ctx.update(n.id, |n| n.name = name)?;
         }
         job.has_ended = true;
         self.put_job(number, &job);
@@ -242,8 +248,8 @@ impl Ctx<'_> {
     /// Ends jobs that nobody holds, and removes up to `names` names of jobs that have ended.
     pub(crate) fn job_step(&mut self, names: u32) -> FsResult<()> {
         let mut left = names.clamp(1, 10_000) as usize;
-        for (number, job) in self.read().all_jobs()? {
-            if self.read().is_live(&job, self.now)? {
+        for (number, job) in self.ctx.read().all_jobs()? {
+            if self.ctx.read().is_live(&job, self.ctx.now)? {
                 continue;
             }
             let dir = job.dir;
@@ -251,10 +257,10 @@ impl Ctx<'_> {
                 self.close_job(number, job)?;
             }
             if left > 0 && self.empty(dir, &mut left)? {
-                if let Some(n) = self.read().find_inode(dir)? {
-                    self.remove_name(&n)?;
+                if let Some(n) = self.ctx.read().find_inode(dir)? {
+                    self.ctx.remove_name(&n)?;
                 }
-                self.kv.delete(&key(JOB, &[&be(number)]));
+                self.ctx.kv.delete(&key(JOB, &[&be(number)]));
             }
         }
         Ok(())
@@ -268,18 +274,18 @@ impl Ctx<'_> {
             if *left == 0 {
                 return Ok(false);
             }
-            let page = self.read().entries_held(dir, b"", PAGE.min(*left))?;
+            let page = self.ctx.read().entries_held(dir, b"", PAGE.min(*left))?;
             if page.is_empty() {
                 dirs.pop();
             }
             for (name, id) in page {
-                match self.read().find_inode(id)? {
-                    Some(n) if n.is_dir() && self.read().has_entries(id) => {
+                match self.ctx.read().find_inode(id)? {
+                    Some(n) if n.is_dir() && self.ctx.read().has_entries(id) => {
                         dirs.push(id);
                         break;
                     }
-                    Some(n) => drop(self.remove_name(&n)?),
-                    None => self.delete_entry(dir, &name),
+                    Some(n) => drop(self.ctx.remove_name(&n)?),
+                    None => self.ctx.delete_entry(dir, &name),
                 }
                 *left -= 1;
             }

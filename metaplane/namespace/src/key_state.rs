@@ -229,7 +229,7 @@ impl Ctx<'_> {
         } else {
             self.kv.put(&k, &codec::encode(state));
         }
-        self.add(Counter::PendingKeys, i64::from(state.is_pending()) - i64::from(was))?;
+        self.kv.add(Counter::PendingKeys, i64::from(state.is_pending()) - i64::from(was))?;
         Ok(())
     }
 
@@ -435,10 +435,10 @@ impl Ctx<'_> {
             self.kv.delete(&key(TOMBSTONE, &[&age_key[9..]]));
             self.kv.delete(&age_key);
             // From now on, listings from before this delete are refused.
-            self.set_counter(Counter::TombstoneFloor, sequence);
+            self.kv.set_counter(Counter::TombstoneFloor, sequence);
             count -= 1;
         }
-        self.set_counter(Counter::Tombstones, count);
+        self.kv.set_counter(Counter::Tombstones, count);
         Ok(())
     }
 
@@ -451,7 +451,7 @@ impl Ctx<'_> {
         } else if !n.has_links() || !self.take_other_name(n.clone())? {
             n.nlink = 0;
             n.touch(self.now);
-            if n.is_file() && self.lingers(id) {
+            if n.is_file() && self.lingers(id)? {
                 self.save(n)?;
             } else {
                 self.remove_inode(n)?;

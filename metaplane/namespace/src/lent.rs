@@ -75,12 +75,13 @@ impl Ctx<'_> {
     }
 
     /// Notes that a file lost its last name. `true`: it may still be open, so it stays.
-    pub(crate) fn lingers(&mut self, inode: InodeId) -> bool {
-        if !self.read().any_with_prefix(&[BORROWER]) {
-            return self.read().is_open(inode);
+    pub(crate) fn lingers(&mut self, inode: InodeId) -> FsResult<bool> {
+        let r = self.read();
+        if !r.any_with_prefix(&[BORROWER]) && r.earlier_shards(inode)?.is_empty() {
+            return Ok(r.is_open(inode));
         }
         self.kv.put(&key(LINGERING, &[&be(inode.0)]), &[]);
-        true
+        Ok(true)
     }
 
     /// Deletes these nameless files, which no session has on loan, unless they have handles.

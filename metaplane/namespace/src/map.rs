@@ -78,10 +78,10 @@ pub(crate) fn may_hold(map: &ClusterMap, core: ShardRef, pg: PgId) -> FsResult<(
     }
 }
 
-impl Ctx<'_> {
+impl Maps<'_> {
     pub(crate) fn put_map(&mut self, map: &ClusterMap) {
         self.kv.put(&[MAP], &codec::encode(&MapRecord::of(map)));
-        self.set_counter(Counter::MapVersion, map.version.0);
+        self.kv.set_counter(Counter::MapVersion, map.version.0);
     }
 
     pub(crate) fn register_node(&mut self, call: &NodeCall) -> FsResult<NodeId> {
@@ -102,7 +102,7 @@ impl Ctx<'_> {
                 if self.read().counter(Counter::ShuttingDown)? != 0 {
                     return Err(FsError::ShuttingDown);
                 }
-                let id = NodeId(self.next(Counter::NextNode)? as u32);
+                let id = NodeId(self.kv.next(Counter::NextNode)? as u32);
                 map.nodes.push(NodeInfo {
                     id,
                     store: *store,
@@ -153,9 +153,9 @@ impl Ctx<'_> {
     }
 
     pub(crate) fn set_desired(&mut self, nodes: u32) {
-        self.set_counter(Counter::DesiredNodes, u64::from(nodes));
+        self.kv.set_counter(Counter::DesiredNodes, u64::from(nodes));
         if nodes > 0 {
-            self.set_counter(Counter::WakeNodes, u64::from(nodes));
+            self.kv.set_counter(Counter::WakeNodes, u64::from(nodes));
         }
     }
 

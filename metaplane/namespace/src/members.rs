@@ -10,7 +10,7 @@
 use crate::Reader;
 use crate::counters::Counter;
 use crate::map::{may_hold, refused};
-use crate::tables::Ctx;
+use crate::tables::Maps;
 use ebb_dataplane_protocol::{MapVersion, NodeId, PgEntry, PgEpoch, PgId, ShardRef};
 use ebb_metaplane_protocol::FsResult;
 
@@ -49,13 +49,13 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
+impl Maps<'_> {
     pub(crate) fn set_replication(&mut self, replicas: u8, min_in_sync: u8) -> FsResult<()> {
         if replicas == 0 || min_in_sync == 0 || min_in_sync > replicas {
             return refused(format!("{min_in_sync} of {replicas} members can't be in-sync"));
         }
-        self.set_counter(Counter::Replicas, u64::from(replicas));
-        self.set_counter(Counter::MinInSync, u64::from(min_in_sync));
+        self.kv.set_counter(Counter::Replicas, u64::from(replicas));
+        self.kv.set_counter(Counter::MinInSync, u64::from(min_in_sync));
         let mut map = self.read().map()?;
         // Groups of other pools have their own numbers.
         let own = usize::from(map.pg_count().per_pool());

@@ -85,10 +85,10 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     pub(crate) fn begin_move(&mut self, dir: InodeId, old_prefix: String) -> FsResult<()> {
-        let id = self.next(Counter::NextMove)?;
+        let id = self.kv.next(Counter::NextMove)?;
         let m = Move { dir, old_prefix, keys_after: Some(String::new()), walk: Walk::below(dir) };
         self.kv.put(&key(MOVE, &[&be(id)]), &codec::encode(&m));
-        self.add(Counter::Moves, 1)?;
+        self.kv.add(Counter::Moves, 1)?;
         Ok(())
     }
 
@@ -123,7 +123,7 @@ impl Ctx<'_> {
             }
             if m.walk.is_done() {
                 self.kv.delete(&k);
-                self.add(Counter::Moves, -1)?;
+                self.kv.add(Counter::Moves, -1)?;
                 return Ok(());
             }
         }

@@ -46,9 +46,9 @@ impl Ctx<'_> {
         if reach == 0 {
             return Ok(());
         }
-        let id = self.next(Counter::NextNotice)?;
+        let id = self.kv.next(Counter::NextNotice)?;
         self.kv.put_new(&key(NOTICE, &[&be(id)]), &codec::encode(&notice));
-        self.add(Counter::Notices, 1)?;
+        self.kv.add(Counter::Notices, 1)?;
         Ok(())
     }
 
@@ -58,7 +58,7 @@ impl Ctx<'_> {
             let k = key(NOTICE, &[&be(id)]);
             let Some(v) = self.kv.get(&k) else { continue };
             self.kv.delete(&k);
-            self.add(Counter::Notices, -1)?;
+            self.kv.add(Counter::Notices, -1)?;
             let notice: Notice = codec::decode(&v).map_err(|_| corrupt("notice"))?;
             if let Notice::ApplyView { inode, generation, .. } = notice
                 && let Some(mut n) = self.read().find_inode(inode)?

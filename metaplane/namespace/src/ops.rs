@@ -7,6 +7,7 @@ use crate::cut::whole_runs;
 use crate::directory::check_name;
 use crate::handle::Handle;
 use crate::inode::{Inode, Loaded};
+use crate::job::Jobs;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::tables::{Ctx, GONE_HANDLE, be, key};
 use ebb_dataplane_protocol::{GrantMode, HandleId, InodeId, SessionId};
@@ -124,7 +125,7 @@ impl Ctx<'_> {
                 Ok(OpOutcome::Done)
             }
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
-            Op::Reserve { files, purpose } => self.reserve_files(session, *files, *purpose),
+            Op::Reserve { files, purpose, .. } => self.reserve_files(session, *files, *purpose),
             Op::Publish(p) => self.publish(session, p),
             Op::ReturnNames { dirs } => self.return_names(session, dirs),
             Op::Lock { inode, lock, wait } => {
@@ -132,10 +133,10 @@ impl Ctx<'_> {
             }
             Op::Append { inode, handle } => self.append(session, *inode, *handle),
             Op::BeginJob { label, hints, hold_ms } => {
-                self.begin_job(session, label, *hints, *hold_ms)
+                Jobs { ctx: self }.begin_job(session, label, *hints, *hold_ms)
             }
-            Op::HoldJob { job, hold_ms } => self.hold_job(session, *job, *hold_ms),
-            Op::EndJob { job } => self.end_job(*job),
+            Op::HoldJob { job, hold_ms } => Jobs { ctx: self }.hold_job(session, *job, *hold_ms),
+            Op::EndJob { job } => Jobs { ctx: self }.end_job(*job),
             Op::SetAttr { inode, set } => self.set_attr(session, *inode, set),
             Op::SetXattr { inode, name, value, how } => {
                 self.set_xattr(*inode, name, value.as_deref(), *how).map(OpOutcome::Attr)

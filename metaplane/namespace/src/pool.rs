@@ -13,7 +13,7 @@ use crate::Reader;
 use crate::counters::Counter;
 use crate::inode::Inode;
 use crate::map::refused;
-use crate::tables::Ctx;
+use crate::tables::{Ctx, Maps};
 use ebb_dataplane_protocol::{Copies, InodeId, MapVersion, PgCount, PgEntry, PgEpoch};
 use ebb_metaplane_protocol::xattr::{REPLICAS, Xattrs, copies_of, copies_text};
 use ebb_metaplane_protocol::{FileKind, FsResult};
@@ -70,23 +70,7 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
-    /// The pool of a new inode. Makes the pool's groups if necessary.
-    pub(crate) fn pool_for(&mut self, parent: InodeId, kind: FileKind) -> FsResult<u16> {
-        let inherited = self.memory_pool_if(parent.pool() == PgCount::MEMORY_POOL)?;
-        if kind != FileKind::File {
-            return Ok(inherited);
-        }
-        let Some(parent) = self.read().find_inode(parent)? else { return Ok(0) };
-        let pool = match self.read().policy(&parent)?.and_then(Copies::pool) {
-            Some(pool) => pool,
-            None if parent.is_in_job() => inherited,
-            None => 0,
-        };
-        self.open_pool(pool)?;
-        Ok(pool)
-    }
-
+impl Maps<'_> {
     /// The pool of latency-sensitive jobs, if it is wanted and the cluster has pools. Otherwise 0.
     pub(crate) fn memory_pool_if(&mut self, is_wanted: bool) -> FsResult<u16> {
         if !is_wanted || !self.read().pg_count()?.is_pooled() {
@@ -110,14 +94,14 @@ impl Ctx<'_> {
         let mut map = self.read().map()?;
         let (groups, first) = (usize::from(count.per_pool()), usize::from(pool * count.per_pool()));
         if map.pgs.get(first).is_some_and(|e| e.min_in_sync > 0) {
-            self.set_counter(Counter::OpenPools, open | 1 << pool);
+            self.kv.set_counter(Counter::OpenPools, open | 1 << pool);
             return Ok(());
         }
         debug_assert!(pool < PgCount::POOLS);
         if !self.read().shard()?.is_first() {
             return Err(crate::again(&format!("{}{pool}", crate::why::POOL)));
         }
-        self.set_counter(Counter::OpenPools, open | 1 << pool);
+        self.kv.set_counter(Counter::OpenPools, open | 1 << pool);
         if map.pgs.len() < first + groups {
             map.pgs.resize(first + groups, PgEntry::default());
         }
@@ -134,5 +118,23 @@ impl Ctx<'_> {
         }
         self.put_map(&map);
         Ok(())
+    }
+}
+
+impl Ctx<'_> {
+    /// The pool of a new inode. Makes the pool's groups if necessary.
+    pub(crate) fn pool_for(&mut self, parent: InodeId, kind: FileKind) -> FsResult<u16> {
+        let inherited = self.maps().memory_pool_if(parent.pool() == PgCount::MEMORY_POOL)?;
+        if kind != FileKind::File {
+            return Ok(inherited);
+        }
+        let Some(parent) = self.read().find_inode(parent)? else { return Ok(0) };
+        let pool = match self.read().policy(&parent)?.and_then(Copies::pool) {
+            Some(pool) => pool,
+            None if parent.is_in_job() => inherited,
+            None => 0,
+        };
+        self.maps().open_pool(pool)?;
+        Ok(pool)
     }
 }

@@ -60,16 +60,13 @@ impl Machine {
                 Ok(QueryReply::Map((map.version > *have).then_some(map)))
             }
             Query::StatFs => {
-                let alive = |s| s != NodeState::Gone;
-                let nodes = r.map()?.nodes;
+                let map = r.map()?;
+                let alive = map.nodes.iter().filter(|n| n.state != NodeState::Gone);
+                let devices = alive.filter(|n| !map.is_in_memory(n.id));
                 Ok(QueryReply::StatFs(StatFs {
                     inodes: r.counter(Counter::Inodes)?,
                     used_bytes: r.counter(Counter::UsedBytes)?,
-                    capacity_bytes: nodes
-                        .iter()
-                        .filter(|n| alive(n.state))
-                        .map(|n| n.capacity_bytes)
-                        .sum(),
+                    capacity_bytes: devices.map(|n| n.capacity_bytes).sum(),
                     // Only the nodes know it; the server adds it from their heartbeats.
                     dirty_bytes: 0,
                     upload_steps: 0,

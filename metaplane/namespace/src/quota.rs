@@ -2,7 +2,7 @@
 //!
 //! The limit is an extended attribute of the directory. A separate record has the used amount, and
 //! is updated with every saved inode. Quotas can be nested; each counts by itself. When a directory
-//! gets a quota, the inodes below it are counted in steps ([`Ctx::count_quotas`]), in the order of
+//! gets a quota, [`Quotas::count_quotas`] counts the inodes below it in steps, in the order of
 //! their numbers. So a change in between is either counted already or will be.
 //!
 //! Names are limited exactly. Bytes are checked at the grant, not at the write: a client may write
@@ -172,7 +172,7 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
+impl Quotas<'_> {
     fn put_quota(&mut self, dir: InodeId, q: &Quota) {
         self.kv.put(&key(QUOTA, &[&be(dir.0)]), &codec::encode(q));
     }
@@ -186,13 +186,13 @@ impl Ctx<'_> {
         match (limits, known) {
             (Some(limits), Some(q)) => self.put_quota(dir, &Quota { limits, ..q }),
             (Some(limits), None) => {
-                self.add(Counter::Quotas, 1)?;
-                self.add(Counter::Uncounted, 1)?;
+                self.kv.add(Counter::Quotas, 1)?;
+                self.kv.add(Counter::Uncounted, 1)?;
                 self.put_quota(dir, &Quota { limits, ..Quota::default() });
             }
             (None, Some(q)) => {
-                self.add(Counter::Quotas, -1)?;
-                self.add(Counter::Uncounted, -i64::from(!q.is_counted()))?;
+                self.kv.add(Counter::Quotas, -1)?;
+                self.kv.add(Counter::Uncounted, -i64::from(!q.is_counted()))?;
                 self.kv.delete(&key(QUOTA, &[&be(dir.0)]));
             }
             (None, None) => {}
@@ -253,7 +253,7 @@ impl Ctx<'_> {
             left += u64::from(!q.is_counted());
             self.put_quota(dir, &q);
         }
-        self.set_counter(Counter::Uncounted, left);
+        self.kv.set_counter(Counter::Uncounted, left);
         Ok(())
     }
 
@@ -263,7 +263,7 @@ impl Ctx<'_> {
         let limits = self.read().find_inode(dir)?.and_then(|n| self.read().limits_set(&n));
         if known.is_err() {
             self.kv.delete(&key(QUOTA, &[&be(dir.0)]));
-            self.add(Counter::Quotas, -1)?;
+            self.kv.add(Counter::Quotas, -1)?;
         }
         self.limit(dir, None)?;
         self.limit(dir, limits)

@@ -134,7 +134,7 @@ impl Ctx<'_> {
         if self.read().counter(Counter::Sessions)? >= SESSIONS_MAX {
             return Err(FsError::NotPermitted("too many sessions".into()));
         }
-        let id = SessionId(self.next(Counter::NextSession)?);
+        let id = SessionId(self.kv.next(Counter::NextSession)?);
         self.begin_session(id, client, label)?;
         Ok(id)
     }
@@ -160,7 +160,7 @@ impl Ctx<'_> {
         };
         self.put_session(id, &session);
         self.kv.put(&key(CLIENT, &[&client.to_be_bytes()]), &be(id.0));
-        self.add(Counter::Sessions, 1)?;
+        self.kv.add(Counter::Sessions, 1)?;
         Ok(())
     }
 
@@ -288,7 +288,7 @@ impl Ctx<'_> {
             self.kv.delete(&key(CLIENT, &[&s.client.to_be_bytes()]));
             self.kv.delete(&key(BORROWER, &[&be(id.0)]));
             self.kv.delete(&key(SESSION, &[&be(id.0)]));
-            self.add(Counter::Sessions, -1)?;
+            self.kv.add(Counter::Sessions, -1)?;
         }
         Ok(())
     }

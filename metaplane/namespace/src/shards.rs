@@ -15,13 +15,24 @@ use ebb_dataplane_protocol::{ClusterMap, InodeId, SessionId};
 use ebb_metaplane_protocol::command::{CommandReply, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::shards::{HANDLE_SHARD_SHIFT, SHARDS_MAX, Shard, of_inode, of_name};
-use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
 impl Reader<'_> {
     /// The number of this shard, and of all shards.
     pub fn shard(&self) -> FsResult<Shard> {
         let [own, count, ..] = self.counter(Counter::Shard)?.to_le_bytes();
         Ok(if count == 0 { Shard::ONLY } else { Shard { own, count } })
+    }
+
+    /// The shard bits of the `n`th inode's id. With one shard they have no meaning, but a log must
+    /// give the same ids whenever it is applied.
+    pub(crate) fn shard_bits(&self, n: u64, parent: InodeId, kind: FileKind) -> FsResult<u16> {
+        let shard = self.shard()?;
+        Ok(match kind {
+            _ if shard.has_others() => u16::from(shard.own),
+            FileKind::Directory => (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u16,
+            _ => parent.shard() & 0xff,
+        })
     }
 
     /// The other shard that is responsible for a name; `None`: this one.
@@ -71,6 +82,11 @@ impl Reader<'_> {
             // A lock needs no inode, so nothing else would notice that the file has moved.
             self.inode(*inode)?;
         }
+        if let Op::Reserve { dir, .. } = op
+            && let Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) = self.inode(*dir)
+        {
+            return Err(e);
+        }
         let touches = op.touches();
         match (touches.removes, touches.adds, touches.inode) {
             (None, None, _) => Ok(()),
@@ -117,7 +133,7 @@ impl Ctx<'_> {
             ShardCommand::Be(shard) => self.be_shard(*shard),
             ShardCommand::Follow { map, nodes } => self.follow(map.as_ref(), *nodes),
             ShardCommand::Admit { session, client, label } => self.admit(*session, *client, label),
-            ShardCommand::OpenPool(pool) => self.open_pool(*pool),
+            ShardCommand::OpenPool(pool) => self.maps().open_pool(*pool),
             ShardCommand::Found(shard, group) => self.found(*shard, group),
             ShardCommand::Prepare(p) => return CommandReply::Op(self.prepare(p)),
             ShardCommand::Commit {
@@ -131,7 +147,7 @@ impl Ctx<'_> {
             } => {
                 let mut committed = false;
                 let commit = |ctx: &mut Self| {
-                    let outcome = ctx.commit_rename(*tx, payload, (*dir, name), *flags);
+                    let outcome = ctx.commit_rename(*session, *tx, payload, (*dir, name), *flags);
                     committed = outcome.is_ok();
                     outcome
                 };
@@ -165,8 +181,8 @@ impl Ctx<'_> {
             return refused(format!("there is no shard {} of {}", shard.own, shard.count));
         }
         let own = u64::from(shard.own);
-        self.set_counter(Counter::Shard, own | u64::from(shard.count) << 8);
-        self.set_counter(Counter::NextHandle, own << HANDLE_SHARD_SHIFT);
+        self.kv.set_counter(Counter::Shard, own | u64::from(shard.count) << 8);
+        self.kv.set_counter(Counter::NextHandle, own << HANDLE_SHARD_SHIFT);
         Ok(())
     }
 
@@ -196,10 +212,10 @@ impl Ctx<'_> {
         }
         if let Some(map) = map.filter(|m| m.version > self.read().map_version().unwrap_or_default())
         {
-            self.put_map(map);
+            self.maps().put_map(map);
         }
-        self.set_counter(Counter::DesiredNodes, u64::from(desired));
-        self.set_counter(Counter::WakeNodes, u64::from(wake));
+        self.kv.set_counter(Counter::DesiredNodes, u64::from(desired));
+        self.kv.set_counter(Counter::WakeNodes, u64::from(wake));
         Ok(())
     }
 

@@ -182,4 +182,32 @@ impl Ctx<'_> {
     pub(crate) fn read(&self) -> Reader<'_> {
         Reader(&*self.kv)
     }
+    pub(crate) fn maps(&mut self) -> Maps<'_> {
+        Maps { kv: self.kv }
+    }
+    pub(crate) fn quotas(&mut self) -> Quotas<'_> {
+        Quotas { kv: self.kv }
+    }
+}
+
+/// Changes the cluster map: nodes, groups and their members. Has no method that changes an inode.
+pub(crate) struct Maps<'a> {
+    pub(crate) kv: &'a mut dyn Kv,
+}
+
+impl Maps<'_> {
+    pub(crate) fn read(&self) -> Reader<'_> {
+        Reader(&*self.kv)
+    }
+}
+
+/// Changes the limits and sums of quotas. Has no method that changes an inode.
+pub(crate) struct Quotas<'a> {
+    pub(crate) kv: &'a mut dyn Kv,
+}
+
+impl Quotas<'_> {
+    pub(crate) fn read(&self) -> Reader<'_> {
+        Reader(&*self.kv)
+    }
 }

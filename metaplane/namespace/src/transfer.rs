@@ -41,7 +41,7 @@ use std::collections::BTreeSet;
 /// Maximum number of inodes in one transaction, and size of its payload, which is one log entry.
 /// Larger moves return EXDEV.
 const INODES_MAX: usize = 10_000;
-const CARGO_BYTES_MAX: usize = 2 << 20;
+const PAYLOAD_BYTES_MAX: usize = 2 << 20;
 
 /// Stands for an inode that a dump brought to another shard, as the owner of an object here.
 pub(crate) const LOADED: InodeId = InodeId(0);
@@ -215,6 +215,27 @@ impl Reader<'_> {
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("provenance"))).transpose()
     }
 
+    /// The other shards that had an inode. Their leaders may have lent it (R95).
+    pub fn earlier_shards(&self, inode: InodeId) -> FsResult<Vec<u8>> {
+        if !self.shard()?.has_others() {
+            return Ok(Vec::new());
+        }
+        Ok(self.provenance(inode)?.unwrap_or_default().known_to)
+    }
+
+    /// The directories that move with a name.
+    pub fn directories_at(&self, dir: InodeId, name: &[u8]) -> FsResult<Vec<InodeId>> {
+        let mut dirs = Vec::new();
+        if let Some(root) = self.holder(dir, name)?
+            && let Some(root) = self.find_inode(root)?
+        {
+            for id in self.subtree(&root)? {
+                dirs.extend(self.find_inode(id)?.filter(|n| n.is_dir()).map(|n| n.id));
+            }
+        }
+        Ok(dirs)
+    }
+
     /// Messages in the outbox, oldest first.
     pub fn messages(&self, limit: usize) -> FsResult<Vec<OutboxMessage>> {
         let all = self.scan_prefix(&[OUTBOX], None, limit);
@@ -306,7 +327,7 @@ impl Reader<'_> {
             payload.inodes.push(MovedInode { inode, xattrs, handles, locks, origin });
         }
         let payload = codec::encode(&payload);
-        if payload.len() > CARGO_BYTES_MAX { Err(FsError::CrossDevice) } else { Ok(payload) }
+        if payload.len() > PAYLOAD_BYTES_MAX { Err(FsError::CrossDevice) } else { Ok(payload) }
     }
 }
 
@@ -334,10 +355,6 @@ impl Ctx<'_> {
             return Err(FsError::CrossDevice);
         }
         let all = self.read().subtree(&root)?;
-        // Only the leader knows which files are lent, so they can't move.
-        if self.read().any_with_prefix(&[BORROWER]) {
-            return Err(FsError::CrossDevice);
-        }
         for id in &all {
             let n = self.read().inode(*id)?;
             if n.link_of().is_some() || n.has_links() {
@@ -434,7 +451,7 @@ impl Ctx<'_> {
         let committed = self.kv.get(&key(COMMITTED, &[&tx.to_be_bytes()])).is_some();
         if !committed {
             // Aborts all transactions that began before this command. The others begin again.
-            self.set_counter(Counter::OldestTransaction, self.sequence);
+            self.kv.set_counter(Counter::OldestTransaction, self.sequence);
         }
         committed
     }
@@ -447,6 +464,7 @@ impl Ctx<'_> {
     /// Commits a rename that another shard prepared.
     pub(crate) fn commit_rename(
         &mut self,
+        session: SessionId,
         (tx, begun): (u128, u64),
         payload: &[u8],
         (dir, name): (InodeId, &[u8]),
@@ -470,6 +488,7 @@ impl Ctx<'_> {
         if parent.is_in_job() {
             return Err(FsError::CrossDevice);
         }
+        self.read().check_names(&parent, session)?;
         check_name(dir, name)?;
         let target = match self.read().holder(dir, name)? {
             Some(_) if flags & RENAME_NOREPLACE != 0 => return Err(FsError::Exists),
@@ -506,7 +525,7 @@ impl Ctx<'_> {
         }
         self.reconsider(&new_key)?;
         self.kv.put(&key(COMMITTED, &[&tx.to_be_bytes()]), &[payload.from]);
-        self.next(Counter::Renames)?;
+        self.kv.next(Counter::Renames)?;
         Ok(OpOutcome::Done)
     }
 
@@ -650,7 +669,7 @@ impl Ctx<'_> {
     }
 
     pub(crate) fn send(&mut self, to: u8, fact: Fact) -> FsResult<()> {
-        let number = self.next(Counter::NextMessage)?;
+        let number = self.kv.next(Counter::NextMessage)?;
         let message = OutboxMessage { number, to, fact };
         self.kv.put(&key(OUTBOX, &[&be(number)]), &codec::encode(&message));
         Ok(())

@@ -41,7 +41,7 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
+impl Maps<'_> {
     pub(crate) fn keep_windows(
         &mut self,
         pg: PgId,

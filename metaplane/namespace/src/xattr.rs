@@ -54,7 +54,7 @@ impl Ctx<'_> {
         let copies = xattr::copies_of(&xattrs);
         if name == xattr::REPLICAS && copies != before {
             self.read().check_policy(&n, copies)?;
-            self.open_pool(copies.and_then(Copies::pool).unwrap_or(0))?;
+            self.maps().open_pool(copies.and_then(Copies::pool).unwrap_or(0))?;
         }
         if name == xattr::QUOTA && value.is_some() {
             self.read().check_may_limit(&n)?;
@@ -79,7 +79,7 @@ impl Ctx<'_> {
             self.kv.delete(&place);
         }
         n.set_has_xattrs(!xattrs.is_empty());
-        if n.is_dir() { self.limit(n.id, xattr::limits_of(xattrs)) } else { Ok(()) }
+        if n.is_dir() { self.quotas().limit(n.id, xattr::limits_of(xattrs)) } else { Ok(()) }
     }
 
     /// Repair: keeps and stores extended attributes whose inode has no flag for them.

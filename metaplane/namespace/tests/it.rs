@@ -20,5 +20,6 @@ mod posix_model;
 mod quotas;
 mod sessions_and_map;
 mod shard_maps;
+mod shard_names;
 mod shards;
 mod xattrs;

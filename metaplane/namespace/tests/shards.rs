@@ -520,6 +520,7 @@ impl World {
                 self.done(own, Command::Shard(ShardCommand::Forget(vec![tx])));
             }
         }
+        (0..SHARDS).for_each(|own| self.reap(own));
         (0..SHARDS).for_each(|own| self.send_messages(own));
         // A paused leader goes on with a transaction that was aborted.
         for late in std::mem::take(&mut self.late) {
@@ -527,6 +528,11 @@ impl World {
             let void = matches!(reply, CommandReply::Committed(Err(FsError::Again { .. }), false));
             assert!(void, "committed after it was aborted: {reply:?}");
         }
+    }
+
+    /// No file is lent here, so unnamed files that came from another shard may go (R95).
+    fn reap(&mut self, own: u8) {
+        self.done(own, Command::Reap(self.reader(own).lingering(None, 999).expect("readable")));
     }
 
     fn send_messages(&mut self, own: u8) {

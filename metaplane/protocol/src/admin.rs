@@ -92,6 +92,12 @@ pub enum AdminCall {
         /// The node.
         node: NodeId,
     },
+    /// The store of a node that is cut off doesn't exist any more. So files of jobs don't wait for
+    /// the node (PROTOCOL R91). Reply `Done`.
+    StoreLost {
+        /// The node.
+        node: NodeId,
+    },
     /// The path of an inode, for log lines and errors. Reply [`AdminReply::Path`].
     Path(InodeId),
     /// Starts a check of the namespace as it is now (`None`), or continues the check of this

@@ -113,7 +113,12 @@ fn requests() -> Vec<Vec<u8>> {
         mutate(create()),
         mutate(commit()),
         mutate(publish()),
-        mutate(Op::Reserve { files: 3, purpose: crate::job::Purpose::Job }),
+        mutate(Op::Reserve {
+            files: 3,
+            purpose: crate::job::Purpose::Job,
+            shard: 1,
+            dir: InodeId(2),
+        }),
         mutate(Op::ReturnNames { dirs: vec![(InodeId(1), 2)] }),
         mutate(Op::Lock {
             inode: InodeId(2),

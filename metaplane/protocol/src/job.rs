@@ -13,6 +13,9 @@ pub const JOBS: &[u8] = b"jobs";
 pub const SPILLED: &str = ".ebb/jobs/";
 /// Maximum number of jobs, including those whose files are being removed.
 pub const JOBS_MAX: usize = 1_024;
+/// Files of jobs are given up when their node was cut off for this time. The node's lease comes
+/// before that: together 10 s of silence.
+pub const CUT_OFF_WAIT_MS: u64 = 6_500;
 /// Maximum length of a label in bytes. A label has letters, digits, `.`, `_` and `-`.
 pub const LABEL_BYTES_MAX: usize = 64;
 /// Maximum time for which a job lives without its holder, in ms: 30 days.
@@ -40,7 +43,8 @@ impl Purpose {
     }
 }
 
-/// What a job will probably need; 0: not known. Hints promise nothing and limit nothing.
+/// What a job will probably need. Leave a number at 0 if you don't know it. Hints promise nothing
+/// and limit nothing.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]

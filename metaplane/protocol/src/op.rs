@@ -154,6 +154,10 @@ pub enum Op {
         files: u32,
         /// What the files are for.
         purpose: Purpose,
+        /// The metadata shard that is asked first. A file gets its name in the shard that made it.
+        shard: u8,
+        /// A directory that the files are for. If it has moved, its new shard makes them.
+        dir: InodeId,
     },
     /// Names a reserved file, and commits what was written. Reply [`OpReply::Published`].
     Publish(Publish),

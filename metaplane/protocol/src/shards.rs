@@ -21,6 +21,7 @@ use ebb_dataplane_protocol::{
     ClusterMap, HandleId, Incarnation, InodeId, MapVersion, NodeId, PgId, SessionId,
 };
 use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Maximum number of shards.
 pub const SHARDS_MAX: u8 = 64;
@@ -95,7 +96,9 @@ pub fn of_key(key: &str, count: u8) -> u8 {
     }
 }
 
-fn of_place(dir: InodeId, name: &[u8], count: u8) -> u8 {
+/// The shard of a name, unless its directory has moved to another one. Even then a new name must
+/// be sent here first, because only this shard knows to whom the names are lent (R94).
+pub fn of_place(dir: InodeId, name: &[u8], count: u8) -> u8 {
     if dir == InodeId::ROOT { of_name(name, count) } else { of_inode(dir, count) }
 }
 
@@ -106,12 +109,33 @@ fn of_op(op: &Op, count: u8) -> u8 {
         (Some(place), ..) => of_place(place.dir, place.name, count),
         (None, Some(handle), _) => of_handle(handle, count),
         (None, None, Some(inode)) => of_inode(inode, count),
-        (None, None, None) => 0,
+        (None, None, None) => match op {
+            Op::Reserve { shard, .. } if *shard < count => *shard,
+            Op::ReturnNames { dirs } => dirs.first().map_or(0, |(dir, _)| of_inode(*dir, count)),
+            _ => 0,
+        },
     }
 }
 
-/// The shard that a request is for, as far as the request shows it. [`Op::ReleaseMany`] may concern
-/// several shards: it goes to that of its first handle.
+/// Splits an operation on a list into one for each shard. `None`: the operation has no list.
+pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
+    fn parts<T: Copy>(all: &[T], shard: impl Fn(T) -> u8, op: fn(Vec<T>) -> Op) -> Vec<Op> {
+        let mut parts: BTreeMap<u8, Vec<T>> = BTreeMap::new();
+        all.iter().for_each(|one| parts.entry(shard(*one)).or_default().push(*one));
+        parts.into_values().map(op).collect()
+    }
+    match op {
+        Op::ReleaseMany { handles } => {
+            Some(parts(handles, |h| of_handle(h, count), |handles| Op::ReleaseMany { handles }))
+        }
+        Op::ReturnNames { dirs } => {
+            Some(parts(dirs, |(dir, _)| of_inode(dir, count), |dirs| Op::ReturnNames { dirs }))
+        }
+        _ => None,
+    }
+}
+
+/// The shard that a request is for, as far as the request shows it. Lists need [`split`] first.
 pub fn of_request(request: &Request, count: u8) -> u8 {
     match request {
         _ if count <= 1 => 0,
@@ -210,7 +234,10 @@ pub enum ShardCall {
     /// Asks whether a transaction was committed. If not, it never will be. Reply `Decided`.
     Decide(u128),
     /// Messages from the outbox of this shard. Reply `Done`.
-    Letters(u8, Vec<OutboxMessage>),
+    Messages(u8, Vec<OutboxMessage>),
+    /// Recalls the loans of files that have left this shard, and have lost their names (R95). Reply
+    /// `Inodes`: those that a session may still have on loan.
+    RecallLoans(Vec<InodeId>),
     /// The root's attributes, from the names that this shard has there, for a client with a cache.
     /// Reply `Root`.
     Root(SessionId),
@@ -317,6 +344,8 @@ pub enum ShardReply {
     Session(Option<(u128, String)>),
     /// Sessions.
     Sessions(Vec<SessionId>),
+    /// Inodes.
+    Inodes(Vec<InodeId>),
     /// Voters, as their leader sees them.
     Voters(Vec<VoterStatus>),
     /// Groups.

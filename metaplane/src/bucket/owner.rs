@@ -432,10 +432,8 @@ impl Objects {
         let incarnation = self.take_bucket(term, ours, ebb_voter::random()).await?;
         match state {
             None => {
-                if self.shard.has_others() {
-                    let be = Command::Shard(ShardCommand::Be(self.shard));
-                    self.submit_internal(be).await.map_err(|e| raft(e.to_string()))?;
-                }
+                let be = Command::Shard(ShardCommand::Be(self.shard));
+                self.submit_internal(be).await.map_err(|e| raft(e.to_string()))?;
                 let format = Command::Format {
                     cluster: self.cluster,
                     pg_count: self.config.pg_count,

@@ -4,12 +4,13 @@
 use crate::base::{Stop, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
-use ebb_metaplane_protocol::lease::Lease;
+use ebb_metaplane_protocol::lease::{LEASE, Lease};
 use ebb_metaplane_protocol::query::LentFile;
 use ebb_metaplane_protocol::{Attr, Command, FsError, FsResult};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Most files of one command.
 const FILES: usize = 1_000;
@@ -32,9 +33,6 @@ impl Service {
         session: SessionId,
         inode: InodeId,
     ) -> FsResult<Option<Box<LentFile>>> {
-        if self.shard.has_others() {
-            return Ok(None);
-        }
         Box::pin(self.freshen(inode)).await?;
         for _ in 0..2 {
             let look = self.voter.read(|_, r| -> FsResult<Look> {
@@ -73,6 +71,19 @@ impl Service {
         Ok(self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)??.len() as u64)
     }
 
+    /// Waits until files that were just unlinked are removed, or have handles. After two leases the
+    /// rest count as open: their objects stay.
+    pub(crate) async fn wait_for_lingering(&self) -> FsResult<()> {
+        let end = Instant::now() + 2 * LEASE;
+        let look = || self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)?;
+        let first: HashSet<InodeId> = look()?.into_iter().collect();
+        while Instant::now() < end && look()?.iter().any(|file| first.contains(file)) {
+            self.wakes.lent.notify_one();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        Ok(())
+    }
+
     /// The sessions with open files that have no name but an object. `lent`: includes sessions to
     /// which such files are lent.
     pub(crate) fn readers_of_unlinked(&self, lent: bool) -> FsResult<Vec<SessionId>> {
@@ -91,12 +102,12 @@ impl Service {
     pub(crate) async fn run_lent(&self, stop: Stop) {
         let mut looked = None;
         while !stop.wait(&self.wakes.lent, self.config.timings.tick()).await {
-            if looked.is_none_or(|at: tokio::time::Instant| at.elapsed() >= SESSIONS_EVERY) {
+            if looked.is_none_or(|at: Instant| at.elapsed() >= SESSIONS_EVERY) {
                 if let Err(e) = self.note_borrowers().await {
                     tracing::debug!(error = %e, "looking for sessions with lent files failed");
                     continue;
                 }
-                looked = Some(tokio::time::Instant::now());
+                looked = Some(Instant::now());
             }
             if let Err(e) = self.reap(&stop).await {
                 tracing::debug!(error = %e, "removing files without a name failed");
@@ -131,7 +142,7 @@ impl Service {
             let page = self.voter.peek(|_, r| r.lingering(after, FILES)).map_err(fs_error)??;
             let Some(last) = page.last() else { break };
             after = Some(*last);
-            let go = self.voter.leases().may_go(&page);
+            let go = self.not_lent_elsewhere(self.voter.leases().may_go(&page)).await?;
             if !go.is_empty() {
                 self.submit(Command::Reap(go)).await?;
             }

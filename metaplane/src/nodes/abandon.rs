@@ -10,6 +10,7 @@ use super::Nodes;
 use crate::base::{Stop, again, fs_error};
 use ebb_dataplane_protocol::{InodeId, NodeId};
 use ebb_metaplane_protocol::admin::{AbandonReport, StrandedFile};
+use ebb_metaplane_protocol::job::CUT_OFF_WAIT_MS;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,9 +23,6 @@ const BATCH: usize = 100;
 /// How long to wait for files whose S3 requests are in flight.
 const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(50);
-/// Files of jobs are given up when their node was cut off for this time. The node's lease comes
-/// before that: together 10 s of silence.
-const JOB_PATIENCE: Duration = Duration::from_millis(6_500);
 /// Pause between two looks for nodes that are cut off.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
@@ -44,19 +42,27 @@ impl Nodes {
         let map = self.map()?;
         waited.retain(|node, _| map.node(*node).is_some() && self.is_cut_off(*node));
         for node in map.nodes.iter().map(|n| n.id) {
-            let Some((since, cut_off)) = self.cut_off(node).await? else { continue };
+            let Some((since, _)) = self.cut_off(node).await? else { continue };
             let time = waited.entry(node).or_default();
             *time = since.min(*time + LOOK_EVERY);
-            if *time < JOB_PATIENCE || map.only_on(node).next().is_none() {
+            if *time < Duration::from_millis(CUT_OFF_WAIT_MS) || map.only_on(node).next().is_none()
+            {
                 continue;
             }
-            self.give_up_job_files(node, cut_off).await?;
-            for (shard, cut_off) in self.cut_off_elsewhere(node).await? {
-                self.ask_shard(shard, ShardCall::GiveUpJobFiles(node, cut_off, map.version))
-                    .await?;
-            }
+            self.give_up_jobs_on(node).await?;
             // Files that were on their way to S3 are left for the next round.
             *time = Duration::ZERO;
+        }
+        Ok(())
+    }
+
+    /// Gives up the files of jobs whose only copy a node may have, if the node is cut off.
+    pub(crate) async fn give_up_jobs_on(&self, node: NodeId) -> FsResult<()> {
+        let map = self.map()?;
+        let Some((_, cut_off)) = self.cut_off(node).await? else { return Ok(()) };
+        self.give_up_job_files(node, cut_off).await?;
+        for (shard, cut_off) in self.cut_off_elsewhere(node).await? {
+            self.ask_shard(shard, ShardCall::GiveUpJobFiles(node, cut_off, map.version)).await?;
         }
         Ok(())
     }

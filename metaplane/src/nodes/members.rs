@@ -8,7 +8,7 @@
 //! nodes for a group become its members, and the best of them its primary. New members are copied
 //! to before old ones leave, so the number of copies never drops. Nothing has to be flushed.
 //!
-//! Groups with one wanted and one actual member are skipped: `mover` and `stand_in` move them.
+//! `group_moves` and `stand_in` move the groups with one wanted and one actual member.
 
 use ebb_dataplane_protocol::replica::{Wish, Wishes};
 use ebb_dataplane_protocol::{

@@ -7,7 +7,7 @@
 //! of new epochs with their next heartbeat. Members accept a primary's requests under an older
 //! epoch of the same lead, so no core must be notified first.
 //!
-//! All state is in the map, except the targets of hand-overs. A new leader cancels those (`mover`).
+//! All state is in the map, except the targets of hand-overs. A new leader cancels those.
 
 use super::Nodes;
 use super::members::{Known, Step, plan};

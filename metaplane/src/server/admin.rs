@@ -193,6 +193,9 @@ impl Service {
             AdminCall::Abandon { node, yes } => {
                 Ok(AdminReply::Abandoned(self.nodes.abandon(node, yes).await?))
             }
+            AdminCall::StoreLost { node } => {
+                self.nodes.give_up_jobs_on(node).await.map(|()| AdminReply::Done)
+            }
             AdminCall::Forget { node } => {
                 self.nodes.forget_node(node).await.map(|()| AdminReply::Done)
             }
@@ -296,6 +299,7 @@ impl Service {
                 break;
             }
         }
+        self.wait_for_lingering().await?;
         self.finish_deletes(term, &mut report).await?;
         Ok(report)
     }

@@ -70,7 +70,7 @@ impl Service {
         if let Op::Create { delegate, .. }
         | Op::Publish(Publish { how: Naming::Added { delegate, .. }, .. }) = &mut op
         {
-            *delegate &= adding.as_ref().is_some_and(Adding::is_owners) && !self.shard.has_others();
+            *delegate &= adding.as_ref().is_some_and(Adding::may_delegate);
         }
         if let Op::Reserve { purpose: purpose @ Purpose::JobInMemory, .. } = &mut op
             && self.flusher.is_memory_short()

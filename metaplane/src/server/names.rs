@@ -3,7 +3,7 @@
 use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::own::{Intent, Owners};
+use ebb_metaplane_protocol::own::{Intent, LEASE, Owners};
 use ebb_metaplane_protocol::{FsResult, Op};
 use ebb_namespace::LookupState;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,11 +16,33 @@ const LOOK_PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// The leader's half of R40.
 #[derive(Default)]
-pub(crate) struct Names(Mutex<Owners>);
+pub(crate) struct Names {
+    owners: Mutex<Owners>,
+    /// No directory is delegated before this time.
+    paused_until: Mutex<Option<Instant>>,
+}
 
 impl Names {
     fn owners(&self) -> MutexGuard<'_, Owners> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.owners.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn paused_until(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.paused_until.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Extends no loan of these directories' names any more.
+    pub(crate) fn disown(&self, dirs: &[InodeId]) {
+        let (mut owners, now) = (self.owners(), Instant::now());
+        for dir in dirs {
+            let intent = owners.intend(*dir, SessionId(0), now);
+            owners.done(intent, now);
+        }
+    }
+
+    /// Stops new delegations for a moment. Otherwise a tree that is being filled always has one.
+    pub(crate) fn pause_delegations(&self) {
+        *self.paused_until() = Some(Instant::now() + LEASE);
     }
 }
 
@@ -28,9 +50,11 @@ impl Names {
 pub(super) struct Adding<'a>(&'a Names, Option<Intent>);
 
 impl Adding<'_> {
-    /// Whether the session that adds the name is the only one that adds names there.
-    pub(super) fn is_owners(&self) -> bool {
+    /// Whether the session that adds the name is the only one that adds names there, and may get
+    /// the directory's delegation.
+    pub(super) fn may_delegate(&self) -> bool {
         self.1.as_ref().is_some_and(Intent::is_owners)
+            && self.0.paused_until().is_none_or(|until| until <= Instant::now())
     }
 }
 
@@ -109,24 +133,25 @@ impl Service {
 
     /// Recalls the names that another session holds and an operation of `session` waits for.
     pub(super) fn recall_for(&self, session: SessionId, op: &Op) {
-        let recall = |dir: InodeId, besides: SessionId| {
-            let held = self.voter.peek(|_, r| r.delegated_to_another(dir, besides));
-            if let Ok(Ok(Some(holder))) = held {
-                self.recall(dir, holder);
-            }
-        };
         let touches = op.touches();
         for place in touches.removes.into_iter().chain(touches.adds) {
-            recall(place.dir, session);
+            self.recall_names(place.dir, session);
             // A directory that is removed must be delegated to no session.
             let known = self.voter.peek(|_, r| r.lookup_state(place.dir, place.name));
             if let Ok(Ok(LookupState::Found { attr, .. })) = known {
-                recall(attr.inode, SessionId(0));
+                self.recall_names(attr.inode, SessionId(0));
             }
         }
         // A session that makes files in it by itself must learn of its changed attributes.
         if let Some(inode) = touches.inode {
-            recall(inode, SessionId(0));
+            self.recall_names(inode, SessionId(0));
+        }
+    }
+
+    /// Recalls the delegation of a directory, unless the session `besides` has it.
+    pub(crate) fn recall_names(&self, dir: InodeId, besides: SessionId) {
+        if let Ok(Ok(Some(holder))) = self.voter.peek(|_, r| r.delegated_to_another(dir, besides)) {
+            self.recall(dir, holder);
         }
     }
 
@@ -136,9 +161,6 @@ impl Service {
     }
 
     fn lend(&self, lend: impl FnOnce(&mut Owners, Instant) -> Duration) -> u32 {
-        if self.shard.has_others() {
-            return 0;
-        }
         let Some(term) = self.voter.leading_term() else { return 0 };
         let now = Instant::now();
         let mut owners = self.names.owners();

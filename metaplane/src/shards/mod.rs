@@ -123,7 +123,7 @@ impl Service {
                     other => return Err(crate::server::unexpected(&other)),
                 }
             }
-            ShardCall::Letters(from, messages) => {
+            ShardCall::Messages(from, messages) => {
                 let released = messages.iter().filter_map(|m| m.fact.released());
                 let released = released.map(str::to_owned).collect();
                 let take = Command::Shard(ShardCommand::TakeMessages(from, messages));
@@ -131,6 +131,13 @@ impl Service {
                 // When a message is taken, the bucket has changed, too, unless S3 is slow.
                 self.wait_for_deletes(released, Instant::now() + DELETES_WAIT).await?;
                 ShardReply::Done
+            }
+            ShardCall::RecallLoans(mut files) => {
+                // In a read: only the present leader knows all loans.
+                let look = self.voter.read(|_, _| self.voter.leases().may_go(&files));
+                let free = look.await.map_err(fs_error)?;
+                files.retain(|file| !free.contains(file));
+                ShardReply::Inodes(files)
             }
             ShardCall::Root(session) => {
                 let (attr, lease) = self.own_attr(session, InodeId::ROOT).await?;

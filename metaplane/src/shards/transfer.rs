@@ -8,7 +8,7 @@
 use crate::base::{Stop, fs_error};
 use crate::server::Call;
 use crate::service::Service;
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::{OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
 use ebb_metaplane_protocol::shards::{OutboxMessage, ShardCall, ShardReply, unexpected};
@@ -150,6 +150,8 @@ impl Service {
     pub(super) async fn prepare_rename(self: &Arc<Self>, p: Prepare) -> FsResult<Vec<u8>> {
         let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
         let inode = self.know(p.parent, &p.name).await?;
+        let directories =
+            || self.voter.peek(|_, r| r.directories_at(p.parent, &p.name)).map_err(fs_error)?;
         loop {
             let prepared = self.submit(Command::Shard(ShardCommand::Prepare(p.clone()))).await?;
             let CommandReply::Op(outcome) = prepared else {
@@ -160,12 +162,20 @@ impl Service {
                 Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
                 Err(e) => return Err(e),
             };
+            if why == why::DELEGATED {
+                self.names.pause_delegations();
+                for dir in directories()?.into_iter().chain([p.parent]) {
+                    self.recall_names(dir, SessionId(0));
+                }
+            }
             match inode {
                 Some(inode) if why == why::LISTING => self.objects.list_below(inode).await?,
                 Some(inode) if why == why::ATTRIBUTES => self.hydrate_below(inode).await?,
                 _ => rest(&mut pause).await,
             }
         }
+        // R94: a directory may come back with names that another shard found in the bucket.
+        self.names.disown(&directories()?);
         loop {
             self.wakes.notices.notify_one();
             let payload = self.voter.read(|_, r| r.payload(p.tx)).await.map_err(fs_error)?;
@@ -178,6 +188,29 @@ impl Service {
                 }
             }
         }
+    }
+
+    /// Those of these unnamed files that no other shard has lent to a session (R95). The other
+    /// shards recall the rest.
+    pub(crate) async fn not_lent_elsewhere(
+        &self,
+        mut files: Vec<InodeId>,
+    ) -> FsResult<Vec<InodeId>> {
+        let mut by_shard: BTreeMap<u8, Vec<InodeId>> = BTreeMap::new();
+        for file in &files {
+            for shard in self.voter.peek(|_, r| r.earlier_shards(*file)).map_err(fs_error)?? {
+                by_shard.entry(shard).or_default().push(*file);
+            }
+        }
+        for (shard, asked) in by_shard {
+            let lent = match self.ask_shard(shard, ShardCall::RecallLoans(asked.clone())).await {
+                Ok(ShardReply::Inodes(lent)) => lent,
+                // Without an answer, each of these files may be lent.
+                _ => asked,
+            };
+            files.retain(|file| !lent.contains(file));
+        }
+        Ok(files)
     }
 
     /// Loads the attributes of an inode and of everything below it.
@@ -233,7 +266,7 @@ impl Service {
         }
         for (to, messages) in by_shard {
             let numbers = messages.iter().map(|l| l.number).collect();
-            self.ask_shard(to, ShardCall::Letters(self.shard.own, messages)).await?;
+            self.ask_shard(to, ShardCall::Messages(self.shard.own, messages)).await?;
             let taken = ShardCommand::MessagesTaken(numbers);
             self.submit_internal(Command::Shard(taken)).await?;
         }

@@ -10,6 +10,7 @@ use crate::VoterError;
 use crate::raft::VoterNode;
 use crate::raft::wire::Greeting;
 use crate::voter::Voter;
+use async_recursion::async_recursion as boxed;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use futures::future::join_all;
@@ -67,6 +68,7 @@ impl Voter {
     /// Founds the group if this voter has to, else returns when another voter has founded it. A
     /// voter that joins later returns at once. Fails if the voter has taken part with a directory
     /// that is lost. Returns `true` if the group is new.
+    #[boxed]
     pub async fn found(&self, config: &VoterConfig) -> Result<bool, VoterError> {
         if self.is_initialized().await? {
             return Ok(false);
@@ -206,6 +208,7 @@ impl Voter {
         }
     }
 
+    #[boxed]
     pub async fn hand_over_to(&self, heir: u64) {
         if self.raft.trigger().transfer_leader(heir).await.is_err() {
             return;
@@ -251,6 +254,7 @@ impl Voter {
     }
 
     /// Updates the leader's own address and directory in the membership.
+    #[boxed]
     pub async fn note_own_address(&self) -> Result<(), String> {
         let own = VoterNode { addr: self.address.clone(), store: self.own.store.clone() };
         if self.node_of(self.own.id).is_none_or(|known| known == own) {
@@ -262,6 +266,7 @@ impl Voter {
 
     /// Makes the server at `address` a voter. It first catches up as a learner. A repeated call
     /// continues the work.
+    #[boxed]
     pub async fn add_voter(&self, id: u64, address: String) -> FsResult<()> {
         let busy = |why: String| FsError::Again { retry_after_ms: 200, why };
         let there = self.network.greet(&address).await.map_err(busy)?;
@@ -311,6 +316,7 @@ impl Voter {
 
     /// Removes a voter from the group. Refused unless a majority of the remaining voters replies
     /// now: otherwise the group would stop, and couldn't even undo the removal.
+    #[boxed]
     pub async fn remove_voter(&self, id: u64) -> FsResult<()> {
         self.lead_confirmed().await?;
         let begun = Instant::now();

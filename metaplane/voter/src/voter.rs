@@ -14,6 +14,7 @@ use crate::raft::state::{StateReader, StateStore};
 use crate::raft::wire::{self, Greeting, Message};
 use crate::raft::{Raft, TypeConfig, Vote, VoterNode};
 use crate::{VoterConfig, VoterError, random};
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{InodeId, Status};
 use ebb_metaplane_protocol::{Command, CommandReply};
@@ -65,6 +66,7 @@ pub struct Voter {
 impl Voter {
     /// Opens the directory and starts Raft. [`Voter::found`] founds a new group, once the other
     /// voters can reach this one.
+    #[boxed]
     pub async fn start(
         config: &VoterConfig,
         address: &str,
@@ -186,6 +188,7 @@ impl Voter {
     /// Records that from now on this directory must not be lost. This is durable before the first
     /// binding message leaves, and after the log entry or vote that the message is about. So a
     /// voter that is recorded here but has neither log nor vote has lost them.
+    #[boxed]
     pub async fn take_part(&self) -> Result<(), VoterError> {
         if self.taken_part.load(Ordering::Acquire) {
             return Ok(());
@@ -214,6 +217,7 @@ impl Voter {
 
     /// Commits and applies a command. A leader that loses its majority returns at once that it
     /// doesn't lead. The command may or may not have been applied then.
+    #[boxed]
     pub async fn submit(&self, command: Command) -> Result<CommandReply, ProposeError> {
         let mut ended = self.ended.subscribe();
         let submitted = self.propose(command);
@@ -387,6 +391,7 @@ impl Voter {
     }
 
     /// Replies to another voter.
+    #[boxed]
     pub async fn answer(&self, request: &Frame) -> Frame {
         match self.handle(request).await {
             Ok(json) => {
@@ -494,6 +499,7 @@ impl Voter {
     }
 
     /// Returns the reason when this voter fails: its log or its state could not be written.
+    #[boxed]
     pub async fn failed(&self) -> String {
         // These metrics change with leaders and members, not with each entry, and end with Raft.
         let mut metrics = self.raft.server_metrics();
@@ -510,6 +516,7 @@ impl Voter {
     }
 
     /// Stops Raft and makes the state durable.
+    #[boxed]
     pub async fn stop(&self) {
         if let Err(e) = self.raft.shutdown().await {
             tracing::warn!(error = %e, "Raft did not stop in order");

@@ -1,6 +1,7 @@
 //! The headers that an object keeps besides its user metadata, in the same map ([`Metadata`]):
 //! reads them from a HEAD, and sends them with the object that replaces it.
 
+use async_recursion::async_recursion as boxed;
 use aws_sdk_s3::{
     operation::head_object::HeadObjectOutput,
     types::{Grant, Permission},
@@ -88,6 +89,7 @@ pub(super) fn without_rights(error: &S3Error, metadata: &Metadata) -> Option<Met
 impl Bucket {
     /// The tags and access rights of an object, which HEAD does not return, as headers for another
     /// object. Empty if the server does not support them or does not return them.
+    #[boxed]
     pub async fn tags_and_grants(&self, key: &str) -> Result<Metadata, S3Error> {
         let op = Operation::Head;
         let full = self.full_key(op, key)?;

@@ -19,6 +19,7 @@ mod read;
 mod sums;
 mod write;
 
+use async_recursion::async_recursion as boxed;
 use std::{future::Future, sync::Arc, time::Duration};
 
 use aws_sdk_s3::{Client, error::SdkError};
@@ -69,6 +70,7 @@ impl std::fmt::Debug for Bucket {
 impl Bucket {
     /// Reads the environment and profile files for everything that `config` leaves open. Sends
     /// nothing: a wrong endpoint or key shows only at the first call ([`Bucket::check`]).
+    #[boxed]
     pub async fn connect(config: BucketConfig) -> Self {
         let client = connect::client(&config).await;
         let most = config.concurrency.clamp(1, 4096);
@@ -87,6 +89,7 @@ impl Bucket {
     }
 
     /// Sends a HEAD to check that the bucket exists and the credentials may use it.
+    #[boxed]
     pub async fn check(&self) -> Result<(), S3Error> {
         let op = Operation::HeadBucket;
         self.read(op, "", || self.client().head_bucket().bucket(self.name()).send())
@@ -103,6 +106,7 @@ impl Bucket {
     }
 
     /// Creates the bucket, unless it exists.
+    #[boxed]
     pub async fn create_if_missing(&self) -> Result<(), S3Error> {
         match self.check().await {
             Err(e) if e.kind == ErrorKind::NoSuchBucket => {}

@@ -3,6 +3,7 @@
 //! Each call is sent once. If the reply to a part upload is lost, the caller may send the part
 //! again. If the reply to a Complete is lost, the caller must look the object up (I3).
 
+use async_recursion::async_recursion as boxed;
 use std::ops::Range;
 
 use aws_sdk_s3::types::{CompletedMultipartUpload, CompletedPart, EncodingType};
@@ -25,6 +26,7 @@ use crate::{
 const PAGES_MAX: usize = 10_000;
 
 impl Bucket {
+    #[boxed]
     pub async fn create_multipart(
         &self,
         key: &str,
@@ -130,6 +132,7 @@ impl Bucket {
         Ok(Part { number, etag, crcs: Vec::new() })
     }
 
+    #[boxed]
     pub async fn complete_multipart(
         &self,
         key: &str,
@@ -170,6 +173,7 @@ impl Bucket {
     }
 
     /// Ends an upload. Success also if the upload does not exist any more.
+    #[boxed]
     pub async fn abort_multipart(&self, key: &str, upload: &UploadId) -> Result<(), S3Error> {
         let op = Operation::AbortMultipart;
         let full = self.full_key(op, key)?;
@@ -190,6 +194,7 @@ impl Bucket {
     }
 
     /// The parts of an upload so far, ascending.
+    #[boxed]
     pub async fn list_parts(
         &self,
         key: &str,
@@ -231,6 +236,7 @@ impl Bucket {
     }
 
     /// Uploads under `prefix` that are neither completed nor aborted.
+    #[boxed]
     pub async fn list_multipart_uploads(&self, prefix: &str) -> Result<Vec<ListedUpload>, S3Error> {
         let op = Operation::ListMultipartUploads;
         let full = format!("{}{prefix}", self.inner.prefix);

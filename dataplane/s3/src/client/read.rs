@@ -3,6 +3,7 @@
 //! I10: a reply's etag, range and length are compared with the request, in case a server ignores a
 //! header, and the bytes with their checksums. The parent module retries.
 
+use async_recursion::async_recursion as boxed;
 use std::{ops::Range, time::SystemTime};
 
 use aws_sdk_s3::{
@@ -30,6 +31,7 @@ impl Bucket {
     ///
     /// A range that starts at or past the end is `Invalid` (S3's 416), so an empty object can only
     /// be read without a range.
+    #[boxed]
     pub async fn get(
         &self,
         key: &str,
@@ -223,6 +225,7 @@ impl Bucket {
         Ok((taken, body.doubt()))
     }
 
+    #[boxed]
     pub async fn head(&self, key: &str) -> Result<ObjectInfo, S3Error> {
         let op = Operation::Head;
         let full = self.full_key(op, key)?;
@@ -242,6 +245,7 @@ impl Bucket {
     }
 
     /// One page of keys in byte order.
+    #[boxed]
     pub async fn list(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
         let op = Operation::List;
         let prefix = format!("{}{}", self.inner.prefix, request.prefix);

@@ -4,6 +4,7 @@
 //! may have done the mutation. If a PUT's etag is not the usual one for its bytes, the object is
 //! looked up: a wrong etag would make our own object look foreign.
 
+use async_recursion::async_recursion as boxed;
 use aws_sdk_s3::types::{MetadataDirective, ServerSideEncryption};
 
 use super::{Bucket, UploadBody, classify::classify, headers};
@@ -71,6 +72,7 @@ impl Bucket {
         }
     }
 
+    #[boxed]
     async fn put_once(
         &self,
         key: &str,
@@ -114,6 +116,7 @@ impl Bucket {
     /// COPY within the bucket. `source_etag` is a condition on the source, `condition` one on the
     /// destination; a 412 does not say which one failed. `metadata` replaces the source's; `None`
     /// keeps it. Tags are kept. At most 5 GiB: larger objects are copied in parts.
+    #[boxed]
     pub async fn copy(
         &self,
         source: &str,
@@ -170,6 +173,7 @@ impl Bucket {
     }
 
     /// DELETE. Success also if the key does not exist, even with a condition.
+    #[boxed]
     pub async fn delete(&self, key: &str, if_match: Option<&Etag>) -> Result<(), S3Error> {
         let op = Operation::Delete;
         let full = self.full_key(op, key)?;

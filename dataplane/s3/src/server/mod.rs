@@ -23,6 +23,7 @@ mod stage;
 mod store;
 mod uploads;
 
+use async_recursion::async_recursion as boxed;
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use s3s::{auth::SimpleAuth, service::S3ServiceBuilder};
@@ -117,6 +118,7 @@ async fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), Server
 
 impl EmbeddedServer {
     /// Reads the header of every object, and starts to serve on the current tokio runtime.
+    #[boxed]
     pub async fn start(config: ServerConfig) -> Result<Self, ServerError> {
         if let Some(address) = config.admin.filter(|address| !address.ip().is_loopback()) {
             return Err(ServerError::AdminNotLoopback { address });

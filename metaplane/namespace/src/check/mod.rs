@@ -10,7 +10,7 @@
 
 mod derived;
 mod inodes;
-mod repair;
+pub(crate) mod repair;
 mod ties;
 
 use crate::Reader;

@@ -12,14 +12,19 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Repair;
 use ebb_metaplane_protocol::flush::Notice;
 
-impl Ctx<'_> {
+/// Carries out repairs.
+pub(crate) struct Repairer<'a, 'k> {
+    pub(crate) ctx: &'a mut Ctx<'k>,
+}
+
+impl Repairer<'_, '_> {
     pub(crate) fn repair_all(&mut self, repairs: &[Repair]) -> FsResult<()> {
         for repair in repairs {
             self.repair(repair)?;
         }
         // From now on, corrections of counts that were found in this state, or before, are refused.
         if repairs.iter().any(|r| matches!(r, Repair::Count { .. } | Repair::Quota { .. })) {
-            self.next(Counter::Repairs)?;
+            self.ctx.kv.next(Counter::Repairs)?;
         }
         Ok(())
     }
@@ -43,42 +48,42 @@ impl Ctx<'_> {
     }
 
     fn derive(&mut self, id: InodeId) -> FsResult<()> {
-        let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
-        let in_job = self.read().belongs_to_job(&n)?;
+        let Some(mut n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
+        let in_job = self.ctx.read().belongs_to_job(&n)?;
         if n.is_in_job() != in_job {
             n.set_in_job(in_job);
-            let now = self.now;
+            let now = self.ctx.now;
             n.mark_dirty(now);
-            self.save(n)?;
+            self.ctx.save(n)?;
             return self.derive(id);
         }
         if let Some((since, stage)) = n.queued() {
             self.put_if_other(&key(DIRTY, &[&be_time(since), &be(id.0)]), &[stage]);
         }
-        for pg in self.read().groups_of_held(&n)? {
-            if !self.read().is_held(pg, id, u64::MAX)? {
+        for pg in self.ctx.read().groups_of_held(&n)? {
+            if !self.ctx.read().is_held(pg, id, u64::MAX)? {
                 // The oldest value: the group's member may have the only copy.
                 let place = key(HELD, &[&pg.0.to_be_bytes(), &be(id.0)]);
-                self.kv.put(&place, &be(0));
+                self.ctx.kv.put(&place, &be(0));
             }
         }
-        if !matches!(self.read().xattr_record(id), Ok(Some(_))) && n.has_xattrs() {
-            self.miss_xattrs(n)?;
+        if !matches!(self.ctx.read().xattr_record(id), Ok(Some(_))) && n.has_xattrs() {
+            self.ctx.miss_xattrs(n)?;
             return self.derive(id);
         }
-        let own = self.read().should_own(&n)?;
+        let own = self.ctx.read().should_own(&n)?;
         if let Some(b) = n.view.backing.as_ref().filter(|_| own) {
-            let other = self.read().owner_of(&b.key)?.filter(|o| *o != id);
-            let theirs = other.map(|o| self.read().find_inode(o)).transpose()?.flatten();
+            let other = self.ctx.read().owner_of(&b.key)?.filter(|o| *o != id);
+            let theirs = other.map(|o| self.ctx.read().find_inode(o)).transpose()?.flatten();
             let theirs = theirs.and_then(|o| o.view.backing.clone());
             if theirs.is_none_or(|t| t.key != b.key) {
-                self.set_owner(&b.key, id);
+                self.ctx.set_owner(&b.key, id);
             }
         }
         if !n.view.cuts.is_empty() {
             let alloc_limit = n.reach();
             let generation = n.view.cuts.iter().map(|c| c.generation).max().unwrap_or_default();
-            self.notify(Notice::ApplyView { inode: id, generation, alloc_limit })?;
+            self.ctx.notify(Notice::ApplyView { inode: id, generation, alloc_limit })?;
         }
         if let Some(file) = n.link_of() {
             self.put_if_other(&key(LINK, &[&be(file.0), &be(id.0)]), &[]);
@@ -87,7 +92,7 @@ impl Ctx<'_> {
         self.mend_links(id)?;
         let mut at = id;
         while n.is_dir() {
-            let below = self.read().below(at)?;
+            let below = self.ctx.read().below(at)?;
             let links = 2 + below.directories;
             let Some(d) = &mut n.dir else { return Ok(()) };
             let incomplete = below.incomplete + u64::from(!d.is_complete());
@@ -103,12 +108,12 @@ impl Ctx<'_> {
                 n.nlink = links;
             }
             let parent = n.parent;
-            self.save(n)?;
+            self.ctx.save(n)?;
             if !changed || at == InodeId::ROOT {
                 return Ok(());
             }
             at = parent;
-            match self.read().find_inode(at)? {
+            match self.ctx.read().find_inode(at)? {
                 Some(up) => n = up,
                 None => return Ok(()),
             }
@@ -118,88 +123,88 @@ impl Ctx<'_> {
 
     /// Sets a file's link count to the number of its names.
     fn mend_links(&mut self, file: InodeId) -> FsResult<()> {
-        let Some(mut n) = self.read().find_inode(file)? else { return Ok(()) };
+        let Some(mut n) = self.ctx.read().find_inode(file)? else { return Ok(()) };
         if !n.is_dir() && n.link_of().is_none() && n.nlink > 0 {
-            let links = self.read().names_of(&n)?;
+            let links = self.ctx.read().names_of(&n)?;
             if n.nlink != links {
                 n.nlink = links;
-                self.save(n)?;
+                self.ctx.save(n)?;
             }
         }
         Ok(())
     }
 
     fn put_if_other(&mut self, k: &[u8], v: &[u8]) {
-        if self.kv.get(k).as_deref() != Some(v) {
-            self.kv.put(k, v);
+        if self.ctx.kv.get(k).as_deref() != Some(v) {
+            self.ctx.kv.put(k, v);
         }
     }
 
     fn mend_name(&mut self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        let Some(id) = self.read().holder(dir, name)? else { return Ok(()) };
-        if self.read().wrong_name(dir, name, id)?.is_none() {
+        let Some(id) = self.ctx.read().holder(dir, name)? else { return Ok(()) };
+        if self.ctx.read().wrong_name(dir, name, id)?.is_none() {
             return Ok(());
         }
-        let d = self.read().find_inode(dir)?.filter(|d| d.is_dir() && d.nlink > 0);
-        if let (Some(_), Some(n)) = (&d, self.read().find_inode(id)?)
+        let d = self.ctx.read().find_inode(dir)?.filter(|d| d.is_dir() && d.nlink > 0);
+        if let (Some(_), Some(n)) = (&d, self.ctx.read().find_inode(id)?)
             && n.nlink > 0
             && id != InodeId::ROOT
             && n.parent == dir
             && n.name == name
         {
             // Only the inode that the name shows is wrong.
-            self.put_entry_of(dir, name, &n);
+            self.ctx.put_entry_of(dir, name, &n);
             return Ok(());
         }
-        if let (Some(_), Some(mut n)) = (&d, self.read().find_inode(id)?)
+        if let (Some(_), Some(mut n)) = (&d, self.ctx.read().find_inode(id)?)
             && n.nlink > 0
             && id != InodeId::ROOT
-            && self.read().place(&n)? == Place::Lost
+            && self.ctx.read().place(&n)? == Place::Lost
         {
             // The inode has no other name, whatever its record says.
             (n.parent, n.name) = (dir, name.to_vec());
-            let now = self.now;
+            let now = self.ctx.now;
             n.mark_dirty(now);
-            self.put_entry_of(dir, name, &n);
-            self.save(n)?;
+            self.ctx.put_entry_of(dir, name, &n);
+            self.ctx.save(n)?;
             return self.derive(dir);
         }
-        self.delete_entry(dir, name);
+        self.ctx.delete_entry(dir, name);
         self.derive(dir)
     }
 
     fn mend_orphan(&mut self, id: InodeId) -> FsResult<()> {
-        let Some(n) = self.read().find_inode(id)? else { return Ok(()) };
+        let Some(n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
         if n.nlink == 0 {
-            let stays = self.read().may_stay_unnamed(&n);
-            return if stays { Ok(()) } else { self.remove_inode(n) };
+            let stays = self.ctx.read().may_stay_unnamed(&n);
+            return if stays { Ok(()) } else { self.ctx.remove_inode(n) };
         }
         if let Some(file) = n.link_of()
-            && self.read().find_inode(file)?.is_none_or(|f| f.nlink == 0)
+            && self.ctx.read().find_inode(file)?.is_none_or(|f| f.nlink == 0)
         {
             // A further name of a file that doesn't exist.
-            if self.read().holder(n.parent, &n.name)? == Some(id) {
-                self.delete_entry(n.parent, &n.name);
+            if self.ctx.read().holder(n.parent, &n.name)? == Some(id) {
+                self.ctx.delete_entry(n.parent, &n.name);
             }
             let parent = n.parent;
-            self.remove_inode(n)?;
+            self.ctx.remove_inode(n)?;
             return self.derive(parent);
         }
-        if self.read().place(&n)? == Place::Named {
+        if self.ctx.read().place(&n)? == Place::Named {
             return Ok(());
         }
         let (parent, name) = (n.parent, n.name.clone());
-        let dir = self.read().find_inode(parent)?.filter(|d| d.is_dir() && d.nlink > 0);
-        let free = self.read().entry(parent, &name)?.is_none();
+        let dir = self.ctx.read().find_inode(parent)?.filter(|d| d.is_dir() && d.nlink > 0);
+        let free = self.ctx.read().entry(parent, &name)?.is_none();
         if let (Some(dir), true) = (&dir, free)
-            && self.read().place(dir)? == Place::Named
-            && self.read().path_of(parent)?.len() < crate::limits::PATH_COMPONENTS_MAX
+            && self.ctx.read().place(dir)? == Place::Named
+            && self.ctx.read().path_of(parent)?.len() < crate::limits::PATH_COMPONENTS_MAX
         {
-            self.put_entry_of(parent, &name, &n);
+            self.ctx.put_entry_of(parent, &name, &n);
             return self.derive(parent);
         }
-        if self.read().holder(parent, &name)? == Some(id) {
-            self.delete_entry(parent, &name);
+        if self.ctx.read().holder(parent, &name)? == Some(id) {
+            self.ctx.delete_entry(parent, &name);
         }
         self.put_in_root(n)
     }
@@ -208,18 +213,18 @@ impl Ctx<'_> {
     fn put_in_root(&mut self, mut n: Loaded) -> FsResult<()> {
         let (id, old) = (n.id, n.parent);
         let name = format!("lost+found-{:x}", id.0).into_bytes();
-        if self.read().holder(InodeId::ROOT, &name)?.is_some_and(|other| other != id) {
+        if self.ctx.read().holder(InodeId::ROOT, &name)?.is_some_and(|other| other != id) {
             return Ok(());
         }
         (n.parent, n.name) = (InodeId::ROOT, name.clone());
-        let now = self.now;
+        let now = self.ctx.now;
         n.mark_dirty(now);
         let is_dir = n.is_dir();
-        self.put_entry_of(InodeId::ROOT, &name, &n);
-        self.save(n)?;
+        self.ctx.put_entry_of(InodeId::ROOT, &name, &n);
+        self.ctx.save(n)?;
         if is_dir {
             // The walk of a rename finds the objects below, which are still at the old path.
-            self.begin_move(id, String::new())?;
+            self.ctx.begin_move(id, String::new())?;
             self.derive(id)?;
         }
         self.derive(InodeId::ROOT)?;
@@ -227,11 +232,11 @@ impl Ctx<'_> {
     }
 
     fn mend_handle(&mut self, id: HandleId) -> FsResult<()> {
-        let Some(bytes) = self.kv.get(&key(HANDLE, &[&be(id.0)])) else { return Ok(()) };
+        let Some(bytes) = self.ctx.kv.get(&key(HANDLE, &[&be(id.0)])) else { return Ok(()) };
         let h: Handle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
-        let lives = self.read().session_exists(h.session)?;
-        if !lives || self.read().find_inode(h.inode)?.is_none() {
-            self.close_handle(id, &h)?;
+        let lives = self.ctx.read().session_exists(h.session)?;
+        if !lives || self.ctx.read().find_inode(h.inode)?.is_none() {
+            self.ctx.close_handle(id, &h)?;
             return self.mend_session(h.session);
         }
         self.put_if_other(&key(OPEN, &[&be(h.inode.0), &be(id.0)]), &be(h.session.0));
@@ -241,91 +246,96 @@ impl Ctx<'_> {
     }
 
     fn mend_session(&mut self, id: SessionId) -> FsResult<()> {
-        let (replies, handles) = self.read().session_counts(id);
-        let Some(s) = self.read().session(id)? else { return Ok(()) };
+        let (replies, handles) = self.ctx.read().session_counts(id);
+        let Some(s) = self.ctx.read().session(id)? else { return Ok(()) };
         let place = key(CLIENT, &[&s.client.to_be_bytes()]);
-        if let Some(v) = self.kv.get(&place) {
+        if let Some(v) = self.ctx.kv.get(&place) {
             let other = SessionId(u64_at(&v, 0)?);
-            if other != id && self.read().session(other)?.is_some_and(|o| o.client == s.client) {
+            if other != id && self.ctx.read().session(other)?.is_some_and(|o| o.client == s.client)
+            {
                 // The client has another session. This one ends, and its open files are fenced.
                 return self.end_copy(id, &place, other);
             }
         }
         self.put_if_other(&place, &be(id.0));
-        self.update_session(id, |s| (s.replies, s.handles) = (replies, handles))
+        self.ctx.update_session(id, |s| (s.replies, s.handles) = (replies, handles))
     }
 
     fn end_copy(&mut self, id: SessionId, place: &[u8], keeps: SessionId) -> FsResult<()> {
-        self.end_sessions(&[id])?;
-        self.kv.put(place, &be(keeps.0));
+        self.ctx.end_sessions(&[id])?;
+        self.ctx.kv.put(place, &be(keeps.0));
         Ok(())
     }
 
     fn mend_clean(&mut self, id: InodeId) -> FsResult<()> {
-        let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
-        let moving = self.read().pending_moves()? > 0;
-        if self.read().is_clean_rightly(&n, moving)? {
+        let Some(mut n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
+        let moving = self.ctx.read().pending_moves()? > 0;
+        if self.ctx.read().is_clean_rightly(&n, moving)? {
             return Ok(());
         }
-        let now = self.now;
+        let now = self.ctx.now;
         n.mark_dirty(now);
-        self.save(n)
+        self.ctx.save(n)
     }
 
     fn mend_flush(&mut self, id: InodeId) -> FsResult<()> {
-        let Some(n) = self.read().find_inode(id)? else { return Ok(()) };
+        let Some(n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
         let Phase::Flushing(f) = n.phase.clone() else { return Ok(()) };
-        if self.read().has_attempt(&n)? { Ok(()) } else { self.give_up(n, f) }
+        if self.ctx.read().has_attempt(&n)? { Ok(()) } else { self.ctx.give_up(n, f) }
     }
 
     fn mend_key(&mut self, s3_key: &str) -> FsResult<()> {
-        let Some(mut state) = self.read().key_state(s3_key)? else { return Ok(()) };
+        let Some(mut state) = self.ctx.read().key_state(s3_key)? else { return Ok(()) };
         let Some(nonce) = state.attempt.as_ref().map(|a| a.nonce) else {
-            return self.reconsider(s3_key);
+            return self.ctx.reconsider(s3_key);
         };
-        let there = self.nonce_key(nonce)?;
+        let there = self.ctx.nonce_key(nonce)?;
         if let Some(other) = there.filter(|other| other != s3_key) {
-            let theirs = self.read().key_state(&other)?.and_then(|k| k.attempt);
+            let theirs = self.ctx.read().key_state(&other)?.and_then(|k| k.attempt);
             if theirs.is_some_and(|a| a.nonce == nonce) {
                 // A nonce belongs to one attempt: the one at the key in the nonce's record.
                 state.attempt = None;
-                self.put_key(s3_key, &state)?;
-                return self.reconsider(s3_key);
+                self.ctx.put_key(s3_key, &state)?;
+                return self.ctx.reconsider(s3_key);
             }
         }
-        self.log_nonce(nonce, s3_key);
+        self.ctx.log_nonce(nonce, s3_key);
         Ok(())
     }
 
     fn mend_record(&mut self, k: &[u8]) -> FsResult<()> {
-        let Some(v) = self.kv.get(k).filter(|_| k.len() > 1) else { return Ok(()) };
-        if self.read().stale(k, &v)?.is_none() {
+        let Some(v) = self.ctx.kv.get(k).filter(|_| k.len() > 1) else { return Ok(()) };
+        if self.ctx.read().stale(k, &v)?.is_none() {
             return Ok(());
         }
         match k[0] {
             // Other sessions' locks on the file stay.
             SESSION_LOCK => {
-                return self.drop_locks(SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
+                return self.ctx.drop_locks(SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
             }
-            LOCK => return self.mend_locks(InodeId(u64_at(k, 1)?)),
-            XATTR => return self.mend_xattrs(InodeId(u64_at(k, 1)?)),
+            LOCK => return self.ctx.mend_locks(InodeId(u64_at(k, 1)?)),
+            XATTR => return self.ctx.mend_xattrs(InodeId(u64_at(k, 1)?)),
             _ => {}
         }
-        self.kv.delete(k);
+        self.ctx.kv.delete(k);
         match k[0] {
             LINK => self.mend_links(InodeId(u64_at(k, 1)?)),
             // The inode may need another record in the queue.
             DIRTY => self.derive(InodeId(u64_at(k, 9)?)),
             SESSION_HANDLE | REPLY => self.mend_session(SessionId(u64_at(k, 1)?)),
             OWNER => {
-                match self.read().inode_at_key(std::str::from_utf8(&k[1..]).unwrap_or_default())? {
+                match self
+                    .ctx
+                    .read()
+                    .inode_at_key(std::str::from_utf8(&k[1..]).unwrap_or_default())?
+                {
                     Some(id) => self.derive(id),
                     None => Ok(()),
                 }
             }
             // Deletes an unlinked inode that only this record kept.
-            OPEN | LINGERING => match self.read().find_inode(InodeId(u64_at(k, 1)?))? {
-                Some(n) if !self.read().may_stay_unnamed(&n) => self.remove_inode(n),
+            OPEN | LINGERING => match self.ctx.read().find_inode(InodeId(u64_at(k, 1)?))? {
+                Some(n) if !self.ctx.read().may_stay_unnamed(&n) => self.ctx.remove_inode(n),
                 _ => Ok(()),
             },
             _ => Ok(()),
@@ -333,10 +343,10 @@ impl Ctx<'_> {
     }
 
     fn mend_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
-        let Some(sequence) = self.read().tombstone(s3_key)? else { return Ok(()) };
+        let Some(sequence) = self.ctx.read().tombstone(s3_key)? else { return Ok(()) };
         let age = key(TOMBSTONE_AGE, &[&be(sequence), s3_key.as_bytes()]);
-        if self.kv.get(&age).is_none() {
-            self.kv.put(&age, &be_time(self.now));
+        if self.ctx.kv.get(&age).is_none() {
+            self.ctx.kv.put(&age, &be_time(self.ctx.now));
         }
         Ok(())
     }
@@ -345,17 +355,17 @@ impl Ctx<'_> {
         let Some(counter) = Counter::of(number).filter(|c| super::NUMBERS.contains(c)) else {
             return Ok(());
         };
-        if self.read().counter(counter)? < least {
-            self.set_counter(counter, least);
+        if self.ctx.read().counter(counter)? < least {
+            self.ctx.kv.set_counter(counter, least);
         }
         Ok(())
     }
 
     fn mend_quota(&mut self, dir: InodeId, repairs: u64) -> FsResult<()> {
-        if self.read().counter(Counter::Repairs)? != repairs {
+        if self.ctx.read().counter(Counter::Repairs)? != repairs {
             return Ok(());
         }
-        self.recount(dir)
+        self.ctx.quotas().recount(dir)
     }
 
     /// Changes since the check have altered the wrong and the right count equally.
@@ -363,10 +373,10 @@ impl Ctx<'_> {
         let Some(counter) = Counter::of(number).filter(|c| super::COUNTED.contains(c)) else {
             return Ok(());
         };
-        if self.read().counter(Counter::Repairs)? != repairs {
+        if self.ctx.read().counter(Counter::Repairs)? != repairs {
             return Ok(());
         }
-        self.add(counter, by)?;
+        self.ctx.kv.add(counter, by)?;
         Ok(())
     }
 }

@@ -253,12 +253,9 @@ impl Cache {
             && self.dropped.get(&inode).is_none_or(|at| *at <= ticket.clock)
     }
 
-    /// Epoch of new loans; 0: no loans. Clusters with several shards don't lend files.
-    pub fn epoch(&self) -> u64 {
-        match self.grantors.first_key_value() {
-            Some((0, only)) if self.grantors.len() == 1 => only.epoch,
-            _ => 0,
-        }
+    /// The epoch of a shard's new loans; 0: no loans.
+    pub fn epoch(&self, shard: u8) -> u64 {
+        self.grantors.get(&shard).map_or(0, |of| of.epoch)
     }
 
     /// Whether a lent file may be used: the present leader has noted the loan, and has not recalled

@@ -147,7 +147,7 @@ impl Sim {
             0..20 => {
                 let files: Vec<InodeId> = self.files.keys().copied().collect();
                 let (file, c) = (files.choose(&mut self.rng), &mut self.clients[client]);
-                if let Some(&file) = file.filter(|_| c.cache.epoch() != 0) {
+                if let Some(&file) = file.filter(|_| c.cache.epoch(0) != 0) {
                     self.last += 1;
                     let ask = (self.last, c.cache.asks(self.now));
                     if self.without != Break::AskedIsNoUse {
@@ -281,7 +281,7 @@ impl Sim {
             c.calling = None;
         }
         let mut out = Vec::new();
-        let epoch = c.cache.epoch();
+        let epoch = c.cache.epoch(0);
         for (local, (file, hold)) in &mut c.open {
             if let Hold::Loan(lease) = *hold
                 && (lease.epoch != epoch || c.wanted.contains(file))
@@ -299,7 +299,7 @@ impl Sim {
         }
         if c.calling.is_none() {
             let mut watch = c.cache.watch(0);
-            c.loans.tell(&mut watch);
+            c.loans.tell(0, &mut watch);
             c.calling = Some((watch.clone(), now));
             out.push(Message::Watch { watch, sent: now });
         }

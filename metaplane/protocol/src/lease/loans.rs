@@ -1,18 +1,20 @@
 //! The client's list of files that it has open without a handle in the log (docs/PROTOCOL.md, R59),
 //! and of returns to report to the leader.
 
-use super::{RETURNED_MAX, Watch};
+use super::{RETURNED_MAX, Watch, shard_of};
 use ebb_dataplane_protocol::InodeId;
 use std::collections::HashMap;
 
 /// Loans of a client, and returns that it has not reported yet.
 #[derive(Debug, Default)]
 pub struct Loans {
-    /// For each file: the number of uses, and the highest number that it was lent under.
+    /// For each file: the number of uses, and the highest number that it was lent under. If two
+    /// metadata shards have lent a file, one of them gets it back only after its recall.
     files: HashMap<InodeId, (usize, u64)>,
     /// Never more than the leader has noted, and it lends no more while there are many.
     returned: Vec<(InodeId, u64)>,
-    settled: u64,
+    /// By metadata shard.
+    settled: HashMap<u8, u64>,
 }
 
 impl Loans {
@@ -50,21 +52,21 @@ impl Loans {
         }
     }
 
-    /// Notes that nothing lent in another epoch than this one is still in use.
+    /// Notes that no loan of another epoch of this epoch's shard is still in use.
     pub fn settled(&mut self, epoch: u64) {
-        self.settled = epoch;
+        self.settled.insert(shard_of(epoch), epoch);
     }
 
     /// Whether this was noted before.
     pub fn is_settled(&self, epoch: u64) -> bool {
-        self.settled == epoch
+        self.settled.get(&shard_of(epoch)) == Some(&epoch)
     }
 
-    /// Adds the returns to a call that is about to be sent.
-    pub fn tell(&mut self, watch: &mut Watch) {
-        let from = self.returned.len().saturating_sub(RETURNED_MAX);
-        watch.returned = self.returned.split_off(from);
-        watch.settled = self.settled;
+    /// Adds the returns to a call that is about to be sent to a metadata shard.
+    pub fn tell(&mut self, shard: u8, watch: &mut Watch) {
+        let own = self.returned.extract_if(.., |(_, number)| shard_of(*number) == shard);
+        watch.returned = own.take(RETURNED_MAX).collect();
+        watch.settled = self.settled.get(&shard).copied().unwrap_or(0);
     }
 
     /// Takes the returns back: the call got no reply.

@@ -49,8 +49,8 @@ const SHARD_SHIFT: u32 = 56;
 /// use different numbers.
 const TERM_SHIFT: u32 = 32;
 
-/// The shard that gave a lease.
-fn shard_of(number: u64) -> u8 {
+/// The metadata shard that made an epoch, or the number of a lease.
+pub fn shard_of(number: u64) -> u8 {
     number.to_be_bytes()[0]
 }
 

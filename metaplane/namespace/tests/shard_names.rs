@@ -1,0 +1,47 @@
+//! Delegated directories and renames between metadata shards (R94).
+
+use crate::common::{WRITE, is_again};
+use crate::shards::{SESSION, SHARDS, TOP, World};
+use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
+use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
+use ebb_metaplane_protocol::op::Op;
+use ebb_metaplane_protocol::shards::of_name;
+
+#[test]
+fn no_name_enters_or_leaves_a_delegated_directory() {
+    let mut w = World::new(1);
+    let (mode, uid, gid) = (0o755, 0, 0);
+    let [(top, dir), (other, _)] = [1, 2].map(|shard| {
+        let name = TOP.into_iter().find(|name| of_name(name.as_bytes(), SHARDS) == shard);
+        let name = name.expect("the names are spread");
+        match w.op(shard, Op::Mkdir { parent: InodeId::ROOT, name: name.into(), mode, uid, gid }) {
+            Ok(OpOutcome::Attr(made)) => (name, made.inode),
+            other => panic!("{other:?}"),
+        }
+    });
+    let (name, exclusive, open, delegate) = ("f".into(), true, WRITE, true);
+    let made = w.op(1, Op::Create { parent: dir, name, mode, uid, gid, exclusive, open, delegate });
+    let Ok(OpOutcome::Opened { delegation: Some(given), .. }) = made else { panic!("{made:?}") };
+    let prepare = |to, parent, name: &str| {
+        Command::Shard(ShardCommand::Prepare(Prepare { tx: 7, to, parent, name: name.into() }))
+    };
+    for leaving in [prepare(2, InodeId::ROOT, top), prepare(2, dir, "f")] {
+        assert!(matches!(w.apply(1, leaving), CommandReply::Op(reply) if is_again(&reply)));
+    }
+    let session = SessionId(SESSION.0 + 1);
+    w.done(1, Command::Shard(ShardCommand::Admit { session, client: 1, label: "other".into() }));
+    w.apply(2, prepare(1, InodeId::ROOT, other));
+    let commit = Command::Shard(ShardCommand::Commit {
+        tx: (7, w.reader(1).sequence().expect("readable")),
+        payload: w.reader(2).payload(7).expect("prepared"),
+        session,
+        sequence: Sequence(1),
+        answered_below: Sequence(0),
+        place: (dir, "x".into()),
+        flags: 0,
+    });
+    let early = w.apply(1, commit.clone());
+    assert!(matches!(early, CommandReply::Committed(reply, false) if is_again(&reply)));
+    w.op(1, Op::ReturnNames { dirs: vec![(dir, given.stamp)] }).expect("returned");
+    assert_eq!(w.apply(1, commit), CommandReply::Committed(Ok(OpOutcome::Done), true));
+}
