@@ -334,11 +334,9 @@ pub async fn redis_hash(dir: &Path, connections: u32) -> Result<(Sample, Sample)
         let redis =
             Redis::start(&["--appendonly", "yes", "--appendfsync", "always", "--dir", &place])
                 .await?;
-        // A single connection waits for each sync alone, so it makes fewer requests.
-        let (writes, reads) = match connections {
-            1 => (REDIS_SYNCED_WRITES / 20, REDIS_SYNCED_WRITES / 5),
-            _ => (REDIS_SYNCED_WRITES, 2 * REDIS_SYNCED_WRITES),
-        };
+        // Few connections share few syncs, so they make fewer requests.
+        let writes = REDIS_SYNCED_WRITES / 20 * u64::from(connections.min(20));
+        let reads = (4 * writes).min(2 * REDIS_SYNCED_WRITES);
         let hash = |requests, command: &[&str]| redis.benchmark(requests, connections, command);
         let field = "field:__rand_int__";
         let set = redis_sample(hash(writes, &["HSET", "names", field, "an inode"]), 0).await?;
