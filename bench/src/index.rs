@@ -1,8 +1,8 @@
 //! Measures the RAM that the index of a full cache takes, without a disk of that size.
 //!
-//! It opens a real store of `ebb-store` (index, allocator, journal, checkpoints), and fills it with
-//! clean chunks like a cache. The store does no I/O itself, so its device keeps only what
-//! formatting wrote. There is no chunk data and no server. The figure is the growth of this
+//! The benchmark opens a real store of `ebb-store` (index, allocator, journal, checkpoints), and
+//! fills it with clean chunks like a cache. The store does no I/O itself, so its device keeps only
+//! what formatting wrote. There is no chunk data and no server. The figure is the growth of this
 //! process's resident memory, so it includes the allocator's overhead.
 
 use crate::BenchError;

@@ -13,7 +13,7 @@ pub struct Subject {
     pub name: String,
     /// The process's id.
     pub pid: i32,
-    /// What kind of process it is.
+    /// The kind of process.
     pub kind: Kind,
 }
 

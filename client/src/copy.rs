@@ -21,7 +21,7 @@ pub struct Copied {
 
 impl FileSystem {
     /// Copies a file, or a directory with everything below it, also across the border of a job. The
-    /// copy gets its name last: before that, nobody sees a part of it, and a file of that name
+    /// copy gets its name last: before that, no client sees a part of it, and a file of that name
     /// stays. EINVAL for a copy of a directory into itself.
     ///
     /// If this process dies, a part of the copy may stay beside the target, as `.ebb-copy-…`. Not

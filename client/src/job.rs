@@ -1,4 +1,4 @@
-//! Jobs: directories that live as long as somebody holds them (docs/JOBS.md).
+//! Jobs: directories that live as long as they are held (docs/JOBS.md).
 
 use crate::Result;
 use crate::cluster::Cluster;
@@ -20,8 +20,9 @@ impl Cluster {
         self.held(Op::HoldJob { job: number, hold_ms: ms(hold) }).await
     }
 
-    /// Ends a job, whoever holds it. When this returns, its path is gone; its files are removed in
-    /// the background. Those that are open stay until they are closed. ENOENT if it has ended.
+    /// Ends a job, even if another session holds it. When this returns, its path is gone; its files
+    /// are removed in the background. Those that are open stay until they are closed. ENOENT if it
+    /// has ended.
     pub async fn end_job(&self, number: u64) -> Result<()> {
         self.shared.mutate(Op::EndJob { job: number }, None).await.map(drop)
     }

@@ -37,7 +37,7 @@ pub enum Why {
     All,
 }
 
-/// What this client drops from its cache because of its own operation. The leader is told.
+/// The cache entries that this client drops for its own operation. The request lists them.
 #[derive(Clone, Default)]
 pub(crate) struct Forgotten {
     /// Inodes of which nothing is cached any more, with the numbers of their leases.
@@ -310,7 +310,8 @@ impl Leased {
         self.forgetting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next watch call to a shard's leader. It says what was dropped from the cache.
+    /// The next watch call to a metadata shard's leader. The call says what was dropped from the
+    /// cache.
     fn watch(&self, shard: u8) -> Option<Watch> {
         let _forgetting = self.forgetting();
         let mut watch = self.cache()?.watch(shard);
@@ -361,7 +362,7 @@ pub(crate) async fn watch(shared: Weak<Shared>) {
 async fn watch_other(shared: Weak<Shared>, shard: u8) {
     loop {
         let Some(shared) = shared.upgrade() else { return };
-        // A new cluster may have fewer shards.
+        // A new cluster may have fewer metadata shards.
         let is_there = shard < shared.meta.shards();
         if !is_there || !once(&shared, shard).await {
             drop(shared);

@@ -26,7 +26,7 @@ pub(crate) struct Need {
 }
 
 impl Need {
-    /// For a directory that is in the shard that made it, as each delegated one is (R94).
+    /// For a directory that is in the metadata shard that made it, as each delegated one is (R94).
     pub(crate) fn new(purpose: Purpose, (dir, name): (InodeId, &[u8]), shards: u8) -> Self {
         Self { purpose, dir, shard: of_place(dir, name, shards), shards }
     }
@@ -48,9 +48,9 @@ struct Queue {
 /// All files in reserve.
 #[derive(Default)]
 pub(crate) struct Reserve {
-    /// By shard, and by [`Purpose`].
+    /// By metadata shard, and by [`Purpose`].
     queues: HashMap<u8, [Queue; 3]>,
-    /// The shards to which directories have moved.
+    /// The metadata shards to which directories have moved.
     moved: HashMap<InodeId, u8>,
 }
 

@@ -192,7 +192,7 @@ async fn readers_and_writers_work_with_tokio() {
     reader.read_to_end(&mut all).await.expect("read");
     assert_eq!(all, content[content.len() - 3..]);
     assert!(reader.seek(std::io::SeekFrom::Current(-99_999_999)).await.is_err());
-    // What isn't finished leaves nothing.
+    // An unfinished writer leaves no file.
     drop(client.writer("dir/half").await.expect("begun"));
     assert_eq!(names(&client, "dir").await, Vec::<String>::new());
     client.close().await.expect("closed");

@@ -1,4 +1,4 @@
-//! What can go wrong with a local cluster, and what to do about it.
+//! Errors of a local cluster, each with advice for the operator.
 
 use std::path::PathBuf;
 

@@ -34,11 +34,11 @@ struct Running {
 pub struct Exec {
     layout: Layout,
     program: PathBuf,
-    /// What to call, and why.
+    /// Decides which calls of the program are due.
     pub machines: Machines,
     running: Vec<Running>,
     call_time: Duration,
-    /// What `machines.json` has.
+    /// The content of `machines.json`.
     saved: Vec<u8>,
 }
 
@@ -54,7 +54,7 @@ impl Exec {
         };
         for name in machines.names() {
             if let Some(pid) = process::living(&layout, &name) {
-                // It may just have ended.
+                // The process may just have ended.
                 let _ = killpg(pid, Signal::SIGKILL);
             }
         }
@@ -69,7 +69,7 @@ impl Exec {
         for mut one in std::mem::take(&mut self.running) {
             let is_late = one.began.elapsed() > self.call_time;
             if is_late {
-                // It fails only if all of them have ended.
+                // `killpg` fails only if all processes of the group have ended.
                 let _ = killpg(Pid::from_raw(one.child.id() as i32), Signal::SIGKILL);
             }
             let ended = match one.child.try_wait() {

@@ -1,9 +1,9 @@
 //! The controller: decides which nodes run and which groups they have, and starts and stops
 //! processes.
 //!
-//! It has no state of its own. The wanted number of nodes (`ebb scale N`), the cluster map and the
-//! list of dirty files are in the metadata plane; processes are found by their pid files
-//! ([`local`]). So a controller can die at any time, and the next one continues.
+//! The controller has no state of its own. The wanted number of nodes (`ebb scale N`), the cluster
+//! map and the list of dirty files are in the metadata plane; processes are found by their pid
+//! files ([`local`]). So a controller can die at any time, and the next one continues.
 //!
 //! * [`plan`]: takes the status, returns actions (I8: a node goes only when nothing depends on it).
 //! * [`size`]: how many data nodes there should be, from samples of their load.

@@ -313,7 +313,7 @@ fn port_of(process: &Process, layout: &Layout) -> Option<u16> {
     ready.get("address")?.as_str()?.rsplit_once(':')?.1.parse().ok()
 }
 
-/// What a data node wrote into its ready file. A copy is kept in the node's directory.
+/// The content of a data node's ready file. A copy is kept in the node's directory.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Record {
     /// The node's id.

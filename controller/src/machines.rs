@@ -31,7 +31,7 @@ const LOST_MS: u64 = 120_000;
 /// Time that a node takes to start, until one has shown another.
 const START_MS: u64 = 60_000;
 
-/// What the program is told to do.
+/// The action that the program is called with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     /// Start a data node, and print its address.
@@ -122,7 +122,7 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Continues after a restart of the controller. Nobody knows how a start ended that ran then,
+    /// Continues after a restart of the controller. The result of an interrupted start is unknown,
     /// so its machine is given back.
     pub fn resume(&mut self, now_ms: u64) {
         for machine in &mut self.machines {
@@ -252,7 +252,7 @@ impl Machines {
                 self.machines.remove(at);
             }
             (Verb::Start, Ok(_), Some(other)) => {
-                // Who knows what `stop` would stop. The other one may have data.
+                // No `stop`: it might stop the other machine, which may have data.
                 self.machines.remove(at);
                 let why = format!("{name}: it printed the address of {other}");
                 self.failures.add(why, now_ms);
@@ -279,7 +279,7 @@ impl Machines {
         self.machines.iter().map(|m| m.name.clone()).collect()
     }
 
-    /// What an operator should know.
+    /// Warnings for the operator.
     pub fn warnings(&self, status: &ClusterStatus) -> Vec<String> {
         let mut warnings = Vec::new();
         if self.failures.count > 0 {

@@ -11,11 +11,11 @@ const S: u64 = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Start {
     Works,
-    /// It fails before anything runs.
+    /// The call fails before anything runs.
     Fails,
     /// A node runs, but the call fails.
     FailsLate,
-    /// It says that a node runs.
+    /// The call succeeds, but no node runs.
     Lies,
     /// Two nodes run.
     Twice,

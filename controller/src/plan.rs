@@ -62,8 +62,8 @@ pub enum Action {
     StopNode(String),
 }
 
-/// The plan for nodes on other machines, whose processes nobody here starts or stops. A node that
-/// is `Gone` ends by itself.
+/// The plan for nodes on other machines, whose processes this controller doesn't start or stop. A
+/// node that is `Gone` ends by itself.
 pub fn plan_elsewhere(status: &ClusterStatus) -> Vec<AdminCall> {
     let calls =
         plan(status, &registered(status, Medium::Device)).into_iter().filter_map(|action| {

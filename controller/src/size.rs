@@ -27,9 +27,9 @@ const FULL: f64 = 0.93;
 /// served. It finds full nodes whose declared speed is too high. Between 0.2 and 1.5 the costs
 /// differ by a sixth at most.
 const WAIT: f64 = 0.5;
-/// Full nodes become so many times as many, because nobody can see how much more their clients
-/// want. `4 * BUSY`: a load that grows to four times needs one round of starts. With "at most
-/// double" such a step took 96 s instead of 58 s, with nodes that start in 60 s.
+/// The growth factor for full nodes: the controller can't see how much more their clients want.
+/// `4 * BUSY`: a load that grows to four times needs one round of starts. With "at most double"
+/// such a step took 96 s instead of 58 s, with nodes that start in 60 s.
 const SURGE: f64 = 3.2;
 /// [`Sample::wait`] is a mean over 3 s, and known a second late. Until nodes have served for so
 /// long, it speaks of the time without them, and full nodes would multiply again: 1, 4, 13 and 42
@@ -226,7 +226,7 @@ pub fn wish(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64) -> W
     wish
 }
 
-/// What new jobs announced and don't use yet, in nodes.
+/// The part of new jobs' hints that they don't use yet, in nodes.
 fn hinted(jobs: &[Job], policy: &Policy, start_ms: u64) -> f64 {
     if start_ms <= HINT_START_MS {
         return 0.0;
@@ -251,7 +251,7 @@ fn finite(figure: f64) -> f64 {
     if figure.is_finite() { figure } else { 0.0 }
 }
 
-/// What one decision looks at.
+/// The inputs of one decision.
 struct View<'a> {
     samples: &'a [Sample],
     /// The last sample.

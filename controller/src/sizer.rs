@@ -54,7 +54,7 @@ pub struct Basis {
     pub own_devices: bool,
 }
 
-/// What automatic sizing remembers. A new controller begins with nothing: it may add nodes at once,
+/// The state of automatic sizing. A new controller begins with nothing: it may add nodes at once,
 /// and removes some only when it knows the load for long enough.
 #[derive(Debug)]
 pub struct Sizer {
@@ -154,7 +154,7 @@ impl Sizer {
             let Some((then_ms, then)) = then else { continue };
             let more = |f: fn(&CoreStats) -> u64| f(now).saturating_sub(f(then));
             if more(|c| c.reads + c.writes) == 0 {
-                // What a core does by itself is no load.
+                // A core's background work doesn't count as load.
                 continue;
             }
             let (busy_ms, ms) = (more(|c| c.busy_ms), beat_ms(node).saturating_sub(*then_ms));
@@ -188,7 +188,7 @@ impl Sizer {
 
         let sum = |of: fn(&CoreStats) -> u64| cores().map(|(_, core)| of(core)).sum();
         let dirty: u64 = sum(|c| c.dirty_bytes);
-        // Files aren't spread evenly, and who writes to a full node waits, or fails without S3. So
+        // Files aren't spread evenly, and a write to a full node waits, or fails without S3. So
         // the fullest core counts for all. But not while groups move: a full core would bring more
         // and more nodes until it reports that it has given groups away.
         let past_samples = self.history.samples();
@@ -199,7 +199,7 @@ impl Sizer {
             && status.misplaced() == 0;
         let pressed = if is_settled {
             let fullest = cores().map(|(_, core)| core.pressure_permille).max().unwrap_or(0);
-            // Nobody can see how much more a waiting job wants to write: count one node of it.
+            // A waiting job's further demand is unknown: count the space of one node.
             let jobs_wait = status.jobs.jobs > 0 && fullest >= JOBS_PERMILLE_MAX;
             let unseen = node_bytes(status).filter(|_| jobs_wait).unwrap_or(0);
             sum(|c| c.capacity_bytes) / 1000 * u64::from(fullest) + unseen
@@ -240,7 +240,7 @@ fn copies(status: &ClusterStatus) -> u32 {
     of_groups.chain([status.replicas, status.min_in_sync]).max().unwrap_or(1).into()
 }
 
-/// What jobs announced. The status has sums over all jobs, so a sum that rises is a new job.
+/// The hints of jobs. The status has sums over all jobs, so a sum that rises is a new job.
 #[derive(Debug, Default)]
 struct Hints {
     known: Option<JobTotals>,
@@ -261,7 +261,7 @@ impl Hints {
         }
         let sum = |of: fn(&Job) -> u64| self.new.iter().map(|(job, _)| of(job)).sum::<u64>();
         let (speeds, spaces) = (sum(|j| j.hint_bytes_per_s), sum(|j| j.hint_bytes));
-        // A job has ended: nobody knows which.
+        // A job has ended, but the sums don't show which one.
         let has_ended = speeds > now.peak_bytes_per_s || spaces > now.capacity_bytes;
         if has_ended || self.new.len() > HINTS_MAX {
             self.new.pop_front();

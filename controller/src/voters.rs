@@ -1,7 +1,7 @@
 //! The metadata servers that the controller runs on this machine (`voters.json`). The Raft group
-//! decides who votes; this file only says which processes run, and where. `ebb up` writes it,
-//! `ebb meta` changes it, and the controller reads it in each turn. Without the file there is one
-//! voter, number 1.
+//! decides which servers vote; this file only says which processes run, and where. `ebb up` writes
+//! it, `ebb meta` changes it, and the controller reads it in each turn. Without the file there is
+//! one voter, number 1.
 
 use crate::error::ControllerError as Error;
 use crate::layout::{Layout, write_atomically};

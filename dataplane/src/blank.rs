@@ -2,7 +2,7 @@
 //!
 //! File systems, partition tables, volume groups, arrays and encryption all write near the
 //! beginning or end of a device. So a device is blank if its first and last 4 MiB are zeros; any
-//! other byte there means that somebody uses it.
+//! other byte there means that the device is in use.
 
 use ebb_store::OpenDevice;
 use std::io;
@@ -16,7 +16,7 @@ const STEP: usize = 1 << 20;
 pub struct NotBlank {
     /// Byte offset of the first byte that is not zero.
     pub at: u64,
-    /// What it looks like.
+    /// The name of the format, if its signature is known.
     pub looks_like: Option<&'static str>,
 }
 
@@ -29,7 +29,7 @@ impl std::fmt::Display for NotBlank {
     }
 }
 
-/// What well-known formats write at the beginning of a device: offset, bytes, name.
+/// Signatures of well-known formats at the beginning of a device: offset, bytes, name.
 const SIGNATURES: &[(usize, &[u8], &str)] = &[
     (0, b"XFSB", "an XFS file system"),
     (0, b"LUKS\xba\xbe", "a LUKS volume"),

@@ -132,7 +132,7 @@ pub enum ConfigError {
         field: &'static str,
         /// Its value.
         found: String,
-        /// What is allowed.
+        /// The allowed values.
         rule: &'static str,
     },
     /// The key file holds no key.
@@ -140,7 +140,7 @@ pub enum ConfigError {
     Key {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The reason.
         source: ebb_dataplane_protocol::auth::BadKey,
     },
 }

@@ -38,7 +38,7 @@ pub(crate) struct Registration {
     pub(crate) boot: u128,
 }
 
-/// What the metadata plane answers to a registration.
+/// The metadata plane's reply to a registration.
 #[derive(Clone, Debug)]
 pub(crate) struct Registered {
     pub(crate) node: NodeId,

@@ -67,7 +67,7 @@ pub enum NodeError {
     Thread {
         /// The core's index.
         core: u16,
-        /// What happened.
+        /// The cause.
         reason: String,
     },
     /// The ready file cannot be written.
@@ -431,7 +431,7 @@ fn bind(address: &str) -> std::io::Result<TcpListener> {
     }
 }
 
-/// Writes the ready file under another name and renames it, so that nobody reads half of it.
+/// Writes the ready file under another name and renames it, so that no reader sees half of it.
 fn write_ready(path: &Path, ready: &Ready) -> Result<(), NodeError> {
     let fail = |source| NodeError::ReadyFile { path: path.to_owned(), source };
     let text = serde_json::to_string(ready).map_err(NodeError::Bucket)?;

@@ -53,7 +53,7 @@ pub(crate) async fn run(mut names: ResolveQueue, mailboxes: Mailboxes) {
             let name = host.clone();
             let found = tokio::task::spawn_blocking(move || {
                 let ip = look_up(&name);
-                // The slot is freed when the thread ends, even if nobody waits for the result.
+                // The slot is freed when the thread ends, even if no task waits for the result.
                 drop(slot);
                 ip
             });

@@ -1,5 +1,5 @@
-//! The shards of a node: files or block devices. They are made once. A shard of somebody else is
-//! refused (I5), always with the reason and what to do about it.
+//! The shards of a node: files or block devices. They are made once. A shard of another node or
+//! cluster is refused (I5), always with the reason and what to do about it.
 //!
 //! A new file is formatted and synced under a temporary name and then renamed, so a file with the
 //! final name is complete. While it already serves, a thread fills it with zeros ([`Unwritten`]):
@@ -48,7 +48,7 @@ pub enum ShardError {
     Geometry {
         /// The path.
         path: PathBuf,
-        /// What is wrong.
+        /// The reason.
         source: GeometryError,
     },
     /// The shard could not be formatted.
@@ -82,7 +82,7 @@ pub enum ShardError {
     NotBlank {
         /// The path.
         path: PathBuf,
-        /// What was found there.
+        /// The data that was found on the device.
         found: NotBlank,
     },
     /// Another cluster's shard, not a shard, damaged, or unreadable.
@@ -98,7 +98,7 @@ pub enum ShardError {
     Mismatch {
         /// The path.
         path: PathBuf,
-        /// What does not match.
+        /// The mismatch.
         reason: String,
     },
 }
@@ -256,7 +256,7 @@ const BUSY: Duration = Duration::from_millis(50);
 /// A shard whose store is not open yet.
 #[derive(Debug)]
 pub(crate) enum Shard {
-    /// It existed before.
+    /// The shard existed before.
     Existing(DeviceFile, Identity),
     /// A new file under its temporary name. It is formatted when the node's id is known.
     Fresh(DeviceFile, Geometry, PathBuf),

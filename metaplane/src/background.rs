@@ -1,5 +1,5 @@
 //! Work that no client waits for: automatic flushes, deletes of objects, and looks at the bucket.
-//! It runs on threads of its own with low priority.
+//! This work runs on threads of its own with low priority.
 //!
 //! Signing an S3 request costs the leader ten times the processor time of a create. After a burst
 //! of small files there are minutes of such work, which would delay requests of clients.

@@ -1,5 +1,5 @@
-//! What all parts of one metadata shard share in this process: its voter, its counters, and the
-//! notifications of its loops. [`crate::service`] describes the parts.
+//! The state that all parts of one metadata shard share in this process: its voter, its counters,
+//! and the notifications of its loops. [`crate::service`] describes the parts.
 
 use crate::background::Background;
 use crate::config::MetaConfig;

@@ -1,11 +1,11 @@
 //! The metadata server: a Raft voter, the RPC port, and the leader's work against S3 and the data
 //! nodes.
 //!
-//! It stands on a Raft voter (`ebb-voter`). `server` takes requests and replies; it signs the
-//! grants that the state machine decides. `leader` runs the loops that flush, deliver notices,
+//! The server is built on a Raft voter (`ebb-voter`). `server` takes requests and replies; it signs
+//! the grants that the state machine decides. `leader` runs the loops that flush, deliver notices,
 //! delete keys, expire sessions, move groups and keep the bucket's ownership. Any new leader can
 //! resume them, because their lasting state is in the state machine (`ebb-namespace`). Both use
-//! `flush`, `bucket` and `nodes`; `service` shows who may call whom.
+//! `flush`, `bucket` and `nodes`; `service` shows which part may call which.
 //!
 //! Upholds I1 (metadata), I3 (a file is clean only when S3 confirmed it), I7 (by Raft and the state
 //! machine), I9 (every queue is bounded) and I12 on its port. No file data passes through it.

@@ -9,7 +9,7 @@ use ebb_rpc::{Identity, LeaderClient};
 use futures::future::join_all;
 use std::time::Duration;
 
-/// The timeout for another shard's leader: longer than an election.
+/// The timeout for another metadata shard's leader: longer than an election.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The same for requests that store files or wait for a new voter.
 const PATIENCE_LONG: Duration = Duration::from_secs(120);
@@ -17,7 +17,7 @@ const PATIENCE_LONG: Duration = Duration::from_secs(120);
 /// The same while a client waits, which can ask other servers itself.
 const PATIENCE_CLIENT: Duration = Duration::from_secs(1);
 
-/// The leaders of all shards, by their number.
+/// The leaders of all metadata shards, by their number.
 pub(crate) struct Peers(Vec<LeaderClient>);
 
 impl Peers {

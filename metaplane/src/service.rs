@@ -25,7 +25,7 @@ pub(crate) struct Service {
     pub(crate) sessions: SessionClock,
     /// Why the controller chose the present number of nodes.
     pub(crate) resized: Mutex<String>,
-    /// What the controller can't do.
+    /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
     pub(crate) port: Arc<ebb_rpc::server::Counters>,
     pub(crate) names: crate::server::names::Names,

@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How long requests in progress may take to end at a stop.
 const DRAIN: Duration = Duration::from_millis(500);
-/// Pause between two checks whether a shard is formatted.
+/// Pause between two checks whether a metadata shard is formatted.
 const FORMATTED_LOOK: Duration = Duration::from_millis(5);
 /// A sole voter elects itself well within this time.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(30);
@@ -105,7 +105,7 @@ async fn serve(config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaError>
     serve_shards(shards, listener, &shared, shutdown).await
 }
 
-/// What the services of all metadata shards of a process share.
+/// The state that the services of all metadata shards of a process share.
 struct Shared {
     cluster: ClusterId,
     key: ClusterKey,
@@ -160,7 +160,7 @@ impl Shared {
     }
 }
 
-/// The services of all shards, from their start to their end.
+/// The services of all metadata shards, from their start to their end.
 async fn serve_shards(
     shards: Vec<Arc<Service>>,
     listener: TcpListener,
@@ -260,7 +260,7 @@ async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<
     Ok(are_new)
 }
 
-/// Returns when the other shards that this server founded are formatted, whoever leads them.
+/// Returns when the other metadata shards that this server founded are formatted, by any leader.
 async fn others_are_formatted(shards: &[Arc<Service>]) {
     for service in shards[1..].iter().filter(|s| !s.config.join) {
         while !matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true))) {

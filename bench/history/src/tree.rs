@@ -1,10 +1,10 @@
 //! The specification of a small directory tree: the effect and the answer of each operation.
 //!
-//! It checks what docs/SEMANTICS.md, docs/PROTOCOL.md and `Query` promise, and nothing more:
+//! The model checks what docs/SEMANTICS.md, docs/PROTOCOL.md and `Query` promise, and nothing more:
 //!
 //! - An operation on names takes effect at one moment, completely, and once, even if it was sent
-//!   several times. Everybody sees a file as soon as its create has returned, even if it is closed
-//!   later (R49).
+//!   several times. Every client sees a file as soon as its create has returned, even if it is
+//!   closed later (R49).
 //! - Look-ups, attributes and one page of a directory are linearizable reads.
 //! - Inode numbers are never reused. An unlinked file may live on, because a client has it open.
 //!   Its size isn't checked.

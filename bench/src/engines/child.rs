@@ -1,7 +1,7 @@
 //! A minimal server's process: its start, its port, its CPU time and memory (from /proc), its end.
 //!
-//! Each engine has a new process in each turn. So their memory can be told apart, and no idle
-//! server disturbs. The process ends when its standard input closes, so it never outlives the
+//! Each engine has a new process in each turn. So each engine's memory is measured alone, and no
+//! idle server disturbs. The process ends when its standard input closes, so it never outlives the
 //! measurement.
 
 use super::job::Request;

@@ -1,8 +1,9 @@
 //! The minimal server on glommio 0.9, used as that engine is meant to be used.
 //!
-//! It does DMA reads into glommio's registered buffers (`read_at_aligned`), with a task per request
-//! and a writer per connection. These buffers are read-only, so the head can't be written before
-//! its payload. Small replies are copied into one piece, and large ones are sent in two writes.
+//! The server does DMA reads into glommio's registered buffers (`read_at_aligned`), with a task per
+//! request and a writer per connection. These buffers are read-only, so the head can't be written
+//! before its payload. Small replies are copied into one piece, and large ones are sent in two
+//! writes.
 
 use super::IN_FLIGHT_MAX;
 use super::child::Service;

@@ -2,7 +2,7 @@
 //!
 //! Requests and replies are those of a data node (`ebb_dataplane_protocol::header`, `data`), so one
 //! load generator works with all. A minimal server has one file: chunk *n* of any inode is its
-//! *n*-th 4 MiB. It checks the header (magic, checksum, range), but not who the client is.
+//! *n*-th 4 MiB. It checks the header (magic, checksum, range), but not the client's identity.
 
 use crate::BenchError;
 use ebb_dataplane_protocol::data::{CONTEXT_BYTES, encode_checksums};

@@ -1,9 +1,9 @@
 //! The load generator: a fixed number of reads in flight over a few connections, for a fixed time.
 //!
-//! It has one blocking thread per connection, all on one CPU. It does as little as possible,
-//! because the servers are to be compared. It drops the bytes of replies, except for the first few
-//! of each connection: before the measurement begins, these are compared with the file's content
-//! and with their checksums.
+//! The load generator has one blocking thread per connection, all on one CPU. It does as little as
+//! possible, because the servers are to be compared. It drops the bytes of replies, except for the
+//! first few of each connection: before the measurement begins, these are compared with the file's
+//! content and with their checksums.
 
 use super::child::Usage;
 use super::job::{BLOCK, READ_BYTES_MAX, REQUEST_BYTES, is_content};

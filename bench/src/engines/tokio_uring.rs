@@ -1,9 +1,9 @@
 //! The minimal server on tokio-uring 0.5, used as that engine is meant to be used.
 //!
-//! It reads into registered buffers if the kernel allows it (`read_fixed_at`), with a task per
-//! request and a writer per connection. A buffer has a free block before its payload, so head and
-//! payload are sent in one write. The crate has no aligned buffers: each one is two blocks longer,
-//! and the read starts at the first aligned byte that leaves space for the head.
+//! The server reads into registered buffers if the kernel allows it (`read_fixed_at`), with a task
+//! per request and a writer per connection. A buffer has a free block before its payload, so head
+//! and payload are sent in one write. The crate has no aligned buffers: each one is two blocks
+//! longer, and the read starts at the first aligned byte that leaves space for the head.
 
 use super::IN_FLIGHT_MAX;
 use super::child::{Service, put_head};

@@ -65,11 +65,11 @@ pub(crate) enum Command {
     Meta(Meta),
     /// Resize to N data nodes (0 is allowed), after a flush of their dirty data
     Scale(Scale),
-    /// Run commands with a directory that goes when they end
+    /// Run commands with a directory that is removed when they end
     Job(Job),
     /// Mount the file system
     Mount(Mount),
-    /// Unmount it
+    /// Unmount the file system
     Umount(Umount),
     /// Copy files between local paths and ebb:/path
     Cp(Cp),
@@ -152,7 +152,7 @@ pub(crate) struct Fsck {
     /// Shard files or block devices (DIR/nodes/node-*/shard-*.ebb) of a stopped node
     #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "repair")]
     pub device: Vec<PathBuf>,
-    /// Repair what can be repaired
+    /// Repair the findings, where possible
     #[arg(long)]
     pub repair: bool,
 }
@@ -187,7 +187,8 @@ pub(crate) struct Node {
 pub(crate) enum NodeWhat {
     /// List the nodes: state, groups, dirty data, and how long each has been cut off
     List,
-    /// Show what would be lost with a node that never comes back; with --yes, give the node up
+    /// Show the files that would be lost with a node that never comes back; with --yes, give the
+    /// node up
     Abandon(NodeAbandon),
 }
 
@@ -294,7 +295,7 @@ pub(crate) struct Scale {
     pub deadline: u64,
 }
 
-/// What `ebb scale` is told.
+/// The argument of `ebb scale`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Nodes {
     Number(u32),
@@ -332,15 +333,15 @@ pub(crate) enum JobWhat {
     Hold(JobHold),
     /// End jobs, and remove their files
     End(JobEnd),
-    /// List the jobs, and who holds them
+    /// List the jobs and their holders
     List,
-    /// Show how much a job has, who holds it, and its hints
+    /// Show a job's files, bytes, holder and hints
     Show(OneJob),
     /// Copy a file or directory of a job to an ordinary path
     Keep(JobKeep),
 }
 
-/// What a job will probably need. Hints limit nothing.
+/// The probable needs of a job. Hints limit nothing.
 #[derive(Args, Debug)]
 pub(crate) struct Hints {
     /// Keep the job's files in memory while there is room; a reboot loses them
@@ -376,7 +377,7 @@ pub(crate) struct JobBegin {
     /// First part of the directory's name
     #[arg(long, value_name = "LABEL", default_value = "job")]
     pub label: String,
-    /// The job ends after S seconds, unless somebody holds it for longer
+    /// The job ends after S seconds, unless `ebb job hold` extends it
     #[arg(long, value_name = "S", default_value_t = 3600)]
     pub hold: u64,
     #[command(flatten)]
@@ -388,7 +389,7 @@ pub(crate) struct JobBegin {
 pub(crate) struct JobHold {
     /// Number or name of the job in `ebb job list`, or its label
     pub job: String,
-    /// The job ends S seconds from now, unless somebody holds it for longer
+    /// The job ends S seconds from now, unless it is held for longer
     #[arg(long, value_name = "S", default_value_t = 3600)]
     pub hold: u64,
 }

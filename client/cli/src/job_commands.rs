@@ -1,4 +1,4 @@
-//! `ebb job`: directories that live as long as somebody holds them (docs/JOBS.md).
+//! `ebb job`: directories that live as long as they are held (docs/JOBS.md).
 
 use crate::args::{Cli, Down, Hints, Job, JobBegin, JobHold, JobKeep, JobRun, JobWhat};
 use crate::file_commands::{inside, on, with_fs, with_fs_as};
@@ -275,7 +275,7 @@ fn ms_between(from_ns: i64, to_ns: i64) -> u64 {
     to_ns.saturating_sub(from_ns).max(0) as u64 / 1_000_000
 }
 
-/// Who holds a job, and since when it runs.
+/// Describes a job's holder and age.
 fn state(job: &JobInfo) -> String {
     let begun = output::age(ms_between(job.begun.0, now_ns()));
     if job.has_ended {

@@ -1,4 +1,4 @@
-//! What the programs `ebb` and `ebb-bench` share: how they find the cluster, print results, and
+//! Shared code of the programs `ebb` and `ebb-bench`: how they find the cluster, print results, and
 //! report errors.
 
 pub mod exit;

@@ -1,6 +1,6 @@
 //! `ebb meta`: the voters of the metadata plane.
 //!
-//! The group's Raft log says who the voters are; the file of voters says which processes the
+//! The group's Raft log names the voters; the file of voters says which processes the
 //! controller runs. A new server is started, then added: it catches up, then votes. An old one is
 //! removed from the group first, then stopped.
 
@@ -76,9 +76,9 @@ pub(crate) async fn shards(meta: &MetaClient) -> Result<(u8, u64), CliError> {
 /// Several metadata shards, for `ebb status`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Shards {
-    /// The voter that leads each shard.
+    /// The voter that leads each metadata shard.
     leaders: Vec<Option<u64>>,
-    /// Renames between shards so far.
+    /// Renames between metadata shards so far.
     renames: u64,
 }
 
@@ -164,7 +164,7 @@ async fn seats(meta: &MetaClient) -> Result<Vec<Seat>, CliError> {
     Ok(seats)
 }
 
-/// A metadata server that votes in several shards.
+/// A metadata server that votes in several metadata shards.
 #[derive(Debug)]
 struct Server {
     id: u64,

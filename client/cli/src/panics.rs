@@ -50,7 +50,7 @@ mod tests {
         command.env(MARK, mark).output().expect("it runs")
     }
 
-    /// Panics in a task whose result nobody reads.
+    /// Panics in a task whose result is never read.
     fn panic_in_a_task() {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         runtime.spawn(async { panic!("a bug") });

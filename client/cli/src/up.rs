@@ -283,7 +283,7 @@ const SERVER_PORTS: std::ops::Range<u16> = 20_000..32_000;
 /// Tries for each port.
 const PORT_TRIES: usize = 1_000;
 
-/// Ports on which nobody listens. Voters must know each other's ports before they start.
+/// Ports on which no process listens. Voters must know each other's ports before they start.
 pub(crate) fn free_ports(host: &str, n: usize) -> Result<Vec<u16>, CliError> {
     let failed = |e: std::io::Error| CliError::usage(format!("--address {host}: {e}"));
     let mut random = [0; 2];

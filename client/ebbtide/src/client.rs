@@ -327,7 +327,7 @@ impl Client {
                 let dir = String::from_utf8_lossy(&parts.join(&b'/')).into_owned();
                 match self.directory(&dir).await {
                     Ok(dir) => Ok((dir, name)),
-                    // Nobody makes directories beside jobs: the job has ended.
+                    // A mkdir in `.ebb/jobs` is refused, so the job has ended.
                     Err(refused) if refused.errno() == EPERM => Err(on(e)),
                     Err(e) => Err(e),
                 }

@@ -18,7 +18,7 @@ pub enum ErrorKind {
     /// There is no such file or directory, or its job has ended. Also the timeout of
     /// [`crate::Client::wait_for`].
     NotFound,
-    /// The file exists, and the call was told not to replace it.
+    /// The file exists, and the call's options forbid replacing it.
     AlreadyExists,
     /// The file isn't the version in [`crate::Put::if_version`], or an open file is no longer
     /// valid.
@@ -91,7 +91,7 @@ impl Error {
         }
     }
 
-    /// What kind of error it is.
+    /// The kind of the error.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }

@@ -1,4 +1,4 @@
-//! Jobs: directories for data that nobody needs when the work is done.
+//! Jobs: directories for temporary data, removed when the work is done.
 
 use crate::{Client, Error, Result};
 use ebb_client::JobHints;

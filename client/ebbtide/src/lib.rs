@@ -24,7 +24,7 @@
 //!   and as the keys in the bucket. A name has at most 255 bytes, a key 1,024. Writes create
 //!   missing directories.
 //! - **A file is there completely, or not at all.** [`Client::put`] and [`Client::writer`] replace
-//!   a file in one step. Whoever reads the old file meanwhile reads it to its end.
+//!   a file in one step. A reader of the old file can still read it to its end.
 //! - **The bytes are on a data node** when [`Client::put`] or [`Writer::finish`] returns, and in S3
 //!   some seconds later ([`Meta::in_s3`]). Until then they have one copy by default: they survive a
 //!   restart of that node, but not the loss of its disk.

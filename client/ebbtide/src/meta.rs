@@ -1,4 +1,4 @@
-//! What is known of a file.
+//! The metadata of a file.
 
 use crate::{Error, ErrorKind};
 use ebb_client::{Attr, FileKind, InodeId, Replace, Time};
@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 pub struct Meta {
     /// Its path from the root, without a slash at the beginning.
     pub path: String,
-    /// What it is.
+    /// The file's type.
     pub kind: Kind,
     /// The size of a file in bytes; 0 for other kinds.
     pub size: u64,

@@ -169,7 +169,7 @@ pub async fn mount(
     std::thread::Builder::new()
         .name("ebb-fuse".to_owned())
         .spawn(move || {
-            // If the receiver is gone, nobody needs the result.
+            // If the receiver is gone, the result isn't needed.
             let _ = tx.send(session.run());
         })
         .map_err(mount_error)?;

@@ -1,4 +1,4 @@
-//! Extended attributes. The kernel checks who may read and change them: `user.` by the file's
+//! Extended attributes. The kernel checks the right to read and change them: `user.` by the file's
 //! permissions, `trusted.` and `security.` by capabilities. Only one rule is checked here: users
 //! other than root don't see names in `trusted.`.
 

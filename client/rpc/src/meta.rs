@@ -1,4 +1,4 @@
-//! Calls to the leader of a group of voters: the metadata plane, or one of its shards
+//! Calls to the leader of a group of voters: the metadata plane, or one metadata shard
 //! ([`crate::MetaClient`]).
 //!
 //! Every metadata request can be repeated safely: changes have a session and a sequence number, the

@@ -172,7 +172,7 @@ impl Frame {
     fn writer(&self) -> Option<SessionId> {
         let write =
             self.0[5] == Opcode::Write as u8 && self.0.len() >= HEADER_BYTES + CONTEXT_BYTES;
-        // It is the sixth field of the context.
+        // The session is the sixth field of the context.
         write.then(|| SessionId(self.u64_at(HEADER_BYTES + 40)))
     }
 }

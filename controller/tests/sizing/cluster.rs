@@ -1,10 +1,10 @@
-//! A simulated cluster that serves a trace, with as many nodes as somebody wishes for, and what an
-//! oracle would pay for the same trace.
+//! A simulated cluster that serves a trace, with as many nodes as a sizing rule asks for, and what
+//! an oracle would pay for the same trace.
 
 use crate::traces::{Dice, Kind, Trace};
 use ebb_controller::size::{History, Job, Sample, WAKE_SPEED};
 
-/// What is left to chance in a run.
+/// The random parts of a run.
 pub(crate) struct Luck {
     /// Factors of each second's figures for speed and wait.
     pub(crate) noise: Vec<[f64; 2]>,
@@ -20,7 +20,7 @@ impl Luck {
     }
 }
 
-/// What somebody who chooses the number of nodes may look at.
+/// The figures that a sizing rule may look at.
 pub(crate) struct Seen<'a> {
     pub(crate) history: &'a History,
     pub(crate) jobs: &'a [Job],
@@ -160,7 +160,7 @@ pub(crate) fn serve(
     served
 }
 
-/// What somebody who knows the future does: starts whole nodes in time, and keeps them over pauses
+/// A rule that knows the future: it starts whole nodes in time, and keeps them over pauses
 /// that are shorter than a start.
 pub(crate) struct Oracle {
     /// Nodes that the first second needs, as a fraction.

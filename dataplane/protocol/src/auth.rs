@@ -7,8 +7,8 @@
 //! server → client  Ok
 //! ```
 //! No other request is served on a connection before the last step. Both nonces are 16 random
-//! bytes, so that no proof can be replayed. The MAC covers the hello, so that nobody can alter it.
-//! The channel itself is not encrypted (TLS comes later).
+//! bytes, so that no proof can be replayed. The MAC covers the hello, so that an attacker can't
+//! alter it. The channel itself is not encrypted (TLS comes later).
 
 use crate::codec;
 use crate::ids::{ClusterId, NodeId, SessionId};
@@ -82,7 +82,7 @@ impl ClusterKey {
     }
 }
 
-/// What kind of process the caller is.
+/// The caller's kind of process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Role {
     /// A client (library, mount, command).

@@ -107,7 +107,7 @@ pub enum SysctlSays {
     Allowed,
     /// 1: allowed only for members of `kernel.io_uring_group`.
     GroupOnly,
-    /// 2: forbidden for everybody.
+    /// 2: forbidden for all processes.
     Disabled,
     /// The file is missing or not readable.
     Unknown,

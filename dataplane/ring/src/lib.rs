@@ -40,8 +40,8 @@
 //! # What the reactor does not do
 //!
 //! The reactor knows nothing of frames, chunks or the identity of peers (I12 is the server's task).
-//! It doesn't retry failed device operations and has no timers: the caller passes its next deadline
-//! to [`Reactor::turn`].
+//! The reactor doesn't retry failed device operations and has no timers: the caller passes its next
+//! deadline to [`Reactor::turn`].
 //!
 //! This is the only crate of the workspace that contains `unsafe`; everything public is safe.
 #![allow(unsafe_code)]

@@ -145,8 +145,8 @@ pub(crate) struct Mapping {
     huge: bool,
 }
 
-// SAFETY: a mapping is plain memory owned by this value; who may touch which part of it is
-// decided by `Arena`, which hands each slot to one `Buf` at a time.
+// SAFETY: a mapping is plain memory owned by this value. `Arena` controls the access to its parts:
+// it hands each slot to one `Buf` at a time.
 unsafe impl Send for Mapping {}
 // SAFETY: as above; `&Mapping` gives out only addresses.
 unsafe impl Sync for Mapping {}

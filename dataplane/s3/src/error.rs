@@ -1,7 +1,7 @@
 //! The error of the S3 client: what went wrong, in which operation, on which key.
 //!
-//! It keeps I3: after a 5xx or a lost reply, a mutation is `Ambiguous`. The object may or may not
-//! have changed, so the caller must look. No code turns such an error into success.
+//! The error's kind keeps I3: after a 5xx or a lost reply, a mutation is `Ambiguous`. The object
+//! may or may not have changed, so the caller must look. No code turns such an error into success.
 //! `client::classify` chooses the kind; callers match on `kind`, never on the text.
 
 use crate::operation::Operation;

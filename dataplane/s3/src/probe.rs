@@ -18,7 +18,7 @@ use crate::{
 /// Folder of the test objects, relative to the bucket's prefix.
 pub const PROBE_PREFIX: &str = ".ebb/probe/";
 
-/// What a server supports. `false` also if it refuses the whole request.
+/// The conditions that a server supports. `false` also if it refuses the whole request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Conditions {
     pub put_if_absent: bool,
@@ -36,7 +36,7 @@ pub struct Conditions {
 }
 
 impl Conditions {
-    /// What the embedded server and AWS support.
+    /// All conditions, as the embedded server and AWS support them.
     pub const ALL: Self = Self {
         put_if_absent: true,
         put_if_match: true,

@@ -1,4 +1,4 @@
-//! Anybody may write to a bucket, so no metadata of an object may break its parser. `EBB_SEEDS`
+//! Other tools may write to a bucket, so no metadata of an object may break its parser. `EBB_SEEDS`
 //! runs more seeds, `EBB_SEED` one.
 
 use ebb_dataplane_protocol::hostile::{Decoder, attack};

@@ -1,9 +1,10 @@
 //! Assembles a range of blocks from the device, from S3 and from known zeros.
 //!
-//! An assembly has one target buffer. While the kernel reads into a buffer, nobody else may use it.
-//! So one device piece at a time is read into the target, and the others are read in parallel into
-//! temporary buffers and copied later. Without a free temporary buffer the pieces are read one
-//! after another. That is slower but never stuck, because an assembly waits for its target only.
+//! An assembly has one target buffer. While the kernel reads into a buffer, no other operation may
+//! use it. So one device piece at a time is read into the target, and the others are read in
+//! parallel into temporary buffers and copied later. Without a free temporary buffer the pieces are
+//! read one after another. That is slower but never stuck, because an assembly waits for its target
+//! only.
 //!
 //! Every device block is checked against the index (I10). After a mismatch it is read once more.
 //! Clean data that stays wrong is dropped and fetched from S3; dirty data ends in `Io`.

@@ -575,7 +575,7 @@ impl<B: Buffer> ShardCore<B> {
                     }
                     return self.wait_op(pg, number, vec![Waiter::Control(id)]);
                 }
-                // What all members have once, they keep.
+                // Members keep the mutations that they have, so this barrier stays passed.
                 barriers.pop();
             }
         }
@@ -597,7 +597,7 @@ impl<B: Buffer> ShardCore<B> {
 
     /// What this core knows of an inode in the groups that it leads. Mutations of a group that it
     /// follows come in the primary's stream, in order (R41). Data left of other groups must not
-    /// count: a flush's result would make clean what others have overwritten.
+    /// count: a flush's result would make data clean that other cores have overwritten.
     pub(crate) fn own_scopes(&self, inode: InodeId) -> Vec<Scope> {
         let mut scopes = self.store.scopes(inode);
         scopes.retain(|s| self.placement.own_epoch(s.pg).is_some());

@@ -20,7 +20,7 @@ pub struct ConnRef(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Token(pub u64);
 
-/// What an authenticated connection said of itself.
+/// The identity that a peer gave in its handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
     /// Its role.
@@ -177,7 +177,7 @@ pub enum Command<B> {
     Job(Job<B>),
     /// Call a core of another node. Ends with exactly one [`Event::Answer`].
     Call(Call<B>),
-    /// Somebody knows a newer cluster map: send a heartbeat now, to get it.
+    /// There may be a newer cluster map: send a heartbeat now, to get it.
     RefreshMap,
     /// The device failed, and the shard serves nothing any more. Sent once.
     Failed(&'static str),
@@ -289,7 +289,7 @@ pub enum JobDone<B> {
     Stored {
         /// The job's token.
         token: Token,
-        /// What is known of the upload.
+        /// The outcome of the upload, as far as it is known.
         outcome: StoreOutcome,
     },
 }

@@ -50,7 +50,7 @@ pub(crate) struct FillNo(u64);
 
 pub(crate) type FillKey = (InodeId, ChunkIndex, ContentId);
 
-/// What waits for blocks of a fill.
+/// A task that waits for blocks of a fill.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
     Assembly(AsmId),
@@ -83,7 +83,7 @@ pub(crate) struct FillTask<B> {
     pub(crate) asked: bool,
 }
 
-/// What has happened for a [`Target`].
+/// The progress of a [`Target`].
 pub(super) enum Progress<B> {
     /// The target waits for one more fill.
     Waits,

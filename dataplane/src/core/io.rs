@@ -1,4 +1,4 @@
-//! What a core has begun and not ended: commands for its caller, completions and tickets that it
+//! A core's unfinished work: commands for its caller, completions and tickets that it
 //! waits for, and requests without a reply. Every part of the core may use it.
 
 use super::placement::Refusal;

@@ -120,7 +120,7 @@ pub(crate) struct Owed {
     header: Header,
 }
 
-/// What a completion's token belongs to.
+/// The operation that a completion's token belongs to.
 #[derive(Debug)]
 enum Pending {
     /// A device read into an assembly's target buffer.
@@ -151,7 +151,7 @@ enum Pending {
     Scrub(ebb_store::ScrubPiece),
 }
 
-/// What waits for a ticket to become durable.
+/// A task that waits for a ticket to become durable.
 #[derive(Debug)]
 pub(crate) enum Waiter {
     Write(WriteKey),
@@ -169,7 +169,7 @@ pub(crate) enum Waiter {
     Read(u64),
 }
 
-/// What waits for a buffer.
+/// A task that waits for a buffer.
 #[derive(Clone, Copy, Debug)]
 enum Starved {
     Assembly(AsmId),

@@ -1,10 +1,10 @@
 //! Peer reads: after a group moved, its new primary reads clean data from the former one before it
 //! asks S3.
 //!
-//! **The new primary** remembers for a while who led its groups before, by the maps that it saw. A
-//! fill in such a group first asks that core, once. After any answer without the bytes (not there,
-//! busy, no connection) the fill goes to S3 with the same buffer. A former primary that cannot be
-//! reached, or repeatedly has nothing, is forgotten.
+//! **The new primary** remembers for a while which cores led its groups before, by the maps that it
+//! saw. A fill in such a group first asks that core, once. After any answer without the bytes (not
+//! there, busy, no connection) the fill goes to S3 with the same buffer. A former primary that
+//! cannot be reached, or repeatedly has nothing, is forgotten.
 //!
 //! **The former primary** keeps what is left of a released group (`ebb_store::remnant`) in space
 //! that counts as free. It also serves a group that it has not been ordered to release yet. It

@@ -79,7 +79,7 @@ impl<B: Buffer> ShardCore<B> {
             Ok(done) => done,
             Err(refusal) => return self.io.refuse(task.owed, refusal),
         };
-        // Nobody may see data that a takeover could undo (R42).
+        // No client may see data that a takeover could undo (R42).
         let (pg, key) = (task.claim.pg, (task.claim.inode, task.claim.chunk));
         if let Some(number) = self.replication.open_op_of(pg, key) {
             self.parked_reads.insert(id, (task, done));

@@ -130,7 +130,7 @@ pub enum CoreError {
     Device {
         /// The core's index.
         core: u16,
-        /// What failed.
+        /// The cause.
         why: &'static str,
     },
 }

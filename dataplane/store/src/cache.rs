@@ -376,7 +376,7 @@ mod tests {
                 assert!((really * 3 / 4..=really * 11 / 10).contains(&estimate));
             }
         }
-        // Who reads everything in turn hits nothing before all of it has room.
+        // A cyclic scan has no hits until all of its data fits.
         let around: Vec<Request> = (0..50_000).map(|i| (i % 1_000, 10)).collect();
         assert_eq!(hits(&around, 2_000, 2_000), (0, 0));
         assert_eq!(hits(&around, 5_000, 5_000), (0, 49_000));

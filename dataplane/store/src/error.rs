@@ -52,7 +52,7 @@ pub enum OpenError {
         number: u64,
         /// Device offset of the page.
         offset: u64,
-        /// What is wrong.
+        /// The kind of damage.
         reason: String,
     },
     /// A batch is damaged, but later ones exist: not a torn tail, acknowledged data is lost.
@@ -82,7 +82,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// What the operator can do. No advice changes the data on the device.
+    /// Advice for the operator. No advice changes the data on the device.
     pub fn advice(&self) -> &'static str {
         match self {
             Self::NotFormatted => "correct the path, or move the file away to start empty",
@@ -129,7 +129,7 @@ pub enum GeometryError {
         what: &'static str,
         /// Its value.
         found: u64,
-        /// What it must be.
+        /// The allowed values.
         rule: &'static str,
     },
 }

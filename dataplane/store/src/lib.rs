@@ -1,5 +1,6 @@
 //! `ebb-store`: one core's on-disk store: format, index, allocator, journal, checkpoint, recovery.
-//! It has no clock, randomness or threads, and does no I/O: it tells its caller what to write.
+//! The store has no clock, randomness or threads, and does no I/O: it tells its caller what to
+//! write.
 //!
 //! # Life of a mutation
 //! `begin_write` → the caller's I/O → `commit_write` appends a record to the open batch →

@@ -69,7 +69,7 @@ pub struct CheckpointToken(pub u64);
 pub enum Seen {
     /// Nothing: it was not applied here.
     New,
-    /// It was applied, under this tag.
+    /// The write was applied, under this tag.
     Applied(Generation),
     /// The session said that it has the answer to this write, or gave it up: no caller waits.
     Answered,

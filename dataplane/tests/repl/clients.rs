@@ -643,7 +643,7 @@ impl World {
                 let gone = |i: &&InodeId| self.files.gone.contains_key(i);
                 let left = holding.dirty_inodes.iter().find(gone);
                 assert!(left.is_none(), "group {pg} still holds {left:?}, which was removed");
-                // Nobody would store this data, and no node could give the group away.
+                // No flush would store this data, and no node could give the group away.
                 let is_clean = |f: &&File| {
                     let is_told = f.flush == Flush::None && f.notice.is_none();
                     is_told && f.written <= f.view.clean_generation

@@ -23,7 +23,7 @@ pub const CLUSTER: ClusterId = ClusterId(3);
 pub const SHARED: u16 = 2;
 const NODES: u32 = 3;
 pub const PGS: u16 = SHARED + NODES as u16;
-/// It has seven MiB for data, so that it can become full.
+/// The device has seven MiB for data, so that it can become full.
 const DEVICE_BYTES: u64 = 12 << 20;
 /// The timeout of a call.
 const CALL_MS: u64 = 3_000;
@@ -223,7 +223,7 @@ pub struct World {
     pub s3: S3,
     pub files: Files,
     traced: bool,
-    /// A hash of all commands of all cores, if somebody compares runs.
+    /// A hash of all commands of all cores, if the test compares runs.
     pub commands: Option<DefaultHasher>,
     calm: bool,
     /// Add members only if some are missing.
@@ -735,7 +735,7 @@ impl World {
                     e.since_map_version = version;
                 });
             }
-            // What is dirty is flushed while the former primaries get their copies.
+            // Dirty data is flushed while the former primaries get their copies.
             self.flush_all();
             // The old primaries' leases end first, as with a real leader.
             self.now += LEASE_MS + DRIFT_MS;

@@ -15,7 +15,7 @@ pub enum Stage {
 #[derive(Clone, Copy, Debug)]
 pub enum Soon {
     Crash(u32),
-    /// It starts again immediately.
+    /// The node starts again immediately.
     Restart(u32),
     Lose(u32),
     CutOff(u32),

@@ -7,7 +7,7 @@ use ebb_dataplane_protocol::header::FLAG_JOB;
 
 const SESSION: SessionId = SessionId(1);
 
-/// What a new file gets.
+/// The content of a new file.
 fn content(inode: InodeId) -> Vec<u8> {
     vec![inode.0 as u8; 4096 * (1 + inode.0 as usize % 61)]
 }

@@ -64,8 +64,8 @@ pub(crate) enum Counter {
     Uncounted = 35,
     /// Number of this metadata shard; the next byte is the number of shards. 0: the only one.
     Shard = 36,
-    /// Transactions with other shards that began before this sequence and aren't committed never
-    /// will be.
+    /// Transactions with other metadata shards that began before this sequence and aren't committed
+    /// never will be.
     OldestTransaction = 37,
     NextMessage = 38,
     /// Renames from other metadata shards.

@@ -92,7 +92,7 @@ impl Inode {
         }
     }
 
-    /// Clips all writes so far at `at`, whoever reports them.
+    /// Clips all writes so far at `at`, whichever client or node reports them.
     pub(crate) fn clip_all_at(&mut self, at: u64) {
         self.remember_clip(Cut { generation: self.generation, at });
     }

@@ -58,14 +58,14 @@ impl Directory {
 /// What the state machine knows of a name without S3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LookupState {
-    /// It exists.
+    /// The name exists.
     Found {
         /// Attributes; defaults if `needs_attrs`.
         attr: Attr,
         /// Whether a HEAD of the object is due first (`SetIngestAttrs`).
         needs_attrs: bool,
     },
-    /// It doesn't exist.
+    /// The name doesn't exist.
     Absent,
     /// The directory isn't completely listed: HEAD the file's key, and LIST the directory's prefix.
     AskS3 {
@@ -94,7 +94,7 @@ pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
 }
 
 impl Reader<'_> {
-    /// The temporary key of an inode. Each shard that ever has the inode uses another key.
+    /// The temporary key of an inode. Each metadata shard that ever has the inode uses another key.
     pub(crate) fn temporary_key(&self, n: &crate::inode::Inode) -> FsResult<String> {
         let key = match n.is_in_job() {
             true => format!("{SPILLED}{}/{:016x}", self.counter(Counter::Incarnation)?, n.id.0),

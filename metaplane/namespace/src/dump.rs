@@ -237,7 +237,7 @@ impl Loader<'_, '_> {
         let path = str::from_utf8(&d.target).unwrap_or_default();
         let top = path.split('/').next().unwrap_or_default();
         if self.ctx.read().name_elsewhere(InodeId::ROOT, top.as_bytes())?.is_some() {
-            // The dump comes from a cluster with fewer shards: one file becomes two.
+            // The dump comes from a cluster with fewer metadata shards: one file becomes two.
             let size = d.object.as_ref().map_or(0, |o| o.length);
             let (kind, target, lost) = (FileKind::File, Vec::new(), d.object.is_none());
             return self.load_record(&Record { kind, target, size, lost, ..d.clone() });

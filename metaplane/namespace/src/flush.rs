@@ -151,7 +151,7 @@ impl Ctx<'_> {
             return Ok(FlushPlan::Clean);
         }
         if needs_lost_base(&n) {
-            // It stays in Sealing: if the leader dies, the next one simply aborts the flush.
+            // The inode stays in Sealing: if the leader dies, the next one aborts the flush.
             let plan = StorePlan {
                 inode: n.id,
                 generation: f.generation,

@@ -52,7 +52,7 @@ impl Ctx<'_> {
             }
             AttemptResult::Foreign(object) => {
                 // Only we use temporary keys: overwrite what is there. A marker belongs to the
-                // directory, whoever wrote it, with all its metadata.
+                // directory with all its metadata, even if another tool wrote it.
                 let marker = s3_key.ends_with('/');
                 let overwrite = marker || s3_key.starts_with(".ebb/");
                 state.expected =

@@ -1,4 +1,4 @@
-//! What S3 reports (PROTOCOL §9): listings, attributes from HEADs, outside changes.
+//! Applies results from S3 (PROTOCOL §9): listings, attributes from HEADs, outside changes.
 //!
 //! A listing is older than the command with its results. It never replaces a name that exists. It
 //! adds no name whose key we have deleted, are about to delete, or still use for an inode that

@@ -297,7 +297,7 @@ impl Reader<'_> {
             inode,
         }))
     }
-    /// The inode. ESTALE if it is gone; `Again` while it is on its way to another shard.
+    /// The inode. ESTALE if it is gone; `Again` while it is on its way to another metadata shard.
     pub(crate) fn inode(&self, id: InodeId) -> FsResult<Loaded> {
         match self.find_inode(id)? {
             Some(n) if n.is_moving() => Err(crate::again(crate::why::MOVING)),

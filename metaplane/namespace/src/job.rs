@@ -35,7 +35,7 @@ pub(crate) struct Job {
     pub(crate) dir: InodeId,
     /// The session whose lease keeps the job alive.
     holder: SessionId,
-    /// The job lives until then, whoever holds it.
+    /// The job lives at least until then, even without a holder.
     until: Time,
     begun: Time,
     hints: JobHints,
@@ -245,7 +245,7 @@ impl Jobs<'_, '_> {
         Ok(())
     }
 
-    /// Ends jobs that nobody holds, and removes up to `names` names of jobs that have ended.
+    /// Ends jobs that are no longer held, and removes up to `names` names of jobs that have ended.
     pub(crate) fn job_step(&mut self, names: u32) -> FsResult<()> {
         let mut left = names.clamp(1, 10_000) as usize;
         for (number, job) in self.ctx.read().all_jobs()? {

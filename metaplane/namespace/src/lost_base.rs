@@ -122,7 +122,7 @@ impl Ctx<'_> {
             _ => return Ok(()),
         };
         let (id, parent, name, named) = (n.id, n.parent, n.name.clone(), n.nlink > 0);
-        // Whoever may read the file may list the directory.
+        // A user who may read the file may list the directory.
         let mode = 0o700 | n.mode() | ((n.mode() & 0o444) >> 2);
         let owner = (mode, n.uid, n.gid);
         let attrs = IngestAttrs {
@@ -137,7 +137,7 @@ impl Ctx<'_> {
         };
         let replaced = n.is_base_replaced();
         if named {
-            // What clients write to it from now on would be in no file: they get ESTALE.
+            // Later writes to the inode would be in no file, so clients get ESTALE.
             n.view.lineage = Lineage(n.view.lineage.0 + 1);
         }
         self.give_up(n, f)?;

@@ -365,7 +365,7 @@ impl Ctx<'_> {
         Ok(OpOutcome::Opened { attr, handle, grant, created: false, delegation: None })
     }
 
-    /// Closes a handle here, or sends a message to the shard that its file moved to.
+    /// Closes a handle here, or sends a message to the metadata shard that its file moved to.
     pub(crate) fn close_wherever(&mut self, session: SessionId, handle: HandleId) -> FsResult<()> {
         match self.read().handle(session, handle)? {
             Some(h) => self.close_handle(handle, &h),

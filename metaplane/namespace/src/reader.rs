@@ -56,7 +56,7 @@ pub struct DirtyInode {
     pub cuts_pending: bool,
 }
 
-/// What an open compares with S3.
+/// The object that an open compares with S3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revalidation {
     /// Key.
@@ -113,7 +113,7 @@ pub struct Left {
     pub moves: u64,
     /// 1 if files without a name may be open without a handle.
     pub lingering: u64,
-    /// 1 if there are messages to other shards.
+    /// 1 if there are messages to other metadata shards.
     pub messages: u64,
 }
 
@@ -298,7 +298,7 @@ impl Reader<'_> {
         self.walk_on(walk, limit)?.into_iter().map(|id| self.file_of(id)).collect()
     }
 
-    /// What to compare with S3. `None`: the inode is dirty, or has no object.
+    /// The object to compare with S3. `None`: the inode is dirty, or has no object.
     pub fn revalidation(&self, inode: InodeId) -> FsResult<Option<Revalidation>> {
         let n = self.inode(inode)?;
         let Some(b) = n.stored() else { return Ok(None) };

@@ -70,7 +70,7 @@ impl Reader<'_> {
         Ok(self.sessions()?.into_iter().filter(|s| s.2 < now).map(|s| s.0).collect())
     }
 
-    /// Whether a session has an inode open that is on its way to another shard.
+    /// Whether a session has an inode open that is on its way to another metadata shard.
     fn has_moving(&self, handles: &[u8]) -> FsResult<bool> {
         for (k, _) in self.scan_prefix(handles, None, usize::MAX) {
             if self.check_still(InodeId(u64_at(&k, 9)?)).is_err() {
@@ -80,7 +80,7 @@ impl Reader<'_> {
         Ok(false)
     }
 
-    /// The remembered reply of a request; also if it was that another shard is responsible
+    /// The remembered reply of a request; also if the reply named another metadata shard
     /// (PROTOCOL R70).
     pub fn remembered(
         &self,

@@ -500,7 +500,8 @@ impl Ctx<'_> {
         }
         for t in &payload.inodes {
             if self.read().find_inode(t.inode.id)?.is_some() {
-                // It has just left this shard, and the end of that move would delete it again.
+                // The inode has just left this shard, and the end of that move would delete it
+                // again.
                 return Err(crate::again(crate::why::MOVING));
             }
         }

@@ -167,7 +167,7 @@ fn inode_ids_are_never_reused() {
         incarnation: Incarnation(2),
         backed: true,
     });
-    // A mount that wasn't told must not take another client's session for its own.
+    // A mount that missed the restart must not take another client's session for its own.
     let before = s;
     let s = woken.session();
     assert_ne!(s, before);

@@ -138,7 +138,7 @@ fn a_reserved_file_gets_one_name_where_its_session_may_give_it() {
     w.check_bucket();
 }
 
-/// What the native client's put does: others find the old file or the new one, never a part.
+/// As in a put of the client library: other clients find the old file or the new one, never a part.
 #[test]
 fn a_complete_file_gets_a_name_in_any_directory_and_replaces_what_has_it() {
     let (mut w, a, b, d, _) = delegated();
@@ -162,7 +162,7 @@ fn a_complete_file_gets_a_name_in_any_directory_and_replaces_what_has_it() {
     assert_eq!((attr.size, attr.nlink, attr.inode), (11, 1, f.inode));
     assert!(given.is_some(), "the next names need no request");
     assert_eq!(w.lookup(other, "f").expect("there").inode, f.inode);
-    // Who has the old file open still reads and writes it.
+    // A client that has the old file open still reads and writes it.
     w.write(&mut old, 3, b"er").expect("the old file is still open");
     w.close(old).expect("a release never fails");
     w.close(f).expect("a release never fails");

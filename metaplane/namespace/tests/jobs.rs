@@ -1,4 +1,4 @@
-//! Jobs (docs/JOBS.md): who keeps them alive, what may enter and leave them, and how they go.
+//! Jobs (docs/JOBS.md): their holders, the names that may enter and leave them, and their end.
 
 use crate::common::{READ, World, check, dump};
 use crate::shards::{self, SESSION, SHARDS, TOP};
@@ -72,7 +72,7 @@ fn a_job_lives_until_its_session_and_its_time_are_over() {
     w.now += 1_000_000;
     step_jobs(&mut w, 9);
     assert_eq!(live(&w), [taken.number], "its time is over");
-    // Who comes too late hears it, whatever it asks for.
+    // Each operation on an ended job gets `NoJob`.
     for op in [Op::HoldJob { job: held.number, hold_ms: 9 }, Op::EndJob { job: held.number }] {
         assert_eq!(w.op(c, op), Err(FsError::NoJob(held.number)));
     }

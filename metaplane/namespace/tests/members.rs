@@ -72,7 +72,7 @@ fn members_change_by_commands_that_name_the_epoch_they_were_made_for() {
     w.done(add(1, b));
     let e = entry(&w);
     assert_eq!((e.epoch, &e.members[..], &e.syncing[..]), (PgEpoch(2), &[a][..], &[b][..]));
-    // It was decided for other members.
+    // These commands were decided for the members of an older epoch.
     refused(&mut w, in_sync(1, b));
     refused(&mut w, drop_it(1, b, false));
     refused(&mut w, take_over(1, b, false));

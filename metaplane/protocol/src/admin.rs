@@ -26,15 +26,15 @@ pub enum AdminCall {
     /// From now on the controller chooses the number of data nodes (`ebb scale auto`); persisted.
     /// Reply `Done`.
     Size(Sizing),
-    /// What the controller chose. Refused unless `Size` is in force: a person may just have set a
-    /// number. Reply `Done`.
+    /// The number of nodes that the controller chose. Refused unless `Size` is in force: a person
+    /// may just have set a number. Reply `Done`.
     Resize {
         /// Nodes.
         nodes: u32,
         /// Why, for people.
         reason: String,
     },
-    /// What the controller can't do, for people; replaces what it said before. Reply `Done`.
+    /// The controller's warnings for operators; they replace its earlier ones. Reply `Done`.
     Warn(Vec<String>),
     /// Sets a node's state. `Gone` is refused unless the node has no group, and reported dirty =
     /// pins = 0 after the epoch without it (I8). Reply `Done`.
@@ -435,8 +435,8 @@ pub enum AdminReply {
     Shards {
         /// How many.
         count: u8,
-        /// Renames between shards so far. If this changed while a caller read one shard after
-        /// another, it may have missed files that moved.
+        /// Renames between metadata shards so far. If this changed while a caller read one shard
+        /// after another, it may have missed files that moved.
         renames: u64,
     },
 }

@@ -200,7 +200,7 @@ pub struct Strays {
 pub struct CheckProgress {
     /// Number of the check, for the next call.
     pub check: u64,
-    /// What it has read so far.
+    /// Counts of the records that the check has read so far.
     pub checked: Checked,
     /// Approximate number of records; 0: unknown.
     pub records: u64,

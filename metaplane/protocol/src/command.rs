@@ -1,4 +1,4 @@
-//! What goes into the Raft log, and the replies of the state machine. Deterministic: the leader
+//! The commands of the Raft log, and the replies of the state machine. Deterministic: the leader
 //! puts time and random numbers into the entry.
 
 use crate::admin::Sizing;
@@ -203,7 +203,7 @@ pub enum Command {
         key: String,
         /// The nonce of KeyBegin.
         nonce: u128,
-        /// What happened.
+        /// The outcome of the request.
         result: AttemptResult,
     },
     /// Results of LIST and HEAD (§10).
@@ -267,7 +267,7 @@ pub enum Command {
     SetSizing(Option<Sizing>),
     /// Sets the wanted number of nodes. Refused unless automatic sizing is on.
     Resize(u32),
-    /// Ends jobs that nobody holds any more. Then removes up to this many names of jobs that have
+    /// Ends jobs that are no longer held. Then removes up to this many names of jobs that have
     /// ended.
     JobStep(u32),
 }
@@ -275,16 +275,16 @@ pub enum Command {
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardCommand {
-    /// Sets which shard this is. Comes before `Format`, and can't be changed.
+    /// Sets which metadata shard this is. Comes before `Format`, and can't be changed.
     Be(Shard),
-    /// Copies the cluster map and the wanted number of nodes from the first shard.
+    /// Copies the cluster map and the wanted number of nodes from the first metadata shard.
     Follow {
         /// The map; `None`: no newer one.
         map: Option<ClusterMap>,
         /// Wanted nodes, now and when the number was last above zero.
         nodes: (u32, u32),
     },
-    /// Makes a session of the first shard known here.
+    /// Makes a session of the first metadata shard known here.
     Admit {
         /// The session.
         session: SessionId,
@@ -293,12 +293,12 @@ pub enum ShardCommand {
         /// Shown in `ebb status`.
         label: String,
     },
-    /// Makes the groups of a pool that another shard needs.
+    /// Makes the groups of a pool that another metadata shard needs.
     OpenPool(u16),
-    /// Makes the Raft group of this name a shard, unless the shard has another group already
-    /// (PROTOCOL R68).
+    /// Makes the Raft group of this name a metadata shard, unless the shard has another group
+    /// already (PROTOCOL R68).
     Found(u8, String),
-    /// Prepares the move of a name to another shard (PROTOCOL R64).
+    /// Prepares the move of a name to another metadata shard (PROTOCOL R64).
     Prepare(Prepare),
     /// Commits here a rename that another shard prepared, as a client's operation. Reply
     /// [`CommandReply::Committed`].
@@ -325,7 +325,7 @@ pub enum ShardCommand {
     Decide(u128),
     /// Forgets committed transactions: the shard that prepared them knows the outcome.
     Forget(Vec<u128>),
-    /// Takes messages from the outbox of a shard.
+    /// Takes messages from the outbox of a metadata shard.
     TakeMessages(u8, Vec<OutboxMessage>),
     /// Deletes messages from the outbox, by number: the other shards have taken them.
     MessagesTaken(Vec<u64>),

@@ -101,9 +101,9 @@ pub enum FsError {
     /// Another metadata shard is responsible ([`crate::shards`]). The client asks it.
     #[error("metadata shard {shard} is responsible")]
     Elsewhere {
-        /// The responsible shard.
+        /// The responsible metadata shard.
         shard: u8,
-        /// Number of shards.
+        /// Number of metadata shards.
         count: u8,
     },
     /// ENOENT: no live job has this number.

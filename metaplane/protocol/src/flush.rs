@@ -164,11 +164,11 @@ pub struct BaseChange {
     pub key: String,
     /// Etag of that object.
     pub etag: String,
-    /// What is there instead.
+    /// The state of the key instead.
     pub found: BaseFound,
 }
 
-/// What is at a key in place of a file's object.
+/// The state of a key that no longer has a file's object.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum BaseFound {
     /// A late arrival of our own.
@@ -424,7 +424,7 @@ impl Notice {
 pub struct KeyWork {
     /// The key, relative to the prefix.
     pub key: String,
-    /// What to do.
+    /// The kind of work.
     pub kind: KeyWorkKind,
     /// Condition of the request, from the key's state.
     pub condition: PutCondition,
@@ -461,7 +461,7 @@ pub struct Adopt {
     pub lineage: Lineage,
     /// Etag of the object that the file had.
     pub old_etag: Option<String>,
-    /// What is there now; `None`: the object is gone.
+    /// The object at the key now; `None`: the object is gone.
     pub object: Option<ForeignObject>,
 }
 

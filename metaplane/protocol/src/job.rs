@@ -1,4 +1,4 @@
-//! Jobs: directories that live as long as somebody holds them (docs/JOBS.md).
+//! Jobs: directories that live as long as they are held (docs/JOBS.md).
 
 use crate::attr::{Attr, Time};
 use ebb_dataplane_protocol::{InodeId, PgCount};
@@ -43,7 +43,7 @@ impl Purpose {
     }
 }
 
-/// What a job will probably need. Leave a number at 0 if you don't know it. Hints promise nothing
+/// The probable needs of a job. Leave a number at 0 if you don't know it. Hints promise nothing
 /// and limit nothing.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,

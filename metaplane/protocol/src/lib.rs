@@ -48,7 +48,7 @@ pub enum Request {
         sequence: Sequence,
         /// Every request below was answered: its remembered reply may go.
         answered_below: Sequence,
-        /// What to do.
+        /// The operation.
         op: Op,
         /// Inodes that the client removed from its cache before this operation, each with the
         /// number of its lease ([`lease`]); at most [`lease::DROPPED_MAX`].
@@ -71,7 +71,7 @@ pub enum Request {
     Node(NodeCall),
     /// From the controller or an operator.
     Admin(AdminCall),
-    /// From a metadata server, to another shard ([`shards`]).
+    /// From a metadata server, to another metadata shard ([`shards`]).
     Shard(shards::ShardCall),
 }
 

@@ -156,7 +156,7 @@ pub enum Op {
         purpose: Purpose,
         /// The metadata shard that is asked first. A file gets its name in the shard that made it.
         shard: u8,
-        /// A directory that the files are for. If it has moved, its new shard makes them.
+        /// A directory that the files are for. If it has moved, its new metadata shard makes them.
         dir: InodeId,
     },
     /// Names a reserved file, and commits what was written. Reply [`OpReply::Published`].
@@ -245,7 +245,7 @@ pub enum Op {
         /// As in [`Op::BeginJob`].
         hold_ms: u64,
     },
-    /// Ends a job: from now on nobody adds a name in it, and its files are removed. Reply
+    /// Ends a job: from now on no session adds a name in it, and its files are removed. Reply
     /// [`OpReply::Done`].
     EndJob {
         /// The job's number.

@@ -97,7 +97,7 @@ pub fn of_key(key: &str, count: u8) -> u8 {
 }
 
 /// The shard of a name, unless its directory has moved to another one. Even then a new name must
-/// be sent here first, because only this shard knows to whom the names are lent (R94).
+/// be sent here first, because only this shard knows the session to which the names are lent (R94).
 pub fn of_place(dir: InodeId, name: &[u8], count: u8) -> u8 {
     if dir == InodeId::ROOT { of_name(name, count) } else { of_inode(dir, count) }
 }

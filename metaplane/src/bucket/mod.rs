@@ -29,7 +29,7 @@ const HEADS_MAX: usize = 32;
 pub(crate) struct Objects {
     base: Arc<Base>,
     pub(crate) bucket: Bucket,
-    /// What the S3 server supports, found when the bucket is attached.
+    /// The conditions that the S3 server supports, found when the bucket is attached.
     pub(crate) conditions: OnceLock<Conditions>,
     /// The bucket's configuration for data nodes.
     pub(crate) bucket_json: String,

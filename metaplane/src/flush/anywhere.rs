@@ -7,7 +7,7 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
 
 impl Flusher {
-    /// Flushes those inodes that are in this shard. Returns how many failed.
+    /// Flushes those inodes that are in this metadata shard. Returns how many failed.
     pub(crate) async fn flush_own(&self, inodes: Vec<InodeId>) -> FsResult<u64> {
         let here = inodes.iter().copied().filter(|inode| self.shard_of(*inode).is_none()).collect();
         let results = self.flush_with_blockers(here).await;
@@ -15,7 +15,7 @@ impl Flusher {
         Ok(failed as u64 + self.spill_own(inodes).await?)
     }
 
-    /// Flushes inodes in all shards, with or without a key. Returns how many failed.
+    /// Flushes inodes in all metadata shards, with or without a key. Returns how many failed.
     pub(crate) async fn flush_anywhere(&self, inodes: Vec<InodeId>) -> u64 {
         self.store_anywhere(ShardCall::Flush(inodes.clone()), self.flush_own(inodes)).await
     }
@@ -38,7 +38,7 @@ impl Flusher {
         own.unwrap_or(1) + others.map_or(1, |all| all.into_iter().map(failed).sum())
     }
 
-    /// Asks another shard to move an inode's object away from a key that this shard needs.
+    /// Asks another metadata shard to move an inode's object away from a key that this shard needs.
     pub(crate) async fn ask_for_way(
         &self,
         shard: u8,

@@ -261,7 +261,8 @@ impl Flusher {
 
     async fn flush_one(&self, inode: InodeId, via_temporary: bool) -> Flushed {
         if let Some(shard) = self.shard_of(inode) {
-            // The blocker moved to another shard, but its object is still at this shard's key.
+            // The blocker moved to another metadata shard, but its object is still at this shard's
+            // key.
             return self.ask_for_way(shard, inode, via_temporary).await;
         }
         let mut result = self.flush_batch(vec![inode], via_temporary).await;

@@ -161,7 +161,7 @@ impl Service {
                 break;
             }
             if let Some(to) = copied_to {
-                // Somebody wrote before the freeze.
+                // A client wrote before the freeze.
                 self.stay(pg).await?;
                 return self.move_by_copy(pg, to, stop).await;
             }
@@ -211,7 +211,7 @@ impl Service {
                 self.nodes.holding(&map, primary, pg).await?;
                 tokio::time::sleep(PAUSE).await;
             } else if was_added {
-                // It had no room, or wasn't reached. What is flushed needs no copy.
+                // The target had no room, or wasn't reached. Flushed data needs no copy.
                 self.flush_holding(&self.nodes.holding(&map, primary, pg).await?).await;
                 return Err(again("the target did not take the copy"));
             } else if let Some(other) = group.holders().find(|m| *m != primary) {
@@ -226,8 +226,8 @@ impl Service {
         }
     }
 
-    /// Tells a dropped member to drop its data. If it can't be told, its next report shows the
-    /// data, and `discard_left_overs` tells it again.
+    /// Tells a dropped member to drop its data. If the member can't be reached, its next report
+    /// shows the data, and `discard_left_overs` tells it again.
     async fn leave(&self, pg: PgId, old: ShardRef, was_in_sync: bool) {
         let Ok(map) = self.map() else { return };
         let Ok(group) = entry(&map, pg) else { return };

@@ -57,8 +57,9 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
         }
         if let (None, Some(term)) = (&lead, term) {
             let stop = CancellationToken::new();
-            // Clears what was remembered from an earlier lead. Not when the same lead continues:
-            // its proposals may still be applied (a stand-in, R23), and nobody else led meanwhile.
+            // Clears the state of an earlier lead. Not when the same lead continues:
+            // its proposals may still be applied (a stand-in, R23), and no other voter led
+            // meanwhile.
             service.nodes.liveness.clear();
             service.voter.leases().lead(service.shard.own, term);
             service.flusher.flushes.begin_lead();

@@ -67,7 +67,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Gives up this shard's files of jobs whose only copy a lost node may have.
+    /// Gives up this metadata shard's files of jobs whose only copy a lost node may have.
     pub(crate) async fn give_up_job_files(&self, node: NodeId, cut_off: u64) -> FsResult<()> {
         let mut files = 0;
         for batch in Vec::from_iter(self.held_by(node, cut_off)?).chunks(BATCH) {
@@ -136,7 +136,8 @@ impl Nodes {
         Ok(report)
     }
 
-    /// What this shard's files lose with a node that is cut off. With `yes`, gives it up.
+    /// Reports the data that this metadata shard's files lose with a node that is cut off. With
+    /// `yes`, gives that data up.
     pub(crate) async fn give_up(
         &self,
         node: NodeId,

@@ -27,7 +27,7 @@ const PRESSURE_AGE_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Heard {
     pub(crate) at: Instant,
     pub(crate) boot: u128,
-    /// It is a memory node, which gets no room from a flush.
+    /// The node is a memory node, which gets no room from a flush.
     pub(crate) is_in_memory: bool,
     pub(crate) map_version: MapVersion,
     pub(crate) stats: Vec<CoreStats>,

@@ -1,4 +1,4 @@
-//! The leader's dealings with the data nodes: who is alive, the members of groups, seals and
+//! The leader's work with the data nodes: their liveness, the members of groups, seals and
 //! notices. Nothing here calls S3.
 
 pub(crate) mod abandon;

@@ -18,9 +18,9 @@ struct Desk {
 /// How an old member leaves a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leave {
-    /// It has only clean data.
+    /// The member has only clean data.
     Release,
-    /// It was still being copied to: an incomplete copy is dropped.
+    /// The member was still syncing: its incomplete copy is dropped.
     Discard,
 }
 

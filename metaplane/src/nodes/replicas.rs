@@ -168,7 +168,7 @@ impl Nodes {
                 Ok(())
             }
             Err(e) => {
-                // It isn't known whether the epoch will come.
+                // The new epoch may still be committed.
                 bar.keep();
                 Err(e)
             }

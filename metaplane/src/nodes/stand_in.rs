@@ -115,8 +115,8 @@ impl Nodes {
             bars.push(self.liveness.bar(m.node, self.lease_wait()).ok_or_else(back)?);
             cut_off = cut_off.max(self.cut_off(m.node).await?.ok_or_else(back)?.1);
         }
-        // Later grants of another shard need a newer map than the one in which the stand-in takes
-        // the group (R26).
+        // Later grants of another metadata shard need a newer map than the one in which the
+        // stand-in takes the group (R26).
         if !self.held_elsewhere(&[(pg, group)]).await?.is_empty() {
             return Err(FsError::Invalid(format!("group {pg} has data that S3 lacks")));
         }

@@ -95,7 +95,7 @@ impl Service {
         asker: Role,
         call: AdminCall,
     ) -> FsResult<AdminReply> {
-        // Other metadata servers ask only about this shard: the first one asks all.
+        // Other metadata servers ask only about this metadata shard: the first one asks all.
         if asker != Role::Meta
             && let Some(reply) = Box::pin(self.admin_elsewhere(&call)).await?
         {
@@ -580,7 +580,8 @@ impl Service {
             self.still_leads(term)?;
             let left = self.left_to_store(&mut stored).await? + self.left_elsewhere().await?;
             let left = left.max(u64::from(self.flusher.flushes.is_busy()));
-            // A message between shards may give work to one that had none when it was asked.
+            // A message between metadata shards may give work to one that had none when it was
+            // asked.
             if left == 0 && was_done {
                 self.objects.put_to_sleep().await?;
                 self.flusher.flushes.all.store(false, Ordering::Release);

@@ -2,7 +2,7 @@
 //! work continues, and the caller fetches the findings as they appear.
 //!
 //! Bounded (I9): one check at a time. Past a limit, findings that wait to be fetched are only
-//! counted. A check ends when nobody asks for it any more. Repairs are ordinary commands.
+//! counted. A check ends when no client asks for it any more. Repairs are ordinary commands.
 
 use crate::base::fs_error;
 use crate::service::Service;
@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 /// Most findings that wait to be fetched.
 const WAITING_MAX: usize = 10 * BATCH_MAX;
-/// A check that nobody asked for in this time ends.
+/// A check that no client asked for in this time ends.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
 /// How long a reply waits for the end of the check.
 const NEWS_WAIT: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use ebb_voter::raft::kv::Moment;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A snapshot that nobody asked for in this time is dropped.
+/// A snapshot that no client asked for in this time is dropped.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
 
 /// The snapshot that is being dumped.
@@ -87,7 +87,7 @@ impl Service {
     }
 }
 
-/// Drops a snapshot that nobody asks for. While a snapshot is held, the state's file only grows.
+/// Drops a snapshot that no client asks for. While a snapshot is held, the state's file only grows.
 async fn forget(desk: std::sync::Weak<Mutex<Desk>>, number: u64) {
     loop {
         tokio::time::sleep(FORGOTTEN_AFTER / 3).await;

@@ -212,7 +212,7 @@ impl Service {
                     self.voter.read(|_, r| Ok((r.session_exists(session)?, r.has_leases()?)));
                 let look: FsResult<(bool, bool)> = look.await.map_err(fs_error)?;
                 let (lives, noted) = look?;
-                // The session may exist in the first shard and be unknown in this one.
+                // The session may exist in the first metadata shard and be unknown in this one.
                 if !lives && !self.admit(session).await? {
                     return Err(FsError::SessionExpired);
                 }

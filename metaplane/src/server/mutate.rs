@@ -102,7 +102,7 @@ impl Service {
                     return Ok((self.sign(session, &op, outcome), self.tell_changes(session, &op)));
                 }
                 Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
-                // The session may exist in the first shard and be unknown in this one.
+                // The session may exist in the first metadata shard and be unknown in this one.
                 Err(FsError::SessionExpired) if !std::mem::replace(&mut admitted, true) => {
                     match Box::pin(self.admit(session)).await? {
                         true => continue,

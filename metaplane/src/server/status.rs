@@ -119,7 +119,7 @@ impl Service {
         let mut quotas =
             self.voter.peek(|_, r| r.quota_status(QUOTAS_SHOWN)).map_err(fs_error)??;
         for other in others {
-            // All shards have the same counters in the same order.
+            // All metadata shards have the same counters in the same order.
             counters.iter_mut().zip(other.counters).for_each(|(sum, (_, n))| sum.1 += n);
             quotas.extend(other.quotas);
         }

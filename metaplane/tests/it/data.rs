@@ -308,7 +308,7 @@ async fn files_of_every_size_reach_the_bucket_whole_and_changes_of_them_too() {
     meta.stop().await;
 }
 
-/// Writes pieces of a file until told to stop. Returns the expected content.
+/// Writes pieces of a file until the test stops it. Returns the expected content.
 async fn writer(
     address: String,
     path: String,

@@ -81,8 +81,9 @@ async fn a_bucket_that_another_cluster_holds_is_refused_unless_stolen() {
     thief.stop().await;
 }
 
-/// With an emptied directory, a cluster doesn't start from the bucket unless told to: unflushed
-/// data isn't given up silently. And a founder that lost its group's state founds no second group.
+/// With an emptied directory, a cluster doesn't start from the bucket unless its configuration says
+/// so: unflushed data isn't given up silently. And a founder that lost its group's state founds no
+/// second group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_lost_its_directory_does_not_begin_anew_unasked() {
     let world = World::new().await;

@@ -1,4 +1,4 @@
-//! Who decides how many data nodes there are.
+//! Tests whether a person or the controller sets the number of data nodes.
 
 use crate::common::*;
 use ebb_metaplane_protocol::admin::Sizing;

@@ -21,7 +21,7 @@ pub struct Pace {
     /// How long a leader may reply to reads after it sent a message that a majority confirmed, if
     /// lease reads are enabled (PROTOCOL R62).
     pub read_lease_ms: u64,
-    /// A restarted voter votes for nobody for this long (R62).
+    /// A restarted voter gives no vote for this long (R62).
     pub quiet_ms: u64,
     /// Longest time until changes of the state are durable.
     pub persist_ms: u64,

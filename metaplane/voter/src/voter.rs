@@ -45,7 +45,8 @@ pub struct Voter {
     pub network: Network,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// It has sent or acknowledged a message that binds it, and the identity on disk records that.
+    /// The voter has sent or acknowledged a message that binds it, and the identity on disk records
+    /// that.
     taken_part: AtomicBool,
     taking_part: Mutex<()>,
     proposer: Proposer,

@@ -1,6 +1,6 @@
 //! Turns the SDK's error into an [`S3Error`]: the only place that decides what a failure means.
 //!
-//! It keeps I3. First comes what the server said: its error code, then its status. Otherwise a
+//! This module keeps I3. The server's error code decides first, then the HTTP status. Otherwise a
 //! mutation is `Ambiguous`, unless the request cannot have reached the server.
 
 use std::error::Error;

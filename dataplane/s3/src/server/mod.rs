@@ -1,9 +1,9 @@
 //! The embedded S3 server: serves a directory as S3, for tests and for machines without S3.
 //!
-//! It is safe for real data: one file per object, durable before it is acknowledged, and atomic
-//! conditions. A kill -9 at any time leaves the old object or the new one. An object with a damaged
-//! header is reported and not served (I3, I4, I10). It is one process on one disk: no replication,
-//! no versions, one access key. See docs/adr/0006-embedded-s3-server.md.
+//! The server is safe for real data: one file per object, durable before it is acknowledged, and
+//! atomic conditions. A kill -9 at any time leaves the old object or the new one. An object with a
+//! damaged header is reported and not served (I3, I4, I10). The server is one process on one disk:
+//! no replication, no versions, one access key. See docs/adr/0006-embedded-s3-server.md.
 //!
 //! The way of a request: `http` (connections, faults) → s3s (signatures, XML) → `service` →
 //! `objects`, `multipart` → `bucket`, `uploads` (locks, index, files).

@@ -3,7 +3,8 @@
 //! Header and body are written under `tmp/` and synced. The holder of the key's lock then commits
 //! the file by a rename. Files that are never committed are deleted, immediately or at the next
 //! start. Memory is bounded: small bodies are written at once, larger ones through a short queue to
-//! a blocking thread. A body with a wrong length or checksum is refused before anybody can see it.
+//! a blocking thread. A body with a wrong length or checksum is refused before a client can read
+//! it.
 
 use std::{
     fs::{self, File},

@@ -104,9 +104,9 @@ pub(crate) struct Item<B> {
 
 #[derive(Debug)]
 enum State {
-    /// The store made it wait, or was not asked yet.
+    /// The store made the mutation wait, or was not asked yet.
     New,
-    /// It has a plan; its data is being written or is written.
+    /// The mutation has a plan; its data is being written or is written.
     Write(WritePlan),
     Staged(Staged),
     Plain,

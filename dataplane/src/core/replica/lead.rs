@@ -63,7 +63,7 @@ pub(crate) struct Member<B> {
     again_ms: u64,
     /// Since when no stream to it is whole.
     broken_since_ms: u64,
-    /// It has all mutations below this number, from a copy that ended.
+    /// The member has all mutations below this number, from a copy that ended.
     copied_to: u64,
     /// When it first answered `NoSpace` since its last whole stream (R56).
     pub(super) full_since_ms: Option<u64>,
@@ -77,7 +77,7 @@ pub(crate) struct Stream<B> {
     pub(crate) begun: bool,
     /// The stream lacks mutations below this number: the copy brings them.
     from: u64,
-    /// It lacks these, too: their chunk, or all of their inode, had not been copied yet.
+    /// The stream lacks these, too: their chunk, or all of their inode, had not been copied yet.
     skipped: BTreeSet<u64>,
     /// Copied chunks, and inodes whose chunks are all copied. The member has their mutations below
     /// these numbers.
@@ -199,7 +199,7 @@ impl<B> Replication<B> {
                 let silent = self.silent.get(shard);
                 let silent = silent.filter(|s| s.failed && long(s.since_ms));
                 let lost = match &m.stream {
-                    // It answers, but is full: enough others must remain if it is dropped.
+                    // The member answers, but is full: enough members must remain if it is dropped.
                     _ if m.full_since_ms.is_some() => {
                         m.is_full_for_long(now_ms) && placement.spares(*pg, m.in_sync)
                     }
@@ -418,7 +418,7 @@ impl<B: Buffer> Primary<'_, B> {
             lead.epoch = epoch;
             let stays = |s: &ShardRef| in_sync.contains(s) || syncing.contains(s);
             // A member that left and came back in epochs that this core did not see counts as new.
-            // It may have dropped its data, and earlier requests for it are void (R47).
+            // The member may have dropped its data, and earlier requests for it are void (R47).
             let anew = |s: &ShardRef, m: &Member<B>| syncing.contains(s) && (m.in_sync || unseen);
             let left = lead.members.iter().filter(|(s, m)| !stays(s) || anew(s, m));
             let gone: Vec<ShardRef> = left.map(|(s, _)| *s).collect();
@@ -641,7 +641,7 @@ impl<B: Buffer> Primary<'_, B> {
                 m.full_since_ms = None;
                 m.copied_to = m.copied_to.max(next);
                 if !m.in_sync {
-                    // Somebody waits for the copy, mostly to move the group.
+                    // The metadata leader waits for the copy, mostly to move the group.
                     self.io.out.push(Command::RefreshMap);
                 }
                 self.settle_ops(pg, &Look::All);

@@ -5,8 +5,8 @@
 //! missed something up to date, in the same stream. [`follow`] is the member's side. [`full`] has
 //! both sides of a member without space.
 //!
-//! The cluster map says who is a member and which members count. This core only asks for changes,
-//! in its report.
+//! The cluster map names the members, and says which of them count. This core only asks for
+//! changes, in its report.
 
 pub(crate) mod copy;
 pub(crate) mod follow;

@@ -93,7 +93,8 @@ impl Reader<'_> {
                 let id = InodeId(u64_at(v, 0)?);
                 let n = self.find_inode(id)?;
                 let backing = n.as_ref().and_then(|n| n.view.backing.as_ref());
-                // An inode that moved to another shard owns its object until it is stored there.
+                // An inode that moved to another metadata shard owns its object until it is stored
+                // there.
                 let went = n.is_none() && (id == LOADED || self.gone_to(id).is_some());
                 if !went && backing.is_none_or(|b| b.key.as_bytes() != &k[1..]) {
                     let what = format!("inode {id} has no object at {}", super::shown(&k[1..]));

@@ -251,7 +251,7 @@ impl Check {
 }
 
 impl Reader<'_> {
-    /// What is wrong with an entry; `None`: nothing.
+    /// The defect of an entry, if it has one.
     pub(crate) fn wrong_name(
         &self,
         dir: InodeId,

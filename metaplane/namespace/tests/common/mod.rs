@@ -88,9 +88,9 @@ impl Flight {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     Fine,
-    /// It is carried out, but its reply is lost.
+    /// The request is carried out, but its reply is lost.
     LostReply,
-    /// It never arrives, and there is no reply.
+    /// The request never arrives, and there is no reply.
     LostRequest,
     Refused,
 }

@@ -25,7 +25,8 @@ enum Entry {
     Absent(Instant),
 }
 
-/// Names in a directory, each with the shard that reported it: the root has names of all shards.
+/// Names in a directory, each with the metadata shard that reported it: the root has names of all
+/// shards.
 type Names = HashMap<Name, (Entry, u8)>;
 
 /// Attributes in the cache.
@@ -79,7 +80,7 @@ pub struct Counts {
 /// The client's part.
 #[derive(Default)]
 pub struct Cache {
-    /// By shard.
+    /// By metadata shard.
     grantors: BTreeMap<u8, Grantor>,
     attrs: HashMap<InodeId, Known>,
     /// Each with the number of its latest lease.
@@ -97,7 +98,7 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Makes the next [`Watch`] call to a shard. One at a time; its reply goes to
+    /// Makes the next [`Watch`] call to a metadata shard. One at a time; its reply goes to
     /// [`Self::answered`].
     pub fn watch(&mut self, shard: u8) -> Watch {
         let of = self.grantors.entry(shard).or_default();

@@ -73,9 +73,9 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Starts the lead of this node for `shard` in `term`. Must come before every other call. In a
-    /// new term no client has a lease. If an earlier leader may have given leases, this one must
-    /// not serve before [`LEASE`] has passed.
+    /// Starts the lead of this voter for the metadata shard `shard` in `term`. Must come before
+    /// every other call. In a new term no client has a lease. If an earlier leader may have given
+    /// leases, this one must not serve before [`LEASE`] has passed.
     pub fn lead(&mut self, shard: u8, term: u64) {
         if self.term != term {
             // Numbers differ from those of earlier leaders, which may have been other processes,

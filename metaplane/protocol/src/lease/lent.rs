@@ -81,7 +81,7 @@ impl Lent {
         }
     }
 
-    /// Ends all loans of `session` from before the number `since`, whoever lent them.
+    /// Ends all loans of `session` from before the number `since`, whichever leader gave them.
     pub fn settled(&mut self, session: SessionId, since: u64) {
         if let Some(unsettled) = &mut self.unsettled {
             unsettled.remove(&session);

@@ -52,7 +52,7 @@ impl Loans {
         }
     }
 
-    /// Notes that no loan of another epoch of this epoch's shard is still in use.
+    /// Notes that no loan of another epoch of this epoch's metadata shard is still in use.
     pub fn settled(&mut self, epoch: u64) {
         self.settled.insert(shard_of(epoch), epoch);
     }

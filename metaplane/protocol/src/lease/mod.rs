@@ -2,9 +2,9 @@
 //! the client's part. No I/O and no clock.
 //!
 //! A client answers from its [`Cache`] without a request, and never with old data. The leader
-//! ([`Leases`]) notes what each client was told, and recalls it when a command changes it. No reply
-//! shows the change before every client has removed the old data, or can't use it any longer: a
-//! client's cache expires [`LEASE`] after its last answered [`Watch`] call. After Gray and
+//! ([`Leases`]) notes the data that each client got, and recalls it when a command changes it. No
+//! reply shows the change before every client has removed the old data, or can't use it any longer:
+//! a client's cache expires [`LEASE`] after its last answered [`Watch`] call. After Gray and
 //! Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file cache consistency"
 //! (1989), with the callbacks of AFS: leases are per client, callbacks per inode.
 

@@ -70,7 +70,7 @@ enum Break {
     MovesDoNotWait,
     /// Lease numbers of one shard are applied to another's leases.
     NumbersWithoutShard,
-    /// A client that keeps the other names of a directory isn't told to remove them when another
+    /// A client that keeps the other names of a directory gets no recall for them when another
     /// client changes the directory.
     KeptThoughOthersChange,
     /// The same, when the client has cached more of the directory since it sent the command.

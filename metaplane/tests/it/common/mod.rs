@@ -437,7 +437,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may be killed already. Otherwise the test has failed.
+        // The process may be killed already. Otherwise the test has failed.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

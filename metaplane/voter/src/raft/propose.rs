@@ -57,7 +57,7 @@ impl<T: Send + 'static> Responder<TypeConfig, T> for Callback<T> {
     }
 }
 
-/// What is needed to send entries to Raft.
+/// The handles that are needed to send entries to Raft.
 #[derive(Clone)]
 struct Way {
     raft: Raft,

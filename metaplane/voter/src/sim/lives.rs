@@ -150,7 +150,7 @@ impl World {
         {
             let mut nodes = self.nodes();
             let Some(node) = nodes.get_mut(&id) else { return };
-            // It may have crashed and restarted meanwhile.
+            // The voter may have crashed and restarted meanwhile.
             if !node.life.as_ref().is_some_and(|l| Arc::ptr_eq(l, &life)) {
                 return;
             }

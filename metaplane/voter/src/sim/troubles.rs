@@ -185,7 +185,7 @@ impl World {
     }
 
     async fn add(self: &Arc<Self>, id: u64) {
-        // It asks the others, which may know it with another directory.
+        // The new voter asks the others, which may know it with another directory.
         let others: BTreeMap<String, String> =
             self.lives().iter().map(|l| (l.id.to_string(), address(l.id))).collect();
         self.make(id, others, true);

@@ -91,11 +91,11 @@ pub(super) struct Node {
     pub(super) skew_ns: i64,
     pub(super) life: Option<Arc<Life>>,
     pub(super) starting: bool,
-    /// It was removed from the group or lost its directory, and won't run any more.
+    /// The voter was removed from the group or lost its directory, and won't run any more.
     pub(super) out: bool,
-    /// It lost its directory.
+    /// The voter lost its directory.
     pub(super) lost: bool,
-    /// It was removed from the group.
+    /// The voter was removed from the group.
     pub(super) removed: bool,
 }
 
