@@ -78,7 +78,7 @@ impl Exec {
                     continue;
                 }
                 Ok(Some(status)) if status.success() && !is_late => Ok(self.printed(&one.call)),
-                Ok(Some(_)) if is_late => Err(format!("no end after {:?}", self.call_time)),
+                Ok(Some(_)) if is_late => Err(format!("timeout after {:?}", self.call_time)),
                 Ok(Some(status)) => {
                     Err(format!("{status}: {}", process::last_words(&self.layout, &one.call.name)))
                 }

@@ -512,7 +512,7 @@ impl fmt::Display for Reason {
                 let dirty = Bytes(dirty_bytes);
                 write!(f, "S3 is too slow for {dirty} of dirty data: no node leaves")
             }
-            Self::Suits { nodes: 0 } => write!(f, "nobody needs a node"),
+            Self::Suits { nodes: 0 } => write!(f, "no node is needed"),
             Self::Suits { nodes } => write!(f, "the load suits {}", Nodes(nodes)),
             Self::Fits { hold_ms, nodes: 0 } => {
                 write!(f, "nobody needed a node in the last {} s", s(hold_ms))

@@ -79,7 +79,7 @@ impl Tuning {
             if (least..=most).contains(&value) {
                 return Ok(());
             }
-            Err(format!("{key} = {value}: it is {least} to {most}"))
+            Err(format!("{key} = {value}: must be {least} to {most}"))
         };
         let memory = nix::sys::sysinfo::sysinfo().map_or(1 << 40, |machine| machine.ram_total());
         within("min_in_sync", self.min_in_sync.into(), 1, 8)?;
@@ -98,7 +98,7 @@ impl Tuning {
         match self.meta_voters {
             0 | 1 | 3 | 5 | 7 => Ok(()),
             voters => Err(format!(
-                "meta_voters = {voters}: it is 0, 1, 3, 5 or 7; an even number survives no more \
+                "meta_voters = {voters}: must be 0, 1, 3, 5 or 7; an even number survives no more \
                  losses than the odd one below it"
             )),
         }

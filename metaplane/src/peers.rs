@@ -70,7 +70,7 @@ impl Base {
         patience: Duration,
     ) -> FsResult<Response> {
         let peer = self.peers.0.get(usize::from(shard));
-        let peer = peer.ok_or_else(|| FsError::Invalid(format!("there is no shard {shard}")))?;
+        let peer = peer.ok_or_else(|| FsError::Invalid(format!("no metadata shard {shard}")))?;
         peer.call(request, patience).await.map_err(|e| FsError::Again {
             retry_after_ms: 100,
             why: format!("metadata shard {shard}: {e}"),

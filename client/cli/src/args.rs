@@ -187,8 +187,7 @@ pub(crate) struct Node {
 pub(crate) enum NodeWhat {
     /// List the nodes: state, groups, dirty data, and how long each has been cut off
     List,
-    /// Show the files that would be lost with a node that never comes back; with --yes, give the
-    /// node up
+    /// Show the files at risk on a node that never comes back; with --yes, give the node up
     Abandon(NodeAbandon),
 }
 

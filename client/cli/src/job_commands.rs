@@ -68,7 +68,7 @@ async fn run(cli: &Cli, args: &JobRun) -> Result<(), CliError> {
     .await?;
     match ended {
         Err(ClientError::Fs(FsError::NoJob(number))) => {
-            let why = "somebody ended it, or this machine was cut off from the cluster";
+            let why = "a command ended it, or this machine was cut off from the cluster";
             Err(CliError::with_code(
                 format!("job {number} ended before its command: {why}"),
                 code.max(1),

@@ -201,7 +201,7 @@ impl Client {
                 let back = fs.rename(dir.inode, &taken, dir.inode, &name, RENAME_NOREPLACE);
                 if let Err(e) = back.await {
                     let taken = String::from_utf8_lossy(&taken);
-                    tracing::warn!(path, %taken, error = %e, "a file stays under the name that it was taken with");
+                    tracing::warn!(path, %taken, error = %e, "cannot rename a file back from its temporary name");
                 }
                 Err(on(e))
             }

@@ -167,7 +167,7 @@ impl ObjectStore for EbbtideStore {
         if options.head {
             let meta = self.client.stat(location.as_ref()).await.map_err(&on)?;
             if meta.kind != Kind::File {
-                let source = "a directory is no object".into();
+                let source = "a directory is not an object".into();
                 return Err(Error::NotFound { path: location.to_string(), source });
             }
             let meta = object(meta)?;

@@ -97,7 +97,7 @@ impl Glue {
         }
         if let Some(others) = self.refusals.due() {
             let core = self.index;
-            tracing::warn!(core, %peer, why, others, "connection closed over a bad frame");
+            tracing::warn!(core, %peer, why, others, "connection closed after a bad frame");
         }
         self.hang_up(key);
     }

@@ -102,7 +102,7 @@ impl OpenError {
             | Self::Checkpoint { .. }
             | Self::Journal { .. }
             | Self::Inconsistent(_) => {
-                "restore it, or move it away to start empty: what was dirty on it is given up then"
+                "restore it, or move it away to start empty: its dirty data is then lost for good"
             }
             Self::Io { .. } => {
                 "look at the kernel's log (`dmesg`) and the device's health; try again on a device that reads"

@@ -175,10 +175,10 @@ impl Ctx<'_> {
 
     fn be_shard(&mut self, shard: Shard) -> FsResult<()> {
         if self.read().is_formatted()? {
-            return refused("the shard's number can't change after it was formatted");
+            return refused("a formatted metadata shard can't change its number");
         }
         if shard.own >= shard.count || shard.count > SHARDS_MAX {
-            return refused(format!("there is no shard {} of {}", shard.own, shard.count));
+            return refused(format!("no metadata shard {} of {}", shard.own, shard.count));
         }
         let own = u64::from(shard.own);
         self.kv.set_counter(Counter::Shard, own | u64::from(shard.count) << 8);
@@ -208,7 +208,7 @@ impl Ctx<'_> {
     /// Copies the first shard's map, and its wanted number of nodes.
     fn follow(&mut self, map: Option<&ClusterMap>, (desired, wake): (u32, u32)) -> FsResult<()> {
         if self.read().shard()?.is_first() {
-            return refused("the first shard copies no other shard's map");
+            return refused("the first metadata shard doesn't copy a map");
         }
         if let Some(map) = map.filter(|m| m.version > self.read().map_version().unwrap_or_default())
         {
@@ -221,7 +221,7 @@ impl Ctx<'_> {
 
     fn admit(&mut self, session: SessionId, client: u128, label: &str) -> FsResult<()> {
         if self.read().shard()?.is_first() {
-            return refused("sessions are opened in the first shard");
+            return refused("only metadata shard 0 opens sessions");
         }
         if self.read().session_exists(session)? {
             return Ok(());

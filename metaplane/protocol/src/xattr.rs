@@ -149,7 +149,7 @@ pub fn check_name(name: &[u8]) -> FsResult<()> {
     }
     let kept = [&b"user."[..], b"trusted.", b"security."];
     if kept.contains(&name) {
-        return Err(FsError::Invalid("an attribute needs a name behind its prefix".into()));
+        return Err(FsError::Invalid("an attribute needs a name after its prefix".into()));
     }
     match kept.iter().any(|space| name.starts_with(space)) {
         true => Ok(()),

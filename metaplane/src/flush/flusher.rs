@@ -516,7 +516,7 @@ fn flushed(result: &AttemptResult, bytes: u64) -> Flushed {
         AttemptResult::LeftOver(_) => Flushed::Failed(
             "S3 applied an earlier, lost request; the next flush stores it again".into(),
         ),
-        AttemptResult::Ambiguous => Flushed::Failed("no reply from S3; it is looked up".into()),
+        AttemptResult::Ambiguous => Flushed::Failed("no reply from S3; a HEAD follows".into()),
     }
 }
 

@@ -88,7 +88,7 @@ impl Flusher {
                 continue;
             }
             if let Err(e) = self.work_keys(&stop, &mut memory).await {
-                tracing::debug!(error = %e, "working on S3 keys failed; it is repeated");
+                tracing::debug!(error = %e, "working on S3 keys failed; retrying");
             }
         }
     }

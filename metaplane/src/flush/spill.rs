@@ -51,7 +51,7 @@ impl Flusher {
             }
             let results = join_all(full.iter().map(|(core, stats)| self.relieve(*core, stats)));
             for error in results.await.into_iter().filter_map(Result::err) {
-                tracing::debug!(%error, "a spill failed; it is repeated");
+                tracing::debug!(%error, "a spill failed; retrying");
             }
             spilled = Some(Instant::now());
         }

@@ -99,7 +99,7 @@ impl Service {
                     self.nodes.movers.fulfilled(pg, &to);
                 }
                 (Err(e), _) => {
-                    tracing::debug!(%pg, error = %e, "moving a group failed; it is repeated");
+                    tracing::debug!(%pg, error = %e, "moving a group failed; retrying");
                     if stop.sleep(PAUSE_FAILED).await {
                         return;
                     }

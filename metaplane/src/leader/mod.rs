@@ -169,7 +169,7 @@ impl Service {
             false => self.format_shard().await.map_err(|e| e.to_string()),
         };
         if let Err(error) = formatted {
-            tracing::warn!(error, "the new leader can't format the state; it retries");
+            tracing::warn!(error, "the new leader can't format the state; retrying");
             tokio::time::sleep(LOOK_EVERY).await;
         }
         false

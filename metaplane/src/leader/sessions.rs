@@ -72,7 +72,7 @@ impl Service {
         let ttl = Duration::from_millis(SESSION_TTL_MS);
         // A new leader gives every session a full lease.
         while let Err(e) = self.renew_all().await {
-            tracing::debug!(error = %e, "renewing all sessions failed; it is repeated");
+            tracing::debug!(error = %e, "renewing all sessions failed; retrying");
             if stop.sleep(LOOK_EVERY).await {
                 return;
             }

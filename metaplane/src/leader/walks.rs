@@ -15,7 +15,7 @@ impl Service {
         let tick = self.config.timings.tick() * 4;
         while !stop.wait(&self.wakes.moves, tick).await {
             if let Err(e) = self.step_moves(&stop).await {
-                tracing::debug!(error = %e, "a walk over many files failed; it is repeated");
+                tracing::debug!(error = %e, "a walk over many files failed; retrying");
             }
         }
     }

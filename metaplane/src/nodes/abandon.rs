@@ -33,7 +33,7 @@ impl Nodes {
         let mut waited = BTreeMap::new();
         while !stop.sleep(LOOK_EVERY).await {
             if let Err(error) = self.look_for_job_losses(&mut waited).await {
-                tracing::debug!(%error, "giving up files of jobs failed; it is repeated");
+                tracing::debug!(%error, "giving up files of jobs failed; retrying");
             }
         }
     }

@@ -115,7 +115,7 @@ impl Nodes {
                     }
                 }
                 Err(e) => {
-                    tracing::debug!(error = %e, "delivering notices failed; it is repeated");
+                    tracing::debug!(error = %e, "delivering notices failed; retrying");
                     if stop.sleep(tick).await {
                         return;
                     }

@@ -55,7 +55,7 @@ impl Handler for Port {
     async fn handle(&self, peer: Peer, frame: Frame) -> Frame {
         let shard = usize::try_from(peer.hello.lane).ok().and_then(|lane| self.shards.get(lane));
         let Some(service) = shard else {
-            return Frame::refusal(&frame.header, Status::BadRequest, "there is no such shard");
+            return Frame::refusal(&frame.header, Status::BadRequest, "no such metadata shard");
         };
         match frame.header.opcode {
             // Lists all voters' addresses: the client's own list may be outdated.
@@ -163,14 +163,14 @@ impl Service {
             Request::Session(call) => Response::Session(Box::pin(self.session(call)).await),
             Request::Node(call) => Response::Node(match peer.hello.role {
                 Role::Data => Box::pin(self.node(call)).await,
-                _ => Err(FsError::NotPermitted("only data nodes report as such".into())),
+                _ => Err(FsError::NotPermitted("only data nodes may send this".into())),
             }),
             Request::Admin(call) => {
                 Response::Admin(Box::pin(self.admin(peer.hello.role, call)).await)
             }
             Request::Shard(call) => Response::Shard(match peer.hello.role {
                 Role::Meta => Box::pin(self.answer_shard(call)).await,
-                _ => Err(FsError::NotPermitted("only metadata servers ask that".into())),
+                _ => Err(FsError::NotPermitted("only for metadata servers".into())),
             }),
         }
     }

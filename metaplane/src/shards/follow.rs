@@ -56,7 +56,7 @@ impl Service {
     /// Formats the state of a new shard with the first shard's settings.
     pub(crate) async fn format_shard(&self) -> FsResult<()> {
         let Followed { map, incarnation, nodes, .. } = self.ask_followed(MapVersion(0)).await?;
-        let Some(map) = map else { return Err(ebb_namespace::again("the first shard has no map")) };
+        let Some(map) = map else { return Err(ebb_namespace::again("no map in metadata shard 0")) };
         // Detects a second group that servers with a different list of founders founded.
         self.ask_shard(0, ShardCall::Found(self.shard.own, self.voter.group())).await?;
         self.submit_internal(Command::Shard(ShardCommand::Be(self.shard))).await?;
@@ -137,7 +137,7 @@ impl Service {
         let until = Instant::now() + HOLD * 4;
         while self.voter.peek(|_, r| r.map_version()).map_err(fs_error)?? < wanted {
             if Instant::now() > until {
-                return Err(ebb_namespace::again("a shard has an older map"));
+                return Err(ebb_namespace::again("a metadata shard's map is old"));
             }
             tokio::time::sleep(LOOK).await;
         }

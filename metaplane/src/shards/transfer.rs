@@ -231,11 +231,11 @@ impl Service {
             if looked.elapsed() >= tick {
                 looked = Instant::now();
                 if let Err(e) = self.end_transfers().await {
-                    tracing::debug!(error = %e, "ending renames between shards failed; it is repeated");
+                    tracing::debug!(error = %e, "ending renames of metadata shards failed; retrying");
                 }
             }
             if let Err(e) = self.send_messages().await {
-                tracing::debug!(error = %e, "sending messages to other shards failed; it is repeated");
+                tracing::debug!(error = %e, "sending to other metadata shards failed; retrying");
             }
         }
     }

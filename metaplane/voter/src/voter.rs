@@ -484,7 +484,7 @@ impl Voter {
             *incoming = Some((vote, begun.map_err(|e| e.to_string())?));
         }
         let Some((from, current)) = incoming.as_mut() else {
-            return Err("a piece of a snapshot whose begin is missing".into());
+            return Err("a piece of a snapshot whose start is missing".into());
         };
         if *from != vote || current.meta != meta {
             return Err("a piece of another snapshot".into());
@@ -520,10 +520,10 @@ impl Voter {
     #[boxed]
     pub async fn stop(&self) {
         if let Err(e) = self.raft.shutdown().await {
-            tracing::warn!(error = %e, "Raft did not stop in order");
+            tracing::warn!(error = %e, "Raft did not stop cleanly");
         }
         if let Err(e) = self.log.close().await {
-            tracing::warn!(error = %e, "the Raft log did not close in order");
+            tracing::warn!(error = %e, "the Raft log did not close cleanly");
         }
         let state = self.state.clone();
         match disk::work(&*self.disk, move || state.close()).await {

@@ -39,7 +39,7 @@ impl<B: Buffer> Follower<'_, B> {
         let Some(item) = follow.and_then(|f| f.take_out_of_space(now_ms, KEPT_MS)) else {
             return false;
         };
-        tracing::warn!(%pg, "no space for what the primary of a group sent");
+        tracing::warn!(%pg, "no space for the data from a group's primary");
         // Flushes make space: the metadata plane learns of the need with the next heartbeat.
         self.space.refused(self.now_ms);
         // This refusal goes before those of later mutations, because the first one names the cause.
