@@ -42,6 +42,8 @@ pub struct Touches<'a> {
     pub opens: bool,
     /// Whether it may make a file shorter.
     pub truncates: bool,
+    /// Whether it may wait long for another session.
+    pub waits: bool,
     /// Whether a nearly full log refuses it, if the name `adds` doesn't exist yet.
     pub grows: bool,
     /// Whether it concerns only its session, or changes nothing that other sessions see. If its
@@ -59,6 +61,11 @@ impl<'a> Touches<'a> {
     pub fn ends(&self) -> Option<Place<'a>> {
         let replaced = self.adds.filter(|_| self.replaces || self.removes.is_some());
         replaced.or(self.removes).filter(|_| !self.exchanges)
+    }
+
+    /// The name of the inode that it makes.
+    pub fn makes(&self) -> Option<Place<'a>> {
+        self.adds.filter(|_| self.inode.is_none() && self.removes.is_none())
     }
 
     /// Whether it moves a name.
@@ -154,7 +161,9 @@ impl Op {
             Self::ReleaseMany { handles } => {
                 Touches { handle: handles.first().copied(), is_private: true, ..none }
             }
-            Self::Lock { inode, .. } => Touches { inode: Some(*inode), is_private: true, ..none },
+            Self::Lock { inode, .. } => {
+                Touches { inode: Some(*inode), waits: true, is_private: true, ..none }
+            }
             Self::Reserve { .. } => Touches { grows: true, is_private: true, ..none },
             Self::ReturnNames { .. } => Touches { is_private: true, ..none },
             // If its session has ended, so has the first job, unless it is held for longer.

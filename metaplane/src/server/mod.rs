@@ -23,7 +23,7 @@ use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{Opcode, RequestId, Status, codec};
 use ebb_metaplane_protocol::lease::{DROPPED_MAX, RETURNED_MAX};
 use ebb_metaplane_protocol::{
-    Command, CommandReply, FsError, FsResult, Op, Request, Response, SessionCall, SessionReply,
+    Command, CommandReply, FsError, FsResult, Request, Response, SessionCall, SessionReply,
 };
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::Frame;
@@ -93,11 +93,11 @@ impl Port {
         };
         // Calls that wait long (flush, shutdown) only take a permit of their connection.
         let watches = matches!(request, Request::Session(SessionCall::Watch(..)));
-        let waits = watches
-            || matches!(
-                request,
-                Request::Admin(_) | Request::Shard(_) | Request::Mutate { op: Op::Lock { .. }, .. }
-            );
+        let waits = match &request {
+            Request::Mutate { op, .. } => op.touches().waits,
+            Request::Admin(_) | Request::Shard(_) => true,
+            _ => watches,
+        };
         let _permit = if waits { None } else { self.permits.acquire().await.ok() };
         let _busy = (!watches).then(|| service.voter.busy());
         let response = service.respond(peer, request).await;

@@ -252,15 +252,13 @@ impl Service {
     fn sign(&self, session: SessionId, op: &Op, outcome: OpOutcome) -> OpReply {
         match outcome {
             OpOutcome::Done => OpReply::Done,
-            OpOutcome::Attr(attr) => match op {
-                Op::Mkdir { parent, .. }
-                | Op::Symlink { parent, .. }
-                | Op::Mknod { parent, .. } => {
-                    let names_ms = self.names_lent(session, *parent);
-                    let own_names_ms = self.own_names_lent(session, op, attr.inode);
+            OpOutcome::Attr(attr) => match op.touches().makes() {
+                Some(place) => {
+                    let names_ms = self.names_lent(session, place.dir);
+                    let own_names_ms = self.own_names_lent(session, &attr);
                     OpReply::Made(Box::new(Made { attr, names_ms, own_names_ms }))
                 }
-                _ => OpReply::Attr(attr),
+                None => OpReply::Attr(attr),
             },
             OpOutcome::Published(attr, delegation) => {
                 let Op::Publish(Publish { parent, .. }) = op else { return OpReply::Attr(attr) };
@@ -291,11 +289,11 @@ impl Service {
             OpOutcome::Opened { attr, handle, grant, created, delegation } => {
                 let lineage = grant.view.lineage;
                 let grant = SignedGrant::sign(&grant, &self.key);
-                let (parent, names_ms) = match op {
-                    Op::Create { parent, .. } => {
-                        (self.known_attr(*parent), self.names_lent(session, *parent))
+                let (parent, names_ms) = match op.touches().makes() {
+                    Some(Place { dir, .. }) => {
+                        (self.known_attr(dir), self.names_lent(session, dir))
                     }
-                    _ => (None, 0),
+                    None => (None, 0),
                 };
                 let has_other_writers =
                     matches!(op, Op::Append { .. }) && self.has_other_writers(session, attr.inode);

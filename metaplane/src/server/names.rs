@@ -4,7 +4,7 @@ use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::own::{Intent, LEASE, Owners};
-use ebb_metaplane_protocol::{FsResult, Op};
+use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Op};
 use ebb_namespace::LookupState;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -104,8 +104,11 @@ impl Service {
     }
 
     /// The same for a directory that was just made.
-    pub(super) fn own_names_lent(&self, session: SessionId, op: &Op, dir: InodeId) -> u32 {
-        let Op::Mkdir { .. } = op else { return 0 };
+    pub(super) fn own_names_lent(&self, session: SessionId, made: &Attr) -> u32 {
+        if made.kind != FileKind::Directory {
+            return 0;
+        }
+        let dir = made.inode;
         self.lend(|owners, now| {
             // Both under the lock, so that no other session announces a name between them.
             let empty = self.voter.peek(|_, r| r.is_empty_for_sure(dir));

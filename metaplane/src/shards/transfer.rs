@@ -38,11 +38,10 @@ async fn rest(pause: &mut Duration) {
 impl Service {
     /// The shard that has the source of a rename into this one. `None`: this shard has it.
     pub(crate) fn moves_from(&self, op: &Op) -> FsResult<Option<u8>> {
-        let Op::Rename { parent, name, .. } = op else { return Ok(None) };
-        if !self.shard.has_others() {
-            return Ok(None);
-        }
-        match self.voter.peek(|_, r| r.has_place(*parent, name)).map_err(fs_error)? {
+        let touches = op.touches();
+        let is_rename = self.shard.has_others() && touches.is_rename();
+        let Some(from) = touches.removes.filter(|_| is_rename) else { return Ok(None) };
+        match self.voter.peek(|_, r| r.has_place(from.dir, from.name)).map_err(fs_error)? {
             Err(FsError::Elsewhere { shard, .. }) => Ok(Some(shard)),
             // The command will report the error.
             _ => Ok(None),
