@@ -598,8 +598,15 @@ impl FileSystem {
         if file.inode.state().size() >= end {
             return Ok(());
         }
-        let set = SetAttr { size: Some(end), ..SetAttr::default() };
-        file.inode.truncate(set).await
+        // The commit gives a new file its name. Later it would set the mtime back.
+        if file.inode.is_unnamed() || file.inode.state().uncommitted() {
+            file.inode.commit().await?;
+        }
+        let extend = Op::Extend { inode: file.inode.id, size: end };
+        if let (OpReply::Attr(attr), _) = self.shared.cluster.mutate(extend, None).await? {
+            file.inode.state().see(&attr);
+        }
+        Ok(())
     }
 }
 

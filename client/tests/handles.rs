@@ -183,3 +183,25 @@ async fn what_was_synced_is_on_the_nodes_before_it_is_committed() {
     assert!(seen().await.1 > committed);
     fs.release(handle).await.expect("a close");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn an_extension_keeps_what_another_client_wrote_beyond_it() {
+    let cluster = TestCluster::start(1).await;
+    let (fs, other) = (cluster.fs("extends").await, cluster.fs("writes").await);
+    for (name, is_committed) in [(&b"committed"[..], true), (b"acknowledged", false)] {
+        let inode = fs.write_file(name, b"", 0o644, OWNER).await.expect("a file").inode;
+        let extended = fs.open(inode, WRITE).await.expect("an open").handle;
+        let written = other.open(inode, WRITE).await.expect("an open").handle;
+        other.write(written, 0, &[7; 3 * PIECE]).await.expect("a write");
+        other.sync_data(written).await.expect("on the nodes");
+        if is_committed {
+            other.fsync(written).await.expect("a commit");
+        }
+        fs.extend(extended, PIECE as u64).await.expect("an extension");
+        other.release(written).await.expect("a close");
+        fs.release(extended).await.expect("a close");
+        let bytes = cluster.fs("reads").await.read_file(name).await.expect("a read");
+        assert_eq!(bytes.len(), 3 * PIECE);
+        assert!(bytes.iter().all(|byte| *byte == 7));
+    }
+}

@@ -109,7 +109,8 @@ impl Run {
             10..13 => self.open().await,
             13..35 => self.write().await,
             35..55 => self.read().await,
-            55..59 => self.truncate().await,
+            55..58 => self.truncate().await,
+            58 => self.extend().await,
             59..65 => self.close().await,
             65..68 => self.sync().await,
             68..72 => self.unlink().await,
@@ -257,6 +258,17 @@ impl Run {
         self.model.files[file].data.resize(at as usize, 0);
         self.model.files[file].mtime = None;
         self.check_attr(&attr, file);
+    }
+
+    async fn extend(&mut self) {
+        let Some((handle, _, file)) = self.any_open(true) else { return };
+        let (end, _) = self.range();
+        self.fs.extend(handle, end).await.expect("an extension");
+        let file = &mut self.model.files[file];
+        if file.data.len() < end as usize {
+            file.data.resize(end as usize, 0);
+            file.mtime = None;
+        }
     }
 
     async fn close(&mut self) {

@@ -138,6 +138,7 @@ impl Ctx<'_> {
             Op::HoldJob { job, hold_ms } => Jobs { ctx: self }.hold_job(session, *job, *hold_ms),
             Op::EndJob { job } => Jobs { ctx: self }.end_job(*job),
             Op::SetAttr { inode, set } => self.set_attr(session, *inode, set),
+            Op::Extend { inode, size } => self.extend(session, *inode, *size),
             Op::SetXattr { inode, name, value, how } => {
                 self.set_xattr(*inode, name, value.as_deref(), *how).map(OpOutcome::Attr)
             }
@@ -464,6 +465,23 @@ impl Ctx<'_> {
         if let Some(notice) = notice {
             self.notify(notice)?;
         }
+        Ok(OpOutcome::Attr(attr))
+    }
+
+    /// Grows a file as a write of no bytes at `size` would, with its grant and its commit.
+    fn extend(&mut self, session: SessionId, inode: InodeId, size: u64) -> FsResult<OpOutcome> {
+        let mut n = self.read().file_inode(inode)?;
+        if size > n.size {
+            self.read().refuse_in_shutdown()?;
+            self.read().check_end(session, inode)?;
+            self.read().check_quota_of(&n, size)?;
+            n.refuse_if_lost()?;
+            n.grant_write(size, self.now)?;
+            (n.size, n.mtime) = (size, self.now);
+            n.changed(self.now);
+        }
+        let attr = n.attr();
+        self.save(n)?;
         Ok(OpOutcome::Attr(attr))
     }
 

@@ -251,6 +251,14 @@ pub enum Op {
         /// The job's number.
         job: u64,
     },
+    /// Grows a file to at least `size` bytes, as fallocate does. Unlike a truncate it makes no cut,
+    /// so it keeps all writes of other clients. Reply [`OpReply::Attr`].
+    Extend {
+        /// The file.
+        inode: InodeId,
+        /// Its least size, in bytes.
+        size: u64,
+    },
 }
 
 /// Files of one [`Op::Reserve`] at most.

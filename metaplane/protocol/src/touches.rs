@@ -144,6 +144,7 @@ impl Op {
                 truncates: set.size.is_some(),
                 ..none
             },
+            Self::Extend { inode, .. } => Touches { inode: Some(*inode), changes: true, ..none },
             Self::SetXattr { inode, value, .. } => {
                 Touches { inode: Some(*inode), changes: true, grows: value.is_some(), ..none }
             }

@@ -258,7 +258,12 @@ impl Run {
                 let all: Vec<_> = self.w.expected.keys().copied().collect();
                 let i = *all.choose(&mut self.rng).expect("files");
                 let size = self.rng.random_range(0..12);
-                let _ = self.w.truncate(s, i, size);
+                if self.rng.random_bool(0.7) {
+                    let _ = self.w.truncate(s, i, size);
+                } else if self.w.op(s, Op::Extend { inode: i, size }).is_ok() {
+                    let content = self.w.expected.entry(i).or_default();
+                    content.resize(content.len().max(size as usize), 0);
+                }
             }
             _ => {}
         }
