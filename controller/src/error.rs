@@ -42,16 +42,6 @@ pub enum ControllerError {
         /// Process id of the other controller.
         pid: i32,
     },
-    /// A server process ends before it serves.
-    #[error("{name} does not start: {reason} (its log: {})", log.display())]
-    DoesNotStart {
-        /// The process's name.
-        name: String,
-        /// The last lines of its log.
-        reason: String,
-        /// The whole log.
-        log: PathBuf,
-    },
     /// A call to the metadata plane got no reply.
     #[error("the metadata plane does not answer: {0}")]
     Meta(#[from] ebb_rpc::RpcError),

@@ -3,7 +3,7 @@
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use serde::{Deserialize, Serialize};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Cores of a node at most.
 pub const CORES_MAX: u16 = 256;
@@ -117,14 +117,6 @@ pub enum ConfigError {
         /// The system's error.
         source: std::io::Error,
     },
-    /// The file is not TOML, or has other fields.
-    #[error("{path}: {source}")]
-    Parse {
-        /// The file.
-        path: PathBuf,
-        /// The parser's error.
-        source: Box<toml::de::Error>,
-    },
     /// A value is out of range.
     #[error("{field} is {found}; it must be {rule}")]
     Value {
@@ -146,16 +138,6 @@ pub enum ConfigError {
 }
 
 impl NodeConfig {
-    /// Reads and checks a configuration file.
-    pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let read = |source| ConfigError::Read { path: path.to_owned(), source };
-        let text = std::fs::read_to_string(path).map_err(read)?;
-        let config: Self = toml::from_str(&text)
-            .map_err(|e| ConfigError::Parse { path: path.to_owned(), source: Box::new(e) })?;
-        config.check()?;
-        Ok(config)
-    }
-
     /// Checks all values.
     pub fn check(&self) -> Result<(), ConfigError> {
         let bad = |field, found: String, rule| Err(ConfigError::Value { field, found, rule });

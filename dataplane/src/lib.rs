@@ -18,6 +18,6 @@ mod shards;
 
 pub use config::{ConfigError, NodeConfig};
 pub use heartbeat::HeartbeatError;
-pub use node::{NodeError, Ready, run, shutdown_signal};
+pub use node::{NodeError, Ready, run};
 pub use reactor_glue::CoreError;
 pub use shards::{BlockingDevice, ShardError, check};

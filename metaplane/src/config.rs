@@ -244,16 +244,6 @@ impl MetaConfig {
         own
     }
 
-    /// Parses TOML text.
-    pub fn from_toml(text: &str) -> Result<Self, MetaError> {
-        toml::from_str(text).map_err(|e| MetaError::Config(e.to_string()))
-    }
-
-    /// Formats it as TOML text.
-    pub fn to_toml(&self) -> Result<String, MetaError> {
-        toml::to_string(self).map_err(|e| MetaError::Config(e.to_string()))
-    }
-
     /// The cluster's id.
     pub fn cluster_id(&self) -> Result<ClusterId, MetaError> {
         if self.cluster.is_empty() {

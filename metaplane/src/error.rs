@@ -125,26 +125,6 @@ impl MetaError {
         Self::Io { path: path.into(), source }
     }
 
-    /// The exit code of the process (sysexits.h numbers).
-    pub fn exit_code(&self) -> i32 {
-        match self {
-            Self::Config(_)
-            | Self::Key { .. }
-            | Self::OtherCluster { .. }
-            | Self::LostGroup { .. }
-            | Self::Voter(
-                VoterError::Config(_)
-                | VoterError::OtherVoter { .. }
-                | VoterError::LostDirectory { .. },
-            ) => 78,
-            Self::Io { .. } | Self::Voter(_) | Self::Failed(_) => 74,
-            Self::Locked(_) | Self::Listen { .. } => 75,
-            Self::NoBucket { .. } | Self::Denied { .. } | Self::Owned { .. } => 77,
-            Self::S3Down { .. } => 69,
-            Self::Threads(_) => 71,
-        }
-    }
-
     /// The fatal error that an S3 failure at the start means. `None`: a retry may succeed.
     pub(crate) fn of_s3(e: &S3Error, bucket: &ebb_s3::BucketConfig) -> Option<Self> {
         let endpoint = endpoint(bucket);

@@ -30,4 +30,4 @@ mod start;
 
 pub use config::{MetaConfig, Planner, Timings};
 pub use error::MetaError;
-pub use start::{run, terminated};
+pub use start::run;

@@ -44,22 +44,6 @@ const FORMATTED_LOOK: Duration = Duration::from_millis(5);
 /// A sole voter elects itself well within this time.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Returns when the process gets SIGTERM or SIGINT.
-pub async fn terminated() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (term, int) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()));
-    match (term, int) {
-        (Ok(mut term), Ok(mut int)) => {
-            tokio::select! {
-                _ = term.recv() => {}
-                _ = int.recv() => {}
-            }
-        }
-        // Without handlers the signals end the process, which is safe, too.
-        _ => std::future::pending().await,
-    }
-}
-
 /// A future on the heap. The server's future is made in this crate, so that its code is compiled
 /// once here and not again in every program and test that runs a server.
 type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;

@@ -128,7 +128,7 @@ fn meta_config(
         // carries out a request soon after its connection broke, or never.
         meta.timings.request_valid_ms = EMBEDDED_REQUEST_VALID_MS;
     }
-    meta.to_toml().map_err(|e| e.to_string())
+    toml::to_string(&meta).map_err(|e| e.to_string())
 }
 
 fn data_config(

@@ -15,7 +15,7 @@ use nix::errno::Errno;
 use crate::accept::Listener;
 use crate::arena::Arena;
 use crate::config::Config;
-use crate::conn::{Conn, ConnId};
+use crate::conn::Conn;
 use crate::connect::{connect_entry, limit_entry};
 use crate::disk::FileSlot;
 use crate::error::{SetupError, SetupWarning, TurnError};
@@ -495,11 +495,6 @@ impl Reactor {
             self.handle_completions();
         }
         debug_assert!(self.conns.len() == 0 && self.disk_in_flight == 0);
-    }
-
-    /// Ids of all connections, including closing ones.
-    pub fn conn_ids(&self) -> Vec<ConnId> {
-        self.conns.keys().into_iter().map(ConnId).collect()
     }
 }
 

@@ -105,11 +105,6 @@ impl Reactor {
         Err(Rejected { why, back: segments })
     }
 
-    /// Messages waiting or in flight on a connection.
-    pub fn send_queue_len(&self, conn: ConnId) -> usize {
-        self.conns.get(conn.0).map_or(0, |c| c.sending.queue.len())
-    }
-
     fn list_for_sending(&mut self, key: Key) {
         let Some(c) = self.conns.get_mut(key) else { return };
         if !c.sending.listed && !c.sending.in_flight {

@@ -118,10 +118,6 @@ impl Grants {
     pub(crate) fn present_again(&mut self, at: MapVersion) {
         self.served_from = at;
     }
-
-    pub(crate) fn counts(&self) -> (usize, usize) {
-        (self.held.len(), self.views.len())
-    }
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ impl<K: Copy + Eq + Hash, V> Lru<K, V> {
         Self { map: HashMap::default(), order: VecDeque::new(), stamp: 0, max: max.max(1) }
     }
 
+    #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.map.len()
     }

@@ -422,11 +422,6 @@ impl<B: Buffer> ShardCore<B> {
         }
     }
 
-    /// Grants and views in memory (for tests and logs).
-    pub fn table_sizes(&self) -> (usize, usize) {
-        self.grants.counts()
-    }
-
     fn counters(&self) -> CoreStats {
         let s = self.store.stats();
         CoreStats {

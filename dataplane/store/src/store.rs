@@ -268,11 +268,6 @@ impl Store {
         self.journal.applied.sequence
     }
 
-    /// Whether a batch is in flight.
-    pub fn batch_in_flight(&self) -> bool {
-        self.journal.in_flight.is_some()
-    }
-
     /// Closes the open batch. `None`: no record waits, a batch is in flight, or the journal or the
     /// checkpoint must be driven first.
     pub fn take_batch(&mut self) -> Option<JournalBatch> {

@@ -9,8 +9,6 @@ use std::ops::Range;
 
 /// Payloads up to this size are stored inside the journal: one I/O instead of two and a flush.
 pub const INLINE_BYTES_MAX: u32 = 32 << 10;
-/// Blocks a misaligned inline payload can touch.
-pub const INLINE_BLOCKS_MAX: u32 = INLINE_BYTES_MAX / ebb_dataplane_protocol::BLOCK_BYTES + 1;
 /// Blocks of a chunk.
 pub const CHUNK_BLOCKS: u32 =
     ebb_dataplane_protocol::CHUNK_BYTES / ebb_dataplane_protocol::BLOCK_BYTES;

@@ -16,7 +16,7 @@ use ebb_rpc::server::{Counters, Handler, Peer, serve};
 use ebb_rpc::{Connection, Frame, Identity, Secret};
 use ebb_s3::server::{EmbeddedServer, ServerConfig};
 use ebb_s3::{Bucket, BucketConfig};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -419,9 +419,7 @@ impl Drop for Child9 {
 /// The body of the test `child_node`.
 pub fn child_node() {
     let Ok(path) = std::env::var(CHILD_ENV) else { return };
-    let config = NodeConfig::load(&PathBuf::from(path)).expect("configuration");
+    let config = toml::from_str(&std::fs::read_to_string(path).expect("a file")).expect("TOML");
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
-    runtime
-        .block_on(ebb_dataplane::run(config, ebb_dataplane::shutdown_signal()))
-        .expect("the node runs");
+    runtime.block_on(ebb_dataplane::run(config, std::future::pending())).expect("the node runs");
 }

@@ -15,11 +15,6 @@ use ebb_metaplane_protocol::job::RESERVED;
 const LOOKED_AT_MAX: usize = 1_000;
 
 impl Reader<'_> {
-    /// Whether the key is noted as one that no path shows.
-    pub fn is_unshown(&self, s3_key: &str) -> bool {
-        self.0.get(&key(UNSHOWN, &[s3_key.as_bytes()])).is_some()
-    }
-
     /// Refuses an operation that would leave keys behind below a directory: `Again`, with the key,
     /// until the leader has checked that key.
     pub(crate) fn check_all_shown(&self, dir: InodeId) -> FsResult<()> {

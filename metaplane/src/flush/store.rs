@@ -100,7 +100,15 @@ fn outcome_of(e: &S3Error) -> StoreOutcome {
         ErrorKind::PreconditionFailed | ErrorKind::Conflict | ErrorKind::NotFound => {
             StoreOutcome::ConditionFailed
         }
-        _ => StoreOutcome::Failed(e.to_string()),
+        ErrorKind::Denied
+        | ErrorKind::NoSuchBucket
+        | ErrorKind::Throttled
+        | ErrorKind::Server
+        | ErrorKind::Timeout
+        | ErrorKind::Connect
+        | ErrorKind::Integrity
+        | ErrorKind::Corrupt
+        | ErrorKind::Invalid => StoreOutcome::Failed(e.to_string()),
     }
 }
 

@@ -84,8 +84,6 @@ pub enum ServerError {
     AdminNotLoopback { address: SocketAddr },
     #[error("'{name}' is not a bucket name (3 to 63 lower-case letters, digits, '-', '.')")]
     BucketName { name: String },
-    #[error("cannot wait for signals: {0}")]
-    Signals(io::Error),
 }
 
 /// A running server. Dropping the handle stops it like a kill: connections are closed, and
@@ -199,22 +197,6 @@ impl Drop for EmbeddedServer {
         let _ = self.stop.send(true);
         self.tasks.iter().for_each(JoinHandle::abort);
     }
-}
-
-/// Serves until SIGINT or SIGTERM (`ebb serve s3`).
-pub async fn run(config: ServerConfig) -> Result<(), ServerError> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let mut terminate = signal(SignalKind::terminate()).map_err(ServerError::Signals)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(ServerError::Signals)?;
-    let server = EmbeddedServer::start(config).await?;
-    tracing::info!(address = %server.local_addr(), dir = %server.config.dir.display(), "serving S3");
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
-    tracing::info!("stopping");
-    server.shutdown().await;
-    Ok(())
 }
 
 /// Returns when the server must stop, or its handle was dropped.

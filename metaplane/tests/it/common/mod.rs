@@ -392,7 +392,7 @@ impl Process {
         let config_file = config.dir.with_extension("toml");
         let ready = config.ready_file.clone().expect("tests have one");
         let _ = std::fs::remove_file(&ready);
-        std::fs::write(&config_file, config.to_toml().expect("TOML")).expect("written");
+        std::fs::write(&config_file, toml::to_string(&config).expect("TOML")).expect("written");
         let child = std::process::Command::new(std::env::current_exe().expect("this binary"))
             .args(["--exact", "server_process", "--nocapture"])
             .env("EBB_TEST_META_CONFIG", config_file)
@@ -447,7 +447,7 @@ impl Drop for Process {
 pub fn serve_if_asked() {
     let Ok(file) = std::env::var("EBB_TEST_META_CONFIG") else { return };
     let text = std::fs::read_to_string(file).expect("a configuration");
-    let config = MetaConfig::from_toml(&text).expect("TOML");
+    let config: MetaConfig = toml::from_str(&text).expect("TOML");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(ebb_metaplane::run(config, std::future::pending())).expect("it runs");
 }

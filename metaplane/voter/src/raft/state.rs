@@ -259,11 +259,6 @@ impl StateReader {
         base(database).map(Moment::new)
     }
 
-    /// The index of the last applied entry.
-    pub fn applied_index(&self) -> u64 {
-        self.shared.read().position.last.map_or(0, |last| last.index)
-    }
-
     /// Bytes of the last snapshot, and whether one is being built.
     pub(crate) fn snapshot(&self) -> (u64, bool) {
         let bytes = self.shared.snapshot_bytes.load(Ordering::Relaxed);
