@@ -21,6 +21,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 /// A client of a cluster. Clones are cheap, and share the session.
 #[derive(Clone)]
@@ -227,14 +228,15 @@ impl Shared {
         deadline: Instant,
     ) -> Result<Option<QueryReply>> {
         let request = Request::Query { session, query: query.clone() };
-        match self.meta.call(&request, left(deadline)).await? {
-            Response::Query(Err(FsError::Again { retry_after_ms, why })) => {
-                wait_again(deadline, retry_after_ms, why).await?;
-                Ok(None)
+        let reply = match self.meta.call(&request, left(deadline)).await {
+            Ok(Response::Query(Err(FsError::Again { retry_after_ms, why }))) => {
+                wait_again(deadline, retry_after_ms, why).await.map(|()| None)
             }
-            Response::Query(reply) => Ok(Some(reply?)),
-            other => Err(unexpected(&other)),
-        }
+            Ok(Response::Query(reply)) => reply.map(Some).map_err(ClientError::from),
+            Ok(other) => Err(unexpected(&other)),
+            Err(e) => Err(e.into()),
+        };
+        reply.map_err(|e| e.of_request(RequestId::of_read(session)))
     }
 
     /// Sends a change under the current session, exactly once (I7). After `Again` it is sent again
@@ -282,7 +284,9 @@ impl Shared {
             };
             let asked = self.leased.asks();
             let id = RequestId(session, ticket.sequence());
-            let called = self.meta.call_in_doubt(&request, left(deadline)).await;
+            let span = tracing::debug_span!(target: RequestId::LOG, "mutate", request = %id);
+            tracing::debug!(target: RequestId::LOG, parent: &span, ?op, "sent");
+            let called = self.meta.call_in_doubt(&request, left(deadline)).instrument(span).await;
             let (response, doubt) = called.map_err(|e| ClientError::from(e).of_request(id))?;
             let reply = match response {
                 Response::Op(reply) => reply,
@@ -306,7 +310,7 @@ impl Shared {
                     // No server remembers whether the change was made, and other clients may have
                     // used its result.
                     if doubt && same_session.is_none() && !op.touches().is_private {
-                        return Err(ClientError::OutcomeLost);
+                        return Err(ClientError::OutcomeLost(id));
                     }
                     if Instant::now() >= deadline {
                         return Err(FsError::SessionExpired.into());

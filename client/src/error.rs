@@ -34,21 +34,23 @@ pub enum ClientError {
     /// The session expired, or the node was lost, before a write's result was known. The write is
     /// not repeated, because another client may have written there since (PROTOCOL §5, R27).
     #[error(
-        "a write to inode {inode} has no known result, because its session expired or its node was lost: it may be missing"
+        "a write to inode {inode} has no known result, because its session expired or its node was lost: it may be missing (request {request})"
     )]
     WriteLost {
         /// The file.
         inode: u64,
+        /// The write's id in the logs.
+        request: RequestId,
     },
     /// The session expired while the result of a change to names or attributes was unknown. The
     /// change is not repeated, because another client may have changed the same since (I7).
     #[error(
-        "the session expired before the reply to a change arrived: the change may have happened or not"
+        "the session expired before the reply to a change arrived: the change may have happened or not (request {0})"
     )]
-    OutcomeLost,
+    OutcomeLost(RequestId),
     /// The nodes are full, and no data is being flushed.
-    #[error("no space left on the data nodes")]
-    NoSpace,
+    #[error("no space left on the data nodes (request {0})")]
+    NoSpace(RequestId),
     /// The file was replaced or removed while a handle was open.
     #[error("stale file handle")]
     Stale,
@@ -74,11 +76,12 @@ impl ClientError {
     pub fn errno(&self) -> i32 {
         match self {
             Self::Fs(e) => e.errno(),
-            Self::Metadata(_) | Self::Data { .. } | Self::WriteLost { .. } | Self::OutcomeLost => {
-                libc::EIO
-            }
+            Self::Metadata(_)
+            | Self::Data { .. }
+            | Self::WriteLost { .. }
+            | Self::OutcomeLost(_) => libc::EIO,
             Self::WrongKey(_) => libc::EACCES,
-            Self::NoSpace => libc::ENOSPC,
+            Self::NoSpace(_) => libc::ENOSPC,
             Self::Stale => libc::ESTALE,
             Self::BadHandle => libc::EBADF,
             Self::Path(_) => libc::EINVAL,
@@ -132,6 +135,7 @@ mod tests {
         assert_eq!(ClientError::from(FsError::Stale).errno(), libc::ESTALE);
         assert_eq!(ClientError::from(FsError::NotSupported("x".into())).errno(), libc::EOPNOTSUPP);
         assert_eq!(ClientError::from(FsError::NameTooLong).errno(), libc::ENAMETOOLONG);
-        assert_eq!(ClientError::NoSpace.errno(), libc::ENOSPC);
+        let request = RequestId::of_read(ebb_dataplane_protocol::SessionId(1));
+        assert_eq!(ClientError::NoSpace(request).errno(), libc::ENOSPC);
     }
 }

@@ -27,6 +27,7 @@ use ebb_rpc::{Frame, RpcError};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 /// Reads up to this size have their own connection.
 const SMALL_READ_BYTES: u64 = 64 << 10;
@@ -78,7 +79,9 @@ pub(crate) async fn write(inode: &OpenInode, start: u64, data: Bytes) -> Result<
         t.flags = FLAG_JOB;
     }
     loop {
-        let (frame, grant) = t.run().await?;
+        let span = tracing::debug_span!(target: RequestId::LOG, "write", request = %t.id());
+        tracing::debug!(target: RequestId::LOG, parent: &span, inode = inode.id.0, start, end, "sent");
+        let (frame, grant) = t.run().instrument(span).await?;
         // Not always the grant's: a repeated write belongs to the generation of its first attempt.
         // Its end must be reported under that one (R19), or it undoes a truncate that came between.
         if let Some(reply) = WriteReply::decode(&frame.body) {
@@ -178,17 +181,27 @@ impl<'a> Transfer<'a> {
         self.unanswered_in.get_or_insert(self.sent_in);
     }
 
-    fn failed(&self, mut why: String) -> ClientError {
-        if let Some(out) = &self.outgoing {
-            let id = RequestId(self.shared.session.current().0, out.ticket.sequence());
-            why = format!("{why} (request {id})");
+    /// The request's id. A write without a reply keeps that of its old session.
+    fn id(&self) -> RequestId {
+        let sent_by = self.unknown_under.as_ref().map(|grant| grant.grant.session);
+        let session = sent_by.unwrap_or_else(|| self.shared.session.current().0);
+        match &self.outgoing {
+            Some(out) => RequestId(session, out.ticket.sequence()),
+            None => RequestId::of_read(session),
         }
+    }
+
+    fn lost(&self) -> ClientError {
+        ClientError::WriteLost { inode: self.inode.id.0, request: self.id() }
+    }
+
+    fn failed(&self, why: String) -> ClientError {
         ClientError::Data {
             what: if self.outgoing.is_some() { "write" } else { "read" },
             inode: self.inode.id.0,
             start: self.start,
             end: self.end,
-            why,
+            why: format!("{why} (request {})", self.id()),
         }
     }
 
@@ -235,7 +248,7 @@ impl<'a> Transfer<'a> {
         loop {
             let grant = match &self.unknown_under {
                 Some(grant) if grant.epoch == self.shared.session.current().1 => Arc::clone(grant),
-                Some(_) => return Err(ClientError::WriteLost { inode: self.inode.id.0 }),
+                Some(_) => return Err(self.lost()),
                 None => {
                     let write_end = self.outgoing.as_ref().map(|_| self.end);
                     self.inode.grant(write_end, self.bad.as_ref(), self.deadline).await?
@@ -256,7 +269,7 @@ impl<'a> Transfer<'a> {
                 continue;
             };
             if self.unanswered_in.is_some_and(|sent| entry.windows_since > sent) {
-                return Err(ClientError::WriteLost { inode: self.inode.id.0 });
+                return Err(self.lost());
             }
             let Some(shard) = entry.primary() else {
                 // The cluster is scaled to zero. This request for the map starts the nodes again.
@@ -407,7 +420,7 @@ impl<'a> Transfer<'a> {
     ) -> Result<()> {
         let said = String::from_utf8_lossy(&frame.body[..frame.body.len().min(200)]).into_owned();
         let why = format!("{status:?} {said}").trim_end().to_owned();
-        tracing::debug!(inode = self.inode.id.0, start = self.start, ?status, ?action, "refused");
+        tracing::debug!(target: RequestId::LOG, start = self.start, ?status, ?action, "refused");
         match action {
             Action::Present => {
                 link.mark_shown(self.inode.id, None);
@@ -469,7 +482,7 @@ impl<'a> Transfer<'a> {
         let space =
             self.space.get_or_insert(Space { until: now + patience, looked: now, seen: None });
         if now >= space.until {
-            return Err(ClientError::NoSpace);
+            return Err(ClientError::NoSpace(self.id()));
         }
         tokio::time::sleep(pause).await;
         if space.seen.is_none() || space.looked.elapsed() >= SPACE_LOOK {

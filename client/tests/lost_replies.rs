@@ -234,7 +234,7 @@ async fn a_change_whose_answer_was_lost_with_its_session_is_not_made_again() {
     relay.answers.send_replace(true);
 
     let result = asking.await.expect("no panic");
-    assert!(matches!(result, Err(ClientError::OutcomeLost)), "{result:?}");
+    assert!(matches!(result, Err(ClientError::OutcomeLost(_))), "{result:?}");
     let found = other.lookup(InodeId::ROOT, b"f").await.expect("the other one's file is there");
     assert_eq!(found.inode, theirs.attr.inode);
     // Later calls use a new session.

@@ -1,6 +1,8 @@
 """How mounts begin, are taken over, and outlive their cluster."""
 
+import json
 import os
+import re
 import signal
 import subprocess
 
@@ -55,3 +57,30 @@ def test_what_a_mount_is_told():
         refused(c.ebb("status", ok=False, inside=nobody), 3, "may not read", "--key-file")
         c.dir.chmod(0o700)
         refused(c.ebb("status", ok=False, inside=nobody), 3, "may not read", "--key-file")
+
+
+def test_a_request_has_one_id_in_all_logs():
+    """The mount, the metadata leader and the data node log a request under the same id. So does an error that a user sees."""
+    with cluster(start=False) as c:
+        c.s3_at_a_distance(1)
+        c.extra_env["EBB_LOG"] = "warn,request=debug,json"
+        c.up(nodes=1)
+        c.s5cmd("pipe", "s3://ebb/foreign/f", data=b"bytes")
+        m = c.mount()
+        (m / "d").mkdir()
+        (m / "d/f").write_text("bytes")
+
+        def ids(log, message, has=lambda line: True):
+            lines = [json.loads(line) for line in (c.dir / "log" / log).read_text().splitlines() if line.startswith("{") and line.endswith("}")]
+            return {line.get("request") or line["span"]["request"] for line in lines if line.get("message") == message and has(line)}
+
+        made = ids("mount.log", "sent", lambda line: line.get("op", "").startswith("Mkdir"))
+        check(made and made <= ids("meta.log", "done"), f"the leader has logged the mkdir {made}")
+        written = ids("mount.log", "sent", lambda line: "start" in line)
+        check(written and written <= ids("node-1.log", "written"), f"the node has logged the write {written}")
+
+        c.s3_faults({"kind": "denied", "key_contains": "foreign"})
+        error = c.ebb("cat", "/foreign/f", ok=False).stderr
+        c.s3_faults()
+        request = re.search(r"\(request (\d+-\d+)\)", error)
+        check(request and request[1] in ids("meta.log", "failed"), f"the leader has logged the id of: {error}")

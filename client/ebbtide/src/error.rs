@@ -73,9 +73,9 @@ impl Error {
                 ClientError::Fs(FsError::NotDirectory) => ErrorKind::NotDirectory,
                 ClientError::Fs(FsError::NotEmpty) => ErrorKind::NotEmpty,
                 ClientError::Fs(FsError::Stale) | ClientError::Stale => ErrorKind::Changed,
-                ClientError::NoSpace => ErrorKind::NoSpace,
+                ClientError::NoSpace(_) => ErrorKind::NoSpace,
                 ClientError::WrongKey(_) => ErrorKind::NoCluster,
-                ClientError::OutcomeLost | ClientError::WriteLost { .. } => {
+                ClientError::OutcomeLost(_) | ClientError::WriteLost { .. } => {
                     ErrorKind::MayHaveHappened
                 }
                 e if e.is_outage() => ErrorKind::Unavailable,

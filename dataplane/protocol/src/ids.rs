@@ -347,9 +347,19 @@ impl PgId {
 }
 
 /// A request of a client, as log lines and errors of all servers and clients name it:
-/// `SESSION-SEQUENCE`.
+/// `SESSION-SEQUENCE`. A session counts its writes and its changes of metadata separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestId(pub SessionId, pub Sequence);
+
+impl RequestId {
+    /// The target of the log lines that follow each request: `EBB_LOG=request=debug`.
+    pub const LOG: &str = "request";
+
+    /// Reads and queries have no sequence number, so their id is `SESSION-0`.
+    pub fn of_read(session: SessionId) -> Self {
+        Self(session, Sequence(0))
+    }
+}
 
 impl std::fmt::Display for RequestId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -19,7 +19,7 @@ use ebb_dataplane_protocol::checksum::{block_pieces, crc32c};
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums};
 use ebb_dataplane_protocol::header::FLAG_JOB;
 use ebb_dataplane_protocol::replica::{Ship, ShippedWrite};
-use ebb_dataplane_protocol::{FileView, Generation, PgId, Status};
+use ebb_dataplane_protocol::{FileView, Generation, PgId, RequestId, Status};
 use ebb_store::{BLOCK, EdgeSource, PieceSource, WaitFor, WriteError, WriteOp, WritePlan};
 use std::sync::Arc;
 
@@ -84,9 +84,10 @@ impl<B: Buffer> ShardCore<B> {
         {
             return self.io.refuse(owed, Refusal::of(Status::BadRequest));
         }
+        let request = RequestId(context.session, context.sequence);
         let admitted = match self.admit(&header, peer, context, true) {
             Ok(admitted) => admitted,
-            Err(refusal) => return self.io.refuse(owed, refusal),
+            Err(refusal) => return self.refuse_write(owed, request, refusal),
         };
         let payload = &buf.bytes()[head..head + len];
         let sound = block_pieces(u64::from(header.offset), len)
@@ -94,7 +95,7 @@ impl<B: Buffer> ShardCore<B> {
             .all(|(piece, crc)| crc32c(&payload[piece]) == *crc);
         if !sound {
             self.stats.checksum_errors += 1;
-            return self.io.refuse(owed, Refusal::of(Status::Corrupt));
+            return self.refuse_write(owed, request, Refusal::of(Status::Corrupt));
         }
         let op = WriteOp {
             inode: header.inode,
@@ -511,15 +512,28 @@ impl<B: Buffer> ShardCore<B> {
         let outcome = outcome.and_then(|generation| {
             self.placement.still_holds(&task.claim, self.now_ms).map(|()| generation)
         });
+        let request = RequestId(task.op.session, task.op.sequence);
         match outcome {
             Ok(generation) => {
+                tracing::debug!(target: RequestId::LOG, %request, pg = %task.pg, "written");
                 debug_assert_eq!(task.pg, task.claim.pg);
                 self.stats.writes += 1;
                 self.stats.write_bytes += u64::from(task.op.len);
                 self.io.reply(task.owed, Status::Ok, WriteReply { generation }.encode());
             }
-            Err(refusal) => self.io.refuse(task.owed, refusal),
+            Err(refusal) => self.refuse_write(task.owed, request, refusal),
         }
+    }
+
+    /// A failure is a warning, so that the id in a user's error is found in the log.
+    fn refuse_write(&mut self, owed: Owed, request: RequestId, refusal: Refusal) {
+        match refusal.status {
+            status @ (Status::Io | Status::Corrupt | Status::Internal) => {
+                tracing::warn!(target: RequestId::LOG, %request, ?status, "a write failed")
+            }
+            status => tracing::debug!(target: RequestId::LOG, %request, ?status, "refused"),
+        }
+        self.io.refuse(owed, refusal);
     }
 
     // --- the line --------------------------------------------------------------------------------

@@ -136,12 +136,23 @@ fn not_leader(response: &Response) -> Option<&str> {
     }
 }
 
+/// Logs a refusal. A failure is a warning, so that the id in a user's error is found in the log.
+fn log_refusal(request: RequestId, error: &FsError) {
+    match error {
+        FsError::Io(_) | FsError::S3Unavailable(_) => {
+            tracing::warn!(target: RequestId::LOG, %request, %error, "failed")
+        }
+        _ => tracing::debug!(target: RequestId::LOG, %request, %error, "refused"),
+    }
+}
+
 impl Service {
     async fn respond(self: &Arc<Self>, peer: &Peer, request: Request) -> Response {
         match request {
             Request::Query { session, query } => {
                 count(&self.counts.queries);
-                Response::Query(self.query(session, query).await)
+                let reply = self.query(session, query).await;
+                Response::Query(reply.inspect_err(|e| log_refusal(RequestId::of_read(session), e)))
             }
             Request::Mutate { session, sequence, answered_below, op, dropped, kept } => {
                 count(&self.counts.mutations);
@@ -154,7 +165,12 @@ impl Service {
                 let call = Call { session, sequence, answered_below };
                 let id = RequestId(session, sequence);
                 let span = tracing::info_span!("mutate", request = %id);
-                match self.mutate(call, op).instrument(span).await {
+                let reply = self.mutate(call, op).instrument(span).await;
+                match &reply {
+                    Ok(_) => tracing::debug!(target: RequestId::LOG, request = %id, "done"),
+                    Err(e) => log_refusal(id, e),
+                }
+                match reply {
                     Ok((reply, Some(told))) => Response::Told(reply, Box::new(told)),
                     Ok((reply, None)) => Response::Op(Ok(reply)),
                     Err(e) => Response::Op(Err(e)),
