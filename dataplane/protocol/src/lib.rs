@@ -14,6 +14,7 @@ pub mod data;
 pub mod grant;
 pub mod hash;
 pub mod header;
+#[cfg(feature = "testing")]
 pub mod hostile;
 pub mod ids;
 pub mod map;

@@ -17,6 +17,7 @@ pub mod config;
 mod content_type;
 pub mod error;
 pub mod fault;
+#[cfg(feature = "testing")]
 pub mod hostile;
 pub mod operation;
 pub mod probe;

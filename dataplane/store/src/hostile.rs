@@ -49,10 +49,10 @@ impl OpenDevice for Pages {
     }
 }
 
-/// The stored image of format version 3 (its form: `tests/stored_image.rs`).
+/// The stored image of format version 4 (its form: `tests/stored_image.rs`).
 fn image() -> Pages {
     let mut pages = BTreeMap::new();
-    for line in include_str!("../tests/images/v3.txt").lines() {
+    for line in include_str!("../tests/images/v4.txt").lines() {
         let (page, rest) = line.split_once(' ').expect("a page and its bytes");
         let mut bytes: Vec<u8> = Vec::with_capacity(BLOCK);
         for token in rest.split(' ') {

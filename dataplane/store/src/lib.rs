@@ -24,6 +24,7 @@ pub mod error;
 mod evicted;
 mod extent;
 pub mod geometry;
+#[cfg(feature = "testing")]
 pub mod hostile;
 mod index;
 mod journal;

@@ -12,6 +12,7 @@ pub mod command;
 pub mod dump;
 pub mod error;
 pub mod flush;
+#[cfg(feature = "testing")]
 pub mod hostile;
 pub mod job;
 pub mod lease;

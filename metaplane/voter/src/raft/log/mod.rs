@@ -7,6 +7,7 @@
 
 mod appender;
 mod frame;
+#[cfg(any(test, feature = "testing"))]
 pub mod hostile;
 mod index;
 mod recovery;
