@@ -20,7 +20,7 @@ async fn plain(bucket: &Bucket) -> Result<(), S3Error> {
     let first = vec![7u8; 5 << 20];
     let parts = vec![
         bucket.upload_part(".ebb/plain/big", &upload, 1, first).await?,
-        bucket.upload_part_copy(".ebb/plain/big", &upload, 2, key, Some(&etag), 0..4).await?,
+        bucket.upload_part_copy(".ebb/plain/big", &upload, 2, key, Some(&etag), Some(0..4)).await?,
     ];
     // The SDK cannot read these two listings of every server; Ebbtide does not depend on them.
     let listed = bucket.list_parts(".ebb/plain/big", &upload).await;

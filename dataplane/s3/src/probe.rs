@@ -5,6 +5,7 @@
 //! leave the object unchanged. The test objects are under `.ebb/probe/<random>/` and are deleted
 //! afterwards. PROTOCOL §8 says what happens without a condition.
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -70,6 +71,7 @@ impl Conditions {
 
 /// Tests every condition. Returns an error only if plain requests fail (no bucket, no access, no
 /// server); an unsupported condition is not an error.
+#[boxed]
 pub async fn probe(bucket: &Bucket) -> Result<Conditions, S3Error> {
     let mut random = [0u8; 8];
     getrandom::fill(&mut random).map_err(|e| {
@@ -251,7 +253,8 @@ impl Run<'_> {
         let source = self.fresh("copy-source").await?;
         let (from, to) = (self.key("copy-source"), self.key("parts"));
         let upload = self.bucket.create_multipart(&to, &Metadata::new()).await?;
-        let reply = self.bucket.upload_part_copy(&to, &upload, 1, &from, Some(&source), 0..4).await;
+        let reply =
+            self.bucket.upload_part_copy(&to, &upload, 1, &from, Some(&source), Some(0..4)).await;
         self.bucket.abort_multipart(&to, &upload).await?;
         worked(reply)
     }

@@ -112,12 +112,15 @@ async fn part_copies_honour_the_sources_condition() {
     let source = b.put("s", b"0123456789", &none(), &ALWAYS).await.expect("put");
     let upload = b.create_multipart("k", &none()).await.expect("create");
     is(
-        b.upload_part_copy("k", &upload, 1, "s", Some(&wrong()), 0..5).await,
+        b.upload_part_copy("k", &upload, 1, "s", Some(&wrong()), Some(0..5)).await,
         ErrorKind::PreconditionFailed,
     );
-    is(b.upload_part_copy("k", &upload, 1, "s", Some(&source), 5..11).await, ErrorKind::Invalid);
+    is(
+        b.upload_part_copy("k", &upload, 1, "s", Some(&source), Some(5..11)).await,
+        ErrorKind::Invalid,
+    );
     let part: Part =
-        b.upload_part_copy("k", &upload, 1, "s", Some(&source), 2..5).await.expect("copied");
+        b.upload_part_copy("k", &upload, 1, "s", Some(&source), Some(2..5)).await.expect("copied");
     b.complete_multipart("k", &upload, &[part], &ALWAYS).await.expect("complete");
     assert_eq!(&b.get_bytes("k", None, 0..9).await.expect("there")[..], b"234");
 }

@@ -119,7 +119,7 @@ pub(crate) async fn store(bucket: &Bucket, work: Work<Buf>, trouble: &Trouble) -
             let upload = UploadId::new(upload_id);
             let etag = Etag::new(source_etag);
             let part = bucket
-                .upload_part_copy(&key, &upload, part_number, &source_key, Some(&etag), range)
+                .upload_part_copy(&key, &upload, part_number, &source_key, Some(&etag), Some(range))
                 .await;
             part.map(|p| (p.etag, p.crcs))
         }

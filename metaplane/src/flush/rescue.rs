@@ -169,7 +169,14 @@ impl Flusher {
             let copied = self
                 .objects
                 .bucket
-                .upload_part_copy(&key, &upload, number, source, Some(etag), from + at..from + end)
+                .upload_part_copy(
+                    &key,
+                    &upload,
+                    number,
+                    source,
+                    Some(etag),
+                    Some(from + at..from + end),
+                )
                 .await;
             match copied {
                 Ok(part) => parts.push(part),

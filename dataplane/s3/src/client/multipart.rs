@@ -72,9 +72,19 @@ impl Bucket {
         number: u32,
         body: impl Into<UploadBody>,
     ) -> Result<Part, S3Error> {
+        self.send_part(key, upload, number, body.into()).await
+    }
+
+    #[boxed]
+    async fn send_part(
+        &self,
+        key: &str,
+        upload: &UploadId,
+        number: u32,
+        body: UploadBody,
+    ) -> Result<Part, S3Error> {
         let op = Operation::UploadPart;
         let full = self.full_key(op, key)?;
-        let body = body.into();
         let checksums = self.config().content_md5.then(|| body.checksums());
         let _permit = self.permit(op, key).await?;
         let reply = self
@@ -98,6 +108,7 @@ impl Bucket {
 
     /// Has the server copy a part from another object. For a source of up to 5 MiB, S3 copies only
     /// the whole object: use `None` as range.
+    #[boxed]
     pub async fn upload_part_copy(
         &self,
         key: &str,
@@ -105,11 +116,10 @@ impl Bucket {
         number: u32,
         source: &str,
         source_etag: Option<&Etag>,
-        range: impl Into<Option<Range<u64>>>,
+        range: Option<Range<u64>>,
     ) -> Result<Part, S3Error> {
         let op = Operation::UploadPartCopy;
         let full = self.full_key(op, key)?;
-        let range = range.into();
         if let Some(range) = range.as_ref().filter(|r| r.start >= r.end) {
             let text = format!("empty range {}..{}", range.start, range.end);
             return Err(S3Error::new(ErrorKind::Invalid, op, key, text));
