@@ -12,6 +12,8 @@
 //!   starts.
 //! * Each start has a new name, so that nothing late of an old one is taken for the new one.
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 use crate::plan::{Action, NodeProcess, alive, plan, registered};
 use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};

@@ -262,6 +262,7 @@ fn while_stops_fail_few_machines_start() {
 /// `World::call` checks each stop.
 #[test]
 fn whatever_the_program_does_no_data_is_lost_and_the_nodes_come_in_the_end() {
+    #[expect(clippy::disallowed_methods, reason = "a test's own settings")]
     let number = |name| std::env::var(name).ok().and_then(|s| s.parse::<u64>().ok());
     let seeds = match number("EBB_SEED") {
         Some(seed) => seed..seed + 1,

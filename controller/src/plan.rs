@@ -17,6 +17,8 @@
 //!
 //! Actions are idempotent. The planner repeats each one until the status shows its effect.
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState, PgId, ShardRef};
 use ebb_metaplane_protocol::admin::CutOff;
 use ebb_metaplane_protocol::job::CUT_OFF_WAIT_MS;

@@ -9,6 +9,8 @@
 //! docs/SIZING.md explains the rule to people. Its simulations are the source of all figures in the
 //! comments of constants here. `tests/sizing` runs them.
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 use std::fmt;
 
 /// More nodes above this share of their speed. The ratio of `BUSY` and [`CALM`] must be larger than

@@ -46,6 +46,7 @@ fn for_seeds(check: impl Fn(&mut Dice)) {
             }
         }
     }
+    #[expect(clippy::disallowed_methods, reason = "a test's own settings")]
     let number = |name| std::env::var(name).ok().and_then(|s| s.parse().ok());
     let seeds = match number("EBB_SEED") {
         Some(seed) => seed..seed + 1,

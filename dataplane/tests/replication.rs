@@ -50,9 +50,9 @@ fn acked_writes_survive_the_loss_of_all_members_but_one() {
     assert!(!many || all.everything_happened(), "some kind of fault never happened");
 }
 
-/// A failure that its seed doesn't replay can't be mended. The tables of a core are hashed
-/// differently in each process, so their order must decide nothing. In seed 297 a map ends two
-/// streams of one primary at once.
+/// A failure that its seed doesn't replay can't be mended. The tables of a core have a fixed seed,
+/// so their order is the same in each process. In seed 297 a map ends two streams of one primary at
+/// once.
 #[test]
 fn seeds_replay_their_runs_in_another_process() {
     const SEEDS: &str = "EBB_SIM_HASHED_SEEDS";

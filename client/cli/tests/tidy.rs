@@ -13,18 +13,6 @@ const LINES_MAX: usize = 800;
 const COLUMNS_MAX: usize = 100;
 /// The only crate with `unsafe`.
 const UNSAFE_HOME: &str = "dataplane/ring/";
-/// Code that decides, and does no I/O. Its callers tell it the time. (`hostile.rs` attacks decoders
-/// in tests.)
-const SANS_IO: &[&str] = &[
-    "dataplane/protocol/src/",
-    "dataplane/store/src/",
-    "dataplane/src/core/",
-    "metaplane/protocol/src/",
-    "metaplane/namespace/src/",
-    "controller/src/machines.rs",
-    "controller/src/plan.rs",
-    "controller/src/size.rs",
-];
 /// Folders that ARCHITECTURE.md lists.
 const FOLDERS: &[&str] = &[
     "dataplane/protocol",
@@ -272,23 +260,6 @@ fn unsafe_code_is_in_the_ring_only() {
         offenders.extend(lines(&s.path, &code_only(&s.text), hit));
     }
     none(&format!("{keyword} code is in {UNSAFE_HOME} only"), &offenders);
-}
-
-#[test]
-fn code_that_decides_has_no_clock_and_no_io() {
-    let forbidden =
-        ["Instant::now", "SystemTime::now", "std::fs", "std::net", "std::env", "thread::", "tokio"];
-    let is_test = |path: &str| path.ends_with("tests.rs") || path.ends_with("hostile.rs");
-    let mut offenders = Vec::new();
-    for s in sources().iter().filter(|s| s.is_rust() && !is_test(&s.path)) {
-        if SANS_IO.iter().any(|place| s.path.starts_with(place)) {
-            let code = code_only(&s.text);
-            let product = code.split("#[cfg(test)]").next().unwrap_or_default();
-            let hit = |line: &str| forbidden.iter().any(|word| line.contains(word));
-            offenders.extend(lines(&s.path, product, hit));
-        }
-    }
-    none("code that decides has no clock and does no I/O", &offenders);
 }
 
 #[test]

@@ -1,6 +1,18 @@
-//! The hash tables that are used for each request, in clients and nodes.
+//! The hash tables of code that does no I/O, and those that each request goes through.
 
-/// For keys of one or two words that this program makes. Each process has its own seed. std's
-/// hasher costs several times as much, but resists attackers who find colliding keys by measuring
-/// times. Here that isn't needed: clients first prove that they have the cluster's key.
-pub type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
+#![expect(clippy::disallowed_types, reason = "the aliases choose the hashers of std's tables")]
+
+use foldhash::fast::{FixedState, RandomState};
+
+/// For keys of one or two words that this program makes. The hasher's seed is fixed, so a
+/// simulation's seed replays each loop over a table. std's hasher costs several times as much, but
+/// resists attackers who choose colliding keys. These tables don't need that: clients first prove
+/// that they have the cluster's key.
+pub type HashMap<K, V> = std::collections::HashMap<K, V, FixedState>;
+
+/// A set with the hasher of [`HashMap`].
+pub type HashSet<K> = std::collections::HashSet<K, FixedState>;
+
+/// For keys that contain file names, which users choose. Each table has its own seed, so its order
+/// must decide nothing.
+pub type RandomMap<K, V> = std::collections::HashMap<K, V, RandomState>;

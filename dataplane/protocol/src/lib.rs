@@ -6,6 +6,8 @@
 //! Frequent requests have fixed little-endian bodies ([`data`]). All others use `rkyv` and are
 //! validated on arrival ([`codec`]). Every port starts with the same handshake ([`auth`], I12).
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 pub mod auth;
 pub mod checksum;
 pub mod codec;

@@ -14,7 +14,6 @@
 
 use super::{Buffer, Buffers, Purpose};
 use ebb_store::BLOCK;
-use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
@@ -55,7 +54,8 @@ struct Entry<B> {
 /// Copies of blocks.
 pub(crate) struct Dram<B> {
     entries: Vec<Entry<B>>,
-    index: HashMap<u32, u32, BuildHasherDefault<BlockHasher>>,
+    #[expect(clippy::disallowed_types, reason = "`BlockHasher` has no seed")]
+    index: std::collections::HashMap<u32, u32, BuildHasherDefault<BlockHasher>>,
     free: Vec<u32>,
     hand: usize,
     max: usize,
@@ -76,7 +76,7 @@ impl<B: Buffer> Dram<B> {
         let seen = if max == 0 { 0 } else { max.next_power_of_two() };
         Self {
             entries: Vec::new(),
-            index: HashMap::default(),
+            index: Default::default(),
             free: Vec::new(),
             hand: 0,
             max,
@@ -185,6 +185,7 @@ impl<B: Buffer> Dram<B> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ebb_dataplane_protocol::hash::HashMap;
     use ebb_store::AlignedBuf;
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
@@ -300,7 +301,7 @@ mod tests {
             .collect();
         let mut rng = SmallRng::seed_from_u64(11);
         let mut dram = Dram::new((MAX * BLOCK) as u64);
-        let mut lru = Lru { max: MAX, stamps: HashMap::new(), order: VecDeque::new(), now: 0 };
+        let mut lru = Lru { max: MAX, stamps: HashMap::default(), order: VecDeque::new(), now: 0 };
         let (mut ours, mut theirs, mut asked) = (0u32, 0u32, 0u32);
         for round in 0..20u32 {
             for _ in 0..20_000 {

@@ -12,6 +12,8 @@
 //! * Every table is bounded (I9): requests, grants, views, fills, uploads. Buffers come from the
 //!   caller, and a request that waits too long for one is answered `Busy`.
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 mod admit;
 mod assembly;
 mod buffer;

@@ -12,9 +12,9 @@
 
 use crate::evicted::Evicted;
 use crate::index::ChunkKey;
-use std::collections::hash_map::RandomState;
-use std::collections::{HashMap, VecDeque};
-use std::hash::BuildHasher;
+use ebb_dataplane_protocol::hash::HashMap;
+use std::collections::VecDeque;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 /// The small queue's share of the clean bytes: one in this many.
 const SMALL_SHARE: u64 = 10;
@@ -77,7 +77,7 @@ pub(crate) struct Cache {
     ghosts: VecDeque<u64>,
     ghost: HashMap<u64, u32>,
     evicted: Evicted,
-    hasher: RandomState,
+    hasher: BuildHasherDefault<DefaultHasher>,
 }
 
 impl Cache {

@@ -9,7 +9,8 @@
 //! several (Waldspurger et al., "Efficient MRC construction with SHARDS", FAST 2015). The ghost in
 //! [`crate::cache`] can't be used for this, because it has only chunks of the small queue.
 
-use std::collections::{HashMap, VecDeque};
+use ebb_dataplane_protocol::hash::HashMap;
+use std::collections::VecDeque;
 
 /// Evictions remembered.
 const SAMPLE_MAX: usize = 4_096;

@@ -11,12 +11,13 @@ use crate::capture::Capture;
 use crate::extent::{Extent, ExtentList, Origin, Run, normalise, subtract, total};
 use crate::types::{BLOCK, Scope};
 use crate::window::Window;
+use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
     ChunkIndex, ContentId, Generation, InodeId, MapVersion, NodeId, PgCount, PgEpoch, PgId,
     SessionId, ViewVersion,
 };
 use std::cell::Cell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 pub(crate) type ChunkKey = (InodeId, ChunkIndex);

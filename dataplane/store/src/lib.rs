@@ -12,6 +12,8 @@
 //! Refusals (floors, freezes, windows) take every *appended* record into account. Reads, replies to
 //! seals and reads for a flush see only what is *durable*.
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 mod alloc;
 mod apply;
 mod cache;

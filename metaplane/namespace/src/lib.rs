@@ -10,6 +10,10 @@
 //! Names must be UTF-8, because S3 keys are: other names are refused with `Invalid` (EINVAL). The
 //! name `.ebb` in the root is reserved and hidden: jobs are below it ([`job`]).
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+// Tables are `BTreeMap`s: a hash table's order may differ between the builds of two voters.
+#![deny(clippy::iter_over_hash_type)]
+
 pub mod footprint;
 pub mod kv;
 pub mod limits;

@@ -94,7 +94,6 @@ pub(crate) struct World {
 }
 
 /// `EBB_SIM_TRACE=1`: every command and its reply.
-#[expect(clippy::disallowed_methods, reason = "a test's own settings")]
 fn is_traced() -> bool {
     std::env::var("EBB_SIM_TRACE").is_ok()
 }

@@ -5,6 +5,8 @@
 //! `(session, sequence)` and take effect exactly once (I7). [`command::Command`] is what goes into
 //! the Raft log: an operation, or a result of the leader's own work (flush, S3, sessions, nodes).
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 pub mod admin;
 pub mod attr;
 pub mod check;

@@ -7,9 +7,8 @@
 //! no other client add a name before the loan has ended. The client ([`OwnDirs`]) counts the loan
 //! from when it *sent* the request, so the loan always ends at the client first.
 
+use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use std::collections::hash_map::RandomState;
-use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
 
@@ -183,7 +182,8 @@ pub struct OwnDirs {
     making: usize,
     begun: Vec<(InodeId, u64)>,
     begun_too_many: bool,
-    hasher: RandomState,
+    #[expect(clippy::disallowed_types, reason = "users choose names; a collision costs a look-up")]
+    hasher: std::hash::RandomState,
 }
 
 impl OwnDirs {
@@ -259,6 +259,7 @@ impl OwnDirs {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
 mod tests {
     use super::*;
     use rand::rngs::StdRng;
@@ -317,7 +318,7 @@ mod tests {
         let mut term = 1;
         let mut opens = owners.lead(term, now);
         let mut clients: Vec<OwnDirs> = (0..3).map(|_| OwnDirs::default()).collect();
-        let mut applied: HashMap<InodeId, BTreeSet<u8>> = HashMap::new();
+        let mut applied: HashMap<InodeId, BTreeSet<u8>> = HashMap::default();
         let mut calls: Vec<Call> = Vec::new();
         let (mut next_dir, mut beliefs) = (1u64, 0);
         for step in 0..1_000 {

@@ -120,8 +120,8 @@ pub fn members_of(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<ShardRef> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ebb_dataplane_protocol::hash::HashMap;
     use ebb_dataplane_protocol::{NodeId, NodeState, PgEntry};
-    use std::collections::HashMap;
 
     fn node(id: u32, cores: usize, capacity: u64) -> NodeInfo {
         NodeInfo {
@@ -221,7 +221,7 @@ mod tests {
     fn members_are_on_different_nodes_spread_evenly_and_the_next_one_is_the_heir() {
         let nodes: Vec<_> = (1..=4).map(|i| node(i, 2, 100)).collect();
         let refs: Vec<_> = nodes.iter().collect();
-        let mut held: HashMap<NodeId, u32> = HashMap::new();
+        let mut held: HashMap<NodeId, u32> = HashMap::default();
         for pg in (0..4096).map(PgId) {
             let members = members_of(pg, &refs, 2);
             assert_eq!(members.len(), 2);

@@ -3,11 +3,11 @@
 
 use crate::base::{Stop, fs_error};
 use crate::service::Service;
+use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::lease::{LEASE, Lease};
 use ebb_metaplane_protocol::query::LentFile;
 use ebb_metaplane_protocol::{Attr, Command, FsError, FsResult};
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -1,9 +1,9 @@
 //! The leases on metadata that clients cache (docs/PROTOCOL.md, R52 to R55). Used where commands
 //! are applied and where replies wait. [`ebb_metaplane_protocol::lease`] has the rules.
 
+use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::lease::{HOLD, Kept, Lease, Leases, Lent, Watch, Watched};
-use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;

@@ -34,7 +34,6 @@ pub const VALID_MS: u64 = 1;
 pub const READ: OpenMode = OpenMode { write: false, truncate: false };
 
 /// Seeds of a run: `EBB_SEED` alone, or from 1 to `EBB_SEEDS` (else `count`).
-#[expect(clippy::disallowed_methods, reason = "a test's own settings")]
 pub fn seeds(count: u64) -> Vec<u64> {
     let number = |name| std::env::var(name).ok().and_then(|s| s.parse().ok());
     match number("EBB_SEED") {

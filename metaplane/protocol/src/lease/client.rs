@@ -5,7 +5,8 @@ use crate::attr::Attr;
 use crate::op::Name;
 use crate::query::DirEntry;
 use ebb_dataplane_protocol::InodeId;
-use std::collections::{BTreeMap, HashMap};
+use ebb_dataplane_protocol::hash::HashMap;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Maximum numbers of inodes and names. A client whose cache is full clears it.
@@ -27,7 +28,8 @@ enum Entry {
 
 /// Names in a directory, each with the metadata shard that reported it: the root has names of all
 /// shards.
-type Names = HashMap<Name, (Entry, u8)>;
+#[expect(clippy::disallowed_types, reason = "users choose the keys, and no loop reads the table")]
+type Names = std::collections::HashMap<Name, (Entry, u8)>;
 
 /// Attributes in the cache.
 struct Known {

@@ -1,8 +1,9 @@
 //! The leader's part: what each client has cached, and which replies have to wait.
 
 use super::{LEASE, Lease, RECALLS_MAX, SHARD_SHIFT, TERM_SHIFT, Watch, Watched, shard_of};
+use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Maximum numbers of clients with a cache, of inodes cached by one client, and by all of them.
@@ -141,7 +142,7 @@ impl Leases {
                     epoch: self.number(),
                     call: watch.call,
                     until: now,
-                    held: HashMap::new(),
+                    held: HashMap::default(),
                     recalls: VecDeque::new(),
                     told: 0,
                     next: 1,

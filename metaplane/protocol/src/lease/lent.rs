@@ -2,8 +2,9 @@
 //! R59).
 
 use super::{LENT_PER_SESSION_MAX, RECALLS_MAX};
+use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 
 /// Maximum number of files lent to all sessions.
 const LENT_MAX: usize = 2_000_000;

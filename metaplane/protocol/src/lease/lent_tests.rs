@@ -1,12 +1,15 @@
 //! Simulates files that are open without handles, with new leaders, and messages that come late or
 //! twice. No file may be deleted that a client has open.
 
+#![expect(clippy::disallowed_methods, reason = "a test's own settings, and its first `Instant`")]
+
 use super::*;
+use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 const FILES: usize = 4;

@@ -3,7 +3,7 @@
 
 use super::{RETURNED_MAX, Watch, shard_of};
 use ebb_dataplane_protocol::InodeId;
-use std::collections::HashMap;
+use ebb_dataplane_protocol::hash::HashMap;
 
 /// Loans of a client, and returns that it has not reported yet.
 #[derive(Debug, Default)]

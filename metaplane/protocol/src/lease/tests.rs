@@ -1,12 +1,14 @@
 //! Simulates the leader's part and the client's part together: clients that read, change and pause,
 //! late messages, new leaders, and inodes that move between shards.
 
+#![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
+
 use super::*;
 use crate::attr::{Attr, FileKind, Time};
+use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, SessionId};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use std::collections::HashMap;
 use std::time::Instant;
 
 const INODES: usize = 2;
@@ -608,7 +610,7 @@ impl Sim {
         // Only those that were carried out or answered.
         let all: Vec<&Asked> =
             self.asked.iter().filter(|a| a.applied || a.returned.is_some()).collect();
-        let mut writers = HashMap::new();
+        let mut writers = HashMap::default();
         for (n, asked) in all.iter().enumerate() {
             writers.extend(asked.made.iter().map(|v| (*v, n)));
         }

@@ -4,7 +4,7 @@
 //! its session, its directory). In a tree, each access compares a dozen keys. Here only a key that
 //! is added or removed costs that.
 
-use ebb_dataplane_protocol::hash::HashMap;
+use ebb_dataplane_protocol::hash::RandomMap;
 use smallvec::SmallVec;
 use std::collections::{BTreeSet, btree_set};
 use std::ops::Bound;
@@ -40,7 +40,7 @@ struct Change {
 /// The changed keys of one layer.
 #[derive(Default)]
 pub(super) struct Changes {
-    rows: HashMap<Key, Change>,
+    rows: RandomMap<Key, Change>,
     order: BTreeSet<Sorted>,
     /// Bytes of all keys and values.
     bytes: usize,
@@ -60,7 +60,7 @@ pub(super) enum Known {
 impl Changes {
     /// Allocates room for this many keys.
     pub(super) fn with_room(keys: usize) -> Self {
-        let rows = HashMap::with_capacity_and_hasher(keys, Default::default());
+        let rows = RandomMap::with_capacity_and_hasher(keys, Default::default());
         Self { rows, ..Self::default() }
     }
 

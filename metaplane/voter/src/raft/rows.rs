@@ -5,7 +5,7 @@
 //! cached from its second read on. So reading many files once doesn't push out the rows that every
 //! command needs. The cache belongs to one state of the table and is dropped with it.
 
-use ebb_dataplane_protocol::hash::HashMap;
+use ebb_dataplane_protocol::hash::RandomMap;
 use std::hash::BuildHasher;
 use std::sync::{Mutex, PoisonError};
 
@@ -18,7 +18,7 @@ const ROW_BYTES: usize = 96;
 
 struct Inner {
     /// `None`: the table has no such row.
-    rows: HashMap<Box<[u8]>, Option<Box<[u8]>>>,
+    rows: RandomMap<Box<[u8]>, Option<Box<[u8]>>>,
     bytes: usize,
     /// For each place, the mark of the last uncached row that hashed to it.
     marks: Vec<u32>,
@@ -29,7 +29,7 @@ pub(super) struct Rows(Mutex<Inner>);
 
 impl Default for Rows {
     fn default() -> Self {
-        Self(Mutex::new(Inner { rows: HashMap::default(), bytes: 0, marks: vec![0; MARKS] }))
+        Self(Mutex::new(Inner { rows: RandomMap::default(), bytes: 0, marks: vec![0; MARKS] }))
     }
 }
 
