@@ -9,7 +9,7 @@
 use crate::BenchError;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::control::{Control, ControlReply};
-use ebb_dataplane_protocol::{ClusterMap, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef};
 use ebb_rpc::{Connection, Identity};
 use serde::Serialize;
 use std::time::Duration;
@@ -75,7 +75,7 @@ impl Journals {
     /// Connects to these cores. Counters can be read without a session.
     pub(crate) async fn of(
         map: &ClusterMap,
-        cores: &[ShardRef],
+        cores: &[CoreRef],
         key: &ClusterKey,
     ) -> Result<Self, BenchError> {
         let identity = Identity::new(key.clone(), Role::Controller);

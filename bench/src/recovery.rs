@@ -1,4 +1,4 @@
-//! `ebb bench recovery`: how long a starting node takes to open a full shard.
+//! `ebb bench recovery`: how long a starting node takes to open a full device file.
 //!
 //! A store of `ebb-store` on a file of its own is filled like a cache, until it is full. Its
 //! journal and checkpoints are written to the file with O_DIRECT. Then 4 KiB writes fill the
@@ -35,7 +35,7 @@ pub use crate::fill::Shape;
 const GIB: u64 = 1 << 30;
 const CHUNK: usize = CHUNK_BLOCKS as usize * BLOCK;
 const CLUSTER: ClusterId = ClusterId(1);
-/// The promise is about shards of this size.
+/// The promise is about device files of this size.
 const PROMISED_BYTES: u64 = 20 * GIB;
 const PROMISED: Limit = Limit::at_most(5.0);
 /// The file whose writes fill the journal: one chunk of dirty blocks, made before the cache is
@@ -51,7 +51,7 @@ const GROUP: u64 = 16;
 pub struct Plan {
     /// Directory for the file.
     pub dir: PathBuf,
-    /// Bytes of the shard.
+    /// Bytes of the device file.
     pub capacity_bytes: u64,
     /// Arrangements of the cached data. Each is measured.
     pub shapes: Vec<Shape>,
@@ -66,9 +66,9 @@ pub struct Plan {
 pub struct Row {
     /// How the cached data is arranged.
     pub shape: Shape,
-    /// Bytes of the shard.
+    /// Bytes of the device file.
     pub device_bytes: u64,
-    /// Clean bytes in the shard.
+    /// Clean bytes in the device file.
     pub cached_bytes: u64,
     /// The index memory was full before the device was.
     pub limited: bool,
@@ -88,35 +88,36 @@ pub struct Row {
     pub memory_per_cached_byte: f64,
     /// Bytes of the journal that an opening replays.
     pub journal_bytes: u64,
-    /// Seconds to open the shard, as a median.
+    /// Seconds to open the device file, as a median.
     pub seconds: f64,
     /// Seconds of each opening.
     pub seconds_runs: Vec<f64>,
-    /// For smaller shards: the seconds in proportion for 20 GiB.
+    /// For smaller device files: the seconds in proportion for 20 GiB.
     pub seconds_in_proportion: Option<f64>,
     /// The cached blocks were written, and each has the right checksum.
     pub verified: bool,
-    /// At most 5 s, for shards of 20 GiB or more.
+    /// At most 5 s, for device files of 20 GiB or more.
     pub bar: Option<Bar>,
 }
 
-/// The shard's file. It is deleted with this value.
-struct Shard {
+/// The path of the device file. The file is deleted with this value.
+struct Scratch {
     path: PathBuf,
 }
 
-impl Drop for Shard {
+impl Drop for Scratch {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-impl Shard {
+impl Scratch {
     fn make(dir: &Path, bytes: u64) -> Result<Self, BenchError> {
-        let shard = Self { path: dir.join(format!(".ebb-bench-recovery-{}", std::process::id())) };
-        let made = std::fs::File::create(&shard.path).and_then(|f| f.set_len(bytes));
-        made.map_err(BenchError::file("make", &shard.path))?;
-        Ok(shard)
+        let scratch =
+            Self { path: dir.join(format!(".ebb-bench-recovery-{}", std::process::id())) };
+        let made = std::fs::File::create(&scratch.path).and_then(|f| f.set_len(bytes));
+        made.map_err(BenchError::file("make", &scratch.path))?;
+        Ok(scratch)
     }
 
     fn file(&self) -> Result<DeviceFile, BenchError> {
@@ -189,35 +190,36 @@ fn measure(
     shape: Shape,
     say: &impl Fn(&str),
 ) -> Result<Row, BenchError> {
-    let shard = Shard::make(&plan.dir, geometry.device_bytes)?;
-    say(&format!("filling a shard of {:.1} GiB with {shape}", gib(geometry.device_bytes)));
-    let before = filled(&shard, geometry, shape, plan.data)?;
+    let scratch = Scratch::make(&plan.dir, geometry.device_bytes)?;
+    say(&format!("filling a device file of {:.1} GiB with {shape}", gib(geometry.device_bytes)));
+    let before = filled(&scratch, geometry, shape, plan.data)?;
     say(&format!("opening it {} times", plan.runs));
     let mut seconds_runs = Vec::new();
     for _ in 0..plan.runs {
-        let (took, after) = open(&shard)?;
+        let (took, after) = open(&scratch)?;
         let held = |s: &StoreStats| {
             (s.clean_bytes, s.dirty_bytes, s.inodes, s.chunks, s.extents, s.journal_used_bytes)
         };
         if held(&before) != held(&after) {
-            let text = format!("the shard had {before:?}, and has {after:?} after opening it");
+            let text =
+                format!("the device file had {before:?}, and has {after:?} after opening it");
             return Err(BenchError::Store(text));
         }
         seconds_runs.push(took.as_secs_f64());
     }
     if plan.data {
         say("comparing every block with its checksum");
-        let report = ebb_dataplane::check(&shard.path).map_err(refused)?;
+        let report = ebb_dataplane::check(&scratch.path).map_err(refused)?;
         if !report.bad.is_empty() || report.used_blocks != report.reachable_blocks {
-            return Err(BenchError::Store("the filled shard is damaged".into()));
+            return Err(BenchError::Store("the filled device file is damaged".into()));
         }
     }
     Ok(Row::of(shape, geometry, &before, seconds_runs, plan.data))
 }
 
-/// Fills the shard and drops the store like a killed process. Returns the store's counters.
+/// Fills the device file and drops the store like a killed process. Returns the store's counters.
 fn filled(
-    shard: &Shard,
+    scratch: &Scratch,
     geometry: Geometry,
     shape: Shape,
     data: bool,
@@ -229,7 +231,7 @@ fn filled(
         core: CoreId(0),
         pg_count: 64.into(),
     };
-    let file = shard.file()?;
+    let file = scratch.file()?;
     format_device(&mut BlockingDevice(&file), geometry, identity).map_err(refused)?;
     let mut store = Store::open(&mut BlockingDevice(&file), CLUSTER).map_err(refused)?;
     let mut disk = Disk::new(file, data);
@@ -295,10 +297,10 @@ impl Writes {
     }
 }
 
-/// Opens the shard like a node, and measures the time.
-fn open(shard: &Shard) -> Result<(Duration, StoreStats), BenchError> {
+/// Opens the device file like a node, and measures the time.
+fn open(scratch: &Scratch) -> Result<(Duration, StoreStats), BenchError> {
     let started = Instant::now();
-    let file = shard.file()?;
+    let file = scratch.file()?;
     let found = identify(&mut BlockingDevice(&file)).map_err(refused)?;
     let store = Store::open(&mut BlockingDevice(&file), found.cluster).map_err(refused)?;
     Ok((started.elapsed(), store.stats()))
@@ -359,7 +361,7 @@ pub fn table(rows: &[Row]) -> String {
                 said += "; the index memory was full before the device was";
             }
             vec![
-                format!("{:.1} GiB shard of {}", gib(r.device_bytes), r.shape),
+                format!("{:.1} GiB device file of {}", gib(r.device_bytes), r.shape),
                 format!("{:.1}", gib(r.cached_bytes)),
                 r.chunks.to_string(),
                 r.extents.to_string(),
@@ -409,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_shard_is_opened_as_it_was_and_every_block_of_it_is_sound() {
+    fn a_full_device_file_is_opened_as_it_was_and_every_block_of_it_is_sound() {
         let dir = dir();
         let plans = [
             plan(dir.path(), &[Shape::WholeChunks, Shape::SmallFiles], true),
@@ -437,11 +439,15 @@ mod tests {
         let dir = dir();
         let plan = plan(dir.path(), &[Shape::WholeChunks], false);
         let geometry = Geometry::for_device(plan.capacity_bytes).expect("large enough");
-        let shard = Shard::make(&plan.dir, geometry.device_bytes).expect("made");
-        let stats = filled(&shard, geometry, Shape::WholeChunks, false).expect("filled");
+        let scratch = Scratch::make(&plan.dir, geometry.device_bytes).expect("made");
+        let stats = filled(&scratch, geometry, Shape::WholeChunks, false).expect("filled");
         assert!(stats.clean_bytes > 60 << 20, "{stats:?}");
-        let on_disk = std::fs::metadata(&shard.path).expect("there").blocks() * 512;
-        assert!(on_disk < 24 << 20, "{on_disk} bytes of a shard of {}", geometry.device_bytes);
+        let on_disk = std::fs::metadata(&scratch.path).expect("there").blocks() * 512;
+        assert!(
+            on_disk < 24 << 20,
+            "{on_disk} bytes of a device file of {}",
+            geometry.device_bytes
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Connections to the data nodes: one per core and lane, with the grants that each has carried.
 
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::{ClusterMap, GrantTag, Header, InodeId, Opcode, ShardRef, codec};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, GrantTag, Header, InodeId, Opcode, codec};
 use ebb_rpc::{Connection, Frame, Identity, RpcError};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -72,7 +72,7 @@ impl Link {
     }
 }
 
-type Key = (ShardRef, u32);
+type Key = (CoreRef, u32);
 /// The running attempt to connect, and the number of failures. Callers that wait share its error,
 /// because the group may have another primary before each has made its own attempt.
 type Slot = Arc<Connecting>;
@@ -109,13 +109,13 @@ impl Pool {
     pub(crate) async fn link(
         &self,
         map: &ClusterMap,
-        shard: ShardRef,
+        core: CoreRef,
         at: (&str, u16),
         lane: u32,
         epoch: u64,
         who: impl FnOnce() -> Identity,
     ) -> Result<Arc<Link>, RpcError> {
-        let key = (shard, lane);
+        let key = (core, lane);
         if let Some(link) = self.live(key, epoch, at) {
             return Ok(link);
         }
@@ -145,10 +145,10 @@ impl Pool {
         });
         let mut state = lock(&self.state);
         // Removes cores that left the map, so that the pool stays as small as the cluster.
-        state.links.retain(|(shard, _), l| {
-            !l.connection.is_closed() && map.nodes.iter().any(|n| n.id == shard.node)
+        state.links.retain(|(core, _), l| {
+            !l.connection.is_closed() && map.nodes.iter().any(|n| n.id == core.node)
         });
-        state.connecting.retain(|(shard, _), _| map.nodes.iter().any(|n| n.id == shard.node));
+        state.connecting.retain(|(core, _), _| map.nodes.iter().any(|n| n.id == core.node));
         if let Some(old) = state.links.insert(key, Arc::clone(&link)) {
             old.close();
         }

@@ -19,8 +19,8 @@ use ebb_dataplane_protocol::checksum::piece_checksums;
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
 use ebb_dataplane_protocol::header::{FLAG_JOB, FLAG_PREFETCH};
 use ebb_dataplane_protocol::{
-    BLOCK_BYTES, CHUNK_BYTES, ChunkIndex, ClusterMap, Generation, Header, Opcode, PgEntry, PgEpoch,
-    PgId, RequestId, ShardRef, Status, crc32c,
+    BLOCK_BYTES, CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Generation, Header, Opcode, PgEntry,
+    PgEpoch, PgId, RequestId, Status, crc32c,
 };
 use ebb_metaplane_protocol::{Query, QueryReply};
 use ebb_rpc::{Frame, RpcError};
@@ -271,7 +271,7 @@ impl<'a> Transfer<'a> {
             if self.unanswered_in.is_some_and(|sent| entry.windows_since > sent) {
                 return Err(self.lost());
             }
-            let Some(shard) = entry.primary() else {
+            let Some(primary) = entry.primary() else {
                 // The cluster is scaled to zero. This request for the map starts the nodes again.
                 self.map_newer_than(&map, true).await?;
                 self.pause = self.pause.min(PAUSE_WAKE_MAX);
@@ -282,9 +282,9 @@ impl<'a> Transfer<'a> {
                 .await?;
                 continue;
             };
-            let Some(at) = map.address(shard) else {
+            let Some(at) = map.address(primary) else {
                 self.map_newer_than(&map, false).await?;
-                self.wait_longer(format!("node {} is not in the map", shard.node)).await?;
+                self.wait_longer(format!("node {} is not in the map", primary.node)).await?;
                 continue;
             };
             let lane = self.lane(chunk);
@@ -293,7 +293,7 @@ impl<'a> Transfer<'a> {
                 continue;
             }
             let who = || self.shared.identity(map.cluster, session, lane);
-            let link = match self.shared.pool.link(&map, shard, at, lane, epoch, who).await {
+            let link = match self.shared.pool.link(&map, primary, at, lane, epoch, who).await {
                 Ok(link) => link,
                 Err(e @ RpcError::WrongKey { .. }) => return Err(e.into()),
                 Err(e) => {
@@ -306,7 +306,7 @@ impl<'a> Transfer<'a> {
             let answer = tokio::select! {
                 biased;
                 answer = self.exchange(&link, &grant, &map, pg, entry) => answer,
-                () = self.moved(&map, pg, shard) => Err(link.silent()),
+                () = self.moved(&map, pg, primary) => Err(link.silent()),
             };
             match answer {
                 Ok((status, frame, retry)) => {
@@ -330,7 +330,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Returns when another core is the group's primary.
-    async fn moved(&self, map: &ClusterMap, pg: PgId, from: ShardRef) {
+    async fn moved(&self, map: &ClusterMap, pg: PgId, from: CoreRef) {
         let mut known = map.version;
         loop {
             tokio::time::sleep(SILENCE).await;

@@ -4,7 +4,7 @@
 
 use crate::common::{TestCluster, until};
 use ebb_client::{ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
-use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreId, NodeId, PgId, ShardRef};
+use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreId, CoreRef, NodeId, PgId};
 use ebb_metaplane_protocol::admin::AbandonReport;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
 use std::time::Duration;
@@ -132,7 +132,7 @@ async fn clean_files_are_served_by_a_stand_in_and_dirty_ones_wait_until_they_are
             "an abandoned group has no node until it gets one"
         );
         if entry.members.is_empty() {
-            cluster.move_group(pg, Some(ShardRef { node: other, core: CoreId(0) })).await;
+            cluster.move_group(pg, Some(CoreRef { node: other, core: CoreId(0) })).await;
         }
     }
 
@@ -243,7 +243,7 @@ async fn a_node_that_comes_back_serves_nothing_of_groups_that_got_a_stand_in() {
     .await;
     // The groups are back. The node must not serve its old data of them.
     for f in &files {
-        let to = ShardRef { node: lost, core: CoreId(0) };
+        let to = CoreRef { node: lost, core: CoreId(0) };
         cluster.move_group(group(f.attr.inode, &map), Some(to)).await;
     }
     for (i, f) in files.iter().enumerate() {

@@ -4,7 +4,7 @@
 use crate::common::TestCluster;
 use ebb_client::{ClientError, Cluster, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
 use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::{ChunkIndex, PgId, ShardRef};
+use ebb_dataplane_protocol::{ChunkIndex, CoreRef, PgId};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::{AdminCall, Request, SessionCall};
 use ebb_rpc::{Identity, MetaClient};
@@ -76,7 +76,7 @@ async fn moved(by_way_of_nobody: bool) {
     if by_way_of_nobody {
         cluster.move_group(pg, None).await;
     }
-    cluster.move_group(pg, Some(ShardRef { node, ..from })).await;
+    cluster.move_group(pg, Some(CoreRef { node, ..from })).await;
 
     let theirs = open(&other).await;
     other.write(theirs.handle, 0, &[b'b'; LEN]).await.expect("buffered");

@@ -8,7 +8,7 @@
 //!                    (meta/shards/K/: of further metadata shards)
 //!     voters.json    the voters' numbers and ports, if there was ever more than one voter
 //!     machines.json  data nodes on other machines that a program started (`exec`)
-//!     nodes/node-N/  a data node's shard files
+//!     nodes/node-N/  a data node's device files
 //!     run/           pid, ready and lock files; endpoints.json for the commands
 //!     log/           one log for each process
 //! ```

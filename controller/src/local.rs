@@ -349,8 +349,8 @@ impl Record {
         let Some(ready) = process.ready(layout) else { return Ok(()) };
         let Ok(said) = serde_json::from_value::<Self>(ready) else { return Ok(()) };
         // If the node's directory was deleted while the node runs, the next process makes it again.
-        let is_news = Self::load(layout, process.name()).as_ref() != Some(&said);
-        if !is_news || !layout.node(process.name()).is_dir() {
+        let has_changed = Self::load(layout, process.name()).as_ref() != Some(&said);
+        if !has_changed || !layout.node(process.name()).is_dir() {
             return Ok(());
         }
         let mut ids = Self::ids(layout, process.name());

@@ -19,7 +19,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState, PgId, ShardRef};
+use ebb_dataplane_protocol::{CoreRef, Medium, NodeId, NodeInfo, NodeState, PgId};
 use ebb_metaplane_protocol::admin::CutOff;
 use ebb_metaplane_protocol::job::CUT_OFF_WAIT_MS;
 use ebb_metaplane_protocol::placement::{members_of, spread};
@@ -291,7 +291,7 @@ fn groups(status: &ClusterStatus, actions: &mut Vec<Action>) {
 }
 
 /// The core that should be the primary of a group, among these nodes.
-fn primaries(status: &ClusterStatus, nodes: &[&NodeInfo]) -> impl Fn(PgId) -> Option<ShardRef> {
+fn primaries(status: &ClusterStatus, nodes: &[&NodeInfo]) -> impl Fn(PgId) -> Option<CoreRef> {
     let spread = spread(&status.map, nodes);
     move |pg| match status.map.replicas(pg, status.replicas) {
         0 | 1 => spread.get(&pg).copied(),

@@ -24,14 +24,14 @@ pub const SCRUB_REST_S: u64 = 24 * 3600;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// Directory of the shard files; created if missing.
+    /// Directory of the device files; created if missing.
     pub dir: PathBuf,
     /// Block devices (disks, partitions, volumes) to use whole instead of files in `dir`, one per
     /// core, in order. A new device must be blank.
     #[serde(default)]
     pub devices: Vec<PathBuf>,
     /// `dir` is on tmpfs, so the node may hold only files of latency-sensitive jobs. Used only when
-    /// the shard files are made.
+    /// the device files are made.
     #[serde(default)]
     pub memory: bool,
     /// Address to listen on.
@@ -43,13 +43,13 @@ pub struct NodeConfig {
     /// One port per core; for missing ones and 0 the system chooses one.
     #[serde(default)]
     pub ports: Vec<u16>,
-    /// Number of cores; each has a ring, a port and a shard.
+    /// Number of cores; each has a ring, a port and a device file.
     #[serde(default = "one")]
     pub cores: u16,
     /// CPUs to pin the cores to, in order; empty: not pinned.
     #[serde(default)]
     pub cpus: Vec<usize>,
-    /// Bytes of all shard files together. Used only when the files are made, not with `devices`.
+    /// Bytes of all device files together. Used only when the files are made, not with `devices`.
     #[serde(default = "capacity_default")]
     pub capacity_bytes: u64,
     /// Bytes of buffers for each core.

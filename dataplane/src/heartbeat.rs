@@ -10,7 +10,7 @@ use crate::mover::{Mailboxes, Trouble};
 use crate::reactor_glue::Mail;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::replica::{WISHES_MAX, Wishes};
-use ebb_dataplane_protocol::{ClusterMap, CoreId, MapVersion, NodeId, NodeState, PgId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, PgId};
 use ebb_metaplane_protocol::{FsError, NodeCall, NodeReply, Request, Response};
 use ebb_ring::SendRefused;
 use ebb_rpc::{MetaClient, RpcError, Secret};
@@ -195,7 +195,7 @@ impl Heartbeat {
 
     fn tell_cores(&self, lease_until_ms: u64) {
         for (core, mailbox) in self.mailboxes.get().into_iter().flatten().enumerate() {
-            let me = ShardRef { node: self.node, core: CoreId(core as u16) };
+            let me = CoreRef { node: self.node, core: CoreId(core as u16) };
             let map = Arc::clone(&self.map);
             // A full mailbox means that the core is behind; the next heartbeat sends this again.
             if let Err(SendRefused::Gone(_)) =

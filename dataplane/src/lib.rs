@@ -1,4 +1,4 @@
-//! The data node: serves chunks over io_uring, with one thread (core) per shard.
+//! The data node: serves chunks over io_uring, with one thread (core) per device file.
 //!
 //! The layers, from the top: [`node`] starts and stops the process. `heartbeat` renews the node's
 //! lease. `reactor_glue` runs one ring per core and reads and writes frames. [`core`] decides what
@@ -9,15 +9,15 @@ mod blank;
 mod clock;
 pub mod config;
 pub mod core;
+mod device_files;
 mod heartbeat;
 mod mover;
 pub mod node;
 mod reactor_glue;
 mod resolve;
-mod shards;
 
 pub use config::{ConfigError, NodeConfig};
+pub use device_files::{BlockingDevice, DeviceFileError, check};
 pub use heartbeat::HeartbeatError;
 pub use node::{NodeError, Ready, run};
 pub use reactor_glue::CoreError;
-pub use shards::{BlockingDevice, ShardError, check};

@@ -1,19 +1,19 @@
 //! A data node's process: its start, its parts, and its end.
 //!
-//! The start: open shard files, bind ports, register with the metadata plane, format new shards,
+//! The start: open device files, bind ports, register with the metadata plane, format new files,
 //! start the cores. Nothing is served before the first lease. The end: take no new frames, finish
 //! the requests in progress, stop the rings.
 
 use crate::clock;
 use crate::config::{ConfigError, NodeConfig};
 use crate::core::{CoreLimits, Report};
+use crate::device_files::{DeviceFile, DeviceFileError, DirectoryLock};
 use crate::heartbeat::{self, Heartbeat, HeartbeatError, Registration};
 use crate::mover;
 use crate::reactor_glue::{Caller, CoreError, CoreSetup, Glue, Mail};
 use crate::resolve;
-use crate::shards::{DirectoryLock, Shard, ShardError};
 use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::{CoreId, Medium, NodeId, ShardRef};
+use ebb_dataplane_protocol::{CoreId, CoreRef, Medium, NodeId};
 use ebb_ring::MailSender;
 use ebb_rpc::{Identity, MetaClient};
 use ebb_s3::{Bucket, BucketConfig};
@@ -42,9 +42,9 @@ pub enum NodeError {
     /// The configuration is wrong.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// A shard file cannot be used.
+    /// A device file cannot be used.
     #[error(transparent)]
-    Shard(#[from] ShardError),
+    DeviceFile(#[from] DeviceFileError),
     /// A port cannot be bound.
     #[error("cannot listen on {address}: {source}; choose another port, or 0 for any")]
     Listen {
@@ -125,8 +125,8 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
 
     let prepare = config.clone();
     // The directory lock is held as long as the node runs.
-    let (_lock, shards) = blocking(0, move || prepare_shards(&prepare)).await??;
-    let store = match shards.iter().find_map(Shard::store_id) {
+    let (_lock, files) = blocking(0, move || prepare_device_files(&prepare)).await??;
+    let store = match files.iter().find_map(DeviceFile::store_id) {
         Some(store) => store,
         None if config.memory => Medium::Memory.new_store(random()?),
         None => Medium::Device.new_store(random()?),
@@ -137,7 +137,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         store,
         host: config.host().to_owned(),
         ports: ports.clone(),
-        capacity_bytes: shards.iter().map(Shard::capacity_bytes).sum(),
+        capacity_bytes: files.iter().map(DeviceFile::capacity_bytes).sum(),
         boot: random()?,
     };
     let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Data) };
@@ -153,24 +153,25 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         serde_json::from_str(&registered.bucket_config).map_err(NodeError::Bucket)?;
     tracing::info!(%node, ?ports, pg_count = pg_count.per_pool(), "registered");
 
-    let (job_senders, job_queue) = mover::queue(shards.len());
-    let (resolvers, resolve_queue) = resolve::queue(shards.len());
+    let (job_senders, job_queue) = mover::queue(files.len());
+    let (resolvers, resolve_queue) = resolve::queue(files.len());
     let (bucket_tx, bucket_rx) = watch::channel(None);
     let mailboxes: mover::Mailboxes = Arc::new(OnceLock::new());
     let refresh = Arc::new(Notify::new());
-    let reports: Vec<Arc<Mutex<Report>>> = shards.iter().map(|_| Arc::default()).collect();
+    let reports: Vec<Arc<Mutex<Report>>> = files.iter().map(|_| Arc::default()).collect();
     let (ended_tx, mut ended) = mpsc::unbounded_channel();
 
-    // Opens all shards before the first core starts: if one is refused, no other is in use yet.
-    let mut opened = Vec::with_capacity(shards.len());
-    for (i, shard) in shards.into_iter().enumerate() {
+    // Opens all stores before the first core starts: if one is refused, no other is in use yet.
+    let mut opened = Vec::with_capacity(files.len());
+    for (i, file) in files.into_iter().enumerate() {
         let core = i as u16;
         let whose = ebb_store::Identity { cluster, store, node, core: CoreId(core), pg_count };
-        opened.push(blocking(core, move || shard.open(whose)).await??);
+        opened.push(blocking(core, move || file.open(whose)).await??);
     }
     let mut cores = Vec::with_capacity(opened.len());
     let parts = opened.into_iter().zip(listeners).zip(job_senders).zip(resolvers).zip(&reports);
-    for (i, (((((device, mut shard), listener), jobs), resolver), report)) in parts.enumerate() {
+    for (i, (((((device, mut core_store), listener), jobs), resolver), report)) in parts.enumerate()
+    {
         let core = i as u16;
         let start = Start {
             core,
@@ -184,17 +185,17 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         };
         let ring = ring_config(&config);
         let (report, refresh) = (Arc::clone(report), Arc::clone(&refresh));
-        let me = ShardRef { node, core: CoreId(core) };
+        let me = CoreRef { node, core: CoreId(core) };
         let caller = Caller { key: key.clone(), cluster, me, store, boot: who.boot };
         let ended_tx = ended_tx.clone();
         let started = blocking(core, move || -> Result<_, NodeError> {
-            shard.set_memory_limit((start.index_bytes / start.cores).max(SHARE_MIN));
+            core_store.set_memory_limit((start.index_bytes / start.cores).max(SHARE_MIN));
             let setup = CoreSetup {
                 index: core,
                 ring,
                 listener,
                 device,
-                store: shard,
+                store: core_store,
                 limits: CoreLimits {
                     flush_bytes: (FLUSH_BYTES / start.cores).max(SHARE_MIN),
                     dram_bytes: start.dram_bytes / start.cores,
@@ -292,7 +293,7 @@ struct Start {
     node: NodeId,
 }
 
-struct Core {
+struct CoreThread {
     core: u16,
     mail: MailSender<Mail>,
     thread: JoinHandle<()>,
@@ -303,7 +304,7 @@ fn start_core(
     start: Start,
     mut setup: CoreSetup,
     ended: mpsc::UnboundedSender<(u16, Result<(), CoreError>)>,
-) -> Result<Core, NodeError> {
+) -> Result<CoreThread, NodeError> {
     let core = start.core;
     let failed = |reason: String| NodeError::Thread { core, reason };
     if setup.store.identity().node != start.node {
@@ -331,7 +332,7 @@ fn start_core(
         })
         .map_err(|e| failed(e.to_string()))?;
     match up.recv() {
-        Ok(Ok(mail)) => Ok(Core { core, mail, thread }),
+        Ok(Ok(mail)) => Ok(CoreThread { core, mail, thread }),
         Ok(Err(e)) => Err(e.into()),
         Err(_) => Err(failed("its thread ended during the start".into())),
     }
@@ -375,16 +376,18 @@ fn ring_config(config: &NodeConfig) -> ebb_ring::Config {
     }
 }
 
-fn prepare_shards(config: &NodeConfig) -> Result<(DirectoryLock, Vec<Shard>), NodeError> {
+fn prepare_device_files(
+    config: &NodeConfig,
+) -> Result<(DirectoryLock, Vec<DeviceFile>), NodeError> {
     let cluster = config.cluster_id()?;
     let lock = DirectoryLock::take(&config.dir)?;
     let each = config.capacity_bytes / u64::from(config.cores);
-    let shard = |core: u16| match config.devices.get(usize::from(core)) {
-        Some(device) => Shard::prepare_device(device, core, cluster),
-        None => Shard::prepare(&config.dir, core, each, cluster),
+    let file = |core: u16| match config.devices.get(usize::from(core)) {
+        Some(device) => DeviceFile::prepare_device(device, core, cluster),
+        None => DeviceFile::prepare(&config.dir, core, each, cluster),
     };
-    let shards = (0..config.cores).map(shard).collect::<Result<_, _>>()?;
-    Ok((lock, shards))
+    let files = (0..config.cores).map(file).collect::<Result<_, _>>()?;
+    Ok((lock, files))
 }
 
 fn listen(config: &NodeConfig) -> Result<(Vec<TcpListener>, Vec<u16>), NodeError> {

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
-const SHARD: u64 = 16 * MIB;
+const FILE_BYTES: u64 = 16 * MIB;
 
 /// Returns why a node with this configuration does not start.
 async fn refused(config: &NodeConfig) -> String {
@@ -28,10 +28,10 @@ fn later_version() -> String {
 }
 
 /// Overwrites bytes in each copy of the superblock, and corrects the checksum.
-fn forge(shard: &mut [u8], at: usize, with: &[u8]) {
-    let geometry = Geometry::for_device(shard.len() as u64).expect("large enough");
+fn forge(on_disk: &mut [u8], at: usize, with: &[u8]) {
+    let geometry = Geometry::for_device(on_disk.len() as u64).expect("large enough");
     for offset in geometry.superblock_offsets() {
-        let block = &mut shard[offset as usize..][..4096];
+        let block = &mut on_disk[offset as usize..][..4096];
         block[at..at + with.len()].copy_from_slice(with);
         let crc = checksum::crc32c(&block[..4092]);
         block[4092..].copy_from_slice(&crc.to_le_bytes());
@@ -39,8 +39,8 @@ fn forge(shard: &mut [u8], at: usize, with: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_is_refused_with_the_reason_and_left_as_it_is() {
-    let world = World::new(SHARD, 1).await;
+async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
+    let world = World::new(FILE_BYTES, 1).await;
     let path = world.config.dir.join("shard-0.ebb");
     let file = File::new(1);
     {
@@ -52,12 +52,12 @@ async fn a_shard_is_refused_with_the_reason_and_left_as_it_is() {
         node.shutdown().await;
     }
     let sound = std::fs::read(&path).expect("readable");
-    let geometry = Geometry::for_device(SHARD).expect("large enough");
+    let geometry = Geometry::for_device(FILE_BYTES).expect("large enough");
     let later = later_version();
     type Change = Box<dyn Fn(&mut Vec<u8>)>;
     let with = |f: fn(&mut Vec<u8>)| -> Change { Box::new(f) };
-    // The change to the shard, the expected texts, and whether the shard alone shows the error
-    // (then fsck reports it too).
+    // The change to the device file, the expected texts, and whether the device file alone shows
+    // the error (then fsck reports it too).
     let cases: Vec<(&str, Change, [&str; 2], bool)> = vec![
         (
             "a later version",
@@ -86,7 +86,7 @@ async fn a_shard_is_refused_with_the_reason_and_left_as_it_is() {
         (
             "another core",
             with(|b| forge(b, 52, &3u16.to_le_bytes())),
-            ["it is core 3's shard, not core 0's", "copied or renamed?"],
+            ["it is core 3's device file, not core 0's", "copied or renamed?"],
             false,
         ),
         (
@@ -102,12 +102,12 @@ async fn a_shard_is_refused_with_the_reason_and_left_as_it_is() {
             true,
         ),
         (
-            "not a shard",
+            "not a device file",
             with(|b| *b = pattern(3, 4 << 20)),
-            ["not a shard", "correct the path"],
+            ["not a device file", "correct the path"],
             true,
         ),
-        ("an empty file", with(Vec::clear), ["not a shard", "correct the path"], true),
+        ("an empty file", with(Vec::clear), ["not a device file", "correct the path"], true),
         (
             "one superblock of four",
             Box::new(move |b| {
@@ -142,27 +142,30 @@ async fn a_shard_is_refused_with_the_reason_and_left_as_it_is() {
     std::fs::remove_file(&path).expect("removed");
     std::fs::create_dir(&path).expect("made");
     let e = refused(&world.config).await;
-    assert!(e.contains("this is a directory; a shard is a regular file"), "{e}");
+    assert!(e.contains("this is a directory; a device file is a regular file"), "{e}");
     std::fs::remove_dir(&path).expect("removed");
     let e = ebb_dataplane::check(Path::new("/dev/null")).expect_err("refused").to_string();
     assert!(e.contains("this is a character device"), "{e}");
-    // A shard of another store beside this node's shard.
-    let two = NodeConfig { cores: 2, capacity_bytes: 2 * SHARD, ..world.config.clone() };
+    // A device file of another store beside this node's device file.
+    let two = NodeConfig { cores: 2, capacity_bytes: 2 * FILE_BYTES, ..world.config.clone() };
     let mut other = sound.clone();
     forge(&mut other, 52, &1u16.to_le_bytes());
     forge(&mut other, 32, &12345u128.to_le_bytes());
     std::fs::write(&path, &sound).expect("written");
     std::fs::write(world.config.dir.join("shard-1.ebb"), &other).expect("written");
     let e = refused(&two).await;
-    assert!(e.contains("shard-1.ebb: it belongs to another store than the other shards"), "{e}");
-    // The unchanged shard still has its data.
+    assert!(
+        e.contains("shard-1.ebb: it belongs to another store than the other device files"),
+        "{e}"
+    );
+    // The unchanged device file still has its data.
     std::fs::write(&path, &sound).expect("written");
     let node = world.start().await;
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 5).await;
     assert_eq!(client.present(&file).await, Status::Ok);
     assert_eq!(client.read(&file, 0, 0, 4).await, b"kept");
-    // A second process on the same shard: first a node on the directory, then a check of the file.
+    // A second process on the same file: first a node on the directory, then a check of the file.
     let e = refused(&world.config).await;
     assert!(e.contains("already in use by another process"), "{e}");
     let e = ebb_dataplane::check(&path).expect_err("refused").to_string();
@@ -172,17 +175,20 @@ async fn a_shard_is_refused_with_the_reason_and_left_as_it_is() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flipped_bit_in_any_superblock_is_served_by_the_others_and_mended() {
-    let world = World::new(SHARD, 1).await;
+    let world = World::new(FILE_BYTES, 1).await;
     let path = world.config.dir.join("shard-0.ebb");
     world.start().await.shutdown().await;
-    for (i, offset) in
-        Geometry::for_device(SHARD).expect("sound").superblock_offsets().into_iter().enumerate()
+    for (i, offset) in Geometry::for_device(FILE_BYTES)
+        .expect("sound")
+        .superblock_offsets()
+        .into_iter()
+        .enumerate()
     {
-        let shard = std::fs::File::options().read(true).write(true).open(&path).expect("opens");
+        let on_disk = std::fs::File::options().read(true).write(true).open(&path).expect("opens");
         let at = offset + 8 + 40 * i as u64;
         let mut byte = [0];
-        shard.read_exact_at(&mut byte, at).expect("read");
-        shard.write_all_at(&[byte[0] ^ 1], at).expect("written");
+        on_disk.read_exact_at(&mut byte, at).expect("read");
+        on_disk.write_all_at(&[byte[0] ^ 1], at).expect("written");
         assert_eq!(ebb_dataplane::check(&path).expect("opens").superblocks, 3, "copy {i}");
         let node = world.start().await;
         world.beats(2).await;
@@ -197,7 +203,7 @@ async fn a_flipped_bit_in_any_superblock_is_served_by_the_others_and_mended() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_nodes_started_at_once_in_a_new_directory_one_serves_and_one_is_refused() {
-    let world = World::new(SHARD, 1).await;
+    let world = World::new(FILE_BYTES, 1).await;
     let ready = world.dir.path().join("other.json");
     let other = NodeConfig { ready_file: Some(ready), ..world.config.clone() };
     let (one, two) = {
@@ -214,7 +220,7 @@ async fn of_two_nodes_started_at_once_in_a_new_directory_one_serves_and_one_is_r
         .expect("there")
         .map(|e| e.expect("an entry").file_name())
         .collect();
-    assert_eq!(names, ["shard-0.ebb"], "one complete shard and no other file");
+    assert_eq!(names, ["shard-0.ebb"], "one complete device file and no other file");
     let port = world.meta().ports[0];
     let client = Client::new(&world, port, 5).await;
     let file = File::new(1);
@@ -225,7 +231,7 @@ async fn of_two_nodes_started_at_once_in_a_new_directory_one_serves_and_one_is_r
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blank_block_device_is_formatted_served_opened_again_and_checked() {
     for sector in [512, 4096] {
-        let mut world = World::new(SHARD, 1).await;
+        let mut world = World::new(FILE_BYTES, 1).await;
         // Not a multiple of a block: the rest is not used.
         let bytes = 24 * MIB + if sector == 512 { 512 } else { 0 };
         let Some(device) = loop_device(&world.dir.path().join("disk"), bytes, sector) else {
@@ -267,7 +273,7 @@ async fn a_blank_block_device_is_formatted_served_opened_again_and_checked() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_that_holds_anything_is_refused_and_left_as_it_is() {
-    let mut world = World::new(SHARD, 1).await;
+    let mut world = World::new(FILE_BYTES, 1).await;
     let disk = world.dir.path().join("disk");
     let Some(device) = loop_device(&disk, 24 * MIB, 512) else { return };
     world.config.devices = vec![device.path.clone()];
@@ -295,8 +301,8 @@ async fn a_device_that_holds_anything_is_refused_and_left_as_it_is() {
             e.contains(says) && e.contains("left as it is") && e.contains("blkdiscard -z"),
             "{e}"
         );
-        let fsck = ebb_dataplane::check(&device.path).expect_err("no shard").to_string();
-        assert!(fsck.contains("not a shard"), "{fsck}");
+        let fsck = ebb_dataplane::check(&device.path).expect_err("no device file").to_string();
+        assert!(fsck.contains("not a device file"), "{fsck}");
         assert!(contents() == before, "changed by the refusal");
         write(at, &vec![0; bytes.len()]);
     }
@@ -325,7 +331,7 @@ async fn a_device_that_holds_anything_is_refused_and_left_as_it_is() {
 /// an I/O error. Later they succeed again. The node must trust neither.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_device_stops_its_node_for_good_and_nothing_acked_is_lost() {
-    let mut world = World::new(SHARD, 1).await;
+    let mut world = World::new(FILE_BYTES, 1).await;
     let Some(memory) = tmpfs(&world.dir.path().join("memory"), 32 * MIB) else { return };
     let Some(device) = loop_device(&memory.dir.join("disk"), 64 * MIB, 4096) else { return };
     world.config.devices = vec![device.path.clone()];

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 const MIB: u64 = 1 << 20;
 const SECOND: NodeId = NodeId(NODE.0 + 1);
 
-fn core(node: NodeId) -> ShardRef {
-    ShardRef { node, core: CoreId(0) }
+fn core(node: NodeId) -> CoreRef {
+    CoreRef { node, core: CoreId(0) }
 }
 
 /// A world with two nodes; the first one leads every group.
@@ -176,7 +176,7 @@ async fn only_a_core_that_means_this_one_is_heard_and_only_once() {
         async move { Connection::connect(&address, &identity, TIMEOUT).await }
     };
     // A wrong node, core or store in the hello; no core; a client that names a core.
-    let core_1 = ShardRef { node: NODE, core: CoreId(1) };
+    let core_1 = CoreRef { node: NODE, core: CoreId(1) };
     for wrong in [
         PeerHello { to: core(NodeId(99)), ..hello },
         PeerHello { to: core_1, ..hello },
@@ -207,7 +207,7 @@ async fn only_a_core_that_means_this_one_is_heard_and_only_once() {
     let reply = older.call(read, none(), none(), TIMEOUT).await.expect("answered");
     assert_eq!(reply.header.status, Status::Forbidden);
     // Cores of one node have a connection each; a newer one of a core closes its older one.
-    let elsewhere = PeerHello { from: ShardRef { core: CoreId(1), ..hello.from }, ..hello };
+    let elsewhere = PeerHello { from: CoreRef { core: CoreId(1), ..hello.from }, ..hello };
     let other = connect(Role::Node, Some(elsewhere)).await.expect("another core");
     let identity = Identity {
         cluster: CLUSTER,

@@ -1,7 +1,7 @@
-//! Power cuts of a real node. The node is a process of its own under load. Its shard is on a disk
-//! that loses unsynced writes, and the process is killed with -9 at the same moment. Every acked
-//! write must survive (I1). The seed chooses the load and the lost blocks; the exact moments depend
-//! on the machine.
+//! Power cuts of a real node. The node is a process of its own under load. Its device file is on a
+//! disk that loses unsynced writes, and the process is killed with -9 at the same moment. Every
+//! acked write must survive (I1). The seed chooses the load and the lost blocks; the exact moments
+//! depend on the machine.
 
 use crate::common::client::*;
 use crate::common::forgetful::{Counts, ForgetfulDisk};
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-const SHARD: u64 = 64 << 20;
+const FILE_BYTES: u64 = 64 << 20;
 const WRITERS: u64 = 6;
 /// The places of each writer's writes: chunk, offset, bytes. Some fit into a journal record, some
 /// are packed, some have chunks of their own; some are aligned to blocks, some are not.
@@ -123,14 +123,14 @@ impl Writer {
 /// Cuts the power so often. Returns the acked writes and the disk's counters, or the loss.
 async fn power_cuts(cuts: u32, seed: u64, lies: bool) -> Option<Result<(u64, Counts), String>> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let world = World::new(SHARD, 1).await;
-    // Makes the shard on the machine's disk, and then moves it.
+    let world = World::new(FILE_BYTES, 1).await;
+    // Makes the device file on the machine's disk, and then moves it.
     world.start().await.shutdown().await;
-    let shard = world.config.dir.join("shard-0.ebb");
-    let made = std::fs::read(&shard).expect("readable");
+    let device_file = world.config.dir.join("shard-0.ebb");
+    let made = std::fs::read(&device_file).expect("readable");
     let disk = ForgetfulDisk::mount(&world.dir.path().join("forgetful"), &made, seed, lies)?;
-    std::fs::remove_file(&shard).expect("removed");
-    std::os::unix::fs::symlink(&disk.path, &shard).expect("a link");
+    std::fs::remove_file(&device_file).expect("removed");
+    std::os::unix::fs::symlink(&disk.path, &device_file).expect("a link");
 
     let mut writers: Vec<Writer> = (0..WRITERS).map(|n| Writer::new(n, seed)).collect();
     let acked = Arc::new(AtomicU64::new(0));
@@ -172,7 +172,7 @@ async fn power_cuts(cuts: u32, seed: u64, lies: bool) -> Option<Result<(u64, Cou
         }
     }
     node.shutdown().await;
-    let report = ebb_dataplane::check(&shard).expect("a sound shard");
+    let report = ebb_dataplane::check(&device_file).expect("a sound device file");
     println!("{report:?}");
     Some(Ok((acked.load(Ordering::Relaxed), disk.counts())))
 }

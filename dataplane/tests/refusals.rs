@@ -423,7 +423,7 @@ async fn a_group_that_got_a_stand_in_is_dropped_dirty_or_not_but_never_where_it_
         .change_map(|m| {
             let entry = &mut m.pgs[usize::from(pg.0)];
             entry.epoch = PgEpoch(2);
-            entry.members = vec![ShardRef { node: NodeId(99), core: CoreId(0) }];
+            entry.members = vec![CoreRef { node: NodeId(99), core: CoreId(0) }];
         })
         .await;
     assert_eq!(client.read_status(&file, 0, 0, 3).await, Status::StaleEpoch);

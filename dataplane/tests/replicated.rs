@@ -9,8 +9,8 @@ use ebb_dataplane_protocol::*;
 
 const MIB: u64 = 1 << 20;
 
-fn core(node: NodeId) -> ShardRef {
-    ShardRef { node, core: CoreId(0) }
+fn core(node: NodeId) -> CoreRef {
+    CoreRef { node, core: CoreId(0) }
 }
 
 /// Gives all groups these members. `anew`: they get another primary.

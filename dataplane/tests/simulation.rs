@@ -1,4 +1,4 @@
-//! The shard core and the real store over a simulated device and S3 (I1, I4, I5, I7, I10).
+//! The core and the real store over a simulated device and S3 (I1, I4, I5, I7, I10).
 //!
 //! Random clients write, read, repeat writes, and crash the node. The metadata side seals, uploads,
 //! commits or aborts, and truncates. A former primary has some of the missing data, sometimes

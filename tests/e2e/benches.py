@@ -74,7 +74,7 @@ def test_two_clusters_are_measured_in_turn():
 
 
 def test_a_recovery_bench_opens_what_it_filled_and_leaves_nothing():
-    """Opens a shard of each shape. For less than 20 GiB it prints the time in proportion. The file is removed."""
+    """Opens a device file of each shape. For less than 20 GiB it prints the time in proportion. The file is removed."""
     with cluster(start=False) as c:
         c.dir.mkdir(parents=True, exist_ok=True)
         p = c.ebb("--json", "bench", "recovery", c.dir, "--capacity", "128MiB", "--runs", 2)
@@ -83,7 +83,7 @@ def test_a_recovery_bench_opens_what_it_filled_and_leaves_nothing():
         for r in rows:
             check(len(r["seconds_runs"]) == 2 and r["seconds"] > 0 and r["bar"] is None, p.stdout)
             check(r["seconds_in_proportion"] > r["seconds"] and r["index_per_cached_byte"] > 0, p.stdout)
-        check(not list(c.dir.glob(".ebb-bench-*")), "the shard is removed")
+        check(not list(c.dir.glob(".ebb-bench-*")), "the device file is removed")
 
 
 def test_a_meta_bench_compares_and_leaves_nothing():

@@ -56,10 +56,10 @@ def test_files_are_their_owners_alone():
             check(stat.S_IMODE(copy.stat().st_mode) == 0o644, "a copied file has its own mode")
             # A node of an older version, started by hand.
             c.kill9("controller")
-            shard = next(c.dir.glob("nodes/node-1/shard-*"))
+            device = next(c.dir.glob("nodes/node-1/shard-*"))
             c.kill9("node-1")
-            os.chmod(shard, 0o644)
-            os.chmod(shard.parent, 0o755)
+            os.chmod(device, 0o644)
+            os.chmod(device.parent, 0o755)
             check("controller is dead" in c.ebb("status").stdout, "`ebb status` says that no controller runs")
             c.up()
             wait_for("the directory to be closed again", lambda: not open_to_others(c.dir), 30)

@@ -231,14 +231,14 @@ impl Key {
             Some(o) => match s.logged.iter().find(|l| l.0 == o.nonce).copied() {
                 Some((found, made)) => {
                     let credit = if self.on(Rule::AdoptByAttempt) { made } else { work };
-                    let news = s.holds != found;
-                    if news {
+                    let differs = s.holds != found;
+                    if differs {
                         s.adopted = true;
                         s.holds = found;
                         s.dangling.retain(|d| d.0 != found);
                         self.done(s, credit);
                     }
-                    if !(found == nonce || over || news) {
+                    if !(found == nonce || over || differs) {
                         return None;
                     }
                     if found != nonce && s.stand == Stand::Ambiguous {

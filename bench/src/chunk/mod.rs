@@ -44,7 +44,7 @@ use crate::baseline::{Baseline, Durable, FioJob, Sample};
 use crate::journal::{Group, Journals};
 use ebb_client::{ClientError, FileHandle, FileSystem, InodeId, OpenFlags, Owner};
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex, ClusterMap, ShardRef};
+use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef};
 use ebb_metaplane_protocol::AdminCall;
 use hdrhistogram::Histogram;
 use outcome::{FioTurns, Measured};
@@ -379,8 +379,8 @@ impl Slots {
 }
 
 /// The offsets of a file's chunks, for each core.
-fn by_core(map: &ClusterMap, inode: InodeId, file_bytes: u64) -> BTreeMap<ShardRef, Vec<u64>> {
-    let mut by_core: BTreeMap<ShardRef, Vec<u64>> = BTreeMap::new();
+fn by_core(map: &ClusterMap, inode: InodeId, file_bytes: u64) -> BTreeMap<CoreRef, Vec<u64>> {
+    let mut by_core: BTreeMap<CoreRef, Vec<u64>> = BTreeMap::new();
     for start in (0..file_bytes).step_by(CHUNK_BYTES as usize) {
         let entry = map.pg_of(inode, ChunkIndex::of_offset(start));
         if let Some(core) = entry.and_then(|(_, pg)| pg.primary()) {
@@ -395,12 +395,12 @@ pub(crate) fn busiest(
     map: &ClusterMap,
     inode: InodeId,
     file_bytes: u64,
-) -> Option<(ShardRef, Vec<u64>)> {
+) -> Option<(CoreRef, Vec<u64>)> {
     by_core(map, inode, file_bytes).into_iter().max_by_key(|(_, starts)| starts.len())
 }
 
 /// The slots of the core that has most of the file, or of all cores; and these cores.
-fn slots(map: &ClusterMap, inode: InodeId, plan: &Plan, size: u64) -> (Slots, Vec<ShardRef>) {
+fn slots(map: &ClusterMap, inode: InodeId, plan: &Plan, size: u64) -> (Slots, Vec<CoreRef>) {
     if !plan.all_cores
         && size <= u64::from(CHUNK_BYTES)
         && let Some((core, starts)) = busiest(map, inode, plan.file_bytes)

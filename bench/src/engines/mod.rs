@@ -41,7 +41,7 @@ use crate::chunk::{self, Slots};
 use child::{Child, Usage};
 use ebb_client::{FileSystem, OpenFlags, Owner};
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::{CHUNK_BYTES, ShardRef};
+use ebb_dataplane_protocol::{CHUNK_BYTES, CoreRef};
 use ebb_metaplane_protocol::AdminCall;
 use job::READ_BYTES_MAX;
 use load::{Load, Sample};
@@ -283,15 +283,15 @@ async fn measure(
             .push(format!("the file could not be flushed ({e}): uploads may slow what follows"));
     }
     let map = fs.cluster().refresh_map().await?;
-    let (shard, starts) = chunk::busiest(&map, inode, file_bytes).ok_or_else(|| {
+    let (primary, starts) = chunk::busiest(&map, inode, file_bytes).ok_or_else(|| {
         BenchError::Plan("no data node holds the file: `ebb scale 1` first".into())
     })?;
-    let node = node_of(plan, map.address(shard))?;
-    let core = ours::pin_core(node.pid, shard, server_cpu);
+    let node = node_of(plan, map.address(primary))?;
+    let core = ours::pin_core(node.pid, primary, server_cpu);
     if core.is_none() {
         outcome.notes.push("the cluster's core could not be pinned: it runs on any CPU".into());
     }
-    let ours = Ours::open(&plan.meta, &plan.key, map, inode, shard).await?;
+    let ours = Ours::open(&plan.meta, &plan.key, map, inode, primary).await?;
     let ours = Arc::new(ours);
     let renewing = tokio::spawn(Arc::clone(&ours).renew());
     let slots: Vec<Arc<Slots>> =
@@ -387,6 +387,6 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// The name of a core's thread in its node.
-fn core_thread(shard: ShardRef) -> String {
-    format!("ebb-core-{}", shard.core.0)
+fn core_thread(core: CoreRef) -> String {
+    format!("ebb-core-{}", core.core.0)
 }

@@ -11,8 +11,8 @@ use ebb_dataplane_protocol::auth::{self, Challenge, ClusterKey, Hello, Proof, Ro
 use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
 use ebb_dataplane_protocol::{
-    CHUNK_BYTES, ChunkIndex, ClusterMap, Grant, Header, InodeId, NodeId, Opcode, PgEpoch, PgId,
-    Sequence, SessionId, ShardRef, SignedGrant, Status, codec,
+    CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Grant, Header, InodeId, NodeId, Opcode, PgEpoch,
+    PgId, Sequence, SessionId, SignedGrant, Status, codec,
 };
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Request, Response, SessionCall, SessionReply};
@@ -56,16 +56,16 @@ fn random() -> Result<[u8; 16], BenchError> {
 }
 
 impl Ours {
-    /// Opens a session, and `inode` for reading. `shard` is the core that will get the reads.
+    /// Opens a session, and `inode` for reading. `core` is the core that will get the reads.
     pub(crate) async fn open(
         addresses: &[String],
         key: &ClusterKey,
         map: Arc<ClusterMap>,
         inode: InodeId,
-        shard: ShardRef,
+        core: CoreRef,
     ) -> Result<Self, BenchError> {
         let (host, port) =
-            map.address(shard).ok_or_else(|| failed("it is not in the cluster's map"))?;
+            map.address(core).ok_or_else(|| failed("it is not in the cluster's map"))?;
         let address = (host.to_owned(), port);
         let meta = MetaClient::new(addresses.to_vec(), Identity::new(key.clone(), Role::Client));
         let label = format!("ebb bench engines, pid {}", std::process::id());
@@ -219,8 +219,8 @@ impl Drop for Pinned {
 }
 
 /// Pins the thread of a node's core. `None`: there is no such thread, or pinning isn't allowed.
-pub(crate) fn pin_core(pid: i32, shard: ShardRef, cpu: usize) -> Option<Pinned> {
-    let name = core_thread(shard);
+pub(crate) fn pin_core(pid: i32, core: CoreRef, cpu: usize) -> Option<Pinned> {
+    let name = core_thread(core);
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?;
     let thread = threads.flatten().find(|t| {
         std::fs::read_to_string(t.path().join("comm")).is_ok_and(|comm| comm.trim() == name)

@@ -33,7 +33,7 @@ pub(crate) enum What {
     Sort(Sort),
     /// Resident memory of servers and mounts, and of the index of a large cache
     Memory(Memory),
-    /// How long a node takes to open a full shard; needs no cluster
+    /// How long a node takes to open a full device file; needs no cluster
     Recovery(Recovery),
     /// Chunk reads from one core, and the same from minimal servers on other I/O engines
     Engines(Engines),
@@ -260,10 +260,10 @@ pub(crate) struct Memory {
 /// `ebb bench recovery`
 #[derive(Args, Debug)]
 pub(crate) struct Recovery {
-    /// Directory for the test shard, on the device to measure; the shard is removed afterwards
+    /// Directory for the test file, on the device to measure; the file is removed afterwards
     #[arg(value_name = "DIR")]
     pub target: PathBuf,
-    /// Bytes of the shard; without --data it takes far less space on the disk
+    /// Bytes of the device file; without --data it takes far less space on the disk
     #[arg(long, value_name = "BYTES", default_value = "20GiB", value_parser = parse_bytes)]
     pub capacity: u64,
     /// Arrangements of the cached data: whole-chunks, fragmented, small-files, tiny-files; default:

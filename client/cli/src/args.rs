@@ -95,7 +95,7 @@ pub(crate) enum Command {
     #[command(
         long_about = "Checks the namespace of a running cluster: every inode, name, key, handle and count against the \
         others, and the dirty data on the data nodes against the namespace. --repair repairs what can be derived from \
-        other records; it removes no name and no data. --device checks the shard files of stopped nodes instead: every \
+        other records; it removes no name and no data. --device checks the device files of stopped nodes instead: every \
         structure and every block's checksum. It changes nothing."
     )]
     Fsck(Fsck),
@@ -149,7 +149,7 @@ pub(crate) struct Up {
 /// `ebb fsck`
 #[derive(Args, Debug)]
 pub(crate) struct Fsck {
-    /// Shard files or block devices (DIR/nodes/node-*/shard-*.ebb) of a stopped node
+    /// Device files (DIR/nodes/node-*/shard-*.ebb) or block devices of a stopped node
     #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "repair")]
     pub device: Vec<PathBuf>,
     /// Repair the findings, where possible

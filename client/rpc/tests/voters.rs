@@ -113,7 +113,7 @@ async fn voters_that_are_replaced_in_no_time_are_followed() {
 /// If the server that reported a change stops, the client asks another server at once. At its next
 /// call perhaps no known server would be left.
 #[tokio::test(flavor = "multi_thread")]
-async fn news_are_learned_though_who_told_of_them_is_gone() {
+async fn new_voters_are_learned_though_who_told_of_them_is_gone() {
     for dies_of in [Opcode::Ping, Opcode::Meta].into_iter().cycle().take(12) {
         let voters: Voters = Arc::default();
         let (a, b) = (server(&voters).await, server(&voters).await);
@@ -136,7 +136,7 @@ async fn news_are_learned_though_who_told_of_them_is_gone() {
 
 /// A voter that was cut off has an old list of voters. The client must ignore it.
 #[tokio::test(flavor = "multi_thread")]
-async fn old_news_of_voters_are_not_believed() {
+async fn old_lists_of_voters_are_not_believed() {
     let (newer, older): (Voters, Voters) = Default::default();
     let (a, b) = (server(&newer).await, server(&older).await);
     *newer.lock().expect("whole") = (9, vec![a.address.clone(), b.address.clone()]);

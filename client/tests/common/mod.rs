@@ -9,7 +9,7 @@ pub use proxy::Rules;
 
 use ebb_client::{Cluster, Config, FileSystem};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_dataplane_protocol::{ClusterId, CoreId, NodeId, NodeState, PgId, SessionId, ShardRef};
+use ebb_dataplane_protocol::{ClusterId, CoreId, CoreRef, NodeId, NodeState, PgId, SessionId};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, ClusterStatus, Request, Response, SessionCall,
 };
@@ -197,7 +197,7 @@ impl TestCluster {
         if nodes > 0 {
             for pg in 0..map.pgs.len() as u16 {
                 let node = map.nodes[usize::from(pg) % nodes].id;
-                let to = vec![ShardRef { node, core: CoreId(0) }];
+                let to = vec![CoreRef { node, core: CoreId(0) }];
                 let call = AdminCall::MovePg { pg: PgId(pg), to };
                 admin.admin(call, PATIENCE).await.expect("a group gets its holder");
             }
@@ -211,9 +211,9 @@ impl TestCluster {
     }
 
     /// Moves a group, and waits for the end of the move. `None`: to no node.
-    pub async fn move_group(&self, pg: PgId, to: Option<ShardRef>) {
+    pub async fn move_group(&self, pg: PgId, to: Option<CoreRef>) {
         let admin = self.connect("mover").await;
-        let to: Vec<ShardRef> = to.into_iter().collect();
+        let to: Vec<CoreRef> = to.into_iter().collect();
         let call = AdminCall::MovePg { pg, to: to.clone() };
         admin.admin(call, PATIENCE).await.expect("a group moves");
         until("the group is there", || async {
@@ -320,7 +320,7 @@ impl TestCluster {
             }
             for pg in left {
                 let call =
-                    AdminCall::MovePg { pg, to: vec![ShardRef { node: to, core: CoreId(0) }] };
+                    AdminCall::MovePg { pg, to: vec![CoreRef { node: to, core: CoreId(0) }] };
                 admin.admin(call, PATIENCE).await.expect("begun");
             }
             None

@@ -12,7 +12,7 @@
 
 use crate::codec;
 use crate::ids::{ClusterId, NodeId, SessionId};
-use crate::map::ShardRef;
+use crate::map::CoreRef;
 use hmac::{Hmac, KeyInit, Mac};
 use rkyv::{Archive, Deserialize, Serialize};
 use sha2::Sha256;
@@ -102,13 +102,13 @@ pub enum Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PeerHello {
     /// The caller.
-    pub from: ShardRef,
+    pub from: CoreRef,
     /// Identity of the caller's store.
     pub store: u128,
     /// Random identity of the caller's process.
     pub boot: u128,
     /// The core that it calls.
-    pub to: ShardRef,
+    pub to: CoreRef,
     /// The store of the called node, from the caller's map.
     pub to_store: u128,
 }

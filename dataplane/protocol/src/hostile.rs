@@ -13,7 +13,7 @@ use crate::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
 use crate::grant::{Backing, ByteRange, Cut, FileView, Grant, GrantMode, SignedGrant};
 use crate::header::{HEADER_BYTES, Header, Opcode};
 use crate::ids::*;
-use crate::map::{ClusterMap, NodeInfo, NodeState, PgEntry, ShardRef};
+use crate::map::{ClusterMap, CoreRef, NodeInfo, NodeState, PgEntry};
 use crate::replica::{Ship, Shipped};
 use crate::{Status, crc32c};
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
@@ -203,7 +203,7 @@ pub fn control(bytes: &[u8]) {
         let found = map.pg_of(InodeId(7), ChunkIndex(9));
         assert!(found.is_none_or(|(pg, _)| usize::from(pg.0) < map.pgs.len()));
         let primary = found.and_then(|(_, entry)| entry.primary());
-        let _ = primary.and_then(|shard| map.address(shard));
+        let _ = primary.and_then(|core| map.address(core));
         assert!(map.groups_of(NodeId(1)).count() <= map.pgs.len());
     }
 }
@@ -305,7 +305,7 @@ fn controls() -> Vec<Vec<u8>> {
         Control::Warm(signed, range),
     ];
     let stats = ControlReply::Stats(CoreStats::default());
-    let shard = ShardRef { node: NodeId(1), core: CoreId(0) };
+    let core = CoreRef { node: NodeId(1), core: CoreId(0) };
     let map = ClusterMap {
         version: MapVersion(3),
         cluster: ClusterId(4),
@@ -321,7 +321,7 @@ fn controls() -> Vec<Vec<u8>> {
         per_pool: 0,
         pgs: vec![PgEntry {
             epoch: PgEpoch(1),
-            members: vec![shard],
+            members: vec![core],
             syncing: Vec::new(),
             since_map_version: MapVersion(1),
             windows_since: PgEpoch(0),

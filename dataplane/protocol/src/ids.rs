@@ -66,7 +66,7 @@ id!(/// A placement group.
     PgId(u16));
 id!(/// A data node. Ids are never reused, so a wiped disk returns under a new id.
     NodeId(u32));
-id!(/// A core of a data node: one ring, one port, one shard of the device.
+id!(/// A core of a data node: one ring, one port, one device file.
     CoreId(u16));
 id!(/// How often this bucket's cluster was started; part of every inode id.
     Incarnation(u16));

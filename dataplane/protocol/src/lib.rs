@@ -27,5 +27,5 @@ pub use checksum::{crc32c, crc32c_append};
 pub use grant::{Backing, ByteRange, Cut, FileView, Grant, GrantMode, GrantTag, SignedGrant};
 pub use header::{Header, Opcode};
 pub use ids::*;
-pub use map::{ClusterMap, Medium, NodeInfo, NodeState, PgEntry, ShardRef};
+pub use map::{ClusterMap, CoreRef, Medium, NodeInfo, NodeState, PgEntry};
 pub use status::Status;

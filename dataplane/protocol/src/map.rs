@@ -103,7 +103,7 @@ impl NodeInfo {
     serde::Serialize,
     serde::Deserialize,
 )]
-pub struct ShardRef {
+pub struct CoreRef {
     /// The node.
     pub node: NodeId,
     /// The core on it.
@@ -128,10 +128,10 @@ pub struct PgEntry {
     pub epoch: PgEpoch,
     /// The in-sync members in order; the first is the primary. Empty: the group has no member
     /// (after `ebb scale 0`).
-    pub members: Vec<ShardRef>,
+    pub members: Vec<CoreRef>,
     /// Cores that are becoming members: they get every mutation, but don't count as in-sync yet
     /// (R47).
-    pub syncing: Vec<ShardRef>,
+    pub syncing: Vec<CoreRef>,
     /// The map version in which the current primary took over. It refuses grants that were issued
     /// under an older one.
     pub since_map_version: MapVersion,
@@ -147,11 +147,11 @@ pub struct PgEntry {
 
 impl PgEntry {
     /// The core that serves the group.
-    pub fn primary(&self) -> Option<ShardRef> {
+    pub fn primary(&self) -> Option<CoreRef> {
         self.members.first().copied()
     }
     /// All cores that have data of the group: the in-sync members, then the syncing ones.
-    pub fn holders(&self) -> impl Iterator<Item = ShardRef> {
+    pub fn holders(&self) -> impl Iterator<Item = CoreRef> {
         self.members.iter().chain(&self.syncing).copied()
     }
     /// Whether the group has another member beside the primary, in-sync or syncing.
@@ -249,9 +249,9 @@ impl ClusterMap {
         self.nodes.iter().find(|n| n.id == id)
     }
     /// The address on which a core listens.
-    pub fn address(&self, shard: ShardRef) -> Option<(&str, u16)> {
-        let node = self.node(shard.node)?;
-        Some((&node.host, *node.ports.get(usize::from(shard.core.0))?))
+    pub fn address(&self, core: CoreRef) -> Option<(&str, u16)> {
+        let node = self.node(core.node)?;
+        Some((&node.host, *node.ports.get(usize::from(core.core.0))?))
     }
     /// Groups of which the node is a member, in-sync or syncing.
     pub fn groups_of(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {

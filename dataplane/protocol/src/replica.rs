@@ -9,7 +9,7 @@
 use crate::control::{FlushDone, WindowEntry};
 use crate::grant::Cut;
 use crate::ids::*;
-use crate::map::ShardRef;
+use crate::map::CoreRef;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Blocks of one [`Ship::Stage`] at most.
@@ -204,5 +204,5 @@ pub struct Wish {
     /// The epoch in which the wish is valid.
     pub epoch: PgEpoch,
     /// The member that the wish is about.
-    pub member: ShardRef,
+    pub member: CoreRef,
 }

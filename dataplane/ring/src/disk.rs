@@ -3,7 +3,7 @@
 //! Short transfers are continued here. A read that ends at an unaligned position, or with zero
 //! bytes, has reached the end of the file. A write that can't continue is an error. This module
 //! never retries a failed device operation: after a failed write or sync, the contents of the
-//! device are unknown, so the shard has to fail.
+//! device are unknown, so the core has to fail.
 //!
 //! Operations on a file on tmpfs are plain system calls. The ring would hand each one to a worker
 //! thread of the kernel, which takes longer than the copy itself.

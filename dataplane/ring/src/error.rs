@@ -312,7 +312,7 @@ pub enum FileError {
         path: PathBuf,
     },
     /// A directory, a pipe, a terminal and the like.
-    #[error("{path}: this is {kind}; a shard is a regular file or a block device")]
+    #[error("{path}: this is {kind}; a device file is a regular file or a block device")]
     NotADevice {
         /// The file.
         path: PathBuf,

@@ -1,7 +1,7 @@
 //! Opens device files, and does the blocking work on them before a reactor runs.
 //!
 //! A device file is always opened with O_DIRECT and locked exclusively, so that two servers never
-//! share a shard. Preallocated space is also filled with zeros ([`ZeroFiller`]). Otherwise the file
+//! share it. Preallocated space is also filled with zeros ([`ZeroFiller`]). Otherwise the file
 //! system must journal the first write to it, which costs 1.6 to 2.7 times as much as an overwrite.
 
 use std::fs::{File, FileType, OpenOptions};

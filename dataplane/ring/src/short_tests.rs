@@ -23,7 +23,7 @@ fn device(reactor: &mut Reactor) -> (tempfile::TempDir, FileId, Vec<u8>) {
     // The test binary's directory is on a real disk; /tmp may be in memory without O_DIRECT.
     let exe = std::env::current_exe().unwrap();
     let dir = tempfile::tempdir_in(exe.parent().unwrap()).or_else(|_| tempfile::tempdir()).unwrap();
-    let file = DeviceFile::open(&dir.path().join("shard"), OpenMode::CreateNew).unwrap();
+    let file = DeviceFile::open(&dir.path().join("device"), OpenMode::CreateNew).unwrap();
     let mut content = Buf::unpooled(64 << 10);
     for (i, byte) in content.iter_mut().enumerate() {
         *byte = (i / 4096 * 7 + i % 251) as u8;

@@ -55,7 +55,7 @@ fn what_is_written_is_read_with_registered_buffers() {
 #[test]
 fn a_file_in_memory_works_the_same_and_keeps_no_connection_waiting() {
     let (mut reactor, dir) = (reactor(), tempfile::tempdir_in("/dev/shm").unwrap());
-    let file = match DeviceFile::open(&dir.path().join("shard"), OpenMode::CreateNew) {
+    let file = match DeviceFile::open(&dir.path().join("device"), OpenMode::CreateNew) {
         Err(FileError::NoDirectIo { .. }) => return println!("tmpfs has O_DIRECT from Linux 6.6"),
         file => reactor.add_file(file.unwrap()).unwrap(),
     };
@@ -221,7 +221,7 @@ fn more_operations_than_the_queue_holds_all_complete() {
 #[test]
 fn a_device_file_is_locked_sized_and_zeroed() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let path = dir.path().join("shard");
+    let path = dir.path().join("device");
     assert!(matches!(DeviceFile::open(&path, OpenMode::Existing), Err(FileError::Os { .. })));
     let file = DeviceFile::open(&path, OpenMode::CreateNew).unwrap();
     let err = DeviceFile::open(&path, OpenMode::Existing).unwrap_err();

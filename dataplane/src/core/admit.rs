@@ -4,7 +4,7 @@
 //! view without a grant means nothing). The store also checks floor, freeze and window.
 
 use super::placement::{Claim, Refusal};
-use super::{Buffer, PeerInfo, ShardCore};
+use super::{Buffer, Core, PeerInfo};
 use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::{
     CHUNK_BYTES, FILE_BYTES_MAX, FileView, GrantMode, GrantTag, Header, Status,
@@ -18,7 +18,7 @@ pub(crate) struct Admitted {
     pub(crate) view: Arc<FileView>,
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     /// Checks all of a read or write that the store does not check.
     pub(crate) fn admit(
         &mut self,

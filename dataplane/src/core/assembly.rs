@@ -14,7 +14,7 @@ use super::fill::Target;
 use super::grants::base_of;
 use super::placement::Refusal;
 use super::{
-    Buffer, Buffers, Command, Pending, Piece, Purpose, RETRY_BUSY_MS, ShardCore, Starved, Waiter,
+    Buffer, Buffers, Command, Core, Pending, Piece, Purpose, RETRY_BUSY_MS, Starved, Waiter,
 };
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::{ChunkIndex, FileView, Generation, InodeId, Status};
@@ -131,7 +131,7 @@ enum Source<B> {
     Shared(Arc<B>),
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     /// Starts to assemble a range. The result goes to the function for `then`.
     pub(crate) fn assemble(&mut self, wanted: Wanted, then: For) {
         assert!(wanted.blocks.start < wanted.blocks.end);

@@ -7,7 +7,7 @@
 //! needs an order without gaps names the link from its first answer. Other callers name no link.
 
 use super::event::Token;
-use ebb_dataplane_protocol::{Header, ShardRef};
+use ebb_dataplane_protocol::{CoreRef, Header};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ pub struct Call<B> {
     /// Comes back in the answer.
     pub token: Token,
     /// The core to call.
-    pub peer: ShardRef,
+    pub peer: CoreRef,
     /// Which of the connections to it.
     pub channel: Channel,
     /// Use only this link; `None`: any link, connected if there is none.

@@ -9,7 +9,7 @@ use super::placement::Refusal;
 use super::replica::lead::Barrier;
 use super::upload::PutTask;
 use super::write::waits_for_batch;
-use super::{Buffer, Command, Owed, PATIENCE_MS, PeerInfo, RETRY_BUSY_MS, ShardCore, Waiter};
+use super::{Buffer, Command, Core, Owed, PATIENCE_MS, PeerInfo, RETRY_BUSY_MS, Waiter};
 use ebb_dataplane_protocol::control::{
     BATCH_MAX, Control, ControlReply, FlushDone, SealItem, SealedItem, WindowEntry,
 };
@@ -96,7 +96,7 @@ pub(crate) struct ControlTask {
     owed: Owed,
     steps: Vec<Step>,
     next: usize,
-    /// The value of `ShardCore::leads` when the task began.
+    /// The value of `Core::leads` when the task began.
     leads: u64,
     /// The map by which the metadata plane chose this core for the request.
     by_map: Option<MapVersion>,
@@ -133,7 +133,7 @@ pub(crate) fn is_harmless(body: &[u8]) -> bool {
     matches!(codec::decode(body), Ok(Control::Stats))
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     pub(crate) fn control(&mut self, owed: Owed, body: &[u8]) {
         let Ok(control) = codec::decode::<Control>(body) else {
             return self.io.refuse(owed, Refusal::of(Status::BadRequest));

@@ -1,4 +1,4 @@
-//! The events that go into a shard core, and the commands that come out.
+//! The events that go into a core, and the commands that come out.
 //!
 //! Every buffer has exactly one owner: a command hands it out, and the completion with the
 //! command's token returns it. Every [`Request`] gets exactly one [`Command::Reply`]. There is no
@@ -7,7 +7,7 @@
 use super::call::{Answer, Call};
 use ebb_dataplane_protocol::auth::{PeerHello, Role};
 use ebb_dataplane_protocol::control::{PutCondition, StoreOutcome};
-use ebb_dataplane_protocol::{ClusterMap, Header, SessionId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, Header, SessionId};
 use ebb_store::AlignedBuf;
 use std::ops::Range;
 use std::sync::Arc;
@@ -87,7 +87,7 @@ pub enum Event<B> {
     Written {
         /// The command's token.
         token: Token,
-        /// Whether all bytes were written. A failure is fatal for the shard.
+        /// Whether all bytes were written. A failure is fatal for the core.
         ok: bool,
     },
     /// An S3 job ended.
@@ -95,7 +95,7 @@ pub enum Event<B> {
     /// A new cluster map or a new lease.
     Placement {
         /// This core.
-        me: ShardRef,
+        me: CoreRef,
         /// The map.
         map: Arc<ClusterMap>,
         /// When the lease ends, on the clock of `now_ms`.
@@ -179,7 +179,7 @@ pub enum Command<B> {
     Call(Call<B>),
     /// There may be a newer cluster map: send a heartbeat now, to get it.
     RefreshMap,
-    /// The device failed, and the shard serves nothing any more. Sent once.
+    /// The device failed, and the core serves nothing any more. Sent once.
     Failed(&'static str),
 }
 

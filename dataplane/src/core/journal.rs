@@ -263,7 +263,7 @@ impl<B: Buffer> Journal<'_, B> {
     }
 
     /// The data of a move was read. Its checksum moves with it, so readers will find damaged data.
-    /// But if the device cannot be read at all, the shard stops.
+    /// But if the device cannot be read at all, the core stops.
     pub(super) fn read_done(&mut self, step: Step, buf: B, ok: bool) -> Result<()> {
         let Step::MoveRead(m) = step else {
             debug_assert!(false, "only moves are read");

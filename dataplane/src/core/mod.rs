@@ -1,4 +1,4 @@
-//! The shard core: decides what one core of a data node does with a frame, without any I/O.
+//! [`Core`] decides what one core of a data node does with a frame, without any I/O.
 //!
 //! [`Event`]s go in, [`Command`]s come out. The core has no clock (callers pass `now_ms`), no
 //! randomness, no socket and no file. `ebb-store` is responsible for the order of writes on the
@@ -144,7 +144,7 @@ enum Pending {
     /// A step of the journal or of a checkpoint.
     Journal(journal::Step),
     /// A message in the stream to a member.
-    Ship(PgId, ebb_dataplane_protocol::ShardRef, u64, replica::lead::What),
+    Ship(PgId, ebb_dataplane_protocol::CoreRef, u64, replica::lead::What),
     /// The device write of a mutation that another core sent.
     ShippedData(Owed),
     /// A read of blocks that are copied to another core.
@@ -180,7 +180,7 @@ enum Starved {
 }
 
 /// One core of a data node.
-pub struct ShardCore<B> {
+pub struct Core<B> {
     store: Store,
     dram: dram::Dram<B>,
     key: ClusterKey,
@@ -223,7 +223,7 @@ pub struct ShardCore<B> {
     replication: replica::Replication<B>,
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     /// Makes a core over an open store.
     pub fn new(
         store: Store,
@@ -274,7 +274,7 @@ impl<B: Buffer> ShardCore<B> {
         }
     }
 
-    /// Takes one event. The commands are collected until [`ShardCore::drain`].
+    /// Takes one event. The commands are collected until [`Core::drain`].
     pub fn handle(&mut self, now_ms: u64, event: Event<B>) {
         self.now_ms = self.now_ms.max(now_ms);
         match event {
@@ -334,7 +334,7 @@ impl<B: Buffer> ShardCore<B> {
 
     /// Takes the successful completion of a device write. `true`: it was a journal batch, and the
     /// write of the next one is among the commands. The caller should start that now and pass the
-    /// completion to [`ShardCore::handle`] afterwards, so that both happen in parallel. Calling
+    /// completion to [`Core::handle`] afterwards, so that both happen in parallel. Calling
     /// this is optional.
     pub fn batch_written(&mut self, token: Token) -> bool {
         self.with_journal(|journal| journal.batch_written(token))
@@ -537,9 +537,9 @@ impl<B: Buffer> ShardCore<B> {
             Some(Pending::Asked(no, pg)) => {
                 self.fill_answered(no, |filler| filler.holder_answered(no, pg, answer))
             }
-            Some(Pending::Ship(pg, shard, stream, what)) => {
+            Some(Pending::Ship(pg, member, stream, what)) => {
                 self.with_primary(|primary| {
-                    primary.ship_answered(pg, shard, stream, what, &answer)
+                    primary.ship_answered(pg, member, stream, what, &answer)
                 });
             }
             other => debug_assert!(false, "an answer for {other:?}"),

@@ -12,7 +12,7 @@ use super::placement::{Placement, Refusal};
 use super::replica::Replication;
 use super::space::Space;
 use super::write::RETRY_SPACE_MS;
-use super::{Buffer, Buffers, RETRY_BUSY_MS, ShardCore, Starved, Waiter};
+use super::{Buffer, Buffers, Core, RETRY_BUSY_MS, Starved, Waiter};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{InodeId, PgId, Status};
 use ebb_store::{BLOCK, Store, Ticket};
@@ -71,7 +71,7 @@ pub(super) struct Follower<'a, B> {
     pub(super) now_ms: u64,
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     /// Lends the journal its parts. If it fails, the store stops.
     pub(super) fn with_journal<T: Default>(
         &mut self,

@@ -19,14 +19,13 @@ use super::fill::FillNo;
 use super::parts::Filler;
 use super::placement::Refusal;
 use super::{
-    Answer, Buffer, Call, Channel, Command, Owed, PeerError, Pending, Purpose, Reply, ShardCore,
-    Want,
+    Answer, Buffer, Call, Channel, Command, Core, Owed, PeerError, Pending, Purpose, Reply, Want,
 };
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::data::{PeerRead, decode_checksums, encode_checksums};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    Backing, CHUNK_BYTES, ClusterMap, FileView, Header, Opcode, PgId, ShardRef, Status,
+    Backing, CHUNK_BYTES, ClusterMap, CoreRef, FileView, Header, Opcode, PgId, Status,
 };
 use ebb_store::BLOCK;
 use std::collections::VecDeque;
@@ -44,7 +43,7 @@ const NOTHING_MAX: u32 = 32;
 
 #[derive(Debug)]
 struct Holder {
-    shard: ShardRef,
+    core: CoreRef,
     until_ms: u64,
     /// Answers without bytes, in a row.
     nothing: u32,
@@ -81,7 +80,7 @@ impl<B: Buffer> Filler<'_, B> {
             return Some(buf);
         }
         fill.asked = true;
-        let peer = holder.shard;
+        let peer = holder.core;
         let bytes = fill.blocks.len() * BLOCK;
         let valid_bytes = fill.view.backing.as_ref().map_or(0, Backing::valid_bytes);
         let header = Header {
@@ -146,7 +145,7 @@ impl<B: Buffer> Filler<'_, B> {
     }
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     /// A newer map came: notes the former primaries of groups that this core leads now.
     pub(crate) fn note_moves(&mut self, before: Option<Arc<ClusterMap>>) {
         let Some(before) = before.filter(|b| b.version < self.placement.version()) else { return };
@@ -156,9 +155,9 @@ impl<B: Buffer> ShardCore<B> {
                 self.moved.holders.remove(&pg);
                 continue;
             }
-            if let Some(shard) = old.primary().filter(|s| !self.placement.is_me(*s)) {
+            if let Some(core) = old.primary().filter(|s| !self.placement.is_me(*s)) {
                 let until_ms = self.now_ms + KEPT_MS;
-                self.moved.holders.insert(pg, Holder { shard, until_ms, nothing: 0 });
+                self.moved.holders.insert(pg, Holder { core, until_ms, nothing: 0 });
             }
         }
     }

@@ -6,8 +6,8 @@
 
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    ChunkIndex, ClusterMap, InodeId, MapVersion, NodeState, PgEntry, PgEpoch, PgId, RunIndex,
-    ShardRef, Status,
+    ChunkIndex, ClusterMap, CoreRef, InodeId, MapVersion, NodeState, PgEntry, PgEpoch, PgId,
+    RunIndex, Status,
 };
 use std::sync::Arc;
 
@@ -47,17 +47,17 @@ pub(crate) struct Claim {
 
 #[derive(Default)]
 pub(crate) struct Placement {
-    me: ShardRefOrNone,
+    me: CoreRefOrNone,
     map: Option<Arc<ClusterMap>>,
     lease_until_ms: u64,
     released: HashMap<PgId, PgEpoch>,
 }
 
-type ShardRefOrNone = Option<ShardRef>;
+type CoreRefOrNone = Option<CoreRef>;
 
 impl Placement {
     /// Takes a newer map and a later lease; older ones change nothing.
-    pub(crate) fn update(&mut self, me: ShardRef, map: Arc<ClusterMap>, lease_until_ms: u64) {
+    pub(crate) fn update(&mut self, me: CoreRef, map: Arc<ClusterMap>, lease_until_ms: u64) {
         self.me = Some(me);
         self.lease_until_ms = self.lease_until_ms.max(lease_until_ms);
         if self.map.as_ref().is_none_or(|known| known.version < map.version) {
@@ -80,8 +80,8 @@ impl Placement {
         nodes.filter(|n| n.state == NodeState::Active).count() as u64
     }
 
-    pub(crate) fn is_me(&self, shard: ShardRef) -> bool {
-        self.me == Some(shard)
+    pub(crate) fn is_me(&self, core: CoreRef) -> bool {
+        self.me == Some(core)
     }
 
     pub(crate) fn version(&self) -> MapVersion {
@@ -140,7 +140,7 @@ impl Placement {
 
     /// For a group in which this core is a member but not the primary: the epoch, the primary, and
     /// the map version at which that primary took over.
-    pub(crate) fn followed(&self, pg: PgId) -> Option<(PgEpoch, ShardRef, MapVersion)> {
+    pub(crate) fn followed(&self, pg: PgId) -> Option<(PgEpoch, CoreRef, MapVersion)> {
         let entry = self.map.as_ref()?.pgs.get(usize::from(pg.0))?;
         let (me, leader) = (self.me?, entry.primary()?);
         let member = entry.members[1..].contains(&me) || entry.syncing.contains(&me);
@@ -229,10 +229,10 @@ mod tests {
     use super::*;
     use ebb_dataplane_protocol::{CoreId, NodeId};
 
-    const ME: ShardRef = ShardRef { node: NodeId(1), core: CoreId(0) };
-    const OTHER: ShardRef = ShardRef { node: NodeId(2), core: CoreId(0) };
+    const ME: CoreRef = CoreRef { node: NodeId(1), core: CoreId(0) };
+    const OTHER: CoreRef = CoreRef { node: NodeId(2), core: CoreId(0) };
 
-    fn map(version: u64, epoch: u64, primary: ShardRef, moving: bool) -> Arc<ClusterMap> {
+    fn map(version: u64, epoch: u64, primary: CoreRef, moving: bool) -> Arc<ClusterMap> {
         let entry = PgEntry {
             epoch: PgEpoch(epoch),
             members: vec![primary],
@@ -300,12 +300,12 @@ mod tests {
     #[test]
     fn a_group_with_fewer_in_sync_members_than_it_promises_takes_no_writes() {
         let mut p = Placement::default();
-        let degraded = |version, others: &[ShardRef]| {
+        let degraded = |version, others: &[CoreRef]| {
             let mut map = (*map(version, version, ME, false)).clone();
             map.pgs[0].min_in_sync = 2;
             map.pgs[0].members.extend(others);
             // A syncing member does not count.
-            map.pgs[0].syncing.push(ShardRef { node: NodeId(3), core: CoreId(0) });
+            map.pgs[0].syncing.push(CoreRef { node: NodeId(3), core: CoreId(0) });
             Arc::new(map)
         };
         p.update(ME, degraded(1, &[]), 100);

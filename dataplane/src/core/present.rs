@@ -7,7 +7,7 @@
 use super::control::{Finish, Step};
 use super::grants::{Freshness, base_of};
 use super::placement::Refusal;
-use super::{Buffer, Owed, PeerInfo, ShardCore};
+use super::{Buffer, Core, Owed, PeerInfo};
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::grant::CUTS_MAX;
 use ebb_dataplane_protocol::{
@@ -16,7 +16,7 @@ use ebb_dataplane_protocol::{
 use ebb_store::{Scope, ViewUpdate};
 use std::sync::Arc;
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     pub(crate) fn present(&mut self, owed: Owed, peer: PeerInfo, body: &[u8]) {
         let Ok(signed) = codec::decode::<SignedGrant>(body) else {
             return self.io.refuse(owed, Refusal::of(Status::BadRequest));

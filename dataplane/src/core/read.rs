@@ -2,7 +2,7 @@
 
 use super::assembly::{Assembled, For, Wanted};
 use super::placement::{Claim, Refusal};
-use super::{Buffer, Owed, PeerInfo, Purpose, Reply, ShardCore, Waiter};
+use super::{Buffer, Core, Owed, PeerInfo, Purpose, Reply, Waiter};
 use ebb_dataplane_protocol::data::{DataContext, encode_checksums};
 use ebb_dataplane_protocol::header::{FLAG_PREFETCH, FLAG_RANDOM, FLAG_SEQUENTIAL};
 use ebb_dataplane_protocol::{ByteRange, Status};
@@ -17,7 +17,7 @@ pub(crate) struct ReadTask {
     blocks: Range<u32>,
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     pub(crate) fn read(&mut self, owed: Owed, peer: PeerInfo, body: &[u8]) {
         let header = owed.header;
         let context = match DataContext::decode(body) {

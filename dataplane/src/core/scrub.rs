@@ -7,7 +7,7 @@
 //! wrong is dropped, so that the next read fetches it from S3; damaged dirty data is counted and
 //! logged. If a chunk changes during a pass, the next pass checks it.
 
-use super::{Buffer, Command, Pending, Purpose, ShardCore};
+use super::{Buffer, Command, Core, Pending, Purpose};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_store::{BLOCK, ScrubAt, ScrubPiece};
 
@@ -30,7 +30,7 @@ pub(crate) struct Scrub {
     rest_until_ms: u64,
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     /// Starts the next read if the rate allows it.
     pub(crate) fn keep_scrubbing(&mut self) {
         let rate = self.limits.scrub_bytes_per_s;

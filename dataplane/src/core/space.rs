@@ -2,7 +2,7 @@
 //! part of the device from jobs (R90).
 
 use super::io::Io;
-use super::{Buffer, ShardCore, Waiter};
+use super::{Buffer, Core, Waiter};
 use ebb_dataplane_protocol::control::JOBS_PERMILLE_MAX;
 use ebb_store::{Store, StoreStats};
 
@@ -59,7 +59,7 @@ impl Space {
     }
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     /// Whether writes of jobs must wait (R90). Not while other files fill the whole device: then a
     /// job would wait until their writers are done.
     pub(crate) fn is_full_for_jobs(&self) -> bool {

@@ -7,7 +7,7 @@
 
 use super::assembly::{Assembled, For, Wanted};
 use super::placement::Refusal;
-use super::{Buffer, Command, Job, Owed, Pending, Piece, Purpose, ShardCore, Work};
+use super::{Buffer, Command, Core, Job, Owed, Pending, Piece, Purpose, Work};
 use ebb_dataplane_protocol::control::{
     ControlReply, CopyPart, PutCondition, PutObject, StoreOutcome, UploadPart,
 };
@@ -65,7 +65,7 @@ pub(crate) struct Upload<B> {
     started: bool,
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     pub(crate) fn put_objects(&mut self, task: PutTask) {
         let id = self.io.next_id();
         let items = task.items.clone();

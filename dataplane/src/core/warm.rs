@@ -7,7 +7,7 @@
 use super::fill::Target;
 use super::grants::base_of;
 use super::placement::Refusal;
-use super::{Buffer, Owed, RETRY_BUSY_MS, ShardCore};
+use super::{Buffer, Core, Owed, RETRY_BUSY_MS};
 use ebb_dataplane_protocol::control::ControlReply;
 use ebb_dataplane_protocol::{
     ByteRange, CHUNK_BYTES, ChunkIndex, FileView, Grant, InodeId, Opcode, Status,
@@ -37,7 +37,7 @@ pub(crate) struct WarmTask {
     stepping: bool,
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     pub(crate) fn warm(&mut self, owed: Owed, grant: Grant, range: ByteRange) {
         self.begin_warm(owed, grant.inode, Arc::new(grant.view), range);
     }

@@ -13,7 +13,7 @@
 
 use super::placement::{Claim, Refusal};
 use super::{
-    Buffer, Command, Owed, PeerInfo, Pending, Purpose, RETRY_BUSY_MS, ShardCore, Starved, Waiter,
+    Buffer, Command, Core, Owed, PeerInfo, Pending, Purpose, RETRY_BUSY_MS, Starved, Waiter,
 };
 use ebb_dataplane_protocol::checksum::{block_pieces, crc32c};
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums};
@@ -68,7 +68,7 @@ pub(crate) struct WriteTask<B> {
     since_ms: u64,
 }
 
-impl<B: Buffer> ShardCore<B> {
+impl<B: Buffer> Core<B> {
     pub(crate) fn write(&mut self, owed: Owed, peer: PeerInfo, body: &[u8], payload: Option<B>) {
         let header = owed.header;
         let parsed =

@@ -92,7 +92,7 @@ impl Glue {
         match why {
             Refusal::TooManyOps => self.deferred.push_back(command),
             why => {
-                // A bug or a shutdown: the shard cannot use its device any more.
+                // A bug or a shutdown: the core cannot use its device any more.
                 tracing::error!(core = self.index, ?token, %why, "device operation refused");
                 self.failure = Some("the ring refused a device operation");
             }

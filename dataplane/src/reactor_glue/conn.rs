@@ -3,7 +3,7 @@
 use super::{ConnRef, Glue};
 use crate::core::PeerInfo;
 use ebb_dataplane_protocol::auth::Hello;
-use ebb_dataplane_protocol::{Header, SessionId, ShardRef};
+use ebb_dataplane_protocol::{CoreRef, Header, SessionId};
 use ebb_ring::{Buf, ConnId, Token};
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -58,7 +58,7 @@ pub(super) enum Lane {
     /// A connection of a client's session, by number.
     Session(SessionId, u32),
     /// A channel of another node's core.
-    Core(ShardRef, u32),
+    Core(CoreRef, u32),
 }
 
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use super::link::Caller;
 use super::{ConnRef, Glue};
 use crate::core::{PeerInfo, Reply};
 use ebb_dataplane_protocol::auth::{self, Challenge, Hello, PeerHello, Proof, Role};
-use ebb_dataplane_protocol::{ClusterId, Header, Opcode, SessionId, ShardRef, Status, codec};
+use ebb_dataplane_protocol::{ClusterId, CoreRef, Header, Opcode, SessionId, Status, codec};
 use ebb_ring::Buf;
 
 impl Glue {
@@ -91,7 +91,7 @@ impl Glue {
                 if (peer.to, peer.to_store) == (me, store) {
                     Ok(Some(peer))
                 } else {
-                    let ShardRef { node, core } = me;
+                    let CoreRef { node, core } = me;
                     Err(format!("this is core {core} of {node}, or its store is another one"))
                 }
             }

@@ -7,7 +7,7 @@ use crate::core::{Channel, LinkId, Want};
 use ebb_dataplane_protocol::auth::{self, Challenge, ClusterKey, Hello, PeerHello, Proof, Role};
 use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
 use ebb_dataplane_protocol::{
-    ClusterId, Header, NodeId, Opcode, SessionId, ShardRef, Status, codec, crc32c,
+    ClusterId, CoreRef, Header, NodeId, Opcode, SessionId, Status, codec, crc32c,
 };
 use ebb_ring::{Buf, ConnId};
 use std::collections::BTreeMap;
@@ -242,7 +242,7 @@ impl Link {
 pub(crate) struct Caller {
     pub(crate) key: ClusterKey,
     pub(crate) cluster: ClusterId,
-    pub(crate) me: ShardRef,
+    pub(crate) me: CoreRef,
     pub(crate) store: u128,
     pub(crate) boot: u128,
 }
@@ -251,7 +251,7 @@ impl Caller {
     /// Returns the first frame, and the bytes of the hello, which both proofs cover.
     pub(super) fn hello(
         &self,
-        (to, channel): (ShardRef, Channel),
+        (to, channel): (CoreRef, Channel),
         to_store: u128,
     ) -> Option<(Vec<u8>, Vec<u8>)> {
         let mut nonce = [0u8; 16];

@@ -1,4 +1,4 @@
-//! Runs one core: passes the ring's events to the shard core, and the core's commands to the ring.
+//! Runs one core: passes the ring's events to [`Core`], and the core's commands to the ring.
 //!
 //! One turn takes the completions, passes them to the core, lets it close its batch, and runs its
 //! commands. Then one system call submits everything. The replies of a turn leave in one `sendmsg`
@@ -17,12 +17,12 @@ mod peers;
 mod slots;
 
 use crate::clock;
-use crate::core::{ConnRef, CoreLimits, Event as CoreEvent, JobDone, Report, ShardCore};
+use crate::core::{ConnRef, Core, CoreLimits, Event as CoreEvent, JobDone, Report};
 use crate::mover::JobSender;
 use crate::resolve::ResolveSender;
 use conn::{Conn, Lane};
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::{ClusterMap, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef};
 use ebb_ring::{
     Arena, Buf, ConnId, DeviceFile, Event, FileId, ListenerId, MailSender, Mailbox, Reactor,
     SetupError, TurnError, mailbox,
@@ -54,7 +54,7 @@ pub(crate) enum Mail {
     /// A new map or lease.
     Placement {
         /// This core.
-        me: ShardRef,
+        me: CoreRef,
         /// The map.
         map: Arc<ClusterMap>,
         /// On the clock of [`clock::now_ms`].
@@ -139,7 +139,7 @@ pub enum CoreError {
 pub(crate) struct Glue {
     index: u16,
     reactor: Reactor,
-    core: ShardCore<Buf>,
+    core: Core<Buf>,
     file: FileId,
     listener: Option<ListenerId>,
     conns: HashMap<ConnRef, Conn>,
@@ -201,11 +201,11 @@ impl Glue {
         let buffers = Box::new(slots::Slots::new(reactor.arena().clone(), dram));
         let Caller { key, cluster, .. } = &setup.caller;
         let (key, cluster) = (key, *cluster);
-        let shard = ShardCore::new(setup.store, key.clone(), cluster, limits, buffers);
+        let core = Core::new(setup.store, key.clone(), cluster, limits, buffers);
         let glue = Self {
             index: setup.index,
             reactor,
-            core: shard,
+            core,
             file,
             listener: Some(listener),
             conns: HashMap::default(),

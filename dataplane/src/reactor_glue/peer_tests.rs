@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 const DEADLINE: Duration = Duration::from_secs(20);
 const LONG: u32 = 60_000;
 const CLUSTER: ClusterId = ClusterId(0xebb);
-const ME: ShardRef = ShardRef { node: NodeId(1), core: CoreId(0) };
-const OTHER: ShardRef = ShardRef { node: NodeId(2), core: CoreId(1) };
+const ME: CoreRef = CoreRef { node: NodeId(1), core: CoreId(0) };
+const OTHER: CoreRef = CoreRef { node: NodeId(2), core: CoreId(1) };
 
 fn key() -> ClusterKey {
     ClusterKey::new([7; 32])
@@ -43,7 +43,7 @@ fn map(version: u64, host: &str, port: u16) -> Arc<ClusterMap> {
 }
 
 /// The part of a core's glue that handles links.
-struct Core {
+struct TestCore {
     reactor: Reactor,
     peers: Peers,
     names: resolve::ResolveQueue,
@@ -54,7 +54,7 @@ struct Core {
     stopped: bool,
 }
 
-impl Core {
+impl TestCore {
     fn new(host: &str, port: u16) -> Self {
         let cfg = ebb_ring::Config { arena_bytes: 128 << 20, conns_max: 8, ..Default::default() };
         let mut reactor = Reactor::new(cfg).expect("a ring");
@@ -230,7 +230,7 @@ fn calls_leave_in_order_and_each_reply_finds_its_call_and_slot() {
         }
         assert!(read_frame(&mut s).is_none());
     });
-    let mut core = Core::new("127.0.0.1", port);
+    let mut core = TestCore::new("127.0.0.1", port);
     let mut slots: Vec<Buf> = (0..4).map(|_| core.slot()).collect();
     let mut given = 0;
     let mut link = None;
@@ -287,7 +287,7 @@ fn a_break_ends_every_call_once_and_nothing_of_the_link_comes_later() {
         let half = reply_bytes(&calls[3], b"three", &[3; 500_000]);
         s.write_all(&half[..200_000]).expect("sent");
     });
-    let mut core = Core::new("127.0.0.1", port);
+    let mut core = TestCore::new("127.0.0.1", port);
     // The pause begins when the link breaks, so the clock stands from here on.
     (core.now, core.stopped) = (now_ms(), true);
     for _ in 0..6 {
@@ -326,7 +326,7 @@ fn a_call_without_an_answer_in_its_time_ends_the_link() {
         s.write_all(&reply_bytes(&h, b"", &[])).expect("replied");
         while read_frame(&mut s).is_some() {}
     });
-    let mut core = Core::new("127.0.0.1", port);
+    let mut core = TestCore::new("127.0.0.1", port);
     core.call(b"0", |_| {});
     let link = core.answers(1)[0].link;
     // Uses the clock of the calls, which counts whole milliseconds.
@@ -352,7 +352,7 @@ fn a_break_of_one_channel_leaves_the_other_alone() {
             stream.write_all(&reply_bytes(&h, b"", &[])).expect("replied");
         }
     });
-    let mut core = Core::new("127.0.0.1", port);
+    let mut core = TestCore::new("127.0.0.1", port);
     core.call(b"x", |_| {});
     let link = core.answers(1)[0].link;
     // The server accepts only one connection, so the second handshake never ends.
@@ -367,7 +367,7 @@ fn a_break_of_one_channel_leaves_the_other_alone() {
 
 #[test]
 fn who_cannot_be_reached_is_tried_less_and_less_often() {
-    let mut core = Core::new("127.0.0.1", 1);
+    let mut core = TestCore::new("127.0.0.1", 1);
     let mut pauses = Vec::new();
     for _ in 0..5 {
         let buf = core.slot();
@@ -381,7 +381,7 @@ fn who_cannot_be_reached_is_tried_less_and_less_often() {
     }
     assert!(pauses.windows(2).all(|p| p[1] == 2 * p[0]), "{pauses:?}");
     // A core that no map names.
-    let nobody = ShardRef { node: NodeId(77), core: CoreId(0) };
+    let nobody = CoreRef { node: NodeId(77), core: CoreId(0) };
     core.call(b"x", |c| c.peer = nobody);
     let a = core.answers(1).remove(0);
     assert!(matches!(a.outcome, Err(PeerError::Unreachable { .. })), "{a:?}");
@@ -399,7 +399,7 @@ fn nothing_is_said_to_who_does_not_hold_the_key() {
         s.write_all(&reply_bytes(&h, &codec::encode(&challenge), &[])).expect("sent");
         assert!(read_frame(&mut s).is_none(), "neither a proof nor a call");
     });
-    let mut core = Core::new("127.0.0.1", port);
+    let mut core = TestCore::new("127.0.0.1", port);
     core.call(b"secret", |_| {});
     let a = core.answers(1).remove(0);
     assert!(matches!(a.outcome, Err(PeerError::Unreachable { .. })), "{a:?}");
@@ -427,7 +427,7 @@ fn a_reply_that_makes_no_sense_ends_the_link() {
             s.write_all(&script(&h)).expect("sent");
             while read_frame(&mut s).is_some() {}
         });
-        let mut core = Core::new("127.0.0.1", port);
+        let mut core = TestCore::new("127.0.0.1", port);
         let buf = core.slot();
         core.call(b"x", |c| c.want = Some(Want { buf, range: 0..100 }));
         let a = core.answers(1).remove(0);
@@ -442,7 +442,7 @@ fn a_reply_that_makes_no_sense_ends_the_link() {
 fn calls_are_bounded_and_a_stale_link_takes_none() {
     // This server never answers the handshake, so all calls wait.
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-    let mut core = Core::new("127.0.0.1", listener.local_addr().expect("addr").port());
+    let mut core = TestCore::new("127.0.0.1", listener.local_addr().expect("addr").port());
     core.call(b"x", |c| c.link = Some(LinkId(5)));
     assert_eq!(core.answers(1)[0].outcome, Err(PeerError::Broken), "there was no such link");
     for _ in 0..1024 {
@@ -463,7 +463,7 @@ fn a_name_is_looked_up_elsewhere_and_a_new_address_ends_the_link() {
         }
     };
     let (port, first) = server(1, answer);
-    let mut core = Core::new("node-two.example", port);
+    let mut core = TestCore::new("node-two.example", port);
     core.call(b"x", |_| {});
     let (asker, name) = core.names.try_recv().expect("asked");
     assert_eq!((asker, name.as_str()), (0, "node-two.example"));

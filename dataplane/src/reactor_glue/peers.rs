@@ -16,7 +16,7 @@ use crate::core::{Answer, Call, Channel, LinkId, PeerError};
 use crate::resolve::ResolveSender;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::header::PAYLOAD_BYTES_MAX;
-use ebb_dataplane_protocol::{ClusterMap, Header, ShardRef, Status};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, Header, Status};
 use ebb_ring::{Buf, ConnId, NetError, Reactor, Segment, Segments, Token};
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -39,7 +39,7 @@ const PAUSE_MS: u64 = 20;
 const PAUSE_MAX_MS: u64 = 2000;
 
 /// A core, and the channel to it.
-type Key = (ShardRef, Channel);
+type Key = (CoreRef, Channel);
 
 #[derive(Debug)]
 struct Peer {
@@ -140,12 +140,12 @@ impl Peers {
         let moved: Vec<Key> = self
             .peers
             .iter()
-            .filter(|(shard, peer)| self.address(shard.0).as_ref() != Some(&peer.address))
-            .map(|(shard, _)| *shard)
+            .filter(|(key, peer)| self.address(key.0).as_ref() != Some(&peer.address))
+            .map(|(key, _)| *key)
             .collect();
-        for shard in moved {
-            self.end(reactor, shard, "the map names another address", None, now_ms);
-            if let Some(peer) = self.peers.get_mut(&shard) {
+        for key in moved {
+            self.end(reactor, key, "the map names another address", None, now_ms);
+            if let Some(peer) = self.peers.get_mut(&key) {
                 // Failures of the old address do not count for the new one.
                 (peer.failures, peer.retry_at_ms) = (0, 0);
             }
@@ -153,10 +153,10 @@ impl Peers {
         self.forget_idle(now_ms);
     }
 
-    fn address(&self, shard: ShardRef) -> Option<Address> {
+    fn address(&self, key: CoreRef) -> Option<Address> {
         let map = self.map.as_ref()?;
-        let (host, port) = map.address(shard)?;
-        let store = map.node(shard.node)?.store;
+        let (host, port) = map.address(key)?;
+        let store = map.node(key.node)?.store;
         Some(Address { host: host.to_owned(), port, store })
     }
 
@@ -176,9 +176,9 @@ impl Peers {
 
     /// Takes a call from the core.
     pub(super) fn call(&mut self, reactor: &mut Reactor, call: Call<Buf>, now_ms: u64) {
-        let shard = (call.peer, call.channel);
+        let key = (call.peer, call.channel);
         let unreachable = PeerError::Unreachable { retry_after_ms: PAUSE_MAX_MS as u32 };
-        if !self.peers.contains_key(&shard) {
+        if !self.peers.contains_key(&key) {
             if call.link.is_some() {
                 return self.refuse(call, LinkId(0), PeerError::Broken);
             }
@@ -188,7 +188,7 @@ impl Peers {
             if self.peers.len() >= PEERS_MAX {
                 return self.refuse(call, LinkId(0), PeerError::Full);
             }
-            let Some(address) = self.address(shard.0) else {
+            let Some(address) = self.address(key.0) else {
                 return self.refuse(call, LinkId(0), unreachable);
             };
             let link = self.new_link();
@@ -200,9 +200,9 @@ impl Peers {
                 failures: 0,
                 retry_at_ms: 0,
             };
-            self.peers.insert(shard, peer);
+            self.peers.insert(key, peer);
         }
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         let link = peer.link;
         if call.link.is_some_and(|l| l != link) {
             return self.refuse(call, link, PeerError::Broken);
@@ -225,8 +225,8 @@ impl Peers {
         peer.waiting.push_back(Waiting { call, deadline_ms });
         self.look_at_ms = self.look_at_ms.min(deadline_ms);
         match peer.state {
-            State::Down => self.begin(reactor, shard, now_ms),
-            State::Up(_) => self.flush(reactor, shard, now_ms),
+            State::Down => self.begin(reactor, key, now_ms),
+            State::Up(_) => self.flush(reactor, key, now_ms),
             State::Resolving { .. } | State::Closing { .. } => {}
         }
     }
@@ -237,9 +237,9 @@ impl Peers {
     }
 
     /// Passes waiting calls to the ring, as many as it takes.
-    fn flush(&mut self, reactor: &mut Reactor, shard: Key, now_ms: u64) {
+    fn flush(&mut self, reactor: &mut Reactor, key: Key, now_ms: u64) {
         loop {
-            let Some(peer) = self.peers.get_mut(&shard) else { return };
+            let Some(peer) = self.peers.get_mut(&key) else { return };
             let State::Up(link) = &mut peer.state else { return };
             if !matches!(link.stage, Stage::Ready) || link.unsent >= UNSENT_MAX {
                 return;
@@ -261,26 +261,26 @@ impl Peers {
             link.unsent += 1;
             if reactor.send(link.conn, Token(0), segments).is_err() {
                 link.unsent -= 1;
-                return self.end(reactor, shard, "the ring refused a message", None, now_ms);
+                return self.end(reactor, key, "the ring refused a message", None, now_ms);
             }
         }
     }
 
     // --- the making of a link --------------------------------------------------------------------
 
-    fn begin(&mut self, reactor: &mut Reactor, shard: Key, now_ms: u64) {
-        let Some(address) = self.address(shard.0) else {
-            return self.failed(shard, "the map does not name it", now_ms);
+    fn begin(&mut self, reactor: &mut Reactor, key: Key, now_ms: u64) {
+        let Some(address) = self.address(key.0) else {
+            return self.failed(key, "the map does not name it", now_ms);
         };
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         peer.address = address;
         match peer.address.host.parse::<IpAddr>() {
-            Ok(ip) => self.connect(reactor, shard, ip, now_ms),
+            Ok(ip) => self.connect(reactor, key, ip, now_ms),
             Err(_) if self.resolver.try_send(&peer.address.host) => {
                 peer.state = State::Resolving { since_ms: now_ms };
                 self.look_at_ms = self.look_at_ms.min(now_ms + GREETING_MS);
             }
-            Err(_) => self.failed(shard, "too many names are being looked up", now_ms),
+            Err(_) => self.failed(key, "too many names are being looked up", now_ms),
         }
     }
 
@@ -296,28 +296,28 @@ impl Peers {
             .peers
             .iter()
             .filter(|(_, p)| matches!(p.state, State::Resolving { .. }) && p.address.host == host)
-            .map(|(shard, _)| *shard)
+            .map(|(key, _)| *key)
             .collect();
-        for shard in waiting {
+        for key in waiting {
             match ip {
-                Some(ip) => self.connect(reactor, shard, ip, now_ms),
-                None => self.failed(shard, "its name has no address", now_ms),
+                Some(ip) => self.connect(reactor, key, ip, now_ms),
+                None => self.failed(key, "its name has no address", now_ms),
             }
         }
     }
 
-    fn connect(&mut self, reactor: &mut Reactor, shard: Key, ip: IpAddr, now_ms: u64) {
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+    fn connect(&mut self, reactor: &mut Reactor, key: Key, ip: IpAddr, now_ms: u64) {
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         let to = SocketAddr::new(ip, peer.address.port);
         match reactor.connect(to, Token(0), Duration::from_millis(CONNECT_MS)) {
             Ok(conn) => {
                 peer.state = State::Up(Box::new(Link::new(peer.link, conn, now_ms)));
-                self.conns.insert(conn, shard);
+                self.conns.insert(conn, key);
                 self.look_at_ms = self.look_at_ms.min(now_ms + GREETING_MS);
             }
             Err(why) => {
-                tracing::warn!(?shard, %why, "the ring refused a connection");
-                self.failed(shard, "the ring has no room", now_ms);
+                tracing::warn!(peer = ?key, %why, "the ring refused a connection");
+                self.failed(key, "the ring has no room", now_ms);
             }
         }
     }
@@ -329,34 +329,34 @@ impl Peers {
         result: Result<(), NetError>,
         now_ms: u64,
     ) {
-        let Some(&shard) = self.conns.get(&conn) else { return };
+        let Some(&key) = self.conns.get(&conn) else { return };
         if let Err(error) = result {
-            tracing::debug!(?shard, %error, "no connection");
-            return self.end(reactor, shard, "it cannot be connected", None, now_ms);
+            tracing::debug!(peer = ?key, %error, "no connection");
+            return self.end(reactor, key, "it cannot be connected", None, now_ms);
         }
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         let State::Up(link) = &mut peer.state else { return };
-        let Some((bytes, hello)) = self.caller.hello(shard, peer.address.store) else {
-            return self.end(reactor, shard, "no random bytes for a hello", None, now_ms);
+        let Some((bytes, hello)) = self.caller.hello(key, peer.address.store) else {
+            return self.end(reactor, key, "no random bytes for a hello", None, now_ms);
         };
         link.stage = Stage::Hello { hello };
         link.unsent += 1;
         if reactor.send(conn, Token(0), bytes).is_err() {
             link.unsent -= 1;
-            return self.end(reactor, shard, "the ring refused a message", None, now_ms);
+            return self.end(reactor, key, "the ring refused a message", None, now_ms);
         }
-        self.read(reactor, shard, now_ms);
+        self.read(reactor, key, now_ms);
     }
 
     fn greeted(
         &mut self,
         reactor: &mut Reactor,
-        shard: Key,
+        key: Key,
         header: &Header,
         body: &[u8],
         now_ms: u64,
     ) {
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         let State::Up(link) = &mut peer.state else { return };
         let done = match &link.stage {
             Stage::Hello { hello } => self.caller.proof(hello, header, body).map(Some),
@@ -369,16 +369,16 @@ impl Peers {
                 link.unsent += 1;
                 if reactor.send(link.conn, Token(0), proof).is_err() {
                     link.unsent -= 1;
-                    self.end(reactor, shard, "the ring refused a message", None, now_ms);
+                    self.end(reactor, key, "the ring refused a message", None, now_ms);
                 }
             }
             Ok(None) => {
                 link.stage = Stage::Ready;
-                self.flush(reactor, shard, now_ms);
+                self.flush(reactor, key, now_ms);
             }
             Err(why) => {
-                tracing::warn!(?shard, why, "another core refused the handshake");
-                self.end(reactor, shard, "the handshake was refused", None, now_ms);
+                tracing::warn!(peer = ?key, why, "another core refused the handshake");
+                self.end(reactor, key, "the handshake was refused", None, now_ms);
             }
         }
     }
@@ -394,13 +394,13 @@ impl Peers {
         result: Result<usize, NetError>,
         now_ms: u64,
     ) {
-        let Some(&shard) = self.conns.get(&conn) else { return };
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+        let Some(&key) = self.conns.get(&conn) else { return };
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         let n = match (&mut peer.state, result) {
             (State::Up(_), Ok(n)) => n,
             (State::Up(link), Err(_)) => {
                 link.give_back(buf);
-                return self.end(reactor, shard, "the other side ended it", None, now_ms);
+                return self.end(reactor, key, "the other side ended it", None, now_ms);
             }
             // The link has ended already: the data is dropped.
             (State::Closing { link, .. }, _) => return link.give_back(buf),
@@ -408,41 +408,41 @@ impl Peers {
         };
         let State::Up(link) = &mut peer.state else { return };
         if let Some(Step::Reply(sent, header, body)) = link.arrived(buf, &range, n) {
-            self.replied(shard, sent, header, body);
+            self.replied(key, sent, header, body);
         }
-        self.read(reactor, shard, now_ms);
+        self.read(reactor, key, now_ms);
     }
 
     /// Parses the received bytes, and starts the next receive.
-    fn read(&mut self, reactor: &mut Reactor, shard: Key, now_ms: u64) {
+    fn read(&mut self, reactor: &mut Reactor, key: Key, now_ms: u64) {
         loop {
-            let Some(peer) = self.peers.get_mut(&shard) else { return };
+            let Some(peer) = self.peers.get_mut(&key) else { return };
             let State::Up(link) = &mut peer.state else { return };
             let conn = link.conn;
             let posted = match link.step() {
                 Step::Wait => return,
                 Step::Greeting(header, body) => {
-                    self.greeted(reactor, shard, &header, &body, now_ms);
+                    self.greeted(reactor, key, &header, &body, now_ms);
                     continue;
                 }
                 Step::Reply(sent, header, body) => {
-                    self.replied(shard, sent, header, body);
+                    self.replied(key, sent, header, body);
                     continue;
                 }
-                Step::Bad(why) => return self.end(reactor, shard, why, None, now_ms),
+                Step::Bad(why) => return self.end(reactor, key, why, None, now_ms),
                 Step::More(buf, range) => reactor.recv_some(conn, Token(0), buf, range),
                 Step::IntoSlot(buf, range) => reactor.recv_exact(conn, Token(0), buf, range),
             };
             if let Err(r) = posted {
                 link.give_back(r.back);
-                self.end(reactor, shard, "the ring refused a receive", None, now_ms);
+                self.end(reactor, key, "the ring refused a receive", None, now_ms);
             }
             return;
         }
     }
 
-    fn replied(&mut self, shard: Key, sent: Sent, header: Header, body: Vec<u8>) {
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+    fn replied(&mut self, key: Key, sent: Sent, header: Header, body: Vec<u8>) {
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         let State::Up(link) = &mut peer.state else { return };
         if !std::mem::replace(&mut link.proved_useful, true) {
             peer.failures = 0;
@@ -458,21 +458,21 @@ impl Peers {
         result: Result<(), NetError>,
         now_ms: u64,
     ) {
-        let Some(&shard) = self.conns.get(&conn) else { return };
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+        let Some(&key) = self.conns.get(&conn) else { return };
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         let State::Up(link) = &mut peer.state else { return };
         link.unsent -= 1;
         match result {
-            Ok(()) => self.flush(reactor, shard, now_ms),
-            Err(_) => self.end(reactor, shard, "nothing can be sent", None, now_ms),
+            Ok(()) => self.flush(reactor, key, now_ms),
+            Err(_) => self.end(reactor, key, "nothing can be sent", None, now_ms),
         }
     }
 
     /// The ring's last event of a connection: it has returned all buffers.
     pub(super) fn closed(&mut self, reactor: &mut Reactor, conn: ConnId, now_ms: u64) {
-        let Some(shard) = self.conns.remove(&conn) else { return };
+        let Some(key) = self.conns.remove(&conn) else { return };
         // If the socket ended by itself, an earlier event has already ended the link.
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         match std::mem::replace(&mut peer.state, State::Down) {
             State::Closing { link, late } => {
                 let name = link.name;
@@ -495,9 +495,9 @@ impl Peers {
         }
         if now_ms < peer.retry_at_ms {
             let retry_after_ms = (peer.retry_at_ms - now_ms) as u32;
-            self.refuse_waiting(shard, None, PeerError::Unreachable { retry_after_ms });
+            self.refuse_waiting(key, None, PeerError::Unreachable { retry_after_ms });
         } else {
-            self.begin(reactor, shard, now_ms);
+            self.begin(reactor, key, now_ms);
         }
     }
 
@@ -508,15 +508,15 @@ impl Peers {
     fn end(
         &mut self,
         reactor: &mut Reactor,
-        shard: Key,
+        key: Key,
         why: &'static str,
         late: Option<u64>,
         now_ms: u64,
     ) {
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         match std::mem::replace(&mut peer.state, State::Down) {
             State::Up(link) => {
-                tracing::debug!(?shard, why, calls = link.sent.len(), "link ended");
+                tracing::debug!(peer = ?key, why, calls = link.sent.len(), "link ended");
                 reactor.close(link.conn);
                 peer.state = State::Closing { link, late };
             }
@@ -526,13 +526,13 @@ impl Peers {
             }
             State::Down | State::Resolving { .. } => {}
         }
-        self.failed(shard, why, now_ms);
+        self.failed(key, why, now_ms);
     }
 
     /// Counts a failure. Calls that were not sent end now, and the next link must wait for a pause.
-    fn failed(&mut self, shard: Key, why: &'static str, now_ms: u64) {
+    fn failed(&mut self, key: Key, why: &'static str, now_ms: u64) {
         let next = self.new_link();
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         if matches!(peer.state, State::Resolving { .. }) {
             peer.state = State::Down;
         }
@@ -540,13 +540,13 @@ impl Peers {
         peer.failures = peer.failures.saturating_add(1);
         peer.retry_at_ms = now_ms + pause;
         let over = std::mem::replace(&mut peer.link, next);
-        tracing::debug!(?shard, why, pause, "cannot reach another core");
+        tracing::debug!(peer = ?key, why, pause, "cannot reach another core");
         let error = PeerError::Unreachable { retry_after_ms: pause as u32 };
-        self.refuse_waiting(shard, Some(over), error);
+        self.refuse_waiting(key, Some(over), error);
     }
 
-    fn refuse_waiting(&mut self, shard: Key, of: Option<LinkId>, why: PeerError) {
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+    fn refuse_waiting(&mut self, key: Key, of: Option<LinkId>, why: PeerError) {
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         let link = of.unwrap_or(peer.link);
         for waiting in std::mem::take(&mut peer.waiting) {
             self.refuse(waiting.call, link, why);
@@ -560,7 +560,7 @@ impl Peers {
         }
         let mut next = u64::MAX;
         let mut late = Vec::new();
-        for (shard, peer) in &self.peers {
+        for (key, peer) in &self.peers {
             let (greeting, sent) = match &peer.state {
                 State::Resolving { since_ms } => (since_ms + GREETING_MS, None),
                 State::Up(link) => {
@@ -579,15 +579,15 @@ impl Peers {
                 next = next.min(at);
             } else {
                 let call = sent.filter(|s| s.1 <= now_ms).map(|s| s.0);
-                late.push((*shard, greeting <= now_ms || call.is_some(), call));
+                late.push((*key, greeting <= now_ms || call.is_some(), call));
             }
         }
         self.look_at_ms = next;
-        for (shard, link_is_late, call) in late {
+        for (key, link_is_late, call) in late {
             if link_is_late {
-                self.end(reactor, shard, "it did not answer in time", call, now_ms);
+                self.end(reactor, key, "it did not answer in time", call, now_ms);
             } else {
-                self.expire_waiting(reactor, shard, now_ms);
+                self.expire_waiting(reactor, key, now_ms);
             }
         }
     }
@@ -595,18 +595,18 @@ impl Peers {
     /// Waiting calls timed out. As calls must keep their order without a gap, all waiting ones end,
     /// and the link gets a new id. A link that is still being opened continues. An open link ends,
     /// because the calls already sent on it have the old id.
-    fn expire_waiting(&mut self, reactor: &mut Reactor, shard: Key, now_ms: u64) {
+    fn expire_waiting(&mut self, reactor: &mut Reactor, key: Key, now_ms: u64) {
         let next = self.new_link();
-        let Some(peer) = self.peers.get_mut(&shard) else { return };
+        let Some(peer) = self.peers.get_mut(&key) else { return };
         match &mut peer.state {
             State::Up(link) if matches!(link.stage, Stage::Ready) => {
-                return self.end(reactor, shard, "it did not take a call in time", None, now_ms);
+                return self.end(reactor, key, "it did not take a call in time", None, now_ms);
             }
             State::Up(link) => link.name = next,
             State::Down | State::Resolving { .. } | State::Closing { .. } => {}
         }
         let over = std::mem::replace(&mut peer.link, next);
         let retry_after_ms = PAUSE_MS as u32;
-        self.refuse_waiting(shard, Some(over), PeerError::Unreachable { retry_after_ms });
+        self.refuse_waiting(key, Some(over), PeerError::Unreachable { retry_after_ms });
     }
 }

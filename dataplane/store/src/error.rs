@@ -7,7 +7,9 @@ use ebb_dataplane_protocol::{ClusterId, Generation, InodeId, PgEpoch, PgId};
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// No superblock: the device was never formatted, or a format did not finish.
-    #[error("not a shard: no superblock found (something else, or a format that did not finish)")]
+    #[error(
+        "not a device file: no superblock found (something else, or a format that did not finish)"
+    )]
     NotFormatted,
     /// The store belongs to another cluster.
     #[error("the store belongs to cluster {found}, not to {expected}")]

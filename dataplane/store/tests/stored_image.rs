@@ -1,4 +1,4 @@
-//! This build must open a shard that an earlier build wrote, with all of its contents
+//! This build must open a device file that an earlier build wrote, with all of its contents
 //! (docs/FORMAT.md §8).
 //!
 //! `images/vN.txt` is a device of 16 MiB. It has one line `PAGE BYTES` for each page that isn't

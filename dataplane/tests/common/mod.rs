@@ -141,7 +141,7 @@ pub fn map(version: u64, cores: u16) -> ClusterMap {
         .map(|i| PgEntry {
             syncing: Vec::new(),
             epoch: PgEpoch(1),
-            members: vec![ShardRef { node: NODE, core: CoreId(i % cores) }],
+            members: vec![CoreRef { node: NODE, core: CoreId(i % cores) }],
             since_map_version: MapVersion(1),
             moving: false,
             ..PgEntry::default()

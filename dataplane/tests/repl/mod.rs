@@ -34,8 +34,8 @@ pub fn key() -> ClusterKey {
     ClusterKey::new([3; 32])
 }
 
-pub fn shard(node: u32) -> ShardRef {
-    ShardRef { node: NodeId(node), core: CoreId(0) }
+pub fn core(node: u32) -> CoreRef {
+    CoreRef { node: NodeId(node), core: CoreId(0) }
 }
 
 /// Unlimited memory: the other simulator tests a lack of buffers.
@@ -158,7 +158,7 @@ impl Tally {
 
 struct Node {
     device: Device,
-    core: Option<ShardCore<AlignedBuf>>,
+    core: Option<Core<AlignedBuf>>,
     in_flight: Vec<Command<AlignedBuf>>,
     /// The end of its newest lease.
     lease_until: u64,
@@ -245,10 +245,10 @@ fn copy_of(call: &Call<AlignedBuf>) -> Call<AlignedBuf> {
     }
 }
 
-fn open(device: &mut Device) -> ShardCore<AlignedBuf> {
+fn open(device: &mut Device) -> Core<AlignedBuf> {
     let store = Store::open(device, CLUSTER).expect("recovers");
     let limits = CoreLimits { dram_bytes: 256 << 10, ..CoreLimits::default() };
-    ShardCore::new(store, key(), CLUSTER, limits, Box::new(Heap))
+    Core::new(store, key(), CLUSTER, limits, Box::new(Heap))
 }
 
 fn fresh(node: u32, store: u128) -> Device {
@@ -269,7 +269,7 @@ impl World {
     pub fn new(seed: u64) -> Self {
         let pg = |members: &[u32]| PgEntry {
             epoch: PgEpoch(1),
-            members: members.iter().map(|n| shard(*n)).collect(),
+            members: members.iter().map(|n| core(*n)).collect(),
             syncing: Vec::new(),
             since_map_version: MapVersion(1),
             windows_since: PgEpoch(0),
@@ -416,7 +416,7 @@ impl World {
     fn registered(&mut self, n: u32) {
         for at in 0..usize::from(SHARED) {
             let e = &self.map.pgs[at];
-            if e.primary() == Some(shard(n)) && e.members.len() + e.syncing.len() > 1 {
+            if e.primary() == Some(core(n)) && e.members.len() + e.syncing.len() > 1 {
                 let version = MapVersion(self.map.version.0 + 1);
                 self.change(at, |e| e.since_map_version = version);
             }
@@ -580,7 +580,7 @@ impl World {
         let mut header = call.header.with_body(&call.body);
         header.request_id = id;
         let hello =
-            PeerHello { from: shard(pair.0), store: 0, boot: 0, to: shard(pair.1), to_store: 0 };
+            PeerHello { from: core(pair.0), store: 0, boot: 0, to: core(pair.1), to_store: 0 };
         let peer = PeerInfo { role: Role::Node, session: SessionId(0), node: Some(hello) };
         let request = Request { conn, peer, header, body: call.body, payload };
         self.handle(pair.1, Event::Request(request));

@@ -151,7 +151,7 @@ impl World {
                     let pairs: Vec<_> = self.links.keys().filter(|p| p.0 == n).copied().collect();
                     pairs.into_iter().for_each(|pair| self.break_link(pair));
                 }
-                Soon::Drop(at, n) => self.drop_member(at, shard(n)),
+                Soon::Drop(at, n) => self.drop_member(at, core(n)),
             }
         }
         let due: Vec<_> = self.discards.extract_if(.., |d| d.0 <= now).collect();
@@ -205,8 +205,8 @@ impl World {
 
     /// Loses a node with its device, if every group keeps an in-sync member.
     pub(super) fn lose(&mut self, n: u32) {
-        let gone = shard(n);
-        let others = |m: &ShardRef| *m != gone && self.nodes[&m.node.0].back_at != u64::MAX;
+        let gone = core(n);
+        let others = |m: &CoreRef| *m != gone && self.nodes[&m.node.0].back_at != u64::MAX;
         let shared = &self.map.pgs[..usize::from(SHARED)];
         if !shared.iter().all(|pg| pg.members.iter().any(others)) {
             return;
@@ -233,7 +233,7 @@ impl World {
         self.calm = true;
         self.retry_until_quiet();
         let (pg, epoch) = (PgId(0), self.map.pgs[0].epoch);
-        assert_eq!(self.map.pgs[0].members, [shard(first), shard(member)]);
+        assert_eq!(self.map.pgs[0].members, [core(first), core(member)]);
         self.crash(member, 0);
         let node = self.nodes.get_mut(&member).expect("known");
         node.core = Some(open(&mut node.device));
@@ -261,8 +261,8 @@ impl World {
     pub(super) fn heartbeat(&mut self, n: u32) {
         let until = self.now + LEASE_MS;
         let node = self.nodes.get_mut(&n).expect("known");
-        let Some(core) = node.core.as_ref().filter(|_| !node.cut_off) else { return };
-        let wishes = core.report().wishes;
+        let Some(running) = node.core.as_ref().filter(|_| !node.cut_off) else { return };
+        let wishes = running.report().wishes;
         (node.refresh, node.lease_until) = (false, until);
         let most = if self.rng.random_bool(0.2) { 1500 } else { 300 };
         let late = if self.calm { 0 } else { self.rng.random_range(0..most) };
@@ -274,16 +274,16 @@ impl World {
         self.wishes.extend(wishes.in_sync.into_iter().map(|w| (due, true, w)));
         self.wishes.extend(wishes.unreachable.into_iter().map(|w| (due, false, w)));
         let map = Arc::new(self.map.clone());
-        self.handle(n, Event::Placement { me: shard(n), map, lease_until_ms: until });
+        self.handle(n, Event::Placement { me: core(n), map, lease_until_ms: until });
     }
 
-    pub(super) fn in_contact(&self, m: &ShardRef) -> bool {
+    pub(super) fn in_contact(&self, m: &CoreRef) -> bool {
         let node = &self.nodes[&m.node.0];
         node.core.is_some() && !node.cut_off
     }
 
     /// The last in-sync member in contact is never dropped (R43).
-    pub(super) fn may_leave(&self, at: usize, gone: ShardRef) -> bool {
+    pub(super) fn may_leave(&self, at: usize, gone: CoreRef) -> bool {
         let e = &self.map.pgs[at];
         !e.members.contains(&gone) || e.members.iter().any(|m| *m != gone && self.in_contact(m))
     }
@@ -292,14 +292,14 @@ impl World {
     pub(super) fn planned_drop(&mut self) {
         let at = self.rng.random_range(0..usize::from(SHARED));
         let e = &self.map.pgs[at];
-        let others: Vec<ShardRef> = e.members.iter().skip(1).chain(&e.syncing).copied().collect();
+        let others: Vec<CoreRef> = e.members.iter().skip(1).chain(&e.syncing).copied().collect();
         if !others.is_empty() {
             let gone = others[self.rng.random_range(0..others.len())];
             self.drop_member(at, gone);
         }
     }
 
-    fn drop_member(&mut self, at: usize, gone: ShardRef) {
+    fn drop_member(&mut self, at: usize, gone: CoreRef) {
         if self.map.pgs[at].primary() != Some(gone) && self.may_leave(at, gone) {
             self.tally.planned_drops += 1;
             self.was_in_sync = self.map.pgs[at].members.contains(&gone);
@@ -315,7 +315,7 @@ impl World {
         self.map.version = MapVersion(self.map.version.0 + 1);
         let entry = &mut self.map.pgs[pg];
         entry.epoch = PgEpoch(entry.epoch.0 + 1);
-        let before: Vec<ShardRef> = entry.members.iter().chain(&entry.syncing).copied().collect();
+        let before: Vec<CoreRef> = entry.members.iter().chain(&entry.syncing).copied().collect();
         f(entry);
         let entry = entry.clone();
         // Members that left the group get the order to drop it later.
@@ -374,7 +374,7 @@ impl World {
                 && (self.calm || self.rng.random_bool(0.2))
                 || (!self.steady && self.rng.random_bool(0.02))
             {
-                let free = (1..=NODES).map(shard).find(|s| {
+                let free = (1..=NODES).map(core).find(|s| {
                     let up = self.nodes[&s.node.0].core.is_some();
                     up && !entry.members.contains(s) && !entry.syncing.contains(s)
                 });
@@ -392,18 +392,17 @@ impl World {
             .map(|n| *n.0)
             .collect();
         for n in waiting {
-            let counts =
-                |e: &PgEntry| e.members.contains(&shard(n)) || e.syncing.contains(&shard(n));
+            let counts = |e: &PgEntry| e.members.contains(&core(n)) || e.syncing.contains(&core(n));
             if !self.map.pgs[..usize::from(SHARED)].iter().any(counts) {
                 self.nodes.get_mut(&n).expect("known").back_at = self.now;
             } else {
                 // The leader drops a lost node from groups in which it is not the primary.
                 for at in 0..usize::from(SHARED) {
                     let e = &self.map.pgs[at];
-                    if e.primary() != Some(shard(n)) && counts(e) && self.may_leave(at, shard(n)) {
+                    if e.primary() != Some(core(n)) && counts(e) && self.may_leave(at, core(n)) {
                         self.change(at, |e| {
-                            e.members.retain(|m| *m != shard(n));
-                            e.syncing.retain(|m| *m != shard(n));
+                            e.members.retain(|m| *m != core(n));
+                            e.syncing.retain(|m| *m != core(n));
                         });
                     }
                 }

@@ -21,9 +21,9 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 
 pub const CLUSTER: ClusterId = ClusterId(3);
 pub const PGS: u16 = 4;
-const ME: ShardRef = ShardRef { node: NodeId(1), core: CoreId(0) };
+const ME: CoreRef = CoreRef { node: NodeId(1), core: CoreId(0) };
 /// The former primary of every group.
-const FORMER: ShardRef = ShardRef { node: NodeId(2), core: CoreId(0) };
+const FORMER: CoreRef = CoreRef { node: NodeId(2), core: CoreId(0) };
 
 pub fn key() -> ClusterKey {
     ClusterKey::new([3; 32])
@@ -123,7 +123,7 @@ pub struct Tally {
 pub struct Sim {
     rng: SmallRng,
     device: Device,
-    core: ShardCore<Slot>,
+    core: Core<Slot>,
     memory: Memory,
     now: u64,
     /// Commands without a completion yet.
@@ -480,7 +480,7 @@ impl Sim {
     }
 }
 
-fn open(device: &mut Device, memory: &Memory) -> ShardCore<Slot> {
+fn open(device: &mut Device, memory: &Memory) -> Core<Slot> {
     let store = Store::open(device, CLUSTER).expect("recovers");
     let buffers = Box::new(memory.clone());
     // Small tables, so that the core often forgets entries.
@@ -493,5 +493,5 @@ fn open(device: &mut Device, memory: &Memory) -> ShardCore<Slot> {
         scrub_bytes_per_s: 64 << 20,
         scrub_rest_ms: 10,
     };
-    ShardCore::new(store, key(), CLUSTER, limits, buffers)
+    Core::new(store, key(), CLUSTER, limits, buffers)
 }

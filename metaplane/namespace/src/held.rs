@@ -11,7 +11,7 @@ use crate::Reader;
 use crate::counters::Counter;
 use crate::inode::Inode;
 use crate::tables::*;
-use ebb_dataplane_protocol::{InodeId, PgCount, PgEpoch, PgId, RunIndex, ShardRef};
+use ebb_dataplane_protocol::{CoreRef, InodeId, PgCount, PgEpoch, PgId, RunIndex};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
@@ -112,7 +112,7 @@ impl Maps<'_> {
         &mut self,
         pg: PgId,
         from: PgEpoch,
-        members: &[ShardRef],
+        members: &[CoreRef],
         cut_off: u64,
     ) -> FsResult<()> {
         if !self.read().may_stand_in(pg, cut_off)? {

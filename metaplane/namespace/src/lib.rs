@@ -45,7 +45,6 @@ mod link;
 mod lost_base;
 mod map;
 mod members;
-mod moves;
 mod notice;
 mod ops;
 mod pool;
@@ -58,6 +57,7 @@ mod shards;
 mod tables;
 mod transfer;
 mod unshown;
+mod walks;
 mod windows;
 mod xattr;
 
@@ -65,10 +65,10 @@ pub use abandon::GivenUp;
 pub use check::Check;
 pub use directory::{LookupState, Origin};
 pub use kv::{Kv, KvRead, MemKv};
-pub use moves::Walk;
 pub use query::again;
 pub use reader::{DirPage, DirtyInode, FlushStage, Left, MachineCounts, Reader, Revalidation};
 pub use transfer::Prepared;
+pub use walks::Walk;
 
 /// Reasons of `FsError::Again` that the leader handles before it proposes the operation again.
 pub mod why {

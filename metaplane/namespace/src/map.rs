@@ -5,8 +5,8 @@ use crate::Reader;
 use crate::counters::Counter;
 use crate::tables::*;
 use ebb_dataplane_protocol::{
-    ClusterId, ClusterMap, Incarnation, MapVersion, NodeId, NodeInfo, NodeState, PgCount, PgEntry,
-    PgEpoch, PgId, ShardRef, codec,
+    ClusterId, ClusterMap, CoreRef, Incarnation, MapVersion, NodeId, NodeInfo, NodeState, PgCount,
+    PgEntry, PgEpoch, PgId, codec,
 };
 use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
@@ -68,7 +68,7 @@ pub(crate) fn refused<T>(why: impl Into<String>) -> FsResult<T> {
 }
 
 /// Checks that the map has a core, and that the core may hold a group (R92).
-pub(crate) fn may_hold(map: &ClusterMap, core: ShardRef, pg: PgId) -> FsResult<()> {
+pub(crate) fn may_hold(map: &ClusterMap, core: CoreRef, pg: PgId) -> FsResult<()> {
     match map.address(core) {
         Some(_) if map.is_in_memory(core.node) && !map.is_for_memory(pg) => {
             refused(format!("node {} is a memory node: it can't hold group {pg}", core.node))
@@ -184,7 +184,7 @@ impl Maps<'_> {
         Ok(())
     }
 
-    pub(crate) fn set_pg(&mut self, pg: PgId, from: PgEpoch, members: &[ShardRef]) -> FsResult<()> {
+    pub(crate) fn set_pg(&mut self, pg: PgId, from: PgEpoch, members: &[CoreRef]) -> FsResult<()> {
         self.change_members(pg, from, members, false)
     }
 
@@ -194,7 +194,7 @@ impl Maps<'_> {
         &mut self,
         pg: PgId,
         from: PgEpoch,
-        members: &[ShardRef],
+        members: &[CoreRef],
         unknown_windows: bool,
     ) -> FsResult<()> {
         let mut map = self.read().map()?;

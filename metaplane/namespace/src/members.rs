@@ -11,7 +11,7 @@ use crate::Reader;
 use crate::counters::Counter;
 use crate::map::{may_hold, refused};
 use crate::tables::Maps;
-use ebb_dataplane_protocol::{MapVersion, NodeId, PgEntry, PgEpoch, PgId, ShardRef};
+use ebb_dataplane_protocol::{CoreRef, MapVersion, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::FsResult;
 
 /// Changes of a group's entry.
@@ -28,7 +28,7 @@ fn step(entry: &mut PgEntry) {
 
 impl Members for PgEntry {
     fn leave(&mut self, node: NodeId, version: MapVersion) {
-        let stays = |m: &ShardRef| m.node != node;
+        let stays = |m: &CoreRef| m.node != node;
         if self.holders().all(|m| stays(&m)) || !self.members.iter().any(stays) {
             return;
         }
@@ -95,7 +95,7 @@ impl Maps<'_> {
         self.change_group(pg, from, |_, _| Ok(()))
     }
 
-    pub(crate) fn add_member(&mut self, pg: PgId, from: PgEpoch, member: ShardRef) -> FsResult<()> {
+    pub(crate) fn add_member(&mut self, pg: PgId, from: PgEpoch, member: CoreRef) -> FsResult<()> {
         may_hold(&self.read().map()?, member, pg)?;
         self.change_group(pg, from, |entry, _| {
             if entry.members.is_empty() {
@@ -114,7 +114,7 @@ impl Maps<'_> {
         &mut self,
         pg: PgId,
         from: PgEpoch,
-        member: ShardRef,
+        member: CoreRef,
     ) -> FsResult<()> {
         self.change_group(pg, from, |entry, _| {
             let Some(at) = entry.syncing.iter().position(|m| *m == member) else {
@@ -130,7 +130,7 @@ impl Maps<'_> {
         &mut self,
         pg: PgId,
         from: PgEpoch,
-        member: ShardRef,
+        member: CoreRef,
         planned: bool,
     ) -> FsResult<()> {
         self.change_group(pg, from, |entry, _| {
@@ -155,7 +155,7 @@ impl Maps<'_> {
         &mut self,
         pg: PgId,
         from: PgEpoch,
-        to: ShardRef,
+        to: CoreRef,
         keep_old: bool,
     ) -> FsResult<()> {
         self.change_group(pg, from, |entry, version| {

@@ -5,8 +5,8 @@
 use crate::counters::Counter;
 use crate::dirtiness::Phase;
 use crate::kv::KvRead;
-use crate::moves::Walk;
 use crate::tables::*;
+use crate::walks::Walk;
 use ebb_dataplane_protocol::{Generation, InodeId, Lineage};
 use ebb_metaplane_protocol::admin::Sizing;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject};

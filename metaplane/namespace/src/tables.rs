@@ -27,7 +27,7 @@
 //! | `t` | sequence | stamp, S3 key |
 //! | `u` | S3 key | – : no path shows the key: see [`crate::unshown`] |
 //! | `Z` | notice | the notice |
-//! | `V` | move | [`crate::moves::Move`] |
+//! | `V` | move | [`crate::walks::Move`] |
 //! | `n` | node | boot id |
 //! | `G` | group (u16), inode | sequence since when it is there: see [`crate::held`] |
 //! | `j` | job | [`crate::job::Job`] |

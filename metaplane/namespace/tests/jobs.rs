@@ -29,11 +29,11 @@ pub(crate) fn begin_in_memory(w: &mut World, s: SessionId) -> InodeId {
     }
 }
 
-fn register(w: &mut World, store: u128) -> ShardRef {
+fn register(w: &mut World, store: u128) -> CoreRef {
     let (host, ports) = ("h".into(), vec![1]);
     let call = NodeCall::Register { store, host, ports, capacity_bytes: 1 << 30, boot: 1 };
     match w.apply(Command::RegisterNode(call)) {
-        CommandReply::Node(Ok(node)) => ShardRef { node, core: CoreId(0) },
+        CommandReply::Node(Ok(node)) => CoreRef { node, core: CoreId(0) },
         other => panic!("{other:?}"),
     }
 }
@@ -227,7 +227,7 @@ fn what_only_a_lost_node_had_of_a_job_is_lost_and_goes_with_the_job() {
     let s = w.session();
     let node = register(&mut w, 1).node;
     for pg in (0..64).map(PgId) {
-        let members = vec![ShardRef { node, core: CoreId(0) }];
+        let members = vec![CoreRef { node, core: CoreId(0) }];
         w.done(Command::SetPg { pg, from: PgEpoch(0), members });
     }
     let job = begin(&mut w, s, "a", 0).expect("begun");

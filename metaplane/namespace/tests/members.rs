@@ -7,7 +7,7 @@ use ebb_metaplane_protocol::command::{Command, CommandReply};
 
 const PG: PgId = PgId(3);
 
-pub(crate) fn register(w: &mut World, store: u128, boot: u128) -> ShardRef {
+pub(crate) fn register(w: &mut World, store: u128, boot: u128) -> CoreRef {
     let call = NodeCall::Register {
         store,
         host: "h".into(),
@@ -16,7 +16,7 @@ pub(crate) fn register(w: &mut World, store: u128, boot: u128) -> ShardRef {
         boot,
     };
     match w.apply(Command::RegisterNode(call)) {
-        CommandReply::Node(Ok(node)) => ShardRef { node, core: CoreId(0) },
+        CommandReply::Node(Ok(node)) => CoreRef { node, core: CoreId(0) },
         other => panic!("{other:?}"),
     }
 }
@@ -36,21 +36,21 @@ fn refused(w: &mut World, c: Command) {
     assert_eq!(w.read().map().expect("readable"), before);
 }
 
-fn add(from: u64, member: ShardRef) -> Command {
+fn add(from: u64, member: CoreRef) -> Command {
     Command::AddMember { pg: PG, from: PgEpoch(from), member }
 }
-fn in_sync(from: u64, member: ShardRef) -> Command {
+fn in_sync(from: u64, member: CoreRef) -> Command {
     Command::MemberInSync { pg: PG, from: PgEpoch(from), member }
 }
-fn drop_it(from: u64, member: ShardRef, planned: bool) -> Command {
+fn drop_it(from: u64, member: CoreRef, planned: bool) -> Command {
     Command::DropMember { pg: PG, from: PgEpoch(from), member, planned }
 }
-fn take_over(from: u64, to: ShardRef, keep_old: bool) -> Command {
+fn take_over(from: u64, to: CoreRef, keep_old: bool) -> Command {
     Command::TakeOver { pg: PG, from: PgEpoch(from), to, keep_old }
 }
 
 /// Three nodes. The first one is the group's only member, in epoch 1.
-fn world() -> (World, [ShardRef; 3]) {
+fn world() -> (World, [CoreRef; 3]) {
     let mut w = World::new();
     let nodes = [1, 2, 3].map(|store| register(&mut w, store, 1));
     w.done(Command::SetPg { pg: PG, from: PgEpoch(0), members: vec![nodes[0]] });
@@ -58,7 +58,7 @@ fn world() -> (World, [ShardRef; 3]) {
 }
 
 /// As `world`, and the second node is in-sync, in epoch 3.
-fn pair() -> (World, [ShardRef; 3]) {
+fn pair() -> (World, [CoreRef; 3]) {
     let (mut w, n) = world();
     w.done(add(1, n[1]));
     w.done(in_sync(2, n[1]));
@@ -96,7 +96,7 @@ fn members_change_by_commands_that_name_the_epoch_they_were_made_for() {
 fn a_node_has_at_most_one_member_of_a_group() {
     let (mut w, [a, b, _]) = pair();
     for bad in
-        [a, b, ShardRef { node: NodeId(99), core: CoreId(0) }, ShardRef { core: CoreId(7), ..b }]
+        [a, b, CoreRef { node: NodeId(99), core: CoreId(0) }, CoreRef { core: CoreId(7), ..b }]
     {
         refused(&mut w, add(3, bad));
     }

@@ -106,16 +106,16 @@ fn a_known_store_keeps_its_node_and_stale_decisions_are_refused() {
     let b = node(w.apply(register(2, vec![20])));
     assert_ne!(a, b);
 
-    let shard = |node, core| ShardRef { node, core: CoreId(core) };
+    let core_of = |node, core| CoreRef { node, core: CoreId(core) };
     let set = |pg, from, members| Command::SetPg { pg: PgId(pg), from: PgEpoch(from), members };
-    w.done(set(3, 0, vec![shard(a, 1)]));
+    w.done(set(3, 0, vec![core_of(a, 1)]));
     let map = w.read().map().expect("readable");
     assert_eq!(map.pgs[3].epoch, PgEpoch(1));
     assert_eq!(map.pgs[3].since_map_version, map.version);
     for bad in [
-        set(3, 0, vec![shard(b, 0)]),
-        set(3, 1, vec![shard(b, 1)]),
-        set(3, 1, vec![shard(NodeId(99), 0)]),
+        set(3, 0, vec![core_of(b, 0)]),
+        set(3, 1, vec![core_of(b, 1)]),
+        set(3, 1, vec![core_of(NodeId(99), 0)]),
         set(64, 0, vec![]),
     ] {
         assert!(matches!(w.apply(bad), CommandReply::Refused(_)));
@@ -205,7 +205,7 @@ fn windows_of_a_group_nobody_holds_are_kept_until_somebody_does() {
     let CommandReply::Node(Ok(node)) = w.apply(register(1, vec![10])) else { panic!("refused") };
     let (pg, other) = (PgId(3), PgId(4));
     let set = |pg, from, members| Command::SetPg { pg, from: PgEpoch(from), members };
-    let holder = vec![ShardRef { node, core: CoreId(0) }];
+    let holder = vec![CoreRef { node, core: CoreId(0) }];
     w.done(set(pg, 0, holder.clone()));
     let entry = |session, n| WindowEntry {
         session,
@@ -246,7 +246,7 @@ fn a_stand_in_and_the_look_at_what_is_dirty_are_one_decision() {
         other => panic!("{other:?}"),
     };
     let (lost, other) = (node(&mut w, 1), node(&mut w, 2));
-    let on = |node| vec![ShardRef { node, core: CoreId(0) }];
+    let on = |node| vec![CoreRef { node, core: CoreId(0) }];
     for pg in (0..64).map(PgId) {
         w.done(Command::SetPg { pg, from: PgEpoch(0), members: on(lost) });
     }

@@ -8,7 +8,7 @@ use crate::placement::{members_of, spread};
 use crate::xattr::Limits;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{
-    ClusterMap, InodeId, Medium, NodeId, NodeInfo, NodeState, PgEntry, PgId, ShardRef,
+    ClusterMap, CoreRef, InodeId, Medium, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -50,7 +50,7 @@ pub enum AdminCall {
         /// The group.
         pg: PgId,
         /// New members, primary first; empty: none.
-        to: Vec<ShardRef>,
+        to: Vec<CoreRef>,
     },
     /// Stores a subtree in S3. With `wait` the reply comes when all data that was dirty at the call
     /// is in S3 or has failed. Reply [`AdminReply::Flushed`].

@@ -5,7 +5,7 @@
 //! a byte that something else needs, and has no further effect when repeated.
 
 use crate::op::Name;
-use ebb_dataplane_protocol::{HandleId, InodeId, PgId, SessionId, ShardRef};
+use ebb_dataplane_protocol::{CoreRef, HandleId, InodeId, PgId, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of repairs in a call, and of findings in a reply.
@@ -173,7 +173,7 @@ impl Checked {
 )]
 pub struct Stray {
     /// The core.
-    pub core: ShardRef,
+    pub core: CoreRef,
     /// The group.
     pub pg: PgId,
     /// The inode.

@@ -87,7 +87,7 @@ pub enum Command {
         /// Epoch that the decision is based on.
         from: PgEpoch,
         /// New members.
-        members: Vec<ShardRef>,
+        members: Vec<CoreRef>,
     },
     /// Replaces the lost member of a group by one that doesn't know the group's windows. As
     /// `SetPg`; refused if the lost node may have the only copy of any data (PROTOCOL R23, R24).
@@ -97,7 +97,7 @@ pub enum Command {
         /// Epoch that the decision is based on.
         from: PgEpoch,
         /// New members.
-        members: Vec<ShardRef>,
+        members: Vec<CoreRef>,
         /// The state machine's sequence after the node was cut off.
         cut_off: u64,
     },
@@ -134,7 +134,7 @@ pub enum Command {
         /// Epoch that the decision is based on.
         from: PgEpoch,
         /// The new member.
-        member: ShardRef,
+        member: CoreRef,
     },
     /// Makes a syncing member in-sync, last in the order: its primary reports that it has all data
     /// (R47).
@@ -144,7 +144,7 @@ pub enum Command {
         /// Epoch that the decision is based on.
         from: PgEpoch,
         /// The syncing member.
-        member: ShardRef,
+        member: CoreRef,
     },
     /// Removes a backup from a group (R43).
     DropMember {
@@ -153,7 +153,7 @@ pub enum Command {
         /// Epoch that the decision is based on.
         from: PgEpoch,
         /// The backup.
-        member: ShardRef,
+        member: CoreRef,
         /// The backup is healthy: refused if too few in-sync members would remain (R48).
         planned: bool,
     },
@@ -165,7 +165,7 @@ pub enum Command {
         /// Epoch that the decision is based on.
         from: PgEpoch,
         /// The new primary.
-        to: ShardRef,
+        to: CoreRef,
         /// The old primary has journaled its freeze and stays, in-sync; else it leaves the group.
         keep_old: bool,
     },

@@ -14,14 +14,14 @@
 //! Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998), in the weighted form of
 //! Schindelhauer and Schomaker (2005).
 
-use ebb_dataplane_protocol::{ClusterMap, CoreId, Medium, NodeInfo, PgId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, Medium, NodeInfo, PgId};
 use std::collections::BTreeMap;
 
 /// The core that should have each group with one copy. Empty without nodes.
 ///
 /// In each pool, a core keeps its first groups up to its share. The other groups go to cores that
 /// have less than their share. The result stays the same while these moves are carried out.
-pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, ShardRef> {
+pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> {
     let per_pool = usize::from(map.pg_count().per_pool().max(1));
     let groups: Vec<_> = map.groups().map(|(pg, entry)| (pg, entry.primary())).collect();
     let (memory, devices): (Vec<&NodeInfo>, Vec<_>) =
@@ -51,7 +51,7 @@ pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, ShardRef>
 
 /// How many of `groups` each core should have. Nodes count by capacity. With this method
 /// (Sainte-Laguë, 1910) no share grows when a node joins, and none shrinks when a node leaves.
-fn shares(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<ShardRef, usize> {
+fn shares(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<CoreRef, usize> {
     let mut counts: Vec<_> = nodes.iter().map(|node| (*node, 0_usize)).collect();
     let claim =
         |(node, has): &(&NodeInfo, usize)| node.capacity_bytes.max(1) as f64 / (2 * has + 1) as f64;
@@ -66,7 +66,7 @@ fn shares(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<ShardRef, usize> {
     for (node, has) in counts {
         let cores = node.ports.len();
         for i in 0..cores {
-            let core = ShardRef { node: node.id, core: CoreId(i as u16) };
+            let core = CoreRef { node: node.id, core: CoreId(i as u16) };
             shares.insert(core, has / cores + usize::from(i < has % cores));
         }
     }
@@ -81,40 +81,40 @@ pub(crate) fn mix(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-fn score(pg: PgId, shard: ShardRef, weight: f64) -> f64 {
+fn score(pg: PgId, member: CoreRef, weight: f64) -> f64 {
     let h =
-        mix(mix(u64::from(pg.0)) ^ mix(u64::from(shard.node.0) << 16 | u64::from(shard.core.0)));
+        mix(mix(u64::from(pg.0)) ^ mix(u64::from(member.node.0) << 16 | u64::from(member.core.0)));
     // 53 bits, never 0 and never 1.
     let u = ((h >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
     -weight / u.ln()
 }
 
 /// The core with the best score for a group; `None` without nodes. Nodes count by capacity.
-fn primary_of(pg: PgId, nodes: &[&NodeInfo]) -> Option<ShardRef> {
-    let mut best: Option<(f64, ShardRef)> = None;
+fn primary_of(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
+    let mut best: Option<(f64, CoreRef)> = None;
     for node in nodes {
         let weight = node.capacity_bytes.max(1) as f64 / node.ports.len().max(1) as f64;
         for core in 0..node.ports.len() {
-            let shard = ShardRef { node: node.id, core: CoreId(core as u16) };
-            let s = score(pg, shard, weight);
-            if best.is_none_or(|(b, r)| s > b || (s == b && shard < r)) {
-                best = Some((s, shard));
+            let member = CoreRef { node: node.id, core: CoreId(core as u16) };
+            let s = score(pg, member, weight);
+            if best.is_none_or(|(b, r)| s > b || (s == b && member < r)) {
+                best = Some((s, member));
             }
         }
     }
-    best.map(|(_, shard)| shard)
+    best.map(|(_, member)| member)
 }
 
 /// The best `count` cores for a group, each on another node. The first should be its primary.
-pub fn members_of(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<ShardRef> {
-    let mut best: Vec<(f64, ShardRef)> = Vec::with_capacity(nodes.len());
+pub fn members_of(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<CoreRef> {
+    let mut best: Vec<(f64, CoreRef)> = Vec::with_capacity(nodes.len());
     for node in nodes.iter().filter(|node| node.medium() == Medium::Device) {
-        let Some(shard) = primary_of(pg, &[node]) else { continue };
+        let Some(member) = primary_of(pg, &[node]) else { continue };
         let weight = node.capacity_bytes.max(1) as f64 / node.ports.len().max(1) as f64;
-        best.push((score(pg, shard, weight), shard));
+        best.push((score(pg, member, weight), member));
     }
     best.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-    best.into_iter().map(|(_, shard)| shard).take(count).collect()
+    best.into_iter().map(|(_, member)| member).take(count).collect()
 }
 
 #[cfg(test)]
@@ -134,7 +134,7 @@ mod tests {
         }
     }
 
-    fn place(nodes: &[NodeInfo]) -> HashMap<PgId, ShardRef> {
+    fn place(nodes: &[NodeInfo]) -> HashMap<PgId, CoreRef> {
         let refs: Vec<_> = nodes.iter().collect();
         (0..4096).map(|i| (PgId(i), primary_of(PgId(i), &refs).expect("nodes"))).collect()
     }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     /// Carries out the moves of [`spread`] in a random order. Returns old and new core of each.
-    fn settle(map: &mut ClusterMap, seed: u64) -> Vec<(Option<ShardRef>, ShardRef)> {
+    fn settle(map: &mut ClusterMap, seed: u64) -> Vec<(Option<CoreRef>, CoreRef)> {
         let wanted = |map: &ClusterMap| spread(map, &map.nodes.iter().collect::<Vec<_>>());
         let goal = wanted(map);
         let mut order: Vec<_> = goal.iter().collect();

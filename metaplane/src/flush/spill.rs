@@ -9,7 +9,7 @@ use super::Flusher;
 use super::flusher::{BATCH_INODES, Flushed};
 use crate::base::{Stop, fs_error};
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::{InodeId, ShardRef};
+use ebb_dataplane_protocol::{CoreRef, InodeId};
 use ebb_metaplane_protocol::FsResult;
 use futures::future::join_all;
 use std::cmp::Reverse;
@@ -63,7 +63,7 @@ impl Flusher {
         !pressed.is_empty() && self.is_any_in_memory(&pressed)
     }
 
-    fn is_any_in_memory(&self, cores: &[(ShardRef, CoreStats)]) -> bool {
+    fn is_any_in_memory(&self, cores: &[(CoreRef, CoreStats)]) -> bool {
         self.map().is_ok_and(|map| cores.iter().any(|(core, _)| map.is_in_memory(core.node)))
     }
 
@@ -73,7 +73,7 @@ impl Flusher {
     }
 
     /// Spills files of a full core, from the groups with the most dirty data.
-    async fn relieve(&self, core: ShardRef, stats: &CoreStats) -> FsResult<()> {
+    async fn relieve(&self, core: CoreRef, stats: &CoreStats) -> FsResult<()> {
         let map = self.map()?;
         let mut groups = Vec::new();
         for (pg, _) in map.groups().filter(|(_, group)| group.members.contains(&core)) {

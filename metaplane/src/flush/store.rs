@@ -13,7 +13,7 @@ use ebb_dataplane_protocol::control::{
     Control, ControlReply, PutCondition, PutObject, StoreOutcome, UploadPart,
 };
 use ebb_dataplane_protocol::{
-    Backing, ClusterMap, Grant, GrantMode, RUN_BYTES, RunIndex, SessionId, ShardRef, SignedGrant,
+    Backing, ClusterMap, CoreRef, Grant, GrantMode, RUN_BYTES, RunIndex, SessionId, SignedGrant,
 };
 use ebb_metaplane_protocol::flush::{
     AttemptResult, BaseChange, BaseFound, KeyWork, KeyWorkKind, LeftOver, StorePlan,
@@ -274,7 +274,7 @@ impl Flusher {
         &self,
         plan: &StorePlan,
         map: &ClusterMap,
-    ) -> Result<(ShardRef, PutObject), StoreOutcome> {
+    ) -> Result<(CoreRef, PutObject), StoreOutcome> {
         let Some(core) = cores::primary_of_run(map, plan.inode, RunIndex(0)) else {
             self.want_nodes();
             return Err(StoreOutcome::Failed("no data node holds the file's group".into()));
@@ -299,7 +299,7 @@ impl Flusher {
     pub(crate) async fn put_batch(
         &self,
         map: &ClusterMap,
-        core: ShardRef,
+        core: CoreRef,
         items: Vec<PutObject>,
     ) -> Vec<StoreOutcome> {
         let bytes = items.iter().map(|i| i.size).sum();

@@ -10,7 +10,7 @@ use crate::base::{Stop, again, count};
 use crate::nodes::move_desk::Leave;
 use crate::service::Service;
 use ebb_dataplane_protocol::control::{Control, PgHolding};
-use ebb_dataplane_protocol::{ClusterMap, InodeId, PgEntry, PgId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, PgEntry, PgId};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ fn entry(map: &ClusterMap, pg: PgId) -> FsResult<&PgEntry> {
 }
 
 /// Checks that the target cores are in the map: a node may leave while groups move to it.
-pub(crate) fn are_there(map: &ClusterMap, to: &[ShardRef]) -> FsResult<()> {
+pub(crate) fn are_there(map: &ClusterMap, to: &[CoreRef]) -> FsResult<()> {
     match to.iter().find(|m| map.address(**m).is_none()) {
         Some(m) => Err(FsError::Invalid(format!("no core {} on node {}", m.core, m.node))),
         None => Ok(()),
@@ -42,7 +42,7 @@ pub(crate) fn are_there(map: &ClusterMap, to: &[ShardRef]) -> FsResult<()> {
 impl Service {
     /// The leader's loop.
     pub(crate) async fn run_groups(self: &Arc<Self>, stop: Stop) {
-        self.nodes.movers.clear();
+        self.nodes.group_moves.clear();
         while let Err(e) = self.forget_old_moves().await {
             tracing::debug!(error = %e, "cancelling moves of the last leader failed");
             if stop.sleep(PAUSE_FAILED).await {
@@ -51,11 +51,11 @@ impl Service {
         }
         let tick = self.config.timings.tick();
         while !stop.wait(&self.wakes.groups, tick).await {
-            while let Some(pg) = self.nodes.movers.begin() {
+            while let Some(pg) = self.nodes.group_moves.begin() {
                 let (service, stop) = (Arc::clone(self), stop.clone());
                 tokio::spawn(async move {
                     service.move_group(pg, &stop).await;
-                    service.nodes.movers.end(pg);
+                    service.nodes.group_moves.end(pg);
                     service.wakes.groups.notify_one();
                 });
             }
@@ -83,7 +83,7 @@ impl Service {
 
     async fn move_group(&self, pg: PgId, stop: &Stop) {
         while !stop.is_set() {
-            let wish = self.nodes.movers.wish(pg);
+            let wish = self.nodes.group_moves.wish(pg);
             let done = match &wish {
                 Some(to) => self.move_once(pg, to, stop).await,
                 None => self.stay(pg).await,
@@ -92,11 +92,11 @@ impl Service {
                 (Ok(()), None) => return,
                 (Ok(()), Some(to)) => {
                     count(&self.counts.pg_moves);
-                    self.nodes.movers.fulfilled(pg, &to);
+                    self.nodes.group_moves.fulfilled(pg, &to);
                 }
                 (Err(FsError::Invalid(why)), Some(to)) => {
                     tracing::warn!(%pg, why, "the group can't move there");
-                    self.nodes.movers.fulfilled(pg, &to);
+                    self.nodes.group_moves.fulfilled(pg, &to);
                 }
                 (Err(e), _) => {
                     tracing::debug!(%pg, error = %e, "moving a group failed; retrying");
@@ -108,7 +108,7 @@ impl Service {
         }
     }
 
-    async fn move_once(&self, pg: PgId, to: &[ShardRef], stop: &Stop) -> FsResult<()> {
+    async fn move_once(&self, pg: PgId, to: &[CoreRef], stop: &Stop) -> FsResult<()> {
         let map = self.map()?;
         let group = entry(&map, pg)?.clone();
         if group.members == to {
@@ -152,7 +152,7 @@ impl Service {
             if stop.is_set() {
                 return Err(again("the leader is changing"));
             }
-            if self.nodes.movers.wish(pg).is_none_or(|now| now != to) {
+            if self.nodes.group_moves.wish(pg).is_none_or(|now| now != to) {
                 return Err(again("the group has a new target by now"));
             }
             are_there(&self.map()?, to)?;
@@ -173,21 +173,27 @@ impl Service {
         self.nodes.hand_windows_over(&map, pg, &group, to).await?;
         self.set_group(pg, &group, to).await?;
         // The other members applied the same flushes as the primary: their copies are clean.
-        group.members.iter().for_each(|m| self.nodes.movers.owe_release(pg, *m, Leave::Release));
-        group.syncing.iter().for_each(|m| self.nodes.movers.owe_release(pg, *m, Leave::Discard));
+        group
+            .members
+            .iter()
+            .for_each(|m| self.nodes.group_moves.owe_release(pg, *m, Leave::Release));
+        group
+            .syncing
+            .iter()
+            .for_each(|m| self.nodes.group_moves.owe_release(pg, *m, Leave::Discard));
         Ok(())
     }
 
     /// Moves a group that has dirty data: copies it to the new primary, hands over, and drops the
     /// old member. Needs no S3, and writers wait only for the hand-over (PROTOCOL R43 to R48). Each
     /// step is found from the map, so this continues what was begun before.
-    async fn move_by_copy(&self, pg: PgId, to: ShardRef, stop: &Stop) -> FsResult<()> {
+    async fn move_by_copy(&self, pg: PgId, to: CoreRef, stop: &Stop) -> FsResult<()> {
         let mut was_added = false;
         loop {
             if stop.is_set() {
                 return Err(again("the leader is changing"));
             }
-            if self.nodes.movers.wish(pg).is_none_or(|now| now != [to]) {
+            if self.nodes.group_moves.wish(pg).is_none_or(|now| now != [to]) {
                 return Err(again("the group has a new target by now"));
             }
             let map = self.map()?;
@@ -228,7 +234,7 @@ impl Service {
 
     /// Tells a dropped member to drop its data. If the member can't be reached, its next report
     /// shows the data, and `discard_left_overs` tells it again.
-    async fn leave(&self, pg: PgId, old: ShardRef, was_in_sync: bool) {
+    async fn leave(&self, pg: PgId, old: CoreRef, was_in_sync: bool) {
         let Ok(map) = self.map() else { return };
         let Ok(group) = entry(&map, pg) else { return };
         let discard = Control::DiscardPg(pg, group.epoch, was_in_sync);
@@ -237,7 +243,7 @@ impl Service {
         }
     }
 
-    async fn set_group(&self, pg: PgId, was: &PgEntry, to: &[ShardRef]) -> FsResult<()> {
+    async fn set_group(&self, pg: PgId, was: &PgEntry, to: &[CoreRef]) -> FsResult<()> {
         let members = to.to_vec();
         self.submit_internal(Command::SetPg { pg, from: was.epoch, members }).await?;
         tracing::info!(%pg, holder = ?to.first(), "the group has a new primary");
@@ -257,7 +263,7 @@ impl Service {
     async fn release_groups(&self) {
         let Ok(map) = self.map() else { return };
         self.nodes.discard_left_overs(&map).await;
-        for (pg, donor, how) in self.nodes.movers.take_releases() {
+        for (pg, donor, how) in self.nodes.group_moves.take_releases() {
             let Ok(group) = entry(&map, pg) else { continue };
             if map.node(donor.node).is_none() || group.holders().any(|m| m == donor) {
                 continue;
@@ -270,7 +276,7 @@ impl Service {
                 tracing::debug!(%pg, error = %e, "releasing a group failed");
                 let lease = Duration::from_millis(self.config.timings.lease_ms);
                 if self.nodes.liveness.is_alive(donor.node, lease * 10) {
-                    self.nodes.movers.owe_release(pg, donor, how);
+                    self.nodes.group_moves.owe_release(pg, donor, how);
                 }
             }
         }

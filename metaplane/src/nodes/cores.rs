@@ -1,7 +1,7 @@
 //! Connections to the cores of data nodes: one per core, opened at first use and after a failure.
 
 use ebb_dataplane_protocol::control::{Control, ControlReply};
-use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, RUN_CHUNKS, RunIndex, ShardRef};
+use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, RUN_CHUNKS, RunIndex};
 use ebb_rpc::{Connection, Identity, RpcError};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,20 +15,20 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 pub(crate) enum CoreError {
     /// The core isn't in the map (any more).
     #[error("core {}.{} is not in the cluster map", .0.node, .0.core)]
-    Unknown(ShardRef),
+    Unknown(CoreRef),
     /// The call failed.
-    #[error("core {}.{}: {source}", shard.node, shard.core)]
+    #[error("core {}.{}: {source}", core.node, core.core)]
     Call {
         /// The core.
-        shard: ShardRef,
+        core: CoreRef,
         /// The error.
         source: RpcError,
     },
     /// The core refused the request, or its reply has the wrong kind.
-    #[error("core {}.{}: {why}", shard.node, shard.core)]
+    #[error("core {}.{}: {why}", core.node, core.core)]
     Refused {
         /// The core.
-        shard: ShardRef,
+        core: CoreRef,
         /// The reason.
         why: String,
     },
@@ -39,7 +39,7 @@ type Slot = Arc<tokio::sync::Mutex<Option<(String, Connection)>>>;
 /// The connections to all cores.
 pub(crate) struct Cores {
     identity: Identity,
-    slots: Mutex<HashMap<ShardRef, Slot>>,
+    slots: Mutex<HashMap<CoreRef, Slot>>,
 }
 
 impl Cores {
@@ -47,13 +47,13 @@ impl Cores {
         Self { identity, slots: Mutex::new(HashMap::new()) }
     }
 
-    async fn connection(&self, map: &ClusterMap, shard: ShardRef) -> Result<Connection, CoreError> {
-        let (host, port) = map.address(shard).ok_or(CoreError::Unknown(shard))?;
+    async fn connection(&self, map: &ClusterMap, core: CoreRef) -> Result<Connection, CoreError> {
+        let (host, port) = map.address(core).ok_or(CoreError::Unknown(core))?;
         let address = format!("{host}:{port}");
         let slot = {
             let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
             slots.retain(|s, _| map.node(s.node).is_some());
-            Arc::clone(slots.entry(shard).or_default())
+            Arc::clone(slots.entry(core).or_default())
         };
         let mut slot = slot.lock().await;
         if let Some((at, connection)) = slot.as_ref()
@@ -64,7 +64,7 @@ impl Cores {
         }
         let connection = Connection::connect(&address, &self.identity, CONNECT_TIMEOUT)
             .await
-            .map_err(|source| CoreError::Call { shard, source })?;
+            .map_err(|source| CoreError::Call { core, source })?;
         *slot = Some((address, connection.clone()));
         Ok(connection)
     }
@@ -73,18 +73,18 @@ impl Cores {
     pub(crate) async fn call(
         &self,
         map: &ClusterMap,
-        shard: ShardRef,
+        core: CoreRef,
         request: &Control,
         timeout: Duration,
     ) -> Result<ControlReply, CoreError> {
-        let connection = self.connection(map, shard).await?;
+        let connection = self.connection(map, core).await?;
         let result = connection.control(request, timeout).await;
         if let Err(RpcError::Timeout { .. }) = &result {
             // The core may be stuck: the next request uses a new connection.
             connection.close();
         }
-        match result.map_err(|source| CoreError::Call { shard, source })? {
-            ControlReply::Refused(why) => Err(CoreError::Refused { shard, why }),
+        match result.map_err(|source| CoreError::Call { core, source })? {
+            ControlReply::Refused(why) => Err(CoreError::Refused { core, why }),
             reply => Ok(reply),
         }
     }
@@ -93,20 +93,20 @@ impl Cores {
     pub(crate) async fn order(
         &self,
         map: &ClusterMap,
-        shard: ShardRef,
+        core: CoreRef,
         request: &Control,
         timeout: Duration,
     ) -> Result<(), CoreError> {
-        match self.call(map, shard, request, timeout).await? {
+        match self.call(map, core, request, timeout).await? {
             ControlReply::Done => Ok(()),
-            other => Err(unexpected(shard, &other)),
+            other => Err(unexpected(core, &other)),
         }
     }
 }
 
 /// The error for a reply that doesn't fit the request.
-pub(crate) fn unexpected(shard: ShardRef, reply: &ControlReply) -> CoreError {
-    CoreError::Refused { shard, why: format!("unexpected reply: {reply:?}") }
+pub(crate) fn unexpected(core: CoreRef, reply: &ControlReply) -> CoreError {
+    CoreError::Refused { core, why: format!("unexpected reply: {reply:?}") }
 }
 
 /// The primaries of all runs below `limit`. Groups without a member have none.
@@ -114,7 +114,7 @@ pub(crate) fn primaries(
     map: &ClusterMap,
     inode: ebb_dataplane_protocol::InodeId,
     limit: u64,
-) -> BTreeSet<ShardRef> {
+) -> BTreeSet<CoreRef> {
     let mut found = BTreeSet::new();
     if map.pgs.is_empty() {
         return found;
@@ -137,6 +137,6 @@ pub(crate) fn primary_of_run(
     map: &ClusterMap,
     inode: ebb_dataplane_protocol::InodeId,
     run: RunIndex,
-) -> Option<ShardRef> {
+) -> Option<CoreRef> {
     map.pg_of(inode, ChunkIndex(run.0 * RUN_CHUNKS))?.1.primary()
 }

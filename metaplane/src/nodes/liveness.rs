@@ -11,7 +11,7 @@
 
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::Wishes;
-use ebb_dataplane_protocol::{ClusterMap, CoreId, MapVersion, NodeId, PgId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, PgId};
 use ebb_metaplane_protocol::admin::NodeStatus;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -163,11 +163,11 @@ impl Liveness {
 
     /// The cores whose groups have complete copies at all members, with the map version at which
     /// they reported that.
-    pub(crate) fn whole(&self) -> BTreeMap<ShardRef, MapVersion> {
+    pub(crate) fn whole(&self) -> BTreeMap<CoreRef, MapVersion> {
         let mut whole = BTreeMap::new();
         for (node, h) in &self.table().heard {
             for (core, _) in h.stats.iter().enumerate().filter(|(_, s)| s.members_syncing == 0) {
-                whole.insert(ShardRef { node: *node, core: CoreId(core as u16) }, h.map_version);
+                whole.insert(CoreRef { node: *node, core: CoreId(core as u16) }, h.map_version);
             }
         }
         whole
@@ -283,11 +283,11 @@ impl Liveness {
         &self,
         permille: u16,
         since: Option<Instant>,
-    ) -> Vec<(ShardRef, CoreStats)> {
+    ) -> Vec<(CoreRef, CoreStats)> {
         let mut full = Vec::new();
         for (node, h) in &self.table().heard {
             if h.at.elapsed() <= PRESSURE_AGE_MAX && Some(h.at) > since {
-                let cores = (0..).map(|i| ShardRef { node: *node, core: CoreId(i) });
+                let cores = (0..).map(|i| CoreRef { node: *node, core: CoreId(i) });
                 full.extend(cores.zip(h.stats.iter().copied()));
             }
         }

@@ -12,7 +12,7 @@
 
 use ebb_dataplane_protocol::replica::{Wish, Wishes};
 use ebb_dataplane_protocol::{
-    ClusterMap, MapVersion, NodeId, NodeInfo, NodeState, PgEntry, PgId, ShardRef,
+    ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };
 use ebb_metaplane_protocol::placement::members_of;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ pub(crate) struct Known<'a> {
     pub(crate) busy: &'a BTreeSet<PgId>,
     /// Cores whose groups have complete copies, as of these maps. At other cores a freeze would
     /// wait for the copying, and writers for the freeze.
-    pub(crate) whole: &'a BTreeMap<ShardRef, MapVersion>,
+    pub(crate) whole: &'a BTreeMap<CoreRef, MapVersion>,
     /// Number of groups that are handing over.
     pub(crate) handing: usize,
     /// Only failures are handled.
@@ -49,17 +49,17 @@ pub(crate) struct Known<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// The primary is cut off: this member becomes the primary.
-    TakeOver(ShardRef),
+    TakeOver(CoreRef),
     /// The primary freezes, hands over to this member, and stays a member.
-    HandOver(ShardRef),
+    HandOver(CoreRef),
     /// Begin to copy to this core.
-    Add(ShardRef),
+    Add(CoreRef),
     /// This member has a complete copy now.
-    InSync(ShardRef),
+    InSync(CoreRef),
     /// This member can't be reached.
-    Lost(ShardRef),
+    Lost(CoreRef),
     /// This member is no longer wanted.
-    Surplus(ShardRef),
+    Surplus(CoreRef),
 }
 
 /// The next steps: failures first, then new members where most are missing, then the rest.
@@ -113,7 +113,7 @@ impl Known<'_> {
     }
 
     /// The step for a failure, or for a request of the primary.
-    fn failed(&self, pg: PgId, entry: &PgEntry, primary: ShardRef) -> Option<Step> {
+    fn failed(&self, pg: PgId, entry: &PgEntry, primary: CoreRef) -> Option<Step> {
         if self.cut_off.contains(&primary.node) {
             // R44: the first member in contact. Without one, the group waits or gets a stand-in.
             let heir = entry.members[1..].iter().find(|m| self.in_contact(m.node))?;
@@ -122,7 +122,7 @@ impl Known<'_> {
         if !self.in_contact(primary.node) {
             return None;
         }
-        let gone = |m: &ShardRef| self.map.address(*m).is_none() || self.cut_off.contains(&m.node);
+        let gone = |m: &CoreRef| self.map.address(*m).is_none() || self.cut_off.contains(&m.node);
         if let Some(lost) = entry.members[1..].iter().chain(&entry.syncing).find(|m| gone(m)) {
             return Some(Step::Lost(*lost));
         }
@@ -141,7 +141,7 @@ impl Known<'_> {
         &self,
         pg: PgId,
         entry: &PgEntry,
-        primary: ShardRef,
+        primary: CoreRef,
         eligible: &[&NodeInfo],
     ) -> Option<Step> {
         let want = match self.replicas(pg) {

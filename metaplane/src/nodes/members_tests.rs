@@ -12,13 +12,13 @@ struct Toy {
     cut_off: BTreeSet<NodeId>,
     wishes: Vec<(NodeId, Wishes)>,
     busy: BTreeSet<PgId>,
-    whole: BTreeMap<ShardRef, MapVersion>,
+    whole: BTreeMap<CoreRef, MapVersion>,
     copies_seen: usize,
     least: usize,
 }
 
-fn on(node: u32) -> ShardRef {
-    ShardRef { node: NodeId(node), core: CoreId(0) }
+fn on(node: u32) -> CoreRef {
+    CoreRef { node: NodeId(node), core: CoreId(0) }
 }
 
 impl Toy {
@@ -116,7 +116,7 @@ impl Toy {
             for (i, e) in self.map.pgs.iter().enumerate() {
                 if e.primary().is_some_and(|p| p.node == *n) {
                     let wish =
-                        |m: &ShardRef| Wish { pg: PgId(i as u16), epoch: e.epoch, member: *m };
+                        |m: &CoreRef| Wish { pg: PgId(i as u16), epoch: e.epoch, member: *m };
                     w.in_sync.extend(e.syncing.iter().map(wish));
                 }
             }
@@ -174,7 +174,7 @@ fn a_lost_node_is_replaced_everywhere() {
     let mut toy = Toy::new(3, 2);
     toy.settle();
     let led: Vec<usize> = (0..64).filter(|i| toy.map.pgs[*i].primary() == Some(on(2))).collect();
-    let heirs: Vec<ShardRef> = led.iter().map(|i| toy.map.pgs[*i].members[1]).collect();
+    let heirs: Vec<CoreRef> = led.iter().map(|i| toy.map.pgs[*i].members[1]).collect();
     toy.lose(2);
     // Failures are handled at once, for all groups.
     toy.turn();

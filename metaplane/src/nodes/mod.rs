@@ -15,7 +15,7 @@ pub(crate) mod windows;
 use crate::base::{Base, again};
 use cores::Cores;
 use ebb_dataplane_protocol::control::{Control, ControlReply, PgHolding};
-use ebb_dataplane_protocol::{ClusterMap, PgId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_rpc::Identity;
 use liveness::Liveness;
@@ -33,7 +33,7 @@ pub(crate) struct Nodes {
     pub(crate) liveness: Liveness,
     /// A client asked for data that no node holds.
     pub(crate) wake_wanted: AtomicBool,
-    pub(crate) movers: move_desk::MoveDesk,
+    pub(crate) group_moves: move_desk::MoveDesk,
     hand_overs: replicas::HandOvers,
 }
 
@@ -47,15 +47,15 @@ impl std::ops::Deref for Nodes {
 
 impl Nodes {
     pub(crate) fn new(base: Arc<Base>, identity: Identity) -> Self {
-        let (liveness, wake_wanted, movers, hand_overs) = Default::default();
-        Self { base, cores: Cores::new(identity), liveness, wake_wanted, movers, hand_overs }
+        let (liveness, wake_wanted, group_moves, hand_overs) = Default::default();
+        Self { base, cores: Cores::new(identity), liveness, wake_wanted, group_moves, hand_overs }
     }
 
     /// Sends an order to a core, and waits until it is carried out.
     pub(crate) async fn order(
         &self,
         map: &ClusterMap,
-        core: ShardRef,
+        core: CoreRef,
         request: &Control,
     ) -> FsResult<()> {
         self.cores.order(map, core, request, TIMEOUT).await.map_err(|e| again(&e.to_string()))
@@ -65,7 +65,7 @@ impl Nodes {
     pub(crate) async fn holding(
         &self,
         map: &ClusterMap,
-        core: ShardRef,
+        core: CoreRef,
         pg: PgId,
     ) -> FsResult<PgHolding> {
         let reply = self.cores.call(map, core, &Control::PgStatus(pg), TIMEOUT).await;

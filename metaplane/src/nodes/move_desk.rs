@@ -1,6 +1,6 @@
 //! Which groups are to move, and which are moving. `leader::group_moves` moves them.
 
-use ebb_dataplane_protocol::{PgId, ShardRef};
+use ebb_dataplane_protocol::{CoreRef, PgId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -9,10 +9,10 @@ const MOVES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 struct Desk {
-    wanted: BTreeMap<PgId, Vec<ShardRef>>,
+    wanted: BTreeMap<PgId, Vec<CoreRef>>,
     moving: BTreeSet<PgId>,
     /// Old members that still have to release a group, and how.
-    releases: Vec<(PgId, ShardRef, Leave)>,
+    releases: Vec<(PgId, CoreRef, Leave)>,
 }
 
 /// How an old member leaves a group.
@@ -33,13 +33,13 @@ impl MoveDesk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
     /// Requests a move. Replaces an older request for the same group.
-    pub(crate) fn want(&self, pg: PgId, to: Vec<ShardRef>) {
+    pub(crate) fn want(&self, pg: PgId, to: Vec<CoreRef>) {
         self.desk().wanted.insert(pg, to);
     }
-    pub(crate) fn wish(&self, pg: PgId) -> Option<Vec<ShardRef>> {
+    pub(crate) fn wish(&self, pg: PgId) -> Option<Vec<CoreRef>> {
         self.desk().wanted.get(&pg).cloned()
     }
-    pub(crate) fn fulfilled(&self, pg: PgId, to: &[ShardRef]) {
+    pub(crate) fn fulfilled(&self, pg: PgId, to: &[CoreRef]) {
         let mut desk = self.desk();
         if desk.wanted.get(&pg).is_some_and(|w| w == to) {
             desk.wanted.remove(&pg);
@@ -64,10 +64,10 @@ impl MoveDesk {
     pub(crate) fn wanted(&self) -> Vec<PgId> {
         self.desk().wanted.keys().copied().collect()
     }
-    pub(crate) fn owe_release(&self, pg: PgId, donor: ShardRef, how: Leave) {
+    pub(crate) fn owe_release(&self, pg: PgId, donor: CoreRef, how: Leave) {
         self.desk().releases.push((pg, donor, how));
     }
-    pub(crate) fn take_releases(&self) -> Vec<(PgId, ShardRef, Leave)> {
+    pub(crate) fn take_releases(&self) -> Vec<(PgId, CoreRef, Leave)> {
         std::mem::take(&mut self.desk().releases)
     }
 }

@@ -10,7 +10,7 @@ use super::seal;
 use super::seal::ToSeal;
 use crate::base::{Stop, fs_error};
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control, FlushDone};
-use ebb_dataplane_protocol::{ClusterMap, InodeId, MapVersion, ShardRef, SignedGrant};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, MapVersion, SignedGrant};
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_voter::random;
@@ -154,10 +154,10 @@ impl Nodes {
     async fn deliver(
         &self,
         page: Vec<(u64, Notice)>,
-        silent: &mut HashSet<ShardRef>,
+        silent: &mut HashSet<CoreRef>,
     ) -> FsResult<Vec<u64>> {
         let map = self.map()?;
-        let mut by_core: BTreeMap<ShardRef, Vec<Message>> = BTreeMap::new();
+        let mut by_core: BTreeMap<CoreRef, Vec<Message>> = BTreeMap::new();
         let mut pending: BTreeSet<u64> = BTreeSet::new();
         let mut fences = Vec::new();
         let mut ids = Vec::with_capacity(page.len());
@@ -174,7 +174,7 @@ impl Nodes {
                 pending.insert(id);
             }
         }
-        let refused: HashSet<ShardRef> = silent.clone();
+        let refused: HashSet<CoreRef> = silent.clone();
         let map_ref: &ClusterMap = &map;
         let refused_ref = &refused;
         let told = by_core.into_iter().map(|(core, messages)| async move {

@@ -13,7 +13,7 @@ use super::Nodes;
 use super::members::{Known, Step, plan};
 use crate::base::{Stop, again, count, fs_error};
 use ebb_dataplane_protocol::control::Control;
-use ebb_dataplane_protocol::{ClusterMap, NodeId, PgEntry, PgEpoch, PgId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -85,7 +85,7 @@ impl Nodes {
         let alive: BTreeSet<NodeId> = ids().filter(|n| self.liveness.is_alive(*n, lease)).collect();
         let cut_off: BTreeSet<NodeId> = ids().filter(|n| self.is_cut_off(*n)).collect();
         let (mut busy, handing) = self.hand_overs.now();
-        busy.extend(self.movers.wanted());
+        busy.extend(self.group_moves.wanted());
         let steps = plan(&Known {
             map: &map,
             replicas,
@@ -152,7 +152,7 @@ impl Nodes {
     }
 
     /// Replaces a primary that is cut off by an in-sync member.
-    async fn take_over(&self, pg: PgId, group: &PgEntry, to: ShardRef) -> FsResult<()> {
+    async fn take_over(&self, pg: PgId, group: &PgEntry, to: CoreRef) -> FsResult<()> {
         let Some(lost) = group.primary() else { return Err(again("the group has no primary")) };
         let back = || again("its primary is back");
         let bar = self.liveness.bar(lost.node, self.lease_wait()).ok_or_else(back)?;
@@ -188,7 +188,7 @@ impl Nodes {
         map: &ClusterMap,
         pg: PgId,
         group: &PgEntry,
-        to: ShardRef,
+        to: CoreRef,
     ) -> FsResult<()> {
         let Some(old) = group.primary() else { return Err(again("the group has no primary")) };
         let from = group.epoch;

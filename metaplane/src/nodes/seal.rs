@@ -9,7 +9,7 @@ use super::Nodes;
 use super::cores::{self, CoreError};
 use crate::base::fs_error;
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control, ControlReply, SealItem};
-use ebb_dataplane_protocol::{ByteRange, Generation, InodeId, ShardRef};
+use ebb_dataplane_protocol::{ByteRange, CoreRef, Generation, InodeId};
 use ebb_metaplane_protocol::FsResult;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -38,7 +38,7 @@ impl Nodes {
         items: &[ToSeal],
     ) -> FsResult<HashMap<InodeId, Result<Sealed, String>>> {
         let map = self.voter.peek(|_, r| r.map()).map_err(fs_error)??;
-        let mut by_core: BTreeMap<ShardRef, Vec<SealItem>> = BTreeMap::new();
+        let mut by_core: BTreeMap<CoreRef, Vec<SealItem>> = BTreeMap::new();
         let mut found: HashMap<InodeId, Result<Sealed, String>> = HashMap::new();
         for item in items {
             found.insert(item.inode, Ok(Sealed::default()));

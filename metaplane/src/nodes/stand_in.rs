@@ -11,7 +11,7 @@ use super::Nodes;
 use super::liveness::Bar;
 use crate::base::{again, count, fs_error};
 use ebb_dataplane_protocol::control::Control;
-use ebb_dataplane_protocol::{ClusterMap, CoreId, NodeId, PgEntry, PgEpoch, PgId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::admin::CutOff;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
@@ -93,7 +93,7 @@ impl Nodes {
         map: &ClusterMap,
         pg: PgId,
         group: &PgEntry,
-        to: &[ShardRef],
+        to: &[CoreRef],
     ) -> FsResult<()> {
         let Some(donor) = group.primary() else { return Err(again("the group has no primary")) };
         if to.iter().any(|core| self.is_cut_off(core.node)) {
@@ -146,7 +146,7 @@ impl Nodes {
         map: &ClusterMap,
         pg: PgId,
         group: &PgEntry,
-        to: &[ShardRef],
+        to: &[CoreRef],
     ) -> FsResult<()> {
         if group.epoch == PgEpoch(0) {
             return Ok(());
@@ -165,9 +165,9 @@ impl Nodes {
                 continue;
             };
             for core in 0..info.ports.len() {
-                let shard = ShardRef { node, core: CoreId(core as u16) };
+                let core = CoreRef { node, core: CoreId(core as u16) };
                 if let Err(e) =
-                    self.order(map, shard, &Control::DiscardPg(pg, group.epoch, false)).await
+                    self.order(map, core, &Control::DiscardPg(pg, group.epoch, false)).await
                 {
                     tracing::debug!(%pg, %node, error = %e, "dropping old data of a group failed");
                 }

@@ -11,7 +11,7 @@ use super::Nodes;
 use super::cores;
 use crate::base::{again, fs_error};
 use ebb_dataplane_protocol::control::{Control, ControlReply, WINDOW_PAGE, WindowEntry};
-use ebb_dataplane_protocol::{ClusterMap, PgEntry, PgEpoch, PgId, Sequence, SessionId, ShardRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgEntry, PgEpoch, PgId, Sequence, SessionId};
 use ebb_metaplane_protocol::{Command, FsResult};
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ impl Nodes {
         map: &ClusterMap,
         pg: PgId,
         group: &PgEntry,
-        to: &[ShardRef],
+        to: &[CoreRef],
     ) -> FsResult<()> {
         let mut after: Option<(SessionId, Sequence)> = None;
         loop {
@@ -63,7 +63,7 @@ impl Nodes {
     async fn donors_windows(
         &self,
         map: &ClusterMap,
-        donor: ShardRef,
+        donor: CoreRef,
         pg: PgId,
         group: &PgEntry,
         after: Option<(SessionId, Sequence)>,

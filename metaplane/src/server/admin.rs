@@ -8,7 +8,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control};
 use ebb_dataplane_protocol::{
-    ByteRange, InodeId, NodeId, NodeState, RUN_BYTES, RunIndex, ShardRef, SignedGrant,
+    ByteRange, CoreRef, InodeId, NodeId, NodeState, RUN_BYTES, RunIndex, SignedGrant,
 };
 use ebb_metaplane_protocol::admin::{FlushReport, Sizing};
 use ebb_metaplane_protocol::check;
@@ -153,7 +153,7 @@ impl Service {
                     return Err(FsError::Invalid(format!("there is no placement group {pg}")));
                 }
                 are_there(&map, &to)?;
-                self.nodes.movers.want(pg, to);
+                self.nodes.group_moves.want(pg, to);
                 self.wakes.groups.notify_one();
                 Ok(AdminReply::Done)
             }
@@ -471,7 +471,7 @@ impl Service {
 
     async fn evict(&self, root: InodeId) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
-        let holders: HashSet<ShardRef> = map.pgs.iter().filter_map(|g| g.primary()).collect();
+        let holders: HashSet<CoreRef> = map.pgs.iter().filter_map(|g| g.primary()).collect();
         let tell = |inodes: Vec<InodeId>| {
             let (map, holders) = (&map, &holders);
             async move {

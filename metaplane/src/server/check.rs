@@ -7,7 +7,7 @@
 use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::control::{Control, ControlReply};
-use ebb_dataplane_protocol::{PgId, ShardRef};
+use ebb_dataplane_protocol::{CoreRef, PgId};
 use ebb_metaplane_protocol::check::{BATCH_MAX, CheckProgress, Finding, Stray, Strays};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{Check, Reader};
@@ -22,7 +22,7 @@ const WAITING_MAX: usize = 10 * BATCH_MAX;
 /// A check that no client asked for in this time ends.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
 /// How long a reply waits for the end of the check.
-const NEWS_WAIT: Duration = Duration::from_secs(1);
+const PROGRESS_WAIT: Duration = Duration::from_secs(1);
 /// Cores asked at once, and the timeout of one reply.
 const CORES_AT_ONCE: usize = 64;
 const CORE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ impl Checks {
 struct Running {
     number: u64,
     state: Mutex<State>,
-    news: Notify,
+    progressed: Notify,
 }
 
 struct State {
@@ -85,7 +85,7 @@ impl Running {
             state.progress.done |= over;
             drop(state);
             if over || self.is_over() {
-                self.news.notify_waiters();
+                self.progressed.notify_waiters();
                 return;
             }
         }
@@ -106,12 +106,12 @@ impl Service {
                 })?
             }
         };
-        let news = running.news.notified();
-        tokio::pin!(news);
-        news.as_mut().enable();
+        let progressed = running.progressed.notified();
+        tokio::pin!(progressed);
+        progressed.as_mut().enable();
         if !running.state().progress.done {
             // Only the end of the check wakes this early.
-            drop(tokio::time::timeout(NEWS_WAIT, news).await);
+            drop(tokio::time::timeout(PROGRESS_WAIT, progressed).await);
         }
         let mut state = running.state();
         state.asked = Instant::now();
@@ -141,7 +141,7 @@ impl Service {
         // Three records per inode: the inode, its name, and its object's owner.
         let progress = CheckProgress { check: number, records: inodes * 3, ..Default::default() };
         let state = Mutex::new(State { progress, asked: Instant::now(), failed: None });
-        let running = Arc::new(Running { number, state, news: Notify::new() });
+        let running = Arc::new(Running { number, state, progressed: Notify::new() });
         *current = Some(Arc::clone(&running));
         let works = Arc::clone(&running);
         tokio::task::spawn_blocking(move || works.work(&moment));
@@ -151,12 +151,12 @@ impl Service {
     /// Compares the dirty inodes of the nodes with those that the namespace expects there (I2).
     pub(super) async fn strays(&self) -> FsResult<Strays> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
-        let mut held: Vec<(ShardRef, PgId)> = Vec::new();
+        let mut held: Vec<(CoreRef, PgId)> = Vec::new();
         for (pg, entry) in map.groups() {
             held.extend(entry.members.iter().map(|m| (*m, pg)));
         }
         let map = &map;
-        let ask = |(core, pg): (ShardRef, PgId)| async move {
+        let ask = |(core, pg): (CoreRef, PgId)| async move {
             (core, pg, self.nodes.cores.call(map, core, &Control::PgStatus(pg), CORE_TIMEOUT).await)
         };
         let answers = futures::stream::iter(held.into_iter().map(ask));

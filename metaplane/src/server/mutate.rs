@@ -316,8 +316,8 @@ impl Service {
     fn tell_changes(&self, session: SessionId, op: &Op) -> Option<Told> {
         let leases = self.voter.leases();
         let touches = op.touches();
-        let has_news = touches.changes || touches.names().next().is_some();
-        if !has_news || !leases.has_client(session) {
+        let affects_cache = touches.changes || touches.names().next().is_some();
+        if !affects_cache || !leases.has_client(session) {
             return None;
         }
         let changed = touches.names().map(|place| place.dir);

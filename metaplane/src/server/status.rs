@@ -64,7 +64,7 @@ impl Service {
             Vec::new()
         });
         let oldest = counts.dirty_oldest.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
-        let mut moves = self.nodes.movers.wanted();
+        let mut moves = self.nodes.group_moves.wanted();
         moves.extend(map.groups().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
         moves.sort_unstable();
         moves.dedup();

@@ -4,7 +4,7 @@
 use crate::common::*;
 use ebb_client::{Cluster, Config, FileSystem, OpenFlags, Owner, SetAttr};
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::{ChunkIndex, CoreId, InodeId, NodeState, PgId, ShardRef};
+use ebb_dataplane_protocol::{ChunkIndex, CoreId, CoreRef, InodeId, NodeState, PgId};
 use ebb_metaplane_protocol::*;
 use ebb_s3::Operation;
 use ebb_s3::fault::{Fault, FaultKind};
@@ -85,7 +85,7 @@ pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut ask: impl Fn
 /// Moves every group to the core that `holder` returns, and waits until it is there.
 async fn place(
     c: &Client,
-    holder: impl Fn(u16, &[ebb_dataplane_protocol::NodeInfo]) -> Vec<ShardRef>,
+    holder: impl Fn(u16, &[ebb_dataplane_protocol::NodeInfo]) -> Vec<CoreRef>,
 ) {
     let map = c.status().await.map;
     for pg in 0..map.pgs.len() as u16 {
@@ -100,8 +100,8 @@ async fn place(
     .await;
 }
 
-fn on(nodes: &[ebb_dataplane_protocol::NodeInfo], i: usize) -> Vec<ShardRef> {
-    vec![ShardRef { node: nodes[i].id, core: CoreId(0) }]
+fn on(nodes: &[ebb_dataplane_protocol::NodeInfo], i: usize) -> Vec<CoreRef> {
+    vec![CoreRef { node: nodes[i].id, core: CoreId(0) }]
 }
 
 /// Starts a cluster of `count` nodes that have equal shares of the groups.

@@ -21,12 +21,12 @@ const CLUSTER: ClusterId = ClusterId(7);
 const ROOT: InodeId = InodeId::ROOT;
 
 /// A core without data, which acknowledges cuts only while its gate is open.
-struct Core {
+struct FakeCore {
     gate: watch::Receiver<bool>,
     cuts_seen: watch::Sender<u64>,
 }
 
-impl Handler for Core {
+impl Handler for FakeCore {
     async fn handle(&self, _peer: Peer, frame: Frame) -> Frame {
         let reply = match codec::decode::<Control>(&frame.body).expect("a control request") {
             Control::Seal(_, items) => {
@@ -57,7 +57,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
     let (open, gate) = watch::channel(true);
     let (cuts_seen, seen) = watch::channel(0);
     let stop = CancellationToken::new();
-    let (handler, stopped) = (Arc::new(Core { gate, cuts_seen }), stop.clone());
+    let (handler, stopped) = (Arc::new(FakeCore { gate, cuts_seen }), stop.clone());
     tokio::spawn(async move {
         let counters = Arc::new(Counters::default());
         serve(listener, ClusterKey::new(KEY), CLUSTER, 1 << 20, handler, counters, stopped).await;
@@ -79,7 +79,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
         panic!("not registered")
     };
     let operator = meta.session().await;
-    let to = vec![ShardRef { node: id, core: CoreId(0) }];
+    let to = vec![CoreRef { node: id, core: CoreId(0) }];
     for pg in 0..map.pgs.len() {
         let pg = PgId(u16::try_from(pg).expect("few"));
         operator.admin(AdminCall::MovePg { pg, to: to.clone() }).await.expect("wanted");

@@ -46,7 +46,7 @@ pub fn next(reactor: &mut Reactor) -> Event {
 /// A new file in a directory on the build's disk, opened in `reactor`.
 pub fn device(reactor: &mut Reactor, bytes: u64) -> (tempfile::TempDir, FileId) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let file = DeviceFile::open(&dir.path().join("shard"), OpenMode::CreateNew)
+    let file = DeviceFile::open(&dir.path().join("device"), OpenMode::CreateNew)
         .unwrap_or_else(|e| panic!("{e}"));
     if bytes > 0 {
         file.reserve(bytes).unwrap();

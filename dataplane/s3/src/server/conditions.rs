@@ -61,11 +61,11 @@ impl ReadConditions<'_> {
         } else if self.if_unmodified_since.is_some_and(|t| modified > seconds(t)) {
             return Err(precondition_failed("If-Unmodified-Since"));
         }
-        let no_news = match self.if_none_match {
+        let is_unmodified = match self.if_none_match {
             Some(unwanted) => matches(unwanted, etag),
             None => self.if_modified_since.is_some_and(|t| modified <= seconds(t)),
         };
-        if no_news {
+        if is_unmodified {
             return Err(s3s::S3Error::with_message(stale, "nothing newer"));
         }
         Ok(())

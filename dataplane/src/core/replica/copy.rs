@@ -17,7 +17,7 @@ use crate::core::parts::Primary;
 use crate::core::{Buffer, Command, Pending, Purpose};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::replica::{CHUNKS_NAMED_MAX, STAGE_BLOCKS_MAX, Ship};
-use ebb_dataplane_protocol::{ChunkIndex, InodeId, PgId, ShardRef, crc32c};
+use ebb_dataplane_protocol::{ChunkIndex, CoreRef, InodeId, PgId, crc32c};
 use ebb_store::{BLOCK, ChunkCopy, Scope, Store, Ticket, WINDOW_PAGE};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -37,7 +37,7 @@ const DAMAGED_AGAIN_MS: u64 = 5_000;
 /// A copy in progress.
 pub(crate) struct Copying<B> {
     pub(crate) pg: PgId,
-    pub(crate) member: ShardRef,
+    pub(crate) member: CoreRef,
     stream: u64,
     /// The newest record from before the stream; it must become durable first.
     barrier: Option<Ticket>,
@@ -160,7 +160,7 @@ impl<B> Replication<B> {
 
 impl<B: Buffer> Primary<'_, B> {
     /// Ends the copies to a member, or all copies of a group.
-    pub(crate) fn abandon_copy(&mut self, pg: PgId, member: Option<ShardRef>) {
+    pub(crate) fn abandon_copy(&mut self, pg: PgId, member: Option<CoreRef>) {
         for c in &mut self.replication.copies {
             if c.pg == pg && member.is_none_or(|m| m == c.member) {
                 c.over = true;
@@ -217,14 +217,14 @@ impl<B: Buffer> Primary<'_, B> {
         if self.replication.copies.len() >= COPIES_MAX {
             return;
         }
-        let mut due: Vec<(bool, PgId, ShardRef, u64, Option<Ticket>)> = Vec::new();
+        let mut due: Vec<(bool, PgId, CoreRef, u64, Option<Ticket>)> = Vec::new();
         for (pg, lead) in &self.replication.leads {
-            for (shard, m) in &lead.members {
+            for (member, m) in &lead.members {
                 let runs = |s: &super::lead::Stream<B>| {
                     self.replication.copies.iter().any(|c| c.stream == s.id)
                 };
                 if let Some(s) = m.stream.as_ref().filter(|s| s.begun && !s.copied && !runs(s)) {
-                    due.push((!m.in_sync, *pg, *shard, s.id, lead.last));
+                    due.push((!m.in_sync, *pg, *member, s.id, lead.last));
                 }
             }
         }

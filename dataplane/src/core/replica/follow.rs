@@ -12,7 +12,7 @@ use ebb_dataplane_protocol::replica::{
     CopiedExtent, STAGE_BLOCKS_MAX, Ship, Shipped, ShippedWrite,
 };
 use ebb_dataplane_protocol::{
-    ChunkIndex, Generation, InodeId, MapVersion, PgEpoch, PgId, ShardRef, Status, codec, crc32c,
+    ChunkIndex, CoreRef, Generation, InodeId, MapVersion, PgEpoch, PgId, Status, codec, crc32c,
 };
 use ebb_store::{
     BLOCK, BaseView, ControlError, Scope, Staged, Ticket, ViewUpdate, WINDOW_PAGE, WriteError,
@@ -30,7 +30,7 @@ const ENTRIES_MAX: usize = 1 << 20;
 /// A group in which this core is a member, and the stream of its primary.
 pub(crate) struct Follow<B> {
     epoch: PgEpoch,
-    leader: ShardRef,
+    leader: CoreRef,
     conn: ConnRef,
     stream: u64,
     next: u64,
@@ -141,7 +141,7 @@ impl<B: Buffer> Follower<'_, B> {
         let follows = self.placement.followed(pg);
         // The primary may have an older map, as long as no other primary took over since. Members
         // that it does not know yet do not change its mutations.
-        let serves = |(_, leader, since): &(PgEpoch, ShardRef, MapVersion)| {
+        let serves = |(_, leader, since): &(PgEpoch, CoreRef, MapVersion)| {
             Some(*leader) == from && shipped.map_version >= *since
         };
         let Some((epoch, leader, _)) = follows.filter(serves) else {

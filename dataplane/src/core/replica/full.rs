@@ -18,7 +18,7 @@ use super::lead::Member;
 use crate::core::Buffer;
 use crate::core::parts::{Follower, Outcome, Primary};
 use crate::core::placement::Refusal;
-use ebb_dataplane_protocol::{PgId, ShardRef, Status};
+use ebb_dataplane_protocol::{CoreRef, PgId, Status};
 
 /// How long a member keeps a mutation without space: well below the primary's timeout, which would
 /// end the connection with all its streams.
@@ -51,18 +51,18 @@ impl<B: Buffer> Follower<'_, B> {
 
 impl<B: Buffer> Primary<'_, B> {
     /// A member answered `NoSpace`: its stream is over.
-    pub(super) fn member_is_full(&mut self, pg: PgId, shard: ShardRef) {
+    pub(super) fn member_is_full(&mut self, pg: PgId, member: CoreRef) {
         let now_ms = self.now_ms;
         let lead = self.replication.leads.get_mut(&pg);
-        let Some(m) = lead.and_then(|lead| lead.members.get_mut(&shard)) else { return };
+        let Some(m) = lead.and_then(|lead| lead.members.get_mut(&member)) else { return };
         if m.full_since_ms.is_none() {
-            tracing::info!(%pg, ?shard, "a member of a group is full");
+            tracing::info!(%pg, ?member, "a member of a group is full");
         }
         m.full_since_ms.get_or_insert(now_ms);
         let again_ms = if m.required { AGAIN_MS } else { SYNCING_AGAIN_MS };
-        self.stream_broke(pg, shard, again_ms);
+        self.stream_broke(pg, member, again_ms);
         let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
-        let Some(m) = lead.members.get(&shard).filter(|m| m.required) else { return };
+        let Some(m) = lead.members.get(&member).filter(|m| m.required) else { return };
         let waits = if self.placement.spares(pg, m.in_sync) {
             // The member will soon be dropped, and then these requests continue.
             Vec::new()

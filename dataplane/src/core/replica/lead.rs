@@ -8,7 +8,7 @@ use crate::core::placement::Placement;
 use crate::core::{Buffer, Command, Pending, Waiter};
 use ebb_dataplane_protocol::replica::{Ship, Shipped, Wish, Wishes};
 use ebb_dataplane_protocol::{
-    ChunkIndex, Header, InodeId, MapVersion, Opcode, PgEpoch, PgId, ShardRef, Status, codec,
+    ChunkIndex, CoreRef, Header, InodeId, MapVersion, Opcode, PgEpoch, PgId, Status, codec,
 };
 use ebb_store::{Scope, Ticket};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,7 +45,7 @@ pub(crate) struct Lead<B> {
     pub(crate) epoch: PgEpoch,
     /// Mutations that are not answered yet.
     pub(super) ops: Ops,
-    pub(crate) members: BTreeMap<ShardRef, Member<B>>,
+    pub(crate) members: BTreeMap<CoreRef, Member<B>>,
     /// The ticket of the newest mutation.
     pub(crate) last: Option<Ticket>,
 }
@@ -189,14 +189,14 @@ impl<B> Replication<B> {
     pub(crate) fn wishes(&self, placement: &Placement, now_ms: u64) -> Wishes {
         let mut wishes = Wishes::default();
         for (pg, lead) in &self.leads {
-            for (shard, m) in &lead.members {
-                let wish = Wish { pg: *pg, epoch: lead.epoch, member: *shard };
+            for (member, m) in &lead.members {
+                let wish = Wish { pg: *pg, epoch: lead.epoch, member: *member };
                 let whole = m.stream.as_ref().is_some_and(|s| s.whole);
                 if m.asked && !m.in_sync && whole {
                     wishes.in_sync.push(wish);
                 }
                 let long = |since_ms: u64| now_ms >= since_ms.saturating_add(UNREACHABLE_MS);
-                let silent = self.silent.get(shard);
+                let silent = self.silent.get(member);
                 let silent = silent.filter(|s| s.failed && long(s.since_ms));
                 let lost = match &m.stream {
                     // The member answers, but is full: enough members must remain if it is dropped.
@@ -233,22 +233,22 @@ impl<B> Replication<B> {
     /// older data, acked or not. A flush's result says which of the *primary's* data is in S3. If
     /// the chunk, or for a flush the whole inode, is not copied yet, the mutation comes with the
     /// copy.
-    fn is_aligned(&self, pg: PgId, touches: Touches, shard: ShardRef) -> bool {
+    fn is_aligned(&self, pg: PgId, touches: Touches, member: CoreRef) -> bool {
         let (inode, chunk) = match touches {
             Touches::Nothing | Touches::Everything => return true,
             Touches::Chunk(inode, chunk) => (inode, Some(chunk)),
             Touches::Scope(inode) => (inode, None),
         };
         let lead = self.leads.get(&pg);
-        let Some(m) = lead.and_then(|l| l.members.get(&shard)) else { return true };
+        let Some(m) = lead.and_then(|l| l.members.get(&member)) else { return true };
         let Some(stream) = &m.stream else { return false };
         let scope = Scope { inode, pg };
         stream.copied || self.copies.iter().any(|c| c.is_past(stream.id, scope, chunk))
     }
 
-    fn skip(&mut self, pg: PgId, shard: ShardRef, number: u64, touches: Touches) {
+    fn skip(&mut self, pg: PgId, member: CoreRef, number: u64, touches: Touches) {
         let Some(lead) = self.leads.get_mut(&pg) else { return };
-        let Some(m) = lead.members.get_mut(&shard) else { return };
+        let Some(m) = lead.members.get_mut(&member) else { return };
         let Some(stream) = m.stream.as_mut().filter(|s| s.begun) else { return };
         if stream.skipped.len() >= SKIPPED_LOOK {
             stream.skipped.retain(|n| lead.ops.is_open(*n));
@@ -271,11 +271,11 @@ impl<B> Replication<B> {
     pub(crate) fn awaits_copies(&mut self, scope: Scope) -> bool {
         let Some(lead) = self.leads.get(&scope.pg) else { return false };
         let whole = Touches::Scope(scope.inode);
-        let late: Vec<ShardRef> = lead
+        let late: Vec<CoreRef> = lead
             .members
             .iter()
-            .filter(|(shard, m)| m.required && !self.is_aligned(scope.pg, whole, **shard))
-            .map(|(shard, _)| *shard)
+            .filter(|(member, m)| m.required && !self.is_aligned(scope.pg, whole, **member))
+            .map(|(member, _)| *member)
             .collect();
         for c in self.copies.iter_mut().filter(|c| c.pg == scope.pg) {
             if late.contains(&c.member) {
@@ -286,18 +286,18 @@ impl<B> Replication<B> {
     }
 
     /// Number of requests in a member's stream that are queued or unanswered.
-    pub(crate) fn stream_backlog(&self, pg: PgId, shard: ShardRef) -> usize {
+    pub(crate) fn stream_backlog(&self, pg: PgId, member: CoreRef) -> usize {
         let lead = self.leads.get(&pg);
-        let stream = lead.and_then(|l| l.members.get(&shard)).and_then(|m| m.stream.as_ref());
+        let stream = lead.and_then(|l| l.members.get(&member)).and_then(|m| m.stream.as_ref());
         stream.map_or(0, |s| s.in_flight + s.queue.len())
     }
 
     /// The end mark is being sent: from now on answers wait for this member, whatever the map says.
     /// Once the mark is acked, the member may become in-sync, and then it must have everything that
     /// was answered in between (R47).
-    pub(crate) fn stream_copied(&mut self, pg: PgId, shard: ShardRef) {
+    pub(crate) fn stream_copied(&mut self, pg: PgId, member: CoreRef) {
         let lead = self.leads.get_mut(&pg);
-        if let Some(m) = lead.and_then(|l| l.members.get_mut(&shard))
+        if let Some(m) = lead.and_then(|l| l.members.get_mut(&member))
             && let Some(stream) = &mut m.stream
         {
             stream.copied = true;
@@ -414,30 +414,30 @@ impl<B: Buffer> Primary<'_, B> {
                 members: BTreeMap::new(),
                 last: Some(before),
             });
-            let (news, unseen) = (epoch > lead.epoch, epoch.0 > lead.epoch.0 + 1);
+            let (is_newer, unseen) = (epoch > lead.epoch, epoch.0 > lead.epoch.0 + 1);
             lead.epoch = epoch;
-            let stays = |s: &ShardRef| in_sync.contains(s) || syncing.contains(s);
+            let stays = |s: &CoreRef| in_sync.contains(s) || syncing.contains(s);
             // A member that left and came back in epochs that this core did not see counts as new.
             // The member may have dropped its data, and earlier requests for it are void (R47).
-            let anew = |s: &ShardRef, m: &Member<B>| syncing.contains(s) && (m.in_sync || unseen);
+            let anew = |s: &CoreRef, m: &Member<B>| syncing.contains(s) && (m.in_sync || unseen);
             let left = lead.members.iter().filter(|(s, m)| !stays(s) || anew(s, m));
-            let gone: Vec<ShardRef> = left.map(|(s, _)| *s).collect();
+            let gone: Vec<CoreRef> = left.map(|(s, _)| *s).collect();
             gone.iter().for_each(|s| drop(lead.members.remove(s)));
-            for (shard, counts) in
+            for (member, counts) in
                 in_sync.iter().map(|s| (*s, true)).chain(syncing.iter().map(|s| (*s, false)))
             {
-                let m = lead.members.entry(shard).or_insert_with(|| Member::new(counts, now_ms));
+                let m = lead.members.entry(member).or_insert_with(|| Member::new(counts, now_ms));
                 m.in_sync = counts;
                 // A member that this core asked to be in-sync counts until an epoch drops it or
                 // makes that void (R47). If its copy was sent to the end, the new epoch gets the
                 // same request.
-                if news && !counts && m.stream.as_ref().is_none_or(|s| !s.copied) {
+                if is_newer && !counts && m.stream.as_ref().is_none_or(|s| !s.copied) {
                     (m.asked, m.wished) = (false, false);
                 }
                 m.required = counts || m.asked;
             }
-            for shard in gone {
-                self.abandon_copy(pg, Some(shard));
+            for member in gone {
+                self.abandon_copy(pg, Some(member));
             }
             self.settle_ops(pg, &Look::All);
         }
@@ -467,18 +467,18 @@ impl<B: Buffer> Primary<'_, B> {
         let id = lead.id;
         let before = self.replication.shipped.insert(ticket, (pg, id, number));
         debug_assert!(before.is_none(), "two mutations with one ticket");
-        let shards: Vec<ShardRef> = lead.members.keys().copied().collect();
+        let members: Vec<CoreRef> = lead.members.keys().copied().collect();
         if let Ship::Write(w) = &ship {
             for c in self.replication.copies.iter_mut().filter(|c| c.pg == pg) {
                 c.applied(w.entry());
             }
         }
-        for shard in shards {
-            if self.replication.is_aligned(pg, touches, shard) {
+        for member in members {
+            if self.replication.is_aligned(pg, touches, member) {
                 self.stats.replicated += 1;
-                self.stream_send(pg, shard, What::Op(number), ship.clone(), payload.clone());
+                self.stream_send(pg, member, What::Op(number), ship.clone(), payload.clone());
             } else {
-                self.replication.skip(pg, shard, number, touches);
+                self.replication.skip(pg, member, number, touches);
             }
         }
     }
@@ -487,7 +487,7 @@ impl<B: Buffer> Primary<'_, B> {
     pub(crate) fn stream_send(
         &mut self,
         pg: PgId,
-        shard: ShardRef,
+        member: CoreRef,
         what: What,
         ship: Ship,
         payload: Payload<B>,
@@ -496,40 +496,40 @@ impl<B: Buffer> Primary<'_, B> {
             .replication
             .leads
             .get_mut(&pg)
-            .and_then(|lead| lead.members.get_mut(&shard))
+            .and_then(|lead| lead.members.get_mut(&member))
             .and_then(|m| m.stream.as_mut());
         let Some(stream) = stream.filter(|s| s.begun || what == What::Begin) else { return };
         stream.queue.push_back((what, ship, payload));
-        self.stream_push(pg, shard);
+        self.stream_push(pg, member);
     }
 
     /// Continues streams that waited for others to the same core. Ends those too far behind.
     fn push_streams(&mut self) {
         let waits = |m: &Member<B>| m.stream.as_ref().is_some_and(|s| !s.queue.is_empty());
-        let mut waiting: Vec<(PgId, ShardRef)> = Vec::new();
+        let mut waiting: Vec<(PgId, CoreRef)> = Vec::new();
         for (pg, lead) in &self.replication.leads {
             waiting.extend(lead.members.iter().filter(|(_, m)| waits(m)).map(|(s, _)| (*pg, *s)));
         }
         waiting.sort_unstable();
-        for (pg, shard) in waiting {
-            self.stream_push(pg, shard);
-            let m = self.replication.leads.get(&pg).and_then(|l| l.members.get(&shard));
+        for (pg, member) in waiting {
+            self.stream_push(pg, member);
+            let m = self.replication.leads.get(&pg).and_then(|l| l.members.get(&member));
             let long = |m: &Member<B>| m.stream.as_ref().is_some_and(|s| s.queue.len() > QUEUE_MAX);
             if m.is_some_and(|m| !m.required && long(m)) {
-                tracing::debug!(%pg, ?shard, "a member that is being copied to is too slow");
-                self.stream_broke(pg, shard, SLOW_AGAIN_MS);
+                tracing::debug!(%pg, ?member, "a member that is being copied to is too slow");
+                self.stream_broke(pg, member, SLOW_AGAIN_MS);
             }
         }
     }
 
     /// Sends queued requests, while the limits allow it.
-    fn stream_push(&mut self, pg: PgId, shard: ShardRef) {
+    fn stream_push(&mut self, pg: PgId, member: CoreRef) {
         loop {
             let map_version = self.placement.version();
-            let to_peer = self.replication.in_flight.get(&shard).copied().unwrap_or(0);
+            let to_peer = self.replication.in_flight.get(&member).copied().unwrap_or(0);
             let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
             let epoch = lead.epoch;
-            let Some(stream) = lead.members.get_mut(&shard).and_then(|m| m.stream.as_mut()) else {
+            let Some(stream) = lead.members.get_mut(&member).and_then(|m| m.stream.as_mut()) else {
                 return;
             };
             // Only the first request is in flight until its answer names the link.
@@ -544,16 +544,16 @@ impl<B: Buffer> Primary<'_, B> {
                 Shipped { pg, epoch, map_version, stream: stream.id, place: stream.place, ship };
             stream.place += 1;
             stream.in_flight += 1;
-            *self.replication.in_flight.entry(shard).or_default() += 1;
+            *self.replication.in_flight.entry(member).or_default() += 1;
             let (id, link) = (stream.id, stream.link);
             let bytes: usize = payload.iter().map(|(_, r)| r.len()).sum();
             let header = Header { pg, ..Header::request(Opcode::Replicate, 0) };
             let header = header.with_payload(bytes as u32);
             let body = codec::encode(&shipped);
-            let token = self.io.expect(Pending::Ship(pg, shard, id, what));
+            let token = self.io.expect(Pending::Ship(pg, member, id, what));
             self.io.out.push(Command::Call(Call {
                 token,
-                peer: shard,
+                peer: member,
                 link,
                 header,
                 body,
@@ -569,20 +569,20 @@ impl<B: Buffer> Primary<'_, B> {
     pub(crate) fn ship_answered(
         &mut self,
         pg: PgId,
-        shard: ShardRef,
+        member: CoreRef,
         id: u64,
         what: What,
         answer: &Answer<B>,
     ) {
-        if let Some(n) = self.replication.in_flight.get_mut(&shard) {
+        if let Some(n) = self.replication.in_flight.get_mut(&member) {
             *n -= 1;
             if *n == 0 {
-                self.replication.in_flight.remove(&shard);
+                self.replication.in_flight.remove(&member);
             }
         }
         let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
         let next = lead.ops.next();
-        let Some(m) = lead.members.get_mut(&shard) else { return };
+        let Some(m) = lead.members.get_mut(&member) else { return };
         let Some(stream) = m.stream.as_mut().filter(|s| s.id == id) else { return };
         stream.in_flight -= 1;
         let status = match &answer.outcome {
@@ -592,29 +592,29 @@ impl<B: Buffer> Primary<'_, B> {
                 if !soon {
                     let since_ms = self.now_ms;
                     let new = Silent { link: LinkId(0), since_ms, failed: false };
-                    let silent = self.replication.silent.entry(shard).or_insert(new);
+                    let silent = self.replication.silent.entry(member).or_insert(new);
                     silent.link = silent.link.max(stream.link.unwrap_or(LinkId(0)));
                     silent.failed |= !stream.begun;
                     if m.full_since_ms.take().is_some() {
                         m.broken_since_ms = since_ms;
                     }
                 }
-                tracing::debug!(%pg, ?shard, error = %e, "a member's stream ended");
-                return self.stream_broke(pg, shard, if soon { 1 } else { AGAIN_MS });
+                tracing::debug!(%pg, ?member, error = %e, "a member's stream ended");
+                return self.stream_broke(pg, member, if soon { 1 } else { AGAIN_MS });
             }
         };
         if status == Status::NoSpace {
-            return self.member_is_full(pg, shard);
+            return self.member_is_full(pg, member);
         }
         if status != Status::Ok {
-            tracing::debug!(%pg, ?shard, ?status, "a member refused its stream");
-            return self.stream_broke(pg, shard, AGAIN_MS);
+            tracing::debug!(%pg, ?member, ?status, "a member refused its stream");
+            return self.stream_broke(pg, member, AGAIN_MS);
         }
         stream.link.get_or_insert(answer.link);
         match what {
             What::Begin => {
                 (stream.begun, stream.from) = (true, next);
-                self.replication.silent.remove(&shard);
+                self.replication.silent.remove(&member);
             }
             What::Copy => {}
             What::Chunk(inode, chunk, next) => {
@@ -647,14 +647,14 @@ impl<B: Buffer> Primary<'_, B> {
                 self.settle_ops(pg, &Look::All);
             }
         }
-        self.stream_push(pg, shard);
+        self.stream_push(pg, member);
     }
 
     /// Ends a stream. The next one begins with a copy.
-    pub(crate) fn stream_broke(&mut self, pg: PgId, shard: ShardRef, again_ms: u64) {
+    pub(crate) fn stream_broke(&mut self, pg: PgId, member: CoreRef, again_ms: u64) {
         let now_ms = self.now_ms;
         let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
-        let Some(m) = lead.members.get_mut(&shard) else { return };
+        let Some(m) = lead.members.get_mut(&member) else { return };
         if m.stream.take().is_some_and(|s| s.whole) {
             m.broken_since_ms = now_ms;
         } else {
@@ -663,7 +663,7 @@ impl<B: Buffer> Primary<'_, B> {
             m.required = m.in_sync || m.asked;
         }
         m.again_ms = now_ms + again_ms;
-        self.abandon_copy(pg, Some(shard));
+        self.abandon_copy(pg, Some(member));
         self.settle_ops(pg, &Look::All);
     }
 
@@ -672,17 +672,17 @@ impl<B: Buffer> Primary<'_, B> {
         self.push_streams();
         let mut due = Vec::new();
         for (pg, lead) in &self.replication.leads {
-            for (shard, m) in &lead.members {
+            for (member, m) in &lead.members {
                 if m.stream.is_none() && self.now_ms >= m.again_ms {
-                    due.push((*pg, *shard));
+                    due.push((*pg, *member));
                 }
             }
         }
         due.sort_unstable();
-        for (pg, shard) in due {
+        for (pg, member) in due {
             let id = self.io.next_id();
             let Some(lead) = self.replication.leads.get_mut(&pg) else { continue };
-            let Some(m) = lead.members.get_mut(&shard) else { continue };
+            let Some(m) = lead.members.get_mut(&member) else { continue };
             m.stream = Some(Stream {
                 id,
                 link: None,
@@ -698,7 +698,7 @@ impl<B: Buffer> Primary<'_, B> {
                 queue: VecDeque::new(),
                 in_flight: 0,
             });
-            self.stream_send(pg, shard, What::Begin, Ship::Begin, Vec::new());
+            self.stream_send(pg, member, What::Begin, Ship::Begin, Vec::new());
         }
     }
 

@@ -16,7 +16,7 @@ mod ops;
 
 use super::Owed;
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::{PgId, ShardRef};
+use ebb_dataplane_protocol::{CoreRef, PgId};
 use std::collections::VecDeque;
 
 /// The state of both sides.
@@ -30,9 +30,9 @@ pub(crate) struct Replication<B> {
     /// Copies in progress.
     pub(crate) copies: Vec<copy::Copying<B>>,
     /// Unanswered requests of streams, by core.
-    pub(crate) in_flight: HashMap<ShardRef, usize>,
+    pub(crate) in_flight: HashMap<CoreRef, usize>,
     /// Cores that cannot be reached.
-    pub(crate) silent: HashMap<ShardRef, lead::Silent>,
+    pub(crate) silent: HashMap<CoreRef, lead::Silent>,
     /// The newest record of each group that this core appended in a role that it no longer has.
     pub(crate) last: HashMap<PgId, ebb_store::Ticket>,
     /// Tickets of mutations that other members must have too: the group, the lead's id, and the

@@ -2,7 +2,7 @@
 //! the same file, or a file's first writes, when its group gets a second member.
 
 use super::*;
-use crate::repl::{DRIFT_MS, LEASE_MS, shard};
+use crate::repl::{DRIFT_MS, LEASE_MS, core};
 
 const FILE: usize = 0;
 /// The groups of the file's runs, and the node that will lead both.
@@ -40,7 +40,7 @@ impl World {
         }
         // The device is slow with what it has, and the links aren't.
         let slow = std::mem::take(&mut self.nodes.get_mut(&1).expect("known").in_flight);
-        self.change(0, |e| e.syncing.push(shard(NODE)));
+        self.change(0, |e| e.syncing.push(core(NODE)));
         self.heartbeats();
         (0..200).for_each(|_| self.turn());
         self.nodes.get_mut(&1).expect("known").in_flight.extend(slow);
@@ -60,7 +60,7 @@ impl World {
                 break inode;
             }
         };
-        assert_eq!(self.map.pgs[0].members, [shard(1), shard(NODE)]);
+        assert_eq!(self.map.pgs[0].members, [core(1), core(NODE)]);
         assert_eq!(self.primary(PgId(1)), Some(NODE));
         (0..CELLS.len()).for_each(|cell| self.new_write(FILE, cell));
         self.retry_until_quiet();

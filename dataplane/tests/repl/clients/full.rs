@@ -2,7 +2,7 @@
 //! what happens to the member.
 
 use super::*;
-use crate::repl::shard;
+use crate::repl::core;
 
 /// The group, its primary, and its full member.
 const GROUP: usize = 0;
@@ -102,7 +102,7 @@ impl World {
         (self.steady, self.copies) = (true, 2);
         self.retry_until_quiet();
         self.files.still = false;
-        assert_eq!(self.map.pgs[GROUP].members, [shard(PRIMARY), shard(FULL)]);
+        assert_eq!(self.map.pgs[GROUP].members, [core(PRIMARY), core(FULL)]);
         self.map.pgs[GROUP].min_in_sync = min_in_sync;
         self.map.version = MapVersion(self.map.version.0 + 1);
         self.heartbeats();
@@ -119,7 +119,7 @@ impl World {
     pub fn a_full_member_is_dropped(&mut self) {
         self.begin_full(1);
         let mut since = BTreeMap::new();
-        let dropped = |w: &Self| !w.map.pgs[GROUP].members.contains(&shard(FULL));
+        let dropped = |w: &Self| !w.map.pgs[GROUP].members.contains(&core(FULL));
         let gone = self.while_asked(12_000, &mut since, |w| w.use_group(true), dropped);
         assert!(gone, "the full member stays: {:?}", self.map.pgs[GROUP]);
         // Requests from this time must complete, although the device is still full.
@@ -138,7 +138,7 @@ impl World {
         let mut since = BTreeMap::new();
         let here = |w: &Self| {
             let members = &w.map.pgs[GROUP].members;
-            assert!(members.contains(&shard(FULL)), "a needed member was dropped");
+            assert!(members.contains(&core(FULL)), "a needed member was dropped");
             false
         };
         // Repeats one write for each cell.

@@ -599,7 +599,7 @@ impl Run {
         let CommandReply::Node(Ok(node)) = self.w.apply(register(store)) else { panic!("refused") };
         for pg in (0..64).map(PgId) {
             let from = self.w.read().map().expect("readable").pgs[usize::from(pg.0)].epoch;
-            let members = vec![ShardRef { node, core: CoreId(0) }];
+            let members = vec![CoreRef { node, core: CoreId(0) }];
             self.w.done(Command::SetPg { pg, from, members });
         }
         self.node = Some(node);

@@ -1,14 +1,14 @@
-//! The shards of a node: files or block devices. They are made once. A shard of another node or
-//! cluster is refused (I5), always with the reason and what to do about it.
+//! The device files of a node: regular files or block devices. They are made once. A device file of
+//! another node or cluster is refused (I5), always with the reason and what to do about it.
 //!
 //! A new file is formatted and synced under a temporary name and then renamed, so a file with the
 //! final name is complete. While it already serves, a thread fills it with zeros ([`Unwritten`]):
 //! so a node joins at once, however large its device. A block device is formatted in place, only if
-//! it is blank, and needs no zeros. Data of others, or a damaged shard, is never overwritten.
+//! it is blank, and needs no zeros. Data of others, or a damaged device file, is never overwritten.
 
 use crate::blank::{self, NotBlank};
 use ebb_dataplane_protocol::{ClusterId, CoreId, NodeId};
-use ebb_ring::{Buf, DeviceFile, FileError, OpenMode, ZeroFiller};
+use ebb_ring::{Buf, FileError, OpenMode, ZeroFiller};
 use ebb_store::{
     FormatError, Geometry, GeometryError, Identity, OpenDevice, OpenError, Store, Unwritten,
     format_device, geometry::DEVICE_BYTES_MAX, identify,
@@ -21,17 +21,17 @@ use std::time::{Duration, Instant};
 
 /// How many bytes at once are copied through an aligned buffer.
 const COPY_BYTES: usize = 1 << 20;
-/// How long to wait for a shard that another process has locked.
+/// How long to wait for a device file that another process has locked.
 const LOCK_PATIENCE: Duration = Duration::from_secs(10);
 /// The same for a check: enough for a process that has just ended.
 const LOOK_PATIENCE: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
-/// How many bytes of a new shard's data area have zeros before it serves.
+/// How many bytes of a new device file's data area have zeros before it serves.
 const READY_BYTES: u64 = 64 << 20;
 
-/// Why a shard cannot be used.
+/// Why a device file cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum ShardError {
+pub enum DeviceFileError {
     /// The directory cannot be used.
     #[error("cannot use directory {dir}: {source}")]
     Directory {
@@ -51,7 +51,7 @@ pub enum ShardError {
         /// The reason.
         source: GeometryError,
     },
-    /// The shard could not be formatted.
+    /// The device file could not be formatted.
     #[error("{path}: formatting failed: {source}")]
     Format {
         /// The path.
@@ -67,8 +67,8 @@ pub enum ShardError {
     },
     /// An entry of `devices` is not a block device.
     #[error(
-        "{path}: not a block device; `devices` names block devices only. Leave it out to keep the shards \
-         as files in `dir`"
+        "{path}: not a block device; `devices` names block devices only. Leave it out to keep the \
+         device files in `dir`"
     )]
     NotABlockDevice {
         /// The path.
@@ -85,7 +85,7 @@ pub enum ShardError {
         /// The data that was found on the device.
         found: NotBlank,
     },
-    /// Another cluster's shard, not a shard, damaged, or unreadable.
+    /// Another cluster's device file, not a device file, damaged, or unreadable.
     #[error("{path}: {source}. It is left as it is: {}", source.advice())]
     Open {
         /// The path.
@@ -93,7 +93,7 @@ pub enum ShardError {
         /// The error.
         source: OpenError,
     },
-    /// A shard of this cluster, but of another node or core.
+    /// A device file of this cluster, but of another node or core.
     #[error("{path}: {reason}. It is left as it is: was a directory copied or renamed?")]
     Mismatch {
         /// The path.
@@ -104,7 +104,7 @@ pub enum ShardError {
 }
 
 /// The lock of a node on its directory, until it is dropped. It keeps two nodes from making the
-/// shard files at the same time.
+/// device files at the same time.
 #[derive(Debug)]
 pub(crate) struct DirectoryLock {
     _dir: File,
@@ -112,8 +112,8 @@ pub(crate) struct DirectoryLock {
 
 impl DirectoryLock {
     /// Creates the directory if it is missing, and locks it.
-    pub(crate) fn take(dir: &Path) -> Result<Self, ShardError> {
-        let fail = |source| ShardError::Directory { dir: dir.to_owned(), source };
+    pub(crate) fn take(dir: &Path) -> Result<Self, DeviceFileError> {
+        let fail = |source| DeviceFileError::Directory { dir: dir.to_owned(), source };
         std::fs::create_dir_all(dir).map_err(fail)?;
         let file = File::open(dir).map_err(fail)?;
         let mut waited = Duration::ZERO;
@@ -126,7 +126,7 @@ impl DirectoryLock {
                     waited += LOCK_PAUSE;
                 }
                 Err(TryLockError::WouldBlock) => {
-                    return Err(ShardError::DirectoryLocked { dir: dir.to_owned() });
+                    return Err(DeviceFileError::DirectoryLocked { dir: dir.to_owned() });
                 }
             }
         }
@@ -135,10 +135,10 @@ impl DirectoryLock {
 
 /// Opens a device file. The lock of a killed process lasts a little longer than the process,
 /// because the kernel closes its ring in the background.
-fn open_device(path: &Path, patience: Duration) -> Result<DeviceFile, FileError> {
+fn open_device(path: &Path, patience: Duration) -> Result<ebb_ring::DeviceFile, FileError> {
     let mut waited = Duration::ZERO;
     loop {
-        match DeviceFile::open(path, OpenMode::Existing) {
+        match ebb_ring::DeviceFile::open(path, OpenMode::Existing) {
             Err(FileError::Locked { .. } | FileError::Busy { .. }) if waited < patience => {
                 if waited.is_zero() {
                     tracing::info!(path = %path.display(), "in use; waiting for the other process");
@@ -151,17 +151,17 @@ fn open_device(path: &Path, patience: Duration) -> Result<DeviceFile, FileError>
     }
 }
 
-/// Compares every block of an unused shard with its checksum, without changing anything. Returns
-/// the same errors as opening the shard.
-pub fn check(path: &Path) -> Result<ebb_store::Report, ShardError> {
+/// Compares every block of an unused device file with its checksum, without changing anything.
+/// Returns the same errors as opening the device file.
+pub fn check(path: &Path) -> Result<ebb_store::Report, DeviceFileError> {
     let file = open_device(path, LOOK_PATIENCE)?;
     ebb_store::verify(&mut BlockingDevice(&file))
-        .map_err(|source| ShardError::Open { path: path.to_owned(), source })
+        .map_err(|source| DeviceFileError::Open { path: path.to_owned(), source })
 }
 
 /// A device file as a blocking device, to open or check a store, but not to run one.
 #[derive(Debug)]
-pub struct BlockingDevice<'a>(pub &'a DeviceFile);
+pub struct BlockingDevice<'a>(pub &'a ebb_ring::DeviceFile);
 
 fn io_error(e: FileError) -> io::Error {
     match e {
@@ -204,8 +204,8 @@ impl OpenDevice for BlockingDevice<'_> {
     }
 }
 
-/// Fills the part of a new shard with zeros that the store does not use yet, until it is done or
-/// the store is dropped. It works a quarter of the time, and far less while the store writes.
+/// Fills the part of a new device file with zeros that the store does not use yet, until it is done
+/// or the store is dropped. It works a quarter of the time, and far less while the store writes.
 fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
     let (began, left) = (Instant::now(), unwritten.left());
     let mut last = began;
@@ -214,7 +214,7 @@ fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
             tracing::info!(
                 bytes = left,
                 seconds = began.elapsed().as_secs(),
-                "a new shard is now filled with zeros"
+                "a new device file is now filled with zeros"
             );
             return;
         };
@@ -227,12 +227,13 @@ fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
                 unwritten.written();
                 // The core will see this error too, and handle it. Space without zeros is only
                 // slower.
-                tracing::warn!(%error, "stopped filling a new shard with zeros");
+                tracing::warn!(%error, "stopped filling a new device file with zeros");
                 return;
             }
             let rest = one.elapsed() * if busy { REST_BUSY } else { REST };
             let until = Instant::now() + rest.min(REST_MAX);
-            // This thread holds the shard's lock, so it must not sleep longer than the store lives.
+            // This thread holds the device file's lock, so it must not sleep longer than the store
+            // lives.
             while Instant::now() < until && Arc::strong_count(unwritten) > 1 {
                 std::thread::sleep(LOCK_PAUSE.min(rest));
             }
@@ -253,47 +254,47 @@ const REST_MAX: Duration = Duration::from_secs(2);
 /// A store that writes a batch at least this often is busy; an idle one writes a few per second.
 const BUSY: Duration = Duration::from_millis(50);
 
-/// A shard whose store is not open yet.
+/// A device file whose store is not open yet.
 #[derive(Debug)]
-pub(crate) enum Shard {
-    /// The shard existed before.
-    Existing(DeviceFile, Identity),
+pub(crate) enum DeviceFile {
+    /// The device file existed before.
+    Existing(ebb_ring::DeviceFile, Identity),
     /// A new file under its temporary name. It is formatted when the node's id is known.
-    Fresh(DeviceFile, Geometry, PathBuf),
+    Fresh(ebb_ring::DeviceFile, Geometry, PathBuf),
     /// A blank block device, not formatted.
-    Blank(DeviceFile, Geometry),
+    Blank(ebb_ring::DeviceFile, Geometry),
 }
 
-/// The path of a core's shard file.
+/// The path of a core's device file.
 pub(crate) fn path_of(dir: &Path, core: u16) -> PathBuf {
     dir.join(format!("shard-{core}.ebb"))
 }
 
-impl Shard {
-    /// Opens a core's shard file, or prepares a new one of `bytes`. The caller has locked the
+impl DeviceFile {
+    /// Opens a core's device file, or prepares a new one of `bytes`. The caller has locked the
     /// directory.
     pub(crate) fn prepare(
         dir: &Path,
         core: u16,
         bytes: u64,
         cluster: ClusterId,
-    ) -> Result<Self, ShardError> {
+    ) -> Result<Self, DeviceFileError> {
         let path = path_of(dir, core);
         let there = path
             .try_exists()
-            .map_err(|source| ShardError::Directory { dir: dir.to_owned(), source })?;
+            .map_err(|source| DeviceFileError::Directory { dir: dir.to_owned(), source })?;
         if there {
             let file = open_device(&path, LOCK_PATIENCE)?;
             let found = identify(&mut BlockingDevice(&file))
-                .map_err(|source| ShardError::Open { path, source })?;
+                .map_err(|source| DeviceFileError::Open { path, source })?;
             return Self::existing(file, found, core, cluster);
         }
         let geometry = Geometry::for_device(bytes)
-            .map_err(|source| ShardError::Geometry { path: path.clone(), source })?;
+            .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
         let temporary = path.with_extension("ebb.new");
         // A file from a format that did not finish.
         let _ = std::fs::remove_file(&temporary);
-        let file = DeviceFile::open(&temporary, OpenMode::CreateNew)?;
+        let file = ebb_ring::DeviceFile::open(&temporary, OpenMode::CreateNew)?;
         if file.reserve(geometry.device_bytes)? {
             let filler = file.zero_filler();
             filler.fill(0..geometry.checkpoint_start(0))?;
@@ -302,7 +303,7 @@ impl Shard {
         } else {
             // Without a reservation, other writers could take the disk's space: fills the whole
             // file now.
-            tracing::info!(path = %path.display(), bytes = geometry.device_bytes, "zero-filling a new shard");
+            tracing::info!(path = %path.display(), bytes = geometry.device_bytes, "zero-filling a new device file");
             file.zero_filler().fill(0..geometry.device_bytes)?;
         }
         Ok(Self::Fresh(file, geometry, path))
@@ -313,48 +314,48 @@ impl Shard {
         path: &Path,
         core: u16,
         cluster: ClusterId,
-    ) -> Result<Self, ShardError> {
+    ) -> Result<Self, DeviceFileError> {
         let file = open_device(path, LOCK_PATIENCE)?;
         let path = path.to_owned();
         if !file.is_block() {
-            return Err(ShardError::NotABlockDevice { path });
+            return Err(DeviceFileError::NotABlockDevice { path });
         }
         match identify(&mut BlockingDevice(&file)) {
             Ok(found) => return Self::existing(file, found, core, cluster),
             Err(OpenError::NotFormatted) => {}
-            Err(source) => return Err(ShardError::Open { path, source }),
+            Err(source) => return Err(DeviceFileError::Open { path, source }),
         }
         let bytes = file.size()?;
         if bytes > DEVICE_BYTES_MAX {
             tracing::warn!(path = %path.display(), bytes, used = DEVICE_BYTES_MAX, "larger than a store can use");
         }
         let geometry = Geometry::for_device(bytes.min(DEVICE_BYTES_MAX))
-            .map_err(|source| ShardError::Geometry { path: path.clone(), source })?;
+            .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
         match blank::look(&mut BlockingDevice(&file), bytes) {
             Ok(None) => Ok(Self::Blank(file, geometry)),
-            Ok(Some(found)) => Err(ShardError::NotBlank { path, found }),
+            Ok(Some(found)) => Err(DeviceFileError::NotBlank { path, found }),
             Err(source) => {
                 let doing = "checking whether the device is blank";
-                Err(ShardError::Open { path, source: OpenError::Io { doing, source } })
+                Err(DeviceFileError::Open { path, source: OpenError::Io { doing, source } })
             }
         }
     }
 
-    /// Checks that an existing shard belongs to this core and cluster.
+    /// Checks that an existing device file belongs to this core and cluster.
     fn existing(
-        file: DeviceFile,
+        file: ebb_ring::DeviceFile,
         found: Identity,
         core: u16,
         cluster: ClusterId,
-    ) -> Result<Self, ShardError> {
+    ) -> Result<Self, DeviceFileError> {
         let path = file.path().to_owned();
         if found.cluster != cluster {
             let source = OpenError::OtherCluster { found: found.cluster, expected: cluster };
-            return Err(ShardError::Open { path, source });
+            return Err(DeviceFileError::Open { path, source });
         }
         if found.core != CoreId(core) {
-            let reason = format!("it is core {}'s shard, not core {core}'s", found.core);
-            return Err(ShardError::Mismatch { path, reason });
+            let reason = format!("it is core {}'s device file, not core {core}'s", found.core);
+            return Err(DeviceFileError::Mismatch { path, reason });
         }
         Ok(Self::Existing(file, found))
     }
@@ -378,13 +379,16 @@ impl Shard {
         }
     }
 
-    /// Formats the shard if it is new, and opens its store.
-    pub(crate) fn open(self, identity: Identity) -> Result<(DeviceFile, Store), ShardError> {
+    /// Formats the device file if it is new, and opens its store.
+    pub(crate) fn open(
+        self,
+        identity: Identity,
+    ) -> Result<(ebb_ring::DeviceFile, Store), DeviceFileError> {
         let (file, path) = match self {
             Self::Existing(file, found) => {
                 let path = file.path().to_owned();
                 let reason = if found.store != identity.store {
-                    Some("it belongs to another store than the other shards".to_owned())
+                    Some("it belongs to another store than the other device files".to_owned())
                 } else if found.pg_count != identity.pg_count {
                     Some(format!(
                         "it was made for {} placement groups, the cluster has {}",
@@ -398,7 +402,7 @@ impl Shard {
                     None
                 };
                 if let Some(reason) = reason {
-                    return Err(ShardError::Mismatch { path, reason });
+                    return Err(DeviceFileError::Mismatch { path, reason });
                 }
                 (file, path)
             }
@@ -406,12 +410,12 @@ impl Shard {
                 let path = file.path().to_owned();
                 tracing::info!(path = %path.display(), bytes = geometry.device_bytes, "formatting a blank device");
                 format_device(&mut BlockingDevice(&file), geometry, identity)
-                    .map_err(|source| ShardError::Format { path: path.clone(), source })?;
+                    .map_err(|source| DeviceFileError::Format { path: path.clone(), source })?;
                 (file, path)
             }
             Self::Fresh(file, geometry, path) => {
                 format_device(&mut BlockingDevice(&file), geometry, identity)
-                    .map_err(|source| ShardError::Format { path: path.clone(), source })?;
+                    .map_err(|source| DeviceFileError::Format { path: path.clone(), source })?;
                 file.sync_all()?;
                 let temporary = file.path().to_owned();
                 drop(file);
@@ -419,20 +423,22 @@ impl Shard {
                 let renamed = std::fs::rename(&temporary, &path)
                     .and_then(|()| std::fs::File::open(&dir))
                     .and_then(|d| d.sync_all());
-                renamed.map_err(|source| ShardError::Directory { dir, source })?;
+                renamed.map_err(|source| DeviceFileError::Directory { dir, source })?;
                 (open_device(&path, LOCK_PATIENCE)?, path)
             }
         };
         let mut store = Store::open(&mut BlockingDevice(&file), identity.cluster)
-            .map_err(|source| ShardError::Open { path, source })?;
+            .map_err(|source| DeviceFileError::Open { path, source })?;
         // A new file, or one whose filling with zeros was interrupted.
         let hole = file.first_hole(store.geometry().data_start());
         if let Some(unwritten) = hole.and_then(|at| store.leave_unwritten(at)) {
             let filler = file.zero_filler();
             let thread = std::thread::Builder::new().name(format!("zeros-{}", identity.core));
             let started = thread.spawn(move || write_zeros(&filler, &unwritten));
-            started
-                .map_err(|source| ShardError::Directory { dir: file.path().to_owned(), source })?;
+            started.map_err(|source| DeviceFileError::Directory {
+                dir: file.path().to_owned(),
+                source,
+            })?;
         }
         Ok((file, store))
     }
