@@ -4,13 +4,14 @@
 //! state again. Each page carries the sequence that the state machine had before the LIST: names
 //! that changed since then are skipped.
 
-use super::Objects;
+use super::{Objects, attributes};
 use crate::base::count;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::IngestPage;
+use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::Origin;
-use ebb_s3::ListRequest;
+use ebb_s3::{ListPage, ListRequest, ListedObject};
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -68,7 +69,7 @@ impl Objects {
         };
         let page =
             self.health.note(self.bucket.list(&request).await).map_err(|e| super::fs_error(&e))?;
-        let (entries, last) = super::relist::entries_of(&page, &prefix);
+        let (entries, last) = entries_of(&page, &prefix);
         let next = page.next.is_some().then_some(last);
         let complete = next.is_none();
         let page = IngestPage { from: continuation, next };
@@ -140,5 +141,62 @@ impl Objects {
                 }
             }
         });
+    }
+}
+
+/// The entries of a page, and its last key.
+pub(super) fn entries_of(page: &ListPage, prefix: &str) -> (Vec<IngestEntry>, String) {
+    let mut entries = Vec::with_capacity(page.objects.len() + page.prefixes.len());
+    let mut last = String::new();
+    for object in &page.objects {
+        last = last.max(object.key.clone());
+        let Some(name) = object.key.strip_prefix(prefix).filter(|n| !n.is_empty()) else {
+            continue;
+        };
+        entries.push(entry_of(name, object));
+    }
+    for key in &page.prefixes {
+        last = last.max(key.clone());
+        let Some(name) = key.strip_prefix(prefix).and_then(|n| n.strip_suffix('/')) else {
+            continue;
+        };
+        entries.push(directory_of(name, key.clone()));
+    }
+    (entries, last)
+}
+
+/// The entry for a file in a listing.
+pub(super) fn entry_of(name: &str, object: &ListedObject) -> IngestEntry {
+    IngestEntry {
+        name: name.as_bytes().to_vec(),
+        object: Some(IngestObject {
+            key: object.key.clone(),
+            etag: object.etag.as_str().to_owned(),
+            size: object.size,
+        }),
+        attrs: attributes::of_listed(object),
+    }
+}
+
+/// The entry for a directory that is known by the keys below its prefix.
+pub(super) fn directory_of(name: &str, prefix: String) -> IngestEntry {
+    IngestEntry {
+        name: name.as_bytes().to_vec(),
+        object: Some(IngestObject::none_at(prefix)),
+        attrs: attributes::of_prefix(false),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The state machine compares this key with the directory's current prefix.
+    #[test]
+    fn every_entry_says_where_it_was_found() {
+        let page = ListPage { objects: Vec::new(), prefixes: vec!["d/sub/".into()], next: None };
+        let (entries, _) = entries_of(&page, "d/");
+        let keys: Vec<_> = entries.iter().map(|e| Some(e.object.as_ref()?.key.as_str())).collect();
+        assert_eq!(keys, [Some("d/sub/")]);
     }
 }

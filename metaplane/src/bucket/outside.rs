@@ -8,7 +8,7 @@
 
 use super::Objects;
 use super::seen::{Seen, after, before, below};
-use super::{attributes, relist};
+use super::{attributes, list};
 use crate::base::{Stop, count, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
@@ -391,8 +391,8 @@ impl Objects {
                 entered = path;
                 let name = path.rsplit('/').next().unwrap_or_default();
                 let entry = match object.key.len() {
-                    whole if whole == end => relist::entry_of(name, object),
-                    _ => relist::directory_of(name, format!("{path}/")),
+                    whole if whole == end => list::entry_of(name, object),
+                    _ => list::directory_of(name, format!("{path}/")),
                 };
                 match new.last_mut().filter(|(last, _)| *last == dir) {
                     Some((_, entries)) => entries.push(entry),
