@@ -6,6 +6,7 @@ use crate::common::TestCluster;
 use ebb_client::{
     Attr, ClientError, Config, FileHandle, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr,
 };
+use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::attr::{Time, TimeChange};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
@@ -503,15 +504,6 @@ fn tight() -> Config {
         read_block_bytes: 64 << 10,
         read_window_bytes: 256 << 10,
         ..Config::default()
-    }
-}
-
-/// Seeds of a run: EBB_SEED selects one, EBB_SEEDS is their number, from 0 on.
-fn seeds(default: u64) -> Vec<u64> {
-    let number = |name| std::env::var(name).ok().and_then(|s| s.parse::<u64>().ok());
-    match number("EBB_SEED") {
-        Some(seed) => vec![seed],
-        None => (0..number("EBB_SEEDS").unwrap_or(default)).collect(),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::plan::tests::Toy;
+use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::admin::CutOff;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -262,13 +263,7 @@ fn while_stops_fail_few_machines_start() {
 /// `World::call` checks each stop.
 #[test]
 fn whatever_the_program_does_no_data_is_lost_and_the_nodes_come_in_the_end() {
-    #[expect(clippy::disallowed_methods, reason = "a test's own settings")]
-    let number = |name| std::env::var(name).ok().and_then(|s| s.parse::<u64>().ok());
-    let seeds = match number("EBB_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("EBB_SEEDS").unwrap_or(30),
-    };
-    for seed in seeds {
+    for seed in seeds(30) {
         println!("EBB_SEED={seed}");
         let mut dice = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let mut below = |end: u64| {

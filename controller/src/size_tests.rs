@@ -2,6 +2,7 @@
 //! seven tests are the properties in docs/SIZING.md, in that order.
 
 use super::*;
+use ebb_dataplane_protocol::seeds::seeds;
 
 const GB: u64 = 1_000_000_000;
 /// Nodes that start in 2 s.
@@ -46,13 +47,7 @@ fn for_seeds(check: impl Fn(&mut Dice)) {
             }
         }
     }
-    #[expect(clippy::disallowed_methods, reason = "a test's own settings")]
-    let number = |name| std::env::var(name).ok().and_then(|s| s.parse().ok());
-    let seeds = match number("EBB_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("EBB_SEEDS").unwrap_or(5_000),
-    };
-    for seed in seeds {
+    for seed in seeds(5_000) {
         let _seed = Seed(seed);
         check(&mut Dice(seed));
     }

@@ -11,7 +11,7 @@
 //! Every read must return a write that may still be there (`repl/history.rs`). This also holds at
 //! the end, and then each live primary must be able to hand over.
 //!
-//! To trace one seed: `EBB_SIM_TRACE=1 EBB_SIM_SEED=7 cargo test -p ebb-dataplane --test
+//! To trace one seed: `EBB_SIM_TRACE=1 EBB_SEED=7 cargo test -p ebb-dataplane --test
 //! replication -- --nocapture`.
 
 #[path = "sim/device.rs"]
@@ -19,17 +19,10 @@
 mod device;
 mod repl;
 
+use ebb_dataplane_protocol::seeds::{is_long_form, seeds, seeds_by_form};
 use repl::World;
 use std::hash::{DefaultHasher, Hasher};
 use std::process::{Command, Stdio};
-
-fn seeds(default: u64) -> std::ops::Range<u64> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|v| v.parse::<u64>().ok());
-    match number("EBB_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("EBB_SIM_SEEDS").unwrap_or(default),
-    }
-}
 
 fn one(seed: u64, all: &mut repl::Tally) {
     println!("seed {seed}");
@@ -43,11 +36,9 @@ fn one(seed: u64, all: &mut repl::Tally) {
 #[test]
 fn acked_writes_survive_the_loss_of_all_members_but_one() {
     let mut all = repl::Tally::default();
-    let seeds = seeds(300);
-    let many = seeds.end - seeds.start >= 300;
-    seeds.for_each(|seed| one(seed, &mut all));
+    seeds_by_form(30, 300).for_each(|seed| one(seed, &mut all));
     println!("in all: {all:?}");
-    assert!(!many || all.everything_happened(), "some kind of fault never happened");
+    assert!(!is_long_form() || all.everything_happened(), "some kind of fault never happened");
 }
 
 /// A failure that its seed doesn't replay can't be mended. The tables of a core have a fixed seed,
@@ -66,10 +57,11 @@ fn seeds_replay_their_runs_in_another_process() {
         return;
     }
     let program = std::env::current_exe().expect("this test's program");
+    let count = if is_long_form() { 30 } else { 5 };
     let start = || {
         Command::new(&program)
             .args(["--exact", "seeds_replay_their_runs_in_another_process", "--nocapture"])
-            .env(SEEDS, "30")
+            .env(SEEDS, count.to_string())
             .stdout(Stdio::piped())
             .spawn()
             .expect("another process of this program")
@@ -79,7 +71,7 @@ fn seeds_replay_their_runs_in_another_process() {
         let text = String::from_utf8(output.stdout).expect("text");
         text.lines().filter(|l| l.starts_with("seed ")).map(str::to_owned).collect::<Vec<_>>()
     });
-    assert_eq!(hashes[0].len(), 30);
+    assert_eq!(hashes[0].len(), count);
     assert_eq!(hashes[0], hashes[1]);
 }
 
@@ -98,7 +90,7 @@ fn a_restarted_member_drops_nothing_before_it_has_a_map() {
 #[test]
 fn acked_writes_survive_where_two_copies_are_required() {
     let mut all = repl::Tally::default();
-    seeds(60).for_each(|seed| {
+    seeds_by_form(6, 60).for_each(|seed| {
         println!("seed {seed}");
         let mut w = World::new(seed);
         w.require_two();
@@ -120,7 +112,7 @@ fn a_group_taken_over_while_a_cut_is_journaled_hears_of_the_cut() {
 
 #[test]
 fn a_member_that_joins_while_a_first_write_is_journaled_gets_its_data() {
-    seeds(100).for_each(|seed| {
+    seeds_by_form(20, 100).for_each(|seed| {
         println!("seed {seed}");
         World::new(seed).a_member_joins_while_a_first_write_is_journaled();
     });
@@ -128,7 +120,7 @@ fn a_member_that_joins_while_a_first_write_is_journaled_gets_its_data() {
 
 #[test]
 fn a_member_that_stays_full_is_dropped_and_its_primary_goes_on() {
-    seeds(30).for_each(|seed| {
+    seeds_by_form(3, 30).for_each(|seed| {
         println!("seed {seed}");
         World::new(seed).a_full_member_is_dropped();
     });
@@ -136,7 +128,7 @@ fn a_member_that_stays_full_is_dropped_and_its_primary_goes_on() {
 
 #[test]
 fn a_full_member_that_is_needed_stays_and_nobody_waits_for_ever() {
-    let all = seeds(30);
+    let all = seeds_by_form(3, 30);
     let seeds = all.end - all.start;
     let mut full = 0;
     for seed in all {

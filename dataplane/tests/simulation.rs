@@ -5,27 +5,18 @@
 //! damaged. Completions come in random order. A crash keeps or loses each unsynced block. Through
 //! all of this, reads must return exactly the acked writes.
 //!
-//! To trace one seed: `EBB_SIM_TRACE=1 EBB_SIM_SEED=7 cargo test -p ebb-dataplane --test simulation
+//! To trace one seed: `EBB_SIM_TRACE=1 EBB_SEED=7 cargo test -p ebb-dataplane --test simulation
 //! -- --nocapture`.
 
 mod sim;
 
+use ebb_dataplane_protocol::seeds::{is_long_form, seeds_by_form};
 use sim::Sim;
-
-fn seeds(default: u64) -> std::ops::Range<u64> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|v| v.parse::<u64>().ok());
-    match number("EBB_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("EBB_SIM_SEEDS").unwrap_or(default),
-    }
-}
 
 #[test]
 fn acked_data_is_always_readable_and_flushed_exactly() {
     let (mut peer_reads, mut dram_hits) = (0, 0);
-    let seeds = seeds(60);
-    let one = seeds.end - seeds.start == 1;
-    for seed in seeds {
+    for seed in seeds_by_form(15, 60) {
         println!("seed {seed}");
         let mut sim = Sim::new(seed, 48 << 20);
         sim.run(400);
@@ -35,13 +26,13 @@ fn acked_data_is_always_readable_and_flushed_exactly() {
         peer_reads += sim.tally.peer_reads;
         dram_hits += sim.tally.dram_hits;
     }
-    assert!(one || peer_reads > 0, "the former primary was never asked");
-    assert!(one || dram_hits > 100, "copies in memory answered {dram_hits} reads");
+    assert!(!is_long_form() || peer_reads > 0, "the former primary was never asked");
+    assert!(!is_long_form() || dram_hits > 100, "copies in memory answered {dram_hits} reads");
 }
 
 #[test]
 fn a_starved_core_is_slow_but_never_stuck() {
-    for seed in seeds(20) {
+    for seed in seeds_by_form(5, 20) {
         println!("seed {seed}");
         let mut sim = Sim::new(seed, 48 << 20);
         sim.starve();
@@ -54,7 +45,7 @@ fn a_starved_core_is_slow_but_never_stuck() {
 
 #[test]
 fn a_job_leaves_room_for_other_files_and_its_data_survives_crashes() {
-    for seed in seeds(3) {
+    for seed in seeds_by_form(1, 3) {
         let [job, others] = Sim::new(seed, 48 << 20).fill_with_a_job_first();
         println!("seed {seed}: a job wrote {job} bytes, then others {others}");
         assert!(job > 4 * others && others > job / 20);

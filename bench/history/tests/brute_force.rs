@@ -1,6 +1,7 @@
 //! Compares the search with a plain one that tries every order, on thousands of small histories.
 //! And histories that were made by the specification always have an order.
 
+use ebb_dataplane_protocol::seeds::seeds;
 use ebb_history::history::{Answer, Failure, Kind, Name, Operation, Part, Seen};
 use ebb_history::search::{Limit, Specification, Step, Timed, Verdict, search};
 use ebb_history::tree::{EXCHANGE, NOREPLACE, State, Tree};
@@ -246,13 +247,6 @@ fn is_an_order(tree: &Tree, part: &Part, order: &[usize]) {
     }
     for (o, inside) in part.operations.iter().zip(inside) {
         assert!(inside || o.returned.is_none(), "an answered operation is not in the order");
-    }
-}
-
-fn seeds(n: u64) -> Vec<u64> {
-    match std::env::var("EBB_SEED").ok().and_then(|s| s.parse().ok()) {
-        Some(seed) => vec![seed],
-        None => (0..n).collect(),
     }
 }
 

@@ -115,16 +115,11 @@ pub fn mutate(bytes: &mut Vec<u8>, other: &[u8], r: &mut Random) {
     }
 }
 
-/// Runs `rounds` mutations of each decoder's inputs. `EBB_SEEDS` sets another number, `EBB_SEED`
-/// runs only one. A failure names the decoder, the seed and the bytes. `EBB_CORPUS` names a
-/// directory to which the valid inputs are written.
+/// Runs `rounds` mutations of each decoder's inputs, each with a seed. A failure names the decoder,
+/// the seed and the bytes. `EBB_CORPUS` names a directory to which the valid inputs are written.
 #[expect(clippy::disallowed_methods, reason = "a test's own settings and corpus")]
 pub fn attack(decoders: &[Decoder], rounds: u64) {
-    let number = |name| std::env::var(name).ok().and_then(|v: String| v.parse::<u64>().ok());
-    let seeds = match number("EBB_SEED") {
-        Some(one) => one..one + 1,
-        None => 0..number("EBB_SEEDS").unwrap_or(rounds),
-    };
+    let seeds = crate::seeds::seeds(rounds);
     for d in decoders {
         let valid = (d.seeds)();
         assert!(!valid.is_empty(), "{}: no valid inputs", d.name);

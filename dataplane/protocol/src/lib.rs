@@ -21,6 +21,8 @@ pub mod hostile;
 pub mod ids;
 pub mod map;
 pub mod replica;
+#[cfg(feature = "testing")]
+pub mod seeds;
 pub mod status;
 
 pub use checksum::{crc32c, crc32c_append};

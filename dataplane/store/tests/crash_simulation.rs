@@ -5,14 +5,11 @@
 
 mod sim;
 
+use ebb_dataplane_protocol::seeds::seeds;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sim::driver::{Break, Counts, World};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
 
 /// Runs one seed: several runs of the store, each ended by a power cut, a kill or a clean restart.
 fn one(seed: u64, rule: Break, lives: u32) -> Result<Counts, String> {
@@ -50,10 +47,7 @@ fn guarded<T>(f: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
 
 #[test]
 fn acked_writes_survive_any_crash_and_nothing_wrong_is_read() {
-    let seeds: Vec<u64> = match number("EBB_SEED") {
-        Some(seed) => vec![seed],
-        None => (0..number("EBB_SEEDS").unwrap_or(80)).collect(),
-    };
+    let seeds: Vec<u64> = seeds(80).collect();
     let mut sum = Counts::default();
     for seed in &seeds {
         match guarded(|| one(*seed, Break::Nothing, 5)) {
@@ -139,10 +133,9 @@ fn tags_that_go_back_are_caught() {
 
 #[test]
 fn flipped_bits_and_misdirected_blocks_are_detected() {
-    let seeds = number("EBB_SEEDS").unwrap_or(80) / 10;
     let mut outcomes = std::collections::BTreeMap::<&str, u64>::new();
     let mut faults = sim::disk::Faults::default();
-    for seed in number("EBB_SEED").map_or(0..seeds.max(5), |s| s..s + 1) {
+    for seed in seeds(8) {
         let result = guarded(|| {
             let mut world = World::new(seed, Break::Nothing)?;
             for _ in 0..4 {

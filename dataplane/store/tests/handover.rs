@@ -4,6 +4,7 @@
 //! `EBB_SEED=n` replays one seed, `EBB_SEEDS=n` runs that many.
 
 use crate::support::*;
+use ebb_dataplane_protocol::seeds::seeds;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 use rand::rngs::StdRng;
@@ -237,18 +238,10 @@ impl World {
     }
 }
 
-fn seeds() -> std::ops::Range<u64> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|v| v.parse::<u64>().ok());
-    match number("EBB_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("EBB_SEEDS").unwrap_or(20),
-    }
-}
-
 #[test]
 fn a_write_is_applied_once_wherever_its_group_goes() {
     let (mut repeated, mut moved) = (0, 0);
-    for seed in seeds() {
+    for seed in seeds(20) {
         let mut world = World::new(seed, Break::Nothing);
         world.run(300).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         (repeated, moved) = (repeated + world.repeated, moved + world.moved);

@@ -183,7 +183,7 @@ impl Model {
 #[test]
 fn jobs_and_their_files_are_those_of_a_model_whoever_dies() {
     let (mut seen, seeds) = (BTreeMap::new(), seeds(60));
-    for &seed in &seeds {
+    for seed in seeds.clone() {
         println!("seed {seed}");
         let mut w = World::new();
         let (sessions, rng) = ([(); 3].map(|()| w.session()), StdRng::seed_from_u64(seed));
@@ -203,5 +203,5 @@ fn jobs_and_their_files_are_those_of_a_model_whoever_dies() {
         assert_eq!(inodes, m.w.tree().len() + 3, "the tree, its root, .ebb and .ebb/jobs");
     }
     println!("{seen:#?}");
-    assert!(seeds.len() == 1 || seen.len() == 14 && seen.values().all(|times| *times > 50));
+    assert!(seeds.count() == 1 || seen.len() == 14 && seen.values().all(|times| *times > 50));
 }

@@ -10,6 +10,7 @@ mod states;
 mod unnamed;
 mod xattrs;
 pub use bucket::{Bucket, Object};
+pub use ebb_dataplane_protocol::seeds::{is_long_form, seeds, seeds_by_form};
 use late::left_over;
 use node::Held;
 pub use states::{check, dump, load};
@@ -32,15 +33,6 @@ pub const STEP_NS: i64 = 10_000;
 /// Validity of a signature: a hundred commands.
 pub const VALID_MS: u64 = 1;
 pub const READ: OpenMode = OpenMode { write: false, truncate: false };
-
-/// Seeds of a run: `EBB_SEED` alone, or from 1 to `EBB_SEEDS` (else `count`).
-pub fn seeds(count: u64) -> Vec<u64> {
-    let number = |name| std::env::var(name).ok().and_then(|s| s.parse().ok());
-    match number("EBB_SEED") {
-        Some(seed) => vec![seed],
-        None => (1..=number("EBB_SEEDS").unwrap_or(count)).collect(),
-    }
-}
 
 const SOURCE_CHANGED: &str = "source changed";
 const BASE_GONE: &str = "base gone";

@@ -18,7 +18,7 @@ use run::*;
 #[test]
 fn at_rest_the_bucket_holds_each_name_of_a_file() {
     let mut linked = 0;
-    for seed in seeds(400) {
+    for seed in seeds_by_form(80, 400) {
         println!("seed {seed}");
         let mut r = Run::new(seed, false);
         r.links = 0.05;
@@ -44,14 +44,14 @@ fn at_rest_the_bucket_holds_each_name_of_a_file() {
         assert!(other == r.w.kv, "seed {seed}: two voters differ");
     }
     println!("{linked} names");
-    assert!(linked > 1_000, "only {linked} further names");
+    assert!(!is_long_form() || linked > 1_000, "only {linked} further names");
 }
 
 /// The same with other programs that replace objects: their content and ours both survive, under
 /// some name.
 #[test]
 fn a_stranger_at_one_name_of_a_file_takes_nothing_from_the_others() {
-    for seed in seeds(300) {
+    for seed in seeds_by_form(60, 300) {
         println!("seed {seed}");
         let mut r = Run::new(seed, true);
         r.links = 0.05;
@@ -65,7 +65,7 @@ fn a_stranger_at_one_name_of_a_file_takes_nothing_from_the_others() {
 /// The same with requests that arrive late (R32, R33).
 #[test]
 fn requests_that_arrive_late_do_no_harm_to_any_name_of_a_file() {
-    for seed in seeds(400) {
+    for seed in seeds_by_form(80, 400) {
         println!("seed {seed}");
         let mut r = Run::new(seed, false);
         (r.few, r.links) = (true, 0.05);
@@ -104,7 +104,7 @@ fn adopt_strangers(r: &mut Run) {
 #[test]
 fn at_rest_the_bucket_is_the_tree() {
     let (mut clean, mut published) = (0, 0);
-    for seed in seeds(400) {
+    for seed in seeds_by_form(80, 400) {
         println!("seed {seed}");
         let mut r = run(seed, false, 300);
         clean += r.clean;
@@ -112,8 +112,11 @@ fn at_rest_the_bucket_is_the_tree() {
         finish(&mut r);
         r.w.check_bucket();
     }
-    assert!(published > 200, "only {published} files got their names later");
-    assert!(clean > 1_000, "only {clean} checks of the data that a stand-in would serve");
+    assert!(!is_long_form() || published > 200, "only {published} files got their names later");
+    assert!(
+        !is_long_form() || clean > 1_000,
+        "only {clean} checks of the data that a stand-in would serve"
+    );
 }
 
 /// Files of jobs are made, moved and named like others, but only a spill stores them. When their
@@ -121,7 +124,7 @@ fn at_rest_the_bucket_is_the_tree() {
 #[test]
 fn nothing_of_a_job_is_flushed_or_stays_behind() {
     let (mut files, mut ended) = (0, 0);
-    for seed in seeds(150) {
+    for seed in seeds_by_form(30, 150) {
         println!("seed {seed}");
         let mut r = Run::new(seed, seed % 4 == 0);
         (r.jobs, r.links) = (0.1, if seed % 2 == 0 { 0.05 } else { 0.0 });
@@ -158,7 +161,10 @@ fn nothing_of_a_job_is_flushed_or_stays_behind() {
         assert!(other == r.w.kv, "seed {seed}: two voters differ");
     }
     println!("{files} names in jobs");
-    assert!(files > 2_000 && ended > 100, "{files} names, {ended} runs with jobs");
+    assert!(
+        !is_long_form() || files > 2_000 && ended > 100,
+        "{files} names, {ended} runs with jobs"
+    );
 }
 
 /// At any moment, a dump has every name with its attributes and its object, and loads as a sound
@@ -166,7 +172,7 @@ fn nothing_of_a_job_is_flushed_or_stays_behind() {
 #[test]
 fn a_dump_of_any_moment_loads_as_a_sound_namespace() {
     let (mut names, mut unstored, mut lost, mut dirty, mut linked) = (0, 0, 0, 0, 0);
-    for seed in seeds(300) {
+    for seed in seeds_by_form(60, 300) {
         println!("seed {seed}");
         let mut r = Run::new(seed, seed % 3 == 0);
         r.links = if seed % 2 == 0 { 0.1 } else { 0.0 };
@@ -220,12 +226,15 @@ fn a_dump_of_any_moment_loads_as_a_sound_namespace() {
     println!(
         "{names} names, {linked} of them further ones, {unstored} with bytes on nodes only, {lost} lost, {dirty} dirty"
     );
-    assert!(unstored > 100 && lost > 50 && dirty > 100, "{unstored} {lost} {dirty}");
+    assert!(
+        !is_long_form() || unstored > 100 && lost > 50 && dirty > 100,
+        "{unstored} {lost} {dirty}"
+    );
 }
 
 #[test]
 fn strangers_objects_and_ours_both_survive() {
-    for seed in seeds(300) {
+    for seed in seeds_by_form(60, 300) {
         println!("seed {seed}");
         let mut r = run(seed, true, 300);
         finish(&mut r);
@@ -246,7 +255,7 @@ fn with_late_requests(seed: u64, doubts: bool) {
 /// Late requests change no confirmed object, and bring no removed file back (R32, R33).
 #[test]
 fn requests_that_arrive_late_do_no_harm() {
-    for seed in seeds(600) {
+    for seed in seeds_by_form(120, 600) {
         println!("seed {seed}");
         with_late_requests(seed, true);
     }
@@ -256,7 +265,6 @@ fn requests_that_arrive_late_do_no_harm() {
 #[test]
 fn without_the_rule_of_dangling_attempts_a_late_request_does_harm() {
     let hurt = seeds(100)
-        .into_iter()
         .filter(|&seed| std::panic::catch_unwind(|| with_late_requests(seed, false)).is_err());
     assert!(hurt.count() > 0, "no interleaving fails without the rule");
 }
@@ -266,7 +274,7 @@ fn without_the_rule_of_dangling_attempts_a_late_request_does_harm() {
 #[test]
 fn an_abandoned_node_takes_along_what_only_it_had_and_nothing_else() {
     let (mut given_up, mut lost) = (0, 0);
-    for seed in seeds(200) {
+    for seed in seeds_by_form(40, 200) {
         println!("seed {seed}");
         let mut r = Run::new(seed, false);
         r.links = if seed % 2 == 0 { 0.05 } else { 0.0 };
@@ -301,7 +309,10 @@ fn an_abandoned_node_takes_along_what_only_it_had_and_nothing_else() {
         assert_eq!(r.w.read().counts().expect("readable").lost_files, 0);
         r.w.check_bucket();
     }
-    assert!(given_up > 100 && lost > 20, "{given_up} given up, {lost} of them lost");
+    assert!(
+        !is_long_form() || given_up > 100 && lost > 20,
+        "{given_up} given up, {lost} of them lost"
+    );
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn lose(r: &mut Run, file: InodeId, path: &str) -> bool {
 #[test]
 fn a_spilled_file_is_complete_or_lost_and_its_object_goes_with_its_job() {
     let (mut objects, mut lost) = (0, 0);
-    for seed in seeds(150) {
+    for seed in seeds_by_form(30, 150) {
         println!("seed {seed}");
         let mut r = Run::new(seed, false);
         r.register(1);
@@ -68,5 +68,5 @@ fn a_spilled_file_is_complete_or_lost_and_its_object_goes_with_its_job() {
         r.w.check_bucket();
     }
     println!("{objects} objects of jobs, {lost} files lost that had an older one");
-    assert!(objects > 100 && lost > 20);
+    assert!(!is_long_form() || objects > 100 && lost > 20);
 }

@@ -5,6 +5,7 @@
 
 use super::*;
 use ebb_dataplane_protocol::hash::HashSet;
+use ebb_dataplane_protocol::seeds::seeds;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -429,18 +430,14 @@ fn run(seed: u64, without: Break) -> Result<[u64; 3], String> {
 
 #[test]
 fn no_file_goes_that_somebody_has_open() {
-    let first = std::env::var("EBB_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(0);
-    let seeds = std::env::var("EBB_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(300);
+    let seeds = seeds(300);
     let mut counts = [0; 3];
-    for seed in first..first + seeds {
+    for seed in seeds.clone() {
         let found = run(seed, Break::Nothing).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         counts.iter_mut().zip(found).for_each(|(c, f)| *c += f);
     }
-    println!(
-        "seeds from {first}: {seeds}; lent {}, handles late {}, gone {}",
-        counts[0], counts[1], counts[2]
-    );
-    assert!(counts.iter().all(|c| *c > seeds * 10), "{counts:?}");
+    println!("seeds {seeds:?}; lent {}, handles late {}, gone {}", counts[0], counts[1], counts[2]);
+    assert!(counts.iter().all(|c| *c > (seeds.end - seeds.start) * 10), "{counts:?}");
 }
 
 #[test]

@@ -12,7 +12,7 @@
 //! simulated: threads, TCP, and the leader's loops. A pause delays a node's messages and disk, but
 //! not its timers. Clocks of different speeds are simulated by timeouts of different lengths.
 //!
-//! To print the steps of one seed: `EBB_SIM_TRACE=1 EBB_SIM_SEED=7 cargo test -p ebb-voter --lib
+//! To print the steps of one seed: `EBB_SIM_TRACE=1 EBB_SEED=7 cargo test -p ebb-voter --lib
 //! sim::groups -- --nocapture`.
 
 mod clients;
@@ -29,6 +29,7 @@ mod world;
 
 use clients::Client;
 use disk::Lie;
+use ebb_dataplane_protocol::seeds::{is_long_form, seeds_by_form};
 use runtime::Seeded;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -123,17 +124,6 @@ async fn play(seed: u64, broken: Option<Break>) -> Result<Run, String> {
     Ok(Run { tally: world.tally(), trace: world.dice.trace() })
 }
 
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
-
-fn seeds(default: u64) -> std::ops::Range<u64> {
-    match number("EBB_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("EBB_SIM_SEEDS").unwrap_or(default),
-    }
-}
-
 /// Adds the events of a run.
 fn add(all: &mut BTreeMap<&'static str, u64>, run: &Run) {
     run.tally.iter().for_each(|(what, n)| *all.entry(what).or_default() += n);
@@ -164,14 +154,13 @@ fn run_all(seeds: std::ops::Range<u64>) -> (BTreeMap<&'static str, u64>, Vec<Str
 
 #[test]
 fn groups_keep_what_they_acknowledged_and_agree() {
-    let seeds = seeds(1000);
-    let many = seeds.end - seeds.start >= 1000;
+    let seeds = seeds_by_form(100, 1000);
     let began = std::time::Instant::now();
     let (tally, failed) = run_all(seeds.clone());
     println!("{} seeds in {:?}: {tally:#?}", seeds.end - seeds.start, began.elapsed());
     assert!(failed.is_empty(), "{}", failed.join("\n"));
     for what in EVENTS {
-        assert!(!many || tally.contains_key(what), "this event never occurred: {what}");
+        assert!(!is_long_form() || tally.contains_key(what), "this event never occurred: {what}");
     }
 }
 
