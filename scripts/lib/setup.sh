@@ -8,6 +8,36 @@ export PATH="$ebb_tools/venv/bin:$ebb_tools/bin:$HOME/.cargo/bin:$PATH"
 say()  { printf '\033[1m==> %s\033[0m\n' "$*"; }
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
+# beside COMMAND …   starts a command in the background, one at a time. It ends with the script.
+beside() {
+  beside_log=$(mktemp)
+  set -m
+  "$@" </dev/null >"$beside_log" 2>&1 &
+  set +m
+  beside_pid=$!
+  trap 'kill -- "-$beside_pid" 2>/dev/null; rm -f "$beside_log"' EXIT
+}
+
+# wait_beside   waits for that command, prints its output, and fails if it has failed
+wait_beside() {
+  [ -n "${beside_pid:-}" ] || return 0
+  local code=0
+  wait "$beside_pid" || code=$?
+  trap - EXIT
+  beside_pid=
+  cat "$beside_log"
+  rm -f "$beside_log"
+  return "$code"
+}
+
+# when_idle COMMAND …   runs a command with the lowest priority. Linux may share the processors among sessions first
+# (autogroup, sched(7)), so the command gets a session of its own.
+when_idle() {
+  setsid sh -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec chrt --idle 0 "$@"' sh "$@" &
+  trap "kill -- -$!" TERM
+  wait $!
+}
+
 as_root() {
   if [ "$(id -u)" = 0 ]; then "$@"; elif command -v sudo >/dev/null; then sudo "$@"; else
     fail "this needs root: $*"; fi
@@ -34,21 +64,26 @@ need_rust() {
     fail "Rust $want or newer is needed, this is $have: rustup update stable"
 }
 
-# need_python PACKAGE …   installs Python packages into a virtual environment below target/
-need_python() {
-  local py=/usr/bin/python3 package missing=()
+# need_venv   makes a virtual environment of Python below target/
+need_venv() {
+  local py=/usr/bin/python3
   [ -x "$py" ] || py=$(command -v python3)
-  if [ ! -x "$ebb_tools/venv/bin/pip" ]; then
-    "$py" -c 'import ensurepip' 2>/dev/null || need_debian no-such-program:python3-venv
-    mkdir -p "$ebb_tools"
-    "$py" -m venv "$ebb_tools/venv"
-  fi
+  [ -x "$ebb_tools/venv/bin/pip" ] && return 0
+  "$py" -c 'import ensurepip' 2>/dev/null || need_debian no-such-program:python3-venv
+  mkdir -p "$ebb_tools"
+  "$py" -m venv "$ebb_tools/venv"
+}
+
+# need_python PACKAGE …   installs Python packages into that environment
+need_python() {
+  local package missing=()
+  need_venv
   for package in "$@"; do
     "$ebb_tools/venv/bin/pip" show -q "${package%%[*}" >/dev/null 2>&1 || missing+=("$package")
   done
   [ ${#missing[@]} = 0 ] && return 0
   say "installing ${missing[*]} (Python)"
-  "$ebb_tools/venv/bin/pip" install -q --disable-pip-version-check "${missing[@]}"
+  "$ebb_tools/venv/bin/pip" install -q --no-compile --disable-pip-version-check "${missing[@]}"
 }
 
 # need_crates PROGRAM@VERSION …   builds programs from crates.io below target/
