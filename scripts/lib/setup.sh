@@ -34,7 +34,7 @@ wait_beside() {
 # (autogroup, sched(7)), so the command gets a session of its own.
 when_idle() {
   setsid sh -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec chrt --idle 0 "$@"' sh "$@" &
-  trap "kill -- -$!" TERM
+  trap "pkill --session $! || true" EXIT
   wait $!
 }
 
