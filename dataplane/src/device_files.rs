@@ -8,7 +8,7 @@
 
 use crate::blank::{self, NotBlank};
 use ebb_dataplane_protocol::{ClusterId, CoreId, NodeId};
-use ebb_ring::{Buf, FileError, OpenMode, ZeroFiller};
+use ebb_ring::{Buf, DeviceFile, FileError, OpenMode, ZeroFiller};
 use ebb_store::{
     FormatError, Geometry, GeometryError, Identity, OpenDevice, OpenError, Store, Unwritten,
     format_device, geometry::DEVICE_BYTES_MAX, identify,
@@ -135,10 +135,10 @@ impl DirectoryLock {
 
 /// Opens a device file. The lock of a killed process lasts a little longer than the process,
 /// because the kernel closes its ring in the background.
-fn open_device(path: &Path, patience: Duration) -> Result<ebb_ring::DeviceFile, FileError> {
+fn open_device(path: &Path, patience: Duration) -> Result<DeviceFile, FileError> {
     let mut waited = Duration::ZERO;
     loop {
-        match ebb_ring::DeviceFile::open(path, OpenMode::Existing) {
+        match DeviceFile::open(path, OpenMode::Existing) {
             Err(FileError::Locked { .. } | FileError::Busy { .. }) if waited < patience => {
                 if waited.is_zero() {
                     tracing::info!(path = %path.display(), "in use; waiting for the other process");
@@ -161,7 +161,7 @@ pub fn check(path: &Path) -> Result<ebb_store::Report, DeviceFileError> {
 
 /// A device file as a blocking device, to open or check a store, but not to run one.
 #[derive(Debug)]
-pub struct BlockingDevice<'a>(pub &'a ebb_ring::DeviceFile);
+pub struct BlockingDevice<'a>(pub &'a DeviceFile);
 
 fn io_error(e: FileError) -> io::Error {
     match e {
@@ -256,13 +256,13 @@ const BUSY: Duration = Duration::from_millis(50);
 
 /// A device file whose store is not open yet.
 #[derive(Debug)]
-pub(crate) enum DeviceFile {
+pub(crate) enum Unopened {
     /// The device file existed before.
-    Existing(ebb_ring::DeviceFile, Identity),
+    Existing(DeviceFile, Identity),
     /// A new file under its temporary name. It is formatted when the node's id is known.
-    Fresh(ebb_ring::DeviceFile, Geometry, PathBuf),
+    Fresh(DeviceFile, Geometry, PathBuf),
     /// A blank block device, not formatted.
-    Blank(ebb_ring::DeviceFile, Geometry),
+    Blank(DeviceFile, Geometry),
 }
 
 /// The path of a core's device file.
@@ -270,7 +270,7 @@ pub(crate) fn path_of(dir: &Path, core: u16) -> PathBuf {
     dir.join(format!("shard-{core}.ebb"))
 }
 
-impl DeviceFile {
+impl Unopened {
     /// Opens a core's device file, or prepares a new one of `bytes`. The caller has locked the
     /// directory.
     pub(crate) fn prepare(
@@ -294,7 +294,7 @@ impl DeviceFile {
         let temporary = path.with_extension("ebb.new");
         // A file from a format that did not finish.
         let _ = std::fs::remove_file(&temporary);
-        let file = ebb_ring::DeviceFile::open(&temporary, OpenMode::CreateNew)?;
+        let file = DeviceFile::open(&temporary, OpenMode::CreateNew)?;
         if file.reserve(geometry.device_bytes)? {
             let filler = file.zero_filler();
             filler.fill(0..geometry.checkpoint_start(0))?;
@@ -343,7 +343,7 @@ impl DeviceFile {
 
     /// Checks that an existing device file belongs to this core and cluster.
     fn existing(
-        file: ebb_ring::DeviceFile,
+        file: DeviceFile,
         found: Identity,
         core: u16,
         cluster: ClusterId,
@@ -380,10 +380,7 @@ impl DeviceFile {
     }
 
     /// Formats the device file if it is new, and opens its store.
-    pub(crate) fn open(
-        self,
-        identity: Identity,
-    ) -> Result<(ebb_ring::DeviceFile, Store), DeviceFileError> {
+    pub(crate) fn open(self, identity: Identity) -> Result<(DeviceFile, Store), DeviceFileError> {
         let (file, path) = match self {
             Self::Existing(file, found) => {
                 let path = file.path().to_owned();

@@ -7,7 +7,7 @@
 use crate::clock;
 use crate::config::{ConfigError, NodeConfig};
 use crate::core::{CoreLimits, Report};
-use crate::device_files::{DeviceFile, DeviceFileError, DirectoryLock};
+use crate::device_files::{DeviceFileError, DirectoryLock, Unopened};
 use crate::heartbeat::{self, Heartbeat, HeartbeatError, Registration};
 use crate::mover;
 use crate::reactor_glue::{Caller, CoreError, CoreSetup, Glue, Mail};
@@ -126,7 +126,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     let prepare = config.clone();
     // The directory lock is held as long as the node runs.
     let (_lock, files) = blocking(0, move || prepare_device_files(&prepare)).await??;
-    let store = match files.iter().find_map(DeviceFile::store_id) {
+    let store = match files.iter().find_map(Unopened::store_id) {
         Some(store) => store,
         None if config.memory => Medium::Memory.new_store(random()?),
         None => Medium::Device.new_store(random()?),
@@ -137,7 +137,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         store,
         host: config.host().to_owned(),
         ports: ports.clone(),
-        capacity_bytes: files.iter().map(DeviceFile::capacity_bytes).sum(),
+        capacity_bytes: files.iter().map(Unopened::capacity_bytes).sum(),
         boot: random()?,
     };
     let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Data) };
@@ -376,15 +376,13 @@ fn ring_config(config: &NodeConfig) -> ebb_ring::Config {
     }
 }
 
-fn prepare_device_files(
-    config: &NodeConfig,
-) -> Result<(DirectoryLock, Vec<DeviceFile>), NodeError> {
+fn prepare_device_files(config: &NodeConfig) -> Result<(DirectoryLock, Vec<Unopened>), NodeError> {
     let cluster = config.cluster_id()?;
     let lock = DirectoryLock::take(&config.dir)?;
     let each = config.capacity_bytes / u64::from(config.cores);
     let file = |core: u16| match config.devices.get(usize::from(core)) {
-        Some(device) => DeviceFile::prepare_device(device, core, cluster),
-        None => DeviceFile::prepare(&config.dir, core, each, cluster),
+        Some(device) => Unopened::prepare_device(device, core, cluster),
+        None => Unopened::prepare(&config.dir, core, each, cluster),
     };
     let files = (0..config.cores).map(file).collect::<Result<_, _>>()?;
     Ok((lock, files))
