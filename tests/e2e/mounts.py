@@ -65,7 +65,7 @@ def test_a_request_has_one_id_in_all_logs():
         c.s3_at_a_distance(1)
         c.extra_env["EBB_LOG"] = "warn,request=debug,json"
         c.up(nodes=1)
-        c.s5cmd("pipe", "s3://ebb/foreign/f", data=b"bytes")
+        c.s5cmd("pipe", "s3://ebb/foreign/f", data="bytes")
         m = c.mount()
         (m / "d").mkdir()
         (m / "d/f").write_text("bytes")
