@@ -595,10 +595,9 @@ impl FileSystem {
         if !file.write {
             return Err(ClientError::BadHandle);
         }
-        if file.inode.state().size() >= end {
-            return Ok(());
-        }
-        // The commit gives a new file its name. Later it would set the mtime back.
+        // The cached size may be old, so the metadata plane decides. It must know this client's
+        // earlier writes first, and a new file's name.
+        file.inode.drain().await;
         if file.inode.is_unnamed() || file.inode.state().uncommitted() {
             file.inode.commit().await?;
         }

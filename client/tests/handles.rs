@@ -205,3 +205,15 @@ async fn an_extension_keeps_what_another_client_wrote_beyond_it() {
         assert!(bytes.iter().all(|byte| *byte == 7));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn an_extension_grows_a_file_that_another_client_has_truncated() {
+    let cluster = TestCluster::start(1).await;
+    let (fs, other) = (cluster.fs("extends").await, cluster.fs("truncates").await);
+    let inode = fs.write_file(b"f", &[7; 2 * PIECE], 0o644, OWNER).await.expect("a file").inode;
+    let handle = fs.open(inode, WRITE).await.expect("an open").handle;
+    other.setattr(inode, SetAttr { size: Some(1), ..SetAttr::default() }).await.expect("a cut");
+    fs.extend(handle, 3).await.expect("an extension");
+    fs.release(handle).await.expect("a close");
+    assert_eq!(other.read_file(b"f").await.expect("a read")[..], [7, 0, 0]);
+}
