@@ -51,6 +51,18 @@ def directories(m, n):
     raise AssertionError(f"of 100 names only {found} are in different shards")
 
 
+def test_a_flush_in_any_shard_starts_the_nodes_that_it_needs():
+    """A file is truncated while the cluster has no data node."""
+    with cluster(meta_shards=2, nodes=1) as c:
+        m = c.mount()
+        for name in directories(m, 2):
+            (m / name / "f").write_text("abc")
+            c.ebb("scale", 0, "--wait")
+            os.truncate(m / name / "f", 5)
+            c.ebb("flush", "--wait")
+            check(c.bucket_sizes()[f"{name}/f"] == 5, f"{name}/f is in S3 with its new size")
+
+
 def test_three_shards_are_one_tree():
     """Open files, directories and existing names move between metadata shards, and the bucket follows. Then two shards serve the tree, and then one."""
     with cluster(meta_shards=3) as c:

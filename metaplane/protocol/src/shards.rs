@@ -329,6 +329,8 @@ pub struct ShardCounts {
     pub quotas: Vec<QuotaStatus>,
     /// Sums over its jobs.
     pub jobs: JobTotals,
+    /// A flush of this shard needs data nodes, and there are none.
+    pub wake_wanted: bool,
 }
 
 /// Replies to [`ShardCall`]s.

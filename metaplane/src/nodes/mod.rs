@@ -20,7 +20,7 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_rpc::Identity;
 use liveness::Liveness;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The timeout of a call.
@@ -49,6 +49,12 @@ impl Nodes {
     pub(crate) fn new(base: Arc<Base>, identity: Identity) -> Self {
         let (liveness, wake_wanted, group_moves, hand_overs) = Default::default();
         Self { base, cores: Cores::new(identity), liveness, wake_wanted, group_moves, hand_overs }
+    }
+
+    /// Whether nodes must be started. The wish ends when each group has a member.
+    pub(crate) fn is_wake_wanted(&self, map: &ClusterMap) -> bool {
+        let unheld = map.groups().any(|(_, g)| g.members.is_empty());
+        self.wake_wanted.fetch_and(unheld, Ordering::AcqRel) && unheld
     }
 
     /// Sends an order to a core, and waits until it is carried out.

@@ -63,6 +63,7 @@ impl Service {
             ));
             Vec::new()
         });
+        let is_wanted_elsewhere = others.iter().any(|shard| shard.wake_wanted);
         let oldest = counts.dirty_oldest.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
         let mut moves = self.nodes.group_moves.wanted();
         moves.extend(map.groups().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
@@ -139,12 +140,7 @@ impl Service {
         counters.push(("lingering_files".into(), self.lingering()?));
         counters.push(("moves_pending".into(), counts.moves));
         counters.push(("dirty_bytes".into(), self.nodes.liveness.dirty_bytes()));
-        // A wake is wanted until each group has a member.
-        let unheld = map.groups().any(|(_, g)| g.members.is_empty());
-        let wake_wanted = self.nodes.wake_wanted.load(Ordering::Acquire) && unheld;
-        if !unheld {
-            self.nodes.wake_wanted.store(false, Ordering::Release);
-        }
+        let wake_wanted = self.nodes.is_wake_wanted(&map) || is_wanted_elsewhere;
         let bucket = &self.config.bucket;
         let groups = GroupStates::of(&map, replicas);
         if groups.degraded > 0 {

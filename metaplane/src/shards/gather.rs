@@ -18,9 +18,9 @@ const PATIENCE_ADMIN: Duration = Duration::from_secs(3_600);
 impl Service {
     pub(super) async fn own_counts(&self) -> FsResult<ShardCounts> {
         let look = self.voter.read(|_, r| -> FsResult<_> {
-            Ok((r.counts()?, r.renames()?, r.quota_status(QUOTAS_SHOWN)?))
+            Ok((r.counts()?, r.renames()?, r.quota_status(QUOTAS_SHOWN)?, r.map()?))
         });
-        let (c, renames, quotas) = look.await.map_err(fs_error)??;
+        let (c, renames, quotas, map) = look.await.map_err(fs_error)??;
         Ok(ShardCounts {
             inodes: c.inodes,
             used_bytes: c.used_bytes,
@@ -32,6 +32,7 @@ impl Service {
             counters: self.counts.named(),
             quotas,
             jobs: c.jobs,
+            wake_wanted: self.nodes.is_wake_wanted(&map),
         })
     }
 
