@@ -3,7 +3,7 @@
 
     tests/e2e/run.py --ebb target/debug/ebb [--form short|long] [--only SUBSTRING] [--soak N] [--jobs N]
 
-The short form takes five minutes, with two tests at a time. Each change must pass it.
+The short form takes about seven minutes, with two tests at a time. Each change must pass it.
 
 The output of a test is printed when it has ended. Tests mostly wait (for leases, elections, S3), so several can run at a time. A test that
 hangs fails: its output shows where each thread waits, and the next test runs.
@@ -88,6 +88,8 @@ LONG_TESTS = {
 }
 # If this many tests hang, all tests have the same problem.
 MOST_HUNG = 3
+# The exit code of a test that this machine can't run, as in Automake.
+SKIPPED = 77
 
 
 def tests():
@@ -118,7 +120,7 @@ def run_one(name):
         code = 1
     else:
         print(f"ok   {name} ({time.monotonic() - started:.1f} s){f': {said}' if said else ''}", flush=True)
-        code = 0
+        code = SKIPPED if str(said).startswith("SKIPPED") else 0
     sys.stderr.flush()
     # Don't wait for threads that hang in a call after a failed test.
     os._exit(code)
@@ -143,7 +145,7 @@ def run(name, limit):
         process = subprocess.Popen(command, env={**os.environ, **mark.env}, start_new_session=True, stdout=said, stderr=said)
         running.add(process)
         try:
-            ended = "ok" if process.wait(limit) == 0 else "failed"
+            ended = {0: "ok", SKIPPED: "skipped"}.get(process.wait(limit), "failed")
         except subprocess.TimeoutExpired:
             print(f"FAIL {name}: it did not end within {limit} s. What stands where:", file=said, flush=True)
             process.send_signal(signal.SIGUSR1)
@@ -217,9 +219,11 @@ def main():
     if args.share is not None:
         random.Random(time.strftime("%F")).shuffle(names)
     ended = run_all(names, limit, max(1, args.jobs), args.share if args.share is not None else float("inf"))
-    left_out = ended.count("left out")
-    print(f"{ended.count('ok')} of {len(chosen) - left_out} end-to-end tests passed" + (f", {left_out} have another day" if left_out else ""))
-    return 0 if ended.count("ok") == len(chosen) - left_out else 1
+    passed, skipped, left_out = (ended.count(how) for how in ("ok", "skipped", "left out"))
+    due = len(chosen) - skipped - left_out
+    print(f"{passed} of {due} end-to-end tests passed" + (f", {skipped} can't run here" if skipped else "")
+          + (f", {left_out} have another day" if left_out else ""))
+    return 0 if passed == due else 1
 
 
 if __name__ == "__main__":
