@@ -50,15 +50,6 @@ impl Index {
                 self.set_frozen(*pg, None);
             }
             Record::Relocate { inode, chunk, moves } => self.apply_relocate(*inode, *chunk, moves),
-            Record::SessionTrim { session, below } => {
-                if self.sessions.contains_key(session) {
-                    self.session_mut(*session, |w| {
-                        w.trim(*below);
-                        w.used = sequence;
-                    });
-                }
-            }
-            Record::SessionDrop { session } => self.remove_session(*session),
             Record::Node { node } => self.node = *node,
             Record::ForgetBare { horizon } => self.forget_bare(*horizon),
             Record::Windows { pg, epoch, entries } => {

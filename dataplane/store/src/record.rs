@@ -119,13 +119,6 @@ pub(crate) enum Record {
         chunk: ChunkIndex,
         moves: Vec<Move>,
     },
-    SessionTrim {
-        session: SessionId,
-        below: Sequence,
-    },
-    SessionDrop {
-        session: SessionId,
-    },
     Node {
         node: NodeId,
     },
@@ -232,8 +225,6 @@ impl Record {
             Record::Thaw { .. } => 13,
             Record::Release { .. } => 14,
             Record::Relocate { .. } => 15,
-            Record::SessionTrim { .. } => 16,
-            Record::SessionDrop { .. } => 17,
             Record::Node { .. } => 18,
             Record::ForgetBare { .. } => 19,
             Record::Windows { .. } => 20,
@@ -346,11 +337,6 @@ impl Record {
                     out.u32(m.blocks);
                 }
             }
-            Record::SessionTrim { session, below } => {
-                out.u64(session.0);
-                out.u64(below.0);
-            }
-            Record::SessionDrop { session } => out.u64(session.0),
             Record::Node { node } => out.u32(node.0),
             Record::ForgetBare { horizon } => out.u64(horizon.0),
             Record::Windows { pg, epoch, entries } => {
@@ -499,8 +485,6 @@ impl Record {
                 }
                 Record::Relocate { inode, chunk, moves }
             }
-            16 => Record::SessionTrim { session: SessionId(r.u64()?), below: Sequence(r.u64()?) },
-            17 => Record::SessionDrop { session: SessionId(r.u64()?) },
             18 => Record::Node { node: NodeId(r.u32()?) },
             19 => Record::ForgetBare { horizon: MapVersion(r.u64()?) },
             20 => {
@@ -630,8 +614,6 @@ mod tests {
             Record::Thaw { pg: PgId(1), epoch: PgEpoch(2) },
             Record::Release { pg: PgId(1), epoch: PgEpoch(2) },
             Record::Relocate { inode, chunk, moves: vec![Move { from: 1, to: 2, blocks: 3 }] },
-            Record::SessionTrim { session: SessionId(1), below: Sequence(2) },
-            Record::SessionDrop { session: SessionId(1) },
             Record::Node { node: NodeId(3) },
             Record::ForgetBare { horizon: MapVersion(3) },
             Record::Windows {

@@ -147,26 +147,6 @@ impl Store {
         self.index.sessions.get(&session).map_or(Seen::New, |w| w.seen(sequence))
     }
 
-    /// Forgets applied sequences below a mark that the session raised without a write. Lazy.
-    pub fn trim_session(
-        &mut self,
-        session: SessionId,
-        below: Sequence,
-    ) -> Result<Option<Ticket>, ControlError> {
-        if self.index.sessions.get(&session).is_none_or(|w| w.below >= below) {
-            return Ok(None);
-        }
-        self.control(Record::SessionTrim { session, below }, false, |_| {}).map(Some)
-    }
-
-    /// Forgets the window of a session that ended (its inodes are fenced). Lazy.
-    pub fn drop_session(&mut self, session: SessionId) -> Result<Option<Ticket>, ControlError> {
-        if !self.index.sessions.contains_key(&session) {
-            return Ok(None);
-        }
-        self.control(Record::SessionDrop { session }, false, |_| {}).map(Some)
-    }
-
     /// A page of the windows of a group that is durably frozen in this epoch. The entries are
     /// final, because no write of the group is applied any more. Sorted by (session, sequence),
     /// starting after `after`; the last page has fewer than [`WINDOW_PAGE`].

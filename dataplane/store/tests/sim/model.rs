@@ -31,8 +31,6 @@ pub enum Op {
     Frozen(u16, PgEpoch),
     Released(u16),
     Thaw(u16, PgEpoch),
-    Trim(SessionId, u64),
-    SessionGone(SessionId),
     Node(NodeId),
 }
 
@@ -158,16 +156,6 @@ impl State {
                 if self.frozen.get(pg) == Some(e) {
                     self.frozen.remove(pg);
                 }
-            }
-            Op::Trim(session, below) => {
-                if let Some(w) = self.windows.get_mut(session) {
-                    w.0 = w.0.max(*below);
-                    let below = w.0;
-                    w.1.retain(|s, _| *s >= below);
-                }
-            }
-            Op::SessionGone(session) => {
-                self.windows.remove(session);
             }
             Op::Node(n) => self.node = *n,
         }

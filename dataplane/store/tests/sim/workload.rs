@@ -709,23 +709,7 @@ impl World {
                     }
                 }
             }
-            9 if self.rng.random_bool(0.05) => {
-                let c = self.rng.random_range(0..self.clients.len());
-                let session = SessionId(c as u64 + 1);
-                if self.clients[c].open.is_empty() && self.clients[c].retry.is_empty() {
-                    let r = self.store.drop_session(session);
-                    self.control(r, Op::SessionGone(session))?;
-                }
-            }
-            9 => {
-                let c = self.rng.random_range(0..self.clients.len());
-                let below = self.clients[c].open.first().copied().unwrap_or(self.clients[c].next);
-                let session = SessionId(c as u64 + 1);
-                let below = self.clients[c].retry.iter().copied().min().unwrap_or(below).min(below);
-                let r = self.store.trim_session(session, Sequence(below));
-                self.control(r, Op::Trim(session, below))?;
-            }
-            10 => {
+            9..=10 => {
                 let node = NodeId(self.rng.random_range(1..5));
                 let r = self.store.set_node(node);
                 self.control(r, Op::Node(node))?;
