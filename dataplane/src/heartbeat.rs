@@ -177,6 +177,7 @@ impl Heartbeat {
             groups.extend(&r.dirty_groups);
             wishes.in_sync.extend(&r.wishes.in_sync);
             wishes.unreachable.extend(&r.wishes.unreachable);
+            wishes.new_leads.extend(&r.wishes.new_leads);
             version = Some(version.map_or(r.map_version, |v| v.min(r.map_version)));
         }
         wishes.in_sync.truncate(WISHES_MAX);

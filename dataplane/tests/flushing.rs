@@ -608,3 +608,59 @@ async fn what_a_flush_stored_is_served_before_its_end_is_told_though_groups_come
     }
     node.shutdown().await;
 }
+
+/// R96. A seal leaves a floor in each group that the file may reach, also if it has no data there.
+#[tokio::test(flavor = "multi_thread")]
+async fn floors_of_files_without_data_are_forgotten_only_under_new_leads() {
+    let world = World::new(64 * MIB, 1).await;
+    let node = world.start().await;
+    world.beats(2).await;
+    let mut client = Client::new(&world, node.port(), 5).await;
+    let meta = MetaPeer::new(&world, node.port()).await;
+    let (mut dirty, old) = (File::new(1), File::new(2));
+    for file in [&dirty, &old] {
+        assert_eq!(client.present(file).await, Status::Ok);
+    }
+    client.write(&dirty, 0, 0, b"not in S3").await;
+    let wishes = || world.meta().wishes[&NODE].new_leads.clone();
+    assert_eq!(wishes(), []);
+    for first in (2..10_000 / u64::from(PGS)).step_by(100) {
+        let inodes = (first..first + 100).map(InodeId);
+        let (generation, alloc_limit) = (old.generation, old.alloc_limit);
+        let seals = inodes.clone().map(|inode| SealItem { inode, generation, alloc_limit });
+        meta.control(Control::Seal(MapVersion(1), seals.collect())).await;
+        let aborts = inodes.map(|inode| (inode, generation)).collect();
+        meta.control(Control::FlushAborted(MapVersion(1), aborts)).await;
+    }
+    let me = CoreRef { node: NODE, core: CoreId(0) };
+    eventually("the core asks for new leads", || wishes() == [(me, MapVersion(1))]).await;
+
+    // One group keeps its lead, so an old grant still passes there.
+    let kept = usize::from(PgId::of(old.inode, RunIndex(0), PGS).0);
+    let begin_leads = |map: &mut ClusterMap, but: Option<usize>| {
+        for (at, group) in map.pgs.iter_mut().enumerate() {
+            group.epoch = PgEpoch(map.version.0);
+            if Some(at) != but {
+                group.since_map_version = map.version;
+            }
+        }
+    };
+    world.change_map(|map| begin_leads(map, Some(kept))).await;
+    eventually("the core asks again", || wishes() == [(me, MapVersion(2))]).await;
+    (client.map_version, client.epoch) = (MapVersion(2), PgEpoch(2));
+    assert_eq!(client.present(&old).await, Status::Ok);
+    assert_eq!(client.write_status(&old, 0, 0, b"late").await, Status::StaleGeneration);
+
+    world.change_map(|map| begin_leads(map, None)).await;
+    (client.map_version, client.epoch) = (MapVersion(3), PgEpoch(3));
+    dirty.least_map = MapVersion(3);
+    for file in [&dirty, &old] {
+        assert_eq!(client.present(file).await, Status::Ok);
+    }
+    assert_eq!(client.write_status(&old, 0, 0, b"late").await, Status::StaleEpoch);
+    // Journaled after the record that forgets the floors.
+    client.write(&dirty, 0, 9, b" yet").await;
+    assert_eq!(client.read(&dirty, 0, 0, 13).await, b"not in S3 yet");
+    world.beats(3).await;
+    assert_eq!(wishes(), []);
+}

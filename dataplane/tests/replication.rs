@@ -119,6 +119,14 @@ fn a_member_that_joins_while_a_first_write_is_journaled_gets_its_data() {
 }
 
 #[test]
+fn a_write_that_outlasts_the_floor_of_its_file_is_not_journaled() {
+    seeds(10).for_each(|seed| {
+        println!("seed {seed}");
+        World::new(seed).a_slow_write_outlasts_the_floor_of_its_file();
+    });
+}
+
+#[test]
 fn a_member_that_stays_full_is_dropped_and_its_primary_goes_on() {
     seeds_by_form(3, 30).for_each(|seed| {
         println!("seed {seed}");

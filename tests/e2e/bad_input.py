@@ -118,6 +118,24 @@ def test_a_full_device_makes_writers_wait_not_fail():
                     check(f.read(1 << 20) == bytes([i, j]) + block[2:], f"f{i}, block {j}: wrong content")
 
 
+def test_a_node_takes_more_files_than_its_index_has_entries():
+    """A file leaves a floor in each group that it reached, so 800 sparse files count like 50,000 small ones (R96)."""
+    with cluster(nodes=1, size="64MiB", flush_after_ms=300) as c:
+        m = c.mount()
+        with open(m / "log", "wb", buffering=0) as log:
+            for i in range(800):
+                with open(m / f"f{i}", "wb", buffering=0) as f:
+                    os.pwrite(f.fileno(), b"x", 4 << 30)
+                    f.truncate(0)
+                    f.write(b"%d" % i)
+                log.write(b"%d\n" % i)
+        c.ebb("flush", "--wait")
+        other = c.mount("other")
+        check((other / "log").read_text().split() == [str(i) for i in range(800)], "the file that stayed open")
+        for i in range(800):
+            check((other / f"f{i}").read_text() == str(i), f"f{i}: wrong content")
+
+
 def test_help_and_versions_are_there():
     """--help of every command."""
     p = subprocess.run([harness.EBB, "--help"], capture_output=True, text=True)

@@ -194,6 +194,9 @@ pub struct Wishes {
     /// and can be spared (R56). They should be removed, unless the metadata plane finds that the
     /// primary itself is cut off. Until that decision, the primary acknowledges nothing.
     pub unreachable: Vec<Wish>,
+    /// Cores that want to lead all their groups anew, so that they can forget floors (R96). Each
+    /// wish is valid for the map version that the core has.
+    pub new_leads: Vec<(CoreRef, MapVersion)>,
 }
 
 /// A wish about one member of a group.

@@ -52,8 +52,8 @@ impl<B: Buffer> Core<B> {
         let Some(held) = self.grants.grant(header.inode, context.session) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
-        // Of grants older than the horizon, the store has forgotten floors and contents.
-        if held.least_map_version < since.max(self.store.grant_horizon()) {
+        // The store may lack the floors that would refuse a grant from before this lead (R26, R96).
+        if held.least_map_version < since {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleEpoch));
         }

@@ -48,6 +48,7 @@ use control::{ControlId, ControlTask};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::hash::HashMap;
+use ebb_dataplane_protocol::replica::Wishes;
 use ebb_dataplane_protocol::{
     ChunkIndex, ClusterId, Header, InodeId, MapVersion, Opcode, PgId, Status,
 };
@@ -112,7 +113,7 @@ pub struct Report {
     /// Groups with dirty data or pins.
     pub dirty_groups: Vec<PgId>,
     /// What the core asks of the metadata plane for its groups.
-    pub wishes: ebb_dataplane_protocol::replica::Wishes,
+    pub wishes: Wishes,
 }
 
 /// A request that has no reply yet.
@@ -293,6 +294,7 @@ impl<B: Buffer> Core<B> {
                     self.grants.present_again(self.placement.version());
                     self.leads += 1;
                 }
+                self.forget_bare(before.as_deref());
                 self.note_moves(before);
                 self.thaw_returned();
                 self.follower().regroup_follows();
@@ -420,7 +422,10 @@ impl<B: Buffer> Core<B> {
             stats: self.counters(),
             map_version: self.placement.version(),
             dirty_groups,
-            wishes: self.replication.wishes(&self.placement, self.now_ms),
+            wishes: Wishes {
+                new_leads: self.wish_for_new_leads().into_iter().collect(),
+                ..self.replication.wishes(&self.placement, self.now_ms)
+            },
         }
     }
 

@@ -80,6 +80,10 @@ impl Placement {
         nodes.filter(|n| n.state == NodeState::Active).count() as u64
     }
 
+    pub(crate) fn me(&self) -> Option<CoreRef> {
+        self.me
+    }
+
     pub(crate) fn is_me(&self, core: CoreRef) -> bool {
         self.me == Some(core)
     }
@@ -125,6 +129,11 @@ impl Placement {
             });
             entry.primary().is_some_and(|p| self.is_me(p)) && !same
         })
+    }
+
+    /// Whether this core's lead of each of its groups began after this map version.
+    pub(crate) fn leads_all_since(&self, version: MapVersion) -> bool {
+        self.groups().filter_map(|pg| self.led(pg)).all(|e| e.since_map_version > version)
     }
 
     /// Whether any group got its primary, by takeover or restart, after this map version.

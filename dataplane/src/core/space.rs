@@ -1,10 +1,11 @@
-//! Space for writes: evicts clean data before a write is refused (`NoSpace`, I11), and keeps a
-//! part of the device from jobs (R90).
+//! Space for writes: evicts clean data before a write is refused (`NoSpace`, I11), keeps a part
+//! of the device from jobs (R90), and forgets the floors of files that have no data here (R96).
 
 use super::io::Io;
 use super::{Buffer, Core, Waiter};
 use ebb_dataplane_protocol::control::JOBS_PERMILLE_MAX;
-use ebb_store::{Store, StoreStats};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion};
+use ebb_store::{Store, StoreStats, Ticket};
 
 /// The least that one eviction frees, so that one journal record makes space for several writes.
 const EVICT_BYTES_MIN: u64 = 8 << 20;
@@ -25,6 +26,8 @@ pub(crate) struct Space {
     look_at_ms: u64,
     /// Until this time a refused write counts as pressure.
     refused_until_ms: u64,
+    /// The last record that forgets floors.
+    forgetting: Option<Ticket>,
     pub(super) evicted_bytes: u64,
 }
 
@@ -70,6 +73,28 @@ impl<B: Buffer> Core<B> {
     /// See `CoreStats::pressure_permille`.
     pub(crate) fn pressure(&self, s: &StoreStats) -> u16 {
         if self.now_ms < self.space.refused_until_ms { 1000 } else { s.dirty_permille() }
+    }
+
+    /// Each file that was written here leaves a floor, also after its data is evicted. If these
+    /// floors fill the index, the core asks to lead its groups anew, and can then forget them.
+    pub(crate) fn wish_for_new_leads(&self) -> Option<(CoreRef, MapVersion)> {
+        let settled = self.space.forgetting.is_none_or(|ticket| self.store.is_durable(ticket));
+        let me = self.placement.me().filter(|_| settled && self.store.has_many_bare())?;
+        Some((me, self.placement.version()))
+    }
+
+    /// Called with each map, before any request is served under it. Floors refuse only grants that
+    /// are not newer than the map `before`. New leads refuse all of those anyway (R26).
+    pub(crate) fn forget_bare(&mut self, before: Option<&ClusterMap>) {
+        let Some(before) = before.filter(|map| map.version < self.placement.version()) else {
+            return;
+        };
+        // If the journal is busy, the wish is repeated.
+        if self.placement.leads_all_since(before.version)
+            && let Ok(Some(ticket)) = self.store.forget_bare()
+        {
+            self.space.forgetting = Some(ticket);
+        }
     }
 
     pub(crate) fn space_freed(&mut self) {

@@ -420,6 +420,10 @@ impl<B: Buffer> Core<B> {
 
     fn commit(&mut self, key: WriteKey) {
         let Some(task) = self.writes.get_mut(&key) else { return };
+        // In a new epoch the store may have forgotten the floor that refuses this write (R96).
+        if self.placement.own_epoch(task.pg) != Some(task.claim.epoch) {
+            return self.finish_write(key, Err(Refusal::of(Status::StaleEpoch)));
+        }
         let Some(plan) = task.plan.take() else { return };
         let inline = match (&task.buf, plan.inline) {
             (Some(buf), true) => &buf.bytes()[..plan.blocks as usize * BLOCK],

@@ -51,7 +51,7 @@ impl Index {
             }
             Record::Relocate { inode, chunk, moves } => self.apply_relocate(*inode, *chunk, moves),
             Record::Node { node } => self.node = *node,
-            Record::ForgetBare { horizon } => self.forget_bare(*horizon),
+            Record::ForgetBare => self.forget_bare(),
             Record::Windows { pg, epoch, entries } => {
                 self.take_windows(*pg, *epoch, entries, sequence);
             }
@@ -396,15 +396,10 @@ impl Index {
         });
     }
 
-    fn forget_bare(&mut self, horizon: MapVersion) {
-        let bare: Vec<_> = self
-            .inodes
-            .iter()
-            .filter(|(_, i)| i.chunks == 0 && i.extra.is_none())
-            .map(|(k, _)| *k)
-            .collect();
-        bare.into_iter().for_each(|k| self.remove_inode(k));
-        self.horizon = self.horizon.max(horizon);
+    fn forget_bare(&mut self) {
+        let bare = self.inodes.iter().filter(|(_, i)| i.is_bare());
+        let bare: Vec<Scope> = bare.map(|(scope, _)| *scope).collect();
+        bare.into_iter().for_each(|scope| self.remove_inode(scope));
     }
 }
 

@@ -133,7 +133,7 @@ impl Capture {
         o.u8(0);
         o.u16(index.pgs.len() as u16);
         o.u32(index.node.0);
-        o.u64(index.horizon.0);
+        o.u64(0);
         o.u64(0);
         o.u64(0);
         for pg in &index.pgs {
@@ -331,7 +331,7 @@ impl Index {
                 (r.u8()? == 0).then_some(())?;
                 let n = usize::from(r.u16()?);
                 self.node = NodeId(r.u32()?);
-                self.horizon = MapVersion(r.u64()?);
+                let _unused = r.u64()?;
                 (r.u64()? == 0 && r.u64()? == 0 && n == self.pgs.len()).then_some(())?;
                 for pg in &mut self.pgs {
                     let (frozen, epoch) = (r.u64()?, PgEpoch(r.u64()?));

@@ -13,6 +13,9 @@ use ebb_dataplane_protocol::control::{BATCH_MAX, FlushDone, PgHolding};
 use ebb_dataplane_protocol::grant::CUTS_MAX;
 use ebb_dataplane_protocol::*;
 
+/// Bare scopes should take no more than one part in so many of the index.
+const BARE_SHARE: u64 = 4;
+
 impl Store {
     /// Persists the node id that the metadata plane assigned.
     pub fn set_node(&mut self, node: NodeId) -> Result<Option<Ticket>, ControlError> {
@@ -218,17 +221,20 @@ impl Store {
         Ok(Some(ticket))
     }
 
-    /// Forgets floors and views of inodes without data, to limit the table. Afterwards, grants with
-    /// a `least_map_version` below `horizon` must be refused ([`Store::grant_horizon`]).
-    pub fn forget_bare_inodes(
-        &mut self,
-        horizon: MapVersion,
-    ) -> Result<Option<Ticket>, ControlError> {
-        self.control(Record::ForgetBare { horizon }, true, |_| {}).map(Some)
+    /// Removes the *bare* scopes, of which only floor, view and content are left. The caller must
+    /// refuse all grants that these would have refused (R96).
+    pub fn forget_bare(&mut self) -> Result<Option<Ticket>, ControlError> {
+        if self.index.counters.bare == 0 {
+            return Ok(None);
+        }
+        self.control(Record::ForgetBare, true, |_| {}).map(Some)
     }
-    /// Grants with a lower `least_map_version` must be refused.
-    pub fn grant_horizon(&self) -> MapVersion {
-        self.index.horizon
+    /// Whether bare scopes take too much of the index, on the device or in RAM.
+    pub fn has_many_bare(&self) -> bool {
+        let bare = self.index.counters.bare * BARE_SHARE;
+        // Writes leave the other half of the index to pins.
+        bare * crate::capture::INODE_BYTES as u64 > self.index_bytes_max() / 2
+            || bare * crate::memory::INODE > self.memory_bytes_max
     }
 
     // --- placement groups ------------------------------------------------------------------------

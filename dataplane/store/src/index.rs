@@ -204,6 +204,10 @@ impl Inode {
     pub(crate) fn tag(&self) -> Generation {
         self.marks().last().map_or(Generation(0), |m| m.0)
     }
+    /// Whether only its floor, view and content are left.
+    pub(crate) fn is_bare(&self) -> bool {
+        self.chunks == 0 && self.extra.is_none()
+    }
     pub(crate) fn extra_mut(&mut self) -> &mut InodeExtra {
         self.extra.get_or_insert_default()
     }
@@ -240,6 +244,8 @@ pub(crate) struct Counters {
     pub(crate) heap: u64,
     /// Entries of all groups' tables of dirty and pinned inodes.
     pub(crate) tallies: u64,
+    /// Scopes without data, seals and marks.
+    pub(crate) bare: u64,
 }
 
 #[derive(Debug)]
@@ -247,9 +253,6 @@ pub(crate) struct Index {
     /// Device blocks of the journal ring.
     pub(crate) ring: Range<u32>,
     pub(crate) node: NodeId,
-    /// Grants older than this map version are refused: the floors that would refuse them were
-    /// forgotten.
-    pub(crate) horizon: MapVersion,
     pub(crate) chunks: BTreeMap<ChunkKey, Chunk>,
     pub(crate) inodes: BTreeMap<Scope, Inode>,
     pub(crate) sessions: BTreeMap<SessionId, Window>,
@@ -273,7 +276,6 @@ impl Index {
         Self {
             ring,
             node,
-            horizon: MapVersion(0),
             chunks: BTreeMap::new(),
             inodes: BTreeMap::new(),
             sessions: BTreeMap::new(),
@@ -366,20 +368,30 @@ impl Index {
             }
         } else {
             self.counters.encoded += crate::capture::INODE_BYTES as u64;
+            self.counters.bare += 1;
         }
         self.inodes.entry(id).or_insert_with(|| Inode { captured: number, ..Inode::default() })
     }
-    /// Changes seals and marks of a scope, and updates the size counters.
+    /// Changes seals and marks of a scope.
     pub(crate) fn with_extra(&mut self, id: Scope, f: impl FnOnce(&mut InodeExtra)) {
+        self.change_inode(id, |inode| {
+            f(inode.extra_mut());
+            inode.trim();
+        });
+    }
+    /// Changes a scope, and updates the counters.
+    fn change_inode(&mut self, id: Scope, f: impl FnOnce(&mut Inode)) {
+        let measure = |i: &Inode| {
+            let encoded = 16 * (i.seals().len() + i.marks().len()) as u64;
+            (encoded, crate::memory::inode_heap(i), u64::from(i.is_bare()))
+        };
         let inode = self.inode_mut(id);
-        let before = inode.seals().len() + inode.marks().len();
-        let heap_before = crate::memory::inode_heap(inode);
-        f(inode.extra_mut());
-        let after = inode.seals().len() + inode.marks().len();
-        inode.trim();
-        let heap_after = crate::memory::inode_heap(inode);
-        self.counters.heap = self.counters.heap + heap_after - heap_before;
-        self.counters.encoded = self.counters.encoded + 16 * after as u64 - 16 * before as u64;
+        let before = measure(inode);
+        f(inode);
+        let (after, c) = (measure(inode), &mut self.counters);
+        c.encoded = c.encoded + after.0 - before.0;
+        c.heap = c.heap + after.1 - before.1;
+        c.bare = c.bare + after.2 - before.2;
     }
     pub(crate) fn remove_inode(&mut self, id: Scope) {
         if self.inodes.contains_key(&id) {
@@ -388,6 +400,7 @@ impl Index {
             assert!(inode.is_some_and(|i| i.chunks == 0), "chunks go before their inode");
             self.contents.changes += 1;
             self.counters.encoded -= crate::capture::INODE_BYTES as u64;
+            self.counters.bare -= 1;
         }
     }
 
@@ -469,8 +482,9 @@ impl Index {
         }
         self.count(key, before, after);
         if fresh != gone {
-            let inode = self.inode_mut(self.scope_of(key));
-            inode.chunks = if fresh { inode.chunks + 1 } else { inode.chunks - 1 };
+            self.change_inode(self.scope_of(key), |inode| {
+                inode.chunks = if fresh { inode.chunks + 1 } else { inode.chunks - 1 };
+            });
         }
     }
 
@@ -501,13 +515,13 @@ impl Index {
         }
         self.chunks.insert(key, chunk);
         self.count(key, Summary::default(), after);
-        self.inode_mut(self.scope_of(key)).chunks += 1;
+        self.change_inode(self.scope_of(key), |inode| inode.chunks += 1);
         true
     }
 
     /// Removes the entry of an inode that has no data, no floor and no seal.
     pub(crate) fn tidy_inode(&mut self, id: Scope) {
-        let idle = |i: &Inode| i.chunks == 0 && i.floor == Generation(0) && i.extra.is_none();
+        let idle = |i: &Inode| i.is_bare() && i.floor == Generation(0);
         if self.inodes.get(&id).is_some_and(idle) {
             self.remove_inode(id);
         }

@@ -31,7 +31,7 @@ const fn tree(entry: usize) -> u64 {
 }
 
 const CHUNK: u64 = tree(size_of::<(ChunkKey, Chunk)>());
-const INODE: u64 = tree(size_of::<(Scope, Inode)>());
+pub(crate) const INODE: u64 = tree(size_of::<(Scope, Inode)>());
 const SESSION: u64 = tree(size_of::<(SessionId, Window)>());
 const TALLY: u64 = tree(size_of::<InodeId>() + size_of::<u32>());
 // Live journal blocks are added and removed in runs: nodes are emptier than in a growing tree.

@@ -122,9 +122,8 @@ pub(crate) enum Record {
     Node {
         node: NodeId,
     },
-    ForgetBare {
-        horizon: MapVersion,
-    },
+    /// Removes the scopes that have no data and no seal (R96).
+    ForgetBare,
     Windows {
         pg: PgId,
         epoch: PgEpoch,
@@ -226,7 +225,7 @@ impl Record {
             Record::Release { .. } => 14,
             Record::Relocate { .. } => 15,
             Record::Node { .. } => 18,
-            Record::ForgetBare { .. } => 19,
+            Record::ForgetBare => 19,
             Record::Windows { .. } => 20,
             Record::Discard { .. } => 21,
             Record::CopyList(_) => 22,
@@ -338,7 +337,7 @@ impl Record {
                 }
             }
             Record::Node { node } => out.u32(node.0),
-            Record::ForgetBare { horizon } => out.u64(horizon.0),
+            Record::ForgetBare => out.u64(0),
             Record::Windows { pg, epoch, entries } => {
                 out.u64(epoch.0);
                 out.u32(u32::from(pg.0));
@@ -486,7 +485,7 @@ impl Record {
                 Record::Relocate { inode, chunk, moves }
             }
             18 => Record::Node { node: NodeId(r.u32()?) },
-            19 => Record::ForgetBare { horizon: MapVersion(r.u64()?) },
+            19 => r.u64().map(|_unused| Record::ForgetBare)?,
             20 => {
                 let epoch = PgEpoch(r.u64()?);
                 let (pg, n) = (PgId(u16::try_from(r.u32()?).ok()?), r.u32()? as usize);
@@ -615,7 +614,7 @@ mod tests {
             Record::Release { pg: PgId(1), epoch: PgEpoch(2) },
             Record::Relocate { inode, chunk, moves: vec![Move { from: 1, to: 2, blocks: 3 }] },
             Record::Node { node: NodeId(3) },
-            Record::ForgetBare { horizon: MapVersion(3) },
+            Record::ForgetBare,
             Record::Windows {
                 pg: PgId(1),
                 epoch: PgEpoch(2),

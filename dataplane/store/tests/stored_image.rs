@@ -70,8 +70,6 @@ fn make() -> Rig {
     let mut r = Rig::new(DEVICE);
     let t = r.store.set_node(NodeId(5));
     r.done(t);
-    let t = r.store.forget_bare_inodes(MapVersion(2));
-    r.done(t);
     r.write(0, 100_000, 1, b'a', BASE); // To data blocks.
     r.write(200_001, 10, 1, b'b', BASE); // Inside the journal, with two edges from S3 ('S').
     r.fill(300, 10, 5, b'f', 77); // Clean, with a short last block.
@@ -170,13 +168,12 @@ fn check(r: &mut Rig) {
         [seen(8, 1), seen(8, 3), seen(8, 4), seen(8, 5)],
         [Seen::Answered, Seen::Applied(Generation(13)), Seen::Applied(Generation(14)), Seen::New]
     );
-    // Groups and the horizon of grants.
+    // Groups.
     assert_eq!((0..8).map(|g| r.store.frozen(PgId(g)).map(|e| e.0)).collect::<Vec<_>>(), {
         let mut frozen = vec![None; 8];
         frozen[5] = Some(4);
         frozen
     });
-    assert_eq!(r.store.grant_horizon(), MapVersion(2));
 }
 
 fn stored(version: u32) -> Memory {

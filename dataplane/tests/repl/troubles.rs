@@ -38,7 +38,7 @@ impl World {
 
     pub(super) fn trouble(&mut self) {
         let n = self.rng.random_range(1..=NODES);
-        match self.rng.random_range(0..19) {
+        match self.rng.random_range(0..20) {
             10 | 11 => {
                 let pairs: Vec<(u32, u32)> = self.links.keys().copied().collect();
                 if !pairs.is_empty() {
@@ -61,6 +61,7 @@ impl World {
             }
             16 | 17 => self.cut_off(n),
             18 => self.fill_device(n),
+            19 => self.lead_anew(n),
             4..6 => {
                 let m = self.rng.random_range(1..=NODES);
                 if m != n {
@@ -286,6 +287,17 @@ impl World {
     pub(super) fn may_leave(&self, at: usize, gone: CoreRef) -> bool {
         let e = &self.map.pgs[at];
         !e.members.contains(&gone) || e.members.iter().any(|m| *m != gone && self.in_contact(m))
+    }
+
+    /// A core leads all its groups anew, and so forgets floors (R96).
+    pub(super) fn lead_anew(&mut self, n: u32) {
+        self.map.version = MapVersion(self.map.version.0 + 1);
+        for at in 0..self.map.pgs.len() {
+            if self.map.pgs[at].primary() == Some(core(n)) {
+                let version = MapVersion(self.map.version.0 + 1);
+                self.change(at, |e| (e.since_map_version, e.moving) = (version, false));
+            }
+        }
     }
 
     /// Drops a random member by plan.

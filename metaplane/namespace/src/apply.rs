@@ -166,6 +166,7 @@ impl Ctx<'_> {
             Command::Repair(repairs) => done(Repairer { ctx: self }.repair_all(repairs)),
             Command::Shard(command) => self.shard_command(command),
             Command::Stay { pg, from } => done(self.maps().stay(*pg, *from)),
+            Command::LeadAnew(core, from) => done(self.maps().lead_anew(*core, *from)),
             Command::JobStep(names) => done(Jobs { ctx: self }.job_step(*names)),
             Command::UnshownGone(keys) => {
                 self.forget_unshown(keys);

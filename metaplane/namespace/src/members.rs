@@ -3,15 +3,15 @@
 //!
 //! Each change starts a new epoch, and names the epoch that it was decided in: a decision about
 //! other members is refused (I5). A new *lead* (`since_map_version`) begins only with another
-//! primary, or with a restart of its process. The primary leaves only by a take-over, so the last
-//! in-sync member is never dropped (I8). The leader knows which nodes are alive and whose lease has
-//! ended.
+//! primary, with a restart of its process, or at its wish (R96). The primary leaves only by a
+//! take-over, so the last in-sync member is never dropped (I8). The leader knows which nodes are
+//! alive and whose lease has ended.
 
 use crate::Reader;
 use crate::counters::Counter;
 use crate::map::{may_hold, refused};
 use crate::tables::Maps;
-use ebb_dataplane_protocol::{CoreRef, MapVersion, NodeId, PgEntry, PgEpoch, PgId};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::FsResult;
 
 /// Changes of a group's entry.
@@ -178,20 +178,30 @@ impl Maps<'_> {
     /// Handles the restart of a node's process. It no longer knows which members it waited for, nor
     /// what it had asked for (R45).
     pub(crate) fn restarted(&mut self, node: NodeId) -> FsResult<()> {
-        let mut map = self.read().map()?;
-        let version = MapVersion(map.version.0 + 1);
-        let leads =
-            |e: &&mut PgEntry| e.has_others() && e.primary().is_some_and(|p| p.node == node);
-        let mut any = false;
-        for entry in map.pgs.iter_mut().filter(leads) {
-            entry.since_map_version = version;
-            step(entry);
-            any = true;
-        }
-        if any {
-            map.version = version;
-            self.put_map(&map);
+        let map = self.read().map()?;
+        let leads = |e: &PgEntry| e.has_others() && e.primary().is_some_and(|p| p.node == node);
+        if map.pgs.iter().any(leads) {
+            self.begin_leads(map, leads);
         }
         Ok(())
+    }
+
+    /// Makes a new map also if the core leads no group: a backup waits for one, too (R96).
+    pub(crate) fn lead_anew(&mut self, core: CoreRef, from: MapVersion) -> FsResult<()> {
+        let map = self.read().map()?;
+        if map.version != from {
+            return refused(format!("the map is at version {}, not {from}", map.version));
+        }
+        self.begin_leads(map, |e| e.primary() == Some(core));
+        Ok(())
+    }
+
+    fn begin_leads(&mut self, mut map: ClusterMap, of: impl Fn(&PgEntry) -> bool) {
+        map.version = MapVersion(map.version.0 + 1);
+        for entry in map.pgs.iter_mut().filter(|e| of(e)) {
+            entry.since_map_version = map.version;
+            step(entry);
+        }
+        self.put_map(&map);
     }
 }

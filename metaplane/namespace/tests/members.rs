@@ -141,6 +141,21 @@ fn a_move_that_is_given_up_ends_the_epoch_and_changes_nothing_else() {
     refused(&mut w, Command::SetPg { pg: PG, from: was.epoch, members: Vec::new() });
 }
 
+/// R96.
+#[test]
+fn a_core_leads_anew_once_for_each_wish_and_keeps_its_members() {
+    let (mut w, [a, b, _]) = pair();
+    let (was, from) = (entry(&w), version(&w));
+    w.done(Command::LeadAnew(b, from));
+    assert_eq!(entry(&w), was, "a backup's wish changes no group");
+    refused(&mut w, Command::LeadAnew(a, from));
+    let from = version(&w);
+    w.done(Command::LeadAnew(a, from));
+    let (epoch, since_map_version) = (PgEpoch(was.epoch.0 + 1), version(&w));
+    assert!(since_map_version > from);
+    assert_eq!(entry(&w), PgEntry { epoch, since_map_version, ..was });
+}
+
 #[test]
 fn the_last_in_sync_member_is_never_dropped() {
     let (mut w, [a, b, _]) = pair();

@@ -270,6 +270,9 @@ pub enum Command {
     /// Ends jobs that are no longer held. Then removes up to this many names of jobs that have
     /// ended.
     JobStep(u32),
+    /// Begins a new epoch and a new lead in each group of which this core is the primary (PROTOCOL
+    /// R96). Refused unless the map has this version.
+    LeadAnew(CoreRef, MapVersion),
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).

@@ -247,6 +247,7 @@ fn only_the_primarys_wishes_of_this_epoch_count() {
     let wish = |epoch, member| Wishes {
         unreachable: vec![Wish { pg: PgId(5), epoch, member }],
         in_sync: vec![Wish { pg: PgId(5), epoch, member }],
+        ..Wishes::default()
     };
     let last = PgEpoch(e.epoch.0 - 1);
     for (node, wishes) in [

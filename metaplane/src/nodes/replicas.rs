@@ -76,6 +76,13 @@ impl Nodes {
         if now != wanted {
             self.submit_internal(Command::SetReplication { replicas, min_in_sync }).await?;
         }
+        let wishes = self.liveness.wishes();
+        let mut new_leads = wishes.iter().flat_map(|(_, wishes)| &wishes.new_leads);
+        if let Some((core, from)) = new_leads.find(|(_, from)| *from == map.version) {
+            self.submit_internal(Command::LeadAnew(*core, *from)).await?;
+            tracing::info!(?core, "a core leads its groups anew, to make room in its index");
+            return Ok(true);
+        }
         let shared = |(pg, e): (PgId, &PgEntry)| e.has_others() || map.replicas(pg, replicas) > 1;
         if !map.groups().any(shared) {
             return Ok(false);
@@ -91,7 +98,7 @@ impl Nodes {
             replicas,
             alive: &alive,
             cut_off: &cut_off,
-            wishes: &self.liveness.wishes(),
+            wishes: &wishes,
             busy: &busy,
             whole: &self.liveness.whole(),
             handing,

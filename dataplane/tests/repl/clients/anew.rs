@@ -1,5 +1,6 @@
 //! A core's groups change while it journals something: a view, when it takes over another group of
-//! the same file, or a file's first writes, when its group gets a second member.
+//! the same file; a file's first writes, when its group gets a second member; or a write, when it
+//! leads its groups anew.
 
 use super::*;
 use crate::repl::{DRIFT_MS, LEASE_MS, core};
@@ -45,6 +46,51 @@ impl World {
         (0..200).for_each(|_| self.turn());
         self.nodes.get_mut(&1).expect("known").in_flight.extend(slow);
         self.heal_and_check();
+    }
+
+    /// R96: the floor that refuses the write is forgotten while its data goes to the device.
+    pub fn a_slow_write_outlasts_the_floor_of_its_file(&mut self) {
+        const LARGE: usize = 5;
+        self.calm = true;
+        let inode = next_inode(&mut self.files.last_inode, 0..1);
+        self.files.all[FILE].inode = inode;
+        self.new_write(FILE, 2);
+        self.retry_until_quiet();
+        self.cut_all_of(FILE);
+        self.retry_until_quiet();
+        self.new_write(FILE, LARGE);
+        let is_data = |c: &Command<AlignedBuf>| matches!(c, Command::Write { .. });
+        for turn in 0.. {
+            assert!(turn < 1000, "the write never reached the device");
+            if self.nodes[&1].in_flight.iter().any(is_data) {
+                break;
+            }
+            self.turn();
+        }
+        let node = self.nodes.get_mut(&1).expect("known");
+        let slow: Vec<_> = node.in_flight.extract_if(.., |c| is_data(c)).collect();
+        let (generation, version) = (self.files.all[FILE].generation, self.map.version);
+        let done = FlushDone {
+            inode,
+            generation,
+            content: ContentId(2),
+            old_content: ContentId(1),
+            valid_bytes: 0,
+            old_valid_bytes: 0,
+        };
+        let seal = SealItem { inode, generation, alloc_limit: 2 * RUN_BYTES };
+        for control in [Control::Seal(version, vec![seal]), Control::FlushDone(version, vec![done])]
+        {
+            self.meta_ask(1, &control, Request::Discard);
+            (0..200).for_each(|_| self.turn());
+        }
+        self.lead_anew(1);
+        self.heartbeats();
+        (0..200).for_each(|_| self.turn());
+        self.nodes.get_mut(&1).expect("known").in_flight.extend(slow);
+        (0..200).for_each(|_| self.turn());
+        let report = self.nodes[&1].core.as_ref().expect("running").report();
+        assert_eq!(report.stats.dirty_bytes, 0, "data of a flushed generation was journaled");
     }
 
     /// The cut is journaled only in the group that the core led when it came. After the takeover,
