@@ -1,10 +1,13 @@
 """The whole cycle: through the mount, to S3, down to zero nodes, and back from the bucket alone."""
 
 import os
+import signal
 import subprocess
 import time
 
-from harness import check, cluster, digest, make_tree, same
+import harness
+from harness import check, cluster, digest, make_tree, same, wait_for
+from operators import standing_still
 
 FILES = int(os.environ.get("EBB_E2E_FILES", "1500"))
 
@@ -52,6 +55,24 @@ def test_down_goes_on_as_long_as_files_get_into_the_bucket():
         check(len(c.bucket_sizes()) == 3_000, "all of them are in the bucket")
         check(took > 10, f"`ebb down` took only {took:.1f} s, less than twice its patience")
         return f"{took:.1f} s"
+
+
+def test_an_interrupted_down_lets_writers_go_on():
+    """Ctrl-C while `ebb down` waits for S3."""
+    with cluster(flush_after_ms=3_600_000, s3_ms=1) as c:
+        mnt = c.mount()
+        (mnt / "before").write_text("dirty")
+        with standing_still(c.pid("s3")):
+            down = subprocess.Popen([harness.EBB, "down"], env=c.env(), stderr=subprocess.PIPE, text=True)
+            wait_for("the shutdown to begin", lambda: c.status()["shutting_down"], 30)
+            down.send_signal(signal.SIGINT)
+            said = down.communicate(timeout=60)[1]
+            check(down.returncode == 5 and "still runs" in said, f"exit {down.returncode}: {said}")
+            check(not c.status()["shutting_down"], "the shutdown was undone")
+        (mnt / "after").write_text("written")
+        c.down()
+        c.up()
+        check(c.bucket_sizes() == {"before": 5, "after": 7}, "both files are in the bucket")
 
 
 def test_cp_copies_both_ways():

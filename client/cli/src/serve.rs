@@ -94,7 +94,7 @@ fn read<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, CliError
 }
 
 /// Resolves at SIGTERM or SIGINT.
-fn stop() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
+pub(crate) fn stop() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
     let failed = |e: std::io::Error| CliError::new(format!("cannot wait for signals: {e}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;

@@ -531,11 +531,7 @@ pub(crate) async fn down(cli: &Cli, args: &Down) -> Result<(), CliError> {
     };
     let mut said = "keep";
     if !args.keep {
-        crate::job_commands::before_down(cli, args).await?;
-        let spinner = output::spinner("flushing to S3", cli.json);
-        let flushed = flush_all(&find::meta(cli)?, args, |m| spinner.set_message(m)).await;
-        spinner.finish_and_clear();
-        flushed?;
+        shut_down(cli, args).await?;
         said = "clean";
     }
     ebb_controller::layout::write_atomically(&layout.run(DOWN_FILE), said.as_bytes())?;
@@ -569,17 +565,26 @@ async fn down_elsewhere(cli: &Cli, args: &Down) -> Result<(), CliError> {
             "--keep needs no command for this cluster: just stop the servers on their machines",
         ));
     }
-    crate::job_commands::before_down(cli, args).await?;
-    let spinner = output::spinner("flushing to S3", cli.json);
-    let flushed = flush_all(&find::meta(cli)?, args, |m| spinner.set_message(m)).await;
-    spinner.finish_and_clear();
-    flushed?;
+    shut_down(cli, args).await?;
     if cli.json {
         return output::json(&serde_json::json!({ "down": false, "flushed": true }));
     }
     let state =
         if args.abandon { "dirty data was given up" } else { "everything is in the bucket" };
     output::line(&format!("{state}; now stop the servers on their machines"))
+}
+
+/// Stops all writers, and flushes. If that fails or is interrupted, the writers go on.
+async fn shut_down(cli: &Cli, args: &Down) -> Result<(), CliError> {
+    crate::job_commands::before_down(cli, args).await?;
+    let meta = find::meta(cli)?;
+    let spinner = output::spinner("flushing to S3", cli.json);
+    let flushed = flush_all(&meta, args, |m| spinner.set_message(m)).await;
+    spinner.finish_and_clear();
+    if flushed.is_err() {
+        let _ = admin(&meta, AdminCall::Resume).await;
+    }
+    flushed
 }
 
 /// The S3 errors of metadata servers and data nodes, for the message of a failure.
@@ -602,6 +607,7 @@ async fn flush_all(
     let patience = Duration::from_secs(args.patience);
     let mut best = u64::MAX;
     let mut since = Instant::now();
+    let mut interrupted = std::pin::pin!(crate::serve::stop()?);
     loop {
         let call = AdminCall::Shutdown { abandon: args.abandon };
         let rest = patience.saturating_sub(since.elapsed());
@@ -615,7 +621,6 @@ async fn flush_all(
                 FlushReport { remaining: best, ..FlushReport::default() }
             }
             Err(e) => {
-                let _ = admin(meta, AdminCall::Resume).await;
                 let text =
                     format!("the cluster did not shut down within {} s: {e}\n", args.patience);
                 return Err(CliError::unsafe_to_go_on(text + &s3_errors(meta).await));
@@ -630,7 +635,6 @@ async fn flush_all(
             since = Instant::now();
         }
         if since.elapsed() >= patience {
-            let _ = admin(meta, AdminCall::Resume).await;
             let failed: Vec<String> =
                 report.failed.iter().map(|(p, why)| format!("  {p}: {why}")).collect();
             return Err(CliError::unsafe_to_go_on(format!(
@@ -643,6 +647,9 @@ async fn flush_all(
                 failed.join("\n")
             )));
         }
-        tokio::time::sleep(POLL).await;
+        // Only between two calls: one that still runs could give the bucket up later.
+        if tokio::time::timeout(POLL, &mut interrupted).await.is_ok() {
+            return Err(CliError::unsafe_to_go_on("interrupted; the cluster still runs"));
+        }
     }
 }
