@@ -35,6 +35,8 @@ const TOLD_LATER_MAX: usize = 256;
 const GATHER: Duration = Duration::from_millis(10);
 /// Limit of delegated directories. Further ones are returned at once.
 const HELD_MAX: usize = 1_024;
+/// How often a new file follows its directory to another metadata shard.
+const COPIES_MAX: usize = 8;
 
 /// The parent and the name that a file will get, and how.
 #[derive(Clone, Debug)]
@@ -331,7 +333,8 @@ impl FileSystem {
         let shard = |file| of_inode(file, self.shared.cluster.meta.shards());
         let mut refused = self.inode_of(handle)?;
         // If the directory has moved to another metadata shard, a copy made there gets the name.
-        while let Err(ClientError::Fs(FsError::CrossDevice)) = named {
+        for _ in 0..COPIES_MAX {
+            let Err(ClientError::Fs(FsError::CrossDevice)) = named else { break };
             let copy = self.reserve_one(self.shared.need(Purpose::Bucket, place)).await?;
             let has_moved = shard(copy.attr.inode) != shard(refused);
             refused = copy.attr.inode;
@@ -341,7 +344,8 @@ impl FileSystem {
                     Err(e) => Err(e),
                 };
             }
-            self.release(copy.handle).await?;
+            // `publish` has committed the copy, or returned the error.
+            let _ = self.release(copy.handle).await;
             if !has_moved {
                 break;
             }
