@@ -6,8 +6,7 @@ import subprocess
 import time
 
 import harness
-from harness import check, cluster, digest, make_tree, same, wait_for
-from operators import standing_still
+from harness import check, cluster, digest, make_tree, same, standing_still, wait_for
 
 FILES = int(os.environ.get("EBB_E2E_FILES", "1500"))
 
