@@ -9,7 +9,7 @@ use crate::window::Applied;
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::replica::CopiedScope;
 use ebb_dataplane_protocol::{
-    ChunkIndex, ContentId, Cut, Generation, InodeId, MapVersion, PgEpoch, PgId, ViewVersion,
+    ChunkIndex, ContentId, Cut, Generation, InodeId, PgEpoch, PgId, ViewVersion,
 };
 
 impl Index {

@@ -12,8 +12,8 @@ use crate::index::{Chunk, ChunkKey, Index, Inode, InodeExtra, Pin};
 use crate::types::{BLOCK, Scope};
 use crate::window::{Applied, Window};
 use ebb_dataplane_protocol::{
-    ChunkIndex, ContentId, Generation, InodeId, MapVersion, NodeId, PgEpoch, PgId, Sequence,
-    SessionId, ViewVersion, crc32c,
+    ChunkIndex, ContentId, Generation, InodeId, NodeId, PgEpoch, PgId, Sequence, SessionId,
+    ViewVersion, crc32c,
 };
 use std::ops::Bound;
 

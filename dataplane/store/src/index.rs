@@ -13,8 +13,8 @@ use crate::types::{BLOCK, Scope};
 use crate::window::Window;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    ChunkIndex, ContentId, Generation, InodeId, MapVersion, NodeId, PgCount, PgEpoch, PgId,
-    SessionId, ViewVersion,
+    ChunkIndex, ContentId, Generation, InodeId, NodeId, PgCount, PgEpoch, PgId, SessionId,
+    ViewVersion,
 };
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -10,8 +10,8 @@ use ebb_dataplane_protocol::control::{FlushDone, WindowEntry};
 use ebb_dataplane_protocol::grant::CUTS_MAX;
 use ebb_dataplane_protocol::replica::CopiedScope;
 use ebb_dataplane_protocol::{
-    ChunkIndex, ContentId, Cut, Generation, InodeId, MapVersion, NodeId, PgEpoch, PgId, Sequence,
-    SessionId, ViewVersion,
+    ChunkIndex, ContentId, Cut, Generation, InodeId, NodeId, PgEpoch, PgId, Sequence, SessionId,
+    ViewVersion,
 };
 
 /// Bytes of a record's header.
