@@ -48,9 +48,19 @@ impl OpenInode {
         bad: Option<&Arc<GrantState>>,
         deadline: Instant,
     ) -> Result<Arc<GrantState>> {
-        if let Some(grant) = self.usable(write_end, bad)? {
-            return Ok(grant);
+        match self.usable(write_end, bad)? {
+            Some(grant) => Ok(grant),
+            None => self.regrant(write_end, bad, deadline).await,
         }
+    }
+
+    #[boxed]
+    async fn regrant(
+        &self,
+        write_end: Option<u64>,
+        bad: Option<&Arc<GrantState>>,
+        deadline: Instant,
+    ) -> Result<Arc<GrantState>> {
         let _one = turn(&self.granting, deadline).await?;
         if let Some(grant) = self.usable(write_end, bad)? {
             return Ok(grant);

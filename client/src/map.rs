@@ -3,6 +3,7 @@
 use crate::Result;
 use crate::cluster::{left, turn, unexpected};
 use crate::error::ClientError;
+use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion};
 use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
 use ebb_rpc::MetaClient;
@@ -28,6 +29,7 @@ impl MapCache {
 
     /// Fetches a map newer than `have`. Only one request is in flight; other callers use its reply.
     /// With `wake`, the metadata plane starts nodes if the cluster is scaled to zero.
+    #[boxed]
     pub(crate) async fn refresh(
         &self,
         meta: &MetaClient,

@@ -1,5 +1,6 @@
 //! Connections to the data nodes: one per core and lane, with the grants that each has carried.
 
+use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, GrantTag, Header, InodeId, Opcode, codec};
 use ebb_rpc::{Connection, Frame, Identity, RpcError};
@@ -14,7 +15,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A connection to a core, with the grants that it has carried.
 pub(crate) struct Link {
-    connection: Connection,
+    pub(crate) connection: Connection,
     epoch: u64,
     host: String,
     port: u16,
@@ -47,19 +48,15 @@ impl Link {
     }
 
     /// Sends a grant to the core, and with it a request. Returns both replies.
+    #[boxed]
     pub(crate) async fn present_and_call(
         &self,
         grant: &ebb_dataplane_protocol::SignedGrant,
         request: Frame,
-        timeout: Duration,
     ) -> Result<[Frame; 2], RpcError> {
         let header = Header { inode: request.header.inode, ..Header::request(Opcode::Present, 0) };
         let present = Frame::new(header, codec::encode(grant).into(), bytes::Bytes::new());
-        self.connection.call_all([present, request], timeout).await
-    }
-
-    pub(crate) async fn call(&self, request: Frame, timeout: Duration) -> Result<Frame, RpcError> {
-        self.connection.call_all([request], timeout).await.map(|[reply]| reply)
+        self.connection.call_all([present, request]).await
     }
 
     pub(crate) fn close(&self) {

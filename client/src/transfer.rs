@@ -242,7 +242,8 @@ impl<'a> Transfer<'a> {
         if small { lanes } else { chunk.0 % lanes }
     }
 
-    /// Sends the request until the reply is `Ok`.
+    /// Sends the request until the reply is `Ok`. Each request allocates and copies this future, so
+    /// its rare steps have boxes of their own.
     #[boxed]
     async fn run(&mut self) -> Result<(Frame, Arc<GrantState>)> {
         loop {
@@ -306,7 +307,7 @@ impl<'a> Transfer<'a> {
             let answer = tokio::select! {
                 biased;
                 answer = self.exchange(&link, &grant, &map, pg, entry) => answer,
-                () = self.moved(&map, pg, primary) => Err(link.silent()),
+                e = self.silence(&link, &map, pg, primary) => Err(e),
             };
             match answer {
                 Ok((status, frame, retry)) => {
@@ -329,20 +330,32 @@ impl<'a> Transfer<'a> {
         }
     }
 
+    /// Returns when an attempt has timed out, or another core is the group's primary. An attempt
+    /// with a quick reply costs only one timer.
+    async fn silence(&self, link: &Link, map: &ClusterMap, pg: PgId, from: CoreRef) -> RpcError {
+        let timeout = self.shared.config.request_timeout;
+        tokio::time::sleep(SILENCE.min(timeout)).await;
+        let moved = self.moved(map, pg, from);
+        match tokio::time::timeout(timeout.saturating_sub(SILENCE), moved).await {
+            Ok(()) => link.silent(),
+            Err(_) => link.connection.timed_out(timeout),
+        }
+    }
+
     /// Returns when another core is the group's primary.
+    #[boxed]
     async fn moved(&self, map: &ClusterMap, pg: PgId, from: CoreRef) {
         let mut known = map.version;
         loop {
-            tokio::time::sleep(SILENCE).await;
-            let Ok(map) =
+            if let Ok(map) =
                 self.shared.map.refresh(&self.shared.meta, known, false, self.deadline).await
-            else {
-                continue;
-            };
-            if map.group(pg).and_then(PgEntry::primary) != Some(from) {
-                return;
+            {
+                if map.group(pg).and_then(PgEntry::primary) != Some(from) {
+                    return;
+                }
+                known = map.version;
             }
-            known = map.version;
+            tokio::time::sleep(SILENCE).await;
         }
     }
 
@@ -356,7 +369,6 @@ impl<'a> Transfer<'a> {
         pg: PgId,
         entry: &PgEntry,
     ) -> std::result::Result<(Status, Frame, u32), RpcError> {
-        let timeout = self.shared.config.request_timeout;
         let chunk = ChunkIndex::of_offset(self.start);
         let opcode = if self.outgoing.is_some() { Opcode::Write } else { Opcode::Read };
         let header = Header {
@@ -391,13 +403,13 @@ impl<'a> Transfer<'a> {
         let request = Frame::new(header, body, payload);
         let tag = grant.grant.tag();
         if link.was_shown(self.inode.id, tag) {
-            let frame = link.call(request, timeout).await?;
+            let [frame] = link.connection.call_all([request]).await?;
             let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
             return Ok((status, frame, retry));
         }
         // Marked before the reply, so that other requests can follow under this grant at once.
         link.mark_shown(self.inode.id, Some(tag));
-        let [shown, frame] = link.present_and_call(&grant.signed, request, timeout).await?;
+        let [shown, frame] = link.present_and_call(&grant.signed, request).await?;
         let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
         if shown.header.status != Status::Ok {
             link.mark_shown(self.inode.id, None);
@@ -409,6 +421,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Carries out an action of the table in `status.rs`, so that the next attempt may succeed.
+    #[boxed]
     async fn react(
         &mut self,
         action: Action,

@@ -168,51 +168,50 @@ impl Connection {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Frame, RpcError> {
-        let [reply] = self.call_all([Frame::new(header, body, payload)], timeout).await?;
-        Ok(reply)
+        let call = self.call_all([Frame::new(header, body, payload)]);
+        let replies = tokio::time::timeout(timeout, call).await;
+        replies.map_err(|_| self.timed_out(timeout))?.map(|[reply]| reply)
+    }
+
+    /// The error of a call that had no reply within `timeout`.
+    pub fn timed_out(&self, timeout: Duration) -> RpcError {
+        RpcError::Timeout { address: self.inner.address.clone(), ms: timeout.as_millis() as u64 }
     }
 
     /// Makes a few calls whose requests go out in one system call, in order. So the peer wakes up
-    /// once for all of them.
+    /// once for all of them. There is no timeout: the caller drops the future to stop waiting.
     pub async fn call_all<const N: usize>(
         &self,
         mut frames: [Frame; N],
-        timeout: Duration,
     ) -> Result<[Frame; N], RpcError> {
         let inner = &*self.inner;
-        let work = async {
-            let permits = inner.in_flight.acquire_many(N as u32).await;
-            let _permits = permits.map_err(|_| inner.closed_error())?;
-            let (calls, crowded) = {
-                let mut pending = inner.pending();
-                let crowded = pending.len() >= CROWD_MIN;
-                let calls = frames.each_mut().map(|frame| {
-                    let id = inner.next_id.fetch_add(1, Ordering::Relaxed);
-                    let (tx, rx) = oneshot::channel();
-                    frame.header.request_id = id;
-                    pending.insert(id, tx);
-                    (rx, Forget(inner, id))
-                });
-                (calls, crowded)
-            };
-            // This check must follow the insert: an earlier close would leave the entry behind.
-            if self.is_closed() {
-                return Err(inner.closed_error());
-            }
-            if inner.writer.send(frames, crowded).await.is_err() {
-                self.close();
-                return Err(inner.closed_error());
-            }
-            let mut replies = [const { None }; N];
-            for (reply, (rx, _forget)) in replies.iter_mut().zip(calls) {
-                *reply = Some(rx.await.map_err(|_| inner.closed_error())?);
-            }
-            Ok(replies.map(|reply| reply.expect("each call has its reply")))
+        let permits = inner.in_flight.acquire_many(N as u32).await;
+        let _permits = permits.map_err(|_| inner.closed_error())?;
+        let (calls, crowded) = {
+            let mut pending = inner.pending();
+            let crowded = pending.len() >= CROWD_MIN;
+            let calls = frames.each_mut().map(|frame| {
+                let id = inner.next_id.fetch_add(1, Ordering::Relaxed);
+                let (tx, rx) = oneshot::channel();
+                frame.header.request_id = id;
+                pending.insert(id, tx);
+                (rx, Forget(inner, id))
+            });
+            (calls, crowded)
         };
-        tokio::time::timeout(timeout, work).await.map_err(|_| RpcError::Timeout {
-            address: inner.address.clone(),
-            ms: timeout.as_millis() as u64,
-        })?
+        // This check must follow the insert: an earlier close would leave the entry behind.
+        if self.is_closed() {
+            return Err(inner.closed_error());
+        }
+        if inner.writer.send(frames, crowded).await.is_err() {
+            self.close();
+            return Err(inner.closed_error());
+        }
+        let mut replies = [const { None }; N];
+        for (reply, (rx, _forget)) in replies.iter_mut().zip(calls) {
+            *reply = Some(rx.await.map_err(|_| inner.closed_error())?);
+        }
+        Ok(replies.map(|reply| reply.expect("each call has its reply")))
     }
 
     /// Makes a call whose reply must be `Ok`. Any other status is an [`RpcError::Status`].
