@@ -119,11 +119,11 @@ def test_a_full_device_makes_writers_wait_not_fail():
 
 
 def test_a_node_takes_more_files_than_its_index_has_entries():
-    """A file leaves a floor in each group that it reached, so 800 sparse files count like 50,000 small ones (R96)."""
-    with cluster(nodes=1, size="64MiB", flush_after_ms=300) as c:
+    """A file leaves a floor in each group that it reached, so 2,400 sparse files count like 150,000 small ones (R96)."""
+    with cluster(nodes=1, size="256MiB", flush_after_ms=300) as c:
         m = c.mount()
         with open(m / "log", "wb", buffering=0) as log:
-            for i in range(800):
+            for i in range(2400):
                 with open(m / f"f{i}", "wb", buffering=0) as f:
                     os.pwrite(f.fileno(), b"x", 4 << 30)
                     f.truncate(0)
@@ -131,8 +131,8 @@ def test_a_node_takes_more_files_than_its_index_has_entries():
                 log.write(b"%d\n" % i)
         c.ebb("flush", "--wait")
         other = c.mount("other")
-        check((other / "log").read_text().split() == [str(i) for i in range(800)], "the file that stayed open")
-        for i in range(800):
+        check((other / "log").read_text().split() == [str(i) for i in range(2400)], "the file that stayed open")
+        for i in range(2400):
             check((other / f"f{i}").read_text() == str(i), f"f{i}: wrong content")
 
 

@@ -58,7 +58,7 @@ def test_down_goes_on_as_long_as_files_get_into_the_bucket():
 
 def test_an_interrupted_down_lets_writers_go_on():
     """Ctrl-C while `ebb down` waits for S3."""
-    with cluster(flush_after_ms=3_600_000, s3_ms=1) as c:
+    with cluster(flush_after_ms=3_600_000, s3_ms=0) as c:
         mnt = c.mount()
         (mnt / "before").write_text("dirty")
         with standing_still(c.pid("s3")):

@@ -68,6 +68,7 @@ ALONE = ["benches", "histories"]
 # or more.
 LONG = ["shards", "histories", "benches", "suites"]
 LONG_TESTS = {
+    "bad_input.test_a_node_takes_more_files_than_its_index_has_entries",
     "cycle.test_down_goes_on_as_long_as_files_get_into_the_bucket",
     "cycle.test_tree_survives_flush_zero_and_wake",
     "disaster.test_a_dump_brings_names_back_when_all_servers_are_lost",

@@ -654,10 +654,10 @@ mod tests {
                 },
             },
         ];
-        for (i, record) in all.iter().enumerate() {
+        for (number, record) in (1..16).chain(18..).zip(&all) {
             let mut bytes = Vec::new();
             record.encode(&mut bytes);
-            assert_eq!(usize::from(record.kind()), i + 1, "numbers are part of the format");
+            assert_eq!(record.kind(), number, "numbers are part of the format");
             assert_eq!(bytes.len() % 8, 0);
             let mut r = Reader::new(&bytes);
             assert_eq!(Record::decode(&mut r).as_ref(), Some(record));

@@ -88,7 +88,12 @@ impl World {
         self.heartbeats();
         (0..200).for_each(|_| self.turn());
         self.nodes.get_mut(&1).expect("known").in_flight.extend(slow);
-        (0..200).for_each(|_| self.turn());
+        for _ in 0..200 {
+            self.turn();
+            // The simulated client doesn't know of the flush, so it must not try again.
+            self.files.again.clear();
+        }
+        assert!(self.asked.is_empty(), "the write has its reply");
         let report = self.nodes[&1].core.as_ref().expect("running").report();
         assert_eq!(report.stats.dirty_bytes, 0, "data of a flushed generation was journaled");
     }
