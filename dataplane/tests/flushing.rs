@@ -172,14 +172,9 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     }
     seal(&meta, &file).await;
     let upload = world.bucket.create_multipart("big", &Default::default()).await.expect("create");
-    let copy = Control::CopyPart(CopyPart {
-        key: "big".into(),
-        upload_id: upload.as_str().into(),
-        part_number: 1,
-        source_key: "big".into(),
-        source_etag: old.quoted(),
-        range: ByteRange { start: 0, end: RUN_BYTES },
-    });
+    // The metadata leader has S3 copy clean runs.
+    let first = Some(0..RUN_BYTES);
+    let copy = world.bucket.upload_part_copy("big", &upload, 1, "big", Some(&old), first).await;
     let part = |run: u32, length: u32| {
         Control::UploadPart(UploadPart {
             inode: file.inode,
@@ -192,33 +187,19 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
             length,
         })
     };
-    let requests = [copy, part(1, RUN_BYTES as u32), part(2, 3_000_000)];
+    let requests = [part(1, RUN_BYTES as u32), part(2, 3_000_000)];
     let calls = requests.map(|request| {
         let meta = meta.clone();
         tokio::spawn(async move { meta.control(request).await })
     });
-    let mut parts = Vec::new();
+    let mut parts = vec![copy.expect("copied")];
     for (i, call) in calls.into_iter().enumerate() {
         let ControlReply::Part(outcome) = call.await.expect("no panic") else { panic!() };
-        parts.push(ebb_s3::Part { number: i as u32 + 1, etag: etag(&outcome), crcs: Vec::new() });
+        parts.push(ebb_s3::Part { number: i as u32 + 2, etag: etag(&outcome), crcs: Vec::new() });
     }
     let condition = ebb_s3::Condition::IfMatch(old.clone());
     world.bucket.complete_multipart("big", &upload, &parts, &condition).await.expect("complete");
     assert!(object(&world.bucket, "big").await == model);
-    // The old object is gone, so its uncached data can neither be copied nor read.
-    let gone = Control::CopyPart(CopyPart {
-        key: "big".into(),
-        upload_id: upload.as_str().into(),
-        part_number: 1,
-        source_key: "big".into(),
-        source_etag: old.quoted(),
-        range: ByteRange { start: 0, end: 100 },
-    });
-    let ControlReply::Part(outcome) = meta.control(gone).await else { panic!() };
-    assert!(
-        matches!(outcome, StoreOutcome::BaseGone | StoreOutcome::ConditionFailed),
-        "{outcome:?}"
-    );
     node.shutdown().await;
 }
 

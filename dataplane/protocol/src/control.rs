@@ -27,8 +27,6 @@ pub enum Control {
     PutObjects(Vec<PutObject>),
     /// Uploads one run of a sealed generation as one multipart part. Reply [`ControlReply::Part`].
     UploadPart(UploadPart),
-    /// Uploads a part as a server-side copy of a clean range. Reply [`ControlReply::Part`].
-    CopyPart(CopyPart),
     /// Reports a committed flush (I3). Dirty extents of generations ≤ g become clean under the new
     /// content, and so do clean extents of the old content, cut at `valid_bytes`. Pins of ≤ g are
     /// dropped. Applies to the groups that the core leads in this map or a newer one. `Refused` if
@@ -149,23 +147,6 @@ pub struct UploadPart {
     pub run: RunIndex,
     /// Bytes of the part (the last one is short).
     pub length: u32,
-}
-
-/// Upload a part by copying a range of the base object.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CopyPart {
-    /// Key of the upload.
-    pub key: String,
-    /// S3's upload id.
-    pub upload_id: String,
-    /// 1-based part number.
-    pub part_number: u32,
-    /// Source key.
-    pub source_key: String,
-    /// Etag the source must have.
-    pub source_etag: String,
-    /// Range of the source.
-    pub range: ByteRange,
 }
 
 /// The result of one S3 mutation.
@@ -343,7 +324,7 @@ pub enum ControlReply {
     Sealed(Vec<SealedItem>),
     /// Reply to `PutObjects`, in order.
     Stored(Vec<StoreOutcome>),
-    /// Reply to `UploadPart` and `CopyPart`.
+    /// Reply to `UploadPart`.
     Part(StoreOutcome),
     /// Reply to `Windows`.
     Windows(Vec<WindowEntry>),

@@ -20,6 +20,7 @@ pub mod fault;
 #[cfg(feature = "testing")]
 pub mod hostile;
 pub mod operation;
+mod outcome;
 pub mod probe;
 pub mod server;
 pub mod types;

@@ -203,7 +203,6 @@ impl<B: Buffer> Core<B> {
             }
             Control::PutObjects(items) => self.put_objects(PutTask::new(owed, items)),
             Control::UploadPart(part) => self.upload_part(owed, part),
-            Control::CopyPart(part) => self.copy_part(owed, part),
             Control::FlushDone(_, items) => {
                 let steps = items.into_iter().flat_map(|done| {
                     let scopes = self.own_scopes(done.inode);

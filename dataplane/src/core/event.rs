@@ -245,21 +245,6 @@ pub enum Work<B> {
         /// The bytes.
         body: Vec<Piece<B>>,
     },
-    /// Have the server copy a part from another object.
-    CopyPart {
-        /// The key of the upload.
-        key: String,
-        /// The upload's id.
-        upload_id: String,
-        /// Number of the part, from 1.
-        part_number: u32,
-        /// The key of the source.
-        source_key: String,
-        /// Its etag.
-        source_etag: String,
-        /// The range of the source.
-        range: Range<u64>,
-    },
 }
 
 /// Why a fetch failed.

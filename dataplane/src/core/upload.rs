@@ -9,7 +9,7 @@ use super::assembly::{Assembled, For, Wanted};
 use super::placement::Refusal;
 use super::{Buffer, Command, Core, Job, Owed, Pending, Piece, Purpose, Work};
 use ebb_dataplane_protocol::control::{
-    ControlReply, CopyPart, PutCondition, PutObject, StoreOutcome, UploadPart,
+    ControlReply, PutCondition, PutObject, StoreOutcome, UploadPart,
 };
 use ebb_dataplane_protocol::{
     CHUNK_BYTES, ChunkIndex, Generation, InodeId, RUN_BYTES, RunIndex, SignedGrant, Status,
@@ -46,7 +46,6 @@ enum Asker {
 enum Kind {
     Put { key: String, metadata: Vec<(String, String)>, condition: PutCondition },
     Part { key: String, upload_id: String, part_number: u32 },
-    Copy(CopyPart),
 }
 
 #[derive(Debug)]
@@ -55,7 +54,7 @@ pub(crate) struct Upload<B> {
     kind: Kind,
     inode: InodeId,
     generation: Generation,
-    grant: Option<SignedGrant>,
+    grant: SignedGrant,
     /// The first byte in the file, and the number of bytes.
     start: u64,
     bytes: u64,
@@ -85,7 +84,7 @@ impl<B: Buffer> Core<B> {
                 kind,
                 inode: item.inode,
                 generation: item.generation,
-                grant: Some(item.grant),
+                grant: item.grant,
                 start: 0,
                 bytes: item.size,
                 parts: Vec::new(),
@@ -107,28 +106,9 @@ impl<B: Buffer> Core<B> {
             kind,
             inode: part.inode,
             generation: part.generation,
-            grant: Some(part.grant),
+            grant: part.grant,
             start: RunIndex(part.run.0).start(),
             bytes: u64::from(part.length),
-            parts: Vec::new(),
-            outstanding: 0,
-            failed: None,
-            started: false,
-        });
-    }
-
-    pub(crate) fn copy_part(&mut self, owed: Owed, part: CopyPart) {
-        if part.range.start >= part.range.end {
-            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
-        }
-        self.queue_upload(Upload {
-            asker: Asker::Part(owed),
-            kind: Kind::Copy(part),
-            inode: InodeId(0),
-            generation: Generation(0),
-            grant: None,
-            start: 0,
-            bytes: 0,
             parts: Vec::new(),
             outstanding: 0,
             failed: None,
@@ -165,7 +145,7 @@ impl<B: Buffer> Core<B> {
         upload.started = true;
         self.uploads_active += 1;
         self.flush_bytes += upload.bytes;
-        let Some(signed) = upload.grant.take() else { return self.send_upload(id) };
+        let signed = upload.grant.clone();
         let (inode, generation) = (upload.inode, upload.generation);
         let (start, bytes) = (upload.start, upload.bytes);
         let Some(grant) = self.open_meta_grant(&signed, Some(inode)) else {
@@ -253,14 +233,6 @@ impl<B: Buffer> Core<B> {
             Kind::Part { key, upload_id, part_number } => {
                 Work::UploadPart { key, upload_id, part_number, body }
             }
-            Kind::Copy(part) => Work::CopyPart {
-                key: part.key,
-                upload_id: part.upload_id,
-                part_number: part.part_number,
-                source_key: part.source_key,
-                source_etag: part.source_etag,
-                range: part.range.start..part.range.end,
-            },
         };
         let token = self.io.expect(Pending::Upload(id));
         self.io.out.push(Command::Job(Job { token, work }));

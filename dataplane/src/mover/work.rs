@@ -3,9 +3,9 @@
 use super::Trouble;
 use crate::core::{FetchError, Piece, Work};
 use bytes::Bytes;
-use ebb_dataplane_protocol::control::{PutCondition, StoreOutcome};
+use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_ring::Buf;
-use ebb_s3::{Bucket, Condition, ErrorKind, Etag, S3Error, UploadBody, UploadId};
+use ebb_s3::{Bucket, ErrorKind, Etag, UploadBody, UploadId};
 use std::borrow::Borrow;
 use std::ops::Range;
 use std::time::Duration;
@@ -98,29 +98,15 @@ pub(crate) async fn fetch(
 
 /// Runs a mutation once, and returns exactly what is known about its result (I3).
 pub(crate) async fn store(bucket: &Bucket, work: Work<Buf>, trouble: &Trouble) -> StoreOutcome {
-    let copying = matches!(work, Work::CopyPart { .. });
     let result = match work {
         Work::Put { key, body, metadata, condition } => {
             let metadata = metadata.into_iter().collect();
-            let condition = match condition {
-                PutCondition::None => Condition::None,
-                PutCondition::IfAbsent => Condition::IfAbsent,
-                PutCondition::IfMatch(etag) => Condition::IfMatch(Etag::new(etag)),
-            };
-            let put = bucket.put(&key, body_of(body), &metadata, &condition).await;
+            let put = bucket.put(&key, body_of(body), &metadata, &(&condition).into()).await;
             put.map(|etag| (etag, Vec::new()))
         }
         Work::UploadPart { key, upload_id, part_number, body } => {
             let upload = UploadId::new(upload_id);
             let part = bucket.upload_part(&key, &upload, part_number, body_of(body)).await;
-            part.map(|p| (p.etag, p.crcs))
-        }
-        Work::CopyPart { key, upload_id, part_number, source_key, source_etag, range } => {
-            let upload = UploadId::new(upload_id);
-            let etag = Etag::new(source_etag);
-            let part = bucket
-                .upload_part_copy(&key, &upload, part_number, &source_key, Some(&etag), Some(range))
-                .await;
             part.map(|p| (p.etag, p.crcs))
         }
         Work::Fetch { .. } => {
@@ -131,33 +117,12 @@ pub(crate) async fn store(bucket: &Bucket, work: Work<Buf>, trouble: &Trouble) -
     match result {
         Ok((etag, crcs)) => StoreOutcome::Stored { etag: etag.as_str().to_owned(), crcs },
         Err(e) => {
-            let what = e.to_string();
-            let outcome = outcome_of(e, copying);
+            tracing::warn!(error = %e, "S3 mutation failed");
+            let outcome = e.outcome();
             if matches!(outcome, StoreOutcome::Failed(_) | StoreOutcome::Ambiguous) {
-                trouble.note(what);
+                trouble.note(e.to_string());
             }
             outcome
         }
-    }
-}
-
-fn outcome_of(e: S3Error, copying: bool) -> StoreOutcome {
-    tracing::warn!(error = %e, "S3 mutation failed");
-    match e.kind {
-        // The condition of a copy is only about its source.
-        ErrorKind::PreconditionFailed if copying => StoreOutcome::BaseGone,
-        ErrorKind::PreconditionFailed | ErrorKind::NotFound | ErrorKind::Conflict => {
-            StoreOutcome::ConditionFailed
-        }
-        ErrorKind::Ambiguous => StoreOutcome::Ambiguous,
-        ErrorKind::Denied
-        | ErrorKind::NoSuchBucket
-        | ErrorKind::Throttled
-        | ErrorKind::Server
-        | ErrorKind::Timeout
-        | ErrorKind::Connect
-        | ErrorKind::Integrity
-        | ErrorKind::Corrupt
-        | ErrorKind::Invalid => StoreOutcome::Failed(e.to_string()),
     }
 }

@@ -3,7 +3,6 @@
 use crate::check::{CheckProgress, Repair, Strays};
 use crate::dump::{DumpPage, LoadStep, Record};
 use crate::job::JobTotals;
-use crate::op::Name;
 use crate::placement::{members_of, spread};
 use crate::xattr::Limits;
 use ebb_dataplane_protocol::control::CoreStats;
@@ -98,8 +97,6 @@ pub enum AdminCall {
         /// The node.
         node: NodeId,
     },
-    /// The path of an inode, for log lines and errors. Reply [`AdminReply::Path`].
-    Path(InodeId),
     /// Starts a check of the namespace as it is now (`None`), or continues the check of this
     /// number: replies when there are findings, or after a second. One check at a time; it ends if
     /// no call continues it. Reply [`AdminReply::Check`].
@@ -421,8 +418,6 @@ pub enum AdminReply {
     Flushed(FlushReport),
     /// Outcome of an abandon.
     Abandoned(AbandonReport),
-    /// A path's components.
-    Path(Vec<Name>),
     /// The voters.
     Voters(Vec<VoterStatus>),
     /// Progress of a check.

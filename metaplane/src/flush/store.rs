@@ -20,8 +20,7 @@ use ebb_metaplane_protocol::flush::{
 };
 use ebb_metaplane_protocol::{Command, FileKind, FsResult};
 use ebb_s3::{
-    Checksums, Condition, Conditions, ErrorKind, Etag, Metadata, ObjectInfo, Part, S3Error,
-    UploadId,
+    Checksums, Condition, Conditions, Etag, Metadata, ObjectInfo, Part, S3Error, UploadId,
 };
 use futures::{StreamExt, TryStreamExt};
 use std::time::Duration;
@@ -85,37 +84,10 @@ struct Honours {
     if_match: bool,
 }
 
-fn condition(c: &PutCondition) -> Condition {
-    match c {
-        PutCondition::None => Condition::None,
-        PutCondition::IfAbsent => Condition::IfAbsent,
-        PutCondition::IfMatch(etag) => Condition::IfMatch(Etag::new(etag)),
-    }
-}
-
-/// Sorts an error: either it certainly changed nothing, or the outcome is in doubt.
-fn outcome_of(e: &S3Error) -> StoreOutcome {
-    match e.kind {
-        ErrorKind::Ambiguous => StoreOutcome::Ambiguous,
-        ErrorKind::PreconditionFailed | ErrorKind::Conflict | ErrorKind::NotFound => {
-            StoreOutcome::ConditionFailed
-        }
-        ErrorKind::Denied
-        | ErrorKind::NoSuchBucket
-        | ErrorKind::Throttled
-        | ErrorKind::Server
-        | ErrorKind::Timeout
-        | ErrorKind::Connect
-        | ErrorKind::Integrity
-        | ErrorKind::Corrupt
-        | ErrorKind::Invalid => StoreOutcome::Failed(e.to_string()),
-    }
-}
-
 fn outcome(result: Result<Etag, S3Error>) -> StoreOutcome {
     match result {
         Ok(etag) => StoreOutcome::Stored { etag: etag.as_str().to_owned(), crcs: Vec::new() },
-        Err(e) => outcome_of(&e),
+        Err(e) => e.outcome(),
     }
 }
 
@@ -222,7 +194,8 @@ impl Flusher {
             Ok(metadata) => metadata,
             Err(outcome) => return outcome,
         };
-        let put = self.objects.bucket.put(&plan.key, body, &metadata, &condition(&sent)).await;
+        let put =
+            self.objects.bucket.put(&plan.key, body, &metadata, &Condition::from(&sent)).await;
         outcome(self.objects.health.note(put))
     }
 
@@ -254,11 +227,11 @@ impl Flusher {
         let copied = self
             .objects
             .bucket
-            .copy(&backing.key, Some(&etag), &plan.key, Some(&metadata), &condition(&sent))
+            .copy(&backing.key, Some(&etag), &plan.key, Some(&metadata), &Condition::from(&sent))
             .await;
         match self.objects.health.note(copied) {
             // S3 doesn't say which of the two conditions failed.
-            Err(e) if matches!(outcome_of(&e), StoreOutcome::ConditionFailed) => {
+            Err(e) if matches!(e.outcome(), StoreOutcome::ConditionFailed) => {
                 match self.objects.head(&backing.key).await {
                     Ok(Some(info)) if info.etag == etag => StoreOutcome::ConditionFailed,
                     Ok(_) => StoreOutcome::BaseGone,
@@ -355,7 +328,7 @@ impl Flusher {
             }
         };
         let completed = {
-            let sent = condition(&sent);
+            let sent = Condition::from(&sent);
             let mut request = std::pin::pin!(
                 self.objects.bucket.complete_multipart(&plan.key, &upload, &parts, &sent)
             );
@@ -473,7 +446,7 @@ impl Flusher {
                             };
                             StoreOutcome::Stored { etag: part.etag.as_str().to_owned(), crcs }
                         }
-                        Err(e) => outcome_of(&e),
+                        Err(e) => e.outcome(),
                     }
                 }
                 None => self.node_part(plan, map, upload, run, (end - start) as u32).await,

@@ -199,10 +199,6 @@ impl Service {
             AdminCall::Forget { node } => {
                 self.nodes.forget_node(node).await.map(|()| AdminReply::Done)
             }
-            AdminCall::Path(inode) => {
-                let path = self.voter.read(|_, r| r.path_of(inode)).await.map_err(fs_error)??;
-                Ok(AdminReply::Path(path))
-            }
             AdminCall::Check(check) => Ok(AdminReply::Check(self.check(check).await?)),
             AdminCall::Repair(repairs) if repairs.len() > check::BATCH_MAX => {
                 Err(FsError::Invalid(format!("more than {} repairs in one call", check::BATCH_MAX)))

@@ -121,8 +121,7 @@ impl Service {
         let inode = match call {
             AdminCall::Flush { inode, .. }
             | AdminCall::Evict { inode }
-            | AdminCall::Warm { inode }
-            | AdminCall::Path(inode) => *inode,
+            | AdminCall::Warm { inode } => *inode,
             AdminCall::AddVoter { .. } | AdminCall::RemoveVoter { .. } => {
                 return Box::pin(self.seat(call)).await.map(|()| Some(AdminReply::Done));
             }

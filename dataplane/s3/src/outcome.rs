@@ -1,0 +1,28 @@
+//! Translates between S3 and the planes' protocol, for data nodes and the metadata leader (I3).
+
+use crate::error::{ErrorKind, S3Error};
+use crate::types::{Condition, Etag};
+use ebb_dataplane_protocol::control::{PutCondition, StoreOutcome};
+
+impl From<&PutCondition> for Condition {
+    fn from(condition: &PutCondition) -> Self {
+        match condition {
+            PutCondition::None => Self::None,
+            PutCondition::IfAbsent => Self::IfAbsent,
+            PutCondition::IfMatch(etag) => Self::IfMatch(Etag::new(etag)),
+        }
+    }
+}
+
+impl S3Error {
+    /// The outcome of a mutation with this error: it certainly changed nothing, or it is in doubt.
+    pub fn outcome(&self) -> StoreOutcome {
+        use ErrorKind::*;
+        match self.kind {
+            Ambiguous => StoreOutcome::Ambiguous,
+            PreconditionFailed | Conflict | NotFound => StoreOutcome::ConditionFailed,
+            Denied | NoSuchBucket | Throttled | Server | Timeout | Connect | Integrity
+            | Corrupt | Invalid => StoreOutcome::Failed(self.to_string()),
+        }
+    }
+}
