@@ -127,6 +127,14 @@ fn a_write_that_outlasts_the_floor_of_its_file_is_not_journaled() {
 }
 
 #[test]
+fn a_backup_accepts_the_copy_of_a_primary_that_forgot_floors() {
+    seeds(10).for_each(|seed| {
+        println!("seed {seed}");
+        World::new(seed).a_forgotten_file_is_sealed_while_its_group_is_copied();
+    });
+}
+
+#[test]
 fn a_member_that_stays_full_is_dropped_and_its_primary_goes_on() {
     seeds_by_form(3, 30).for_each(|seed| {
         println!("seed {seed}");

@@ -136,7 +136,7 @@ impl Placement {
         self.groups().filter_map(|pg| self.led(pg)).all(|e| e.since_map_version > version)
     }
 
-    /// Whether any group got its primary, by takeover or restart, after this map version.
+    /// Whether any group's lead began after this map version.
     pub(crate) fn led_anew_since(&self, version: MapVersion) -> bool {
         let groups = self.map.iter().flat_map(|m| &m.pgs);
         groups.into_iter().any(|pg| pg.since_map_version > version)

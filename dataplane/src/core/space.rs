@@ -83,8 +83,8 @@ impl<B: Buffer> Core<B> {
         Some((me, self.placement.version()))
     }
 
-    /// Called with each map, before any request is served under it. Floors refuse only grants that
-    /// are not newer than the map `before`. New leads refuse all of those anyway (R26).
+    /// Called with each map, before any request is served under it. Each grant that a floor refuses
+    /// was made under the map `before`, or an older one. Newer leads refuse it anyway (R26).
     pub(crate) fn forget_bare(&mut self, before: Option<&ClusterMap>) {
         let Some(before) = before.filter(|map| map.version < self.placement.version()) else {
             return;

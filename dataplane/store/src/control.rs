@@ -13,7 +13,7 @@ use ebb_dataplane_protocol::control::{BATCH_MAX, FlushDone, PgHolding};
 use ebb_dataplane_protocol::grant::CUTS_MAX;
 use ebb_dataplane_protocol::*;
 
-/// Bare scopes should take no more than one part in so many of the index.
+/// Bare scopes may take 1/4 of the room that the index has for writes.
 const BARE_SHARE: u64 = 4;
 
 impl Store {
@@ -229,10 +229,14 @@ impl Store {
         }
         self.control(Record::ForgetBare, true, |_| {}).map(Some)
     }
+    /// Whether the scope has no durable data, seal or mark.
+    pub fn is_bare(&self, scope: Scope) -> bool {
+        self.index.inodes.get(&scope).is_none_or(Inode::is_bare)
+    }
     /// Whether bare scopes take too much of the index, on the device or in RAM.
     pub fn has_many_bare(&self) -> bool {
         let bare = self.index.counters.bare * BARE_SHARE;
-        // Writes leave the other half of the index to pins.
+        // On the device, half of the index is reserved for pins.
         bare * crate::capture::INODE_BYTES as u64 > self.index_bytes_max() / 2
             || bare * crate::memory::INODE > self.memory_bytes_max
     }

@@ -186,7 +186,7 @@ impl Maps<'_> {
         Ok(())
     }
 
-    /// Makes a new map also if the core leads no group: a backup waits for one, too (R96).
+    /// Makes a new map also if the core leads no group: it forgets floors only then (R96).
     pub(crate) fn lead_anew(&mut self, core: CoreRef, from: MapVersion) -> FsResult<()> {
         let map = self.read().map()?;
         if map.version != from {

@@ -369,10 +369,15 @@ impl<B: Buffer> Follower<'_, B> {
         };
         let scope = |inode: InodeId| Scope { inode, pg };
         let epoch = self.replication.follows.get(&pg).map(|f| f.epoch).ok_or(None)?;
-        if let Some(inode) = touched(&item.ship)
-            && let Some(copy) = self.copied(pg)
+        if let Some(scope) = touched(&item.ship).map(scope)
+            && let Some(copy) = self.replication.follows.get_mut(&pg).and_then(|f| f.copy.as_mut())
         {
-            copy.touched.insert(scope(inode));
+            // The primary may have forgotten a floor that is still here (R96). Both then have the
+            // same data, though the copy doesn't name the inode.
+            if self.store.is_bare(scope) {
+                copy.stale.remove(&scope);
+            }
+            copy.touched.insert(scope);
         }
         if looks_at_what_is_known(&item.ship)
             && let Some(chunk) = self.copied(pg).and_then(|copy| copy.last_chunk)

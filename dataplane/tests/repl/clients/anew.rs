@@ -98,6 +98,34 @@ impl World {
         assert_eq!(report.stats.dirty_bytes, 0, "data of a flushed generation was journaled");
     }
 
+    /// R96: the backup still has the floor. A refused copy could cost the group this member.
+    pub fn a_forgotten_file_is_sealed_while_its_group_is_copied(&mut self) {
+        self.calm = true;
+        let inode = next_inode(&mut self.files.last_inode, 0..1);
+        self.files.all[FILE].inode = next_inode(&mut self.files.last_inode, 0..1);
+        (0..CELLS.len()).for_each(|cell| self.new_write(FILE, cell));
+        let seal = |w: &mut World, g| {
+            let item = SealItem { inode, generation: Generation(g), alloc_limit: RUN_BYTES };
+            w.meta_ask(1, &Control::Seal(w.map.version, vec![item]), Request::Discard);
+            w.retry_until_quiet();
+        };
+        let report = |w: &World| w.nodes[&1].core.as_ref().expect("running").report().stats;
+        seal(self, 1);
+        let abort = Control::FlushAborted(self.map.version, vec![(inode, Generation(1))]);
+        self.meta_ask(1, &abort, Request::Discard);
+        (0..2000).for_each(|_| self.turn());
+        let before = report(self);
+        self.lead_anew(1);
+        self.heartbeats();
+        while report(self).copied_bytes == before.copied_bytes {
+            self.turn();
+        }
+        seal(self, 2);
+        (0..2000).for_each(|_| self.turn());
+        let copied = report(self).copied_bytes - before.copied_bytes;
+        assert!(copied <= before.dirty_bytes, "{copied} bytes of {}: twice", before.dirty_bytes);
+    }
+
     /// The cut is journaled only in the group that the core led when it came. After the takeover,
     /// the view must be presented again and journaled in the new group too. Otherwise the cut data
     /// is back there.
