@@ -64,6 +64,7 @@ def test_an_interrupted_down_lets_writers_go_on():
         with standing_still(c.pid("s3")):
             down = subprocess.Popen([harness.EBB, "down"], env=c.env(), stderr=subprocess.PIPE, text=True)
             wait_for("the shutdown to begin", lambda: c.status()["shutting_down"], 30)
+            down.send_signal(signal.SIGHUP)  # A closed terminal changes nothing.
             down.send_signal(signal.SIGINT)
             said = down.communicate(timeout=60)[1]
             check(down.returncode == 5 and "still runs" in said, f"exit {down.returncode}: {said}")

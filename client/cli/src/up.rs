@@ -19,7 +19,10 @@ use nix::sys::signal::{Signal, kill};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Time limit for the start of a cluster. Formatting the devices takes most of it.
 const START_PATIENCE: Duration = Duration::from_secs(180);
@@ -578,11 +581,27 @@ async fn down_elsewhere(cli: &Cli, args: &Down) -> Result<(), CliError> {
 async fn shut_down(cli: &Cli, args: &Down) -> Result<(), CliError> {
     crate::job_commands::before_down(cli, args).await?;
     let meta = find::meta(cli)?;
+    // A closed terminal doesn't end the shutdown halfway.
+    let _hangup = signal(SignalKind::hangup());
+    let first = crate::serve::stop()?;
+    let interrupted = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&interrupted);
+    tokio::spawn(async move {
+        first.await;
+        flag.store(true, Ordering::Relaxed);
+        eprintln!("ebb: finishing the current step; Ctrl-C again exits at once");
+        if let Ok(second) = crate::serve::stop() {
+            second.await;
+        }
+        std::process::exit(130);
+    });
     let spinner = output::spinner("flushing to S3", cli.json);
-    let flushed = flush_all(&meta, args, |m| spinner.set_message(m)).await;
+    let flushed = flush_all(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
     spinner.finish_and_clear();
-    if flushed.is_err() {
-        let _ = admin(&meta, AdminCall::Resume).await;
+    if flushed.is_err()
+        && let Err(e) = admin(&meta, AdminCall::Resume).await
+    {
+        eprintln!("ebb: writers may still be stopped, until `ebb down` is run again: {e}");
     }
     flushed
 }
@@ -602,12 +621,12 @@ async fn s3_errors(meta: &MetaClient) -> String {
 async fn flush_all(
     meta: &MetaClient,
     args: &Down,
+    interrupted: &AtomicBool,
     progress: impl Fn(String),
 ) -> Result<(), CliError> {
     let patience = Duration::from_secs(args.patience);
     let mut best = u64::MAX;
     let mut since = Instant::now();
-    let mut interrupted = std::pin::pin!(crate::serve::stop()?);
     loop {
         let call = AdminCall::Shutdown { abandon: args.abandon };
         let rest = patience.saturating_sub(since.elapsed());
@@ -626,6 +645,10 @@ async fn flush_all(
                 return Err(CliError::unsafe_to_go_on(text + &s3_errors(meta).await));
             }
         };
+        // Only between two calls: a running call could release the bucket after the resume.
+        if interrupted.load(Ordering::Relaxed) {
+            return Err(CliError::unsafe_to_go_on("interrupted; the cluster still runs"));
+        }
         if report.remaining == 0 {
             return Ok(());
         }
@@ -647,9 +670,6 @@ async fn flush_all(
                 failed.join("\n")
             )));
         }
-        // Only between two calls: one that still runs could give the bucket up later.
-        if tokio::time::timeout(POLL, &mut interrupted).await.is_ok() {
-            return Err(CliError::unsafe_to_go_on("interrupted; the cluster still runs"));
-        }
+        tokio::time::sleep(POLL).await;
     }
 }
