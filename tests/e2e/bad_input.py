@@ -120,7 +120,7 @@ def test_a_full_device_makes_writers_wait_not_fail():
 
 def test_a_node_takes_more_files_than_its_index_has_entries():
     """A file leaves a floor in each group that it reached, so 2,400 sparse files count like 150,000 small ones (R96)."""
-    with cluster(nodes=1, size="256MiB", flush_after_ms=5000) as c:
+    with cluster(nodes=1, size="256MiB", flush_after_ms=3_600_000) as c:
         m = c.mount()
         with open(m / "log", "wb", buffering=0) as log:
             for i in range(2400):
@@ -129,7 +129,9 @@ def test_a_node_takes_more_files_than_its_index_has_entries():
                     f.truncate(0)
                     f.write(b"%d" % i)
                 log.write(b"%d\n" % i)
-        c.ebb("flush", "--wait")
+                # Not by time: a flush before the truncate would upload 4 GiB.
+                if i % 100 == 99:
+                    c.ebb("flush", "--wait")
         other = c.mount("other")
         check((other / "log").read_text().split() == [str(i) for i in range(2400)], "the file that stayed open")
         for i in range(2400):
