@@ -47,25 +47,7 @@ fn run_to_its_end(cli: &Cli) -> Result<(), CliError> {
         private::begin();
     }
     init_logging(cli);
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(worker_threads())
-        .enable_all()
-        .build()
-        .map_err(|e| CliError::new(format!("cannot start the runtime: {e}")))
-        .and_then(|runtime| {
-            let result = runtime.block_on(run(cli));
-            // The exit doesn't wait for background tasks (renewals, readahead).
-            runtime.shutdown_background();
-            result
-        })
-}
-
-/// Threads of the runtime: one for two cores, eight at most. These processes mostly pass on small
-/// messages. Moving a message to another thread costs more than the second thread gains, and the
-/// kernel, the FUSE threads and other processes need cores, too.
-fn worker_threads() -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (cores / 2).clamp(1, 8)
+    ebb_cli::runtime::block_on(run(cli))
 }
 
 fn init_logging(cli: &Cli) {
