@@ -156,6 +156,10 @@ impl Ctx<'_> {
         }
         if linked {
             self.relink(id, new)?;
+            if !self.read().inode(new)?.lost {
+                // The objects of its further names may have attributes that were given up.
+                self.links_are_old(new, self.now)?;
+            }
         }
         self.touch_dir(parent, 0)
     }
