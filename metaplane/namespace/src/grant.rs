@@ -62,9 +62,11 @@ impl Reader<'_> {
         Ok(self.find_inode(inode)?.is_some_and(|n| !n.view.cuts.is_empty()))
     }
 
-    /// An unsigned read grant with the current view, for the leader's control requests.
+    /// An unsigned read grant with the current view, for the leader's control requests. Also for an
+    /// inode that is moving to another metadata shard: the move waits for these requests. `Stale`
+    /// if this shard doesn't have the inode, whichever shard made it.
     pub fn grant_view(&self, inode: InodeId) -> FsResult<Grant> {
-        let n = self.inode(inode)?;
+        let n = self.find_inode(inode)?.ok_or(FsError::Stale)?;
         self.make_grant(&n, SessionId(0), GrantMode::Read)
     }
 }

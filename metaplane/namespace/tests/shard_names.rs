@@ -1,8 +1,9 @@
-//! Delegated directories and renames between metadata shards (R94).
+//! Renames between metadata shards: delegated directories (R94), and notices to data nodes.
 
 use crate::common::{WRITE, is_again};
 use crate::shards::{SESSION, SHARDS, TOP, World};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
+use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::shards::of_name;
@@ -44,4 +45,39 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
     assert!(matches!(early, CommandReply::Committed(reply, false) if is_again(&reply)));
     w.op(1, Op::ReturnNames { dirs: vec![(dir, given.stamp)] }).expect("returned");
     assert_eq!(w.apply(1, commit), CommandReply::Committed(Ok(OpOutcome::Done), true));
+}
+
+/// The leader needs this view for the notice of a truncate. After any error but `Stale` it delivers
+/// no notice at all, and so no flush or truncate of its shard ends.
+#[test]
+fn the_leader_gets_a_view_of_a_moving_file_and_knows_when_a_moved_one_is_gone() {
+    let mut w = World::new(1);
+    let [from, to] = [1, 2].map(|shard| {
+        let name = TOP.into_iter().find(|name| of_name(name.as_bytes(), SHARDS) == shard);
+        name.expect("the names are spread").as_bytes().to_vec()
+    });
+    let (parent, mode, uid, gid) = (InodeId::ROOT, 0o644, 0, 0);
+    let (name, exclusive, open, delegate) = (from.clone(), true, WRITE, false);
+    let made = w.op(1, Op::Create { parent, name, mode, uid, gid, exclusive, open, delegate });
+    let Ok(OpOutcome::Opened { attr, handle, .. }) = made else { panic!("{made:?}") };
+    w.op(1, Op::Release { handle, commit: None }).expect("closed");
+    let prepare = Prepare { tx: 7, to: 2, parent, name: from };
+    w.apply(1, Command::Shard(ShardCommand::Prepare(prepare)));
+    let moving = w.reader(1).grant_view(attr.inode).map(|grant| grant.inode);
+    let commit = ShardCommand::Commit {
+        tx: (7, w.reader(2).sequence().expect("readable")),
+        payload: w.reader(1).payload(7).expect("prepared"),
+        session: SESSION,
+        sequence: Sequence(1 << 40),
+        answered_below: Sequence(0),
+        place: (parent, to.clone()),
+        flags: 0,
+    };
+    let done = CommandReply::Committed(Ok(OpOutcome::Done), true);
+    assert_eq!(w.apply(2, Command::Shard(commit)), done);
+    w.done(1, Command::Shard(ShardCommand::Finish(7, true)));
+    w.op(2, Op::Unlink { parent, name: to }).expect("removed");
+    w.done(2, Command::Reap(vec![attr.inode]));
+    let gone = w.reader(2).grant_view(attr.inode).map(|grant| grant.inode);
+    assert_eq!((moving, gone), (Ok(attr.inode), Err(FsError::Stale)));
 }
