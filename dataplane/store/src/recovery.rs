@@ -13,6 +13,7 @@ use crate::journal::{BATCH_HEADER_BYTES, BatchHeader, Journal, Position, decode_
 use crate::superblock::{Copy, Superblock, choose};
 use crate::types::BLOCK;
 use ebb_dataplane_protocol::ClusterId;
+use std::ops::Range;
 
 /// The writes that create an empty store, in order. Sync before the last four (the superblocks) and
 /// after them. The caller should preallocate the device with zeros; old contents do no harm.
@@ -81,7 +82,7 @@ fn io(doing: &'static str) -> impl Fn(std::io::Error) -> OpenError {
     move |source| OpenError::Io { doing, source }
 }
 
-fn ring_of(geometry: &Geometry) -> std::ops::Range<u32> {
+fn ring_of(geometry: &Geometry) -> Range<u32> {
     let start = (geometry.journal_start() / BLOCK as u64) as u32;
     start..start + (geometry.journal_bytes / BLOCK as u64) as u32
 }
@@ -202,6 +203,39 @@ fn load_checkpoint(
     if stream.is_empty() && page > 0 { Ok(()) } else { Err(bad(start, "invalid entry")) }
 }
 
+/// Reads the journal's pages ahead. Most batches are small, and each read waits for the device.
+struct JournalReader<'a> {
+    device: &'a mut dyn OpenDevice,
+    geometry: Geometry,
+    buf: AlignedBuf,
+    /// The bytes of the journal that are in `buf`.
+    held: Range<u64>,
+}
+
+impl<'a> JournalReader<'a> {
+    const AHEAD_BYTES: usize = 1 << 20;
+
+    fn new(device: &'a mut dyn OpenDevice, geometry: Geometry) -> Self {
+        Self { device, geometry, buf: AlignedBuf::zeroed(Self::AHEAD_BYTES), held: 0..0 }
+    }
+
+    /// `pages` pages from `first` on. They must not cross the end of the ring.
+    fn read(&mut self, first: u32, pages: u32) -> Result<&[u8], OpenError> {
+        let (start, len) = (u64::from(first) * BLOCK as u64, pages as usize * BLOCK);
+        if start < self.held.start || start + len as u64 > self.held.end {
+            if len > self.buf.len() {
+                self.buf = AlignedBuf::zeroed(len);
+            }
+            let ahead = len.max(Self::AHEAD_BYTES) as u64;
+            self.held = start..self.geometry.journal_bytes.min(start + ahead);
+            let into = &mut self.buf[..(self.held.end - start) as usize];
+            let offset = self.geometry.journal_start() + start;
+            self.device.read_at(offset, into).map_err(io("reading the journal"))?;
+        }
+        Ok(&self.buf[(start - self.held.start) as usize..][..len])
+    }
+}
+
 /// Replays the journal. Returns the tail, the position after the last batch, and the batches read.
 fn replay(
     device: &mut dyn OpenDevice,
@@ -218,7 +252,8 @@ fn replay(
         previous: superblock.replay_previous,
     };
     let mut batches = 0;
-    while let Some((records, next)) = read_batch(device, superblock, tail, position)? {
+    let mut reader = JournalReader::new(device, geometry);
+    while let Some((records, next)) = read_batch(&mut reader, superblock, tail, position)? {
         for record in &records {
             if let Some(run) = record.runs().into_iter().find(|r| index.straddles(*r)) {
                 return Err(OpenError::Inconsistent(format!(
@@ -233,27 +268,25 @@ fn replay(
         position = next;
         batches += 1;
     }
-    look_behind(device, superblock, position)?;
+    look_behind(&mut reader, superblock, position)?;
     Ok((tail, position, batches))
 }
 
 /// The batch at a position, if it exists and is complete.
 #[allow(clippy::type_complexity, reason = "used once")]
 fn read_batch(
-    device: &mut dyn OpenDevice,
+    reader: &mut JournalReader<'_>,
     superblock: &Superblock,
     tail: u64,
     expected: Position,
 ) -> Result<Option<(Vec<crate::record::Record>, Position)>, OpenError> {
     let geometry = superblock.geometry;
     let ring = (geometry.journal_bytes / BLOCK as u64) as u32;
-    let mut head = AlignedBuf::zeroed(BLOCK);
     // The batch is either at this position or, if it didn't fit there, at the next lap's start.
     for at in [expected.at, expected.at.next_multiple_of(u64::from(ring))] {
         let page = (at % u64::from(ring)) as u32;
-        let offset = geometry.journal_start() + u64::from(page) * BLOCK as u64;
-        device.read_at(offset, &mut head).map_err(io("reading the journal"))?;
-        let Some((h, crc)) = BatchHeader::decode(&head, superblock.identity.store) else {
+        let Some((h, crc)) = BatchHeader::decode(reader.read(page, 1)?, superblock.identity.store)
+        else {
             continue;
         };
         let ours = h.sequence == expected.sequence
@@ -264,10 +297,10 @@ fn read_batch(
         if !ours {
             continue;
         }
-        let mut bytes = AlignedBuf::zeroed(h.pages() as usize * BLOCK);
-        device.read_at(offset, &mut bytes).map_err(io("reading the journal"))?;
-        let block = (offset / BLOCK as u64) as u32;
-        let Some(records) = decode_batch(&h, &bytes, block) else { continue };
+        let block = ring_of(&geometry).start + page;
+        let Some(records) = decode_batch(&h, reader.read(page, h.pages())?, block) else {
+            continue;
+        };
         let next =
             Position { at: at + u64::from(h.pages()), sequence: h.sequence + 1, previous: crc };
         return Ok(Some((records, next)));
@@ -279,36 +312,23 @@ fn read_batch(
 /// because it is written only after batch n is durable. A header of a later batch, or one at a
 /// wrong place, means that acknowledged batches are damaged.
 fn look_behind(
-    device: &mut dyn OpenDevice,
+    reader: &mut JournalReader<'_>,
     superblock: &Superblock,
     end: Position,
 ) -> Result<(), OpenError> {
-    const STEP: usize = 1 << 20;
     let geometry = superblock.geometry;
-    let mut buf = AlignedBuf::zeroed(STEP);
-    let mut at = 0u64;
-    while at < geometry.journal_bytes {
-        let len = (geometry.journal_bytes - at).min(STEP as u64) as usize;
-        let offset = geometry.journal_start() + at;
-        device.read_at(offset, &mut buf[..len]).map_err(io("reading the journal"))?;
-        for (i, page) in buf[..len].chunks(BLOCK).enumerate() {
-            let Some((h, _)) =
-                BatchHeader::decode(&page[..BATCH_HEADER_BYTES], superblock.identity.store)
-            else {
-                continue;
-            };
-            let here = (at / BLOCK as u64) as u32 + i as u32;
-            let misplaced = h.sequence >= end.sequence && h.page != here;
-            if h.sequence > end.sequence || misplaced {
-                let ring = geometry.journal_bytes / BLOCK as u64;
-                return Err(OpenError::Journal {
-                    missing: end.sequence,
-                    offset: geometry.journal_start() + end.at % ring * BLOCK as u64,
-                    later: h.sequence,
-                });
-            }
+    let ring = geometry.journal_bytes / BLOCK as u64;
+    for page in 0..ring as u32 {
+        let head = &reader.read(page, 1)?[..BATCH_HEADER_BYTES];
+        let Some((h, _)) = BatchHeader::decode(head, superblock.identity.store) else { continue };
+        let misplaced = h.sequence >= end.sequence && h.page != page;
+        if h.sequence > end.sequence || misplaced {
+            return Err(OpenError::Journal {
+                missing: end.sequence,
+                offset: geometry.journal_start() + end.at % ring * BLOCK as u64,
+                later: h.sequence,
+            });
         }
-        at += len as u64;
     }
     Ok(())
 }
