@@ -517,7 +517,7 @@ impl fmt::Display for Reason {
             Self::Suits { nodes: 0 } => write!(f, "no node is needed"),
             Self::Suits { nodes } => write!(f, "the load suits {}", Nodes(nodes)),
             Self::Fits { hold_ms, nodes: 0 } => {
-                write!(f, "nobody needed a node in the last {} s", s(hold_ms))
+                write!(f, "no node was needed in the last {} s", s(hold_ms))
             }
             Self::Fits { hold_ms, nodes } => {
                 write!(f, "the load of the last {} s fits on {}", s(hold_ms), Nodes(nodes))

@@ -413,7 +413,7 @@ fn reasons_are_sentences_with_figures() {
 
     says(QUICK, 99, 2, two, "the load suits 2 nodes");
     says(QUICK, 99, 1, four, "the load of the last 20 s fits on 1 node");
-    says(QUICK, 999, 0, one, "nobody needed a node in the last 300 s");
+    says(QUICK, 999, 0, one, "no node was needed in the last 300 s");
     says(QUICK, 9, 4, four, "no node leaves before the load is known for 20 s");
     says(QUICK, 2, 4, Sample { active: 1, ..four }, "3 nodes are starting");
     says(QUICK, 99, 4, Sample { leaving: 1, ..four }, "1 node is leaving");

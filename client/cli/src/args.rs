@@ -72,6 +72,7 @@ pub(crate) enum Command {
     /// Unmount the file system
     Umount(Umount),
     /// Copy files between local paths and ebb:/path
+    #[command(override_usage = "ebb cp [OPTIONS] <SOURCE>... <TARGET>")]
     Cp(Cp),
     /// List a directory
     Ls(Ls),
@@ -111,10 +112,10 @@ pub(crate) enum Command {
 /// `ebb up`
 #[derive(Args, Debug)]
 pub(crate) struct Up {
-    /// Bucket and prefix, s3://BUCKET[/PREFIX]; default: an embedded S3 server
+    /// s3://BUCKET[/PREFIX]; default: an embedded S3 server
     #[arg(long, value_name = "S3-URL")]
     pub bucket: Option<String>,
-    /// Endpoint of the bucket's S3 server; default: AWS_ENDPOINT_URL, else AWS
+    /// The bucket's S3 server; default: AWS_ENDPOINT_URL, else AWS
     #[arg(long, value_name = "URL", requires = "bucket")]
     pub s3_endpoint: Option<String>,
     /// Data nodes; default: the load decides
@@ -129,7 +130,7 @@ pub(crate) struct Up {
     /// Device space of each data node; default: 2GiB
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub size: Option<u64>,
-    /// Address that the servers listen on; PORT is the metadata server's; default: 127.0.0.1
+    /// Where servers listen; PORT is for metadata; default: 127.0.0.1
     #[arg(long, value_name = "HOST[:PORT]")]
     pub address: Option<String>,
     /// File with more settings: see docs/CONFIG.md
@@ -281,7 +282,7 @@ pub(crate) struct Scale {
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub min: u32,
     /// With auto: most data nodes; default: as many as the machine has room for, or 8 elsewhere
-    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub max: u32,
     /// With auto: change nothing; `ebb status` shows what would be done
     #[arg(long)]
@@ -454,7 +455,7 @@ pub(crate) struct Cp {
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub jobs: u16,
     /// Sources, then the target
-    #[arg(num_args = 2.., required = true, value_name = "SOURCE… TARGET")]
+    #[arg(num_args = 2.., required = true, value_names = ["SOURCE", "TARGET"])]
     pub paths: Vec<String>,
 }
 

@@ -16,11 +16,12 @@ pub fn version() -> &'static str {
 
 /// Which cluster a command means, and the format of its output.
 #[derive(Args, Clone, Debug)]
+#[command(next_display_order = 100)]
 pub struct Target {
     /// Directory of the local cluster
     #[arg(long, global = true, env = "EBB_DIR", value_name = "DIR", value_parser = maybe_empty())]
     pub dir: Option<PathBuf>,
-    /// Metadata servers of the cluster, HOST:PORT[,…]; default: the local cluster in --dir
+    /// Metadata servers of another cluster, with commas
     #[arg(long, global = true, env = "EBB_CLUSTER", value_name = "HOST:PORT")]
     pub cluster: Option<String>,
     /// File with the cluster key; default: DIR/key

@@ -34,6 +34,12 @@ const NODE_CAPACITY: u64 = 2 << 30;
 
 /// Starts a cluster, or takes over a running one.
 pub(crate) async fn up(cli: &Cli, args: &Up) -> Result<(), CliError> {
+    // Else `--mount` would mount that cluster, and Ctrl-C would shut it down.
+    if cli.cluster.is_some() || cli.key_file.is_some() {
+        return Err(CliError::usage(
+            "`ebb up` starts the cluster in --dir, with a key of its own: leave out --cluster and --key-file, and unset EBB_CLUSTER and EBB_KEY_FILE",
+        ));
+    }
     if args.nodes == Some(0) {
         return Err(CliError::usage(
             "a cluster starts with at least one data node: use --nodes 1 or more; later `ebb scale 0` stops them",
