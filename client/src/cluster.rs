@@ -227,6 +227,8 @@ impl Shared {
         query: &Query,
         deadline: Instant,
     ) -> Result<Option<QueryReply>> {
+        let id = RequestId::of_read(session);
+        tracing::debug!(target: RequestId::LOG, request = %id, ?query, "asking");
         let request = Request::Query { session, query: query.clone() };
         let reply = match self.meta.call(&request, left(deadline)).await {
             Ok(Response::Query(Err(FsError::Again { retry_after_ms, why }))) => {
@@ -236,7 +238,7 @@ impl Shared {
             Ok(other) => Err(unexpected(&other)),
             Err(e) => Err(e.into()),
         };
-        reply.map_err(|e| e.of_request(RequestId::of_read(session)))
+        reply.map_err(|e| e.of_request(id))
     }
 
     /// Sends a change under the current session, exactly once (I7). After `Again` it is sent again

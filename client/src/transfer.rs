@@ -51,6 +51,7 @@ pub(crate) async fn read(inode: &OpenInode, start: u64, end: u64, hint: u16) -> 
     let mut t = Transfer::new(inode, start, end, None);
     t.flags = hint;
     loop {
+        tracing::debug!(target: RequestId::LOG, request = %t.id(), inode = inode.id.0, start, end, "reading");
         let (frame, _) = t.run().await?;
         match check_read(&frame, start, end) {
             Ok(bytes) => return Ok(bytes),

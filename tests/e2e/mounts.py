@@ -78,6 +78,10 @@ def test_a_request_has_one_id_in_all_logs():
         check(made and made <= ids("meta.log", "done"), f"the leader has logged the mkdir {made}")
         written = ids("mount.log", "sent", lambda line: "start" in line)
         check(written and written <= ids("node-1.log", "written"), f"the node has logged the write {written}")
+        c.ebb("cat", "/d/f")
+        check(ids("node-1.log", "read"), "the node has logged the read")
+        asked = ids("mount.log", "asking")
+        check(asked and asked <= ids("meta.log", "done") | ids("meta.log", "refused"), f"the leader has logged the look-ups {asked}")
 
         c.s3_faults({"kind": "denied", "key_contains": "foreign"})
         error = c.ebb("cat", "/foreign/f", ok=False).stderr

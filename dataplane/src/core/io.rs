@@ -3,8 +3,8 @@
 
 use super::placement::Refusal;
 use super::{Buffer, Command, Owed, Pending, Piece, Reply, Token, Waiter};
-use ebb_dataplane_protocol::Status;
 use ebb_dataplane_protocol::hash::HashMap;
+use ebb_dataplane_protocol::{RequestId, Status};
 use ebb_store::Ticket;
 use std::collections::BTreeMap;
 
@@ -59,6 +59,18 @@ impl<B: Buffer> Io<B> {
         let mut header = owed.header.reply(refusal.status).with_body(&[]);
         header.retry_after_ms = refusal.retry_after_ms;
         self.send(Reply { conn: owed.conn, header, body: Vec::new(), payload: Vec::new() });
+    }
+
+    /// Refuses a client's read or write. A failure is a warning, so that the id in a user's error
+    /// is found in the log.
+    pub(super) fn refuse_client(&mut self, owed: Owed, request: RequestId, refusal: Refusal) {
+        let (inode, status) = (owed.header.inode, refusal.status);
+        if matches!(status, Status::Io | Status::Corrupt | Status::Internal) {
+            tracing::warn!(target: RequestId::LOG, %request, %inode, ?status, "failed");
+        } else {
+            tracing::debug!(target: RequestId::LOG, %request, %inode, ?status, "refused");
+        }
+        self.refuse(owed, refusal);
     }
 
     pub(super) fn send(&mut self, reply: Reply<B>) {

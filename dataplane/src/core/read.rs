@@ -5,7 +5,7 @@ use super::placement::{Claim, Refusal};
 use super::{Buffer, Core, Owed, PeerInfo, Purpose, Reply, Waiter};
 use ebb_dataplane_protocol::data::{DataContext, encode_checksums};
 use ebb_dataplane_protocol::header::{FLAG_PREFETCH, FLAG_RANDOM, FLAG_SEQUENTIAL};
-use ebb_dataplane_protocol::{ByteRange, Status};
+use ebb_dataplane_protocol::{ByteRange, RequestId, Status};
 use ebb_store::BLOCK;
 use std::ops::Range;
 
@@ -13,6 +13,7 @@ use std::ops::Range;
 #[derive(Debug)]
 pub(crate) struct ReadTask {
     owed: Owed,
+    request: RequestId,
     claim: Claim,
     blocks: Range<u32>,
 }
@@ -24,9 +25,10 @@ impl<B: Buffer> Core<B> {
             Some((context, [])) if header.payload_bytes == 0 => context,
             _ => return self.io.refuse(owed, Refusal::of(Status::BadRequest)),
         };
+        let request = RequestId::of_read(context.session);
         let admitted = match self.admit(&header, peer, context, false) {
             Ok(admitted) => admitted,
-            Err(refusal) => return self.io.refuse(owed, refusal),
+            Err(refusal) => return self.io.refuse_client(owed, request, refusal),
         };
         let start = header.offset / BLOCK as u32;
         let end = (header.offset + header.length).div_ceil(BLOCK as u32);
@@ -42,7 +44,7 @@ impl<B: Buffer> Core<B> {
             self.fills.read_ahead.is_sequential(header.inode, admitted.context.session, at, to)
         };
         let id = self.io.next_id();
-        let task = ReadTask { owed, claim: admitted.claim, blocks: start..end };
+        let task = ReadTask { owed, request, claim: admitted.claim, blocks: start..end };
         self.reads.insert(id, task);
         let wanted = Wanted {
             inode: header.inode,
@@ -67,7 +69,7 @@ impl<B: Buffer> Core<B> {
     /// Refuses a read that waits.
     pub(crate) fn refuse_read(&mut self, id: u64, refusal: Refusal) {
         if let Some((task, _)) = self.parked_reads.remove(&id) {
-            self.io.refuse(task.owed, refusal);
+            self.io.refuse_client(task.owed, task.request, refusal);
         }
     }
 
@@ -77,7 +79,7 @@ impl<B: Buffer> Core<B> {
         let held = self.placement.still_holds(&task.claim, self.now_ms);
         let done = match held.and(outcome) {
             Ok(done) => done,
-            Err(refusal) => return self.io.refuse(task.owed, refusal),
+            Err(refusal) => return self.io.refuse_client(task.owed, task.request, refusal),
         };
         // No client may see data that a takeover could undo (R42).
         let (pg, key) = (task.claim.pg, (task.claim.inode, task.claim.chunk));
@@ -87,6 +89,7 @@ impl<B: Buffer> Core<B> {
         }
         let bytes = task.blocks.len() * BLOCK;
         debug_assert_eq!(done.crcs.len(), task.blocks.len());
+        tracing::debug!(target: RequestId::LOG, request = %task.request, inode = %key.0, "read");
         self.stats.reads += 1;
         self.stats.read_bytes += bytes as u64;
         if done.missed {

@@ -87,7 +87,7 @@ impl<B: Buffer> Core<B> {
         let request = RequestId(context.session, context.sequence);
         let admitted = match self.admit(&header, peer, context, true) {
             Ok(admitted) => admitted,
-            Err(refusal) => return self.refuse_write(owed, request, refusal),
+            Err(refusal) => return self.io.refuse_client(owed, request, refusal),
         };
         let payload = &buf.bytes()[head..head + len];
         let sound = block_pieces(u64::from(header.offset), len)
@@ -95,7 +95,7 @@ impl<B: Buffer> Core<B> {
             .all(|(piece, crc)| crc32c(&payload[piece]) == *crc);
         if !sound {
             self.stats.checksum_errors += 1;
-            return self.refuse_write(owed, request, Refusal::of(Status::Corrupt));
+            return self.io.refuse_client(owed, request, Refusal::of(Status::Corrupt));
         }
         let op = WriteOp {
             inode: header.inode,
@@ -525,19 +525,8 @@ impl<B: Buffer> Core<B> {
                 self.stats.write_bytes += u64::from(task.op.len);
                 self.io.reply(task.owed, Status::Ok, WriteReply { generation }.encode());
             }
-            Err(refusal) => self.refuse_write(task.owed, request, refusal),
+            Err(refusal) => self.io.refuse_client(task.owed, request, refusal),
         }
-    }
-
-    /// A failure is a warning, so that the id in a user's error is found in the log.
-    fn refuse_write(&mut self, owed: Owed, request: RequestId, refusal: Refusal) {
-        match refusal.status {
-            status @ (Status::Io | Status::Corrupt | Status::Internal) => {
-                tracing::warn!(target: RequestId::LOG, %request, ?status, "a write failed")
-            }
-            status => tracing::debug!(target: RequestId::LOG, %request, ?status, "refused"),
-        }
-        self.io.refuse(owed, refusal);
     }
 
     // --- the line --------------------------------------------------------------------------------

@@ -136,13 +136,14 @@ fn not_leader(response: &Response) -> Option<&str> {
     }
 }
 
-/// Logs a refusal. A failure is a warning, so that the id in a user's error is found in the log.
-fn log_refusal(request: RequestId, error: &FsError) {
+/// A failure is a warning, so that the id in a user's error is found in the log.
+fn log_result(request: RequestId, error: Option<&FsError>) {
     match error {
-        FsError::Io(_) | FsError::S3Unavailable(_) => {
+        None => tracing::debug!(target: RequestId::LOG, %request, "done"),
+        Some(error @ (FsError::Io(_) | FsError::S3Unavailable(_))) => {
             tracing::warn!(target: RequestId::LOG, %request, %error, "failed")
         }
-        _ => tracing::debug!(target: RequestId::LOG, %request, %error, "refused"),
+        Some(error) => tracing::debug!(target: RequestId::LOG, %request, %error, "refused"),
     }
 }
 
@@ -152,7 +153,8 @@ impl Service {
             Request::Query { session, query } => {
                 count(&self.counts.queries);
                 let reply = self.query(session, query).await;
-                Response::Query(reply.inspect_err(|e| log_refusal(RequestId::of_read(session), e)))
+                log_result(RequestId::of_read(session), reply.as_ref().err());
+                Response::Query(reply)
             }
             Request::Mutate { session, sequence, answered_below, op, dropped, kept } => {
                 count(&self.counts.mutations);
@@ -166,10 +168,7 @@ impl Service {
                 let id = RequestId(session, sequence);
                 let span = tracing::info_span!("mutate", request = %id);
                 let reply = self.mutate(call, op).instrument(span).await;
-                match &reply {
-                    Ok(_) => tracing::debug!(target: RequestId::LOG, request = %id, "done"),
-                    Err(e) => log_refusal(id, e),
-                }
+                log_result(id, reply.as_ref().err());
                 match reply {
                     Ok((reply, Some(told))) => Response::Told(reply, Box::new(told)),
                     Ok((reply, None)) => Response::Op(Ok(reply)),
