@@ -266,23 +266,21 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
         return Ok(());
     }
     note(service, probe(service).await?);
-    let wait = service.voter.raft().wait(Some(ELECTION_PATIENCE));
-    let led = wait.metrics(|m| m.current_leader.is_some(), "a leader").await;
-    if let Err(e) = led {
+    if let Err(e) = service.voter.wait_for_leader(ELECTION_PATIENCE).await {
         if config.members.len() <= 1 {
-            return Err(VoterError::Raft(format!("no leader was elected: {e}")).into());
+            return Err(e.into());
         }
         // The other voters may return at any time. Until then this one votes and reports no leader.
         tracing::warn!("no leader yet: too few other voters are in reach");
         return Ok(());
     }
-    if !service.voter.raft().is_leader() {
+    if !service.voter.is_elected() {
         // Another voter leads and owns the bucket. This one takes over when it is elected.
         return Ok(());
     }
     match service.objects.attach(true).await {
         // This voter was elected and has lost the lead again, which takes other voters.
-        Err(MetaError::Voter(VoterError::Raft(e))) if !service.voter.raft().is_leader() => {
+        Err(MetaError::Voter(VoterError::Raft(e))) if !service.voter.is_elected() => {
             tracing::info!(error = e, "another voter leads");
             Ok(())
         }

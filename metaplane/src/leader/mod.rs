@@ -13,7 +13,7 @@ pub(crate) mod walks;
 use crate::base::Stop;
 use crate::service::Service;
 use ebb_metaplane_protocol::lease::LEASE;
-use openraft::async_runtime::WatchReceiver;
+use futures::StreamExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -42,7 +42,7 @@ const CONFIRM_MAX: Duration = Duration::from_secs(1);
 /// lead, even if the pause between two terms wasn't seen. A leader that reaches no majority stops
 /// at once, since another may lead by now. If none does, it continues when it reaches one.
 pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
-    let mut metrics = service.voter.raft().server_metrics();
+    let mut changes = service.voter.changes();
     let mut lead: Option<Lead> = None;
     let began = Instant::now();
     // A cluster that was shut down resumes when its servers start again. `starting` is cleared when
@@ -91,8 +91,8 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
         }
         tokio::select! {
             () = shutdown.cancelled() => break,
-            changed = metrics.changed() => {
-                if changed.is_err() {
+            changed = changes.next() => {
+                if changed.is_none() {
                     break;
                 }
             }

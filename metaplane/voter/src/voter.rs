@@ -20,6 +20,7 @@ use ebb_dataplane_protocol::{InodeId, Status};
 use ebb_metaplane_protocol::{Command, CommandReply};
 use ebb_namespace::Reader;
 use ebb_rpc::Frame;
+use futures::stream::BoxStream;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest};
 use openraft::storage::Snapshot;
@@ -37,7 +38,7 @@ const PROPOSE_PAUSE: Duration = Duration::from_millis(20);
 
 /// A voter.
 pub struct Voter {
-    pub raft: Raft,
+    pub(crate) raft: Raft,
     /// Its identity.
     pub own: VoterIdentity,
     /// host:port at which other voters reach it.
@@ -211,9 +212,24 @@ impl Voter {
         Busy(Arc::clone(&self.load))
     }
 
-    /// Raft itself.
-    pub fn raft(&self) -> &Raft {
-        &self.raft
+    /// Whether Raft regards this voter as the leader. A majority may not have confirmed that.
+    pub fn is_elected(&self) -> bool {
+        self.raft.is_leader()
+    }
+
+    /// Waits until this voter knows a leader. Fails after `patience`, or if Raft has stopped.
+    #[boxed]
+    pub async fn wait_for_leader(&self, patience: Duration) -> Result<(), VoterError> {
+        let wait = self.raft.wait(Some(patience));
+        let led = wait.metrics(|m| m.current_leader.is_some(), "a leader").await;
+        led.map(drop).map_err(|e| VoterError::Raft(format!("no leader was elected: {e}")))
+    }
+
+    /// Yields an item when the role, the vote or the members change. Ends when Raft has stopped.
+    pub fn changes(&self) -> BoxStream<'static, ()> {
+        Box::pin(futures::stream::unfold(self.raft.server_metrics(), |mut metrics| async move {
+            metrics.changed().await.ok().map(|()| ((), metrics))
+        }))
     }
 
     /// Commits and applies a command. A leader that loses its majority returns at once that it

@@ -82,7 +82,7 @@ impl World {
                 if let Some(life) = self.life(id).filter(|_| !self.lease_reads) {
                     self.count("elections out of turn");
                     self.dice
-                        .spawn(async move { drop(life.voter.raft().trigger().elect(true).await) });
+                        .spawn(async move { drop(life.voter.raft.trigger().elect(true).await) });
                 }
             }
             17 => {

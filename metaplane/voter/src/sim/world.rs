@@ -44,7 +44,7 @@ pub(super) struct Life {
 
 impl Life {
     fn raft(&self) -> &Raft {
-        self.voter.raft()
+        &self.voter.raft
     }
     /// The term in which it believes to lead.
     pub(super) fn leads(&self) -> Option<u64> {
