@@ -131,7 +131,13 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::ReturnNames { dirs } => {
             Some(parts(dirs, |(dir, _)| of_inode(dir, count), |dirs| Op::ReturnNames { dirs }))
         }
-        _ => None,
+        // No wildcard: a new operation with a list must not go to the shard of its first item.
+        Op::Create { .. } | Op::Mkdir { .. } | Op::Symlink { .. } | Op::Mknod { .. } => None,
+        Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => None,
+        Op::Open { .. } | Op::Append { .. } | Op::Regrant { .. } | Op::Release { .. } => None,
+        Op::Commit(_) | Op::Publish(_) | Op::Reserve { .. } | Op::Lock { .. } => None,
+        Op::SetAttr { .. } | Op::SetXattr { .. } | Op::Extend { .. } => None,
+        Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
     }
 }
 
