@@ -102,18 +102,10 @@ pub struct Timings {
     pub flush_after_ms: u64,
     /// Greatest age of the last comparison with the bucket, for metadata in use. Mounts add 1 s.
     pub outside_ms: u64,
-    /// How long a client waits for that comparison. If S3 takes longer, it counts as unavailable.
-    pub outside_wait_ms: u64,
     /// A data node's lease, counted from when it sent the heartbeat.
     pub lease_ms: u64,
-    /// Added when the leader waits for the end of a lease.
-    pub drift_ms: u64,
-    /// The timeout for a seal at all primaries.
-    pub seal_timeout_ms: u64,
     /// Pause of the leader's loops when nothing wakes them.
     pub tick_ms: u64,
-    /// How often the owner object is renewed.
-    pub owner_renew_ms: u64,
     /// A key whose last request is in doubt is checked again after this time.
     pub resolve_after_ms: u64,
     /// How long S3 accepts a signed request (Signature Version 4: 15 minutes). A request whose
@@ -129,12 +121,8 @@ impl Default for Timings {
         Self {
             flush_after_ms: 5_000,
             outside_ms: 4_000,
-            outside_wait_ms: 1_000,
             lease_ms: 3_000,
-            drift_ms: 500,
-            seal_timeout_ms: 1_000,
             tick_ms: 500,
-            owner_renew_ms: 10_000,
             resolve_after_ms: 1_000,
             request_valid_ms: 15 * 60 * 1_000,
             rename_rest_ms: 0,

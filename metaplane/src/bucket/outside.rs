@@ -20,6 +20,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+/// How long a client waits for S3 if there is older metadata to return.
+pub(super) const OUTSIDE_WAIT: Duration = Duration::from_secs(1);
 /// Parts that clients used within this time are looked at again before they are too old.
 const KEEP: Duration = Duration::from_secs(60);
 /// Most looks of one round. Parts beyond that are looked at when clients use them again.
@@ -203,7 +205,7 @@ impl Objects {
         }
         let objects = Arc::clone(self);
         let refresh = tokio::spawn(async move { objects.refresh_now(dir, &prefix, name).await });
-        if tokio::time::timeout(self.outside_wait(), refresh).await.is_err() {
+        if tokio::time::timeout(OUTSIDE_WAIT, refresh).await.is_err() {
             self.health.silent("a LIST took too long");
         }
         Ok(true)
@@ -213,11 +215,6 @@ impl Objects {
     /// `user.ebb.outside` sets another age.
     pub(crate) fn is_compared(&self, dir: InodeId) -> bool {
         self.comparisons.is_new(dir, self.outside())
-    }
-
-    /// How long a client waits for S3 if there is older metadata to return.
-    pub(super) fn outside_wait(&self) -> Duration {
-        Duration::from_millis(self.config.timings.outside_wait_ms)
     }
 
     /// Looks at all keys below a directory. If these are too many, looks first at the name that the

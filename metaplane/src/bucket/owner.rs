@@ -19,6 +19,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::Mutex;
 
+/// How often the owner object is renewed.
+const RENEW_EVERY: Duration = Duration::from_secs(10);
 /// The key of the owner object.
 const KEY: &str = ".ebb/owner";
 /// Largest owner object that is read.
@@ -281,7 +283,6 @@ impl Objects {
 
     /// The leader's loop: takes the bucket over from an earlier leader, then renews the ownership.
     pub(crate) async fn run_owner(&self, stop: Stop) {
-        let every = Duration::from_millis(self.config.timings.owner_renew_ms.max(100));
         let mut attached = self.is_attached().await;
         loop {
             if !attached && !self.take_over_bucket(&stop, every).await {
@@ -291,7 +292,7 @@ impl Objects {
             // Wakes the work that waits for the bucket, which would else wait for a tick.
             self.wakes.stirred.notify_one();
             self.wakes.flush.notify_one();
-            if stop.wait(&self.wakes.owner, every).await {
+            if stop.wait(&self.wakes.owner, RENEW_EVERY).await {
                 return;
             }
             let renewed = self.health.watched("the renewal of .ebb/owner", self.renew(Swap::Keep));

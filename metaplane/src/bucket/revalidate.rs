@@ -3,6 +3,7 @@
 
 use super::Objects;
 use super::attributes;
+use super::outside::OUTSIDE_WAIT;
 use crate::base::{count, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::Adopt;
@@ -23,7 +24,7 @@ impl Objects {
 
     pub(super) async fn compare_with(&self, inode: InodeId, known: Revalidation) -> FsResult<()> {
         let asked = Instant::now();
-        let info = match tokio::time::timeout(self.outside_wait(), self.head(&known.key)).await {
+        let info = match tokio::time::timeout(OUTSIDE_WAIT, self.head(&known.key)).await {
             Ok(Ok(info)) => info,
             Ok(Err(_)) => return Ok(()),
             Err(_) => {

@@ -14,6 +14,9 @@ use ebb_metaplane_protocol::FsResult;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+/// The timeout for a seal at all primaries.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The merged replies of an inode's primaries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sealed {
@@ -51,7 +54,7 @@ impl Nodes {
                 by_core.entry(core).or_default().push(seal);
             }
         }
-        let timeout = Duration::from_millis(self.config.timings.seal_timeout_ms);
+        let timeout = TIMEOUT;
         let map = &map;
         let calls = by_core.into_iter().flat_map(|(core, items)| {
             items

@@ -18,11 +18,13 @@ use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// Added when the leader waits for the end of a node's lease: clocks run at different rates.
+const DRIFT: Duration = Duration::from_millis(500);
+
 impl Nodes {
     /// A node without a lease from this leader for this long has no lease at all (R23).
     pub(crate) fn lease_wait(&self) -> Duration {
-        let t = &self.config.timings;
-        Duration::from_millis(t.lease_ms.saturating_add(t.drift_ms))
+        Duration::from_millis(self.config.timings.lease_ms) + DRIFT
     }
 
     pub(crate) fn is_cut_off(&self, node: NodeId) -> bool {
