@@ -308,6 +308,8 @@ pub struct Followed {
     pub owns_bucket: bool,
     /// Whether a node is nearly full of dirty data.
     pub pressed: bool,
+    /// Whether new files of latency-sensitive jobs should go to devices.
+    pub is_memory_short: bool,
     /// Wanted nodes, now and when the number was last above zero.
     pub nodes: (u32, u32),
 }

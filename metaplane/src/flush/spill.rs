@@ -60,7 +60,8 @@ impl Flusher {
     /// Whether new files of latency-sensitive jobs should go to devices.
     pub(crate) fn is_memory_short(&self) -> bool {
         let pressed = self.nodes.liveness.cores_above(MEMORY_SHORT_PERMILLE, None);
-        !pressed.is_empty() && self.is_any_in_memory(&pressed)
+        self.nodes.liveness.is_memory_reported_short()
+            || !pressed.is_empty() && self.is_any_in_memory(&pressed)
     }
 
     fn is_any_in_memory(&self, cores: &[(CoreRef, CoreStats)]) -> bool {

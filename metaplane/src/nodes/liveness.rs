@@ -60,6 +60,8 @@ struct Table {
     leases: HashMap<NodeId, Lease>,
     /// The leader of the first metadata shard reported that nodes are almost full.
     pressed: bool,
+    /// It reported that a memory node is half full.
+    is_memory_short: bool,
 }
 
 /// The heartbeats and leases of all nodes.
@@ -69,8 +71,8 @@ pub(crate) struct Liveness(Mutex<Table>);
 impl Default for Liveness {
     fn default() -> Self {
         let (heard, leases) = (HashMap::new(), HashMap::new());
-        let (since, pressed) = (Instant::now(), false);
-        Self(Mutex::new(Table { since, term: 0, heard, leases, pressed }))
+        let (since, pressed, is_memory_short) = (Instant::now(), false, false);
+        Self(Mutex::new(Table { since, term: 0, heard, leases, pressed, is_memory_short }))
     }
 }
 
@@ -223,10 +225,15 @@ impl Liveness {
         Some(*table.lease(node).over_elsewhere.entry(shard).or_insert(sequence))
     }
 
-    /// Records whether the first metadata shard reports almost full nodes. Returns that value.
-    pub(crate) fn press(&self, pressed: bool) -> bool {
-        self.table().pressed = pressed;
-        pressed
+    /// Records what the first metadata shard reports. Only that one gets heartbeats.
+    pub(crate) fn report(&self, pressed: bool, is_memory_short: bool) {
+        let mut table = self.table();
+        (table.pressed, table.is_memory_short) = (pressed, is_memory_short);
+    }
+
+    /// Whether the first metadata shard has reported a memory node that is half full.
+    pub(crate) fn is_memory_reported_short(&self) -> bool {
+        self.table().is_memory_short
     }
 
     /// Bars a node that is cut off. `None`: it isn't.

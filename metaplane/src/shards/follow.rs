@@ -42,6 +42,7 @@ impl Service {
             map: (map.version > have).then_some(map),
             owns_bucket: self.objects.owns_bucket(),
             pressed: self.nodes.liveness.pressed(),
+            is_memory_short: self.flusher.is_memory_short(),
             nodes: (counts.desired_nodes, counts.wake_nodes),
         })
     }
@@ -101,7 +102,7 @@ impl Service {
             Ok((r.map_version()?, r.map()?.incarnation, (counts.desired_nodes, counts.wake_nodes)))
         });
         let (version, incarnation, known) = look.map_err(fs_error)??;
-        let Followed { map, nodes, pressed, owns_bucket, .. } = match self
+        let Followed { map, nodes, pressed, is_memory_short, owns_bucket, .. } = match self
             .ask_followed(version)
             .await?
         {
@@ -121,7 +122,8 @@ impl Service {
             self.wakes.notices.notify_one();
             self.wakes.flush.notify_one();
         }
-        if self.nodes.liveness.press(pressed) {
+        self.nodes.liveness.report(pressed, is_memory_short);
+        if pressed {
             self.wakes.flush.notify_one();
         }
         let term = self.voter.leading_term().filter(|_| owns_bucket).unwrap_or(0);
