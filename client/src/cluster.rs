@@ -163,7 +163,7 @@ impl Cluster {
 /// The error for a reply of the wrong kind: a bug, or another version.
 pub(crate) fn unexpected(response: &Response) -> ClientError {
     let kind = match response {
-        Response::Op(_) | Response::Told(..) => "an operation",
+        Response::Op(_) | Response::Leased(..) => "an operation",
         Response::Query(_) => "a query",
         Response::Session(_) => "a session",
         Response::Node(_) => "a node",
@@ -204,7 +204,7 @@ impl Shared {
             let asked = self.leased.asks();
             let session = self.session.current().0;
             if let Some(reply) = self.ask(session, &query, deadline).await? {
-                return self.leased.told(&asked, &query, reply);
+                return self.leased.store(&asked, &query, reply);
             }
         }
     }
@@ -292,8 +292,8 @@ impl Shared {
             let (response, doubt) = called.map_err(|e| ClientError::from(e).of_request(id))?;
             let reply = match response {
                 Response::Op(reply) => reply,
-                Response::Told(reply, told) => {
-                    self.leased.told_by(&asked, &op, &told);
+                Response::Leased(reply, changed) => {
+                    self.leased.store_changed(&asked, &op, &changed);
                     Ok(reply)
                 }
                 other => return Err(unexpected(&other)),

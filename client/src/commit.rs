@@ -28,7 +28,7 @@ impl OpenInode {
     }
 
     /// The operation for a commit. If only this client knows the file, it also creates the name.
-    fn told_by(&self, commit: &CommitWrite, handle: HandleId) -> Op {
+    fn op_of(&self, commit: &CommitWrite, handle: HandleId) -> Op {
         let state = self.state();
         match &state.place {
             None => Op::Commit(commit.clone()),
@@ -56,7 +56,7 @@ impl OpenInode {
         shared.cluster.names.renewed(place.parent, epoch, sent, done.names_ms);
         let wanted = done.names_ms == 0;
         let attr = done.parent.as_ref();
-        shared.unnamed.told(epoch, place.parent, attr, wanted);
+        shared.unnamed.take_reply(epoch, place.parent, attr, wanted);
         if done.delegation.is_some() {
             shared.take_names((place.parent, epoch), done.delegation, attr, wanted);
         } else if wanted {
@@ -181,7 +181,7 @@ impl OpenInode {
                     self.lost(&commit);
                 }
             })?;
-            let op = self.told_by(&commit, remote.handle);
+            let op = self.op_of(&commit, remote.handle);
             let naming = match &op {
                 Op::Publish(p) => Some(p.how),
                 _ => None,

@@ -126,7 +126,7 @@ impl FileSystem {
         };
         // First the name is recorded, then unsent creates are looked for: no create comes between.
         let sent = self.shared.cluster.names.adds(parent, name);
-        let _ = self.tell(Which::Name(parent, name)).await;
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
         let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
         if let OpReply::Opened(opened) = &reply {
             self.shared.cluster.names.renewed(parent, epoch, sent, opened.names_ms);

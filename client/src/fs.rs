@@ -102,7 +102,7 @@ impl FileSystem {
         });
         tokio::spawn(look_after(Arc::downgrade(&shared)));
         let files = Arc::downgrade(&shared);
-        cluster.shared.leased.tell(Box::new(move |inodes, why| {
+        cluster.shared.leased.on_forget(Box::new(move |inodes, why| {
             let shared = files.upgrade()?;
             if why == Why::Others {
                 for open in inodes.iter().filter_map(|inode| shared.inode(*inode)) {
@@ -157,7 +157,7 @@ impl FileSystem {
         if cluster.names.lacks(cluster.session.current().1, parent, name) {
             return Err(FsError::NotFound.into());
         }
-        let _ = self.tell(Which::Name(parent, name)).await;
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
         let query = Query::Lookup { parent, name: name.to_vec() };
         self.shared.attr_query(query).await
     }
@@ -189,7 +189,7 @@ impl FileSystem {
             (attr.mtime, attr.ctime) = (attr.mtime.max(own.mtime), attr.ctime.max(own.ctime));
             return Ok(attr);
         }
-        let _ = self.tell(Which::In(inode)).await;
+        let _ = self.publish_pending(Which::In(inode)).await;
         self.shared.getattr(inode).await
     }
 
@@ -222,7 +222,7 @@ impl FileSystem {
     /// client learns of the change. After it returns, their attributes must not be used. It returns
     /// until when names in them may be used. It must not call this file system.
     pub fn on_forget(&self, forget: crate::Forget) {
-        self.shared.cluster.leased.tell(forget);
+        self.shared.cluster.leased.on_forget(forget);
     }
 
     /// The parent of a directory.
@@ -265,7 +265,7 @@ impl FileSystem {
         after: &[u8],
         limit: u32,
     ) -> Result<(Vec<DirEntry>, bool)> {
-        let _ = self.tell(Which::In(inode)).await;
+        let _ = self.publish_pending(Which::In(inode)).await;
         let query = Query::ReadDir { inode, after: after.to_vec(), limit };
         match self.shared.cluster.query(query).await? {
             QueryReply::Page { mut entries, end } => {
@@ -336,7 +336,7 @@ impl FileSystem {
             open.commit().await?;
         }
         self.shared.cluster.names.adds(parent, name);
-        let _ = self.shared.tell(Which::Name(parent, name)).await;
+        let _ = self.shared.publish_pending(Which::Name(parent, name)).await;
         let op = Op::Link { inode, parent, name: name.to_vec() };
         match self.shared.cluster.mutate(op, None).await? {
             (OpReply::Attr(attr), _) => Ok(self.shared.noticed(attr)),
@@ -354,7 +354,7 @@ impl FileSystem {
 
     /// Removes a file or a symbolic link. An open file can still be used.
     pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        let _ = self.tell(Which::Name(parent, name)).await;
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
         let removed = self.shared.op(Op::Unlink { parent, name: name.to_vec() }).await;
         self.shared.names_went();
         removed
@@ -377,8 +377,8 @@ impl FileSystem {
     ) -> Result<()> {
         // First the name is recorded, then unsent creates are looked for: no create comes between.
         self.shared.cluster.names.adds(new_parent, new_name);
-        let _ = self.tell(Which::Name(parent, name)).await;
-        let _ = self.tell(Which::Name(new_parent, new_name)).await;
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
+        let _ = self.publish_pending(Which::Name(new_parent, new_name)).await;
         let (name, new_name) = (name.to_vec(), new_name.to_vec());
         let op = Op::Rename { parent, name, new_parent, new_name, flags };
         let renamed = self.shared.op(op).await;
@@ -464,7 +464,7 @@ impl Shared {
     /// Sends a Mkdir, Symlink or Mknod.
     async fn made(&self, op: Op, parent: InodeId, name: &[u8]) -> Result<(Made, u64)> {
         let sent = self.cluster.names.adds(parent, name);
-        let _ = self.tell(Which::Name(parent, name)).await;
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
         match self.cluster.mutate(op, None).await? {
             (OpReply::Made(made), epoch) => {
                 self.cluster.names.renewed(parent, epoch, sent, made.names_ms);

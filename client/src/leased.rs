@@ -8,7 +8,7 @@ use crate::lent::Loan;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lease::{
-    Cache, Counts, DROPPED_MAX, LEASE, Lease, Loans, Ticket, Told, Watch, Watched,
+    Cache, Changed, Counts, DROPPED_MAX, LEASE, Lease, Loans, Ticket, Watch, Watched,
 };
 use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::{
@@ -97,7 +97,7 @@ impl Leased {
     }
 
     /// Stores the reply to a query in the cache, and returns it without its lease.
-    pub(crate) fn told(
+    pub(crate) fn store(
         &self,
         asked: &Asked,
         query: &Query,
@@ -109,7 +109,7 @@ impl Leased {
                 if let (Some(mut cache), Some(asked), Query::ReadDir { inode, .. }) =
                     (self.cache(), asked.0, query)
                 {
-                    cache.told_page(asked, lease, *inode, &entries);
+                    cache.store_page(asked, lease, *inode, &entries);
                 }
                 if let Some(asked) = asked.0.filter(|_| compared) {
                     let borrowers = self.borrowers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -121,7 +121,7 @@ impl Leased {
             }
             QueryReply::LeasedRoot(attr, leases) => {
                 if let (Some(mut cache), Some(ticket)) = (self.cache(), asked.0) {
-                    cache.told_root(ticket, &leases, &attr);
+                    cache.store_root(ticket, &leases, &attr);
                 }
                 return Ok(QueryReply::Attr(attr));
             }
@@ -130,9 +130,9 @@ impl Leased {
         if let (Some(mut cache), Some(ticket)) = (self.cache(), asked.0) {
             match (query, &attr) {
                 (Query::Lookup { parent, name }, attr) => {
-                    cache.told_entry(ticket, lease, (*parent, name), attr.as_ref());
+                    cache.store_entry(ticket, lease, (*parent, name), attr.as_ref());
                 }
-                (_, Some(attr)) => cache.told(ticket, lease, attr),
+                (_, Some(attr)) => cache.store(ticket, lease, attr),
                 (_, None) => {}
             }
         }
@@ -143,14 +143,14 @@ impl Leased {
     }
 
     /// Stores the changed attributes from the reply to an operation.
-    pub(crate) fn told_by(&self, asked: &Asked, op: &Op, told: &Told) {
+    pub(crate) fn store_changed(&self, asked: &Asked, op: &Op, changed: &Changed) {
         let (Some(mut cache), Some(ticket)) = (self.cache(), asked.0) else { return };
-        for attr in &told.attrs {
-            cache.told(ticket, told.lease, attr);
+        for attr in &changed.attrs {
+            cache.store(ticket, changed.lease, attr);
         }
         let touches = op.touches();
-        if let (Some(place), Some(attr)) = (touches.adds.or(touches.publishes), &told.entry) {
-            cache.told_entry(ticket, told.lease, (place.dir, place.name), Some(attr));
+        if let (Some(place), Some(attr)) = (touches.adds.or(touches.publishes), &changed.entry) {
+            cache.store_entry(ticket, changed.lease, (place.dir, place.name), Some(attr));
         }
     }
 
@@ -160,9 +160,9 @@ impl Leased {
     }
 
     /// Stores the attributes that came with a lent file.
-    pub(crate) fn told_attr(&self, ticket: Ticket, lease: Lease, attr: &Attr) {
+    pub(crate) fn store_attr(&self, ticket: Ticket, lease: Lease, attr: &Attr) {
         if let Some(mut cache) = self.cache() {
-            cache.told(ticket, lease, attr);
+            cache.store(ticket, lease, attr);
         }
     }
 
@@ -222,7 +222,7 @@ impl Leased {
     }
 
     /// Adds a function that is called when entries are dropped.
-    pub(crate) fn tell(&self, forget: Forget) {
+    pub(crate) fn on_forget(&self, forget: Forget) {
         self.others.write().unwrap_or_else(PoisonError::into_inner).push(forget);
     }
 
@@ -266,8 +266,8 @@ impl Leased {
     /// Must be called before an operation is sent. Drops what the operation surely changes, and
     /// returns it for the leader.
     pub(crate) fn forgets(&self, op: &Op) -> Forgotten {
-        let mut told = Forgotten::default();
-        let Some(mut cache) = self.cache() else { return told };
+        let mut forgotten = Forgotten::default();
+        let Some(mut cache) = self.cache() else { return forgotten };
         let touches = op.touches();
         let named = |place: Option<Place<'_>>| {
             place.and_then(|place| cache.remembers(place.dir, place.name))
@@ -279,24 +279,24 @@ impl Leased {
         if let Op::ReturnNames { dirs } = op {
             // A returned delegation doesn't change names, so the names stay cached.
             let dirs = dirs.iter().take(DROPPED_MAX);
-            told.kept.extend(dirs.filter_map(|(dir, _)| Some((*dir, cache.latest(*dir)?))));
+            forgotten.kept.extend(dirs.filter_map(|(dir, _)| Some((*dir, cache.latest(*dir)?))));
         }
         let changed = touches.names().map(|place| (place.dir, place.name));
-        let mut forgotten = Vec::new();
+        let mut inodes = Vec::new();
         for (inode, name) in changed.chain(own.into_iter().map(|inode| (inode, &b""[..]))) {
-            forgotten.push(inode);
+            inodes.push(inode);
             match cache.forgets_name(inode, name) {
-                Some((number, true)) => told.kept.push((inode, number)),
-                Some((number, false)) => told.dropped.push((inode, number)),
+                Some((number, true)) => forgotten.kept.push((inode, number)),
+                Some((number, false)) => forgotten.dropped.push((inode, number)),
                 None => {}
             }
         }
         let ends: Vec<InodeId> = ends.into_iter().collect();
-        told.dropped.extend(cache.forgets(&ends));
+        forgotten.dropped.extend(cache.forgets(&ends));
         drop(cache);
-        forgotten.extend(ends);
-        self.forgotten(&forgotten, Why::Own);
-        told
+        inodes.extend(ends);
+        self.forgotten(&inodes, Why::Own);
+        forgotten
     }
 
     /// Drops the whole cache: the session was replaced, or there are too many entries.
@@ -315,7 +315,7 @@ impl Leased {
     fn watch(&self, shard: u8) -> Option<Watch> {
         let _forgetting = self.forgetting();
         let mut watch = self.cache()?.watch(shard);
-        self.loans().tell(shard, &mut watch);
+        self.loans().add_returns(shard, &mut watch);
         Some(watch)
     }
 
@@ -384,7 +384,7 @@ async fn once(shared: &Arc<Shared>, shard: u8) -> bool {
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
     let answer = shared.meta.shard(shard).call(&request, LEASE).await;
     if !matches!(answer, Ok(Response::Session(Ok(_)))) {
-        shared.leased.loans().not_told(&watch);
+        shared.leased.loans().not_sent(&watch);
     }
     match answer {
         Ok(Response::Session(Ok(SessionReply::Watched(answer)))) => {

@@ -99,7 +99,7 @@ impl FileSystem {
                 state.grant = Some(grant);
             }
         }
-        cluster.leased.told_attr(ticket, lease, &attr);
+        cluster.leased.store_attr(ticket, lease, &attr);
         cluster.leased.loans().lent(attr.inode, lease.number);
         used.is_kept = true;
         Ok(self.enter_lent(inode, loan))

@@ -64,7 +64,7 @@ impl FileSystem {
             return self.getattr(InodeId::ROOT).await;
         }
         if let Some(name) = path.last() {
-            let _ = self.tell(Which::Called(name)).await;
+            let _ = self.publish_pending(Which::Called(name)).await;
         }
         if self.shared.cluster.leased.is_on() {
             // One look-up per name, so that each is cached.

@@ -29,7 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// With more files that are not reported yet, a new one is reported at once.
-const TOLD_LATER_MAX: usize = 256;
+const UNPUBLISHED_MAX: usize = 256;
 /// New names that no caller waits for are collected for this time. Then they share one write of the
 /// metadata log, and don't delay the next files' data.
 const GATHER: Duration = Duration::from_millis(10);
@@ -153,7 +153,7 @@ impl Unnamed {
 
     /// Takes what a reply says of a delegated directory: its attributes, and whether the delegation
     /// is recalled.
-    pub(crate) fn told(&self, epoch: u64, dir: InodeId, attr: Option<&Attr>, wanted: bool) {
+    pub(crate) fn take_reply(&self, epoch: u64, dir: InodeId, attr: Option<&Attr>, wanted: bool) {
         let mut state = self.state();
         let Some(held) = state.of(epoch).and_then(|s| s.held.get_mut(&dir)) else { return };
         held.recalled |= wanted;
@@ -368,7 +368,7 @@ impl FileSystem {
         let now = crate::now();
         let claimed = {
             let mut state = self.shared.unnamed.state();
-            let few = state.files.len() < TOLD_LATER_MAX;
+            let few = state.files.len() < UNPUBLISHED_MAX;
             // A name that surely doesn't exist has no version.
             let free = !matches!(replace, Replace::Version(..));
             let shards = self.shared.cluster.meta.shards();
@@ -387,7 +387,7 @@ impl FileSystem {
             return Ok(inode.state().effective());
         }
         if claimed.is_none() {
-            let _ = self.tell(Which::Name(parent, name)).await;
+            let _ = self.publish_pending(Which::Name(parent, name)).await;
             self.shared.cluster.names.adds(parent, name);
             let how = Naming::Added { replace, delegate: true };
             let place = Place { parent, name: name.to_vec(), how };
@@ -441,18 +441,18 @@ impl FileSystem {
 
     /// Reports files that the metadata plane doesn't know of yet. If that fails for a file, its own
     /// user gets the error.
-    pub(crate) async fn tell(&self, which: Which<'_>) -> Result<()> {
-        self.shared.tell(which).await
+    pub(crate) async fn publish_pending(&self, which: Which<'_>) -> Result<()> {
+        self.shared.publish_pending(which).await
     }
 
     /// Makes all new names in a directory durable.
     pub async fn fsync_dir(&self, dir: InodeId) -> Result<()> {
-        self.tell(Which::In(dir)).await
+        self.publish_pending(Which::In(dir)).await
     }
 
     /// Makes all new names durable.
     pub async fn sync_names(&self) -> Result<()> {
-        self.tell(Which::All).await
+        self.publish_pending(Which::All).await
     }
 
     /// Number of files that only this client knows of.
@@ -522,7 +522,7 @@ impl Shared {
         });
     }
 
-    pub(crate) async fn tell(&self, which: Which<'_>) -> Result<()> {
+    pub(crate) async fn publish_pending(&self, which: Which<'_>) -> Result<()> {
         let files = {
             let state = self.unnamed.state();
             if state.files.is_empty() {
@@ -600,7 +600,7 @@ impl Shared {
     /// Handles a request for the names of a directory, if they are delegated to this client.
     pub(crate) fn names_wanted(self: &Arc<Self>, dir: InodeId) {
         let (_, epoch) = self.cluster.session.current();
-        self.unnamed.told(epoch, dir, None, true);
+        self.unnamed.take_reply(epoch, dir, None, true);
         self.recalled(dir);
     }
 
@@ -609,7 +609,7 @@ impl Shared {
         let shared = Arc::clone(self);
         self.runtime.spawn(async move {
             // If a file can't be reported now, the next turn tries again.
-            let _ = shared.tell(Which::In(dir)).await;
+            let _ = shared.publish_pending(Which::In(dir)).await;
             shared.give_back(Duration::MAX);
         });
     }
@@ -624,7 +624,7 @@ impl Shared {
             }
             state.held.values_mut().for_each(|h| h.recalled = true);
         }
-        let _ = self.tell(Which::All).await;
+        let _ = self.publish_pending(Which::All).await;
         let (epoch, due) = self.due(Duration::MAX);
         self.return_names(epoch, due).await;
     }
@@ -656,7 +656,7 @@ pub(crate) mod tests {
         assert_eq!(due(&u, 1, Duration::MAX), [(DIR, 5)]);
         // A later delegation counts. After a recall it is returned, too.
         u.delegated(1, (0, DIR), given(6), None, false);
-        u.told(1, DIR, None, true);
+        u.take_reply(1, DIR, None, true);
         assert_eq!(due(&u, 1, Duration::MAX), [(DIR, 6)]);
         u.delegated(1, (0, DIR), given(8), None, true);
         assert_eq!(due(&u, 1, Duration::MAX), [(DIR, 8)]);
@@ -695,9 +695,9 @@ pub(crate) mod tests {
         assert_eq!(touched(150), 150);
         assert_eq!(touched(140), 151, "the client's clock went back");
         // The metadata plane's clock is behind this one, or its reply is late.
-        u.told(1, DIR, Some(&at(120)), false);
+        u.take_reply(1, DIR, Some(&at(120)), false);
         assert_eq!(touched(145), 152);
-        u.told(1, DIR, Some(&at(500)), false);
+        u.take_reply(1, DIR, Some(&at(500)), false);
         assert_eq!(touched(200), 501);
     }
 

@@ -249,7 +249,7 @@ fn groups(status: &ClusterStatus, actions: &mut Vec<Action>) {
             continue;
         }
         if entry.primary().is_some()
-            && (status.map.replicas(pg, status.replicas) > 1 || entry.has_others())
+            && (status.map.replicas(pg, status.replicas) > 1 || entry.has_backups())
         {
             // The leader moves groups with several members. But this planner moves a group when no
             // node is to hold it, or when all its members are cut off.

@@ -23,7 +23,7 @@ use ebb_dataplane_protocol::header::BODY_BYTES_MAX_META;
 use ebb_metaplane_protocol::shards::Shard;
 use ebb_rpc::Identity;
 use ebb_s3::{Bucket, Conditions, ErrorKind, S3Error};
-use ebb_voter::ground::Ground;
+use ebb_voter::environment::Environment;
 use ebb_voter::{Voter, VoterError};
 use futures::future::{join_all, select_all};
 use nix::fcntl::{Flock, FlockArg};
@@ -111,7 +111,8 @@ impl Shared {
         if !shard.is_first() {
             std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
         }
-        let voter = Voter::start(&config.voter(), &self.address, Ground::machine(identity)).await?;
+        let voter =
+            Voter::start(&config.voter(), &self.address, Environment::machine(identity)).await?;
         let base = Arc::new(Base {
             config,
             cluster: self.cluster,

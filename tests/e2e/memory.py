@@ -49,9 +49,9 @@ def test_files_in_memory_survive_a_kill_and_a_scale_in_to_zero():
         check(not second.exists(), "the memory is free after `ebb down`")
 
 
-def test_lost_memory_takes_only_files_of_its_jobs_along(**options):
+def test_lost_memory_takes_only_files_of_its_jobs_along():
     """As in a reboot. Files that came when the memory was half full are on the device."""
-    with cluster(nodes=1, memory_bytes=SIZE, **options) as c:
+    with cluster(nodes=1, memory_bytes=SIZE) as c:
         m = c.mount()
         fast, plain = begin(c, m, "--latency-sensitive"), begin(c, m)
         room = wait_for("a memory node", lambda: in_memory(c).get("capacity_bytes"))

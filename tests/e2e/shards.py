@@ -14,6 +14,7 @@ import disaster
 import kills
 import leases
 import lost_nodes
+import memory
 import partitions
 import semantics
 from harness import check, cluster, digest, same, wait_for
@@ -382,6 +383,12 @@ def test_what_only_a_lost_node_had_waits_until_it_is_given_up():
 def test_what_only_a_cut_off_node_has_waits_for_it_and_nothing_old_is_served():
     with shards(3):
         return partitions.test_what_only_a_cut_off_node_has_waits_for_it_and_nothing_old_is_served()
+
+
+def test_lost_memory_takes_only_files_of_its_jobs_along():
+    """With fewer than five shards, jobs are in the first one."""
+    with shards(5):
+        return memory.test_lost_memory_takes_only_files_of_its_jobs_along()
 
 
 def test_a_dump_brings_names_back_when_all_servers_are_lost():

@@ -105,7 +105,7 @@ pub(super) fn query(operation: Operation) -> Query {
 }
 
 /// The result of a read.
-pub(super) fn told(reply: FsResult<QueryReply>) -> Came {
+pub(super) fn result_of(reply: FsResult<QueryReply>) -> Came {
     match reply {
         Ok(QueryReply::Attr(attr)) => Came::Answer(shows(&attr)),
         Ok(QueryReply::Page { entries, end }) => Came::Answer(listed(&entries, end)),
@@ -178,7 +178,7 @@ impl Client {
             Err(query) => {
                 let request = Request::Query { session: self.session, query };
                 return match self.call(recorder, &request, patience).await {
-                    Ok(Response::Query(reply)) => told(reply),
+                    Ok(Response::Query(reply)) => result_of(reply),
                     Ok(_) => Came::Unclear("unexpected reply".into()),
                     Err(why) => Came::Unclear(why),
                 };

@@ -7,7 +7,7 @@
 //! moment.
 
 use super::dice::Dice;
-use super::hasty::{query, told};
+use super::hasty::{query, result_of};
 use super::record::Recorder;
 use super::{Came, Plan};
 use ebb_dataplane_protocol::auth::Role;
@@ -153,7 +153,7 @@ impl Read {
         match reply {
             Ok(Response::Query(Err(FsError::Again { .. } | FsError::Elsewhere { .. }))) => {}
             Ok(Response::Query(reply)) => {
-                let came = told(reply);
+                let came = result_of(reply);
                 if matches!(came, Came::Answer(_)) {
                     let at = connection.address().to_owned();
                     recorder.count(|c| {

@@ -279,13 +279,13 @@ impl Copier {
             } else {
                 target.join(OsStr::from_bytes(&entry.path))
             };
-            let told = |e: std::io::Error| CliError::new(format!("{}: {e}", path.display()));
+            let with_path = |e: std::io::Error| CliError::new(format!("{}: {e}", path.display()));
             let keep_owner = self.keep_owner;
             match entry.attr.kind {
                 FileKind::Directory => {
                     match std::fs::create_dir(&path) {
                         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
-                        other => other.map_err(told)?,
+                        other => other.map_err(with_path)?,
                     }
                     self.copied.directories += 1;
                     directories.push((path, entry.attr));
@@ -297,13 +297,14 @@ impl Copier {
                         .await
                         .map_err(|e| failed(e.to_string()))?;
                     let _ = std::fs::remove_file(&path);
-                    std::os::unix::fs::symlink(OsStr::from_bytes(&link), &path).map_err(told)?;
+                    std::os::unix::fs::symlink(OsStr::from_bytes(&link), &path)
+                        .map_err(with_path)?;
                     self.copied.files += 1;
                 }
                 kind if kind.is_special() => {
                     special_out(&path, &entry.attr)
                         .and_then(|()| apply_local(&path, &entry.attr, keep_owner))
-                        .map_err(told)?;
+                        .map_err(with_path)?;
                     self.copied.files += 1;
                 }
                 _ => {
@@ -361,32 +362,36 @@ async fn file_in(
     keep_owner: bool,
 ) -> Result<u64, CliError> {
     use tokio::io::AsyncReadExt;
-    let told = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", source.display()));
-    let mut local = tokio::fs::File::open(source).await.map_err(|e| told(&e))?;
+    let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", source.display()));
+    let mut local = tokio::fs::File::open(source).await.map_err(|e| with_path(&e))?;
     let owner = Owner { uid: meta.uid(), gid: meta.gid() };
     let flags = OpenFlags { write: true, truncate: true, exclusive: false };
-    let file =
-        fs.create(parent, name, meta.mode() & 0o7777, owner, flags).await.map_err(|e| told(&e))?;
+    let file = fs
+        .create(parent, name, meta.mode() & 0o7777, owner, flags)
+        .await
+        .map_err(|e| with_path(&e))?;
     let result: Result<u64, CliError> = async {
         let mut block = vec![0u8; BLOCK_BYTES.min(meta.len().max(1) as usize)];
         let mut at = 0u64;
         loop {
-            let n = local.read(&mut block).await.map_err(|e| told(&e))?;
+            let n = local.read(&mut block).await.map_err(|e| with_path(&e))?;
             if n == 0 {
                 break;
             }
-            fs.write(file.handle, at, &block[..n]).await.map_err(|e| told(&e))?;
+            fs.write(file.handle, at, &block[..n]).await.map_err(|e| with_path(&e))?;
             at += n as u64;
             bar.inc(n as u64);
         }
         // After the data, because writes would change the times. The commit at the close sends
         // both.
-        fs.setattr(file.attr.inode, attributes(meta, keep_owner)).await.map_err(|e| told(&e))?;
-        fs.flush(file.handle).await.map_err(|e| told(&e))?;
+        fs.setattr(file.attr.inode, attributes(meta, keep_owner))
+            .await
+            .map_err(|e| with_path(&e))?;
+        fs.flush(file.handle).await.map_err(|e| with_path(&e))?;
         Ok(at)
     }
     .await;
-    let released = fs.release(file.handle).await.map_err(|e| told(&e));
+    let released = fs.release(file.handle).await.map_err(|e| with_path(&e));
     let bytes = result?;
     released?;
     Ok(bytes)
@@ -460,29 +465,30 @@ async fn file_out(
     keep_owner: bool,
 ) -> Result<u64, CliError> {
     use tokio::io::AsyncWriteExt;
-    let told = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", path.display()));
-    let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(|e| told(&e))?;
+    let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", path.display()));
+    let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(|e| with_path(&e))?;
     let result: Result<u64, CliError> = async {
-        fs.advise(file.handle, 0..attr.size, Advice::Sequential).map_err(|e| told(&e))?;
-        let mut local = tokio::fs::File::create(path).await.map_err(|e| told(&e))?;
+        fs.advise(file.handle, 0..attr.size, Advice::Sequential).map_err(|e| with_path(&e))?;
+        let mut local = tokio::fs::File::create(path).await.map_err(|e| with_path(&e))?;
         let mut at = 0u64;
         loop {
-            let block = fs.read(file.handle, at, BLOCK_BYTES as u64).await.map_err(|e| told(&e))?;
+            let block =
+                fs.read(file.handle, at, BLOCK_BYTES as u64).await.map_err(|e| with_path(&e))?;
             if block.is_empty() {
                 break;
             }
-            local.write_all(&block).await.map_err(|e| told(&e))?;
+            local.write_all(&block).await.map_err(|e| with_path(&e))?;
             at += block.len() as u64;
             bar.inc(block.len() as u64);
         }
-        local.flush().await.map_err(|e| told(&e))?;
+        local.flush().await.map_err(|e| with_path(&e))?;
         Ok(at)
     }
     .await;
-    let released = fs.release(file.handle).await.map_err(|e| told(&e));
+    let released = fs.release(file.handle).await.map_err(|e| with_path(&e));
     let bytes = result?;
     released?;
-    apply_local(path, attr, keep_owner).map_err(|e| told(&e))?;
+    apply_local(path, attr, keep_owner).map_err(|e| with_path(&e))?;
     Ok(bytes)
 }
 

@@ -316,19 +316,19 @@ enum RemoveError {
 }
 
 async fn remove(fs: &FileSystem, path: &str, recursive: bool) -> Result<(), RemoveError> {
-    let told = |e: ClientError| {
+    let with_path = |e: ClientError| {
         if e.errno() == nix::libc::ENOENT {
             RemoveError::Missing
         } else {
             RemoveError::Other(on(path)(e))
         }
     };
-    let attr = fs.resolve(inside(path)).await.map_err(told)?;
-    let (parent, name) = fs.resolve_parent(inside(path)).await.map_err(told)?;
+    let attr = fs.resolve(inside(path)).await.map_err(with_path)?;
+    let (parent, name) = fs.resolve_parent(inside(path)).await.map_err(with_path)?;
     if attr.kind == FileKind::Directory && !recursive {
         return Err(RemoveError::Other(CliError::usage(format!(
             "{path} is a directory: use --recursive"
         ))));
     }
-    fs.remove_tree(parent.inode, &name).await.map_err(told)
+    fs.remove_tree(parent.inode, &name).await.map_err(with_path)
 }

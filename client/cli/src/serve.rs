@@ -20,7 +20,7 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
         ServeWhat::S3(file) => {
             let config: S3Config = read(file)?;
             private::close(&config.server.dir)?;
-            told(config.ready_file.clone(), s3(config).await)
+            record_failure(config.ready_file.clone(), s3(config).await)
         }
         ServeWhat::Meta(file) => {
             let mut config: ebb_metaplane::MetaConfig = read(file)?;
@@ -29,7 +29,7 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
             private::close_servers(&config.dir)?;
             let ready = config.ready_file.clone();
             let result = ebb_metaplane::run(config, stop()?).await;
-            told(ready, result.map_err(of_meta))
+            record_failure(ready, result.map_err(of_meta))
         }
         ServeWhat::Data(file) => {
             let config: ebb_dataplane::NodeConfig = read(file)?;
@@ -42,7 +42,7 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
                 tracing::info!(%why, "another process has replaced this node, which ends now");
                 return Ok(());
             }
-            told(ready, result.map_err(|e| CliError::new(e.to_string())))
+            record_failure(ready, result.map_err(|e| CliError::new(e.to_string())))
         }
         ServeWhat::Controller { directory } => {
             private::close(directory)?;
@@ -66,7 +66,7 @@ fn of_meta(e: ebb_metaplane::MetaError) -> CliError {
 }
 
 /// Writes the error of a failed start beside the ready file, where `ebb up` looks for it.
-fn told(ready: Option<PathBuf>, result: Result<(), CliError>) -> Result<(), CliError> {
+fn record_failure(ready: Option<PathBuf>, result: Result<(), CliError>) -> Result<(), CliError> {
     if let (Some(ready), Err(e)) = (ready, &result) {
         // Atomically, because `ebb up` reads the file as soon as it exists.
         let words = format!("{}\n{e}", e.code());

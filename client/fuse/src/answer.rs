@@ -1,4 +1,4 @@
-//! Replies to the kernel, and records of them ([`crate::known`], [`crate::telling`]).
+//! Replies to the kernel, and records of them ([`crate::known`], [`crate::kernel_cache`]).
 
 use crate::convert::{attr, errno};
 use crate::filesystem::Shared;
@@ -26,7 +26,7 @@ impl Shared {
             && a.kind == FileKind::Directory
             && let Some((dir, name)) = self.known.former(a.inode, parent)
         {
-            self.telling.drop_name(dir, name).await;
+            self.kernel.drop_name(dir, name).await;
         }
     }
 
@@ -40,11 +40,11 @@ impl Shared {
     ) {
         match result {
             Ok(a) => {
-                self.known.told(&a);
-                let told = self.telling.tell(&a);
-                let name_ttl = told.name_ttl(dir, name, a.inode);
-                reply.entry_with_ttls(&told.ttl, &name_ttl, &attr(&a), NEVER_REUSED);
-                self.telling.told(told, a.inode);
+                self.known.record(&a);
+                let sending = self.kernel.begin_reply(&a);
+                let name_ttl = sending.name_ttl(dir, name, a.inode);
+                reply.entry_with_ttls(&sending.ttl, &name_ttl, &attr(&a), NEVER_REUSED);
+                self.kernel.end_reply(sending, a.inode);
             }
             Err(e) => reply.error(errno(what, &e)),
         }
@@ -53,10 +53,10 @@ impl Shared {
     pub(crate) fn attributes(&self, what: &str, result: Result<Attr>, reply: ReplyAttr) {
         match result {
             Ok(a) => {
-                self.known.told(&a);
-                let told = self.telling.tell(&a);
-                reply.attr(&told.ttl, &attr(&a));
-                self.telling.told(told, a.inode);
+                self.known.record(&a);
+                let sending = self.kernel.begin_reply(&a);
+                reply.attr(&sending.ttl, &attr(&a));
+                self.kernel.end_reply(sending, a.inode);
             }
             Err(e) => reply.error(errno(what, &e)),
         }
@@ -74,16 +74,16 @@ impl Shared {
         match file {
             Ok(file) => {
                 let caches = caches | self.at_open(&file.attr, write);
-                self.known.told(&file.attr);
+                self.known.record(&file.attr);
                 let handle = fuser::FileHandle(file.handle.0);
-                let told = self.telling.tell(&file.attr);
+                let sending = self.kernel.begin_reply(&file.attr);
                 // The reply has one lifetime, for the name and the attributes.
                 let mut ttl = Duration::ZERO;
-                if let Some((dir, name)) = name.filter(|_| !told.ttl.is_zero()) {
-                    ttl = told.ttl.min(told.name_ttl(dir, name, file.attr.inode));
+                if let Some((dir, name)) = name.filter(|_| !sending.ttl.is_zero()) {
+                    ttl = sending.ttl.min(sending.name_ttl(dir, name, file.attr.inode));
                 }
                 reply.created(&ttl, &attr(&file.attr), NEVER_REUSED, handle, caches);
-                self.telling.told(told, file.attr.inode);
+                self.kernel.end_reply(sending, file.attr.inode);
             }
             Err(e) => reply.error(errno(what, &e)),
         }
@@ -111,7 +111,7 @@ impl Shared {
             }
         }
         if file.attr.mode != mode {
-            self.telling.forget(file.attr.inode);
+            self.kernel.forget(file.attr.inode);
         }
         Ok(file)
     }
@@ -120,7 +120,7 @@ impl Shared {
     pub(crate) fn at_open(&self, a: &Attr, write: bool) -> FopenFlags {
         let at = self.known.opened(a, write);
         if at.attributes_old {
-            self.telling.forget(a.inode);
+            self.kernel.forget(a.inode);
         }
         if at.keep_cache { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() }
     }

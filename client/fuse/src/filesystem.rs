@@ -6,11 +6,11 @@ use crate::convert::{
     unnamed_directory,
 };
 use crate::directory::{DirStream, part};
+use crate::kernel_cache::KernelCache;
 use crate::known::Known;
 use crate::locks::lock;
 use crate::mount::MountConfig;
 use crate::privileges::may_not_keep_privileges;
-use crate::telling::Telling;
 use ebb_client::{FileHandle, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr};
 use fuser::{
     BsdFileFlags, Errno, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
@@ -52,7 +52,7 @@ pub(crate) struct Shared {
     streams: Mutex<Streams>,
     next_stream: AtomicU64,
     local_locks: bool,
-    pub(crate) telling: Telling,
+    pub(crate) kernel: KernelCache,
 }
 
 impl Shared {
@@ -73,7 +73,7 @@ impl Shim {
             refused: Mutex::default(),
             streams: Mutex::default(),
             next_stream: AtomicU64::new(1),
-            telling: Telling::new(&config.fs),
+            kernel: KernelCache::new(&config.fs),
             local_locks: config.local_locks,
         };
         Self { shared: Arc::new(shared), runtime }
@@ -81,7 +81,7 @@ impl Shim {
 
     /// Takes the notifier once the session exists.
     pub(crate) fn notifier_slot(&self) -> Arc<OnceLock<Notifier>> {
-        self.shared.telling.notifier_slot()
+        self.shared.kernel.notifier_slot()
     }
 
     pub(crate) fn start<F: Future<Output = ()> + Send + 'static>(
@@ -451,7 +451,7 @@ impl Filesystem for Shim {
                     Ok(()) => reply.written(len),
                     Err(e) => reply.error(errno("write", &e)),
                 }
-                s.telling.forget(inode(ino));
+                s.kernel.forget(inode(ino));
             });
         }
         if append {
@@ -635,7 +635,7 @@ impl Filesystem for Shim {
             match part(&s, &mut stream, offset).await {
                 Ok(part) => {
                     // Keeps notifications back until the kernel has the reply.
-                    let turn = s.telling.turn();
+                    let turn = s.kernel.turn();
                     part.fill(|position, name, inode, a| {
                         // The reply has one lifetime, for the name and the attributes.
                         let mut ttl = a.map_or(Duration::ZERO, |a| turn.attr_ttl(a));
@@ -646,7 +646,7 @@ impl Filesystem for Shim {
                         let (file, ino) = (OsStr::from_bytes(name), ino(inode));
                         let full = reply.add(ino, position, file, &ttl, &told, NEVER_REUSED);
                         if let Some(a) = a.filter(|_| !full) {
-                            s.known.told(a);
+                            s.known.record(a);
                         }
                         full
                     });

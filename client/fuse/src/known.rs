@@ -61,7 +61,7 @@ impl Known {
     }
 
     /// Records attributes that the kernel gets.
-    pub(crate) fn told(&self, a: &Attr) {
+    pub(crate) fn record(&self, a: &Attr) {
         self.with(a.inode, |e| {
             e.told = Some(key(a));
             e.last = (a.kind == FileKind::Directory).then(|| a.clone());
@@ -188,7 +188,7 @@ pub(crate) mod tests {
         let k = Known::default();
         let dir = attr(InodeId(8), FileKind::Directory);
         assert!(k.removed(dir.inode, |_| {}).is_none(), "never seen");
-        k.told(&dir);
+        k.record(&dir);
         assert_eq!(k.removed(dir.inode, |a| a.mode = 0o700).map(|a| a.nlink), Some(0));
         assert_eq!(k.removed(dir.inode, |_| {}).map(|a| a.mode), Some(0o700));
         k.forget(dir.inode);
@@ -199,7 +199,7 @@ pub(crate) mod tests {
     fn old_attributes_are_noticed() {
         let k = Known::default();
         assert!(!k.opened(&file(10, 1), false).attributes_old, "the kernel has none");
-        k.told(&file(10, 1));
+        k.record(&file(10, 1));
         assert!(!k.opened(&file(10, 1), false).attributes_old);
         assert!(k.opened(&file(20, 2), false).attributes_old);
     }

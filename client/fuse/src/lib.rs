@@ -11,13 +11,13 @@ mod answer;
 mod convert;
 mod directory;
 mod filesystem;
+mod kernel_cache;
 mod known;
 mod locks;
 mod mount;
 mod mountinfo;
 mod privileges;
 mod stale;
-mod telling;
 mod xattr;
 
 pub use mount::{

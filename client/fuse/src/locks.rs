@@ -75,7 +75,7 @@ impl Shared {
             && !self.known.opened(&attr, false).keep_cache
         {
             // The previous owner of the lock may have written to the file.
-            self.telling.forget_pages(inode).await;
+            self.kernel.forget_pages(inode).await;
         }
         Ok(())
     }

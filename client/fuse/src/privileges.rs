@@ -21,7 +21,7 @@ impl Shared {
     ) -> Result<()> {
         if ends_privileges && self.fs.has_privileges(handle)? {
             self.fs.end_privileges(self.fs.getattr(inode).await?).await?;
-            self.telling.forget(inode);
+            self.kernel.forget(inode);
         }
         self.fs.extend(handle, end).await
     }

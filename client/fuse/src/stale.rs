@@ -118,7 +118,7 @@ impl Shim {
                 // The caller already has its reply while this thread sends the bytes.
                 drop(appended.unsent);
                 if appended.offset != offset {
-                    self.start(async move |s| s.telling.forget_pages(inode).await);
+                    self.start(async move |s| s.kernel.forget_pages(inode).await);
                 }
             }
             Ok(None) => {
@@ -127,7 +127,7 @@ impl Shim {
                     Ok(at) => {
                         reply.written(len);
                         if at != offset {
-                            s.telling.forget_pages(inode).await;
+                            s.kernel.forget_pages(inode).await;
                         }
                     }
                     Err(e) => reply.error(errno("write", &e)),

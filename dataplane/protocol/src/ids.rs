@@ -40,7 +40,7 @@ macro_rules! id {
 }
 
 id!(
-    /// An inode: 4 bits of pool, 8 bits of virtual shard, 16 bits of the cluster's incarnation, 36
+    /// An inode: 4 bits of pool, 8 bits of metadata shard, 16 bits of the cluster's incarnation, 36
     /// bits of a persisted counter. Never reused.
     InodeId(u64)
 );
@@ -112,29 +112,29 @@ impl InodeId {
     pub const COUNTER_BITS: u32 = 36;
     /// Bits of the incarnation.
     pub const INCARNATION_BITS: u32 = 16;
-    /// Bits of the virtual shard.
-    const SHARD_BITS: u32 = 12;
-    /// Other bits in an inode's number: the virtual shard, and the length of the incarnation.
-    const FIXED_BITS: u32 = Self::SHARD_BITS + 4;
+    /// Bits of the origin.
+    const ORIGIN_BITS: u32 = 12;
+    /// Other bits in an inode's number: the origin, and the length of the incarnation.
+    const FIXED_BITS: u32 = Self::ORIGIN_BITS + 4;
 
-    /// Builds an id; `shard` is taken modulo 4096, `counter` must fit 36 bits.
-    pub const fn new(shard: u16, incarnation: Incarnation, counter: u64) -> Self {
+    /// Builds an id; `origin` is taken modulo 4096, `counter` must fit 36 bits.
+    pub const fn new(origin: u16, incarnation: Incarnation, counter: u64) -> Self {
         assert!(counter < 1 << Self::COUNTER_BITS, "inode counter exhausted");
         Self(
-            ((shard as u64 & 0xfff) << (Self::COUNTER_BITS + Self::INCARNATION_BITS))
+            ((origin as u64 & 0xfff) << (Self::COUNTER_BITS + Self::INCARNATION_BITS))
                 | ((incarnation.0 as u64) << Self::COUNTER_BITS)
                 | counter,
         )
     }
 
-    /// The virtual shard (0..4096), which determines the metadata shard.
-    pub const fn shard(self) -> u16 {
+    /// The upper 12 bits: the pool and the metadata shard in which the inode was made.
+    pub const fn origin(self) -> u16 {
         (self.0 >> (Self::COUNTER_BITS + Self::INCARNATION_BITS)) as u16
     }
-    /// The pool in which the file was created: the upper four bits of the virtual shard. Only valid
-    /// if the cluster has pools ([`PgCount::is_pooled`]).
+    /// The pool in which the file was created: the upper four bits. Only valid if the cluster has
+    /// pools ([`PgCount::is_pooled`]).
     pub const fn pool(self) -> u16 {
-        self.shard() >> 8
+        self.origin() >> 8
     }
     /// The incarnation of the cluster that created the inode; 0 for the root.
     const fn incarnation(self) -> u64 {
@@ -161,7 +161,7 @@ impl InodeId {
         let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
         let bits = significant(self.incarnation());
         let upper = (counter << bits | self.incarnation()) << 4 | (bits - 1) as u64;
-        upper << Self::SHARD_BITS | self.shard() as u64
+        upper << Self::ORIGIN_BITS | self.origin() as u64
     }
 
     /// The id with this number. If no id has it, an arbitrary id.
@@ -169,12 +169,12 @@ impl InodeId {
         if number == Self::ROOT.0 {
             return Self::ROOT;
         }
-        let bits = (number >> Self::SHARD_BITS & 0xf) as u32 + 1;
+        let bits = (number >> Self::ORIGIN_BITS & 0xf) as u32 + 1;
         let upper = number >> Self::FIXED_BITS;
         let counter = upper >> bits & ((1 << Self::COUNTER_BITS) - 1);
         let incarnation = Incarnation((upper & ((1 << bits) - 1)) as u16);
-        let shard = number & ((1 << Self::SHARD_BITS) - 1);
-        Self::new(shard as u16, incarnation, counter)
+        let origin = number & ((1 << Self::ORIGIN_BITS) - 1);
+        Self::new(origin as u16, incarnation, counter)
     }
 }
 
@@ -228,7 +228,7 @@ const fn mix(mut z: u64) -> u64 {
 }
 
 /// How many placement groups a cluster has: the same number in each of its pools. A file's pool is
-/// the upper four bits of its inode id's virtual shard. [`Copies::of_pool`] says what it means.
+/// the upper four bits of its inode id. [`Copies::of_pool`] says what it means.
 ///
 /// Clusters from before pools existed, and those with more than [`PgCount::PER_POOL_MAX`] groups,
 /// have one pool. Stored in 16 bits (superblock, cluster map): the groups of a pool, and the

@@ -155,7 +155,7 @@ impl PgEntry {
         self.members.iter().chain(&self.syncing).copied()
     }
     /// Whether the group has another member beside the primary, in-sync or syncing.
-    pub fn has_others(&self) -> bool {
+    pub fn has_backups(&self) -> bool {
         self.members.len() + self.syncing.len() > 1
     }
 }

@@ -167,7 +167,7 @@ pub(crate) enum Waiter {
     /// The same for a write's edge.
     RepairWrite(WriteKey),
     /// A mutation that another core sent: its reply.
-    Told(replica::Told),
+    Shipped(Owed),
     /// A read of data that not all members have yet.
     Read(u64),
 }
@@ -560,7 +560,7 @@ impl<B: Buffer> Core<B> {
             Waiter::Repair(id) => self.replan(id),
             Waiter::RepairWrite(key) => self.restart_write(key),
             Waiter::Read(id) => self.read_again(id),
-            Waiter::Told(told) => self.io.reply(told.owed, Status::Ok, Vec::new()),
+            Waiter::Shipped(owed) => self.io.reply(owed, Status::Ok, Vec::new()),
         }
     }
 

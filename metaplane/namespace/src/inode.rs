@@ -347,7 +347,7 @@ impl Ctx<'_> {
         if n >= InodeId::counter_end(incarnation) {
             return Err(FsError::NoSpace);
         }
-        let shard = self.read().shard_bits(n, parent, kind)?;
+        let shard = self.read().origin_of_new(n, parent, kind)?;
         Ok(InodeId::new(pool << 8 | shard, incarnation, n))
     }
 

@@ -179,7 +179,7 @@ impl Maps<'_> {
     /// what it had asked for (R45).
     pub(crate) fn restarted(&mut self, node: NodeId) -> FsResult<()> {
         let map = self.read().map()?;
-        let leads = |e: &PgEntry| e.has_others() && e.primary().is_some_and(|p| p.node == node);
+        let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
         if map.pgs.iter().any(leads) {
             self.begin_leads(map, leads);
         }

@@ -26,12 +26,12 @@ impl Reader<'_> {
 
     /// The shard bits of the `n`th inode's id. With one shard they have no meaning, but a log must
     /// give the same ids whenever it is applied.
-    pub(crate) fn shard_bits(&self, n: u64, parent: InodeId, kind: FileKind) -> FsResult<u16> {
+    pub(crate) fn origin_of_new(&self, n: u64, parent: InodeId, kind: FileKind) -> FsResult<u16> {
         let shard = self.shard()?;
         Ok(match kind {
             _ if shard.has_others() => u16::from(shard.own),
             FileKind::Directory => (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u16,
-            _ => parent.shard() & 0xff,
+            _ => parent.origin() & 0xff,
         })
     }
 

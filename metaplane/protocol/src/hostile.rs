@@ -3,7 +3,7 @@
 
 use crate::check::Repair;
 use crate::dump::{LoadStep, Object, Record};
-use crate::lease::{Lease, Told, Watch, Watched};
+use crate::lease::{Changed, Lease, Watch, Watched};
 use crate::lock::{Lock, LockMode};
 use crate::*;
 use ebb_dataplane_protocol::hostile::{Decoder, archive};
@@ -160,9 +160,13 @@ fn responses() -> Vec<Vec<u8>> {
         Response::Query(Ok(link)),
         Response::Query(Ok(xattrs)),
         Response::Op(Err(FsError::NotFound)),
-        Response::Told(
+        Response::Leased(
             OpReply::Done,
-            Box::new(Told { lease: Lease { epoch: 1, number: 2 }, attrs: Vec::new(), entry: None }),
+            Box::new(Changed {
+                lease: Lease { epoch: 1, number: 2 },
+                attrs: Vec::new(),
+                entry: None,
+            }),
         ),
     ]
     .iter()

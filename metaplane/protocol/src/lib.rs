@@ -84,7 +84,7 @@ pub enum Response {
     /// Answers `Mutate`.
     Op(FsResult<OpReply>),
     /// As `Op`, with the leases that the client got.
-    Told(OpReply, Box<lease::Told>),
+    Leased(OpReply, Box<lease::Changed>),
     /// Answers `Query`.
     Query(FsResult<QueryReply>),
     /// Answers `Session`.

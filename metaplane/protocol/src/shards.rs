@@ -75,7 +75,7 @@ pub fn of_name(name: &[u8], count: u8) -> u8 {
 
 /// The shard in which an inode was made.
 pub const fn of_inode(inode: InodeId, count: u8) -> u8 {
-    let shard = (inode.shard() & 0xff) as u8;
+    let shard = (inode.origin() & 0xff) as u8;
     // Clusters with one shard have other numbers in these bits.
     if inode.0 == InodeId::ROOT.0 || shard >= count { 0 } else { shard }
 }

@@ -285,7 +285,7 @@ impl Objects {
     pub(crate) async fn run_owner(&self, stop: Stop) {
         let mut attached = self.is_attached().await;
         loop {
-            if !attached && !self.take_over_bucket(&stop, every).await {
+            if !attached && !self.take_over_bucket(&stop, RENEW_EVERY).await {
                 return;
             }
             attached = true;

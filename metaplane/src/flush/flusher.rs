@@ -51,7 +51,7 @@ struct Failure {
 
 /// The inodes that this process is flushing, and those that failed.
 #[derive(Debug)]
-pub(crate) struct FlushDesk {
+pub(crate) struct Flushes {
     active: Mutex<HashSet<InodeId>>,
     failures: Mutex<HashMap<InodeId, Failure>>,
     batches: Arc<Semaphore>,
@@ -59,7 +59,7 @@ pub(crate) struct FlushDesk {
     pub(crate) all: AtomicBool,
 }
 
-impl FlushDesk {
+impl Flushes {
     pub(crate) fn new() -> Self {
         Self {
             active: Mutex::default(),
@@ -139,7 +139,7 @@ impl FlushDesk {
 }
 
 /// Releases the claimed inodes, however the flush ends.
-struct Claim<'a>(&'a FlushDesk, Vec<InodeId>);
+struct Claim<'a>(&'a Flushes, Vec<InodeId>);
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         self.0.release(&self.1);

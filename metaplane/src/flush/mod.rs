@@ -11,7 +11,7 @@ mod store;
 use crate::base::Base;
 use crate::bucket::Objects;
 use crate::nodes::Nodes;
-use flusher::FlushDesk;
+use flusher::Flushes;
 use std::sync::Arc;
 
 /// The flushes that are running or have failed.
@@ -19,7 +19,7 @@ pub(crate) struct Flusher {
     base: Arc<Base>,
     objects: Arc<Objects>,
     nodes: Arc<Nodes>,
-    pub(crate) flushes: FlushDesk,
+    pub(crate) flushes: Flushes,
 }
 
 impl std::ops::Deref for Flusher {
@@ -32,6 +32,6 @@ impl std::ops::Deref for Flusher {
 
 impl Flusher {
     pub(crate) fn new(base: Arc<Base>, objects: Arc<Objects>, nodes: Arc<Nodes>) -> Self {
-        Self { base, objects, nodes, flushes: FlushDesk::new() }
+        Self { base, objects, nodes, flushes: Flushes::new() }
     }
 }

@@ -7,7 +7,7 @@
 //! Otherwise the group gets a stand-in (`stand_in`).
 
 use crate::base::{Stop, again, count};
-use crate::nodes::move_desk::Leave;
+use crate::nodes::move_queue::Leave;
 use crate::service::Service;
 use ebb_dataplane_protocol::control::{Control, PgHolding};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, PgEntry, PgId};
@@ -131,7 +131,7 @@ impl Service {
         // Another core of the same node can't have a copy beside this one.
         let copied_to = to.first().copied().filter(|to| to.node != donor.node);
         if let Some(to) = copied_to
-            && (group.has_others() || !is_clean(&self.nodes.holding(&map, donor, pg).await?))
+            && (group.has_backups() || !is_clean(&self.nodes.holding(&map, donor, pg).await?))
         {
             return self.move_by_copy(pg, to, stop).await;
         }

@@ -36,19 +36,19 @@ impl Service {
         Box::pin(self.freshen(inode)).await?;
         for _ in 0..2 {
             let look = self.voter.read(|_, r| -> FsResult<Look> {
-                let desk = self.voter.leases();
+                let leases = self.voter.leases();
                 if !r.is_borrower(session) {
                     if !r.session_exists(session)? {
                         return Err(FsError::SessionExpired);
                     }
-                    return Ok(if desk.grant(session, &[]).is_some() {
+                    return Ok(if leases.grant(session, &[]).is_some() {
                         Look::NotYet
                     } else {
                         Look::No
                     });
                 }
                 let Some((attr, grant)) = r.lend(session, inode)? else { return Ok(Look::No) };
-                Ok(match desk.lend(session, inode) {
+                Ok(match leases.lend(session, inode) {
                     Some(lease) => Look::Lent(Box::new((attr, grant, lease))),
                     None => Look::No,
                 })
@@ -118,21 +118,21 @@ impl Service {
     /// Once per lead, finds the sessions to which earlier leaders may have lent files. Then forgets
     /// those that have ended.
     async fn note_borrowers(&self) -> FsResult<()> {
-        let desk = self.voter.leases();
-        if desk.is_lender_new() {
+        let leases = self.voter.leases();
+        if leases.is_lender_new() {
             // This read returns after everything committed before this lead is applied.
             let Some(term) = self.voter.leading_term() else { return Ok(()) };
             let sessions = self.voter.read(|_, r| r.borrowers()).await.map_err(fs_error)??;
-            desk.lent_earlier(term, sessions);
+            leases.lent_earlier(term, sessions);
         }
-        let waited_for = desk.borrowers();
+        let waited_for = leases.borrowers();
         if waited_for.is_empty() {
             return Ok(());
         }
         let live = self.voter.peek(|_, r| r.borrowers()).map_err(fs_error)??;
         let live: HashSet<SessionId> = live.into_iter().collect();
         // A session that isn't in this list has no lent files.
-        waited_for.difference(&live).for_each(|s| desk.forget(*s));
+        waited_for.difference(&live).for_each(|s| leases.forget(*s));
         Ok(())
     }
 

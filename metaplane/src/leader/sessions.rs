@@ -110,15 +110,15 @@ impl Service {
     /// `false` if that isn't certain: the caller must try again, and no lease is given until then.
     async fn end_leases(&self) -> bool {
         let given = self.voter.peek(|_, r| r.has_leases());
-        let desk = self.voter.leases();
+        let leases = self.voter.leases();
         if matches!(given, Ok(Ok(true)))
-            && desk.close()
+            && leases.close()
             && let Err(e) = self.submit(Command::SetLeases(false)).await
         {
             tracing::debug!(error = %e, "recording that there are no leases failed");
             return false;
         }
-        desk.open();
+        leases.open();
         true
     }
 

@@ -75,7 +75,7 @@ pub(crate) fn plan(known: &Known<'_>) -> Vec<(PgId, Step)> {
         .collect();
     for (pg, entry) in known.map.groups() {
         let Some(primary) = entry.primary() else { continue };
-        if known.replicas(pg) <= 1 && !entry.has_others() {
+        if known.replicas(pg) <= 1 && !entry.has_backups() {
             continue;
         }
         if let Some(step) = known.failed(pg, entry, primary) {

@@ -5,7 +5,7 @@ pub(crate) mod abandon;
 pub(crate) mod cores;
 pub(crate) mod liveness;
 pub(crate) mod members;
-pub(crate) mod move_desk;
+pub(crate) mod move_queue;
 pub(crate) mod notices;
 pub(crate) mod replicas;
 pub(crate) mod seal;
@@ -33,7 +33,7 @@ pub(crate) struct Nodes {
     pub(crate) liveness: Liveness,
     /// A client asked for data that no node holds.
     pub(crate) wake_wanted: AtomicBool,
-    pub(crate) group_moves: move_desk::MoveDesk,
+    pub(crate) group_moves: move_queue::MoveQueue,
     hand_overs: replicas::HandOvers,
 }
 

@@ -83,7 +83,7 @@ impl Nodes {
             tracing::info!(?core, "a core leads its groups anew, to make room in its index");
             return Ok(true);
         }
-        let shared = |(pg, e): (PgId, &PgEntry)| e.has_others() || map.replicas(pg, replicas) > 1;
+        let shared = |(pg, e): (PgId, &PgEntry)| e.has_backups() || map.replicas(pg, replicas) > 1;
         if !map.groups().any(shared) {
             return Ok(false);
         }

@@ -18,16 +18,16 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
 
 /// The snapshot that is being dumped.
 #[derive(Default)]
-pub(crate) struct Dumps(Arc<Mutex<Desk>>);
+pub(crate) struct Dumps(Arc<Mutex<Slot>>);
 
 #[derive(Default)]
-struct Desk {
+struct Slot {
     number: u64,
     held: Option<(Arc<Moment>, Instant)>,
 }
 
-fn open(desk: &Mutex<Desk>) -> MutexGuard<'_, Desk> {
-    desk.lock().unwrap_or_else(PoisonError::into_inner)
+fn open(slot: &Mutex<Slot>) -> MutexGuard<'_, Slot> {
+    slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Service {
@@ -42,9 +42,9 @@ impl Service {
             }
         };
         let moment = {
-            let mut desk = open(&self.dumps.0);
-            let current = desk.number == number;
-            let held = desk.held.as_mut().filter(|_| current).map(|(moment, asked)| {
+            let mut slot = open(&self.dumps.0);
+            let current = slot.number == number;
+            let held = slot.held.as_mut().filter(|_| current).map(|(moment, asked)| {
                 *asked = Instant::now();
                 Arc::clone(moment)
             });
@@ -56,9 +56,9 @@ impl Service {
         let page = tokio::task::spawn_blocking(move || page(&moment, number, walk, cluster)).await;
         let page = page.map_err(|e| FsError::Io(e.to_string()))??;
         if page.next.is_none() {
-            let mut desk = open(&self.dumps.0);
-            if desk.number == number {
-                desk.held = None;
+            let mut slot = open(&self.dumps.0);
+            if slot.number == number {
+                slot.held = None;
             }
         }
         Ok(page)
@@ -73,14 +73,14 @@ impl Service {
             return Err(ebb_namespace::again("a name is on its way to another metadata shard"));
         }
         let number = {
-            let mut desk = open(&self.dumps.0);
-            if desk.held.as_ref().is_some_and(|(_, asked)| asked.elapsed() < FORGOTTEN_AFTER) {
+            let mut slot = open(&self.dumps.0);
+            if slot.held.as_ref().is_some_and(|(_, asked)| asked.elapsed() < FORGOTTEN_AFTER) {
                 let why = "another dump is running".into();
                 return Err(FsError::Again { retry_after_ms: 1_000, why });
             }
-            desk.number += 1;
-            desk.held = Some((Arc::new(moment), Instant::now()));
-            desk.number
+            slot.number += 1;
+            slot.held = Some((Arc::new(moment), Instant::now()));
+            slot.number
         };
         tokio::spawn(forget(Arc::downgrade(&self.dumps.0), number));
         Ok(number)
@@ -88,15 +88,15 @@ impl Service {
 }
 
 /// Drops a snapshot that no client asks for. While a snapshot is held, the state's file only grows.
-async fn forget(desk: std::sync::Weak<Mutex<Desk>>, number: u64) {
+async fn forget(slot: std::sync::Weak<Mutex<Slot>>, number: u64) {
     loop {
         tokio::time::sleep(FORGOTTEN_AFTER / 3).await;
-        let Some(desk) = desk.upgrade() else { return };
-        let mut desk = open(&desk);
-        let asked = desk.held.as_ref().map(|(_, asked)| asked.elapsed());
+        let Some(slot) = slot.upgrade() else { return };
+        let mut slot = open(&slot);
+        let asked = slot.held.as_ref().map(|(_, asked)| asked.elapsed());
         match asked {
-            Some(age) if desk.number == number && age < FORGOTTEN_AFTER => {}
-            Some(_) if desk.number == number => desk.held = None,
+            Some(age) if slot.number == number && age < FORGOTTEN_AFTER => {}
+            Some(_) if slot.number == number => slot.held = None,
             _ => return,
         }
     }

@@ -103,12 +103,12 @@ impl Port {
         let response = service.respond(peer, request).await;
         // This node may have lost the lead and won it again meanwhile. Then it neither knows the
         // leases of the leader in between, nor has it waited for their end: it must not reply.
-        let tells = matches!(response, Response::Query(_) | Response::Op(_) | Response::Told(..));
+        let tells = matches!(response, Response::Query(_) | Response::Op(_) | Response::Leased(..));
         let astray = tells && service.voter.serves() != Ok(term);
         if let Some(hint) = not_leader(&response).or_else(|| astray.then_some("")) {
             // A proposed command may still be applied. A read can simply be repeated.
             let status = match &response {
-                Response::Op(_) | Response::Told(..) => Status::Superseded,
+                Response::Op(_) | Response::Leased(..) => Status::Superseded,
                 _ => Status::NotLeader,
             };
             return Frame::refusal(&frame.header, status, hint);
@@ -123,7 +123,7 @@ impl Port {
 fn not_leader(response: &Response) -> Option<&str> {
     let error = match response {
         Response::Op(r) => r.as_ref().err(),
-        Response::Told(..) => None,
+        Response::Leased(..) => None,
         Response::Query(r) => r.as_ref().err(),
         Response::Session(r) => r.as_ref().err(),
         Response::Node(r) => r.as_ref().err(),
@@ -170,7 +170,7 @@ impl Service {
                 let reply = self.mutate(call, op).instrument(span).await;
                 log_result(id, reply.as_ref().err());
                 match reply {
-                    Ok((reply, Some(told))) => Response::Told(reply, Box::new(told)),
+                    Ok((reply, Some(changed))) => Response::Leased(reply, Box::new(changed)),
                     Ok((reply, None)) => Response::Op(Ok(reply)),
                     Err(e) => Response::Op(Err(e)),
                 }
@@ -231,13 +231,13 @@ impl Service {
                 if !lives && !self.admit(session).await? {
                     return Err(FsError::SessionExpired);
                 }
-                let desk = self.voter.leases();
-                let answer = desk.watch(session, &watch);
+                let leases = self.voter.leases();
+                let answer = leases.watch(session, &watch);
                 if answer.epoch != 0 && !noted {
                     // Must be in the log before the client gets its lease (R55).
                     self.submit(Command::SetLeases(true)).await?;
                 }
-                Ok(SessionReply::Watched(desk.hold(session, answer).await))
+                Ok(SessionReply::Watched(leases.hold(session, answer).await))
             }
         }
     }

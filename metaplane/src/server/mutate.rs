@@ -9,7 +9,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::{Grant, HandleId, InodeId, Sequence, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::Purpose;
-use ebb_metaplane_protocol::lease::Told;
+use ebb_metaplane_protocol::lease::Changed;
 use ebb_metaplane_protocol::lock::{Lock, LockMode};
 use ebb_metaplane_protocol::op::{Naming, Publish, Published};
 use ebb_metaplane_protocol::touches::Place;
@@ -63,7 +63,7 @@ impl Service {
         self: &Arc<Self>,
         call: Call,
         mut op: Op,
-    ) -> FsResult<(OpReply, Option<Told>)> {
+    ) -> FsResult<(OpReply, Option<Changed>)> {
         let session = call.session;
         let mut refusal = self.prepare(&op).await.err().map(answer_of).transpose()?;
         let adding = self.may_add_name(session, &op).await;
@@ -99,7 +99,7 @@ impl Service {
                         self.wakes.unlocked.notify_waiters();
                     }
                     self.cut_everywhere(session, &op, &outcome).await?;
-                    return Ok((self.sign(session, &op, outcome), self.tell_changes(session, &op)));
+                    return Ok((self.sign(session, &op, outcome), self.changed_by(session, &op)));
                 }
                 Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
                 // The session may exist in the first metadata shard and be unknown in this one.
@@ -313,7 +313,7 @@ impl Service {
     }
 
     /// The current attributes of what an operation changed, for its client to cache.
-    fn tell_changes(&self, session: SessionId, op: &Op) -> Option<Told> {
+    fn changed_by(&self, session: SessionId, op: &Op) -> Option<Changed> {
         let leases = self.voter.leases();
         let touches = op.touches();
         let affects_cache = touches.changes || touches.names().next().is_some();
@@ -322,7 +322,7 @@ impl Service {
         }
         let changed = touches.names().map(|place| place.dir);
         let changed = changed.chain(touches.inode.filter(|_| touches.changes));
-        let look = self.voter.peek(|_, r| -> FsResult<Option<Told>> {
+        let look = self.voter.peek(|_, r| -> FsResult<Option<Changed>> {
             let mut attrs: Vec<Attr> = Vec::new();
             for inode in changed {
                 if attrs.iter().any(|a| a.inode == inode) {
@@ -346,7 +346,7 @@ impl Service {
                 return Ok(None);
             }
             let lease = leases.grant(session, &inodes);
-            Ok(lease.map(|lease| Told { lease, attrs, entry }))
+            Ok(lease.map(|lease| Changed { lease, attrs, entry }))
         });
         look.ok()?.ok()?
     }

@@ -14,7 +14,7 @@ pub type Waits = Vec<u64>;
 
 /// The leases, shared by the tasks that apply commands and those that reply.
 #[derive(Default)]
-pub struct LeaseDesk {
+pub struct SharedLeases {
     state: Mutex<State>,
     /// No client has a lease, and no reply waits.
     idle: AtomicBool,
@@ -38,8 +38,8 @@ struct State {
     kept: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
 }
 
-/// A request whose client keeps cached entries ([`LeaseDesk::keeps`]). Dropping this ends it.
-pub struct Keeping<'a>(&'a LeaseDesk, (SessionId, Sequence));
+/// A request whose client keeps cached entries ([`SharedLeases::keeps`]). Dropping this ends it.
+pub struct Keeping<'a>(&'a SharedLeases, (SessionId, Sequence));
 
 impl Drop for Keeping<'_> {
     fn drop(&mut self) {
@@ -47,13 +47,13 @@ impl Drop for Keeping<'_> {
     }
 }
 
-impl std::fmt::Debug for LeaseDesk {
+impl std::fmt::Debug for SharedLeases {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LeaseDesk").field("held", &self.state().leases.held()).finish()
+        f.debug_struct("SharedLeases").field("held", &self.state().leases.held()).finish()
     }
 }
 
-impl LeaseDesk {
+impl SharedLeases {
     pub fn new() -> Self {
         Self { idle: AtomicBool::new(true), ..Self::default() }
     }

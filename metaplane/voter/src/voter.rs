@@ -1,7 +1,7 @@
 //! A voter: log, state and Raft of one process. Submits commands and reads confirmed views.
 
-use crate::ground::Ground;
-use crate::leases::{LeaseDesk, Waits};
+use crate::environment::Environment;
+use crate::leases::{SharedLeases, Waits};
 use crate::raft::compaction;
 use crate::raft::disk::{self, Disk};
 use crate::raft::identity::VoterIdentity;
@@ -72,7 +72,7 @@ impl Voter {
     pub async fn start(
         config: &VoterConfig,
         address: &str,
-        ground: Ground,
+        env: Environment,
     ) -> Result<Self, VoterError> {
         let (log_dir, dir, cache) =
             (config.dir.join("log"), config.dir.clone(), config.cache_bytes);
@@ -81,9 +81,9 @@ impl Voter {
         // Only a sole voter delays writes under load: followers should not wait for the leader's
         // disk.
         let sole = (config.members.len() <= 1 && !config.join).then(|| Arc::clone(&load));
-        let segment_bytes = ground.pace.segment_bytes;
+        let segment_bytes = env.pace.segment_bytes;
         let options = LogOptions { load: sole, segment_bytes, ..LogOptions::default() };
-        let disk = Arc::clone(&ground.disk);
+        let disk = Arc::clone(&env.disk);
         let open = move || -> Result<(VoterIdentity, LogStore, StateStore), VoterError> {
             let own = VoterIdentity::open(&*disk, &dir, id, random())
                 .map_err(|e| VoterError::io(&dir, e))?;
@@ -99,9 +99,8 @@ impl Voter {
             state.cover(log.last()).map_err(|e| VoterError::io(&dir, e))?;
             Ok((own, log, state))
         };
-        let (own, log, store) = disk::work(&*ground.disk, open)
-            .await
-            .map_err(|e| VoterError::Raft(e.to_string()))??;
+        let (own, log, store) =
+            disk::work(&*env.disk, open).await.map_err(|e| VoterError::Raft(e.to_string()))??;
         if own.id != id {
             let (dir, found) = (config.dir.clone(), own.id);
             return Err(VoterError::OtherVoter { dir, found, wanted: id });
@@ -110,13 +109,13 @@ impl Voter {
         let snapshots = store.snapshot_dir();
         let settings = Config {
             cluster_name: config.cluster.clone(),
-            heartbeat_interval: ground.pace.heartbeat_ms,
-            election_timeout_min: ground.pace.election_ms.0,
-            election_timeout_max: ground.pace.election_ms.1,
+            heartbeat_interval: env.pace.heartbeat_ms,
+            election_timeout_min: env.pace.election_ms.0,
+            election_timeout_max: env.pace.election_ms.1,
             max_payload_entries: 512,
             // `compaction` makes snapshots, by the size of the log.
             snapshot_policy: SnapshotPolicy::Never,
-            max_in_snapshot_log_to_keep: ground.pace.entries_behind_snapshot,
+            max_in_snapshot_log_to_keep: env.pace.entries_behind_snapshot,
             enable_pre_vote: Some(true),
             // A restarted leader leads only in a new term. In its old term it wouldn't know which
             // entries it committed (only a leader's first entry shows that), and its reads would
@@ -127,7 +126,7 @@ impl Voter {
         };
         let settings =
             Arc::new(settings.validate().map_err(|e| VoterError::Config(e.to_string()))?);
-        let network = Network::new(ground.dial, own.clone());
+        let network = Network::new(env.dial, own.clone());
         let raft = Raft::new(id, settings, network.clone(), log.clone(), store)
             .await
             .map_err(|e| VoterError::Raft(e.to_string()))?;
@@ -137,21 +136,21 @@ impl Voter {
             let dir = config.dir.clone();
             return Err(VoterError::LostDirectory { id, dir });
         }
-        tokio::spawn(persist(Arc::clone(&ground.disk), state.clone(), ground.pace.persist_ms));
-        let sizes = (config.snapshot_log_bytes, ground.pace.log_growth);
+        tokio::spawn(persist(Arc::clone(&env.disk), state.clone(), env.pace.persist_ms));
+        let sizes = (config.snapshot_log_bytes, env.pace.log_growth);
         tokio::spawn(compaction::run(raft.clone(), log.clone(), state.clone(), sizes));
-        let pace = &ground.pace;
+        let pace = &env.pace;
         let quiet = Duration::from_millis(if own.joined { pace.quiet_ms } else { 0 });
         let lease = config.lease_reads.then(|| Duration::from_millis(pace.read_lease_ms));
         let voter = Self {
-            proposer: Proposer::start(raft.clone(), ground.clock, log.turn()),
+            proposer: Proposer::start(raft.clone(), env.clock, log.turn()),
             reads: ReadIndex::new(raft.clone(), lease),
             raft,
             taken_part: AtomicBool::new(own.joined),
             own,
             address: address.to_owned(),
             network,
-            disk: ground.disk,
+            disk: env.disk,
             dir: config.dir.clone(),
             taking_part: Mutex::default(),
             state,
@@ -287,7 +286,7 @@ impl Voter {
     }
 
     /// The metadata that clients may cache.
-    pub fn leases(&self) -> &LeaseDesk {
+    pub fn leases(&self) -> &SharedLeases {
         self.state.leases()
     }
 

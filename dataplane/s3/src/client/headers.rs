@@ -103,7 +103,7 @@ impl Bucket {
         });
         let (tags, grants) = tokio::join!(tags, grants);
         let mut headers = Metadata::new();
-        if let Some((reply, _)) = told(tags)? {
+        if let Some((reply, _)) = if_supported(tags)? {
             let pair = |tag: &aws_sdk_s3::types::Tag| {
                 format!("{}={}", percent_encode(tag.key(), ""), percent_encode(tag.value(), ""))
             };
@@ -112,7 +112,7 @@ impl Bucket {
                 headers.insert(format!(":{TAGGING}"), tags.join("&"));
             }
         }
-        if let Some((reply, _)) = told(grants)? {
+        if let Some((reply, _)) = if_supported(grants)? {
             let owner = reply.owner().and_then(|owner| owner.id());
             headers.extend(grant_headers(owner, reply.grants()));
         }
@@ -121,7 +121,7 @@ impl Bucket {
 }
 
 /// Returns an error only if the server may answer later.
-fn told<T>(reply: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
+fn if_supported<T>(reply: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
     match reply {
         Ok(reply) => Ok(Some(reply)),
         Err(e) => match e.kind {

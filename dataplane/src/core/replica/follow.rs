@@ -3,7 +3,6 @@
 //! The data of several writes may be written to the device at once. Records are appended strictly
 //! in order, and each reply is sent when its record is durable.
 
-use super::Told;
 use crate::core::parts::Follower;
 use crate::core::placement::Refusal;
 use crate::core::{Buffer, Command, ConnRef, Owed, PATIENCE_MS, PeerInfo, Pending, Waiter};
@@ -303,7 +302,7 @@ impl<B: Buffer> Follower<'_, B> {
             match self.append(pg, &mut item) {
                 Ok(ticket) => {
                     self.stats.followed += 1;
-                    self.told(pg, item.owed, ticket);
+                    self.reply_when_durable(pg, item.owed, ticket);
                 }
                 Err(Some(())) => {
                     // The store made it wait: the next turn tries again.
@@ -545,14 +544,14 @@ impl<B: Buffer> Follower<'_, B> {
     }
 
     /// The mutation is appended: answers the primary when it, and all before it, are durable.
-    fn told(&mut self, pg: PgId, owed: Owed, ticket: Option<Ticket>) {
+    fn reply_when_durable(&mut self, pg: PgId, owed: Owed, ticket: Option<Ticket>) {
         let Some(follow) = self.replication.follows.get_mut(&pg) else {
             return self.io.refuse(owed, Refusal::of(Status::StaleEpoch));
         };
         follow.last = follow.last.max(ticket);
         match follow.last {
             Some(last) if !self.store.is_durable(last) => {
-                self.io.wait_ticket(last, Waiter::Told(Told { owed }));
+                self.io.wait_ticket(last, Waiter::Shipped(owed));
             }
             _ => self.io.reply(owed, Status::Ok, Vec::new()),
         }

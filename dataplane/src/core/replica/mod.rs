@@ -14,7 +14,6 @@ mod full;
 pub(crate) mod lead;
 mod ops;
 
-use super::Owed;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{CoreRef, PgId};
 use std::collections::VecDeque;
@@ -65,10 +64,4 @@ impl<B> Replication<B> {
             || self.follows.values().any(follow::Follow::waits)
             || self.leads.values().any(broken)
     }
-}
-
-/// A mutation of another core that must become durable here before its reply.
-#[derive(Debug)]
-pub(crate) struct Told {
-    pub(crate) owed: Owed,
 }

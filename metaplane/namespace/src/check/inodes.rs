@@ -140,7 +140,7 @@ impl Check {
         let is_own = of_inode(id, shard.count) == shard.own;
         if is_own
             && id
-                == InodeId::new(id.shard(), incarnation, id.0 & ((1 << InodeId::COUNTER_BITS) - 1))
+                == InodeId::new(id.origin(), incarnation, id.0 & ((1 << InodeId::COUNTER_BITS) - 1))
         {
             self.given(Counter::NextInode, id.0 & ((1 << InodeId::COUNTER_BITS) - 1));
         }

@@ -268,7 +268,7 @@ impl Cache {
     }
 
     /// Caches attributes from a reply.
-    pub fn told(&mut self, ticket: Ticket, lease: Lease, attr: &Attr) {
+    pub fn store(&mut self, ticket: Ticket, lease: Lease, attr: &Attr) {
         if !self.may_keep(ticket, lease, attr.inode) {
             return;
         }
@@ -287,7 +287,7 @@ impl Cache {
 
     /// Caches the attributes of a root that several shards share. They are valid only as long as
     /// the lease of each shard.
-    pub fn told_root(&mut self, ticket: Ticket, leases: &[Lease], attr: &Attr) {
+    pub fn store_root(&mut self, ticket: Ticket, leases: &[Lease], attr: &Attr) {
         let keeps = |(shard, lease): (u8, &Lease)| {
             shard_of(lease.epoch) == shard && self.may_keep(ticket, *lease, attr.inode)
         };
@@ -301,7 +301,7 @@ impl Cache {
     }
 
     /// Caches an entry, or its absence, from a reply.
-    pub fn told_entry(
+    pub fn store_entry(
         &mut self,
         ticket: Ticket,
         lease: Lease,
@@ -309,7 +309,7 @@ impl Cache {
         attr: Option<&Attr>,
     ) {
         if let Some(attr) = attr {
-            self.told(ticket, lease, attr);
+            self.store(ticket, lease, attr);
         }
         if !self.may_keep(ticket, lease, dir) {
             return;
@@ -326,12 +326,12 @@ impl Cache {
     }
 
     /// Caches the entries of a page, as far as the leases allow.
-    pub fn told_page(&mut self, ticket: Ticket, lease: Lease, dir: InodeId, page: &[DirEntry]) {
+    pub fn store_page(&mut self, ticket: Ticket, lease: Lease, dir: InodeId, page: &[DirEntry]) {
         if self.attrs.len() + page.len() > ATTRS_MAX || self.names + page.len() > NAMES_MAX {
             return;
         }
         for e in page {
-            self.told_entry(ticket, lease, (dir, &e.name), Some(&e.attr));
+            self.store_entry(ticket, lease, (dir, &e.name), Some(&e.attr));
         }
     }
 

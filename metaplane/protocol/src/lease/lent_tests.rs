@@ -281,7 +281,7 @@ impl Sim {
         if let Some((watch, sent)) = &c.calling
             && now >= *sent + LEASE
         {
-            c.loans.not_told(watch);
+            c.loans.not_sent(watch);
             c.calling = None;
         }
         let mut out = Vec::new();
@@ -303,7 +303,7 @@ impl Sim {
         }
         if c.calling.is_none() {
             let mut watch = c.cache.watch(0);
-            c.loans.tell(0, &mut watch);
+            c.loans.add_returns(0, &mut watch);
             c.calling = Some((watch.clone(), now));
             out.push(Message::Watch { watch, sent: now });
         }

@@ -63,14 +63,14 @@ impl Loans {
     }
 
     /// Adds the returns to a call that is about to be sent to a metadata shard.
-    pub fn tell(&mut self, shard: u8, watch: &mut Watch) {
+    pub fn add_returns(&mut self, shard: u8, watch: &mut Watch) {
         let own = self.returned.extract_if(.., |(_, number)| shard_of(*number) == shard);
         watch.returned = own.take(RETURNED_MAX).collect();
         watch.settled = self.settled.get(&shard).copied().unwrap_or(0);
     }
 
     /// Takes the returns back: the call got no reply.
-    pub fn not_told(&mut self, watch: &Watch) {
+    pub fn not_sent(&mut self, watch: &Watch) {
         self.returned.extend_from_slice(&watch.returned);
     }
 }

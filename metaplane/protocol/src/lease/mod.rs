@@ -68,7 +68,7 @@ pub struct Lease {
 
 /// What the reply to an operation adds for the client's cache.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Told {
+pub struct Changed {
     /// The lease on all of it.
     pub lease: Lease,
     /// Attributes of the directories in which the operation changed names, and of the inode that it

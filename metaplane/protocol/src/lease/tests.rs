@@ -671,10 +671,10 @@ fn keep(cache: &mut Cache, ticket: Ticket, lease: Option<Lease>, saw: &[Version]
     for &(item, version) in saw {
         let inode = inode_of(item);
         match name_of(item) {
-            None => cache.told(ticket, lease, &attr(inode, version)),
+            None => cache.store(ticket, lease, &attr(inode, version)),
             Some(name) => {
                 let there = target((item, version));
-                cache.told_entry(ticket, lease, (id(inode), &name), Some(&there));
+                cache.store_entry(ticket, lease, (id(inode), &name), Some(&there));
             }
         }
     }

@@ -6,7 +6,7 @@
 
 use super::layers::{Layers, Pair};
 use super::state::failed;
-use crate::leases::{LeaseDesk, Waits};
+use crate::leases::{SharedLeases, Waits};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::{Command, CommandReply, LogEntry};
 use ebb_namespace::{Kv, KvRead, Machine, footprint};
@@ -113,7 +113,7 @@ impl Footprint {
 pub(super) struct Writer<'s> {
     layers: &'s mut Layers,
     error: First,
-    leases: &'s LeaseDesk,
+    leases: &'s SharedLeases,
     /// Recorded only if a client has a lease.
     footprint: Option<Footprint>,
     /// The session and number of each command of the entry, if a client sent it.
@@ -129,7 +129,7 @@ fn sender(command: &Command) -> Option<(SessionId, Sequence)> {
 }
 
 impl<'s> Writer<'s> {
-    pub(super) fn new(layers: &'s mut Layers, leases: &'s LeaseDesk) -> Self {
+    pub(super) fn new(layers: &'s mut Layers, leases: &'s SharedLeases) -> Self {
         let footprint = (!leases.is_idle()).then(Footprint::default);
         let (senders, waits) = (Vec::new(), Vec::new());
         Self { layers, error: First::default(), leases, footprint, senders, waits }

@@ -14,7 +14,7 @@ use super::kv::{Base, Moment, Reader, Writer};
 use super::layers::Layers;
 use super::snapshot::{self, SnapshotFile, SnapshotWriter};
 use super::{Applied, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::leases::LeaseDesk;
+use crate::leases::SharedLeases;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -100,7 +100,7 @@ struct Shared {
     applied: Notify,
     /// Wakes when the state is broken.
     failed: Notify,
-    leases: LeaseDesk,
+    leases: SharedLeases,
 }
 
 impl Shared {
@@ -247,7 +247,7 @@ impl StateReader {
     }
 
     /// The leases on metadata that clients cache.
-    pub(crate) fn leases(&self) -> &LeaseDesk {
+    pub(crate) fn leases(&self) -> &SharedLeases {
         &self.shared.leases
     }
 
@@ -355,7 +355,7 @@ impl StateStore {
             building: AtomicBool::new(false),
             applied: Notify::new(),
             failed: Notify::new(),
-            leases: LeaseDesk::new(),
+            leases: SharedLeases::new(),
         };
         Ok(Self { shared: Arc::new(shared) })
     }

@@ -5,7 +5,7 @@ use super::net::SimDial;
 use super::world::{Break, Life, World, address};
 use crate::VoterConfig;
 use crate::VoterError;
-use crate::ground::Ground;
+use crate::environment::Environment;
 use crate::raft::disk::Disk;
 use crate::raft::identity::VoterIdentity;
 use crate::voter::Voter;
@@ -44,18 +44,18 @@ impl World {
             let clock = move || {
                 Time(1_790_000_000_000_000_000 + skew + started.elapsed().as_nanos() as i64)
             };
-            let ground = Ground {
+            let env = Environment {
                 disk: Arc::new(disk),
                 dial: Arc::new(dial),
                 clock: Arc::new(clock),
                 pace: node.pace.clone(),
             };
-            (node.config.clone(), ground, power, slow_ms)
+            (node.config.clone(), env, power, slow_ms)
         };
         let world = Arc::clone(self);
         self.dice.spawn(async move {
-            let (config, ground, power, slow_ms) = begun;
-            let started = Voter::start(&config, &address(id), ground).await;
+            let (config, env, power, slow_ms) = begun;
+            let started = Voter::start(&config, &address(id), env).await;
             world.started(id, config, started, power, slow_ms);
         });
     }

@@ -6,7 +6,7 @@ use super::disk::{Device, Lie, Power};
 use super::net::Net;
 use super::seen::Seen;
 use crate::VoterConfig;
-use crate::ground::Pace;
+use crate::environment::Pace;
 use crate::raft::Raft;
 use crate::raft::kv::Reader as View;
 use crate::voter::Voter;

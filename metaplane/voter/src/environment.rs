@@ -52,14 +52,14 @@ impl Default for Pace {
 
 /// The parts of the environment.
 #[derive(Clone)]
-pub struct Ground {
+pub struct Environment {
     pub disk: Arc<dyn Disk>,
     pub dial: Arc<dyn Dial>,
     pub clock: Clock,
     pub pace: Pace,
 }
 
-impl Ground {
+impl Environment {
     /// The real machine. Connections authenticate with `identity`.
     pub fn machine(identity: Identity) -> Self {
         Self {

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 const MOVES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
-struct Desk {
+struct State {
     wanted: BTreeMap<PgId, Vec<CoreRef>>,
     moving: BTreeSet<PgId>,
     /// Old members that still have to release a group, and how.
@@ -26,48 +26,48 @@ pub(crate) enum Leave {
 
 /// The wanted targets of groups.
 #[derive(Debug, Default)]
-pub(crate) struct MoveDesk(Mutex<Desk>);
+pub(crate) struct MoveQueue(Mutex<State>);
 
-impl MoveDesk {
-    fn desk(&self) -> MutexGuard<'_, Desk> {
+impl MoveQueue {
+    fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
     /// Requests a move. Replaces an older request for the same group.
     pub(crate) fn want(&self, pg: PgId, to: Vec<CoreRef>) {
-        self.desk().wanted.insert(pg, to);
+        self.state().wanted.insert(pg, to);
     }
     pub(crate) fn wish(&self, pg: PgId) -> Option<Vec<CoreRef>> {
-        self.desk().wanted.get(&pg).cloned()
+        self.state().wanted.get(&pg).cloned()
     }
     pub(crate) fn fulfilled(&self, pg: PgId, to: &[CoreRef]) {
-        let mut desk = self.desk();
-        if desk.wanted.get(&pg).is_some_and(|w| w == to) {
-            desk.wanted.remove(&pg);
+        let mut state = self.state();
+        if state.wanted.get(&pg).is_some_and(|w| w == to) {
+            state.wanted.remove(&pg);
         }
     }
     pub(crate) fn begin(&self) -> Option<PgId> {
-        let mut desk = self.desk();
-        if desk.moving.len() >= MOVES_MAX {
+        let mut state = self.state();
+        if state.moving.len() >= MOVES_MAX {
             return None;
         }
-        let next = desk.wanted.keys().find(|pg| !desk.moving.contains(pg)).copied()?;
-        desk.moving.insert(next);
+        let next = state.wanted.keys().find(|pg| !state.moving.contains(pg)).copied()?;
+        state.moving.insert(next);
         Some(next)
     }
     pub(crate) fn end(&self, pg: PgId) {
-        self.desk().moving.remove(&pg);
+        self.state().moving.remove(&pg);
     }
     pub(crate) fn clear(&self) {
-        *self.desk() = Desk::default();
+        *self.state() = State::default();
     }
     /// Groups with a requested move.
     pub(crate) fn wanted(&self) -> Vec<PgId> {
-        self.desk().wanted.keys().copied().collect()
+        self.state().wanted.keys().copied().collect()
     }
     pub(crate) fn owe_release(&self, pg: PgId, donor: CoreRef, how: Leave) {
-        self.desk().releases.push((pg, donor, how));
+        self.state().releases.push((pg, donor, how));
     }
     pub(crate) fn take_releases(&self) -> Vec<(PgId, CoreRef, Leave)> {
-        std::mem::take(&mut self.desk().releases)
+        std::mem::take(&mut self.state().releases)
     }
 }

@@ -35,7 +35,7 @@ const DIRECTORIES_MAX: usize = 100_000;
 #[derive(Default)]
 struct Names {
     /// When the kernel last got a name.
-    told: Option<Instant>,
+    sent: Option<Instant>,
     /// When another client last changed the directory.
     changed: Option<Instant>,
 }
@@ -43,7 +43,7 @@ struct Names {
 impl Names {
     /// When the last name in the kernel has expired.
     fn end(&self) -> Option<Instant> {
-        self.told.map(|at| at + NAMES + LATE_MAX)
+        self.sent.map(|at| at + NAMES + LATE_MAX)
     }
 
     fn are_shared(&self, now: Instant) -> bool {
@@ -60,7 +60,7 @@ impl Directories {
     }
 
     /// Whether the kernel may cache a name in `dir` that it gets now.
-    fn tell(&self, dir: InodeId, now: Instant) -> bool {
+    fn may_cache(&self, dir: InodeId, now: Instant) -> bool {
         let mut all = self.all();
         if all.len() >= DIRECTORIES_MAX && !all.contains_key(&dir) {
             all.retain(|_, names| names.end() > Some(now) || names.are_shared(now));
@@ -72,7 +72,7 @@ impl Directories {
         if names.are_shared(now) {
             return false;
         }
-        names.told = Some(now);
+        names.sent = Some(now);
         true
     }
 
@@ -92,7 +92,7 @@ impl Directories {
 }
 
 /// Tracks what the kernel may cache.
-pub(crate) struct Telling {
+pub(crate) struct KernelCache {
     fs: FileSystem,
     notifier: Arc<OnceLock<Notifier>>,
     /// Locked for reading during a reply, and for writing before a notification. So no reply with
@@ -103,24 +103,24 @@ pub(crate) struct Telling {
 
 /// A reply is being sent while this exists.
 pub(crate) struct Turn<'a> {
-    telling: &'a Telling,
+    kernel: &'a KernelCache,
     _lock: RwLockReadGuard<'a, ()>,
 }
 
 /// A reply with attributes that is being sent.
-pub(crate) struct Told<'a> {
+pub(crate) struct AttrReply<'a> {
     /// Lifetime of the attributes.
     pub(crate) ttl: Duration,
     end: Option<Instant>,
     turn: Turn<'a>,
 }
 
-impl Telling {
+impl KernelCache {
     pub(crate) fn new(fs: &FileSystem) -> Self {
         let notifier: Arc<OnceLock<Notifier>> = Arc::default();
         let lock = Arc::<RwLock<()>>::default();
         let directories = Arc::<Directories>::default();
-        let (told, told_to, told_in) =
+        let (replies, to_kernel, names) =
             (Arc::clone(&lock), Arc::clone(&notifier), Arc::clone(&directories));
         fs.on_forget(Box::new(move |inodes, why| {
             if why == Why::Own {
@@ -128,11 +128,11 @@ impl Telling {
                 return None;
             }
             // Waits until running replies have reached the kernel.
-            drop(told.write().unwrap_or_else(PoisonError::into_inner));
+            drop(replies.write().unwrap_or_else(PoisonError::into_inner));
             for inode in inodes {
-                forget(&told_to, *inode);
+                forget(&to_kernel, *inode);
             }
-            told_in.forget(inodes, why == Why::Others, Instant::now())
+            names.forget(inodes, why == Why::Others, Instant::now())
         }));
         Self { fs: fs.clone(), notifier, lock, directories }
     }
@@ -144,21 +144,21 @@ impl Telling {
 
     /// Begins a reply.
     pub(crate) fn turn(&self) -> Turn<'_> {
-        Turn { telling: self, _lock: self.lock.read().unwrap_or_else(PoisonError::into_inner) }
+        Turn { kernel: self, _lock: self.lock.read().unwrap_or_else(PoisonError::into_inner) }
     }
 
-    /// Begins a reply with these attributes. Call [`Self::told`] when it was sent.
-    pub(crate) fn tell(&self, a: &Attr) -> Told<'_> {
+    /// Begins a reply with these attributes. Call [`Self::end_reply`] when it was sent.
+    pub(crate) fn begin_reply(&self, a: &Attr) -> AttrReply<'_> {
         let turn = self.turn();
         let (now, ttl) = (Instant::now(), turn.attr_ttl(a));
-        Told { ttl, end: (!ttl.is_zero()).then(|| now + ttl + KERNEL_TICK), turn }
+        AttrReply { ttl, end: (!ttl.is_zero()).then(|| now + ttl + KERNEL_TICK), turn }
     }
 
     /// Ends a reply. If the process was stopped meanwhile, the attributes have expired, and are
     /// dropped.
-    pub(crate) fn told(&self, told: Told<'_>, inode: InodeId) {
-        let is_late = told.end.is_some_and(|end| end <= Instant::now());
-        drop(told);
+    pub(crate) fn end_reply(&self, reply: AttrReply<'_>, inode: InodeId) {
+        let is_late = reply.end.is_some_and(|end| end <= Instant::now());
+        drop(reply);
         if is_late {
             self.forget(inode);
         }
@@ -199,20 +199,20 @@ impl Telling {
 impl Turn<'_> {
     /// Lifetime of attributes that the kernel gets now.
     pub(crate) fn attr_ttl(&self, a: &Attr) -> Duration {
-        let left = self.telling.fs.lease_on(a);
+        let left = self.kernel.fs.lease_on(a);
         left.and_then(|left| left.checked_sub(KERNEL_TICK)).unwrap_or_default()
     }
 
     /// Lifetime of a name that the kernel gets now.
     pub(crate) fn name_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
-        let left = self.telling.fs.lease_on_name(dir, name, inode);
+        let left = self.kernel.fs.lease_on_name(dir, name, inode);
         let is_leased = left.is_some_and(|left| left > NAMES + LATE_MAX);
-        let may_use = is_leased && self.telling.directories.tell(dir, Instant::now());
+        let may_use = is_leased && self.kernel.directories.may_cache(dir, Instant::now());
         if may_use { NAMES } else { Duration::ZERO }
     }
 }
 
-impl Told<'_> {
+impl AttrReply<'_> {
     /// Lifetime of a name in the same reply.
     pub(crate) fn name_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
         self.turn.name_ttl(dir, name, inode)
@@ -236,25 +236,25 @@ mod tests {
     fn a_directory_is_forgotten_when_the_kernel_has_no_name_of_it() {
         let (all, dir, now) = (Directories::default(), InodeId(7), Instant::now());
         assert_eq!(all.forget(&[dir], true, now), None, "the kernel never got a name");
-        assert!(all.tell(dir, now));
+        assert!(all.may_cache(dir, now));
         let end = now + NAMES + LATE_MAX;
         assert_eq!(all.forget(&[InodeId(8), dir], false, now), Some(end));
-        assert!(all.tell(dir, now), "nobody else has changed it");
+        assert!(all.may_cache(dir, now), "nobody else has changed it");
         assert_eq!(all.forget(&[dir], true, now), Some(end));
         assert_eq!(all.forget(&[dir], true, end), None, "the names have expired");
-        assert!(!all.tell(dir, end), "others change the directory: names have no lifetime");
-        assert!(all.tell(dir, end + SHARED));
+        assert!(!all.may_cache(dir, end), "others change the directory: names have no lifetime");
+        assert!(all.may_cache(dir, end + SHARED));
     }
 
     #[test]
     fn directories_are_bounded() {
         let (all, now) = (Directories::default(), Instant::now());
         for n in 0..DIRECTORIES_MAX as u64 {
-            assert!(all.tell(InodeId(n), now));
+            assert!(all.may_cache(InodeId(n), now));
         }
         let next = InodeId(DIRECTORIES_MAX as u64);
-        assert!(!all.tell(next, now), "the limit is reached");
-        assert!(all.tell(next, now + NAMES + LATE_MAX), "the other names have expired");
+        assert!(!all.may_cache(next, now), "the limit is reached");
+        assert!(all.may_cache(next, now + NAMES + LATE_MAX), "the other names have expired");
         assert_eq!(all.all().len(), 1);
     }
 }
