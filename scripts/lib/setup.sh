@@ -1,5 +1,5 @@
-# For the other scripts: installs what a new Debian machine with rustup's Rust still needs. It installs only missing
-# programs, so a second run installs nothing.
+# For the other scripts: installs what a new Debian machine with rustup's Rust still needs. It
+# installs only missing programs, so a second run installs nothing.
 
 ebb_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 ebb_tools="${EBB_TOOLS:-$ebb_root/target/tools}"
@@ -30,8 +30,8 @@ wait_beside() {
   return "$code"
 }
 
-# when_idle COMMAND …   runs a command with the lowest priority. Linux may share the processors among sessions first
-# (autogroup, sched(7)), so the command gets a session of its own.
+# when_idle COMMAND …   runs a command with the lowest priority. Linux may share the processors
+# among sessions first (autogroup, sched(7)), so the command gets a session of its own.
 when_idle() {
   setsid sh -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec chrt --idle 0 "$@"' sh "$@" &
   trap "pkill --session $! || true" EXIT

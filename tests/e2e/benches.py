@@ -34,7 +34,8 @@ def test_a_chunk_bench_tells_how_writes_were_grouped():
         check(ours["read"]["journal"] is None and ours["read"]["iops"] > 0, p.stdout)
         for operation in ("write", "write+fsync"):
             group = ours[operation]["journal"]
-            # A batch has no more writes than there are in flight, and the journal has at least the requested writes.
+            # A batch has no more writes than there are in flight, and the journal has at least the
+            # requested writes.
             check(1 <= group["requests_per_batch"] <= 17, p.stdout)
             check(group["mutations_per_batch"] >= 0.9 * group["requests_per_batch"], p.stdout)
         if "fio" in tools:

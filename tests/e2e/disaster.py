@@ -67,7 +67,8 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
         told = json.loads(p.stdout)
         check(told["unstored"] == 2, f"the dump says that two files have data outside of the bucket: {told}")
         refused(c, "exists: --force", "meta", "dump", dump)
-        # After the dump. Files that are stored from here on aren't in it, and are found in the bucket.
+        # After the dump. Files that are stored from here on aren't in it, and are found in the
+        # bucket.
         (m / "later").write_bytes(b"later")
         c.ebb("flush", "/later", "--wait")
         c.s5cmd("pipe", "s3://ebb/replaced", data="by a stranger")

@@ -29,7 +29,8 @@ def moto():
         p.wait()
 
 
-# Runs with moto's own Python, which has boto3. `put` makes pages with all headers that an object may have; `check` looks whether they are still there.
+# Runs with moto's own Python, which has boto3. `put` makes pages with all headers that an object
+# may have; `check` looks whether they are still there.
 THEIRS = """
 import boto3, sys
 s3 = boto3.client("s3")

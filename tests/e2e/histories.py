@@ -173,7 +173,8 @@ def test_histories_have_an_order_while_leaders_are_cut_off():
                         if other != machine:
                             net.cut(machine, other, changes % 4 != 3)
                     wait_for("another voter to lead", lambda: leads() != first, 60)
-                    # Give other clients time to write, and wake the leader before it has noticed anything.
+                    # Give other clients time to write, and wake the leader before it has noticed
+                    # anything.
                     time.sleep(0.1)
                 time.sleep(1)
                 changes += 1

@@ -85,7 +85,8 @@ def test_what_was_unlinked_does_not_come_back_though_somebody_had_it_open():
             (b / "gone").write_bytes(b"x" * 100_000)
             c.ebb("flush")
             pid = serving(a)[0]
-            # Another process has the file open. If this one had it, each of its children would close it, and wait.
+            # Another process has the file open. If this one had it, each of its children would
+            # close it, and wait.
             hold = "import sys; f = open(sys.argv[1], 'rb'); f.read(10); print('open', flush=True); sys.stdin.read()"
             reader = subprocess.Popen([sys.executable, "-c", hold, a / "gone"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
             check(reader.stdout.readline() == b"open\n", "the file is open")

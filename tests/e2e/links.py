@@ -96,9 +96,8 @@ def test_names_survive_the_bucket():
         m = c.mount()
         check(names(m) == was and os.stat(m / "big").st_mode & 0o777 == 0o640, "each name has its old content")
         in_bucket(c, m)
-        # Another tool copies one of the objects and removes another one. The copy is a file of its own,
-        # and the removed name is gone.
-        # and that name goes.
+        # Another tool copies one of the objects and removes another one. The copy is a file of its
+        # own, and the removed name is gone.
         c.s5cmd("cp", "s3://ebb/e/same", "s3://ebb/copy")
         c.s5cmd("rm", "s3://ebb/big")
         wait_for("the names to change", lambda: sorted(os.listdir(m)) == ["copy", "e"], 20)

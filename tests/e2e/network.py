@@ -102,7 +102,8 @@ class Network:
             if there:
                 ip("netns", "add", there)
                 ip("link", "set", "lo", "up", within=there)
-            # Made from the machine's side, because this end is removed with the namespace of the bridge.
+            # Made from the machine's side, because this end is removed with the namespace of the
+            # bridge.
             ip("link", "add", device, "address", self.hardware(name), "type", "veth", "peer", "name", f"port{i}",
                "netns", wire, within=there)
             ip("link", "set", f"port{i}", "master", "wire", "up", within=wire)

@@ -167,7 +167,8 @@ def test_a_silent_s3_server_is_named_in_bounded_time():
 
 # -- docs/OPERATIONS.md ------------------------------------------------------
 
-# Parts of a machine that a test must not touch. Units are started as by systemd: again after a failure.
+# Parts of a machine that a test must not touch. Units are started as by systemd: again after a
+# failure.
 STAND_INS = r"""
 set -e
 useradd() { :; }
@@ -342,7 +343,8 @@ def test_three_machines_as_the_operations_page_has_them():
             took = time.monotonic() - began
             for name in seen:
                 check((m / name).read_text() == name * 1000, f"{name} has its old content")
-            # All metadata servers are lost. A new cluster takes the bucket, and the names from the dump.
+            # All metadata servers are lost. A new cluster takes the bucket, and the names from the
+            # dump.
             page.ebb("flush", "/", "--wait")
             page.ebb("meta", "dump", base / "dump")
             page.ebb("umount", m)

@@ -20,7 +20,8 @@ def test_an_overwritten_object_is_seen_at_the_next_open():
                 try:
                     return (m / "f").read_text() == f"theirs {i}" * (i + 1)
                 except OSError as e:
-                    # The file was opened within the second in which the bucket isn't checked, and none of its bytes was cached.
+                    # The file was opened within the second in which the bucket isn't checked, and
+                    # none of its bytes was cached.
                     check(e.errno == errno.ESTALE, f"an error of a read: {e}")
                     return False
             wait_for("the new content", shows, 10)
@@ -52,7 +53,8 @@ def test_cached_files_need_no_s3_however_far_it_is():
             counts.append(requests())
         heads, lists = (counts[-1][n] - counts[0][n] for n in ("s3_heads", "s3_lists"))
         each = sorted(b["s3_heads"] - a["s3_heads"] for a, b in zip(counts, counts[1:]))
-        # The median: if the machine stalls for seconds, the last look is too old, and opens have to ask.
+        # The median: if the machine stalls for seconds, the last look is too old, and opens have to
+        # ask.
         check(each[1] <= 2, f"{each} HEADs for 400 opens each")
         check(lists <= 10 + 4 * seconds, f"{lists} LISTs in {seconds:.1f} s")
         c.s5cmd("pipe", "s3://ebb/d7/f7", data="changed by others")

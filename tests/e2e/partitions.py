@@ -18,7 +18,8 @@ from replicas import GROUPS, read_back, whole, writers
 
 ROUNDS = int(os.environ.get("EBB_SOAK", "2"))
 NODES = ["n1", "n2", "n3"]
-# A lease and the drift of clocks, in seconds: the longest time for which a node serves that is cut off from the metadata plane.
+# A lease and the drift of clocks, in seconds: the longest time for which a node serves that is cut
+# off from the metadata plane.
 LEASE, DRIFT = 3.0, 0.5
 
 
@@ -159,7 +160,8 @@ def nothing_stale(found, changed):
 
 def served_no_longer_than_its_lease(found, names, cut, healed):
     """Checks how long the node that was cut off at `cut` served clients that knew no other primary."""
-    # The node served a read after its begin. Its end also counts the time until the reader ran again.
+    # The node served a read after its begin. Its end also counts the time until the reader ran
+    # again.
     last = max((r[0] - cut for name in names for r in found[name].reads if r[1] < healed), default=0.0)
     check(last < LEASE + DRIFT, f"it served for {last:.2f} s after it was cut off")
     return last
@@ -257,7 +259,8 @@ def test_members_that_do_not_reach_each_other_go_on_one_without_the_other():
             net.cut("n1", "n2", back)
             go_on("everybody to write on", found)
             apart = time.monotonic() - cut
-            # This includes groups without writes at the moment. Otherwise each would notice the cut only later.
+            # This includes groups without writes at the moment. Otherwise each would notice the cut
+            # only later.
             wait_for("each node to go on without the other", lambda: not any(set(g) == pair for g in c.groups()))
             go_on("everybody to write on", found, 20)
             check(not c.cut_off("n1") and not c.cut_off("n2"), "both are in contact with the metadata plane")

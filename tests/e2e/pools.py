@@ -36,7 +36,8 @@ def test_copies_are_chosen_by_directory():
         (m / "scratch").write_bytes(b"of which S3 has a copy")
         for path, value in [(m, b"2"), (m / "scratch", b"2"), (kept, b"2/3"), (kept, b"many")]:
             check(refused(path, value) == errno.EINVAL, f"{path.name} {value}")
-        # The mount makes these files itself. It has to give the delegated names back before the attribute is set.
+        # The mount makes these files itself. It has to give the delegated names back before the
+        # attribute is set.
         for i in range(20):
             (kept / f"early{i}").write_bytes(b"early")
         os.setxattr(kept, "user.ebb.replicas", b"2/2")

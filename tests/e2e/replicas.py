@@ -73,7 +73,8 @@ def test_a_lost_device_takes_nothing_acked_along():
         m = c.mount()
         found = writers(m, 3, seed)
         wait_for("all groups to have two members", lambda: whole(c, 3))
-        # A paused node keeps its connections. Writers have to find out that other nodes have its groups.
+        # A paused node keeps its connections. Writers have to find out that other nodes have its
+        # groups.
         before = [w.writes for w in found]
         with standing_still(c.pid(f"node-{rng.randrange(3) + 1}")):
             wait_for("all writers to go on while a node is paused",

@@ -64,8 +64,8 @@ MODULES = [
 ]
 # These measure, or use all processors, so they run alone.
 ALONE = ["benches", "histories"]
-# Not in the short form: modules that repeat other tests in another way or for longer, and tests that take half a minute
-# or more.
+# Not in the short form: modules that repeat other tests in another way or for longer, and tests
+# that take half a minute or more.
 LONG = ["shards", "histories", "benches", "suites"]
 LONG_TESTS = {
     "bad_input.test_a_node_takes_more_files_than_its_index_has_entries",

@@ -83,7 +83,8 @@ def test_three_shards_are_one_tree():
                 said, at = said + line, to
                 expect(errno.ENOENT, lambda: os.stat(m / dirs[n % len(dirs) - 1] / "log"), "where it was")
                 if n < len(dirs):
-                    # The next write must claim the file's end again, in the shard that has the file now.
+                    # The next write must claim the file's end again, in the shard that has the file
+                    # now.
                     with open(other / at / "log", "ab") as between:
                         expect(errno.EACCES, lambda: os.lockf(between.fileno(), os.F_TEST, 1), "the lock has moved with the file")
                         between.write(b"from the other mount\n")
@@ -91,7 +92,8 @@ def test_three_shards_are_one_tree():
             os.fsync(f.fileno())
             check(os.fstat(f.fileno()).st_ino == inode, "the inode is the same")
         check((other / at / "log").read_bytes() == said, "the file has all data")
-        # A directory moves with everything below it, over names that may be replaced, and not over others.
+        # A directory moves with everything below it, over names that may be replaced, and not over
+        # others.
         for i in range(200):
             (m / dirs[0] / "tree" / str(i % 7)).mkdir(parents=True, exist_ok=True)
             (m / dirs[0] / "tree" / str(i % 7) / f"f{i}").write_bytes(b"%d" % i * i)
@@ -124,7 +126,8 @@ def test_three_shards_are_one_tree():
         check(c.bucket_sizes() == files, "each object is at its file's path")
         c.ebb("fsck")
         check("3 shards, led by 1, 1, 1; " in c.ebb("status").stdout, "`ebb status` says so")
-        # One shard has these files, and another one their objects. The cluster stops only when no object is left there.
+        # One shard has these files, and another one their objects. The cluster stops only when no
+        # object is left there.
         for n in range(20):
             (m / dirs[3] / f"late{n}").write_text(f"file {n}")
         c.ebb("flush", "/", "--wait")

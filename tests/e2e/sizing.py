@@ -8,7 +8,8 @@ import time
 import harness
 from harness import check, cluster, wait_for
 
-# Starts and stops data nodes as processes, as a cloud's command line does with machines. The file "trouble" says what the next start does.
+# Starts and stops data nodes as processes, as a cloud's command line does with machines. The file
+# "trouble" says what the next start does.
 PROGRAM = """#!/usr/bin/env python3
 import os, pathlib, random, re, shutil, signal, socket, subprocess, sys, time
 verb, name = sys.argv[1:]

@@ -34,7 +34,8 @@ def test_a_full_node_spills_and_fails_no_write():
         other.mkdir()
         sizes = [5 << 20] * 60 + [200 << 20]
         with standing_still(c.pid("s3")):
-            # Not a thread: each command of this process would close the file that waits, and wait with it.
+            # Not a thread: each command of this process would close the file that waits, and wait
+            # with it.
             work = worker.submit(write_all, job, sizes)
             wait_for("the job to fill its part of the node", lambda: pressure(c) >= 895)
             write(other / "checkpoint", content(-1, 10 << 20))

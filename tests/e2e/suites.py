@@ -9,8 +9,9 @@ import harness
 from harness import Failure, check, cluster, digest, same
 from xattrs import number
 
-# A path has at most the 1,024 bytes of a key in S3, which is shorter than PATH_MAX: these make one of 4,095 bytes and expect ENAMETOOLONG
-# only for the next. What they expect of that one is tested here (test_paths_end_where_keys_do).
+# A path has at most the 1,024 bytes of a key in S3, which is shorter than PATH_MAX: these make one
+# of 4,095 bytes and expect ENAMETOOLONG only for the next. What they expect of that one is tested
+# here (test_paths_end_where_keys_do).
 EXPECTED = [f"{call}::enametoolong_path" for call in (
     "chmod", "chown", "chown::lchown", "link", "mkdir", "mkfifo", "mknod", "mknod::privileged", "open", "rename", "rmdir", "symlink",
     "truncate", "unlink")]
@@ -89,7 +90,8 @@ def test_pjdfstest():
         config.write_text(PJDFSTEST)
         read_only = summary(with_helpers(c, f"exec pjdfstest -c {config} -p {m} erofs"))
         check(read_only.startswith("0 failed, 0 skipped"), read_only)
-        # This runs in another process. Some tests leave files open, and a mount with files open for writing can't be made read-only.
+        # This runs in another process. Some tests leave files open, and a mount with files open for
+        # writing can't be made read-only.
         config.write_text(PJDFSTEST.replace("allow_remount = true", "allow_remount = false"))
         rest = summary(suite(["pjdfstest", "-c", str(config), "-p", str(m), "--secondary-fs", "/dev/shm"], c.dir.parent))
         check(rest.startswith("0 failed") and f"{len(EXPECTED)} expected failures" in rest, rest)
