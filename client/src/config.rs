@@ -2,6 +2,17 @@
 
 use std::time::Duration;
 
+/// The default of [`Config::write_buffer_bytes`].
+const WRITE_BUFFER_BYTES_DEFAULT: usize = 64 << 20;
+/// The default of [`Config::write_window`].
+const WRITE_WINDOW_DEFAULT: usize = 16;
+/// The default of [`Config::read_cache_bytes`].
+const READ_CACHE_BYTES_DEFAULT: usize = 64 << 20;
+/// The default of [`Config::patience`].
+const PATIENCE_DEFAULT: Duration = Duration::from_secs(60);
+/// The default of [`Config::space_patience`].
+const SPACE_PATIENCE_DEFAULT: Duration = Duration::from_secs(30);
+
 /// Limits of one [`crate::FileSystem`]. The defaults keep a mount well under 512 MiB.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -45,17 +56,17 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            write_buffer_bytes: 64 << 20,
+            write_buffer_bytes: WRITE_BUFFER_BYTES_DEFAULT,
             segment_bytes: 1 << 20,
-            write_window: 16,
+            write_window: WRITE_WINDOW_DEFAULT,
             write_age_max: Duration::from_secs(1),
-            read_cache_bytes: 64 << 20,
+            read_cache_bytes: READ_CACHE_BYTES_DEFAULT,
             read_window_bytes: 8 << 20,
             read_block_bytes: 1 << 20,
             read_age_max: Duration::from_secs(2),
             lanes: 2,
-            patience: Duration::from_secs(60),
-            space_patience: Duration::from_secs(30),
+            patience: PATIENCE_DEFAULT,
+            space_patience: SPACE_PATIENCE_DEFAULT,
             request_timeout: Duration::from_secs(30),
             lease_metadata: false,
             compare_age_max: Duration::from_secs(1),

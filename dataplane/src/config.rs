@@ -12,6 +12,8 @@ pub const INDEX_BYTES_MIN: u64 = 16 << 20;
 /// The least buffer memory of a core: one buffer per size and pool, and some to work with.
 pub const ARENA_BYTES_MIN: u64 = 48 << 20;
 
+/// The default buffer memory of a core.
+const ARENA_BYTES_DEFAULT: u64 = 128 << 20;
 /// The default RAM for copies of blocks.
 pub const DRAM_BYTES_DEFAULT: u64 = 32 << 20;
 
@@ -103,7 +105,7 @@ fn dram_default() -> u64 {
     DRAM_BYTES_DEFAULT
 }
 fn arena_default() -> u64 {
-    128 << 20
+    ARENA_BYTES_DEFAULT
 }
 
 /// A configuration that cannot be used.

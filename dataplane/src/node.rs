@@ -35,6 +35,8 @@ const BIND_TRIES: u32 = 100;
 const BIND_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 /// Connections of a core at most: three for each client.
 const CONNS_MAX: u32 = 1536;
+/// The part of a core's buffers that is for replication.
+const REPLICATION_PERCENT: u8 = 12;
 
 /// Why a node does not start, or why it stopped.
 #[derive(Debug, thiserror::Error)]
@@ -370,7 +372,7 @@ fn ring_config(config: &NodeConfig) -> ebb_ring::Config {
     ebb_ring::Config {
         arena_bytes: usize::try_from(config.arena_bytes).unwrap_or(usize::MAX),
         class_percent: [3, 15, 46, 36],
-        pool_percent: [52, 12, 36],
+        pool_percent: [52, REPLICATION_PERCENT, 36],
         conns_max: CONNS_MAX,
         ..ebb_ring::Config::default()
     }

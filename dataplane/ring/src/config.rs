@@ -1,5 +1,8 @@
 //! The configuration of a reactor, checked once in [`crate::Reactor::new`].
 
+/// The default of [`Config::disk_ops_max`].
+const DISK_OPS_DEFAULT: u32 = 2048;
+
 /// Limits and sizes of one core's reactor.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -39,7 +42,7 @@ impl Default for Config {
             files_max: 16,
             listeners_max: 4,
             conns_max: 1024,
-            disk_ops_max: 2048,
+            disk_ops_max: DISK_OPS_DEFAULT,
             send_queue_max: 256,
         }
     }

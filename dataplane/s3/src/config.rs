@@ -7,6 +7,9 @@ use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
+/// The default of [`BucketConfig::concurrency`].
+const CONCURRENCY_DEFAULT: usize = 64;
+
 /// A bucket (and a prefix in it), and how to reach it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -89,7 +92,7 @@ impl fmt::Debug for StaticCredentials {
 }
 
 fn concurrency_default() -> usize {
-    64
+    CONCURRENCY_DEFAULT
 }
 fn read_attempts_default() -> u32 {
     4

@@ -67,6 +67,8 @@ const REQUESTS_MAX: usize = 8192;
 const PATIENCE_MS: u64 = 1000;
 /// How many dropped inodes are remembered, so that a delayed write does not bring one back.
 const DROPPED_MAX: usize = 65_536;
+/// The default of [`CoreLimits::uploads`].
+const UPLOADS_MAX: usize = 16;
 /// The retry hint of a plain `Busy`, in ms.
 const RETRY_BUSY_MS: u32 = 20;
 
@@ -93,7 +95,7 @@ impl Default for CoreLimits {
     fn default() -> Self {
         Self {
             flush_bytes: 64 << 20,
-            uploads: 16,
+            uploads: UPLOADS_MAX,
             grants: grants::GRANTS_MAX,
             views: grants::VIEWS_MAX,
             dram_bytes: 0,

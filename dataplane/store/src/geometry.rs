@@ -12,6 +12,8 @@ pub const HEAD_BYTES: u64 = 1 << 20;
 pub const TAIL_BYTES: u64 = 1 << 20;
 /// Smallest journal: sixteen batches of the smallest size.
 pub const JOURNAL_BYTES_MIN: u64 = 1 << 20;
+/// Largest journal of the default geometry.
+const JOURNAL_BYTES_DEFAULT_MAX: u64 = 256 << 20;
 /// Smallest checkpoint area.
 pub const CHECKPOINT_BYTES_MIN: u64 = 256 << 10;
 /// Checkpoint area for some two million small files.
@@ -40,7 +42,8 @@ impl Geometry {
     /// about 115 bytes each, and half of the area is for pins. No node has RAM for a larger index.
     pub fn for_device(device_bytes: u64) -> Result<Self, GeometryError> {
         let device_bytes = device_bytes / B * B;
-        let journal_bytes = (device_bytes / 64 / B * B).clamp(JOURNAL_BYTES_MIN, 256 << 20);
+        let journal_bytes =
+            (device_bytes / 64 / B * B).clamp(JOURNAL_BYTES_MIN, JOURNAL_BYTES_DEFAULT_MAX);
         let small_files = (device_bytes / 24).min(SMALL_FILES_INDEX_BYTES);
         let checkpoint_bytes = (device_bytes / 256).max(small_files) / B * B;
         let checkpoint_bytes = checkpoint_bytes.clamp(CHECKPOINT_BYTES_MIN, DEVICE_BYTES_MAX);
