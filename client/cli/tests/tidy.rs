@@ -33,6 +33,8 @@ const FOLDERS: &[&str] = &[
 ];
 /// The page with the table of bounds.
 const BOUNDS: &str = "docs/BOUNDS.md";
+/// In a row of that page, this stands in place of a constant. The reason follows it.
+const NO_CONSTANT: &str = "no constant:";
 /// The sections of every decision record, in this order.
 const ADR_HEADINGS: &[&str] =
     &["## Context", "## Choice", "## Alternatives", "## Consequences", "## When to revisit"];
@@ -56,6 +58,11 @@ impl Source {
     }
     fn is_markdown(&self) -> bool {
         self.path.ends_with(".md")
+    }
+    /// Whether its comments start with `#`: scripts, Python and TOML.
+    fn has_hash_comments(&self) -> bool {
+        self.text.starts_with("#!")
+            || [".sh", ".py", ".toml"].iter().any(|e| self.path.ends_with(e))
     }
     fn is_foreign(&self) -> bool {
         FOREIGN.contains(&self.path.as_str()) || self.path.starts_with(BYTES)
@@ -309,9 +316,12 @@ fn comments_and_pages_wrap() {
         let is_text = |line: &str| {
             let start = line.trim_start();
             in_fence ^= start.starts_with("```");
-            match s.is_rust() {
-                true => start.starts_with("//"),
-                false => s.is_markdown() && !in_fence && !start.starts_with(['#', '<']),
+            if s.is_rust() {
+                start.starts_with("//")
+            } else if s.is_markdown() {
+                !in_fence && !start.starts_with(['#', '<'])
+            } else {
+                s.has_hash_comments() && start.starts_with('#')
             }
         };
         let text: Vec<&str> = s.text.lines().collect();
@@ -473,16 +483,32 @@ fn bounds_on_the_page_are_those_of_the_code() {
     let page = sources.iter().find(|s| s.path == BOUNDS).expect("the page of bounds");
     let mut offenders = Vec::new();
     let mut compared = 0;
-    for (n, row) in page.text.lines().enumerate().filter(|(_, line)| line.starts_with('|')) {
+    let is_head = |line: &str| line.starts_with("| what |") || line.starts_with("|---");
+    let is_row = |line: &str| line.starts_with('|') && !is_head(line);
+    for (n, row) in page.text.lines().enumerate().filter(|(_, line)| is_row(line)) {
         // The last two cells of a row: | `VALUE` | `path/to/file.rs` `CONSTANT` |
         let mut cells = row.trim_end_matches('|').rsplit('|');
-        let (Some(source), Some(value)) = (cells.next(), cells.next()) else { continue };
+        let source = cells.next().unwrap_or_default();
+        let value = cells.next().unwrap_or_default();
+        let (source, why) = source.split_once(NO_CONSTANT).unwrap_or((source, ""));
         let mut names = source.split('`').skip(1).step_by(2);
-        let (Some(path), Some(name)) = (names.next(), names.next()) else { continue };
+        let path = names.next().unwrap_or_default();
+        let Some(file) = sources.iter().find(|s| s.path == path) else {
+            offenders.push(format!("{BOUNDS}:{}: names no file that exists", n + 1));
+            continue;
+        };
+        let Some(name) = names.next() else {
+            if why.trim().is_empty() {
+                offenders.push(format!(
+                    "{BOUNDS}:{}: name a constant, or say `{NO_CONSTANT} WHY`",
+                    n + 1
+                ));
+            }
+            continue;
+        };
         compared += 1;
         let said: String = value.replace('`', "").split_whitespace().collect();
-        let file = sources.iter().find(|s| s.path == path);
-        let found = file.and_then(|s| constant(&s.text, name));
+        let found = constant(&file.text, name);
         if found.as_ref() != Some(&said) {
             let found = found.unwrap_or_else(|| "not defined".to_owned());
             offenders.push(format!("{BOUNDS}:{}: {said}, but {path} {name}: {found}", n + 1));
