@@ -10,8 +10,16 @@ const WRITE_WINDOW_DEFAULT: usize = 16;
 const READ_CACHE_BYTES_DEFAULT: usize = 64 << 20;
 /// The default of [`Config::patience`].
 const PATIENCE_DEFAULT: Duration = Duration::from_secs(60);
-/// The default of [`Config::space_patience`].
-const SPACE_PATIENCE_DEFAULT: Duration = Duration::from_secs(30);
+/// How long a write waits for space while nothing is flushed, before it fails with ENOSPC.
+pub(crate) const SPACE_PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout of one data request. A read of data that no node caches waits for S3.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Read-ahead data older than this is fetched again.
+pub(crate) const READ_AGE_MAX: Duration = Duration::from_secs(2);
+/// For this long, attributes of files that this client writes come from its memory.
+pub(crate) const ATTR_AGE_MAX: Duration = Duration::from_secs(1);
+/// Connections per core for writes and large reads. Small reads use one more.
+pub(crate) const LANES: u32 = 2;
 
 /// Limits of one [`crate::FileSystem`]. The defaults keep a mount well under 512 MiB.
 #[derive(Clone, Debug)]
@@ -31,17 +39,9 @@ pub struct Config {
     pub read_window_bytes: u64,
     /// Size of a readahead request. It divides the size of a chunk.
     pub read_block_bytes: u64,
-    /// Read-ahead data older than this is fetched again.
-    pub read_age_max: Duration,
-    /// Connections per core for writes and large reads. Small reads use one more.
-    pub lanes: u32,
     /// Timeout of a call, then it fails with EIO. It must cover a leader change and a node's
     /// restart.
     pub patience: Duration,
-    /// How long a write waits for space while nothing is flushed, before it fails with ENOSPC.
-    pub space_patience: Duration,
-    /// Timeout of one data request. A read of data that no node caches waits for S3.
-    pub request_timeout: Duration,
     /// Cache attributes and names under leases (docs/PROTOCOL.md, R52). Look-ups of cached entries
     /// need no request, and are never old. A client that changes an entry waits until other clients
     /// have dropped it from their caches.
@@ -49,8 +49,6 @@ pub struct Config {
     /// If a leased file is opened again within this time, it is not compared with its S3 object
     /// again.
     pub compare_age_max: Duration,
-    /// For this long, attributes of files that this client writes come from its memory.
-    pub attr_age_max: Duration,
 }
 
 impl Default for Config {
@@ -63,14 +61,9 @@ impl Default for Config {
             read_cache_bytes: READ_CACHE_BYTES_DEFAULT,
             read_window_bytes: 8 << 20,
             read_block_bytes: 1 << 20,
-            read_age_max: Duration::from_secs(2),
-            lanes: 2,
             patience: PATIENCE_DEFAULT,
-            space_patience: SPACE_PATIENCE_DEFAULT,
-            request_timeout: Duration::from_secs(30),
             lease_metadata: false,
             compare_age_max: Duration::from_secs(1),
-            attr_age_max: Duration::from_secs(1),
         }
     }
 }

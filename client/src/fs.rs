@@ -3,6 +3,7 @@
 use crate::Result;
 use crate::budget::Budget;
 use crate::cluster::{self, Cluster};
+use crate::config::{ATTR_AGE_MAX, READ_AGE_MAX};
 use crate::error::ClientError;
 use crate::files::OpenFile;
 use crate::idle::Idle;
@@ -165,13 +166,12 @@ impl FileSystem {
     /// Attributes, including this client's own unflushed writes.
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr> {
         if let Some(open) = self.shared.inode(inode) {
-            let age_max = self.shared.cluster.config.attr_age_max;
             let own = {
                 let state = open.state();
                 let seen = state.attr_at;
                 let rides = state.may_ride()
                     && !state.attr_is_old
-                    && seen.elapsed() < age_max
+                    && seen.elapsed() < ATTR_AGE_MAX
                     && self.shared.names_stayed_since(seen);
                 // While this client writes the file, its own attributes are the right ones.
                 rides.then(|| state.effective())
@@ -553,7 +553,7 @@ async fn look_after(shared: Weak<Shared>) {
             };
             inode.send_all(ready);
             shared.look_after_end(&inode, TURN);
-            if let Some(limit) = Instant::now().checked_sub(config.read_age_max) {
+            if let Some(limit) = Instant::now().checked_sub(READ_AGE_MAX) {
                 let freed = inode.state().blocks.expire(limit);
                 shared.read_budget.give(freed as usize);
             }

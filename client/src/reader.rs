@@ -5,6 +5,7 @@
 //! each of its own bytes in the buffer, in a readahead block, or at the node.
 
 use crate::Result;
+use crate::config::READ_AGE_MAX;
 use crate::error::ClientError;
 use crate::inode::{Fetch, OpenInode, State};
 use crate::readahead::{Detector, lay_over};
@@ -111,7 +112,7 @@ impl OpenInode {
         let config = &self.shared.cluster.config;
         let block = config.read_block_bytes;
         let size = state.size();
-        let oldest = Instant::now().checked_sub(config.read_age_max);
+        let oldest = Instant::now().checked_sub(READ_AGE_MAX);
         let mut parts = Vec::new();
         let mut at = offset;
         while at < end {

@@ -7,6 +7,7 @@
 
 use crate::Result;
 use crate::cluster::Shared;
+use crate::config::{LANES, REQUEST_TIMEOUT, SPACE_PATIENCE};
 use crate::error::ClientError;
 use crate::grant::GrantState;
 use crate::inode::OpenInode;
@@ -238,9 +239,8 @@ impl<'a> Transfer<'a> {
     /// The connection to use. Small reads have their own, so that none waits behind a large reply,
     /// and many of them share a system call on both sides.
     fn lane(&self, chunk: ChunkIndex) -> u32 {
-        let lanes = self.shared.config.lanes.max(1);
         let small = self.outgoing.is_none() && self.end - self.start <= SMALL_READ_BYTES;
-        if small { lanes } else { chunk.0 % lanes }
+        if small { LANES } else { chunk.0 % LANES }
     }
 
     /// Sends the request until the reply is `Ok`. Each request allocates and copies this future, so
@@ -334,7 +334,7 @@ impl<'a> Transfer<'a> {
     /// Returns when an attempt has timed out, or another core is the group's primary. An attempt
     /// with a quick reply costs only one timer.
     async fn silence(&self, link: &Link, map: &ClusterMap, pg: PgId, from: CoreRef) -> RpcError {
-        let timeout = self.shared.config.request_timeout;
+        let timeout = REQUEST_TIMEOUT;
         tokio::time::sleep(SILENCE.min(timeout)).await;
         let moved = self.moved(map, pg, from);
         match tokio::time::timeout(timeout.saturating_sub(SILENCE), moved).await {
@@ -492,7 +492,7 @@ impl<'a> Transfer<'a> {
 
     async fn wait_for_space(&mut self, pause: Duration) -> Result<()> {
         let now = Instant::now();
-        let patience = self.shared.config.space_patience;
+        let patience = SPACE_PATIENCE;
         let space =
             self.space.get_or_insert(Space { until: now + patience, looked: now, seen: None });
         if now >= space.until {

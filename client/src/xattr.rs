@@ -4,6 +4,7 @@
 //! the known attributes of a file say that it has none, no request is sent. Values are not cached.
 
 use crate::Result;
+use crate::config::ATTR_AGE_MAX;
 use crate::error::ClientError;
 use crate::fs::FileSystem;
 use ebb_dataplane_protocol::InodeId;
@@ -73,8 +74,8 @@ impl FileSystem {
         if let Some(open) = self.shared.inode(inode) {
             let state = open.state();
             // Only this client knows the file, or it writes it and uses its own attributes.
-            let age_max = cluster.config.attr_age_max;
-            let own = state.may_ride() && !state.attr_is_old && state.attr_at.elapsed() < age_max;
+            let own =
+                state.may_ride() && !state.attr_is_old && state.attr_at.elapsed() < ATTR_AGE_MAX;
             if state.place.is_some() || (own && !state.known().xattrs) {
                 return true;
             }
