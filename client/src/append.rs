@@ -6,7 +6,7 @@
 //! it returns the claim after each write. A file without a name needs no claim.
 
 use crate::Result;
-use crate::cluster::turn;
+use crate::deadline::turn;
 use crate::error::ClientError;
 use crate::files::FileHandle;
 use crate::fs::{FileSystem, Shared};

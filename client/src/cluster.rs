@@ -2,7 +2,8 @@
 
 use crate::Result;
 use crate::config::Config;
-use crate::error::ClientError;
+use crate::deadline::left;
+use crate::error::{ClientError, unexpected};
 use crate::leased::{self, Leased};
 use crate::map::MapCache;
 use crate::names::Names;
@@ -160,33 +161,8 @@ impl Cluster {
     }
 }
 
-/// The error for a reply of the wrong kind: a bug, or another version.
-pub(crate) fn unexpected(response: &Response) -> ClientError {
-    let kind = match response {
-        Response::Op(_) | Response::Leased(..) => "an operation",
-        Response::Query(_) => "a query",
-        Response::Session(_) => "a session",
-        Response::Node(_) => "a node",
-        Response::Admin(_) => "an operator's call",
-        Response::Shard(_) => "a metadata shard",
-    };
-    ClientError::Metadata(format!("unexpected reply: it belongs to {kind}"))
-}
-
 /// Longest pause before a retry after `Again`.
 const AGAIN_MAX: Duration = Duration::from_secs(1);
-
-/// Waits for a lock whose owners may be waiting for servers, until `deadline`.
-pub(crate) async fn turn<T>(
-    lock: &tokio::sync::Mutex<T>,
-    deadline: Instant,
-) -> Result<tokio::sync::MutexGuard<'_, T>> {
-    tokio::time::timeout_at(deadline, lock.lock()).await.map_err(|_| {
-        ClientError::Metadata(
-            "timeout: earlier calls on the same file still wait for a server".into(),
-        )
-    })
-}
 
 impl Shared {
     /// The deadline of a call that begins now.
@@ -348,11 +324,6 @@ impl Shared {
             peer: None,
         }
     }
-}
-
-/// The time until `deadline`.
-pub(crate) fn left(deadline: Instant) -> Duration {
-    deadline.saturating_duration_since(Instant::now())
 }
 
 async fn wait_again(deadline: Instant, retry_after_ms: u32, why: String) -> Result<()> {

@@ -2,7 +2,7 @@
 //! Also truncates.
 
 use crate::Result;
-use crate::cluster::turn;
+use crate::deadline::turn;
 use crate::error::ClientError;
 use crate::inode::OpenInode;
 use async_recursion::async_recursion as boxed;

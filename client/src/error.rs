@@ -1,7 +1,7 @@
 //! Errors of the library, each with one errno.
 
 use ebb_dataplane_protocol::RequestId;
-use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::{FsError, Response};
 use ebb_rpc::RpcError;
 
 /// Why a call failed. Cloneable: one failed background write may be reported through several
@@ -114,6 +114,19 @@ impl ClientError {
                 | Self::Fs(FsError::S3Unavailable(_) | FsError::Again { .. })
         )
     }
+}
+
+/// The error for a reply of the wrong kind: a bug, or another version.
+pub(crate) fn unexpected(response: &Response) -> ClientError {
+    let kind = match response {
+        Response::Op(_) | Response::Leased(..) => "an operation",
+        Response::Query(_) => "a query",
+        Response::Session(_) => "a session",
+        Response::Node(_) => "a node",
+        Response::Admin(_) => "an operator's call",
+        Response::Shard(_) => "a metadata shard",
+    };
+    ClientError::Metadata(format!("unexpected reply: it belongs to {kind}"))
 }
 
 impl From<RpcError> for ClientError {

@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::append::Claim;
-use crate::cluster::turn;
+use crate::deadline::turn;
 use crate::error::ClientError;
 use crate::fs::{FileSystem, Owner};
 use crate::idle::{Kept, is_same};

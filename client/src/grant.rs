@@ -1,7 +1,7 @@
 //! The grant under which a file's chunks are read and written, and how the client gets a new one.
 
 use crate::Result;
-use crate::cluster::turn;
+use crate::deadline::turn;
 use crate::error::ClientError;
 use crate::inode::{Hold, OpenInode, Remote};
 use async_recursion::async_recursion as boxed;

@@ -3,7 +3,7 @@
 //! gets a real handle before the leader removes an unlinked file, and when a new leader is elected.
 
 use crate::Result;
-use crate::cluster::turn;
+use crate::deadline::turn;
 use crate::error::ClientError;
 use crate::files::{OpenFile, OpenedFile};
 use crate::fs::{FileSystem, Shared};

@@ -24,6 +24,7 @@ mod cluster;
 mod commit;
 mod config;
 mod copy;
+mod deadline;
 mod error;
 mod files;
 mod fs;

@@ -1,8 +1,8 @@
 //! The last known cluster map. It is fetched again when a node or a grant has a newer version.
 
 use crate::Result;
-use crate::cluster::{left, turn, unexpected};
-use crate::error::ClientError;
+use crate::deadline::{left, turn};
+use crate::error::{ClientError, unexpected};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion};
 use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};

@@ -2,7 +2,9 @@
 //! §5).
 
 use crate::Result;
-use crate::cluster::{Shared, left, turn, unexpected};
+use crate::cluster::Shared;
+use crate::deadline::{left, turn};
+use crate::error::unexpected;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::MetaClient;

@@ -334,12 +334,11 @@ impl<'a> Transfer<'a> {
     /// Returns when an attempt has timed out, or another core is the group's primary. An attempt
     /// with a quick reply costs only one timer.
     async fn silence(&self, link: &Link, map: &ClusterMap, pg: PgId, from: CoreRef) -> RpcError {
-        let timeout = REQUEST_TIMEOUT;
-        tokio::time::sleep(SILENCE.min(timeout)).await;
+        tokio::time::sleep(SILENCE).await;
         let moved = self.moved(map, pg, from);
-        match tokio::time::timeout(timeout.saturating_sub(SILENCE), moved).await {
+        match tokio::time::timeout(REQUEST_TIMEOUT - SILENCE, moved).await {
             Ok(()) => link.silent(),
-            Err(_) => link.connection.timed_out(timeout),
+            Err(_) => link.connection.timed_out(REQUEST_TIMEOUT),
         }
     }
 
@@ -492,9 +491,11 @@ impl<'a> Transfer<'a> {
 
     async fn wait_for_space(&mut self, pause: Duration) -> Result<()> {
         let now = Instant::now();
-        let patience = SPACE_PATIENCE;
-        let space =
-            self.space.get_or_insert(Space { until: now + patience, looked: now, seen: None });
+        let space = self.space.get_or_insert(Space {
+            until: now + SPACE_PATIENCE,
+            looked: now,
+            seen: None,
+        });
         if now >= space.until {
             return Err(ClientError::NoSpace(self.id()));
         }
@@ -505,7 +506,7 @@ impl<'a> Transfer<'a> {
                 // Full nodes take no new data, so a change means that flushes make progress.
                 let seen = (s.dirty_bytes, s.upload_steps);
                 if space.seen.replace(seen).is_some_and(|before| before != seen) {
-                    space.until = Instant::now() + patience;
+                    space.until = Instant::now() + SPACE_PATIENCE;
                     self.deadline = self.deadline.max(space.until + PAUSE_MAX);
                 }
             }
