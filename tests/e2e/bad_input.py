@@ -22,6 +22,7 @@ def test_up_explains_what_is_wrong():
     """--nodes 0, a directory with other files, ports in use, wrong buckets."""
     with cluster(start=False) as c:
         refused(c.ebb("up", "--detach", "--nodes", 0, ok=False), 2, "at least one data node")
+        refused(c.ebb("up", "--detach", "--cluster", "127.0.0.1:1", ok=False), 2, "leave out --cluster")
         c.dir.mkdir(parents=True)
         (c.dir / "thesis.tex").write_text("precious")
         refused(c.ebb("up", "--detach", ok=False), 1, "not empty")
@@ -145,6 +146,7 @@ def test_help_and_versions_are_there():
     for command in ("up", "down", "status", "scale", "mount", "umount", "cp", "ls", "cat", "stat", "mkdir", "mv", "rm", "flush", "bench"):
         q = subprocess.run([harness.EBB, command, "--help"], capture_output=True, text=True)
         check(q.returncode == 0 and "Usage" in q.stdout, f"ebb {command} --help")
+        check(command != "up" or q.stdout.count("\n") <= 24, f"it fits on a screen: {q.stdout}")
     check(Path(harness.EBB).exists(), "the binary")
 
 

@@ -481,6 +481,11 @@ fn announce(
         status.bucket,
         layout.load_endpoints()?.meta.join(","),
     ))?;
+    if status.shutting_down && !started {
+        output::line(
+            "warning: an `ebb down` runs or was killed, so writes are refused: finish it with `ebb down`, then run `ebb up`",
+        )?;
+    }
     for warning in &status.warnings {
         output::line(&format!("warning: {warning}"))?;
     }
