@@ -111,6 +111,7 @@ pub async fn run(
             published = Some(endpoints);
         }
         let Some(meta) = &meta else { continue };
+        may_wipe(&layout, meta).await;
         let now_ms = started.elapsed().as_millis() as u64;
         match turn(&mut cluster, &mut exec, meta, !resumed, (&mut sizer, now_ms)).await {
             Ok(done) => {
@@ -127,8 +128,10 @@ pub async fn run(
     if let Err(error) = cluster.retire_voters().await {
         tracing::error!(%error, "cannot delete a removed voter's directory");
     }
-    let said = std::fs::read_to_string(layout.run(DOWN_FILE)).unwrap_or_default();
-    let is_clean = said.trim() == "clean";
+    let is_clean = match &meta {
+        Some(meta) => may_wipe(&layout, meta).await,
+        None => false,
+    };
     if let Some(exec) = exec.as_mut().filter(|_| is_clean) {
         exec.stop_all(&cluster.config.meta_addresses(), started).await?;
     }
@@ -142,6 +145,23 @@ pub async fn run(
         let _ = std::fs::remove_file(layout.run(file));
     }
     Ok(())
+}
+
+/// Whether `ebb down` has allowed to delete the servers' directories, and the cluster still refuses
+/// writes. If `ebb down` was killed and the cluster has resumed, its file is removed.
+async fn may_wipe(layout: &Layout, meta: &MetaClient) -> bool {
+    let file = layout.run(DOWN_FILE);
+    if std::fs::read_to_string(&file).unwrap_or_default().trim() != "clean" {
+        return false;
+    }
+    let Ok(AdminReply::Status(status)) = admin_within(meta, AdminCall::Status, 3 * PATIENCE).await
+    else {
+        return false;
+    };
+    if !status.shutting_down {
+        let _ = std::fs::remove_file(file);
+    }
+    status.shutting_down
 }
 
 /// What a turn did, and the status before it.

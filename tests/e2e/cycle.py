@@ -75,6 +75,22 @@ def test_an_interrupted_down_lets_writers_go_on():
         check(c.bucket_sizes() == {"before": 5, "after": 7}, "both files are in the bucket")
 
 
+def test_a_killed_down_does_not_make_a_later_stop_delete_dirty_data():
+    """It has left its file, and the cluster has resumed. Then the controller is stopped, as in a reboot."""
+    with cluster(nodes=1, flush_after_ms=600_000) as c:
+        (c.mount() / "precious").write_text("dirty")
+        c.umount_all()
+        left, controller = c.dir / "run/down", c.pid("controller")
+        left.write_text("clean")
+        wait_for("the controller to remove the file", lambda: not left.exists())
+        with standing_still(controller):
+            left.write_text("clean")
+            os.kill(controller, signal.SIGTERM)
+        wait_for("the controller to end", lambda: not harness.lives(controller))
+        c.ebb("up", "--detach")
+        check(c.ebb("cat", "/precious").stdout == "dirty", "the file is there")
+
+
 def test_cp_copies_both_ways():
     """`ebb cp -r` copies a tree in and out, without a mount."""
     with cluster() as c:
