@@ -57,10 +57,10 @@ pub(crate) async fn up(cli: &Cli, args: &Up) -> Result<(), CliError> {
     let layout = find::layout(cli)?;
     let (config, fresh) = configure(args, &layout)?;
     let spinner = output::spinner("starting", cli.json);
-    let started = start_controller(&layout)?;
+    let mut started = start_controller(&layout)?;
     let progress = |what: &str| spinner.set_message(what.to_owned());
     let status =
-        wait_until_serving(&layout, started, config.tuning.nodes_elsewhere, progress).await;
+        wait_until_serving(&layout, &mut started, config.tuning.nodes_elsewhere, progress).await;
     spinner.finish_and_clear();
     let status = match status {
         Ok(status) => status,
@@ -71,6 +71,11 @@ pub(crate) async fn up(cli: &Cli, args: &Up) -> Result<(), CliError> {
             return Err(e);
         }
     };
+    if status.shutting_down && !started {
+        return Err(CliError::new(
+            "the cluster is shutting down, because an `ebb down` runs or was killed: finish it with `ebb down`, then run `ebb up`",
+        ));
+    }
     debug_assert_eq!(config.cluster, layout.load()?.cluster);
     if let Some(nodes) = args.nodes
         && (nodes != status.desired_nodes || status.sizing.is_some())
@@ -360,7 +365,7 @@ fn start_controller(layout: &Layout) -> Result<bool, CliError> {
 /// a reply of the metadata plane is enough. `started`: this command has started the controller.
 async fn wait_until_serving(
     layout: &Layout,
-    mut started: bool,
+    started: &mut bool,
     nodes_elsewhere: bool,
     progress: impl Fn(&str),
 ) -> Result<ClusterStatus, CliError> {
@@ -394,9 +399,9 @@ async fn wait_until_serving(
         let alive = process::living(layout, "controller").is_some();
         if alive {
             silent_since = Instant::now();
-        } else if !started {
+        } else if !*started {
             // The controller that was found running was just ending.
-            started = start_controller(layout)?;
+            *started = start_controller(layout)?;
         } else if silent_since.elapsed() > Duration::from_secs(5) {
             let words = process::last_words(layout, "controller");
             return Err(CliError::new(format!("the controller does not start: {words}")));
@@ -481,11 +486,6 @@ fn announce(
         status.bucket,
         layout.load_endpoints()?.meta.join(","),
     ))?;
-    if status.shutting_down && !started {
-        output::line(
-            "warning: an `ebb down` runs or was killed, so writes are refused: finish it with `ebb down`, then run `ebb up`",
-        )?;
-    }
     for warning in &status.warnings {
         output::line(&format!("warning: {warning}"))?;
     }
