@@ -433,7 +433,7 @@ impl<'a> Transfer<'a> {
     ) -> Result<()> {
         let said = String::from_utf8_lossy(&frame.body[..frame.body.len().min(200)]).into_owned();
         let why = format!("{status:?} {said}").trim_end().to_owned();
-        tracing::debug!(target: RequestId::LOG, start = self.start, ?status, ?action, "refused");
+        tracing::debug!(target: RequestId::LOG, request = %self.id(), start = self.start, ?status, ?action, "refused");
         match action {
             Action::Present => {
                 link.mark_shown(self.inode.id, None);

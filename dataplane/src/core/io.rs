@@ -65,7 +65,8 @@ impl<B: Buffer> Io<B> {
     /// is found in the log.
     pub(super) fn refuse_client(&mut self, owed: Owed, request: RequestId, refusal: Refusal) {
         let (inode, status) = (owed.header.inode, refusal.status);
-        if matches!(status, Status::Io | Status::Corrupt | Status::Internal) {
+        if matches!(status, Status::Io | Status::Corrupt | Status::Internal | Status::S3Unavailable)
+        {
             tracing::warn!(target: RequestId::LOG, %request, %inode, ?status, "failed");
         } else {
             tracing::debug!(target: RequestId::LOG, %request, %inode, ?status, "refused");

@@ -26,12 +26,8 @@ where
             let status = reply.raw().status().as_u16();
             let code = reply.err().code().unwrap_or_default();
             let text = reply.err().message().unwrap_or_default();
-            let message = if code.is_empty() && text.is_empty() {
-                // There is no S3 error in the reply: it is a HEAD's, or it cannot be parsed.
-                format!("HTTP {status}: {}", DisplayErrorContext(reply.err()))
-            } else {
-                format!("HTTP {status} {code} {text}")
-            };
+            // Code and text are empty if the reply is a HEAD's, or cannot be parsed.
+            let message = format!("HTTP {status} {code} {text}").trim_end().to_owned();
             (of_reply(op, status, code), message)
         }
         SdkError::ResponseError(reply) => {
