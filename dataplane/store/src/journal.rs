@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 const MAGIC: u32 = u32::from_le_bytes(*b"EBBJ");
 /// Bytes of a batch header.
 pub(crate) const BATCH_HEADER_BYTES: usize = 64;
-const BATCH_PAGES_MAX: u32 = 256;
+pub(crate) const BATCH_PAGES_MAX: u32 = 256;
 const _: () = assert!(BATCH_PAGES_MAX as usize * BLOCK == 1 << 20);
 
 /// A batch's header.

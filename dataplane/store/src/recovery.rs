@@ -9,7 +9,9 @@ use crate::device::{AlignedBuf, DeviceWrite, OpenDevice};
 use crate::error::{FormatError, GeometryError, OpenError};
 use crate::geometry::{Geometry, HEAD_BYTES, Identity};
 use crate::index::Index;
-use crate::journal::{BATCH_HEADER_BYTES, BatchHeader, Journal, Position, decode_batch, place};
+use crate::journal::{
+    BATCH_HEADER_BYTES, BATCH_PAGES_MAX, BatchHeader, Journal, Position, decode_batch, place,
+};
 use crate::superblock::{Copy, Superblock, choose};
 use crate::types::BLOCK;
 use ebb_dataplane_protocol::ClusterId;
@@ -213,21 +215,20 @@ struct JournalReader<'a> {
 }
 
 impl<'a> JournalReader<'a> {
-    const AHEAD_BYTES: usize = 1 << 20;
-
     fn new(device: &'a mut dyn OpenDevice, geometry: Geometry) -> Self {
-        Self { device, geometry, buf: AlignedBuf::zeroed(Self::AHEAD_BYTES), held: 0..0 }
+        Self {
+            device,
+            geometry,
+            buf: AlignedBuf::zeroed(BATCH_PAGES_MAX as usize * BLOCK),
+            held: 0..0,
+        }
     }
 
-    /// `pages` pages from `first` on. They must not cross the end of the ring.
+    /// `pages` pages from `first` on. At most those of one batch, and not across the ring's end.
     fn read(&mut self, first: u32, pages: u32) -> Result<&[u8], OpenError> {
         let (start, len) = (u64::from(first) * BLOCK as u64, pages as usize * BLOCK);
         if start < self.held.start || start + len as u64 > self.held.end {
-            if len > self.buf.len() {
-                self.buf = AlignedBuf::zeroed(len);
-            }
-            let ahead = len.max(Self::AHEAD_BYTES) as u64;
-            self.held = start..self.geometry.journal_bytes.min(start + ahead);
+            self.held = start..self.geometry.journal_bytes.min(start + self.buf.len() as u64);
             let into = &mut self.buf[..(self.held.end - start) as usize];
             let offset = self.geometry.journal_start() + start;
             self.device.read_at(offset, into).map_err(io("reading the journal"))?;
