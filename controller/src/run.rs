@@ -154,10 +154,7 @@ async fn may_wipe(layout: &Layout, meta: &MetaClient) -> bool {
     if std::fs::read_to_string(&file).unwrap_or_default().trim() != "clean" {
         return false;
     }
-    let Ok(AdminReply::Status(status)) = admin_within(meta, AdminCall::Status, 3 * PATIENCE).await
-    else {
-        return false;
-    };
+    let Ok(status) = status_within(meta, 3 * PATIENCE).await else { return false };
     if !status.shutting_down {
         let _ = std::fs::remove_file(file);
     }
