@@ -1,6 +1,7 @@
 """Latency-sensitive jobs and their memory node (PROTOCOL R92)."""
 
 import errno
+import itertools
 
 from harness import check, cluster, wait_for
 from jobs import begin, spilled
@@ -61,6 +62,17 @@ def test_lost_memory_takes_only_files_of_its_jobs_along():
         wait_for("the leader to know", lambda: in_memory(c).get("pressure_permille", 0) >= 500)
         late = c.mount("late") / fast.relative_to(m) / "late"
         late.mkdir()
+        probes = (late / f"probe-{n}" for n in itertools.count())
+
+        def pool(path):
+            return path.stat().st_ino >> 8 & 0xF
+
+        def is_on_device():
+            write(probe := next(probes), b"")
+            return pool(probe) != pool(fast / "large")
+
+        # Another metadata shard knows later than the first, and the mount has files in reserve.
+        wait_for("a new file on the device", is_on_device, pause=0.01)
         write_all(late, [1000] * 60)
         lose(c, directory(c)[0])
         other = c.mount("other")
