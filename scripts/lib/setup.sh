@@ -86,6 +86,21 @@ need_python() {
   "$ebb_tools/venv/bin/pip" install -q --no-compile --disable-pip-version-check "${missing[@]}"
 }
 
+# need_conda PROGRAM:PACKAGE   installs a package of conda-forge below target/, if its program is
+# missing. Without micromamba the program stays missing: the caller must do without it.
+need_conda() {
+  local program=${1%%:*} package=${1##*:}
+  command -v "$program" >/dev/null && return 0
+  if ! command -v micromamba >/dev/null; then
+    echo "$program is not installed; with micromamba on the PATH this script would install it"
+    return 0
+  fi
+  say "installing $package (conda-forge)"
+  micromamba create -y -q -p "$ebb_tools/conda/$package" -c conda-forge "$package" >/dev/null
+  mkdir -p "$ebb_tools/bin"
+  ln -sf "$ebb_tools/conda/$package/bin/$program" "$ebb_tools/bin/"
+}
+
 # need_crates PROGRAM@VERSION …   builds programs from crates.io below target/
 need_crates() {
   local wanted missing=()

@@ -41,12 +41,12 @@ def test_tree_survives_flush_zero_and_wake():
 
 def test_down_goes_on_as_long_as_files_get_into_the_bucket():
     """The flush takes several times the patience of `ebb down`, which counts only the time without progress."""
-    with cluster(flush_after_ms=3_600_000, s3_ms=1) as c:
+    with cluster(flush_after_ms=3_600_000, s3="any") as c:
         mnt = c.mount()
         for i in range(3_000):
             (mnt / f"f{i}").touch()
         # There are at most 64 requests at a time.
-        c.s3_faults({"kind": {"delay": {"ms": 250}}, "op": "put"})
+        c.s3.front.ms = 250
         begun = time.monotonic()
         c.down("--patience", 5)
         took = time.monotonic() - begun
@@ -58,7 +58,7 @@ def test_down_goes_on_as_long_as_files_get_into_the_bucket():
 
 def test_an_interrupted_down_lets_writers_go_on():
     """Ctrl-C while `ebb down` waits for S3."""
-    with cluster(flush_after_ms=3_600_000, s3_ms=0) as c:
+    with cluster(flush_after_ms=3_600_000) as c:
         mnt = c.mount()
         (mnt / "before").write_text("dirty")
         with standing_still(c.pid("s3")):

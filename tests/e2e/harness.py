@@ -16,7 +16,6 @@ import stat
 import subprocess
 import tempfile
 import time
-import urllib.request
 from pathlib import Path
 
 EBB = "ebb"  # set by run.py
@@ -24,6 +23,10 @@ EBB = "ebb"  # set by run.py
 
 class Failure(AssertionError):
     """A property that does not hold."""
+
+
+class Skipped(Exception):
+    """This machine lacks something that the test needs."""
 
 
 def check(condition, message):
@@ -82,6 +85,7 @@ class Cluster:
         self.mounts = []
         self.extra_env = {}
         self.whole = True
+        self.s3 = None
 
     # -- commands ----------------------------------------------------------
     def env(self):
@@ -96,27 +100,13 @@ class Cluster:
             raise Failure(f"ebb {' '.join(map(str, args))}: exit {p.returncode}: {p.stderr.strip()}\n{p.stdout[-2000:]}{self.logs()}")
         return p
 
-    def s3_at_a_distance(self, ms):
-        """Starts an S3 server with this delay for each request, and uses it. A real S3 is about 25 ms away."""
-        port, admin = free_port(), free_port()
-        self.s3_admin = admin
-        config, key = self.dir.parent / "far.toml", "far-away"
-        config.write_text(f'[server]\ndir = "{self.dir.parent}/far-s3"\nlisten = "127.0.0.1:{port}"\naccess_key = "{key}"\n'
-                          f'secret_key = "{key}"\nbuckets = ["ebb"]\nadmin = "127.0.0.1:{admin}"\n')
-        subprocess.Popen([EBB, "serve", "s3", "--config", config], env=self.env(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-
-        def is_far():
-            with contextlib.suppress(OSError):
-                return self.s3_faults({"kind": {"delay": {"ms": ms}}})
-        wait_for("the S3 server", is_far)
-        url = f"http://127.0.0.1:{port}"
-        self.extra_env |= {"AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": key, "AWS_REGION": "us-east-1", "S3_ENDPOINT_URL": url}
-        self.up_options |= {"bucket": "s3://ebb", "s3_endpoint": url}
-
-    def s3_faults(self, *faults):
-        """Sets the faults of the server of `s3_at_a_distance`."""
-        request = urllib.request.Request(f"http://127.0.0.1:{self.s3_admin}/_ebb/faults", data=json.dumps(faults).encode(), method="PUT")
-        return urllib.request.urlopen(request).status < 300
+    def use_s3(self, kind, **more):
+        """Starts an S3 server outside of the cluster, and makes it the cluster's: see buckets.py."""
+        import buckets
+        kind = os.environ.get("EBB_E2E_S3", "ebb") if kind == "any" else kind
+        self.s3 = buckets.S3(kind, self.dir.parent / "far-s3", self.env(), **more)
+        self.extra_env |= self.s3.env
+        self.up_options = {"bucket": "s3://ebb", "s3_endpoint": self.s3.front.url} | self.up_options
 
     def up(self, inside=(), ok=True, **more):
         shards = {"meta_shards": int(os.environ["EBB_E2E_META_SHARDS"])} if "EBB_E2E_META_SHARDS" in os.environ else {}
@@ -169,6 +159,8 @@ class Cluster:
 
     # -- processes ---------------------------------------------------------
     def pid(self, name):
+        if name == "s3" and self.s3:
+            return self.s3.process.pid
         try:
             return int((self.dir / "run" / f"{name}.pid").read_text().split()[0])
         except (FileNotFoundError, IndexError, ValueError):
@@ -199,6 +191,7 @@ class Cluster:
     def s3_env(self):
         env = dict(os.environ)
         env.update(json.loads(self.ebb("env", "--json").stdout))
+        env.update(self.s3.env if self.s3 else {})
         return env
 
     def s5cmd(self, *args, ok=True, data=None):
@@ -245,14 +238,15 @@ def free_memory(directory):
 
 
 @contextlib.contextmanager
-def cluster(start=True, kind=Cluster, s3_ms=int(os.environ.get("EBB_E2E_S3_MS", "0")), **up):
-    """A cluster in a new directory on a real disk. It is removed afterwards."""
+def cluster(start=True, kind=Cluster, s3=None, **up):
+    """A cluster in a new directory on a real disk. It is removed afterwards. `s3` names an S3
+    server of buckets.py; without it, `run.py` decides whether the cluster starts its own."""
     base = Path(tempfile.mkdtemp(prefix="ebb-e2e-", dir=os.environ.get("EBB_E2E_DIR", "/var/tmp")))
     c = kind(base / "cluster", **up)
     try:
+        if s3 or (start and "EBB_E2E_S3_ALWAYS" in os.environ and "bucket" not in up):
+            c.use_s3(s3 or "any")
         if start:
-            if s3_ms and "bucket" not in up:
-                c.s3_at_a_distance(s3_ms)
             c.up()
         yield c
         c.check_sound()

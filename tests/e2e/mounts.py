@@ -7,6 +7,7 @@ import signal
 import subprocess
 
 from bad_input import refused
+from front import refuse
 from harness import check, cluster, lives, wait_for
 
 
@@ -61,8 +62,7 @@ def test_what_a_mount_is_told():
 
 def test_a_request_has_one_id_in_all_logs():
     """The mount, the metadata leader and the data node log a request under the same id. So does an error that a user sees."""
-    with cluster(start=False) as c:
-        c.s3_at_a_distance(1)
+    with cluster(start=False, s3="any") as c:
         c.extra_env["EBB_LOG"] = "warn,request=debug,json"
         c.up(nodes=1)
         c.s5cmd("pipe", "s3://ebb/foreign/f", data="bytes")
@@ -83,8 +83,8 @@ def test_a_request_has_one_id_in_all_logs():
         asked = ids("mount.log", "asking")
         check(asked and asked <= ids("meta.log", "done") | ids("meta.log", "refused"), f"the leader has logged the look-ups {asked}")
 
-        c.s3_faults({"kind": "denied", "key_contains": "foreign"})
+        c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if "foreign" in r.key else None
         error = c.ebb("cat", "/foreign/f", ok=False).stderr
-        c.s3_faults()
+        c.s3.front.rule = None
         request = re.search(r"\(request (\d+-\d+)\)", error)
         check(request and request[1] in ids("meta.log", "failed"), f"the leader has logged the id of: {error}")

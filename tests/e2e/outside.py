@@ -29,7 +29,7 @@ def test_an_overwritten_object_is_seen_at_the_next_open():
 
 def test_cached_files_need_no_s3_however_far_it_is():
     """Reads names, attributes and content of 400 unchanged files again and again, with S3 25 ms away."""
-    with cluster(s3_ms=25) as c:
+    with cluster(s3="any") as c:
         m = c.mount()
         for i in range(400):
             path = m / f"d{i % 20}/f{i}"

@@ -26,6 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
+import buckets  # noqa: E402
 import harness  # noqa: E402
 import network  # noqa: E402
 
@@ -62,6 +63,9 @@ MODULES = [
     "foreign_s3",
     "benches",
 ]
+# The tests of flushes, outside changes and faults. Their clusters use a real S3 server, 25 ms away,
+# as does each test that asks for one.
+ON_REAL_S3 = ["cycle", "full", "outside", "kills", "links", "lost_nodes", "moves", "spills"]
 # These measure, or use all processors, so they run alone.
 ALONE = ["benches", "histories"]
 # Not in the short form: modules that repeat other tests in another way or for longer, and tests
@@ -112,8 +116,13 @@ def run_one(name):
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     faulthandler.register(signal.SIGUSR1, all_threads=True)
     started = time.monotonic()
+    if name.split(".")[0] in ON_REAL_S3 and os.environ["EBB_E2E_S3"] != "ebb":
+        os.environ["EBB_E2E_S3_ALWAYS"] = "1"
     try:
-        said = tests()[name]()
+        try:
+            said = tests()[name]()
+        except harness.Skipped as why:
+            said = f"SKIPPED: {why}"
     except Exception as e:  # noqa: BLE001 -- every failure is reported
         print(f"FAIL {name} ({time.monotonic() - started:.1f} s): {e}", flush=True)
         if not isinstance(e, harness.Failure):
@@ -176,6 +185,9 @@ def run_all(names, limit, jobs, begun_within):
         how, said = run(name, limit)
         with one:
             ended.append(how)
+            if how == "skipped" and (notes := os.environ.get("EBB_NOT_RUN")):
+                with open(notes, "a") as file:
+                    print(name, file=file)
             print(said, end="", flush=True)
 
     alone = [n for n in names if n.split(".")[0] in ALONE]
@@ -190,7 +202,8 @@ def run_all(names, limit, jobs, begun_within):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--ebb", default="ebb", help="the binary")
-    parser.add_argument("--only", default="", help="run tests whose name contains this")
+    parser.add_argument("--only", default="", metavar="PART,…",
+                        help="tests whose name contains one of these; real-s3: those of ON_REAL_S3")
     parser.add_argument("--form", choices=["short", "long"], help="only what the short form has, or only the rest")
     parser.add_argument("--share", type=float, default=None, metavar="SECONDS",
                         help="in another order each day, and no test begins after so many seconds")
@@ -198,7 +211,9 @@ def main():
     parser.add_argument("--list", action="store_true", help="list the tests")
     parser.add_argument("--soak", type=int, default=None, help="rounds of the kill tests, of lost devices and of cuts")
     parser.add_argument("--limit", type=float, default=None, help="seconds that a test may take (300, times the rounds of a soak, twice that beside others)")
-    parser.add_argument("--s3-ms", type=int, default=0, help="milliseconds that S3 takes for each request, where a test doesn't bring its own (0)")
+    parser.add_argument("--s3", choices=buckets.PROGRAMS,
+                        default="minio" if buckets.is_installed("minio") else "ebb",
+                        help="the S3 server of tests that use a real one (minio, if installed)")
     parser.add_argument("--jobs", type=int, default=1, help="tests that run at a time (1)")
     args = parser.parse_args()
     harness.EBB = shutil.which(args.ebb) or os.path.abspath(args.ebb)
@@ -206,12 +221,15 @@ def main():
         return run_one(args.one)
     signal.signal(signal.SIGTERM, stop)
     signal.signal(signal.SIGINT, stop)
-    if args.s3_ms:
-        os.environ["EBB_E2E_S3_MS"] = str(args.s3_ms)
+    os.environ["EBB_E2E_S3"] = args.s3
     if args.soak is not None:
         os.environ["EBB_SOAK"] = str(args.soak)
     limit = args.limit or 300.0 * max(1, args.soak or 1) * (1 if args.jobs == 1 else 2)
-    chosen = {n: f for n, f in tests().items() if args.only in n and args.form in (None, form_of(n))}
+
+    def is_wanted(name):
+        return any(name.split(".")[0] in ON_REAL_S3 if part == "real-s3" else part in name
+                   for part in args.only.split(","))
+    chosen = {n: f for n, f in tests().items() if is_wanted(n) and args.form in (None, form_of(n))}
     if args.list:
         for name, test in chosen.items():
             print(f"{name:50} {(test.__doc__ or '').strip().partition(chr(10))[0]}")

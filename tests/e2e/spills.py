@@ -51,9 +51,10 @@ def test_a_full_node_spills_and_fails_no_write():
 
 def test_a_writer_waits_while_s3_joins_the_parts_of_its_file():
     """That takes longer than a writer waits without progress."""
-    with cluster(nodes=1, size="256MiB", s3_ms=1) as c:
+    with cluster(nodes=1, size="256MiB", s3="any") as c:
         job = begin(c, c.mount())
-        c.s3_faults({"kind": {"delay": {"ms": 38_000}}, "op": "complete_multipart", "key_contains": "jobs/", "count": 1})
+        pauses = iter([38])
+        c.s3.front.rule = lambda r: time.sleep(next(pauses, 0)) if r.op == "COMPLETE" else None
         write_all(job, [250 << 20])
         check((c.mount("other") / ".ebb/jobs" / job.name / "0").read_bytes() == content(0, 250 << 20), "the file")
 
