@@ -232,7 +232,7 @@ impl FileSystem {
         inode.install(&opened, epoch).inspect_err(|_| self.detach(&inode))?;
         // For a handle that only reads, the close commits nothing.
         inode.state().fresh |= opened.created && flags.write;
-        let remote = Remote { handle: opened.handle, epoch };
+        let remote = Remote { handle: opened.handle, epoch, write: flags.write };
         let (handle, attr) = self.enter(inode, Hold::Handle(remote), flags.write);
         let Opened { created, parent, .. } = *opened;
         Ok(OpenedFile { handle, attr, created, parent })

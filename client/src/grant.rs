@@ -140,8 +140,9 @@ impl OpenInode {
         self.check_locks(epoch)?;
         let old = {
             let state = self.state();
-            let mut handles = state.holds.values().filter_map(Hold::handle);
-            if let Some(r) = handles.find(|r| r.epoch == epoch) {
+            let handles = state.holds.values().filter_map(Hold::handle);
+            // With a write grant, a reader's handle would keep the file from S3 (R107).
+            if let Some(r) = handles.filter(|r| r.epoch == epoch).min_by_key(|r| !r.write) {
                 return Ok(r);
             }
             state.holds.keys().next_back().copied()
@@ -170,7 +171,7 @@ impl OpenInode {
             }
             Err(e) => return Err(e),
         };
-        let remote = Remote { handle: opened.handle, epoch };
+        let remote = Remote { handle: opened.handle, epoch, write };
         match self.install(&opened, epoch) {
             Ok(_) => Ok(Some(remote)),
             Err(ClientError::Stale) => {

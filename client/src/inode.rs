@@ -29,6 +29,8 @@ pub(crate) struct Remote {
     pub(crate) handle: HandleId,
     /// Epoch of its session.
     pub(crate) epoch: u64,
+    /// Whether it was opened for writing.
+    pub(crate) write: bool,
 }
 
 /// What keeps a file open at the metadata plane.

@@ -552,7 +552,7 @@ impl Shared {
             (files, state.reserve.expired().collect::<Vec<_>>())
         };
         for file in idle {
-            self.linger(Remote { handle: file.handle, epoch });
+            self.linger(Remote { handle: file.handle, epoch, write: true });
         }
         for file in files {
             self.runtime.spawn(async move {

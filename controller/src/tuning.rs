@@ -14,6 +14,8 @@ const MEMORY_CORE_BYTES_MIN: u64 = 64 << 20;
 pub struct Tuning {
     /// Dirty data goes to S3 after this many milliseconds.
     pub flush_after_ms: u64,
+    /// Files that are still open for writing, or keep changing, go after this many at the latest.
+    pub flush_after_max_ms: u64,
     /// Writes are refused while fewer copies than this are complete.
     pub min_in_sync: u8,
     /// Cores of each data node. Fixed when the cluster is made.
@@ -43,6 +45,7 @@ impl Default for Tuning {
     fn default() -> Self {
         Self {
             flush_after_ms: 5_000,
+            flush_after_max_ms: 600_000,
             min_in_sync: 1,
             cores_per_node: 1,
             arena_bytes: 128 << 20,

@@ -100,6 +100,9 @@ pub struct MetaConfig {
 pub struct Timings {
     /// A dirty inode is flushed after this time.
     pub flush_after_ms: u64,
+    /// A file that is still open for writing, or keeps changing, is flushed after this time at the
+    /// latest.
+    pub flush_after_max_ms: u64,
     /// Greatest age of the last comparison with the bucket, for metadata in use. Mounts add 1 s.
     pub outside_ms: u64,
     /// A data node's lease, counted from when it sent the heartbeat.
@@ -120,6 +123,7 @@ impl Default for Timings {
     fn default() -> Self {
         Self {
             flush_after_ms: 5_000,
+            flush_after_max_ms: 600_000,
             outside_ms: 4_000,
             lease_ms: 3_000,
             tick_ms: 500,

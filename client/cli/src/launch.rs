@@ -123,6 +123,7 @@ fn meta_config(
     meta.replicas = config.replicas;
     meta.min_in_sync = config.tuning.min_in_sync;
     meta.timings.flush_after_ms = config.tuning.flush_after_ms;
+    meta.timings.flush_after_max_ms = config.tuning.flush_after_max_ms;
     if config.embedded_s3 {
         // Nothing between the cluster and its embedded server delays requests. So the server
         // carries out a request soon after its connection broke, or never.

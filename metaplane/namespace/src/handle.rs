@@ -45,9 +45,13 @@ impl Reader<'_> {
     /// `session` is answered only when no cut is pending (R14).
     pub fn another_session_writes(&self, inode: InodeId, session: SessionId) -> FsResult<bool> {
         let Some(n) = self.find_inode(inode)? else { return Ok(false) };
-        if n.may_be_fenced() {
-            return Ok(true);
-        }
+        Ok(n.may_be_fenced() || self.has_writer(inode, Some(session))?)
+    }
+    /// Whether an open handle of the inode has got a write grant.
+    pub fn is_open_for_writing(&self, inode: InodeId) -> FsResult<bool> {
+        self.has_writer(inode, None)
+    }
+    fn has_writer(&self, inode: InodeId, besides: Option<SessionId>) -> FsResult<bool> {
         let prefix = key(OPEN, &[&be(inode.0)]);
         let mut from = prefix.clone();
         loop {
@@ -57,7 +61,7 @@ impl Reader<'_> {
             for (k, v) in page {
                 let (handle, holder) = (u64_at(&k, 9)?, u64_at(&v, 0)?);
                 let mode = key(SESSION_HANDLE, &[&be(holder), &be(inode.0), &be(handle)]);
-                if holder != session.0 && self.0.get(&mode).is_some_and(|m| m == [1]) {
+                if besides != Some(SessionId(holder)) && self.0.get(&mode).is_some_and(|m| m == [1]) {
                     return Ok(true);
                 }
             }

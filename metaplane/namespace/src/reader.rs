@@ -298,6 +298,13 @@ impl Reader<'_> {
         self.walk_on(walk, limit)?.into_iter().map(|id| self.file_of(id)).collect()
     }
 
+    /// Whether the inode is a regular file that has an object at the key of its path.
+    pub fn is_file_at_its_key(&self, inode: InodeId) -> FsResult<bool> {
+        let n = self.inode(inode)?;
+        let Some(b) = n.view.backing.as_ref().filter(|_| n.is_file()) else { return Ok(false) };
+        Ok(self.target_key(&n)?.as_ref() == Some(&b.key))
+    }
+
     /// The object to compare with S3. `None`: the inode is dirty, or has no object.
     pub fn revalidation(&self, inode: InodeId) -> FsResult<Option<Revalidation>> {
         let n = self.inode(inode)?;

@@ -5,6 +5,7 @@
 //! inode is in one batch at a time. After a failure it waits before the next attempt.
 
 use super::Flusher;
+use super::pace::{Changed, Pace};
 use super::store::{Way, length_of, way};
 use crate::base::{Stop, count, fs_error};
 use crate::nodes::seal::{Sealed, ToSeal};
@@ -54,6 +55,7 @@ struct Failure {
 pub(crate) struct Flushes {
     active: Mutex<HashSet<InodeId>>,
     failures: Mutex<HashMap<InodeId, Failure>>,
+    pace: Mutex<Pace>,
     batches: Arc<Semaphore>,
     /// Everything dirty is flushed, whatever its age.
     pub(crate) all: AtomicBool,
@@ -64,6 +66,7 @@ impl Flushes {
         Self {
             active: Mutex::default(),
             failures: Mutex::default(),
+            pace: Mutex::default(),
             batches: Arc::new(Semaphore::new(BATCHES_MAX)),
             all: AtomicBool::new(false),
         }
@@ -85,6 +88,10 @@ impl Flushes {
     }
     fn failures(&self) -> MutexGuard<'_, HashMap<InodeId, Failure>> {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn pace(&self) -> MutexGuard<'_, Pace> {
+        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Claims those inodes that are not being flushed, and returns them.
@@ -177,10 +184,12 @@ impl Flusher {
         let age = i64::try_from(self.config.timings.flush_after_ms).unwrap_or(i64::MAX);
         let mut after: Option<(Time, InodeId)> = None;
         loop {
-            let older_than = if self.flushes.all.load(Ordering::Acquire) {
+            let all = self.flushes.all.load(Ordering::Acquire);
+            let is_pressed = self.nodes.liveness.pressed();
+            let older_than = if all {
                 Time(i64::MAX)
             } else {
-                let age = if self.nodes.liveness.pressed() { age.min(PRESSED_AGE_MS) } else { age };
+                let age = if is_pressed { age.min(PRESSED_AGE_MS) } else { age };
                 Time(now().0.saturating_sub(age.saturating_mul(1_000_000)))
             };
             let Ok(slot) = Arc::clone(&self.flushes.batches).acquire_owned().await else {
@@ -189,12 +198,11 @@ impl Flusher {
             if stop.is_set() {
                 return Ok(());
             }
-            let batch = self
-                .voter
-                .peek(|_, r| r.dirty_batch(BATCH_INODES, older_than, after))
-                .map_err(fs_error)??;
+            let batch = self.voter.step(|_, r| r.dirty_batch(BATCH_INODES, older_than, after));
+            let mut batch = batch.await.map_err(fs_error)??;
             let Some(last) = batch.last() else { return Ok(()) };
             after = Some((last.since, last.inode));
+            let again = if all || is_pressed { Vec::new() } else { self.hold_back(&mut batch)? };
             let ready: Vec<InodeId> =
                 batch.iter().filter(|d| is_ready(d)).map(|d| d.inode).collect();
             let attrs: Vec<InodeId> =
@@ -208,9 +216,33 @@ impl Flusher {
                     tracing::debug!(error = %e, "loading attributes before a flush failed");
                 }
                 let ready = ready.into_iter().filter(|id| !flusher.flushes.is_waiting(*id));
-                flusher.flush_with_blockers(ready.collect()).await;
+                for (inode, result) in flusher.flush_with_blockers(ready.collect()).await {
+                    if matches!(result, Flushed::Done(1..)) && again.contains(&inode) {
+                        flusher.flushes.pace().stored_again(inode, now(), &flusher.config.timings);
+                    }
+                }
             });
         }
+    }
+
+    /// Takes the files that are still being written out of a batch (R107). Returns those of the
+    /// others whose store replaces their own object.
+    fn hold_back(&self, batch: &mut Vec<DirtyInode>) -> FsResult<Vec<InodeId>> {
+        let (mut again, now) = (Vec::new(), now());
+        let look = self.voter.peek(|_, r| {
+            let pace = self.flushes.pace();
+            batch.retain(|&DirtyInode { inode, since, .. }| {
+                // The flush reports a damaged record.
+                let is_open = r.is_open_for_writing(inode).unwrap_or(false);
+                let is_stored_again = r.is_file_at_its_key(inode).unwrap_or(false);
+                let file = Changed { inode, since, is_open, is_stored_again };
+                let is_due = !pace.holds(file, now, &self.config.timings);
+                again.extend((is_due && is_stored_again).then_some(inode));
+                is_due
+            });
+        });
+        look.map_err(fs_error)?;
+        Ok(again)
     }
 
     /// Flushes inodes. If another inode's object is in the way, that inode is flushed first.

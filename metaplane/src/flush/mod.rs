@@ -4,6 +4,7 @@
 mod anywhere;
 pub(crate) mod flusher;
 mod keys;
+mod pace;
 mod rescue;
 mod spill;
 mod store;

@@ -1,0 +1,139 @@
+//! Decides when a file that is still being written goes to S3 (PROTOCOL R107). S3 has no append, so
+//! each store makes a whole object, and a bucket with versions keeps each one.
+//!
+//! A file that is open for writing waits until it is closed. A file that is stored again and again
+//! gets a pause after each store, which doubles. Both waits end at `flush_after_max_ms`. Only the
+//! flush loop asks: `ebb flush`, a full node and a group that moves don't wait. Pure: the caller
+//! passes the time. A new leader begins without pauses.
+
+use crate::config::Timings;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::Time;
+use std::collections::HashMap;
+
+/// Most files with a pause. When there are more, the half with the shortest pauses is forgotten.
+const PAUSED_MAX: usize = 100_000;
+
+/// What the decision needs to know of a file that has been dirty for `flush_after_ms`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Changed {
+    pub(super) inode: InodeId,
+    /// When it became dirty.
+    pub(super) since: Time,
+    /// A client has it open for writing.
+    pub(super) is_open: bool,
+    /// Its store replaces its own object. Not so for a file that is new, or has a new name.
+    pub(super) is_stored_again: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Pause {
+    from: Time,
+    ms: u64,
+}
+
+/// The pauses of files that were stored again.
+#[derive(Debug, Default)]
+pub(super) struct Pace(HashMap<InodeId, Pause>);
+
+fn ms_between(from: Time, to: Time) -> u64 {
+    // A clock that was set back must not hold a file for long.
+    to.0.abs_diff(from.0) / 1_000_000
+}
+
+impl Pace {
+    /// Whether the flush loop leaves the file for later.
+    pub(super) fn holds(&self, file: Changed, now: Time, timings: &Timings) -> bool {
+        let pause = self.0.get(&file.inode).filter(|_| file.is_stored_again);
+        let is_paused = pause.is_some_and(|pause| ms_between(pause.from, now) < pause.ms);
+        (file.is_open || is_paused) && ms_between(file.since, now) < timings.flush_after_max_ms
+    }
+
+    /// Notes that a file was stored again. Its pause doubles, and is halved for each longest pause
+    /// since the last store. So on average no file is stored more often than once in that time.
+    pub(super) fn stored_again(&mut self, inode: InodeId, now: Time, timings: &Timings) {
+        let (least, most) = (timings.flush_after_ms.max(1), timings.flush_after_max_ms.max(1));
+        let last = self.0.get(&inode).copied().unwrap_or(Pause { from: now, ms: least });
+        let halvings = (ms_between(last.from, now) / most).min(63);
+        let ms = (last.ms.saturating_mul(2) >> halvings).max(least).min(most);
+        if self.0.len() >= PAUSED_MAX {
+            let mut all: Vec<_> = self.0.drain().collect();
+            all.sort_unstable_by_key(|(_, pause)| (pause.ms, pause.from));
+            self.0.extend(all.drain(PAUSED_MAX / 2..));
+        }
+        self.0.insert(inode, Pause { from: now, ms });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY_S: i64 = 24 * 3_600;
+    const FILE: InodeId = InodeId(7);
+
+    fn at(second: i64) -> Time {
+        Time(second * 1_000_000_000)
+    }
+
+    /// The seconds of a day at which the flush loop stores a file. Checks the limit of each wait.
+    fn stores(is_open: impl Fn(i64) -> bool, changes: impl Fn(i64) -> bool) -> Vec<i64> {
+        let (mut pace, timings) = (Pace::default(), Timings::default());
+        let (mut dirty, mut stores) = (None, Vec::new());
+        for now in 0..DAY_S {
+            dirty = dirty.or(changes(now).then_some(now));
+            let Some(since) = dirty.filter(|since| now - since >= 5) else { continue };
+            assert!(now - since <= 600, "dirty since {since}, at {now}");
+            let (is_open, is_stored_again) = (is_open(now), !stores.is_empty());
+            let file = Changed { inode: FILE, since: at(since), is_open, is_stored_again };
+            if !pace.holds(file, at(now), &timings) {
+                if is_stored_again {
+                    pace.stored_again(FILE, at(now), &timings);
+                }
+                dirty = None;
+                stores.push(now);
+            }
+        }
+        stores
+    }
+
+    #[test]
+    fn a_file_that_is_written_once_is_stored_once_when_it_is_closed() {
+        assert_eq!(stores(|now| now < 500, |now| now < 500), [500]);
+        assert_eq!(stores(|now| now < 1, |now| now < 1), [5]);
+        assert_eq!(stores(|now| now < 700, |now| now < 700), [600, 700]);
+    }
+
+    #[test]
+    fn a_log_of_8_mib_costs_less_than_2_gib_a_day_however_it_is_written() {
+        for every in [1, 4, 7, 30, 61, 299, 590, 601] {
+            for (busy, quiet) in [(DAY_S, 0), (60, 600), (300, 610), (700, 1_300), (3_000, 5_000)] {
+                for is_open in [false, true] {
+                    let changes = |now| now % every == 0 && now % (busy + quiet) < busy;
+                    let mib = 8 * stores(|_| is_open, changes).len();
+                    assert!(mib < 2_048, "{mib} MiB: {every} {busy} {quiet} {is_open}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn pauses_double_and_end_after_a_quiet_time() {
+        let stored = stores(|_| false, |now| now < 2_000 || now == 20_000 || now == 20_010);
+        assert_eq!(stored[..10], [5, 11, 21, 41, 81, 161, 321, 641, 1_241, 1_841]);
+        assert_eq!(stored[10..], [2_441, 20_005, 20_015]);
+    }
+
+    #[test]
+    fn a_new_name_ends_the_pause_and_many_other_files_do_not() {
+        let (mut pace, timings) = (Pace::default(), Timings::default());
+        (0..5).for_each(|_| pace.stored_again(FILE, at(0), &timings));
+        for other in 0..3 * PAUSED_MAX as u64 {
+            pace.stored_again(InodeId(100 + other), at(1), &timings);
+            assert!(pace.0.len() <= PAUSED_MAX);
+        }
+        let file = Changed { inode: FILE, since: at(1), is_open: false, is_stored_again: true };
+        assert!(pace.holds(file, at(100), &timings));
+        assert!(!pace.holds(Changed { is_stored_again: false, ..file }, at(100), &timings));
+    }
+}
