@@ -1,34 +1,60 @@
 //! Decides which clean chunk is evicted first: S3-FIFO by bytes (Yang et al., "FIFO queues are all
-//! you need for cache eviction", SOSP 2023).
+//! you need for cache eviction", SOSP 2023), with a test for chunks that come back.
 //!
 //! New chunks enter a small queue, which holds a tenth of the clean bytes. At its end they are
 //! evicted, unless they were read again. Those that were read again move to the main queue. There,
 //! each further read buys one more turn, three at most. So a scan, which reads everything once,
-//! takes only a tenth of the space from data that is read often. The cache remembers chunks that
-//! left the small queue (the *ghost*): if such a chunk comes back soon, it enters the main queue.
+//! takes only a tenth of the space from data that is read often.
+//!
+//! The cache remembers evicted chunks ([`ghost`]). S3-FIFO lets those that come back soon into the
+//! main queue. That is right for a skewed load. But in epochs over a data set that is larger than
+//! the cache, all chunks come back, and each would displace one that is needed sooner. So unless
+//! the reads show a skewed load ([`End`]), such chunks enter a third queue, *back*. At its end a
+//! chunk is compared with the one that S3-FIFO would evict ([`Cache::displaces`]), and the loser
+//! goes. In epochs the cache then keeps the same chunks, and no order of evictions hits more.
 //!
 //! This module decides only the order, and none of its state is journaled. The eviction itself is a
 //! record. After a restart every chunk begins in the main queue.
 
+mod ghost;
+#[cfg(test)]
+mod tests;
+
 use crate::evicted::Evicted;
 use crate::index::ChunkKey;
-use ebb_dataplane_protocol::hash::HashMap;
+use ghost::{Ghost, Uses};
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 /// The small queue's share of the clean bytes: one in this many.
 const SMALL_SHARE: u64 = 10;
+/// The same for the queue of chunks that came back. Their readers must have time to finish them.
+const BACK_SHARE: u64 = 25;
 /// Turns that reads can buy, at most.
 const TURNS_MAX: u8 = 3;
 /// Further reads in the small queue that move a chunk to the main one.
 const PROMOTED_AT: u8 = 1;
-/// Chunks remembered after they left the small queue.
-const GHOST_MAX: usize = 65_536;
 /// Further turns that one search grants at most. Then it evicts the next chunk even if it was read
 /// again. Otherwise the first search after many reads could walk all chunks three times.
 const TURNS_PER_SEARCH: u32 = 4096;
+/// A read of a chunk that came back belongs to the same use if it follows within so many ticks.
+const ECHO_TICKS: u32 = 16;
+/// The limit of [`End::skew`]: after about so many reads the cache notices another load.
+const SKEW_MAX: i8 = 16;
 /// Number of stale entries that don't justify a sweep.
 const SLACK: usize = 4096;
+
+/// The cache's clock counts uses of chunks. It wraps, so only differences have a meaning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Tick(u32);
+
+impl std::ops::Sub for Tick {
+    type Output = u32;
+
+    fn sub(self, earlier: Self) -> u32 {
+        self.0.wrapping_sub(earlier.0)
+    }
+}
 
 /// The queue that a chunk is in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,6 +64,7 @@ pub(crate) enum Place {
     Out,
     Small,
     Main,
+    Back,
 }
 
 /// The cache's state of a chunk, stored in the chunk.
@@ -47,17 +74,8 @@ pub(crate) struct Residency {
     turns: u8,
     /// Block after the last one that was read.
     read_to: u16,
-}
-
-impl Residency {
-    /// Notes that blocks were read from the device. A read that continues where the last one ended
-    /// belongs to the same use; otherwise one pass over a file would look like many.
-    pub(crate) fn read(&mut self, first: u32, end: u32) {
-        if first < u32::from(self.read_to) {
-            self.turns = (self.turns + 1).min(TURNS_MAX);
-        }
-        self.read_to = end.min(u32::from(u16::MAX)) as u16;
-    }
+    /// The last use.
+    used: Tick,
 }
 
 /// The cache's access to the chunks.
@@ -66,40 +84,120 @@ pub(crate) trait Chunks {
     fn entry(&mut self, key: &ChunkKey) -> Option<(&mut Residency, u32)>;
 }
 
+/// What the reads of a queue's chunks say about the load.
+#[derive(Debug, Default)]
+struct End {
+    /// The last use of the chunk that was last found at the queue's end.
+    oldest: Tick,
+    /// The last read of an *old* chunk: one that was unused at least half as long as the oldest.
+    old_read_at: Tick,
+    /// The last read of a *young* chunk: unused for a sixteenth to a quarter of that time. Still
+    /// younger ones don't count, so that a few hot chunks don't hide epochs.
+    young_read_at: Tick,
+    /// Reads of young chunks, less those of old ones. Below zero in epochs.
+    skew: i8,
+}
+
+impl End {
+    fn read(&mut self, used: Tick, now: Tick) {
+        let (unused, longest) = (now - used, now - self.oldest);
+        if unused >= longest / 2 {
+            (self.old_read_at, self.skew) = (now, (self.skew - 1).max(-SKEW_MAX));
+        } else if (longest / 16..longest / 4).contains(&unused) {
+            (self.young_read_at, self.skew) = (now, (self.skew + 1).min(SKEW_MAX));
+        }
+    }
+}
+
 /// The queues.
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
     small: VecDeque<ChunkKey>,
     main: VecDeque<ChunkKey>,
-    /// Clean blocks of chunks in the small queue.
+    /// Each chunk with its uses before it came back.
+    back: VecDeque<(ChunkKey, Uses)>,
+    /// Clean blocks of the chunks in `small` and in `back`.
     small_blocks: u64,
-    /// Hashes of chunks that left the small queue, oldest first. `ghost` counts each hash.
-    ghosts: VecDeque<u64>,
-    ghost: HashMap<u64, u32>,
+    back_blocks: u64,
+    now: Tick,
+    /// When a chunk last entered the small queue.
+    new_at: Tick,
+    small_end: End,
+    main_end: End,
+    ghost: Ghost,
     evicted: Evicted,
     hasher: BuildHasherDefault<DefaultHasher>,
 }
 
 impl Cache {
+    fn tick(&mut self) -> Tick {
+        self.now.0 = self.now.0.wrapping_add(1);
+        self.now
+    }
+
+    fn end(&mut self, place: Place) -> Option<&mut End> {
+        match place {
+            Place::Small => Some(&mut self.small_end),
+            Place::Main => Some(&mut self.main_end),
+            Place::Out | Place::Back => None,
+        }
+    }
+
+    /// Notes that blocks were read from the device. A read that continues where the last one ended
+    /// belongs to the same use; otherwise one pass over a file would look like many.
+    pub(crate) fn read(&mut self, r: &mut Residency, first: u32, end: u32) {
+        if first < u32::from(r.read_to) {
+            let now = self.tick();
+            // Reads that come out of order look like a further use, too.
+            if r.place != Place::Back || now - r.used > ECHO_TICKS.min(self.back.len() as u32 + 1) {
+                r.turns = (r.turns + 1).min(TURNS_MAX);
+            }
+            if let Some(end) = self.end(r.place) {
+                end.read(r.used, now);
+            }
+        }
+        r.used = self.now;
+        r.read_to = end.min(u32::from(u16::MAX)) as u16;
+    }
+
     /// The clean blocks of a chunk changed from `before` to `after`.
     pub(crate) fn changed(&mut self, key: ChunkKey, r: &mut Residency, before: u32, after: u32) {
-        if r.place == Place::Out && after > 0 {
-            let again = self.ghost.contains_key(&self.hasher.hash_one(key));
-            // A read or write of its beginning brought the chunk here. Another read of the
-            // beginning is a further use.
-            let (place, read_to) =
-                (if again { Place::Main } else { Place::Small }, r.read_to.max(1));
-            *r = Residency { place, read_to, ..*r };
-            match r.place {
-                Place::Main => self.main.push_back(key),
-                _ => self.small.push_back(key),
-            }
-            if r.place == Place::Small {
-                self.small_blocks += u64::from(after);
-            }
-        } else if r.place == Place::Small {
-            self.small_blocks = self.small_blocks + u64::from(after) - u64::from(before);
+        if r.place != Place::Out || after == 0 {
+            return self.count(r.place, before, after);
         }
+        let used = self.tick();
+        let uses = self.ghost.take(self.hasher.hash_one(key));
+        let place = uses.map_or(Place::Small, |uses| self.place_after(uses));
+        match place {
+            Place::Back => self.back.push_back((key, uses.unwrap_or_default())),
+            _ => self.queue(place).push_back(key),
+        }
+        if place == Place::Small {
+            self.new_at = used;
+        }
+        // A read or write of its beginning brought the chunk here. Another read of the beginning is
+        // a further use.
+        *r = Residency { place, read_to: r.read_to.max(1), used, ..*r };
+        self.count(place, 0, after);
+    }
+
+    /// The queue for a chunk that comes back after these uses.
+    fn place_after(&self, uses: Uses) -> Place {
+        let (away, main) = (self.now - uses.last, &self.main_end);
+        if main.skew <= 0 || self.now - main.young_read_at > away {
+            return Place::Back;
+        }
+        // The load is skewed, and S3-FIFO is right. Its ghost would have a shorter memory.
+        if away < (self.now - main.oldest) / 4 * 3 { Place::Main } else { Place::Small }
+    }
+
+    fn count(&mut self, place: Place, before: u32, after: u32) {
+        let blocks = match place {
+            Place::Small => &mut self.small_blocks,
+            Place::Back => &mut self.back_blocks,
+            Place::Out | Place::Main => return,
+        };
+        *blocks = *blocks + u64::from(after) - u64::from(before);
     }
 
     /// Adds a chunk at startup, when its past use is unknown.
@@ -108,17 +206,22 @@ impl Cache {
         self.main.push_back(key);
     }
 
+    fn queued(&self) -> usize {
+        self.small.len() + self.main.len() + self.back.len()
+    }
+
     /// Whether so many entries are stale that a [`Self::sweep`] pays.
     pub(crate) fn is_stale(&self, chunks: usize) -> bool {
-        self.small.len() + self.main.len() > 2 * chunks + SLACK
+        self.queued() > 2 * chunks + SLACK
     }
 
     /// Removes entries of chunks that were not evicted by [`Self::next`] (amortised, I9).
     pub(crate) fn sweep(&mut self, place: impl Fn(&ChunkKey) -> Place) {
-        for (queue, here) in [(&mut self.small, Place::Small), (&mut self.main, Place::Main)] {
-            let mut seen = std::collections::BTreeSet::new();
-            queue.retain(|k| place(k) == here && seen.insert(*k));
-        }
+        let mut seen = std::collections::BTreeSet::new();
+        let mut stays = |key: &ChunkKey, here| place(key) == here && seen.insert(*key);
+        self.small.retain(|key| stays(key, Place::Small));
+        self.main.retain(|key| stays(key, Place::Main));
+        self.back.retain(|(key, _)| stays(key, Place::Back));
     }
 
     /// Removes the next chunk to evict from its queue; returns it, its clean blocks and its former
@@ -130,51 +233,115 @@ impl Cache {
     ) -> Option<(ChunkKey, u32, Place)> {
         let mut given = 0;
         loop {
-            let from_small = !self.small.is_empty()
-                && (self.small_blocks * SMALL_SHARE >= clean_blocks || self.main.is_empty());
-            let (queue, here) = match from_small {
-                true => (&mut self.small, Place::Small),
-                false => (&mut self.main, Place::Main),
-            };
-            let key = queue.pop_front()?;
-            let Some((r, clean)) = chunks.entry(&key) else { continue };
-            if r.place != here {
+            let rival = self.rival(clean_blocks, chunks, &mut given);
+            let is_long = self.back_blocks * BACK_SHARE >= clean_blocks;
+            if (is_long || rival.is_none())
+                && let Some((key, uses)) = self.back.pop_front()
+            {
+                let Some((r, clean)) = chunks.entry(&key) else { continue };
+                if r.place != Place::Back {
+                    continue;
+                }
+                if clean == 0 {
+                    r.place = Place::Out;
+                    continue;
+                }
+                if !rival.is_some_and(|(_, rival)| self.displaces(uses, r, rival)) {
+                    return Some(self.evict(key, r, clean, uses.last));
+                }
+                self.promote(key, r, clean);
                 continue;
             }
-            if here == Place::Small {
-                self.small_blocks -= u64::from(clean);
-            }
-            if clean == 0 {
-                r.place = Place::Out;
-            } else if here == Place::Small && r.turns >= PROMOTED_AT {
-                *r = Residency { place: Place::Main, turns: 0, ..*r };
-                self.main.push_back(key);
-            } else if here == Place::Main && r.turns > 0 && given < TURNS_PER_SEARCH {
-                r.turns -= 1;
-                given += 1;
-                self.main.push_back(key);
-            } else {
-                r.place = Place::Out;
-                let hash = self.hasher.hash_one(key);
-                if here == Place::Small {
-                    self.remember(hash);
-                }
-                self.evicted.add(hash, clean);
-                return Some((key, clean, here));
-            }
+            let (key, Residency { place, used, .. }) = rival?;
+            self.queue(place).pop_front();
+            let (r, clean) = chunks.entry(&key)?;
+            return Some(self.evict(key, r, clean, used));
         }
+    }
+
+    /// The small queue, or else the main one.
+    fn queue(&mut self, place: Place) -> &mut VecDeque<ChunkKey> {
+        if place == Place::Small { &mut self.small } else { &mut self.main }
+    }
+
+    /// The chunk that S3-FIFO evicts next. It stays at the end of its queue.
+    fn rival(
+        &mut self,
+        clean_blocks: u64,
+        chunks: &mut impl Chunks,
+        given: &mut u32,
+    ) -> Option<(ChunkKey, Residency)> {
+        loop {
+            let from_small = !self.small.is_empty()
+                && (self.small_blocks * SMALL_SHARE >= clean_blocks || self.main.is_empty());
+            let here = if from_small { Place::Small } else { Place::Main };
+            let key = *self.queue(here).front()?;
+            match chunks.entry(&key).filter(|(r, _)| r.place == here) {
+                None => {}
+                Some((r, 0)) => r.place = Place::Out,
+                Some((r, clean)) if from_small && r.turns >= PROMOTED_AT => {
+                    self.promote(key, r, clean);
+                }
+                Some((r, _)) if r.turns > 0 && *given < TURNS_PER_SEARCH => {
+                    r.turns -= 1;
+                    *given += 1;
+                    self.main.push_back(key);
+                }
+                Some((r, _)) => {
+                    self.end(here)?.oldest = r.used;
+                    return Some((key, *r));
+                }
+            }
+            self.queue(here).pop_front();
+        }
+    }
+
+    /// Whether a chunk that came back, after these uses, is worth more than its rival.
+    fn displaces(&self, uses: Uses, r: &Residency, rival: Residency) -> bool {
+        let age = |at: Tick| self.now - at;
+        // Between two uses of a chunk, epochs use no other chunk three times.
+        if r.turns >= PROMOTED_AT || uses.before != uses.last && age(rival.used) > age(uses.before)
+        {
+            return true;
+        }
+        match rival.place {
+            // New chunks will soon push the rival out. If they stopped, it may still be read.
+            Place::Small => age(self.new_at) < age(self.small_end.old_read_at),
+            // Since the chunk's last use nobody has read the rival, or any chunk of its age.
+            _ => age(rival.used).min(age(self.main_end.old_read_at)) > age(uses.last),
+        }
+    }
+
+    fn promote(&mut self, key: ChunkKey, r: &mut Residency, clean: u32) {
+        self.count(r.place, clean, 0);
+        *r = Residency { place: Place::Main, turns: 0, ..*r };
+        self.main.push_back(key);
+    }
+
+    /// Notes the eviction of a chunk that has left its queue. `before`: its last but one use.
+    fn evict(
+        &mut self,
+        key: ChunkKey,
+        r: &mut Residency,
+        clean: u32,
+        before: Tick,
+    ) -> (ChunkKey, u32, Place) {
+        let (hash, place) = (self.hasher.hash_one(key), std::mem::take(&mut r.place));
+        self.count(place, clean, 0);
+        self.ghost.add(hash, Uses { last: r.used, before }, self.now, self.queued());
+        self.evicted.add(hash, clean);
+        (key, clean, place)
     }
 
     /// Returns a chunk whose eviction failed to its queue.
     pub(crate) fn put_back(&mut self, key: ChunkKey, place: Place, r: &mut Residency, clean: u32) {
         r.place = place;
+        self.count(place, 0, clean);
+        let uses = self.ghost.take(self.hasher.hash_one(key)).unwrap_or_default();
         match place {
             Place::Out => {}
-            Place::Small => {
-                self.small.push_front(key);
-                self.small_blocks += u64::from(clean);
-            }
-            Place::Main => self.main.push_front(key),
+            Place::Small | Place::Main => self.queue(place).push_front(key),
+            Place::Back => self.back.push_front((key, Uses { last: uses.before, ..uses })),
         }
     }
 
@@ -184,290 +351,12 @@ impl Cache {
         self.evicted.missed(self.hasher.hash_one(key), more)
     }
 
-    fn remember(&mut self, hash: u64) {
-        self.ghosts.push_back(hash);
-        *self.ghost.entry(hash).or_default() += 1;
-        // Remember as many chunks as the queues hold.
-        let most = (self.small.len() + self.main.len()).clamp(16, GHOST_MAX);
-        while self.ghosts.len() > most {
-            let Some(old) = self.ghosts.pop_front() else { break };
-            if let Some(n) = self.ghost.get_mut(&old) {
-                *n -= 1;
-                if *n == 0 {
-                    self.ghost.remove(&old);
-                }
-            }
-        }
-    }
-
     /// Heap bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let key = size_of::<ChunkKey>();
         crate::memory::block((self.small.capacity() + self.main.capacity()) * key)
-            + crate::memory::block(self.ghosts.capacity() * size_of::<u64>())
-            + crate::memory::block(self.ghost.capacity() * (size_of::<(u64, u32)>() + 1) * 8 / 7)
+            + crate::memory::block(self.back.capacity() * size_of::<(ChunkKey, Uses)>())
+            + self.ghost.memory_bytes()
             + self.evicted.memory_bytes()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use ebb_dataplane_protocol::{ChunkIndex, InodeId};
-    use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
-    use std::collections::{BTreeMap, BTreeSet};
-
-    /// A request of a trace: an object and its size in blocks.
-    type Request = (u64, u32);
-
-    fn size(object: u64) -> u32 {
-        // From 4 KiB to 4 MiB, most of them small.
-        1 << (object.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40).trailing_zeros().min(10)
-    }
-
-    /// A random object by Zipf's law, from the running sums of the weights.
-    fn zipf(rng: &mut StdRng, sums: &[f64]) -> u64 {
-        let at = rng.random::<f64>() * sums[sums.len() - 1];
-        sums.partition_point(|s| *s < at) as u64
-    }
-
-    /// Requests of popular objects by Zipf's law. With `scans`, a reader sometimes reads many other
-    /// objects once, one after another.
-    fn trace(seed: u64, requests: usize, scans: bool) -> Vec<Request> {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let mut sum = 0.0;
-        let sums: Vec<f64> = (1..=20_000)
-            .map(|i| {
-                sum += 1.0 / f64::from(i).powf(0.9);
-                sum
-            })
-            .collect();
-        let (mut out, mut fresh) = (Vec::new(), SCANNED);
-        while out.len() < requests {
-            if scans && rng.random_range(0..2_000) == 0 {
-                for _ in 0..3_000 {
-                    out.push((fresh, size(fresh)));
-                    fresh += 1;
-                }
-            }
-            let object = zipf(&mut rng, &sums);
-            out.push((object, size(object)));
-        }
-        out
-    }
-
-    fn key(object: u64) -> ChunkKey {
-        (InodeId(object), ChunkIndex(0))
-    }
-
-    impl Chunks for BTreeMap<ChunkKey, (Residency, u32)> {
-        fn entry(&mut self, key: &ChunkKey) -> Option<(&mut Residency, u32)> {
-            self.get_mut(key).map(|(r, blocks)| (r, *blocks))
-        }
-    }
-
-    /// Objects from here on are read once, by a scan.
-    const SCANNED: u64 = 1_000_000;
-
-    /// Share of the requests of popular objects that hit a cache of `capacity` blocks.
-    fn ours(trace: &[Request], capacity: u64) -> f64 {
-        let popular = trace.iter().filter(|r| r.0 < SCANNED).count();
-        hits(trace, capacity, 0).0 as f64 / popular as f64
-    }
-
-    /// Requests that hit a cache of `capacity` blocks, and misses that one with `more` further
-    /// blocks would answer by the cache's estimate.
-    fn hits(trace: &[Request], capacity: u64, more: u64) -> (u64, u64) {
-        let mut cache = Cache::default();
-        let mut all: BTreeMap<ChunkKey, (Residency, u32)> = BTreeMap::new();
-        let (mut used, mut hits, mut would_hit) = (0u64, 0u64, 0u64);
-        for &(object, blocks) in trace {
-            let key = key(object);
-            if let Some((r, _)) = all.get_mut(&key) {
-                hits += 1;
-                r.read(0, blocks);
-                continue;
-            }
-            would_hit += cache.missed(&key, more);
-            while used + u64::from(blocks) > capacity {
-                let (victim, n, _) = cache.next(used, &mut all).expect("something clean");
-                all.remove(&victim);
-                used -= u64::from(n);
-            }
-            let mut r = Residency::default();
-            // The fill answers the read that missed, so the cache sees only the next read.
-            cache.changed(key, &mut r, 0, blocks);
-            all.insert(key, (r, blocks));
-            used += u64::from(blocks);
-            let small = all.values().filter(|(r, _)| r.place == Place::Small);
-            debug_assert!(
-                object % 997 != 0
-                    || cache.small_blocks == small.map(|e| u64::from(e.1)).sum::<u64>()
-            );
-        }
-        (hits, would_hit)
-    }
-
-    /// The hit rate of a plain queue. A hit moves the object to the end (LRU) or not (FIFO).
-    fn queue(trace: &[Request], capacity: u64, lru: bool) -> f64 {
-        let mut at: BTreeMap<u64, u64> = BTreeMap::new();
-        let mut order: BTreeMap<u64, Request> = BTreeMap::new();
-        let (mut used, mut hits) = (0u64, 0u64);
-        for (now, &(object, blocks)) in trace.iter().enumerate() {
-            let now = now as u64;
-            if let Some(was) = at.get(&object).copied() {
-                hits += 1;
-                if lru {
-                    order.remove(&was);
-                    order.insert(now, (object, blocks));
-                    at.insert(object, now);
-                }
-                continue;
-            }
-            while used + u64::from(blocks) > capacity {
-                let (_, (gone, n)) = order.pop_first().expect("something");
-                at.remove(&gone);
-                used -= u64::from(n);
-            }
-            order.insert(now, (object, blocks));
-            at.insert(object, now);
-            used += u64::from(blocks);
-        }
-        hits as f64 / trace.iter().filter(|r| r.0 < SCANNED).count() as f64
-    }
-
-    #[test]
-    fn more_is_found_than_in_a_fifo_or_by_recency_and_a_scan_costs_little() {
-        let all: BTreeSet<Request> = trace(1, 100_000, false).into_iter().collect();
-        let blocks: u64 = all.iter().map(|r| u64::from(r.1)).sum();
-        for share in [50, 20, 8] {
-            let capacity = blocks / share;
-            for seed in 0..3 {
-                let (calm, scanned) = (trace(seed, 100_000, false), trace(seed, 100_000, true));
-                let of = |t: &[Request]| {
-                    (ours(t, capacity), queue(t, capacity, true), queue(t, capacity, false))
-                };
-                let (s3, lru, fifo) = of(&calm);
-                let (s3_scanned, lru_scanned, fifo_scanned) = of(&scanned);
-                println!(
-                    "1/{share} of the bytes, seed {seed}: Zipf {s3:.3} (LRU {lru:.3}, FIFO {fifo:.3}), with \
-                     scans {s3_scanned:.3} (LRU {lru_scanned:.3}, FIFO {fifo_scanned:.3})"
-                );
-                assert!(s3 > lru && s3 > fifo, "popular objects stay");
-                assert!(s3_scanned > lru_scanned * 1.05 && s3_scanned > fifo_scanned * 1.1);
-            }
-        }
-    }
-
-    #[test]
-    fn the_estimate_is_near_what_a_larger_cache_hits() {
-        for seed in 1..4 {
-            let trace = trace(seed, 100_000, false);
-            let all: BTreeSet<Request> = trace.iter().copied().collect();
-            let blocks: u64 = all.iter().map(|r| u64::from(r.1)).sum();
-            for (part, more) in [(5, 10), (5, 5), (2, 4), (2, 2)] {
-                let (capacity, more) = (blocks / part, blocks / more);
-                let (few, estimate) = hits(&trace, capacity, more);
-                let really = hits(&trace, capacity + more, 0).0 - few;
-                println!(
-                    "seed {seed}, {capacity} blocks, {more} more: {estimate}, really {really}"
-                );
-                assert!((really * 3 / 4..=really * 11 / 10).contains(&estimate));
-            }
-        }
-        // A cyclic scan has no hits until all of its data fits.
-        let around: Vec<Request> = (0..50_000).map(|i| (i % 1_000, 10)).collect();
-        assert_eq!(hits(&around, 2_000, 2_000), (0, 0));
-        assert_eq!(hits(&around, 5_000, 5_000), (0, 49_000));
-    }
-
-    #[test]
-    fn the_first_hit_after_a_miss_is_the_second_use_and_going_on_is_the_same_one() {
-        let (mut cache, mut r) = (Cache::default(), Residency::default());
-        cache.changed(key(1), &mut r, 0, 1024);
-        r.read(256, 512);
-        r.read(512, 1024);
-        assert_eq!(r.turns, 0, "the reader that missed continues");
-        r.read(0, 256);
-        assert_eq!(r.turns, 1, "a read starts again at the beginning");
-        let mut small = Residency::default();
-        cache.changed(key(2), &mut small, 0, 2);
-        small.read(0, 2);
-        assert_eq!(small.turns, 1);
-    }
-
-    #[test]
-    fn one_pass_over_a_chunk_is_one_use() {
-        let mut r = Residency::default();
-        for at in 0..16 {
-            r.read(at * 64, (at + 1) * 64);
-        }
-        assert_eq!(r.turns, 0);
-        r.read(0, 64);
-        assert_eq!(r.turns, 1);
-        for at in [900, 3, 2, 1] {
-            r.read(at, at + 1);
-        }
-        assert_eq!(r.turns, TURNS_MAX);
-    }
-
-    #[test]
-    fn what_could_not_go_is_next_again_and_gone_chunks_are_passed_over() {
-        let mut cache = Cache::default();
-        let mut all: BTreeMap<ChunkKey, (Residency, u32)> = BTreeMap::new();
-        for object in 0..20 {
-            let mut r = Residency::default();
-            cache.changed(key(object), &mut r, 0, 10);
-            all.insert(key(object), (r, 10));
-        }
-        let (first, n, place) = cache.next(200, &mut all).expect("clean");
-        assert_eq!((first, n, place), (key(0), 10, Place::Small));
-        let r = &mut all.get_mut(&first).expect("there").0;
-        cache.put_back(first, place, r, n);
-        assert_eq!(cache.small_blocks, 200);
-        assert_eq!(cache.next(200, &mut all).expect("clean").0, first);
-        all.remove(&first);
-        // Another way to drop a chunk: its remover reports the clean blocks that it had.
-        let mut gone = all.remove(&key(1)).expect("there").0;
-        cache.changed(key(1), &mut gone, 10, 0);
-        assert_eq!(cache.next(180, &mut all).expect("clean").0, key(2));
-        all.remove(&key(2));
-        let mut rest = 0;
-        while let Some((victim, _, _)) = cache.next(10, &mut all) {
-            all.remove(&victim);
-            rest += 1;
-        }
-        assert_eq!((rest, cache.small_blocks), (17, 0));
-        // A chunk that left the small queue unread and comes back enters the main one.
-        let mut r = Residency::default();
-        cache.changed(key(5), &mut r, 0, 10);
-        assert_eq!(r.place, Place::Main);
-    }
-
-    #[test]
-    fn queues_and_ghost_are_bounded_whatever_goes_by_other_ways() {
-        let mut cache = Cache::default();
-        let mut all: BTreeMap<ChunkKey, (Residency, u32)> = BTreeMap::new();
-        for object in 0..300_000u64 {
-            let mut r = Residency::default();
-            cache.changed(key(object), &mut r, 0, 1);
-            if cache.is_stale(all.len() + 1) {
-                cache.sweep(|k| all.get(k).map_or(Place::Out, |e| e.0.place));
-            }
-            // The file is deleted.
-            cache.changed(key(object), &mut r, 1, 0);
-            assert!(cache.small.len() + cache.main.len() <= 2 + SLACK + 1);
-        }
-        for object in 0..200_000u64 {
-            let mut r = Residency::default();
-            cache.changed(key(object), &mut r, 0, 1);
-            all.insert(key(object), (r, 1));
-        }
-        while let Some((victim, _, _)) = cache.next(all.len() as u64, &mut all) {
-            all.remove(&victim);
-            assert!(cache.ghosts.len() <= GHOST_MAX && cache.ghost.len() <= GHOST_MAX);
-        }
-        assert!(all.is_empty());
     }
 }

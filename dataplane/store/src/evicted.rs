@@ -7,7 +7,7 @@
 //!
 //! The queue has a sample: the chunks whose hash ends in some zero bits. Each of them stands for
 //! several (Waldspurger et al., "Efficient MRC construction with SHARDS", FAST 2015). The ghost in
-//! [`crate::cache`] can't be used for this, because it has only chunks of the small queue.
+//! [`crate::cache`] can't be used for this, because it doesn't know the sizes of its chunks.
 
 use ebb_dataplane_protocol::hash::HashMap;
 use std::collections::VecDeque;

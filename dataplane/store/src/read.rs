@@ -51,7 +51,7 @@ impl Store {
                 let found = |p: &&ReadPiece| matches!(p.source, PieceSource::Device { .. });
                 if let (Some(a), Some(b)) = (pieces.iter().find(found), pieces.iter().rfind(found))
                 {
-                    c.residency.read(a.blocks.start, b.blocks.end);
+                    self.index.cache.read(&mut c.residency, a.blocks.start, b.blocks.end);
                 }
                 pieces
             }

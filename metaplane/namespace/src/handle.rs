@@ -61,7 +61,8 @@ impl Reader<'_> {
             for (k, v) in page {
                 let (handle, holder) = (u64_at(&k, 9)?, u64_at(&v, 0)?);
                 let mode = key(SESSION_HANDLE, &[&be(holder), &be(inode.0), &be(handle)]);
-                if besides != Some(SessionId(holder)) && self.0.get(&mode).is_some_and(|m| m == [1]) {
+                if besides != Some(SessionId(holder)) && self.0.get(&mode).is_some_and(|m| m == [1])
+                {
                     return Ok(true);
                 }
             }

@@ -1,0 +1,64 @@
+//! Remembers when evicted chunks were last used, in 12 bytes for each.
+//!
+//! A chunk has one set of [`WAYS`] slots, by its hash. In a full set it replaces the chunk that was
+//! used longest ago. A chunk is rarely mistaken for another; that affects only the order of
+//! evictions.
+
+use super::Tick;
+
+/// Slots of a set.
+const WAYS: usize = 8;
+/// Slots for each chunk in the cache. Epochs over more chunks than these look like a scan.
+const SLOTS_PER_CHUNK: usize = 4;
+/// Chunks remembered, at most.
+pub(super) const GHOST_MAX: usize = 524_288;
+
+/// The last two uses of a chunk that was evicted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Uses {
+    pub(super) last: Tick,
+    /// The same as `last` if no earlier use is known.
+    pub(super) before: Tick,
+}
+
+/// Slots with a part of the chunk's hash; 0: the slot is free.
+#[derive(Debug, Default)]
+pub(super) struct Ghost(Vec<[(u32, Uses); WAYS]>);
+
+fn tag(hash: u64) -> u32 {
+    (hash as u32).max(1)
+}
+
+impl Ghost {
+    /// Remembers a chunk. `chunks`: how many the cache has.
+    pub(super) fn add(&mut self, hash: u64, uses: Uses, now: Tick, chunks: usize) {
+        let sets = (chunks * SLOTS_PER_CHUNK).clamp(WAYS, GHOST_MAX).next_power_of_two() / WAYS;
+        if sets > self.0.len() {
+            let old = std::mem::replace(&mut self.0, vec![Default::default(); sets]);
+            for (tag, uses) in old.into_iter().flatten().filter(|slot| slot.0 != 0) {
+                self.put(tag, uses, now);
+            }
+        }
+        self.put(tag(hash), uses, now);
+    }
+
+    fn put(&mut self, tag: u32, uses: Uses, now: Tick) {
+        let at = tag as usize % self.0.len();
+        let worth_least = |slot: &&mut (u32, Uses)| (slot.0 == tag, slot.0 == 0, now - slot.1.last);
+        if let Some(slot) = self.0[at].iter_mut().max_by_key(worth_least) {
+            *slot = (tag, uses);
+        }
+    }
+
+    /// Forgets a chunk that has come back, and returns its uses.
+    pub(super) fn take(&mut self, hash: u64) -> Option<Uses> {
+        let at = (tag(hash) as usize).checked_rem(self.0.len())?;
+        let slot = self.0[at].iter_mut().find(|slot| slot.0 == tag(hash))?;
+        Some(std::mem::take(slot).1)
+    }
+
+    /// Heap bytes.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        crate::memory::block(size_of_val(self.0.as_slice()))
+    }
+}
