@@ -171,7 +171,7 @@ def compare(rng, mount, local, steps, seed):
 def test_random_calls_answer_as_on_a_local_disk():
     """Random system calls, by name and by descriptor, on two kinds of mounts. At the end the tree is compared again when it comes from S3."""
     seeds = [int(os.environ["EBB_SEED"])] if "EBB_SEED" in os.environ else [random.randrange(1 << 30) for _ in range(int(os.environ.get("EBB_SOAK", 4)))]
-    with cluster(flush_after_ms=300) as c:
+    with cluster(flush_after_ms=300, flush_after_max_ms=0) as c:
         mounts = [c.mount("a"), c.mount("b")]
         for i, seed in enumerate(seeds):
             print(f"seed {seed}", flush=True)

@@ -58,7 +58,7 @@ class Writer(threading.Thread):
 
 def test_kill9_of_each_server_loses_nothing_acked():
     """Kills each server process in turn. The controller restarts it."""
-    with cluster(flush_after_ms=2000) as c:
+    with cluster(flush_after_ms=2000, flush_after_max_ms=0) as c:
         m = c.mount()
         (m / "w").mkdir()
         writer = Writer(m / "w", seed=7)

@@ -161,7 +161,7 @@ def test_random_operations_match_a_local_disk():
     print(f"seed {seed}", flush=True)
     rng = random.Random(seed)
     done = dict.fromkeys(("link", "unlink", "rename", "write", "flush", "kill"), 0)
-    with cluster(meta=3, flush_after_ms=500) as c:
+    with cluster(meta=3, flush_after_ms=500, flush_after_max_ms=0) as c:
         mounts = [c.mount("a"), c.mount("b")]
         local = Path(tempfile.mkdtemp(dir=c.dir.parent))
         places = [f"{d}{n}" for d in ("", "p/", "q/") for n in "abcdef"]

@@ -223,7 +223,7 @@ class Mover(Renames):
 
 def test_leaders_die_while_files_go_from_shard_to_shard():
     """kill -9 of each voter in turn; each leads a shard. Every rename happens once, no call fails, and no acknowledged data is lost."""
-    with cluster(meta=3, meta_shards=3, flush_after_ms=1000) as c:
+    with cluster(meta=3, meta_shards=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
         m = c.mount()
         dirs = directories(m, 4)
         movers = [Mover(m, dirs, f"m{n}") for n in range(3)]
@@ -277,7 +277,7 @@ class Passer(Renames):
 
 def test_groups_change_hands_while_files_go_from_shard_to_shard():
     """Data nodes join and leave all the time. No metadata shard may treat a file as stored that only a node has (R67)."""
-    with cluster(nodes=1, meta_shards=3, flush_after_ms=100) as c:
+    with cluster(nodes=1, meta_shards=3, flush_after_ms=100, flush_after_max_ms=0) as c:
         m = c.mount()
         dirs = directories(m, 3)
         passers = [Passer(m, dirs, seed) for seed in range(3)]
@@ -323,7 +323,7 @@ def fair(c, servers):
 
 def test_shards_move_to_servers_that_come_and_away_from_those_that_go():
     """Four servers, of which three vote in each of four shards. A fifth joins, the first leaves, another is killed, and no call fails."""
-    with cluster(meta=4, meta_shards=4, meta_voters=3, flush_after_ms=1000) as c:
+    with cluster(meta=4, meta_shards=4, meta_voters=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
         m = c.mount()
         dirs = directories(m, 5)
         fair(c, {1, 2, 3, 4})

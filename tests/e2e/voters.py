@@ -151,7 +151,7 @@ def at_rest(c, m, loads):
 
 def test_kill9_and_pauses_of_the_leader_fail_no_call():
     """Leaders die or are paused, one after another. Calls wait for the next leader, none fails, and no acknowledged data is lost."""
-    with cluster(meta=3, flush_after_ms=1000) as c:
+    with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
         m = c.mount()
         loads = Loads(m)
         kills = pauses = 0
@@ -178,7 +178,7 @@ def test_kill9_and_pauses_of_the_leader_fail_no_call():
 
 def test_a_rolling_restart_of_three_voters_fails_no_call():
     """Each voter is stopped in order and comes back, twice, whether it leads or not."""
-    with cluster(meta=3, flush_after_ms=1000) as c:
+    with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
         loads = Loads(c.mount())
         restarts = 0
         for _ in range(2 * ROUNDS):
@@ -228,7 +228,7 @@ def test_a_voter_whose_disk_is_gone_is_replaced():
 
 def test_one_voter_becomes_three_and_five_and_one():
     """Voters join and leave while programs work. A mount that was told only the first address follows."""
-    with cluster(flush_after_ms=1000) as c:
+    with cluster(flush_after_ms=1000, flush_after_max_ms=0) as c:
         loads = Loads(c.mount(), threads=2)
         loads.gets_on()
         for n in range(2, 6):

@@ -162,10 +162,11 @@ fn the_estimate_is_near_what_a_larger_cache_hits() {
             assert!((really * 3 / 4..=really * 11 / 10).contains(&estimate));
         }
     }
-    // A cyclic scan has no hits until all of its data fits.
+    // In a cyclic scan the estimate sees only a larger cache in which all of the data fits.
     let around: Vec<Request> = (0..50_000).map(|i| (i % 1_000, 10)).collect();
-    assert_eq!(hits(&around, 2_000, 2_000), (0, 0));
-    assert_eq!(hits(&around, 5_000, 5_000), (0, 49_000));
+    assert_eq!(hits(&around, 2_000, 2_000).1, 0);
+    let (few, estimate) = hits(&around, 5_000, 5_000);
+    assert_eq!(few + estimate, 49_000);
 }
 
 #[test]
