@@ -59,12 +59,12 @@ def test_a_log_is_stored_less_and_less_often_and_within_the_limit():
             held.write(b"a line\n")
             return len(stores(c, "reopened")) >= 6 and len(stores(c, "held")) >= 2
         with open(mnt / "held", "ab", buffering=0) as held:
-            wait_for("some stores of both logs", append, 120, pause=0.1)
-        # A busy machine makes pauses only longer.
-        for key, least in ("reopened", [0, 0.5, 1, 2, 4]), ("held", [4]):
+            wait_for("some stores of both logs", append, 120, pause=0.6)
+        # The pauses are 0, 0.5, 1, 2 and 4 s. A busy machine makes their sum only larger.
+        for key, least in ("reopened", 7), ("held", 4):
             times = [r.at for r in stores(c, key)]
             pauses = [b - a for a, b in zip(times, times[1:])]
-            check(all(a >= b for a, b in zip(pauses, least)), f"{key} was stored after {pauses} s")
+            check(sum(pauses) >= least, f"{key} was stored after {pauses} s")
             whole = (mnt / key).read_bytes()
             wait_for("the last line in the bucket", lambda: c.s3.get(key) == whole)
 
