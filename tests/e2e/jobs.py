@@ -160,3 +160,57 @@ def test_a_job_ends_with_its_holder_and_not_with_a_worker():
 def jobs_of(c):
     """The first live job, once there is one."""
     return lambda: next((job for job in jobs(c) if not job["has_ended"]), None)
+
+
+def test_every_command_takes_the_jobs_directory():
+    """With no mount, with a read-only one, and with a writable one beside it. `ebb job run` gets
+    its cluster by `--dir` only."""
+    work = '''ebb() { "$EBB" "$@" > /dev/null; }
+        ebb mkdir -p "$EBB_JOB/d/e"; ebb cp f "$EBB_JOB"; ebb cp f "$EBB_JOB/d/"
+        ebb cp -r "$EBB_JOB/d" "$EBB_JOB/d2"; ebb mv "$EBB_JOB/d2/f" "$EBB_JOB/g"
+        ebb cp "$EBB_JOB/g" back; cmp f back; ebb stat "$EBB_JOB/g"; ebb rm -r "$EBB_JOB/d"
+        for command in flush evict warm "job show"; do ebb $command "$EBB_JOB"; done
+        case $EBB_JOB in /*) touch "$EBB_JOB/d2/direct";; esac
+        ebb job keep "$EBB_JOB/g" "$TARGET"; "$EBB" cat "$EBB_JOB/g"; "$EBB" ls "$EBB_JOB"
+        echo "${EBB_JOB%$EBB_JOB_PATH}"'''
+    with cluster(nodes=1) as c:
+        here = c.dir.parent
+        (here / "f").write_text("text\n")
+        c.ebb("mkdir", "/out")
+
+        def step(target, root):
+            env = c.env() | {"EBB": harness.EBB, "TARGET": str(target), "EBB_DIR": "/nowhere"}
+            p = subprocess.run([harness.EBB, "--dir", c.dir.name, "job", "run", "--", "sh", "-ec",
+                                work], env=env, cwd=here, text=True, capture_output=True)
+            check(p.stdout.split() == ["text", "d2", "f", "g", str(root)], p.stdout + p.stderr)
+        step("/out/1", "ebb:")
+        c.mount("ro", "-o", "ro")
+        step("ebb:/out/2", "ebb:")
+        m = c.mount()
+        step(m / "out/3", m)
+        check(sorted(os.listdir(m / "out")) == ["1", "2", "3"], "the results are kept")
+        check(c.ebb("rm", "-r", m / "out", ok=False).returncode == 1, "other paths aren't local")
+
+
+def test_a_job_outlives_ctrl_z():
+    """The command stays stopped until the session of `ebb job run` has ended."""
+    with cluster(nodes=1) as c:
+        c.mount()
+        work = 'echo kept > "$EBB_JOB/f"; echo begun; read go; cat "$EBB_JOB/f"'
+        p = subprocess.Popen([harness.EBB, "job", "run", "--", "sh", "-ec", work], env=c.env(),
+                             text=True, process_group=0, stdin=subprocess.PIPE,
+                             stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        check(p.stdout.readline() == "begun\n", "the command runs")
+        os.killpg(p.pid, signal.SIGTSTP)
+        wait_for("the stop", lambda: harness.state(f"/proc/{p.pid}/stat") == "T")
+        wait_for("the end of the session", lambda: "job run" not in str(c.status()["sessions"]),
+                 120, pause=1)
+        os.killpg(p.pid, signal.SIGCONT)
+
+        def is_held_as_before():
+            jobs = json.loads(c.ebb("--json", "job", "list").stdout)
+            check(jobs and not jobs[0]["has_ended"], "the job lives")
+            return jobs[0]["holder"] and jobs[0]["until_ns"] <= time.time_ns()
+        wait_for("a new session to hold the job", is_held_as_before)
+        out, said = p.communicate("go\n", timeout=60)
+        check((p.returncode, out) == (0, "kept\n") and "24 hours" in said, f"{out} {said}")

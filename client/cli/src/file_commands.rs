@@ -256,6 +256,13 @@ pub(crate) async fn mkdir(cli: &Cli, args: &Mkdir) -> Result<(), CliError> {
             }
             let mut dir = fs.resolve(b"/").await.map_err(on("/"))?.inode;
             for name in ebb_client::path::components(inside(path)).map_err(on(path))? {
+                // Where no directory may be made, one may still exist: `.ebb/jobs`, for example.
+                if let Ok(attr) = fs.lookup(dir, &name).await
+                    && attr.kind == FileKind::Directory
+                {
+                    dir = attr.inode;
+                    continue;
+                }
                 dir = match fs.mkdir(dir, &name, 0o755, me()).await {
                     Ok(attr) => attr.inode,
                     Err(e) if e.errno() == nix::libc::EEXIST => {

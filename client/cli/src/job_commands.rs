@@ -1,24 +1,15 @@
 //! `ebb job`: directories that live as long as they are held (docs/JOBS.md).
 
-use crate::args::{Cli, Down, Hints, Job, JobBegin, JobHold, JobKeep, JobRun, JobWhat};
-use crate::file_commands::{inside, on, with_fs, with_fs_as};
+use crate::args::{Cli, Down, Hints, Job, JobBegin, JobHold, JobKeep, JobWhat};
+use crate::file_commands::{inside, on, with_fs};
 use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
-use ebb_client::{ClientError, FileKind, InodeId, JobHints, JobInfo};
+use ebb_client::{FileKind, InodeId, JobHints, JobInfo};
 use ebb_controller::run::status;
 use ebb_dataplane_protocol::SessionId;
-use ebb_metaplane_protocol::{FsError, Query, QueryReply, Request, Response};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use std::ffi::OsString;
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::process::ExitStatusExt;
+use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tokio::process::Command;
-use tokio::signal::unix::{SignalKind, signal};
 
-/// Time limit for finding the cluster's mount: a mount of another one may hang.
-const MOUNT_PATIENCE: Duration = Duration::from_secs(5);
 /// Time limit of a request without a session.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -36,7 +27,7 @@ impl From<&Hints> for JobHints {
 /// `ebb job`
 pub(crate) async fn job(cli: &Cli, args: &Job) -> Result<(), CliError> {
     match &args.what {
-        JobWhat::Run(args) => run(cli, args).await,
+        JobWhat::Run(args) => crate::job_run::run(cli, args).await,
         JobWhat::Begin(args) => begin(cli, args).await,
         JobWhat::Hold(args) => hold(cli, args).await,
         JobWhat::End(args) => end(cli, &args.jobs).await,
@@ -44,92 +35,6 @@ pub(crate) async fn job(cli: &Cli, args: &Job) -> Result<(), CliError> {
         JobWhat::Show(args) => show(cli, &args.job).await,
         JobWhat::Keep(args) => keep(cli, args).await,
     }
-}
-
-/// Runs a command in a job, and exits with the command's exit code.
-async fn run(cli: &Cli, args: &JobRun) -> Result<(), CliError> {
-    let what = format!("ebb job run {}", args.command[0].to_string_lossy());
-    let (code, ended) = with_fs_as(cli, &what, async |fs| {
-        let cluster = fs.cluster();
-        // From here on, signals don't end this process before its job.
-        let catch = |kind| {
-            signal(kind).map_err(|e| CliError::with_code(format!("cannot catch signals: {e}"), 127))
-        };
-        let signals = [
-            catch(SignalKind::terminate())?,
-            catch(SignalKind::hangup())?,
-            catch(SignalKind::interrupt())?,
-        ];
-        let job = cluster.begin_job(&args.label, (&args.hints).into(), Duration::ZERO).await?;
-        let code = execute(&args.command, &job, signals).await;
-        let ended = cluster.end_job(job.number).await;
-        Ok((code?, ended))
-    })
-    .await?;
-    match ended {
-        Err(ClientError::Fs(FsError::NoJob(number))) => {
-            let why = "a command ended it, or this machine was cut off from the cluster";
-            Err(CliError::with_code(
-                format!("job {number} ended before its command: {why}"),
-                code.max(1),
-            ))
-        }
-        Err(e) => Err(e.into()),
-        Ok(()) if code == 0 => Ok(()),
-        Ok(()) => std::process::exit(code.into()),
-    }
-}
-
-/// Runs the command with the job's directory in its environment. Returns its exit code, as a shell
-/// has it.
-async fn execute(
-    command: &[OsString],
-    job: &JobInfo,
-    [mut terminate, mut hang_up, mut interrupt]: [tokio::signal::unix::Signal; 3],
-) -> Result<u8, CliError> {
-    let shown = command[0].to_string_lossy();
-    let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {shown}: {e}"), 127);
-    let mut child = Command::new(&command[0])
-        .args(&command[1..])
-        .env("EBB_JOB", directory(job).await)
-        .env("EBB_JOB_PATH", job.path())
-        .spawn()
-        .map_err(failed)?;
-    loop {
-        let passed_on = tokio::select! {
-            ended = child.wait() => {
-                let ended = ended.map_err(failed)?;
-                let code = ended.code().or(ended.signal().map(|signal| 128 + signal));
-                return Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1));
-            }
-            _ = terminate.recv() => Signal::SIGTERM,
-            _ = hang_up.recv() => Signal::SIGHUP,
-            // The terminal has sent it to the command, too.
-            _ = interrupt.recv() => continue,
-        };
-        if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-            let _ = kill(Pid::from_raw(pid), passed_on);
-        }
-    }
-}
-
-/// The job's directory below a mount of its cluster; without a mount the path that `ebb cp` takes.
-async fn directory(job: &JobInfo) -> OsString {
-    let (path, inode, begun) = (job.path(), job.dir.number(), job.begun.0);
-    let below = path.trim_start_matches('/').to_owned();
-    // Another cluster may have a job of this name, but not from the same nanosecond.
-    let is_it = move |m: std::fs::Metadata| {
-        m.ino() == inode && m.ctime() * 1_000_000_000 + m.ctime_nsec() == begun
-    };
-    let (tell, mut found) = tokio::sync::mpsc::unbounded_channel();
-    for mount in ebb_fuse::mounts() {
-        let (dir, tell) = (mount.join(&below), tell.clone());
-        // A thread for each mount, because one that hangs must not hide the others.
-        std::thread::spawn(move || dir.metadata().is_ok_and(is_it).then(|| tell.send(dir)));
-    }
-    drop(tell);
-    let found = tokio::time::timeout(MOUNT_PATIENCE, found.recv()).await;
-    found.ok().flatten().map_or_else(|| format!("ebb:{path}").into(), Into::into)
 }
 
 async fn begin(cli: &Cli, args: &JobBegin) -> Result<(), CliError> {
@@ -225,7 +130,8 @@ async fn show(cli: &Cli, name: &str) -> Result<(), CliError> {
 
 async fn keep(cli: &Cli, args: &JobKeep) -> Result<(), CliError> {
     let bytes = with_fs(cli, async |fs| {
-        let (from, mut to) = (inside(in_jobs(&args.source)), inside(&args.target).to_vec());
+        let target = crate::job_paths::target(fs, &args.target).await;
+        let (from, mut to) = (inside(in_jobs(&args.source)), inside(&target).to_vec());
         if fs.resolve_following(&to).await.is_ok_and(|a| a.kind == FileKind::Directory) {
             let names = ebb_client::path::components(from)?;
             to = [&to[..], names.last().map_or(b"", Vec::as_slice)].join(&b'/');

@@ -12,6 +12,8 @@ mod file_commands;
 mod fsck;
 mod fsck_namespace;
 mod job_commands;
+mod job_paths;
+mod job_run;
 mod launch;
 mod log;
 mod meta_commands;
@@ -38,16 +40,19 @@ fn main() -> std::process::ExitCode {
     } else {
         Ok(Some(Cli::parse().completed()))
     };
-    exit::code_of(cli.and_then(|cli| cli.map_or(Ok(()), |cli| run_to_its_end(&cli))))
+    exit::code_of(cli.and_then(|cli| cli.map_or(Ok(()), run_to_its_end)))
 }
 
-fn run_to_its_end(cli: &Cli) -> Result<(), CliError> {
+fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
     // Files from `ebb cp` get the user's umask, as with cp. So do those of a job's command.
     if !matches!(cli.command, Command::Cp(_) | Command::Job(_)) {
         private::begin();
     }
-    init_logging(cli);
-    ebb_cli::runtime::block_on(run(cli))
+    init_logging(&cli);
+    ebb_cli::runtime::block_on(async {
+        job_paths::translate(&mut cli).await?;
+        run(&cli).await
+    })
 }
 
 fn init_logging(cli: &Cli) {
