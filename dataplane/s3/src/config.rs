@@ -7,6 +7,8 @@ use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
+use crate::attributes::{Attributes, Timestamp};
+
 /// The default of [`BucketConfig::concurrency`].
 const CONCURRENCY_DEFAULT: usize = 64;
 
@@ -42,7 +44,36 @@ pub struct BucketConfig {
     /// transit. This costs one MD5 pass over the data.
     #[serde(default = "yes")]
     pub content_md5: bool,
+    /// Nothing is written to the bucket, and no credentials are needed if it is public.
+    #[serde(default)]
+    pub read_only: bool,
+    /// How S3 encrypts new objects: one of [`ENCRYPTIONS`]. Default: as the bucket says.
+    #[serde(default)]
+    pub sse: Option<String>,
+    /// The key for `aws:kms`. Default: the account's own key for S3.
+    #[serde(default)]
+    pub sse_kms_key_id: Option<String>,
+    /// The storage class of new objects. Default: as the bucket says.
+    #[serde(default)]
+    pub storage_class: Option<String>,
+    /// The owner of objects that name none.
+    #[serde(default)]
+    pub uid: u32,
+    /// The group of objects that name none.
+    #[serde(default)]
+    pub gid: u32,
+    /// The permission bits of files whose objects name none.
+    #[serde(default = "file_mode_default")]
+    pub file_mode: u32,
+    /// The same for directories.
+    #[serde(default = "dir_mode_default")]
+    pub dir_mode: u32,
 }
+
+/// The values of [`BucketConfig::sse`]: SSE-S3, SSE-KMS, and SSE-KMS with two layers.
+pub const ENCRYPTIONS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
+/// Storage classes whose objects cannot be read immediately; new objects must be readable.
+pub(crate) const ARCHIVES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
 
 /// Timeouts of a call, in ms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,6 +128,12 @@ fn concurrency_default() -> usize {
 fn read_attempts_default() -> u32 {
     4
 }
+fn file_mode_default() -> u32 {
+    0o644
+}
+fn dir_mode_default() -> u32 {
+    0o755
+}
 fn yes() -> bool {
     true
 }
@@ -115,7 +152,51 @@ impl BucketConfig {
             concurrency: concurrency_default(),
             read_attempts: read_attempts_default(),
             content_md5: true,
+            read_only: false,
+            sse: None,
+            sse_kms_key_id: None,
+            storage_class: None,
+            uid: 0,
+            gid: 0,
+            file_mode: file_mode_default(),
+            dir_mode: dir_mode_default(),
         }
+    }
+
+    /// Checks the rules that serde can't check. The error says what to change.
+    pub fn validate(&self) -> Result<(), String> {
+        let sse = self.sse.as_deref();
+        if let Some(sse) = sse.filter(|sse| !ENCRYPTIONS.contains(sse)) {
+            return Err(format!("sse {sse:?} is unknown: use one of {}", ENCRYPTIONS.join(", ")));
+        }
+        if self.sse_kms_key_id.is_some() && !sse.is_some_and(|sse| sse.starts_with("aws:kms")) {
+            return Err("a KMS key needs sse aws:kms".into());
+        }
+        if let Some(class) = self.storage_class.as_deref().filter(|c| ARCHIVES.contains(c)) {
+            return Err(format!(
+                "objects of the storage class {class} can't be read without a restore: use \
+                 GLACIER_IR, or a lifecycle rule"
+            ));
+        }
+        // A header that can't be sent would be left out.
+        let is_bad =
+            |text: &&String| text.is_empty() || !text.bytes().all(|b| b.is_ascii_graphic());
+        if let Some(bad) =
+            [&self.sse_kms_key_id, &self.storage_class].into_iter().flatten().find(is_bad)
+        {
+            return Err(format!("{bad:?} is no name of a KMS key or a storage class"));
+        }
+        match [self.file_mode, self.dir_mode].into_iter().find(|mode| *mode > 0o7777) {
+            Some(mode) => Err(format!("the mode {mode:o} has more than permission bits")),
+            None => Ok(()),
+        }
+    }
+
+    /// The attributes of an object that has none. `modified` is the object's own time.
+    pub fn attributes_for(&self, key: &str, modified: Timestamp) -> Attributes {
+        let permissions = if key.ends_with('/') { self.dir_mode } else { self.file_mode };
+        let plain = Attributes::default_for(key, modified);
+        Attributes { permissions, uid: self.uid, gid: self.gid, ..plain }
     }
 
     /// Parses `s3://BUCKET` or `s3://BUCKET/PREFIX`; `None` if the URL is neither.

@@ -5,89 +5,183 @@
 //! TLS, which needs no root certificates on the machine.
 
 use aws_config::{
-    BehaviorVersion, Region, environment::EnvironmentVariableRegionProvider,
-    meta::region::RegionProviderChain, profile::ProfileFileRegionProvider,
+    BehaviorVersion, Region,
+    environment::EnvironmentVariableRegionProvider,
+    meta::region::RegionProviderChain,
+    profile::{ProfileFileRegionProvider, ProfileSet},
 };
 use aws_sdk_s3::{
     Client,
     config::{
-        Credentials, RequestChecksumCalculation, ResponseChecksumValidation, SharedHttpClient,
+        ConfigBag, Credentials, IdentityCache, Intercept, RequestChecksumCalculation,
+        ResponseChecksumValidation, RuntimeComponents, SharedHttpClient,
         StalledStreamProtectionConfig,
     },
+    error::BoxError,
 };
 use aws_smithy_http_client::{
     Builder, Connector,
     proxy::ProxyConfig,
-    tls::{Provider, rustls_provider::CryptoMode},
+    tls::{Provider, TlsContext, TrustStore, rustls_provider::CryptoMode},
+};
+use aws_smithy_runtime_api::client::{
+    interceptors::context::BeforeSerializationInterceptorContextRef, orchestrator::Metadata,
 };
 use aws_smithy_types::{retry::RetryConfig, timeout::TimeoutConfig};
+use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::blank::BlankKeys;
+use super::{blank::BlankKeys, credentials::Renewed};
 use crate::config::BucketConfig;
 
 const REGION_DEFAULT: &str = "us-east-1";
 
+/// How this process reaches S3 and the services that give credentials.
+#[derive(Clone, Debug)]
+pub(super) struct Reach {
+    pub(super) region: Region,
+    pub(super) http: SharedHttpClient,
+    /// The S3 server, unless it is AWS's usual one.
+    pub(super) endpoint: Option<String>,
+    /// The connector for the S3 server.
+    pub(super) s3_http: SharedHttpClient,
+}
+
+/// An environment variable that is set and not empty.
+pub(super) fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// The profile files as they are now. The SDK reports those that can't be parsed.
+pub(super) async fn profiles() -> ProfileSet {
+    let (files, variables, paths) = Default::default();
+    aws_config::profile::load(&files, &variables, &paths, None).await.unwrap_or_default()
+}
+
 pub(super) async fn client(config: &BucketConfig) -> Client {
-    let secure = http_client(true);
+    let (tls, unusable) = match trusted().await {
+        Ok(tls) => (tls, None),
+        Err(why) => (TlsContext::default(), Some(why)),
+    };
+    let http = http_client(Some(tls));
     let region = RegionProviderChain::first_try(config.region.clone().map(Region::new))
         .or_else(EnvironmentVariableRegionProvider::new())
         .or_else(ProfileFileRegionProvider::new())
-        .or_else(Region::new(REGION_DEFAULT))
         .region()
-        .await;
-    let mut loader =
-        aws_config::defaults(BehaviorVersion::latest()).http_client(secure.clone()).region(region);
-    if let Some(keys) = &config.credentials {
-        loader = loader.credentials_provider(Credentials::new(
-            keys.access_key.clone(),
-            keys.secret_key.clone(),
-            keys.session_token.clone(),
-            None,
-            "ebb-configuration",
-        ));
-    }
+        .await
+        .unwrap_or(Region::from_static(REGION_DEFAULT));
+    let mut loader = aws_config::defaults(BehaviorVersion::latest())
+        .http_client(http.clone())
+        .region(region.clone())
+        .no_credentials();
     if let Some(endpoint) = &config.endpoint {
         loader = loader.endpoint_url(endpoint.clone());
     }
     let shared = loader.load().await;
 
-    let foreign = shared.endpoint_url().is_some()
-        || std::env::var_os("AWS_ENDPOINT_URL_S3").is_some_and(|url| !url.is_empty());
-    let plain = shared.endpoint_url().is_some_and(|url| url.starts_with("http://"));
+    let endpoint = config.endpoint.clone().or_else(|| variable("AWS_ENDPOINT_URL_S3"));
+    let endpoint = endpoint.or_else(|| shared.endpoint_url().map(str::to_owned));
+    let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
+    let s3_http = if plain { http_client(None) } else { http.clone() };
     let timeouts = TimeoutConfig::builder()
         .connect_timeout(config.timeouts.connect())
         .operation_attempt_timeout(config.timeouts.request())
         .operation_timeout(config.timeouts.request())
         .build();
     let mut sdk = aws_sdk_s3::config::Builder::from(&shared)
-        .http_client(if plain { http_client(false) } else { secure })
+        .http_client(s3_http.clone())
         .retry_config(RetryConfig::disabled())
         .timeout_config(timeouts)
         .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
         .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
-        .force_path_style(config.path_style.unwrap_or(foreign))
+        .force_path_style(config.path_style.unwrap_or(endpoint.is_some()))
+        .identity_cache(IdentityCache::no_cache())
+        .interceptor(Gate { read_only: config.read_only, unusable: unusable.filter(|_| !plain) })
         .interceptor(BlankKeys);
     if let Some(endpoint) = &config.endpoint {
         // The endpoint in the configuration also takes precedence over AWS_ENDPOINT_URL_S3.
         sdk = sdk.endpoint_url(endpoint.clone());
     }
+    let sdk = match &config.credentials {
+        Some(keys) => sdk.credentials_provider(Credentials::new(
+            keys.access_key.clone(),
+            keys.secret_key.clone(),
+            keys.session_token.clone(),
+            None,
+            "ebb-configuration",
+        )),
+        None => {
+            let renewed = Renewed::new(Reach { region, http, endpoint, s3_http }, config.read_only);
+            sdk.credentials_provider(renewed.clone()).interceptor(renewed)
+        }
+    };
     Client::from_conf(sdk.build())
 }
 
-fn http_client(secure: bool) -> SharedHttpClient {
+/// Refuses requests that must not be sent.
+#[derive(Debug)]
+struct Gate {
+    /// Whatever a caller asks for, the bucket isn't changed (R105).
+    read_only: bool,
+    /// Why no request can be sent.
+    unusable: Option<String>,
+}
+
+impl Intercept for Gate {
+    fn name(&self) -> &'static str {
+        "ebb-gate"
+    }
+
+    fn read_before_serialization(
+        &self,
+        _: &BeforeSerializationInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        bag: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        if let Some(why) = &self.unusable {
+            return Err(why.as_str().into());
+        }
+        let operation = bag.load::<Metadata>().map_or("", Metadata::name);
+        let reads = ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb));
+        if self.read_only && !reads { Err("the cluster is read-only".into()) } else { Ok(()) }
+    }
+}
+
+/// The certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`; else those of the machine.
+async fn trusted() -> Result<TlsContext, String> {
+    let (setting, path) = match (variable("AWS_CA_BUNDLE"), profiles().await.get("ca_bundle")) {
+        (Some(path), _) => ("AWS_CA_BUNDLE", path),
+        (None, Some(path)) => ("the profile's ca_bundle", path.to_owned()),
+        (None, None) => return Ok(TlsContext::default()),
+    };
+    let bad = |why: &dyn std::fmt::Display| format!("TLS: {setting} names {path}: {why}");
+    let pem = tokio::fs::read(&path).await.map_err(|e| bad(&e))?;
+    // The connector panics at a certificate that it can't parse.
+    let mut roots = rustls::RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(&pem) {
+        roots.add(certificate.map_err(|e| bad(&e))?).map_err(|e| bad(&e))?;
+    }
+    if roots.is_empty() {
+        return Err(bad(&"the file has no certificate in PEM format"));
+    }
+    let store = TrustStore::empty().with_pem_certificate(pem);
+    TlsContext::builder().with_trust_store(store).build().map_err(|e| bad(&e))
+}
+
+/// A connector. Without `tls` it is for plain http.
+fn http_client(tls: Option<TlsContext>) -> SharedHttpClient {
     Builder::new().build_with_connector_fn(move |settings, components| {
         let mut builder = Connector::builder();
         builder.set_connector_settings(settings.cloned());
         builder.set_sleep_impl(components.and_then(|c| c.sleep_impl()));
-        if secure {
-            builder
+        match &tls {
+            Some(tls) => builder
                 .proxy_config(ProxyConfig::from_env())
                 .tls_provider(Provider::Rustls(CryptoMode::Ring))
-                .build()
-        } else {
+                .tls_context(tls.clone())
+                .build(),
             // A plain-http endpoint is a server of the user's own, so no proxy is needed.
-            builder.build_http()
+            None => builder.build_http(),
         }
     })
 }

@@ -10,15 +10,18 @@ use aws_smithy_runtime_api::client::orchestrator::HttpRequest;
 
 use super::{Bucket, foreign_xml, percent_encode};
 use crate::{
+    config::ARCHIVES,
     error::{ErrorKind, S3Error},
     operation::Operation,
+    probe::PROBE_PREFIX,
     types::Metadata,
 };
 
 const CONTENT_ENCODING: &str = "content-encoding";
 const TAGGING: &str = "x-amz-tagging";
-/// Storage classes whose objects cannot be read immediately; new objects must be readable.
-const ARCHIVES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
+const CLASS: &str = ":x-amz-storage-class";
+const SSE: &str = ":x-amz-server-side-encryption";
+const SSE_KEY: &str = ":x-amz-server-side-encryption-aws-kms-key-id";
 
 /// All metadata in a HEAD's reply except user metadata.
 pub(super) fn of_head(reply: &HeadObjectOutput) -> Metadata {
@@ -87,6 +90,24 @@ pub(super) fn without_rights(error: &S3Error, metadata: &Metadata) -> Option<Met
 }
 
 impl Bucket {
+    /// The metadata with the configured encryption and storage class. An object that replaces
+    /// another one keeps that one's class and KMS key. This comes after [`without_rights`], so a
+    /// refusal never leads to an object that isn't encrypted as configured.
+    pub(super) fn as_configured(&self, key: &str, metadata: &Metadata) -> Metadata {
+        let (config, mut metadata) = (self.config(), metadata.clone());
+        if let Some(sse) = config.sse.as_ref().filter(|_| !metadata.contains_key(SSE_KEY)) {
+            metadata.insert(SSE.to_owned(), sse.clone());
+            metadata.extend(config.sse_kms_key_id.clone().map(|id| (SSE_KEY.to_owned(), id)));
+        }
+        // Our own objects are small or short-lived, and other classes bill a least size and time.
+        // The probe shows at the start whether the server knows the class.
+        let is_file = !key.starts_with(".ebb/") || key.starts_with(PROBE_PREFIX);
+        if let Some(class) = config.storage_class.as_ref().filter(|_| is_file) {
+            metadata.entry(CLASS.to_owned()).or_insert_with(|| class.clone());
+        }
+        metadata
+    }
+
     /// The tags and access rights of an object, which HEAD does not return, as headers for another
     /// object. Empty if the server does not support them or does not return them.
     #[boxed]

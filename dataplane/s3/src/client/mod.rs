@@ -12,11 +12,13 @@ mod blank;
 mod body;
 mod classify;
 mod connect;
+mod credentials;
 mod foreign_xml;
 mod headers;
 mod multipart;
 mod read;
 mod sums;
+mod web_identity;
 mod write;
 
 use async_recursion::async_recursion as boxed;
@@ -88,21 +90,12 @@ impl Bucket {
         &self.inner.config
     }
 
-    /// Sends a HEAD to check that the bucket exists and the credentials may use it.
+    /// Checks that the bucket exists and the credentials may use it. Lists the prefix, because
+    /// HeadBucket needs the right to list the whole bucket.
     #[boxed]
     pub async fn check(&self) -> Result<(), S3Error> {
-        let op = Operation::HeadBucket;
-        self.read(op, "", || self.client().head_bucket().bucket(self.name()).send())
-            .await
-            .map(drop)
-            .map_err(|mut e| {
-                // The reply to a HEAD has no body, but a 404 here means that the bucket is missing.
-                if e.kind == ErrorKind::NotFound {
-                    e.kind = ErrorKind::NoSuchBucket;
-                    e.message = format!("bucket '{}' does not exist", self.name());
-                }
-                e
-            })
+        let (delimiter, max_keys) = (Some("/".to_owned()), Some(1));
+        self.list(&crate::ListRequest { delimiter, max_keys, ..Default::default() }).await.map(drop)
     }
 
     /// Creates the bucket, unless it exists.

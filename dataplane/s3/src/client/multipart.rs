@@ -54,7 +54,7 @@ impl Bucket {
             .key(full)
             .set_metadata(sdk_metadata(metadata))
             .customize()
-            .mutate_request(headers::send(metadata))
+            .mutate_request(headers::send(&self.as_configured(key, metadata)))
             .interceptor(foreign_xml::CREATE)
             .send()
             .await

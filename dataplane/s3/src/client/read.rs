@@ -229,9 +229,13 @@ impl Bucket {
     pub async fn head(&self, key: &str) -> Result<ObjectInfo, S3Error> {
         let op = Operation::Head;
         let full = self.full_key(op, key)?;
-        let (reply, _permit) = self
-            .read(op, key, || self.client().head_object().bucket(self.name()).key(&full).send())
-            .await?;
+        let head = || self.client().head_object().bucket(self.name()).key(&full).send();
+        let (reply, _permit) = match self.read(op, key, head).await {
+            Err(e) if e.kind == ErrorKind::Denied && self.is_unlisted(key).await => {
+                return Err(S3Error::new(ErrorKind::NotFound, op, key, "no listing has it"));
+            }
+            reply => reply?,
+        };
         let (Some(etag), Some(Ok(size))) =
             (reply.e_tag(), reply.content_length().map(u64::try_from))
         else {
@@ -242,6 +246,16 @@ impl Bucket {
         metadata.extend(headers::of_head(&reply));
         let last_modified = system_time(reply.last_modified());
         Ok(ObjectInfo { etag: Etag::new(etag), size, last_modified, metadata })
+    }
+
+    /// Whether a listing shows that a key doesn't exist. S3 may answer a HEAD of such a key with
+    /// 403, if the right to list is limited to a prefix.
+    async fn is_unlisted(&self, key: &str) -> bool {
+        let request = ListRequest { prefix: key.into(), max_keys: Some(1), ..Default::default() };
+        self.list(&request).await.is_ok_and(|page| match page.objects.first() {
+            Some(first) => first.key != key,
+            None => page.next.is_none(),
+        })
     }
 
     /// One page of keys in byte order.

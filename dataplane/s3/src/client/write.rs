@@ -84,7 +84,7 @@ impl Bucket {
         let full = self.full_key(op, key)?;
         let (if_match, if_none_match) = condition.headers();
         let checksums = self.config().content_md5.then(|| body.checksums());
-        let mut metadata = metadata.clone();
+        let mut metadata = self.as_configured(key, metadata);
         if let Some(checksums) = &checksums {
             checksums.write_to(&mut metadata);
         }
@@ -161,7 +161,9 @@ impl Bucket {
             .set_if_match(if_match)
             .set_if_none_match(if_none_match)
             .customize()
-            .mutate_request(headers::send_with_copy(metadata.unwrap_or(&Metadata::new())))
+            .mutate_request(headers::send_with_copy(
+                &self.as_configured(key, metadata.unwrap_or(&Metadata::new())),
+            ))
             .send()
             .await
             .map_err(|e| classify(op, key, e))?;

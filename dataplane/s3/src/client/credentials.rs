@@ -1,0 +1,222 @@
+//! The credentials of one process, which may be renewed at any time (docs/BUCKETS.md).
+//!
+//! The SDK reads profile files once, and keeps credentials until they expire, whatever S3 says of
+//! them. So its cache is off, and [`Renewed`] asks a new chain of providers:
+//! * when a profile file has changed;
+//! * when half of the credentials' time is over, or five minutes before their end if that is later;
+//! * after S3 refused a request, at most once in [`LOAD_EVERY`].
+//!
+//! If the chain fails, the last credentials stay in use until they expire.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use aws_config::{
+    default_provider::credentials::DefaultCredentialsChain, provider_config::ProviderConfig,
+};
+use aws_credential_types::provider::{self, ProvideCredentials, error::CredentialsError, future};
+use aws_sdk_s3::{
+    config::{ConfigBag, Credentials, Intercept, RuntimeComponents},
+    error::{BoxError, DisplayErrorContext},
+};
+use aws_smithy_runtime_api::client::interceptors::context::{
+    BeforeDeserializationInterceptorContextRef, BeforeTransmitInterceptorContextMut,
+};
+
+use super::connect::{Reach, variable};
+use super::web_identity::WebIdentity;
+
+/// Least time between two loads, unless a file has changed.
+const LOAD_EVERY: Duration = Duration::from_secs(1);
+/// Time limit of one load.
+const LOAD_PATIENCE: Duration = Duration::from_secs(20);
+/// Credentials are renewed at most this long before they expire.
+const RENEW_BEFORE: Duration = Duration::from_secs(300);
+/// Stands in for an access key if there is none. Requests with it are sent without a signature.
+const ANONYMOUS: &str = "EBB-ANONYMOUS";
+
+/// The provider of credentials, and the interceptor that tells it of refusals.
+#[derive(Clone, Debug)]
+pub(super) struct Renewed(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    reach: Reach,
+    /// Without credentials, requests are sent unsigned: the bucket may be public.
+    may_be_anonymous: bool,
+    files: Vec<PathBuf>,
+    state: Mutex<State>,
+    /// Held during a load.
+    loading: tokio::sync::Mutex<()>,
+}
+
+/// Inode, size and time of the last change of each profile file.
+type Versions = Vec<Option<(u64, u64, i64, i64)>>;
+
+#[derive(Debug, Default)]
+struct State {
+    credentials: Option<Credentials>,
+    renew_at: Option<SystemTime>,
+    /// The files as they were before the last load.
+    versions: Versions,
+    loaded: Option<Instant>,
+    /// S3 has refused a request since the last load.
+    is_refused: bool,
+}
+
+impl State {
+    /// The credentials, if neither a newer file nor their age rules them out.
+    fn usable(&self, versions: &Versions) -> Option<Credentials> {
+        let is_live = |c: &Credentials| c.expiry().is_none_or(|end| SystemTime::now() < end);
+        self.credentials.clone().filter(|c| is_live(c) && self.versions == *versions)
+    }
+
+    fn is_due(&self) -> bool {
+        let is_old = self.renew_at.is_some_and(|at| at <= SystemTime::now());
+        (is_old || self.is_refused) && self.loaded.is_none_or(|at| at.elapsed() >= LOAD_EVERY)
+    }
+}
+
+impl Renewed {
+    pub(super) fn new(reach: Reach, may_be_anonymous: bool) -> Self {
+        let home = std::env::home_dir().unwrap_or_default();
+        let file = |(name, default): (&str, &str)| {
+            let path = variable(name).unwrap_or_else(|| default.to_owned());
+            path.strip_prefix("~/").map_or_else(|| PathBuf::from(&path), |rest| home.join(rest))
+        };
+        let files = [
+            ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"),
+            ("AWS_CONFIG_FILE", "~/.aws/config"),
+        ];
+        let (files, state, loading) =
+            (files.map(file).into(), Mutex::default(), Default::default());
+        Self(Arc::new(Inner { reach, may_be_anonymous, files, state, loading }))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn versions(&self) -> Versions {
+        let version = |m: std::fs::Metadata| (m.ino(), m.size(), m.ctime(), m.ctime_nsec());
+        self.0.files.iter().map(|file| file.metadata().ok().map(version)).collect()
+    }
+
+    /// The usable credentials, and whether it is time to look for newer ones.
+    fn known(&self, versions: &Versions) -> (Option<Credentials>, bool) {
+        let state = self.state();
+        (state.usable(versions), state.is_due())
+    }
+
+    async fn current(&self) -> provider::Result {
+        let _loading = match self.known(&self.versions()) {
+            (Some(credentials), false) => return Ok(credentials),
+            // One request waits for the load. The others go on with the last credentials.
+            (Some(credentials), true) => match self.0.loading.try_lock() {
+                Ok(loading) => loading,
+                Err(_) => return Ok(credentials),
+            },
+            (None, _) => self.0.loading.lock().await,
+        };
+        let versions = self.versions();
+        if let (Some(credentials), false) = self.known(&versions) {
+            return Ok(credentials);
+        }
+        let loaded = tokio::time::timeout(LOAD_PATIENCE, self.load()).await;
+        let loaded = loaded.unwrap_or(Err(CredentialsError::provider_timed_out(LOAD_PATIENCE)));
+        let mut state = self.state();
+        (state.versions, state.loaded) = (versions, Some(Instant::now()));
+        state.is_refused = false;
+        let credentials = match (loaded, state.usable(&state.versions)) {
+            (Ok(credentials), _) => credentials,
+            // For example, a tool is just writing the file.
+            (Err(error), Some(last)) => {
+                if last.access_key_id() != ANONYMOUS {
+                    let error = DisplayErrorContext(&error);
+                    tracing::warn!(%error, "no new credentials; the last ones stay in use");
+                }
+                return Ok(last);
+            }
+            (Err(CredentialsError::CredentialsNotLoaded(_)), None) if self.0.may_be_anonymous => {
+                Credentials::new(ANONYMOUS, ANONYMOUS, None, None, "anonymous")
+            }
+            (Err(error), None) => return Err(error),
+        };
+        state.renew_at = credentials.expiry().map(|end| renew_at(SystemTime::now(), end));
+        state.credentials = Some(credentials.clone());
+        Ok(credentials)
+    }
+
+    /// Asks the providers, in the SDK's order.
+    async fn load(&self) -> provider::Result {
+        let reach = &self.0.reach;
+        if let Some(identity) = WebIdentity::find().await {
+            return identity.credentials(reach).await;
+        }
+        let config = ProviderConfig::without_region().with_http_client(reach.http.clone());
+        let chain = DefaultCredentialsChain::builder().configure(config);
+        chain.region(reach.region.clone()).build().await.provide_credentials().await
+    }
+}
+
+/// When to renew credentials that were loaded `now` and expire at `end`.
+fn renew_at(now: SystemTime, end: SystemTime) -> SystemTime {
+    end - (end.duration_since(now).unwrap_or_default() / 2).min(RENEW_BEFORE)
+}
+
+impl ProvideCredentials for Renewed {
+    fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
+    where
+        Self: 'a,
+    {
+        future::ProvideCredentials::new(self.current())
+    }
+}
+
+impl Intercept for Renewed {
+    fn name(&self) -> &'static str {
+        "ebb-credentials"
+    }
+
+    fn modify_before_transmit(
+        &self,
+        context: &mut BeforeTransmitInterceptorContextMut<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        let headers = context.request_mut().headers_mut();
+        if headers.get("authorization").is_some_and(|signed| signed.contains(ANONYMOUS)) {
+            headers.remove("authorization");
+        }
+        Ok(())
+    }
+
+    fn read_after_transmit(
+        &self,
+        context: &BeforeDeserializationInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        // Only the status counts: the reply to a HEAD has no error code, and servers differ in
+        // their codes for an expired or revoked key.
+        if matches!(context.response().status().as_u16(), 400 | 401 | 403) {
+            self.state().is_refused = true;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_renewed_well_before_they_expire() {
+        let at = |s| SystemTime::UNIX_EPOCH + Duration::from_secs(s);
+        assert_eq!(renew_at(at(1_000), at(4_600)), at(4_300));
+        assert_eq!(renew_at(at(1_000), at(1_060)), at(1_030));
+        assert_eq!(renew_at(at(1_000), at(900)), at(900));
+    }
+}

@@ -1,0 +1,100 @@
+//! Exchanges a web identity token, such as that of a Kubernetes service account, for credentials.
+//!
+//! The SDK's provider does not work with MinIO: it refuses a reply without a user's ARN, needs a
+//! role, and doesn't know that S3 servers other than AWS have their token service at the S3 port.
+
+use std::time::SystemTime;
+
+use aws_config::BehaviorVersion;
+use aws_credential_types::provider::{self, error::CredentialsError};
+use aws_sdk_s3::config::Credentials;
+
+use super::connect::{Reach, profiles, variable};
+
+/// The settings of the environment or the profile.
+pub(super) struct WebIdentity {
+    token_file: String,
+    /// MinIO needs none if the token names a policy.
+    role: Option<String>,
+    session: Option<String>,
+}
+
+impl WebIdentity {
+    /// `None` if there is no token, or if other credentials come first in the SDK's order.
+    pub(super) async fn find() -> Option<Self> {
+        if variable("AWS_ACCESS_KEY_ID").is_some() {
+            return None;
+        }
+        let profiles = profiles().await;
+        let setting = |name: &str| profiles.get(name).map(str::to_owned);
+        if let Some(token_file) = setting("web_identity_token_file") {
+            let (role, session) = (setting("role_arn"), setting("role_session_name"));
+            return Some(Self { token_file, role, session });
+        }
+        let others = ["aws_access_key_id", "credential_process", "role_arn"];
+        if others.into_iter().any(|name| profiles.get(name).is_some()) {
+            return None;
+        }
+        Some(Self {
+            token_file: variable("AWS_WEB_IDENTITY_TOKEN_FILE")?,
+            role: variable("AWS_ROLE_ARN"),
+            session: variable("AWS_ROLE_SESSION_NAME"),
+        })
+    }
+
+    pub(super) async fn credentials(self, reach: &Reach) -> provider::Result {
+        let token = tokio::fs::read_to_string(&self.token_file).await.map_err(|e| {
+            CredentialsError::provider_error(format!("the token file {}: {e}", self.token_file))
+        })?;
+        let shared = aws_config::defaults(BehaviorVersion::latest())
+            .http_client(reach.http.clone())
+            .region(reach.region.clone())
+            .no_credentials()
+            .load()
+            .await;
+        let mut config = aws_sdk_sts::config::Builder::from(&shared);
+        // A token for a role at AWS is never sent to another company's S3 server.
+        let is_at_s3 = !self.role.as_deref().is_some_and(is_of_aws)
+            && variable("AWS_ENDPOINT_URL_STS").is_none();
+        if let Some(endpoint) = reach.endpoint.as_ref().filter(|_| is_at_s3) {
+            config = config.endpoint_url(endpoint).http_client(reach.s3_http.clone());
+        }
+        let reply = aws_sdk_sts::Client::from_conf(config.build())
+            .assume_role_with_web_identity()
+            .set_role_arn(self.role)
+            .role_session_name(self.session.unwrap_or_else(|| "ebbtide".to_owned()))
+            .web_identity_token(token.trim())
+            .send()
+            .await
+            .map_err(CredentialsError::provider_error)?;
+        let Some(keys) = reply.credentials else {
+            return Err(CredentialsError::provider_error("the token service sent no credentials"));
+        };
+        Ok(Credentials::new(
+            keys.access_key_id,
+            keys.secret_access_key,
+            Some(keys.session_token),
+            SystemTime::try_from(keys.expiration).ok(),
+            "web-identity",
+        ))
+    }
+}
+
+/// Whether the ARN of a role names an account at AWS, which has twelve digits.
+fn is_of_aws(role: &str) -> bool {
+    let account = role.split(':').nth(4).unwrap_or_default();
+    role.starts_with("arn:aws") && account.len() == 12
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn roles_at_aws_are_told_from_those_of_other_servers() {
+        assert!(is_of_aws("arn:aws:iam::123456789012:role/notebook"));
+        assert!(is_of_aws("arn:aws-cn:iam::123456789012:role/notebook"));
+        assert!(!is_of_aws("arn:minio:iam:::role/notebook"));
+        assert!(!is_of_aws("arn:aws:iam:::role/notebook"));
+    }
+}
