@@ -59,12 +59,45 @@ pub struct ClusterConfig {
     /// The next start may take the bucket from a cluster that didn't give it up.
     #[serde(default)]
     pub steal_bucket: bool,
+    /// The cluster writes nothing to the bucket.
+    #[serde(default)]
+    pub read_only: bool,
+    /// How new objects are stored.
+    #[serde(default)]
+    pub new_objects: NewObjects,
+    /// The attributes of objects that have none.
+    #[serde(default)]
+    pub foreign_objects: ForeignObjects,
     /// The settings of the file that `--config` names.
     #[serde(flatten)]
     pub tuning: Tuning,
     /// The voters, read from `voters.json`; empty: one voter, at `meta_port`.
     #[serde(skip)]
     pub voters: Vec<Voter>,
+}
+
+/// How new objects are stored. `None`: as the bucket says.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewObjects {
+    /// The kind of encryption, by S3's name.
+    pub sse: Option<String>,
+    /// The KMS key of that encryption.
+    pub sse_kms_key_id: Option<String>,
+    /// The storage class, by S3's name.
+    pub storage_class: Option<String>,
+}
+
+/// The attributes of objects that have none. `None`: the servers' default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForeignObjects {
+    /// The owner.
+    pub uid: u32,
+    /// The group.
+    pub gid: u32,
+    /// The permission bits of files.
+    pub file_mode: Option<u32>,
+    /// The permission bits of directories.
+    pub dir_mode: Option<u32>,
 }
 
 impl ClusterConfig {
@@ -332,6 +365,9 @@ mod tests {
             s3_port: 0,
             replicas: 1,
             steal_bucket: false,
+            read_only: false,
+            new_objects: NewObjects { sse: Some("AES256".into()), ..NewObjects::default() },
+            foreign_objects: ForeignObjects { uid: 1_000, ..ForeignObjects::default() },
             tuning: Tuning::default(),
             voters: vec![],
         }

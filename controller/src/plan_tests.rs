@@ -38,6 +38,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         quotas: Vec::new(),
         jobs: JobTotals::default(),
         shutting_down: false,
+        read_only: false,
         counters: vec![],
         cut_off: vec![],
         lost_files: 0,

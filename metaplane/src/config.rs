@@ -258,6 +258,7 @@ impl MetaConfig {
     /// Checks rules that serde can't check.
     pub fn validate(&self) -> Result<(), MetaError> {
         self.cluster_id()?;
+        self.bucket.validate().map_err(MetaError::Config)?;
         if self.pg_count == 0 || self.pg_count > 4096 {
             return Err(MetaError::Config("pg_count must be 1 to 4096".into()));
         }

@@ -54,7 +54,8 @@ pub enum MetaError {
     /// S3 refuses this server's credentials.
     #[error(
         "S3 at {endpoint} refuses access to the bucket '{bucket}': {why}; check AWS_ACCESS_KEY_ID, \
-         AWS_SECRET_ACCESS_KEY, AWS_PROFILE and the bucket's policy"
+         AWS_SECRET_ACCESS_KEY, AWS_PROFILE and the bucket's policy. A public bucket needs no key \
+         with `ebb up --read-only`"
     )]
     Denied {
         /// The bucket.
@@ -62,6 +63,16 @@ pub enum MetaError {
         /// The S3 endpoint.
         endpoint: String,
         /// The text of S3's error.
+        why: String,
+    },
+    /// S3 refuses a request of the start, and would refuse it again.
+    #[error("S3 at {endpoint} can't be used for the bucket '{bucket}': {why}")]
+    Refused {
+        /// The bucket.
+        bucket: String,
+        /// The S3 endpoint.
+        endpoint: String,
+        /// S3's error, and what to do.
         why: String,
     },
     /// S3 was unavailable for too long.
@@ -131,9 +142,24 @@ impl MetaError {
         let bucket = bucket.bucket.clone();
         match e.kind {
             ErrorKind::NoSuchBucket => Some(Self::NoBucket { bucket, endpoint }),
-            ErrorKind::Denied => Some(Self::Denied { bucket, endpoint, why: e.message.clone() }),
+            ErrorKind::Denied => Some(Self::Denied { bucket, endpoint, why: e.to_string() }),
+            ErrorKind::Invalid => Some(Self::Refused { bucket, endpoint, why: e.to_string() }),
             _ => None,
         }
+    }
+
+    /// The error for a refused request of the probe. The bucket can be listed.
+    pub(crate) fn of_probe(e: &S3Error, bucket: &ebb_s3::BucketConfig) -> Self {
+        let advice = match (e.kind, e.op.is_mutation()) {
+            (ErrorKind::Denied, true) => {
+                "If these credentials may only read, use `ebb up --read-only`. If the bucket's \
+                 policy demands encryption or a storage class, use --sse or --storage-class"
+            }
+            (ErrorKind::Denied, false) => "docs/BUCKETS.md has the rights that a cluster needs",
+            _ => "Check --sse, --sse-kms-key-id and --storage-class",
+        };
+        let why = format!("{e}. {advice}");
+        Self::Refused { bucket: bucket.bucket.clone(), endpoint: endpoint(bucket), why }
     }
 }
 

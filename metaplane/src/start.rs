@@ -290,10 +290,10 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
 }
 
 fn note(service: &Service, conditions: Conditions) {
-    for name in conditions.missing() {
-        tracing::warn!(condition = name, "the S3 server lacks a condition");
-    }
     let _ = service.objects.conditions.set(conditions);
+    for lack in service.objects.lacks() {
+        tracing::warn!("{lack}");
+    }
 }
 
 impl Service {
@@ -315,6 +315,7 @@ impl Service {
 
 async fn probe(service: &Service) -> Result<Conditions, MetaError> {
     let patience = Duration::from_secs(service.config.s3_patience_s);
+    let who = format!("server-{}-{}", service.config.node_id, service.config.shard);
     let begun = Instant::now();
     let mut pause = Duration::from_millis(100);
     loop {
@@ -322,14 +323,19 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
         // no timeout: it is many requests, which take long on a slow server.
         let left = patience.saturating_sub(begun.elapsed());
         let error = match tokio::time::timeout(left, service.objects.bucket.check()).await {
-            Ok(Ok(_)) => match ebb_s3::probe::probe(&service.objects.bucket).await {
+            // Only writes need conditions: a read compares the etag of its reply.
+            Ok(Ok(())) if service.config.bucket.read_only => return Ok(Conditions::default()),
+            Ok(Ok(())) => match ebb_s3::probe::probe(&service.objects.bucket, &who).await {
                 Ok(conditions) => return Ok(conditions),
+                Err(e) if matches!(e.kind, ErrorKind::Denied | ErrorKind::Invalid) => {
+                    return Err(MetaError::of_probe(&e, &service.config.bucket));
+                }
                 Err(e) => e,
             },
             Ok(Err(e)) => e,
             Err(_) => {
                 let why = "it accepts connections but sends no answer";
-                let op = ebb_s3::Operation::HeadBucket;
+                let op = ebb_s3::Operation::List;
                 return Err(down(&service.config, &S3Error::new(ErrorKind::Timeout, op, "", why)));
             }
         };

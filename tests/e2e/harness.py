@@ -118,7 +118,8 @@ class Cluster:
         args, tuning = [], self.dir.parent / "tuning.toml"
         with open(tuning, "w") as file:
             for name, value in options.items():
-                if name in ("nodes", "size", "meta", "replicas", "bucket", "s3_endpoint", "address", "steal_bucket"):
+                if name in ("nodes", "size", "meta", "replicas", "bucket", "s3_endpoint", "address", "steal_bucket",
+                            "read_only", "sse", "sse_kms_key_id", "storage_class", "uid", "gid", "file_mode", "dir_mode"):
                     args += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]
                 else:
                     print(f"{name} = {json.dumps(value)}", file=file)

@@ -54,6 +54,7 @@ impl Cli {
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     /// Start a cluster on this machine, or take over a running one
+    #[command(after_help = crate::bucket_options::MORE)]
     Up(Up),
     /// Flush everything to S3, then stop; refuses to drop dirty data
     Down(Down),
@@ -142,9 +143,11 @@ pub(crate) struct Up {
     /// Return when the cluster serves, and leave it running
     #[arg(long)]
     pub detach: bool,
-    /// Use a bucket whose earlier cluster is gone for good; that cluster's unflushed data is lost
+    /// Take the bucket of a cluster that is gone; its unflushed data is lost
     #[arg(long)]
     pub steal_bucket: bool,
+    #[command(flatten)]
+    pub access: crate::bucket_options::BucketOptions,
 }
 
 /// `ebb fsck`
@@ -323,7 +326,7 @@ pub(crate) enum JobWhat {
     /// Begin a job, run a command in it, and end it with the command
     #[command(
         long_about = "Begins a job, runs a command, and ends the job with it. EBB_JOB has the job's directory: below a \
-        mount of the cluster on this machine, or, without a mount, as `ebb cp` takes it. EBB_JOB_PATH has its path in \
+        writable mount of the cluster on this machine, or, without one, as ebb:/path. All commands of `ebb` take both. EBB_JOB_PATH has its path in \
         the cluster. The exit code is that of the command."
     )]
     Run(JobRun),

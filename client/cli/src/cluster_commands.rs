@@ -65,7 +65,8 @@ fn print_status(
     shards: Option<&meta_commands::Shards>,
 ) -> Result<(), CliError> {
     let held = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
-    output::line(&format!("bucket   {}", s.bucket))?;
+    let access = if s.read_only { " (read-only)" } else { "" };
+    output::line(&format!("bucket   {}{access}", s.bucket))?;
     output::line(&format!(
         "metadata {} voter{}",
         voters.len(),

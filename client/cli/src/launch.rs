@@ -1,7 +1,9 @@
 //! Starts the servers of a local cluster: writes their configuration files and command lines.
 
 use ebb_cli::exit::CliError;
-use ebb_controller::layout::{ClusterConfig, Layout, medium_of, write_atomically};
+use ebb_controller::layout::{
+    ClusterConfig, ForeignObjects, Layout, NewObjects, medium_of, write_atomically,
+};
 use ebb_controller::local::Record;
 use ebb_controller::process::CommandSpec;
 use ebb_controller::{ControllerError, Launch, Role};
@@ -38,9 +40,23 @@ impl LocalLaunch {
 }
 
 /// The bucket, as it is in the servers' configuration.
-fn bucket(config: &ClusterConfig) -> Result<ebb_s3::BucketConfig, String> {
-    let bucket = ebb_s3::BucketConfig::from_url(&config.bucket)
+pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_s3::BucketConfig, String> {
+    let plain = ebb_s3::BucketConfig::from_url(&config.bucket)
         .ok_or_else(|| format!("{:?} is not s3://BUCKET[/PREFIX]", config.bucket))?;
+    let NewObjects { sse, sse_kms_key_id, storage_class } = config.new_objects.clone();
+    let ForeignObjects { uid, gid, file_mode, dir_mode } = config.foreign_objects;
+    let bucket = ebb_s3::BucketConfig {
+        read_only: config.read_only,
+        sse,
+        sse_kms_key_id,
+        storage_class,
+        uid,
+        gid,
+        file_mode: file_mode.unwrap_or(plain.file_mode),
+        dir_mode: dir_mode.unwrap_or(plain.dir_mode),
+        ..plain
+    };
+    bucket.validate()?;
     Ok(match (&config.endpoint, config.embedded_s3) {
         (_, true) => bucket
             .with_endpoint(format!("http://{}:{}", config.host, config.s3_port))

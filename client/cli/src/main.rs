@@ -3,6 +3,7 @@
 
 mod args;
 mod bench;
+mod bucket_options;
 mod cluster_commands;
 mod copy;
 #[cfg(test)]

@@ -42,6 +42,16 @@ impl MountOptions {
         let mut all = Self::default();
         for option in options {
             let Some((_, set)) = KNOWN.iter().find(|(name, _)| name == option) else {
+                let name = option.split('=').next().unwrap_or_default();
+                if ["uid", "gid", "umask", "fmask", "dmask", "file_mode", "dir_mode"]
+                    .contains(&name)
+                {
+                    return Err(CliError::usage(format!(
+                        "{name} is no mount option, because all mounts show the same owners and \
+                         modes. For objects that have none, use `ebb up --uid N --gid N \
+                         --file-mode MODE --dir-mode MODE`"
+                    )));
+                }
                 let names: Vec<&str> = KNOWN.iter().map(|(name, _)| *name).collect();
                 let names = names.join(", ");
                 return Err(CliError::usage(format!(

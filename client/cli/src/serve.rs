@@ -57,9 +57,10 @@ fn of_meta(e: ebb_metaplane::MetaError) -> CliError {
     use ebb_metaplane::MetaError;
     let text = e.to_string();
     match e {
-        MetaError::NoBucket { .. } | MetaError::Denied { .. } | MetaError::S3Down { .. } => {
-            CliError::s3(text)
-        }
+        MetaError::NoBucket { .. }
+        | MetaError::Denied { .. }
+        | MetaError::Refused { .. }
+        | MetaError::S3Down { .. } => CliError::s3(text),
         MetaError::Owned { .. } => CliError::unsafe_to_go_on(text),
         _ => CliError::new(text),
     }

@@ -135,7 +135,7 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
             "this cluster has {voters} metadata servers: change that with `ebb meta add` and `ebb meta remove`"
         )));
     }
-    let config = ClusterConfig {
+    let mut config = ClusterConfig {
         replicas: args.replicas.unwrap_or(before.replicas),
         steal_bucket: before.steal_bucket || args.steal_bucket,
         tuning: tuning.unwrap_or_else(|| before.tuning.clone()),
@@ -143,6 +143,7 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
         automatic: before.automatic && args.nodes.is_none(),
         ..before.clone()
     };
+    args.access.change(&mut config, layout)?;
     check(args, &config, voters)?;
     if let Some(nodes) = args.nodes {
         check_room(layout, &config, nodes)?;
@@ -238,7 +239,7 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
     // The embedded server's keys are stored beside its data, and protect nothing that the
     // directory's mode doesn't. So a new cluster can open a kept `s3/` folder with new keys.
     let id: [u8; 16] = random(16)?.try_into().unwrap_or_default();
-    let config = ClusterConfig {
+    let mut config = ClusterConfig {
         cluster: ClusterIdHex(ClusterId(u128::from_le_bytes(id))),
         bucket,
         endpoint: args.s3_endpoint.clone(),
@@ -255,9 +256,13 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         s3_port,
         replicas,
         steal_bucket: args.steal_bucket,
+        read_only: false,
+        new_objects: Default::default(),
+        foreign_objects: Default::default(),
         tuning,
         voters: vec![],
     };
+    args.access.begin(&mut config)?;
     check(args, &config, voters)?;
     if config.nodes < u32::from(config.tuning.min_in_sync) {
         return Err(CliError::usage(format!(
@@ -480,10 +485,11 @@ fn announce(
     }
     let verb = if started { "up" } else { "was already up" };
     output::line(&format!(
-        "{verb}: {} data node{} on {}, metadata at {}",
+        "{verb}: {} data node{} on {}{}, metadata at {}",
         status.map.nodes.len(),
         if status.map.nodes.len() == 1 { "" } else { "s" },
         status.bucket,
+        if status.read_only { " (read-only)" } else { "" },
         layout.load_endpoints()?.meta.join(","),
     ))?;
     for warning in &status.warnings {
@@ -565,6 +571,8 @@ pub(crate) async fn down(cli: &Cli, args: &Down) -> Result<(), CliError> {
     }
     output::line(if args.keep {
         "the cluster is down; dirty data stays in its directory for the next `ebb up`"
+    } else if layout.load()?.read_only {
+        "the cluster is down"
     } else if args.abandon {
         "the cluster is down; data that the bucket didn't have was dropped"
     } else {

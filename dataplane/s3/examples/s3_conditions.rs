@@ -63,7 +63,7 @@ async fn main() -> ExitCode {
         if let Err(error) = plain(&bucket).await {
             println!("plain operations stop at: {error}");
         }
-        probe::probe(&bucket).await
+        probe::probe(&bucket, "example").await
     };
     match all.await {
         Ok(found) => {

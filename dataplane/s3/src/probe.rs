@@ -4,6 +4,11 @@
 //! Therefore each test sends a request whose condition is false. The server must refuse it *and*
 //! leave the object unchanged. The test objects are under `.ebb/probe/<random>/` and are deleted
 //! afterwards. PROTOCOL §8 says what happens without a condition.
+//!
+//! The probe also finds the rights that a cluster can do without. If it may not delete, each server
+//! uses the same folder every time, so that its objects don't pile up.
+
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -13,7 +18,7 @@ use crate::{
     client::Bucket,
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::{Condition, Etag, Metadata, UploadId},
+    types::{Condition, Etag, Metadata, Part, UploadId},
 };
 
 /// Folder of the test objects, relative to the bucket's prefix.
@@ -34,6 +39,10 @@ pub struct Conditions {
     /// Not a condition, but tested here too: whether UploadPartCopy works. Without it, clean ranges
     /// are downloaded and uploaded again.
     pub part_copy: bool,
+    /// The credentials lack s3:DeleteObject.
+    pub delete_denied: bool,
+    /// The credentials lack s3:AbortMultipartUpload.
+    pub abort_denied: bool,
 }
 
 impl Conditions {
@@ -49,6 +58,8 @@ impl Conditions {
         copy_if_absent: true,
         copy_if_match: true,
         part_copy: true,
+        delete_denied: false,
+        abort_denied: false,
     };
 
     /// Names of the unsupported conditions, for warnings.
@@ -57,7 +68,7 @@ impl Conditions {
             ("put_if_absent", self.put_if_absent),
             ("put_if_match", self.put_if_match),
             ("get_if_match", self.get_if_match),
-            ("delete_if_match", self.delete_if_match),
+            ("delete_if_match", self.delete_if_match || self.delete_denied),
             ("complete_if_absent", self.complete_if_absent),
             ("complete_if_match", self.complete_if_match),
             ("copy_source_if_match", self.copy_source_if_match),
@@ -70,15 +81,19 @@ impl Conditions {
 }
 
 /// Tests every condition. Returns an error only if plain requests fail (no bucket, no access, no
-/// server); an unsupported condition is not an error.
+/// server); an unsupported condition is not an error. `who` differs between callers that may probe
+/// at the same time.
 #[boxed]
-pub async fn probe(bucket: &Bucket) -> Result<Conditions, S3Error> {
+pub async fn probe(bucket: &Bucket, who: &str) -> Result<Conditions, S3Error> {
     let mut random = [0u8; 8];
     getrandom::fill(&mut random).map_err(|e| {
         let text = format!("no random bytes for a test key: {e}");
         S3Error::new(ErrorKind::Invalid, Operation::Put, PROBE_PREFIX, text)
     })?;
-    let run = Run { bucket, folder: format!("{PROBE_PREFIX}{}/", hex::encode(random)) };
+    let folder = format!("{PROBE_PREFIX}{}/", hex::encode(random));
+    let delete_denied = is_denied(bucket.delete(&format!("{folder}delete"), None).await)?;
+    let folder = if delete_denied { format!("{PROBE_PREFIX}{who}/") } else { folder };
+    let run = Run { bucket, folder, delete_denied, abort_denied: AtomicBool::new(false) };
     let found = run.all().await;
     let swept = run.sweep().await;
     let found = found?;
@@ -89,6 +104,16 @@ pub async fn probe(bucket: &Bucket) -> Result<Conditions, S3Error> {
 struct Run<'a> {
     bucket: &'a Bucket,
     folder: String,
+    delete_denied: bool,
+    abort_denied: AtomicBool,
+}
+
+/// Whether the credentials lack the right for the request.
+fn is_denied(reply: Result<(), S3Error>) -> Result<bool, S3Error> {
+    match reply {
+        Err(e) if e.kind == ErrorKind::Denied => Ok(true),
+        reply => reply.map(|()| false),
+    }
 }
 
 /// An etag that no test object has.
@@ -158,12 +183,21 @@ impl Run<'_> {
         worked(self.bucket.put(&key, other, &none, &Condition::IfMatch(etag)).await)
     }
 
-    async fn upload(&self, name: &str) -> Result<(UploadId, Vec<crate::types::Part>), S3Error> {
+    async fn upload(&self, name: &str) -> Result<(UploadId, Vec<Part>), S3Error> {
         let key = self.key(name);
         let upload = self.bucket.create_multipart(&key, &Metadata::new()).await?;
         let body = Bytes::from_static(b"the only part");
         let part = self.bucket.upload_part(&key, &upload, 1, body).await?;
         Ok((upload, vec![part]))
+    }
+
+    /// Ends an upload. Without the right to abort it, completes it.
+    async fn end(&self, key: &str, upload: &UploadId, parts: &[Part]) -> Result<(), S3Error> {
+        if is_denied(self.bucket.abort_multipart(key, upload).await)? {
+            self.abort_denied.store(true, Ordering::Relaxed);
+            worked(self.bucket.complete_multipart(key, upload, parts, &Condition::None).await)?;
+        }
+        Ok(())
     }
 
     async fn complete(&self, name: &str, bad: Condition, good: bool) -> Result<bool, S3Error> {
@@ -174,7 +208,7 @@ impl Run<'_> {
         let no = refused(reply)?;
         let mut honoured = no && self.is_still(name, &etag).await?;
         if no {
-            self.bucket.abort_multipart(&key, &upload).await?;
+            self.end(&key, &upload, &parts).await?;
         }
         if honoured && good {
             let (upload, parts) = self.upload(name).await?;
@@ -182,7 +216,7 @@ impl Run<'_> {
             let reply = self.bucket.complete_multipart(&key, &upload, &parts, &condition).await;
             honoured = worked(reply)?;
             if !honoured {
-                self.bucket.abort_multipart(&key, &upload).await?;
+                self.end(&key, &upload, &parts).await?;
             }
         }
         Ok(honoured)
@@ -200,7 +234,7 @@ impl Run<'_> {
         let put_if_absent = self.put("put-absent", Condition::IfAbsent, false).await?;
         let put_if_match = self.put("put-match", Condition::IfMatch(wrong()), true).await?;
         let get_if_match = self.get().await?;
-        let delete_if_match = self.delete().await?;
+        let delete_if_match = !self.delete_denied && self.delete().await?;
         let complete_if_absent =
             self.complete("complete-absent", Condition::IfAbsent, false).await?;
         let complete_if_match =
@@ -224,6 +258,8 @@ impl Run<'_> {
             copy_if_absent,
             copy_if_match,
             part_copy,
+            delete_denied: self.delete_denied,
+            abort_denied: self.abort_denied.load(Ordering::Relaxed),
         })
     }
 
@@ -255,7 +291,7 @@ impl Run<'_> {
         let upload = self.bucket.create_multipart(&to, &Metadata::new()).await?;
         let reply =
             self.bucket.upload_part_copy(&to, &upload, 1, &from, Some(&source), Some(0..4)).await;
-        self.bucket.abort_multipart(&to, &upload).await?;
+        self.end(&to, &upload, reply.as_ref().map_or(&[], std::slice::from_ref)).await?;
         worked(reply)
     }
 
@@ -271,8 +307,9 @@ impl Run<'_> {
             "copied",
             "copy-absent",
             "copy-match",
+            "parts",
         ];
-        for name in names {
+        for name in names.into_iter().filter(|_| !self.delete_denied) {
             self.bucket.delete(&self.key(name), None).await?;
         }
         Ok(())

@@ -12,7 +12,7 @@ use crate::tables::Ctx;
 use crate::{Machine, Reader};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::admin::Sizing;
-use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
+use ebb_metaplane_protocol::command::{Access, Command, CommandReply, LogEntry};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 impl Machine {
@@ -72,8 +72,8 @@ const SESSION_BITS: u32 = 32;
 impl Ctx<'_> {
     fn command(&mut self, command: &Command) -> CommandReply {
         match command {
-            Command::Format { cluster, pg_count, incarnation, backed } => {
-                done(self.format(*cluster, *pg_count, *incarnation, *backed))
+            Command::Format { cluster, pg_count, incarnation, backed, access } => {
+                done(self.format(*cluster, *pg_count, *incarnation, *backed, *access))
             }
             Command::Client { session, sequence, answered_below, op } => CommandReply::Op(
                 self.client_op(*session, *sequence, *answered_below, |ctx| ctx.op(*session, op)),
@@ -181,11 +181,15 @@ impl Ctx<'_> {
         pg_count: u16,
         incarnation: Incarnation,
         backed: bool,
+        access: Access,
     ) -> FsResult<()> {
         if self.read().is_formatted()? {
             return Err(FsError::Invalid("the state machine is formatted already".into()));
         }
         self.kv.set_counter(Counter::Formatted, 1);
+        if access.read_only {
+            self.kv.set_counter(Counter::ReadOnly, 1);
+        }
         self.kv.set_counter(Counter::ClusterHigh, (cluster.0 >> 64) as u64);
         self.kv.set_counter(Counter::ClusterLow, cluster.0 as u64);
         self.kv.set_counter(Counter::Incarnation, u64::from(incarnation.0));
@@ -199,7 +203,7 @@ impl Ctx<'_> {
             InodeId::ROOT,
             FileKind::Directory,
             (InodeId::ROOT, b""),
-            (0o755, 0, 0),
+            access.root,
             self.now,
         );
         if backed {

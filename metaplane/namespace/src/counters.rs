@@ -73,6 +73,8 @@ pub(crate) enum Counter {
     /// [`ebb_metaplane_protocol::admin::Sizing::to_bits`]; 0: a person sets the number of nodes.
     Sizing = 40,
     NextJob = 41,
+    /// 1: only files of jobs can be changed.
+    ReadOnly = 42,
 }
 
 impl Counter {

@@ -20,6 +20,7 @@ pub mod limits;
 mod lock;
 
 mod abandon;
+mod access;
 mod apply;
 mod check;
 mod conflict;

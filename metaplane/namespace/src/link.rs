@@ -282,6 +282,10 @@ impl Ctx<'_> {
         if !n.is_file() || n.phase != Phase::Clean || n.nlink != 1 || self.read().is_open(id) {
             return Ok(());
         }
+        // Names of one file become dirty when its object changes, which R105 rules out.
+        if self.read().is_read_only()? {
+            return Ok(());
+        }
         let place = key(JOIN, &[&tag.bytes()]);
         let (mut first, mut content) = (None, 0);
         if let Some(v) = self.kv.get(&place) {

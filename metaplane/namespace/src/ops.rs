@@ -89,6 +89,7 @@ impl Reader<'_> {
 impl Ctx<'_> {
     pub(crate) fn op(&mut self, session: SessionId, op: &Op) -> FsResult<OpOutcome> {
         self.read().check_shard(op)?;
+        self.read().check_writable(session, op)?;
         self.read().check_places(session, &op.touches())?;
         match op {
             Op::Create { parent, name, mode, uid, gid, exclusive, open, delegate } => {

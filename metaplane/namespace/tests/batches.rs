@@ -95,6 +95,7 @@ fn commands_do_the_same_together_and_one_by_one() {
             pg_count: 4,
             incarnation: Incarnation(0),
             backed: false,
+            access: Default::default(),
         }];
         first.extend(
             (0..SESSIONS)

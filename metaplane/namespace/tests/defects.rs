@@ -166,6 +166,7 @@ fn inode_ids_are_never_reused() {
         pg_count: 64,
         incarnation: Incarnation(2),
         backed: true,
+        access: Default::default(),
     });
     // A mount that missed the restart must not take another client's session for its own.
     let before = s;

@@ -96,6 +96,7 @@ fn what_makes_no_sense_is_refused() {
         pg_count: 300,
         incarnation: Incarnation(1),
         backed: false,
+        access: Default::default(),
     };
     w.done(format);
     let s = w.session();

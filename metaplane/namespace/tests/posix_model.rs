@@ -461,6 +461,7 @@ fn the_tree_is_posix() {
             pg_count: 64,
             incarnation: Incarnation(0),
             backed: false,
+            access: Default::default(),
         });
         let mut sessions = Vec::new();
         for client in 0..3 {

@@ -128,6 +128,7 @@ impl World {
                 pg_count: 4,
                 incarnation: Incarnation(0),
                 backed: false,
+                access: Default::default(),
             };
             w.done(own, Command::Shard(ShardCommand::Be(Shard { own, count: SHARDS })));
             w.done(own, format);

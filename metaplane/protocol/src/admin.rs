@@ -403,6 +403,8 @@ pub struct ClusterStatus {
     pub jobs: JobTotals,
     /// Whether the cluster is shutting down.
     pub shutting_down: bool,
+    /// Only files of jobs can be changed, and nothing is written to the bucket.
+    pub read_only: bool,
     /// Counters of the leader.
     pub counters: Vec<(String, u64)>,
 }

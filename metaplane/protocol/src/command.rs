@@ -24,6 +24,21 @@ pub struct LogEntry {
     pub commands: Vec<Command>,
 }
 
+/// The settings of a cluster that say what clients may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Access {
+    /// Only files of jobs can be changed (PROTOCOL R105).
+    pub read_only: bool,
+    /// Permission bits, owner and group of the root, which has no object.
+    pub root: (u32, u32, u32),
+}
+
+impl Default for Access {
+    fn default() -> Self {
+        Self { read_only: false, root: (0o755, 0, 0) }
+    }
+}
+
 /// A command.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Command {
@@ -37,6 +52,8 @@ pub enum Command {
         incarnation: Incarnation,
         /// Whether the root's entries must be listed from S3.
         backed: bool,
+        /// What clients may do.
+        access: Access,
     },
     /// A client's mutation.
     Client {

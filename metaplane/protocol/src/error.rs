@@ -71,7 +71,7 @@ pub enum FsError {
     /// S3 does not answer.
     #[error("S3 is unavailable: {0}")]
     S3Unavailable(String),
-    /// The cluster is being taken down, or is read-only.
+    /// The cluster is being taken down.
     #[error("the cluster is shutting down")]
     ShuttingDown,
     /// EAGAIN: a lock of another owner conflicts.
@@ -109,6 +109,9 @@ pub enum FsError {
     /// ENOENT: no live job has this number.
     #[error("job {0} has ended, or never existed")]
     NoJob(u64),
+    /// EROFS.
+    #[error("the cluster is read-only: only files of jobs can be changed")]
+    ReadOnly,
 }
 
 impl FsError {
@@ -127,6 +130,7 @@ impl FsError {
             Self::CrossDevice => 18,
             Self::Stale => 116,
             Self::NoSpace => 28,
+            Self::ReadOnly => 30,
             Self::Io(_) | Self::S3Unavailable(_) | Self::TooOld | Self::SessionExpired => 5,
             Self::NotSupported(_) => 95,
             Self::Again { .. } | Self::Locked => 11,

@@ -6,8 +6,8 @@ use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
 use ebb_s3::attributes::{OURS, XATTRS};
 use ebb_s3::{
-    Attributes, Bucket, EbbTag, LinkMark, ListedObject, METADATA_BYTES_MAX, Metadata, ObjectInfo,
-    Timestamp, content_type, metadata_bytes,
+    Attributes, Bucket, BucketConfig, EbbTag, LinkMark, ListedObject, METADATA_BYTES_MAX, Metadata,
+    ObjectInfo, Timestamp, content_type, metadata_bytes,
 };
 
 /// Longest target of a symbolic link.
@@ -29,13 +29,14 @@ fn kind(kind: ebb_s3::FileKind) -> FileKind {
 }
 
 /// The attributes that a LIST shows of a file.
-pub(crate) fn of_listed(object: &ListedObject) -> IngestAttrs {
-    of(&Attributes::default_for(&object.key, Timestamp::from(object.last_modified)), false)
+pub(crate) fn of_listed(config: &BucketConfig, object: &ListedObject) -> IngestAttrs {
+    of(&config.attributes_for(&object.key, Timestamp::from(object.last_modified)), false)
 }
 
-/// The attributes of a directory that is known only by the keys below it.
-pub(crate) fn of_prefix(complete: bool) -> IngestAttrs {
-    of(&Attributes::default_for("/", Timestamp(0)), complete)
+/// The attributes of a directory that is known only by the keys below it. S3 has no time for
+/// it, so it gets the time at which it is found.
+pub(crate) fn of_prefix(config: &BucketConfig, complete: bool) -> IngestAttrs {
+    of(&config.attributes_for("/", Timestamp(ebb_voter::raft::clock::now().0)), complete)
 }
 
 fn of(a: &Attributes, complete: bool) -> IngestAttrs {
@@ -57,7 +58,7 @@ pub(crate) async fn of_object(
     key: &str,
     info: &ObjectInfo,
 ) -> FsResult<IngestAttrs> {
-    let fallback = Attributes::default_for(key, Timestamp::from(info.last_modified));
+    let fallback = bucket.config().attributes_for(key, Timestamp::from(info.last_modified));
     let found = Attributes::from_metadata(key, &info.metadata, &fallback);
     let mut attrs = of(&found, true);
     attrs.foreign = is_foreign(key, &info.metadata);

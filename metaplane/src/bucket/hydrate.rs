@@ -57,9 +57,11 @@ impl Objects {
                 Ok(Found::Attrs(inode, info.etag.as_str().to_owned(), attrs))
             }
             // A directory without a marker object has default attributes.
-            None if etag.is_empty() => {
-                Ok(Found::Attrs(inode, String::new(), attributes::of_prefix(true)))
-            }
+            None if etag.is_empty() => Ok(Found::Attrs(
+                inode,
+                String::new(),
+                attributes::of_prefix(&self.config.bucket, true),
+            )),
             changed => {
                 let lineage = self.voter.peek(|_, r| r.attr(inode)).map_err(fs_error)?;
                 let Ok((attr, _)) = lineage else { return Ok(Found::Known) };

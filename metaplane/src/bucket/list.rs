@@ -11,7 +11,7 @@ use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::Origin;
-use ebb_s3::{ListPage, ListRequest, ListedObject};
+use ebb_s3::{BucketConfig, ListPage, ListRequest, ListedObject};
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -69,7 +69,7 @@ impl Objects {
         };
         let page =
             self.health.note(self.bucket.list(&request).await).map_err(|e| super::fs_error(&e))?;
-        let (entries, last) = entries_of(&page, &prefix);
+        let (entries, last) = entries_of(&self.config.bucket, &page, &prefix);
         let next = page.next.is_some().then_some(last);
         let complete = next.is_none();
         let page = IngestPage { from: continuation, next };
@@ -145,7 +145,11 @@ impl Objects {
 }
 
 /// The entries of a page, and its last key.
-pub(super) fn entries_of(page: &ListPage, prefix: &str) -> (Vec<IngestEntry>, String) {
+pub(super) fn entries_of(
+    config: &BucketConfig,
+    page: &ListPage,
+    prefix: &str,
+) -> (Vec<IngestEntry>, String) {
     let mut entries = Vec::with_capacity(page.objects.len() + page.prefixes.len());
     let mut last = String::new();
     for object in &page.objects {
@@ -153,20 +157,20 @@ pub(super) fn entries_of(page: &ListPage, prefix: &str) -> (Vec<IngestEntry>, St
         let Some(name) = object.key.strip_prefix(prefix).filter(|n| !n.is_empty()) else {
             continue;
         };
-        entries.push(entry_of(name, object));
+        entries.push(entry_of(config, name, object));
     }
     for key in &page.prefixes {
         last = last.max(key.clone());
         let Some(name) = key.strip_prefix(prefix).and_then(|n| n.strip_suffix('/')) else {
             continue;
         };
-        entries.push(directory_of(name, key.clone()));
+        entries.push(directory_of(config, name, key.clone()));
     }
     (entries, last)
 }
 
 /// The entry for a file in a listing.
-pub(super) fn entry_of(name: &str, object: &ListedObject) -> IngestEntry {
+pub(super) fn entry_of(config: &BucketConfig, name: &str, object: &ListedObject) -> IngestEntry {
     IngestEntry {
         name: name.as_bytes().to_vec(),
         object: Some(IngestObject {
@@ -174,16 +178,16 @@ pub(super) fn entry_of(name: &str, object: &ListedObject) -> IngestEntry {
             etag: object.etag.as_str().to_owned(),
             size: object.size,
         }),
-        attrs: attributes::of_listed(object),
+        attrs: attributes::of_listed(config, object),
     }
 }
 
 /// The entry for a directory that is known by the keys below its prefix.
-pub(super) fn directory_of(name: &str, prefix: String) -> IngestEntry {
+pub(super) fn directory_of(config: &BucketConfig, name: &str, prefix: String) -> IngestEntry {
     IngestEntry {
         name: name.as_bytes().to_vec(),
         object: Some(IngestObject::none_at(prefix)),
-        attrs: attributes::of_prefix(false),
+        attrs: attributes::of_prefix(config, false),
     }
 }
 
@@ -195,7 +199,7 @@ mod tests {
     #[test]
     fn every_entry_says_where_it_was_found() {
         let page = ListPage { objects: Vec::new(), prefixes: vec!["d/sub/".into()], next: None };
-        let (entries, _) = entries_of(&page, "d/");
+        let (entries, _) = entries_of(&BucketConfig::new("b"), &page, "d/");
         let keys: Vec<_> = entries.iter().map(|e| Some(e.object.as_ref()?.key.as_str())).collect();
         assert_eq!(keys, [Some("d/sub/")]);
     }

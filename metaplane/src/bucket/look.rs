@@ -95,7 +95,7 @@ impl Objects {
             None => IngestEntry {
                 name: name.to_vec(),
                 object: Some(IngestObject::none_at(dir_key.to_owned())),
-                attrs: attributes::of_prefix(true),
+                attrs: attributes::of_prefix(&self.config.bucket, true),
             },
         })
     }

@@ -17,6 +17,7 @@ use crate::error::MetaError;
 use crate::s3_health::S3Health;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::command::Access;
 use ebb_s3::{Bucket, Conditions, ErrorKind, S3Error};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,6 +25,9 @@ use tokio::sync::Semaphore;
 
 /// Most HEAD requests in flight for listings and look-ups.
 const HEADS_MAX: usize = 32;
+/// Why a name can't be removed or renamed.
+pub(crate) const NO_DELETE: &str = "the credentials lack s3:DeleteObject: files and directories \
+    that are in S3 can be overwritten, but not removed or renamed";
 
 /// What the leader knows of the bucket, and its connection to S3. It never calls a data node.
 pub(crate) struct Objects {
@@ -78,6 +82,38 @@ impl Objects {
     /// The conditional requests that the S3 server honours. Before the probe: none, which is safe.
     pub(crate) fn conditions(&self) -> Conditions {
         self.conditions.get().copied().unwrap_or_default()
+    }
+
+    /// What the configuration says of access to the files, for a new state machine.
+    pub(crate) fn access(&self) -> Access {
+        let bucket = &self.config.bucket;
+        Access { read_only: bucket.read_only, root: (bucket.dir_mode, bucket.uid, bucket.gid) }
+    }
+
+    /// What the S3 server or the credentials lack, and what follows from it.
+    pub(crate) fn lacks(&self) -> Vec<String> {
+        if self.config.bucket.read_only {
+            return Vec::new();
+        }
+        let found = self.conditions();
+        let condition = |name| {
+            format!(
+                "the S3 server lacks the condition {name}: a change that another program makes at \
+                 the same moment may be overwritten"
+            )
+        };
+        let mut lacks: Vec<String> = found.missing().into_iter().map(condition).collect();
+        if found.delete_denied {
+            lacks.push(format!("{NO_DELETE}. The cluster tests this right when it starts"));
+        }
+        if found.abort_denied {
+            lacks.push(
+                "the credentials lack s3:AbortMultipartUpload: the parts of an upload that fails \
+                 stay in the bucket, and are billed, until a lifecycle rule removes them"
+                    .into(),
+            );
+        }
+        lacks
     }
 
     pub(crate) fn owns_bucket(&self) -> bool {

@@ -388,8 +388,8 @@ impl Objects {
                 entered = path;
                 let name = path.rsplit('/').next().unwrap_or_default();
                 let entry = match object.key.len() {
-                    whole if whole == end => list::entry_of(name, object),
-                    _ => list::directory_of(name, format!("{path}/")),
+                    whole if whole == end => list::entry_of(&self.config.bucket, name, object),
+                    _ => list::directory_of(&self.config.bucket, name, format!("{path}/")),
                 };
                 match new.last_mut().filter(|(last, _)| *last == dir) {
                     Some((_, entries)) => entries.push(entry),

@@ -2,7 +2,8 @@
 //!
 //! A leader that loses the swap changes nothing in S3. If the bucket is asleep, the next cluster
 //! takes it with the next incarnation. If another running cluster owns it, it is refused, unless
-//! the configuration says to steal it.
+//! the configuration says to steal it. If another program deletes the object, its owner writes it
+//! again. A read-only cluster owns nothing, and never looks at the object (R105).
 
 use super::Objects;
 use crate::base::Stop;
@@ -63,6 +64,8 @@ struct Held {
     term: u64,
     owner: Owner,
     etag: Etag,
+    /// Another cluster has owned the bucket since. It may still run, even if its object is gone.
+    is_lost: bool,
 }
 
 /// This process's knowledge of the owner object.
@@ -88,6 +91,12 @@ fn millis() -> i64 {
     now().0 / 1_000_000
 }
 
+/// The incarnation of a new read-only cluster. No owner object counts it, so the clock does: a
+/// mount that outlives its cluster should not find its session and inodes in the next one.
+fn incarnation_of_reader() -> Incarnation {
+    Incarnation(1_024 + (millis() / 1_000).rem_euclid(3_072) as u16)
+}
+
 impl Objects {
     async fn read_owner(&self) -> Result<Option<(Owner, Etag)>, S3Error> {
         let info = match self.bucket.head(KEY).await {
@@ -95,8 +104,11 @@ impl Objects {
             Err(e) if e.is_not_found() => return Ok(None),
             Err(e) => return Err(e),
         };
-        let bytes =
-            self.bucket.get_bytes(KEY, Some(&info.etag), 0..info.size.clamp(1, BYTES_MAX)).await?;
+        let range = 0..info.size.clamp(1, BYTES_MAX);
+        let bytes = match self.bucket.get_bytes(KEY, Some(&info.etag), range).await {
+            Err(e) if e.is_not_found() => return Ok(None),
+            bytes => bytes?,
+        };
         let owner = serde_json::from_slice(&bytes).map_err(|e| {
             let text = format!("the owner object is unreadable: {e}");
             S3Error::new(ErrorKind::Invalid, ebb_s3::Operation::Get, KEY, text)
@@ -133,6 +145,8 @@ impl Objects {
             Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
                 self.found_ours(&owner).await
             }
+            // The answer of AWS to If-Match, if the object was deleted.
+            Err(e) if e.is_not_found() => Ok(None),
             Err(e) if e.is_ambiguous() => match self.found_ours(&owner).await? {
                 Some(held) => Ok(Some(held)),
                 None => Err(e),
@@ -241,7 +255,8 @@ impl Objects {
         let incarnation = Incarnation(next.incarnation);
         match self.swap_owner(etag, next).await? {
             Some((owner, etag)) => {
-                *self.ownership.held.lock().await = Some(Held { term, owner, etag });
+                *self.ownership.held.lock().await =
+                    Some(Held { term, owner, etag, is_lost: false });
                 self.owned_in.store(term, Ordering::Release);
                 Ok(Ok(incarnation))
             }
@@ -283,6 +298,9 @@ impl Objects {
 
     /// The leader's loop: takes the bucket over from an earlier leader, then renews the ownership.
     pub(crate) async fn run_owner(&self, stop: Stop) {
+        if self.config.bucket.read_only {
+            return;
+        }
         let mut attached = self.is_attached().await;
         loop {
             if !attached && !self.take_over_bucket(&stop, RENEW_EVERY).await {
@@ -326,24 +344,48 @@ impl Objects {
         let asleep = what == Swap::Sleep;
         let owner = &held.owner;
         let next = Owner { n: owner.n + 1, asleep, renewed_ms: millis(), ..owner.clone() };
-        if let Some((owner, etag)) = self.swap_owner(Some(&held.etag), next).await? {
-            (held.owner, held.etag) = (owner, etag);
-            return Ok(Renewed::Kept);
+        if held.is_lost {
+            return Ok(Renewed::Lost);
         }
-        // The swap may have been this process's own, with a lost reply.
-        match self.read_owner().await? {
-            Some((found, etag)) if found.writer == held.owner.writer => {
+        let mut from = Some(held.etag.clone());
+        let found = loop {
+            if let Some((owner, etag)) = self.swap_owner(from.as_ref(), next.clone()).await? {
+                (held.owner, held.etag) = (owner, etag);
+                return Ok(Renewed::Kept);
+            }
+            match self.read_owner().await? {
+                Some(found) => break found,
+                None if from.take().is_some() => {
+                    tracing::warn!("another program deleted {KEY}; writing it again");
+                }
+                None => {
+                    let why = "another program deleted the object again";
+                    return Err(S3Error::new(
+                        ErrorKind::Conflict,
+                        ebb_s3::Operation::Put,
+                        KEY,
+                        why,
+                    ));
+                }
+            }
+        };
+        match found {
+            // The swap was this process's own, with a lost reply.
+            (found, etag) if found.writer == held.owner.writer => {
                 (held.owner, held.etag) = (found, etag);
                 Ok(Renewed::Kept)
             }
-            Some((found, _))
+            (found, _)
                 if found.cluster == held.owner.cluster
                     && found.incarnation == held.owner.incarnation =>
             {
                 *slot = None;
                 Ok(Renewed::ByOurs)
             }
-            _ => Ok(Renewed::Lost),
+            _ => {
+                held.is_lost = true;
+                Ok(Renewed::Lost)
+            }
         }
     }
 
@@ -381,7 +423,7 @@ impl Objects {
         let cluster = self.cluster.to_string();
         let asleep = |o: &Owner| o.asleep && o.cluster == cluster && o.incarnation == ours.0;
         let Some((owner, etag)) = found.filter(|(o, _)| asleep(o)) else { return Ok(false) };
-        *self.ownership.held.lock().await = Some(Held { term, owner, etag });
+        *self.ownership.held.lock().await = Some(Held { term, owner, etag, is_lost: false });
         Ok(true)
     }
 
@@ -393,6 +435,7 @@ impl Objects {
         let Some(term) = self.voter.leading_term() else {
             return Err(raft("another voter leads".into()));
         };
+        let read_only = self.config.bucket.read_only;
         let state = self
             .voter
             .read(|_, r| -> FsResult<_> {
@@ -404,6 +447,12 @@ impl Objects {
                     return Err(FsError::Invalid(format!(
                         "the cluster was made with {} metadata shards: the number can change only after `ebb down`",
                         shard.count
+                    )));
+                }
+                if r.is_read_only()? != read_only {
+                    return Err(FsError::Invalid(format!(
+                        "the cluster was made with read_only = {}, which can't change: use another directory for a new cluster",
+                        !read_only
                     )));
                 }
                 Ok(Some((r.cluster()?, r.map()?.incarnation, r.counts()?.shutting_down)))
@@ -430,7 +479,10 @@ impl Objects {
         {
             return Ok(());
         }
-        let incarnation = self.take_bucket(term, ours, ebb_voter::random()).await?;
+        let incarnation = match read_only {
+            true => ours.unwrap_or_else(incarnation_of_reader),
+            false => self.take_bucket(term, ours, ebb_voter::random()).await?,
+        };
         match state {
             None => {
                 let be = Command::Shard(ShardCommand::Be(self.shard));
@@ -440,6 +492,7 @@ impl Objects {
                     pg_count: self.config.pg_count,
                     incarnation,
                     backed: true,
+                    access: self.access(),
                 };
                 self.submit_internal(format).await.map_err(|e| raft(e.to_string()))?;
             }
@@ -448,6 +501,9 @@ impl Objects {
                 self.submit_internal(up).await.map_err(|e| raft(e.to_string()))?;
             }
             Some(_) => {}
+        }
+        if read_only {
+            return Ok(());
         }
         self.sweep_uploads(owned_since).await;
         self.sweep_jobs(incarnation);

@@ -39,7 +39,7 @@ impl Objects {
             };
             let page = self.health.note(self.bucket.list(&request).await);
             let page = page.map_err(|e| super::fs_error(&e))?;
-            let (entries, last) = entries_of(&page, &prefix);
+            let (entries, last) = entries_of(&self.config.bucket, &page, &prefix);
             names.extend(entries.iter().map(|e| e.name.clone()));
             self.enter_changes(dir, listed_at, begun, entries).await?;
             if page.next.is_none() {

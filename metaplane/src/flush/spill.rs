@@ -36,6 +36,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 impl Flusher {
     /// The leader's loop.
     pub(crate) async fn run_spills(&self, stop: Stop) {
+        if self.config.bucket.read_only {
+            return;
+        }
         let (mut full_since, mut spilled) = (None, None::<Instant>);
         while !stop.sleep(LOOK_EVERY).await {
             let full = self.nodes.liveness.cores_above(FULL_PERMILLE, spilled);

@@ -184,7 +184,7 @@ impl Service {
             AdminCall::Resume => {
                 self.flusher.flushes.all.store(false, Ordering::Release);
                 // Before the bucket was put to sleep, this needs no S3, which may be unavailable.
-                if !self.objects.owns_bucket() {
+                if !self.objects.owns_bucket() && !self.config.bucket.read_only {
                     self.objects.wake_bucket().await?;
                 }
                 self.shut_others_down(false).await?;
@@ -551,12 +551,16 @@ impl Service {
     /// bucket has everything.
     async fn shut_down(self: &Arc<Self>, abandon: bool) -> FsResult<FlushReport> {
         let term = self.voter.leading_term();
-        if !self.objects.owns_bucket() && !self.objects.is_attached().await {
+        let read_only = self.config.bucket.read_only;
+        if !read_only && !self.objects.owns_bucket() && !self.objects.is_attached().await {
             self.wakes.owner.notify_one();
             return Err(ebb_namespace::again("the new leader doesn't own the bucket yet"));
         }
         self.submit_internal(Command::SetShutdown(true)).await?;
         self.shut_others_down(true).await?;
+        if read_only {
+            return Ok(FlushReport::default());
+        }
         if abandon {
             self.objects.put_to_sleep().await?;
             return Ok(FlushReport::default());

@@ -5,6 +5,7 @@
 
 use super::names::Adding;
 use crate::base::fs_error;
+use crate::bucket::NO_DELETE;
 use crate::service::Service;
 use ebb_dataplane_protocol::{Grant, HandleId, InodeId, Sequence, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
@@ -144,6 +145,13 @@ impl Service {
             Box::pin(self.until_unlocked(call.session, *inode, lock, *wait)).await?;
         }
         if let Some(source) = self.moves_from(op)? {
+            // All jobs are in one metadata shard, so this rename would change the bucket.
+            if self.config.bucket.read_only {
+                return Err(FsError::ReadOnly);
+            }
+            if self.objects.conditions().delete_denied {
+                return Err(FsError::NotPermitted(NO_DELETE.into()));
+            }
             return Box::pin(self.rename_from(source, call, op)).await;
         }
         let Call { session, sequence, answered_below } = call;
@@ -374,6 +382,11 @@ impl Service {
         let touches = op.touches();
         let (_, there) =
             tokio::try_join!(self.known_at(touches.removes), self.known_at(touches.adds))?;
+        if self.objects.conditions().delete_denied
+            && self.voter.peek(|_, r| r.needs_delete(&touches)).map_err(fs_error)?
+        {
+            return Err(FsError::NotPermitted(NO_DELETE.into()));
+        }
         if touches.grows && there.is_none() {
             self.may_grow()?;
         }

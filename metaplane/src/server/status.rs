@@ -69,14 +69,10 @@ impl Service {
         moves.extend(map.groups().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
         moves.sort_unstable();
         moves.dedup();
-        warnings.extend(self.objects.conditions().missing().into_iter().map(|name| {
-            format!(
-                "the S3 server lacks the condition {name}: a change that another program makes at \
-                 the same moment may be overwritten"
-            )
-        }));
+        warnings.extend(self.objects.lacks());
         // A new leader first gets some time to take ownership.
         if !self.objects.owns_bucket()
+            && !self.config.bucket.read_only
             && (self.objects.is_attached().await
                 || self.nodes.liveness.leads_for() > ATTACHED_WITHIN)
         {
@@ -179,6 +175,7 @@ impl Service {
             quotas,
             jobs: counts.jobs,
             shutting_down: counts.shutting_down,
+            read_only: bucket.read_only,
             counters,
             map,
         })

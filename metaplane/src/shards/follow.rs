@@ -66,6 +66,7 @@ impl Service {
             pg_count: map.pg_count().per_pool(),
             incarnation,
             backed: true,
+            access: self.objects.access(),
         };
         self.submit_internal(format).await?;
         let follow = ShardCommand::Follow { map: Some(map), nodes };

@@ -139,6 +139,7 @@ impl World {
             pg_count: 64,
             incarnation: Incarnation(1),
             backed,
+            access: Default::default(),
         };
         assert_eq!(w.apply(format), CommandReply::Done);
         w

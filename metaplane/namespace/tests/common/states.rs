@@ -32,7 +32,13 @@ pub fn dump(kv: &MemKv, page: usize) -> Vec<Record> {
 /// The state of a new cluster that has loaded a dump.
 pub fn load(records: &[Record], page: usize) -> (MemKv, Vec<CommandReply>) {
     let (cluster, incarnation) = (ClusterId(8), Incarnation(2));
-    let format = Command::Format { cluster, pg_count: 64, incarnation, backed: true };
+    let format = Command::Format {
+        cluster,
+        pg_count: 64,
+        incarnation,
+        backed: true,
+        access: Default::default(),
+    };
     let pages = records.chunks(page).map(|p| Command::Load(LoadStep::Records, p.to_vec()));
     let steps = [format, Command::Load(LoadStep::Begin, Vec::new())].into_iter();
     let commands: Vec<Command> =

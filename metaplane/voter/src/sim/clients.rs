@@ -197,7 +197,13 @@ impl Client {
     /// Opens a session and makes the client's directory.
     async fn begin(&mut self) -> Option<()> {
         let (cluster, incarnation) = (ClusterId(7), Incarnation(1));
-        let format = Command::Format { cluster, pg_count: 1, incarnation, backed: false };
+        let format = Command::Format {
+            cluster,
+            pg_count: 1,
+            incarnation,
+            backed: false,
+            access: Default::default(),
+        };
         self.submit(|_| format.clone()).await;
         let open = Command::OpenSession { client: self.id.into(), label: "sim".into() };
         match self.submit(|_| open.clone()).await {
