@@ -88,11 +88,13 @@ def test_read_only_clusters_read_beside_a_writer_and_write_nothing():
             "arn:aws:s3:::ebb", "arn:aws:s3:::ebb/*"]}]
         c.s3.boto.put_bucket_policy(
             Bucket="ebb", Policy=json.dumps({"Version": "2012-10-17", "Statement": public}))
-        other = Cluster(c.dir.parent / "other", **c.up_options, read_only=True)
+        other = Cluster(c.dir.parent / "other", **c.up_options)
         other.extra_env = dict(c.s3.env)
         without_key(other)
         try:
-            other.up()
+            said = other.up(ok=False).stderr
+            check("--read-only" in said, f"without a key the option is named, too: {said}")
+            other.up(read_only=True)
             check(other.ebb("cat", "/set/a").stdout == "text", "a public bucket needs no key")
             other.down()
         finally:
@@ -166,6 +168,10 @@ def test_a_key_that_may_not_delete_starts_and_says_what_does_not_work():
         # As an editor saves a file.
         (m / "draft").write_text("saved")
         (m / "draft").rename(m / "theirs/a")
+        fails(errno.EPERM, "rename of a changed directory", lambda: (m / "theirs").rename(m / "b"))
+        (m / "new").mkdir()
+        (m / "new/f").write_text("1")
+        (m / "new").rename(m / "newer")
         (m / "scratch").write_text("1")
         (m / "scratch").unlink()
         c.down("--patience", "20")
@@ -207,6 +213,9 @@ def test_new_objects_get_the_encryption_and_the_storage_class():
             c.down()
 
 
+NEW_CERTIFICATE = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+
+
 def openssl(*args, data=None):
     return subprocess.run(["openssl", *map(str, args)], input=data, capture_output=True,
                           check=True).stdout
@@ -216,7 +225,7 @@ def test_a_private_authority_is_trusted_if_the_bundle_names_it():
     with cluster(start=False, nodes=1) as c:
         d = c.dir.parent / "certificates"
         d.mkdir()
-        new = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+        new = NEW_CERTIFICATE
         openssl(*new, "-subj", "/CN=authority", "-keyout", d / "ca.key", "-out", d / "ca.pem")
         openssl(*new, "-subj", "/CN=server", "-keyout", d / "private.key", "-out", d / "public.crt",
                 "-CA", d / "ca.pem", "-CAkey", d / "ca.key",
@@ -232,6 +241,29 @@ def test_a_private_authority_is_trusted_if_the_bundle_names_it():
         c.extra_env["AWS_CA_BUNDLE"] = str(d / "ca.pem")
         c.up()
         check(c.ebb("cat", "/a").stdout == "text", "the data node reads over TLS")
+
+
+def test_a_self_signed_certificate_is_trusted_if_it_is_in_the_bundle_and_names_the_server():
+    with cluster(start=False, nodes=1) as c:
+        d = c.dir.parent / "certificates"
+        d.mkdir()
+        for key, certificate in (("private.key", "public.crt"), ("other.key", "other.crt")):
+            openssl(*NEW_CERTIFICATE, "-subj", "/CN=server", "-keyout", d / key,
+                    "-out", d / certificate, "-addext", "subjectAltName=IP:127.0.0.1")
+        c.use_s3("minio", certificates=d)
+        c.extra_env |= dict.fromkeys(("NO_PROXY", "no_proxy"), "127.0.0.1,localhost")
+        by_name = c.s3.url.replace("127.0.0.1", "localhost")
+        for bundle, url in (("other.crt", c.s3.url), ("public.crt", by_name)):
+            c.extra_env["AWS_CA_BUNDLE"] = str(d / bundle)
+            said = c.up(ok=False, s3_endpoint=url).stderr
+            check("TLS" in said and "certificate" in said, f"{bundle} for {url}: {said}")
+        c.up(s3_endpoint=c.s3.url)
+        m, big = c.mount(), os.urandom(17 * MIB)
+        (m / "big").write_bytes(big)
+        c.ebb("flush", "--wait")
+        c.ebb("evict", "/")
+        c.ebb("cp", "ebb:/big", d / "back")
+        check((d / "back").read_bytes() == big == c.s3.get("big"), "data goes both ways")
 
 
 def goes_on_after(c, renew):

@@ -82,6 +82,7 @@ LONG_TESTS = {
     "lent.test_what_is_open_is_read_on_whoever_leads_and_whoever_unlinks_it",
     "access.test_a_read_only_cluster_with_shards_survives_zero_nodes_and_restarts",
     "access.test_a_private_authority_is_trusted_if_the_bundle_names_it",
+    "access.test_a_self_signed_certificate_is_trusted_if_it_is_in_the_bundle_and_names_the_server",
     "access.test_a_web_identity_gets_credentials_from_minio",
     "access.test_a_cluster_that_lost_the_bucket_does_not_take_it_when_the_owner_object_is_deleted",
     "access.test_new_objects_get_the_encryption_and_the_storage_class",

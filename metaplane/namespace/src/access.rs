@@ -4,6 +4,7 @@
 use crate::Reader;
 use crate::counters::Counter;
 use crate::dirtiness::Phase;
+use crate::tables::{OWNER, key};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::touches::Touches;
@@ -48,8 +49,13 @@ impl Reader<'_> {
     pub fn needs_delete(&self, touches: &Touches<'_>) -> bool {
         let named = touches.removes.map(|place| self.existing_holder(place.dir, place.name));
         let Some(Ok(n)) = named else { return false };
-        // A directory without an object is new, or exists only because of the objects below it.
-        let moves_objects = n.is_dir() && touches.is_rename() && n.phase == Phase::Clean;
-        !n.is_in_job() && (n.view.backing.is_some() || moves_objects)
+        let is_stored =
+            n.view.backing.is_some() || matches!(n.phase, Phase::Sealing(_) | Phase::Flushing(_));
+        let has_objects_below = || {
+            let is_known = |prefix: String| self.any_with_prefix(&key(OWNER, &[prefix.as_bytes()]));
+            let Some(dir) = &n.dir else { return false };
+            dir.incomplete > 0 || self.prefix_of(n.id).is_ok_and(is_known)
+        };
+        !n.is_in_job() && (is_stored || touches.is_rename() && has_objects_below())
     }
 }

@@ -30,7 +30,7 @@ use aws_smithy_runtime_api::client::{
 use aws_smithy_types::{retry::RetryConfig, timeout::TimeoutConfig};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::{blank::BlankKeys, credentials::Renewed};
+use super::{blank::BlankKeys, credentials::Renewed, self_signed};
 use crate::config::BucketConfig;
 
 const REGION_DEFAULT: &str = "us-east-1";
@@ -58,9 +58,9 @@ pub(super) async fn profiles() -> ProfileSet {
 }
 
 pub(super) async fn client(config: &BucketConfig) -> Client {
-    let (tls, unusable) = match trusted().await {
-        Ok(tls) => (tls, None),
-        Err(why) => (TlsContext::default(), Some(why)),
+    let ((tls, bundle), unusable) = match trusted().await {
+        Ok(trusted) => (trusted, None),
+        Err(why) => (Default::default(), Some(why)),
     };
     let http = http_client(Some(tls));
     let region = RegionProviderChain::first_try(config.region.clone().map(Region::new))
@@ -81,7 +81,14 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
     let endpoint = config.endpoint.clone().or_else(|| variable("AWS_ENDPOINT_URL_S3"));
     let endpoint = endpoint.or_else(|| shared.endpoint_url().map(str::to_owned));
     let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
-    let s3_http = if plain { http_client(None) } else { http.clone() };
+    let s3_http = match &endpoint {
+        _ if plain => Some(http_client(None)),
+        Some(url) if !bundle.is_empty() => {
+            self_signed::client(url, bundle, config.timeouts.connect())
+        }
+        _ => None,
+    };
+    let s3_http = s3_http.unwrap_or_else(|| http.clone());
     let timeouts = TimeoutConfig::builder()
         .connect_timeout(config.timeouts.connect())
         .operation_attempt_timeout(config.timeouts.request())
@@ -148,24 +155,26 @@ impl Intercept for Gate {
 }
 
 /// The certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`; else those of the machine.
-async fn trusted() -> Result<TlsContext, String> {
+/// Also returns those of the bundle one by one.
+async fn trusted() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String> {
     let (setting, path) = match (variable("AWS_CA_BUNDLE"), profiles().await.get("ca_bundle")) {
         (Some(path), _) => ("AWS_CA_BUNDLE", path),
         (None, Some(path)) => ("the profile's ca_bundle", path.to_owned()),
-        (None, None) => return Ok(TlsContext::default()),
+        (None, None) => return Ok(Default::default()),
     };
     let bad = |why: &dyn std::fmt::Display| format!("TLS: {setting} names {path}: {why}");
     let pem = tokio::fs::read(&path).await.map_err(|e| bad(&e))?;
     // The connector panics at a certificate that it can't parse.
-    let mut roots = rustls::RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(&pem) {
-        roots.add(certificate.map_err(|e| bad(&e))?).map_err(|e| bad(&e))?;
+    let bundle: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let bundle = bundle.map_err(|e| bad(&e))?;
+    for certificate in &bundle {
+        rustls::RootCertStore::empty().add(certificate.clone()).map_err(|e| bad(&e))?;
     }
-    if roots.is_empty() {
+    if bundle.is_empty() {
         return Err(bad(&"the file has no certificate in PEM format"));
     }
     let store = TrustStore::empty().with_pem_certificate(pem);
-    TlsContext::builder().with_trust_store(store).build().map_err(|e| bad(&e))
+    Ok((TlsContext::builder().with_trust_store(store).build().map_err(|e| bad(&e))?, bundle))
 }
 
 /// A connector. Without `tls` it is for plain http.

@@ -8,6 +8,7 @@
 //!
 //! If the chain fails, the last credentials stay in use until they expire.
 
+use std::error::Error;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -64,6 +65,8 @@ struct State {
     loaded: Option<Instant>,
     /// S3 has refused a request since the last load.
     is_refused: bool,
+    /// Why the last load failed, if it left no usable credentials.
+    failure: Option<String>,
 }
 
 impl State {
@@ -71,6 +74,16 @@ impl State {
     fn usable(&self, versions: &Versions) -> Option<Credentials> {
         let is_live = |c: &Credentials| c.expiry().is_none_or(|end| SystemTime::now() < end);
         self.credentials.clone().filter(|c| is_live(c) && self.versions == *versions)
+    }
+
+    /// The outcome of a load that has only just ended. Without this, each waiting request would ask
+    /// a provider that fails, or that gives expired credentials, one after the other.
+    fn just_loaded(&self, versions: &Versions) -> Option<provider::Result> {
+        self.loaded.filter(|at| at.elapsed() < LOAD_EVERY && self.versions == *versions)?;
+        match &self.failure {
+            Some(why) => Some(Err(CredentialsError::provider_error(why.clone()))),
+            None => self.credentials.clone().map(Ok),
+        }
     }
 
     fn is_due(&self) -> bool {
@@ -124,11 +137,14 @@ impl Renewed {
         if let (Some(credentials), false) = self.known(&versions) {
             return Ok(credentials);
         }
+        if let Some(outcome) = self.state().just_loaded(&versions) {
+            return outcome;
+        }
         let loaded = tokio::time::timeout(LOAD_PATIENCE, self.load()).await;
         let loaded = loaded.unwrap_or(Err(CredentialsError::provider_timed_out(LOAD_PATIENCE)));
         let mut state = self.state();
         (state.versions, state.loaded) = (versions, Some(Instant::now()));
-        state.is_refused = false;
+        (state.is_refused, state.failure) = (false, None);
         let credentials = match (loaded, state.usable(&state.versions)) {
             (Ok(credentials), _) => credentials,
             // For example, a tool is just writing the file.
@@ -142,7 +158,12 @@ impl Renewed {
             (Err(CredentialsError::CredentialsNotLoaded(_)), None) if self.0.may_be_anonymous => {
                 Credentials::new(ANONYMOUS, ANONYMOUS, None, None, "anonymous")
             }
-            (Err(error), None) => return Err(error),
+            (Err(error), None) => {
+                let causes = std::iter::successors(error.source(), |e| (*e).source());
+                let causes: Vec<String> = causes.map(|cause| cause.to_string()).collect();
+                state.failure = Some(causes.join(": "));
+                return Err(error);
+            }
         };
         state.renew_at = credentials.expiry().map(|end| renew_at(SystemTime::now(), end));
         state.credentials = Some(credentials.clone());

@@ -17,6 +17,7 @@ mod foreign_xml;
 mod headers;
 mod multipart;
 mod read;
+mod self_signed;
 mod sums;
 mod web_identity;
 mod write;
