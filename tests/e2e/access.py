@@ -169,6 +169,7 @@ def test_a_key_that_may_not_delete_starts_and_says_what_does_not_work():
         (m / "draft").write_text("saved")
         (m / "draft").rename(m / "theirs/a")
         fails(errno.EPERM, "rename of a changed directory", lambda: (m / "theirs").rename(m / "b"))
+        fails(errno.EPERM, "unlink of the new file", (m / "theirs/a").unlink)
         (m / "new").mkdir()
         (m / "new/f").write_text("1")
         (m / "new").rename(m / "newer")
@@ -256,7 +257,7 @@ def test_a_self_signed_certificate_is_trusted_if_it_is_in_the_bundle_and_names_t
         for bundle, url in (("other.crt", c.s3.url), ("public.crt", by_name)):
             c.extra_env["AWS_CA_BUNDLE"] = str(d / bundle)
             said = c.up(ok=False, s3_endpoint=url).stderr
-            check("TLS" in said and "certificate" in said, f"{bundle} for {url}: {said}")
+            check("invalid peer certificate" in said, f"{bundle} for {url}: {said}")
         c.up(s3_endpoint=c.s3.url)
         m, big = c.mount(), os.urandom(17 * MIB)
         (m / "big").write_bytes(big)

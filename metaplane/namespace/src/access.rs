@@ -3,8 +3,7 @@
 
 use crate::Reader;
 use crate::counters::Counter;
-use crate::dirtiness::Phase;
-use crate::tables::{OWNER, key};
+use crate::tables::{KEY, OWNER, key};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::touches::Touches;
@@ -49,12 +48,15 @@ impl Reader<'_> {
     pub fn needs_delete(&self, touches: &Touches<'_>) -> bool {
         let named = touches.removes.map(|place| self.existing_holder(place.dir, place.name));
         let Some(Ok(n)) = named else { return false };
-        let is_stored =
-            n.view.backing.is_some() || matches!(n.phase, Phase::Sealing(_) | Phase::Flushing(_));
+        // A key has a record while it gets an object, or has that of a file that was replaced.
+        let has_record = |s3_key: String| matches!(self.key_state(&s3_key), Ok(Some(_)));
+        let is_stored = n.view.backing.is_some()
+            || self.target_key(&n).is_ok_and(|s3_key| s3_key.is_some_and(has_record));
         let has_objects_below = || {
-            let is_known = |prefix: String| self.any_with_prefix(&key(OWNER, &[prefix.as_bytes()]));
             let Some(dir) = &n.dir else { return false };
-            dir.incomplete > 0 || self.prefix_of(n.id).is_ok_and(is_known)
+            let Ok(prefix) = self.prefix_of(n.id) else { return false };
+            let has = |table| self.any_with_prefix(&key(table, &[prefix.as_bytes()]));
+            dir.incomplete > 0 || has(OWNER) || has(KEY)
         };
         !n.is_in_job() && (is_stored || touches.is_rename() && has_objects_below())
     }
