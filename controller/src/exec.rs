@@ -88,14 +88,18 @@ impl Exec {
         }
         let calls = self.machines.calls(now_ms);
         // A new controller has to know of machines that may be starting.
-        self.save()?;
+        let saved = self.save();
         for call in calls {
+            if let (Verb::Start, Err(error)) = (call.verb, &saved) {
+                self.note(&call, Err(error.to_string()), now_ms);
+                continue;
+            }
             match self.spawn(&call, meta) {
                 Ok(child) => self.running.push(Running { call, child, began: Instant::now() }),
                 Err(error) => self.note(&call, Err(error.to_string()), now_ms),
             }
         }
-        Ok(())
+        saved
     }
 
     fn note(&mut self, call: &Call, ended: Result<String, String>, now_ms: u64) {

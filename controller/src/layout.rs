@@ -208,18 +208,6 @@ impl Layout {
     pub fn node(&self, name: &str) -> PathBuf {
         self.nodes().join(name)
     }
-
-    /// Data nodes that the disk can hold: those that are there, and new ones in its free space.
-    pub fn room(&self, node_capacity_bytes: u64) -> u32 {
-        let entries = std::fs::read_dir(self.nodes()).into_iter().flatten().flatten();
-        let media = entries.filter_map(|entry| medium_of(entry.file_name().to_str()?));
-        let there = media.filter(|medium| *medium == Medium::Device).count() as u64;
-        let existing = self.dir.ancestors().find(|dir| dir.exists());
-        let free = existing
-            .and_then(|dir| nix::sys::statvfs::statvfs(dir).ok())
-            .map_or(0, |fs| fs.blocks_available() * fs.fragment_size());
-        u32::try_from(there + free / node_capacity_bytes.max(1)).unwrap_or(u32::MAX)
-    }
     /// A pid file, ready file or lock file.
     pub fn run(&self, file: &str) -> PathBuf {
         self.dir.join("run").join(file)
@@ -342,7 +330,7 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), Error> {
         std::fs::rename(&tmp, path)?;
         std::fs::File::open(parent)?.sync_all()
     };
-    write().map_err(Error::file("write", path))
+    write().inspect_err(|_| drop(std::fs::remove_file(&tmp))).map_err(Error::file("write", path))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 //! * [`plan`]: takes the status, returns actions (I8: a node goes only when nothing depends on it).
 //! * [`size`]: how many data nodes there should be, from samples of their load.
 //! * [`sizer`]: makes these samples.
+//! * [`room`]: how many data nodes this machine's disk and memory hold.
 //! * [`layout`]: the directory of a local cluster.
 //! * [`tuning`]: the settings of `ebb up --config`.
 //! * [`process`]: one supervised server process.
@@ -26,6 +27,7 @@ pub mod machines;
 pub mod memory;
 pub mod plan;
 pub mod process;
+pub mod room;
 pub mod run;
 pub mod size;
 pub mod sizer;

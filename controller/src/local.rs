@@ -209,7 +209,8 @@ impl<L: Launch> LocalCluster<L> {
                 let node = Record::load(&self.layout, p.name()).map(|r| NodeId(r.node));
                 let mut former = Record::ids(&self.layout, p.name());
                 former.retain(|id| Some(*id) != node);
-                NodeProcess { name: p.name().to_owned(), node, former }
+                let has_failed = p.pid().is_none() && p.restarts() > 0;
+                NodeProcess { name: p.name().to_owned(), node, former, has_failed }
             })
             .collect()
     }
@@ -222,7 +223,7 @@ impl<L: Launch> LocalCluster<L> {
         let is_running = nodes.any(|name| memory::directory(&self.layout.node(name)).is_some());
         let is_wanted = bytes > 0 && self.demand.wants_node(jobs, is_running, now_ms);
         if is_wanted && !is_running {
-            memory::check(bytes)?;
+            memory::check(bytes, self.config.tuning.node_memory_bytes())?;
         }
         Ok(usize::from(is_wanted))
     }
@@ -261,11 +262,12 @@ impl<L: Launch> LocalCluster<L> {
         remove(&dir)
     }
 
-    /// Data nodes that this machine has room for: one for each processor, and those that its disk
-    /// can hold beside what runs already.
-    pub fn room(&self) -> u32 {
-        let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
-        processors.min(self.layout.room(self.config.node_capacity_bytes)).max(1)
+    /// A warning for each data node that ends again and again.
+    pub fn failures(&self) -> Vec<String> {
+        let warning = |p: &Process| {
+            Some(format!("{} does not start; trying again. {}", p.name(), p.failure(&self.layout)?))
+        };
+        self.nodes.values().filter_map(warning).collect()
     }
 
     /// Stops all processes: data nodes first, then the metadata servers, then S3.

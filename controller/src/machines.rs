@@ -14,9 +14,9 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use crate::plan::{Action, NodeProcess, alive, plan, registered};
+use crate::plan::{Action, NodeProcess, alive, limit_starts, plan, registered};
 use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
-use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
+use ebb_metaplane_protocol::ClusterStatus;
 use serde::{Deserialize, Serialize};
 
 /// Calls at the same time.
@@ -78,7 +78,7 @@ struct Machine {
     name: String,
     /// HOST:PORT of the data node. `None`: `start` has not succeeded.
     address: Option<String>,
-    /// The data node's number, once it served.
+    /// The data node's number, once it has joined.
     node: Option<u32>,
     /// The machine is to be given back.
     leaves: bool,
@@ -136,7 +136,7 @@ impl Machines {
     /// Looks which nodes have come, and returns the next steps towards the wanted cluster.
     pub fn plan(&mut self, status: &ClusterStatus, now_ms: u64) -> Vec<Action> {
         let serves =
-            |id: &NodeId| status.map.node(*id).is_some_and(|n| n.state == NodeState::Active);
+            |id: &NodeId| status.map.node(*id).is_some_and(|n| n.state != NodeState::Joining);
         for machine in self.machines.iter_mut().filter(|m| !m.leaves) {
             let Some(address) = &machine.address else { continue };
             let (found, is_new) = (machine.found(status), machine.node.is_none());
@@ -154,13 +154,13 @@ impl Machines {
                 machine.leaves = true;
             }
         }
-        let mut actions = plan(status, &self.processes(status));
-        actions.retain(|action| match action {
-            Action::Admin(AdminCall::SetNodeState { node, state: NodeState::Active }) => {
-                !self.is_strange(status, *node)
-            }
-            _ => true,
-        });
+        let processes = self.processes(status);
+        let mut actions = plan(status, &processes);
+        if let Some((sizing, _)) = status.sizing.as_ref().filter(|(sizing, _)| sizing.max > 0) {
+            // A machine costs money until it is given back.
+            let running = processes.len() + self.machines.iter().filter(|m| m.leaves).count();
+            limit_starts(&mut actions, (sizing.max as usize).saturating_sub(running));
+        }
         actions
     }
 
@@ -189,6 +189,7 @@ impl Machines {
             name: m.name.clone(),
             node: m.node(status),
             former: lost.clone(),
+            has_failed: false,
         });
         let is_other = |p: &NodeProcess| {
             p.node.is_some_and(|node| {

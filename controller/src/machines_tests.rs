@@ -3,7 +3,7 @@
 use super::*;
 use crate::plan::tests::Toy;
 use ebb_dataplane_protocol::seeds::seeds;
-use ebb_metaplane_protocol::admin::CutOff;
+use ebb_metaplane_protocol::admin::{CutOff, Sizing};
 use std::collections::{BTreeMap, BTreeSet};
 
 const S: u64 = 1_000;
@@ -255,6 +255,18 @@ fn while_stops_fail_few_machines_start() {
     world.run(7_200);
     assert!(world.nodes.len() <= STUCK_MAX, "{} machines run", world.nodes.len());
     assert!(world.warnings().contains("may still run"), "{}", world.warnings());
+    (world.start, world.stop_works) = (Start::Works, true);
+    world.run(620);
+    assert_eq!((world.active(), world.nodes.len()), (1, 1));
+}
+
+#[test]
+fn machines_that_cant_be_stopped_count_against_the_maximum() {
+    let mut world = World::new(1);
+    world.toy.status.sizing = Some((Sizing { max: 1, ..Sizing::default() }, String::new()));
+    (world.start, world.stop_works) = (Start::FailsLate, false);
+    world.run(600);
+    assert_eq!(world.nodes.len(), 1);
     (world.start, world.stop_works) = (Start::Works, true);
     world.run(620);
     assert_eq!((world.active(), world.nodes.len()), (1, 1));

@@ -28,8 +28,9 @@ impl Demand {
     }
 }
 
-/// Checks that this machine can have a node of `bytes`. The error is a warning for people.
-pub fn check(bytes: u64) -> Result<(), String> {
+/// Checks that this machine can have a node of `bytes`, whose process needs `process_bytes` more.
+/// The error is a warning for people.
+pub fn check(bytes: u64, process_bytes: u64) -> Result<(), String> {
     let refused = |why: String| Err(format!("latency-sensitive jobs use devices, because {why}"));
     if let Err(e) =
         std::fs::File::options().write(true).custom_flags(O_DIRECT | O_TMPFILE).open(TMPFS)
@@ -42,6 +43,12 @@ pub fn check(bytes: u64) -> Result<(), String> {
         let mib = bytes >> 20;
         return refused(format!(
             "{TMPFS} has no room for {mib} MiB: make it larger, or `memory_bytes` smaller"
+        ));
+    }
+    if !crate::room::memory_holds(bytes.saturating_add(process_bytes)) {
+        let mib = bytes >> 20;
+        return refused(format!(
+            "the memory has no room for {mib} MiB: make `memory_bytes` smaller"
         ));
     }
     Ok(())
@@ -83,6 +90,6 @@ mod tests {
 
     #[test]
     fn too_little_memory_is_a_warning() {
-        assert!(check(u64::MAX).is_err_and(|why| why.contains(TMPFS)));
+        assert!(check(u64::MAX, 0).is_err_and(|why| why.contains(TMPFS)));
     }
 }

@@ -1,7 +1,8 @@
 //! The planner: takes the cluster's status and returns the next actions. It does no I/O, so tests
 //! can check each decision.
 //!
-//! * **Grow**: starts nodes. A node that sends heartbeats becomes active and gets its groups.
+//! * **Grow**: starts nodes. A node that sends heartbeats becomes active and gets its groups, if it
+//!   is needed. Else it is stopped again, or waits as a *spare* if an operator started it (R100).
 //! * **Shrink** (I8): drains the nodes that are too many. Their groups move, and the metadata plane
 //!   copies their dirty data to other nodes, or writes it to S3 if none stays. A node without
 //!   groups, dirty data and pins becomes `Gone`, and only then its process stops.
@@ -24,11 +25,14 @@ use ebb_metaplane_protocol::admin::CutOff;
 use ebb_metaplane_protocol::job::CUT_OFF_WAIT_MS;
 use ebb_metaplane_protocol::placement::{members_of, spread};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
+use std::cmp::Reverse;
 
 /// Group moves at the same time. Each move freezes its group for a moment.
 pub const MOVES_MAX: usize = 16;
 /// A node whose last heartbeat is older than this gets no groups.
 pub const SILENT_MS_MAX: u64 = 5_000;
+/// A node of an operator that isn't active leaves the map when it has been cut off for so long.
+const JOINING_MS_MAX: u64 = 60_000;
 
 /// A data node's process, as the provisioner knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,17 +43,25 @@ pub struct NodeProcess {
     pub node: Option<NodeId>,
     /// Ids that the node had with earlier stores, which are lost.
     pub former: Vec<NodeId>,
+    /// The process ends again and again, and doesn't run now.
+    pub has_failed: bool,
 }
 
-/// The nodes that run on other machines: all registered ones, except active nodes that are cut off.
+/// The nodes that run on other machines: all registered ones, except nodes that are cut off.
 /// A cut-off node may be lost for good, and then a new machine in its place is not one too many.
 pub fn registered(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
     let process = |n: &NodeInfo| NodeProcess {
         name: format!("{}:{}", n.host, n.id),
         node: Some(n.id),
         former: Vec::new(),
+        has_failed: false,
     };
-    let is_lost = |n: &NodeInfo| n.state == NodeState::Active && cut_off(status, n.id).is_some();
+    let is_lost = |n: &NodeInfo| {
+        cut_off(status, n.id).is_some_and(|c| match n.state {
+            NodeState::Joining => c.since_ms >= JOINING_MS_MAX,
+            state => state == NodeState::Active,
+        })
+    };
     status.map.nodes.iter().filter(|n| n.medium() == medium && !is_lost(n)).map(process).collect()
 }
 
@@ -70,6 +82,7 @@ pub fn plan_elsewhere(status: &ClusterStatus) -> Vec<AdminCall> {
     let calls =
         plan(status, &registered(status, Medium::Device)).into_iter().filter_map(|action| {
             match action {
+                _ if drained_spare(status, &action).is_some() => None,
                 Action::Admin(call) => Some(call),
                 Action::StartNode(_) | Action::StopNode(_) => None,
             }
@@ -80,7 +93,29 @@ pub fn plan_elsewhere(status: &ClusterStatus) -> Vec<AdminCall> {
 /// Returns the next actions, where operators start the memory nodes: each one is wanted.
 pub fn plan(status: &ClusterStatus, devices: &[NodeProcess]) -> Vec<Action> {
     let memory = registered(status, Medium::Memory);
-    plan_with_memory(status, devices, &memory, memory.len())
+    let mut actions = plan_with_memory(status, devices, &memory, memory.len());
+    actions.retain(|a| !drained_spare(status, a).is_some_and(|node| status.map.is_in_memory(node)));
+    actions
+}
+
+/// The node that an action sends away before it was active. A node that an operator started stays:
+/// it would be started again.
+fn drained_spare(status: &ClusterStatus, action: &Action) -> Option<NodeId> {
+    let Action::Admin(AdminCall::SetNodeState { node, state: NodeState::Draining }) = action else {
+        return None;
+    };
+    status.map.node(*node).filter(|n| n.state == NodeState::Joining).map(|n| n.id)
+}
+
+/// Keeps at most `most` starts of nodes with devices. Returns whether there were more.
+pub fn limit_starts(actions: &mut Vec<Action>, most: usize) -> bool {
+    let mut starts = 0;
+    actions.retain(|action| {
+        let is_start = *action == Action::StartNode(Medium::Device);
+        starts += usize::from(is_start);
+        !is_start || starts <= most
+    });
+    starts > most
 }
 
 /// Returns the next actions. Memory nodes are wanted only while other nodes are.
@@ -134,56 +169,57 @@ fn node_set(
     let (status, mut actions) = (&status.only(medium), Vec::new());
     let state = |n: NodeId| status.map.node(n).map(|n| n.state);
     let set = |node, state| Action::Admin(AdminCall::SetNodeState { node, state });
+    let has_process = |node: NodeId| processes.iter().any(|p| p.node == Some(node));
+    let is_cut_off = |node: NodeId| cut_off(status, node).is_some();
 
-    let none_serves =
-        status.map.nodes.iter().all(|n| n.state == NodeState::Joining && !alive(status, n.id));
-
-    // Processes that count as wanted nodes: those that run or start, except draining ones.
-    let mut staying = 0usize;
-    let mut registered = 0usize;
-    for p in processes {
-        match p.node.map(state) {
-            // A memory node that never came up must not be started again for ever.
-            None if medium == Medium::Memory && wish == 0 && none_serves => {
-                actions.push(Action::StopNode(p.name.clone()));
-            }
-            // Not registered yet.
-            None => staying += 1,
-            Some(Some(NodeState::Active | NodeState::Joining)) => {
-                staying += 1;
-                registered += 1;
-            }
-            Some(Some(NodeState::Draining)) => {}
-            // `Gone` nodes leave the map, so the process isn't needed any more.
-            Some(Some(NodeState::Gone) | None) => actions.push(Action::StopNode(p.name.clone())),
-        }
-    }
-    // If more nodes are wanted again, draining nodes are kept before new ones start.
-    let mut draining: Vec<NodeId> = nodes_in(status, NodeState::Draining);
-    while staying < wish
-        && let Some(node) = draining.pop()
-    {
-        actions.push(set(node, NodeState::Active));
-        staying += 1;
-        registered += 1;
-    }
-    for _ in staying..wish {
-        actions.push(Action::StartNode(medium));
-    }
-    for node in nodes_in(status, NodeState::Joining) {
-        if alive(status, node) {
-            actions.push(set(node, NodeState::Active));
-        }
-    }
-    // The youngest nodes leave first: they have the least data.
+    // R100: only nodes that serve count against other nodes. If too few do, draining nodes are
+    // kept first, because they have data. Then new ones join.
     let mut active = nodes_in(status, NodeState::Active);
-    let mut surplus = registered.saturating_sub(wish);
-    while surplus > 0
-        && let Some(node) = active.pop()
-    {
-        actions.push(set(node, NodeState::Draining));
-        surplus -= 1;
+    active.retain(|node| has_process(*node) || !is_cut_off(*node));
+    let missing = wish.saturating_sub(active.iter().filter(|node| !is_cut_off(**node)).count());
+    let mut draining = nodes_in(status, NodeState::Draining);
+    let mut joining = nodes_in(status, NodeState::Joining);
+    joining.retain(|node| has_process(*node));
+    let ready = draining.iter().chain(&joining).copied().filter(|node| alive(status, *node));
+    let taken: Vec<NodeId> = ready.take(missing).collect();
+    actions.extend(taken.iter().map(|node| set(*node, NodeState::Active)));
+    draining.retain(|node| !taken.contains(node));
+
+    // A new leader needs some seconds to know which nodes are alive.
+    let is_known = |node: &NodeId| alive(status, *node) || is_cut_off(*node);
+    if active.iter().all(is_known) {
+        // Dead nodes leave first, then those without groups. Then the youngest have the least data.
+        let has_groups = |node| status.map.groups_of(node).next().is_some();
+        active.sort_by_key(|node| (alive(status, *node), has_groups(*node), Reverse(*node)));
+        let surplus = active.iter().take(active.len().saturating_sub(wish));
+        let needless = joining.iter().filter(|_| missing == 0);
+        actions.extend(surplus.chain(needless).map(|node| set(*node, NodeState::Draining)));
     }
+
+    // A process that hasn't registered may yet be any node that has no process.
+    let is_named = |n: &NodeInfo| {
+        has_process(n.id)
+            || processes.iter().any(|p| p.former.contains(&n.id))
+            || n.state == NodeState::Joining && !alive(status, n.id)
+    };
+    let is_needless = missing == 0 && status.map.nodes.iter().all(is_named);
+    // Processes that count as wanted nodes: those that run or start, except draining ones.
+    let mut staying = 0;
+    for p in processes {
+        let stop = || Action::StopNode(p.name.clone());
+        match p.node.map(|node| (node, state(node))) {
+            // A node that never came up must not be started again for ever.
+            None if is_needless && p.has_failed && p.former.is_empty() => actions.push(stop()),
+            None if is_needless && medium == Medium::Memory && wish == 0 => actions.push(stop()),
+            None | Some((_, Some(NodeState::Active | NodeState::Joining))) => staying += 1,
+            Some((node, Some(NodeState::Draining))) => {
+                staying += usize::from(taken.contains(&node) || !is_known(&node));
+            }
+            // `Gone` nodes leave the map, so the process isn't needed any more.
+            Some((_, Some(NodeState::Gone) | None)) => actions.push(stop()),
+        }
+    }
+    actions.extend((staying..wish).map(|_| Action::StartNode(medium)));
     for node in draining {
         if retired(status, node) {
             actions.push(set(node, NodeState::Gone));

@@ -145,6 +145,7 @@ impl Toy {
                         name: format!("node-{}", id.0),
                         node: Some(id),
                         former: vec![],
+                        has_failed: false,
                     });
                 }
                 Action::StopNode(name) => {
@@ -383,6 +384,66 @@ fn nodes_that_others_start_count_like_those_started_here() {
     assert!(drains(&toy), "there is one node too many");
     toy.status.cut_off = vec![CutOff { node: NodeId(1), since_ms: 1, waiting: vec![] }];
     assert!(!drains(&toy), "the lost node does not count");
+}
+
+fn set(node: u32, state: NodeState) -> AdminCall {
+    AdminCall::SetNodeState { node: NodeId(node), state }
+}
+
+#[test]
+fn an_operators_node_too_many_waits_as_a_spare_and_drains_no_other() {
+    let mut toy = Toy::new(2);
+    toy.settle();
+    let spare = toy.join(1);
+    assert_eq!(plan_elsewhere(&toy.status), []);
+    toy.status.desired_nodes = 3;
+    assert_eq!(plan_elsewhere(&toy.status), [set(3, NodeState::Active)]);
+    // It registers, and never sends a heartbeat.
+    toy.status.nodes[2].heartbeat_age_ms = None;
+    toy.status.desired_nodes = 2;
+    assert_eq!(plan_elsewhere(&toy.status), []);
+    toy.status.cut_off = vec![CutOff { node: spare, since_ms: 1, waiting: vec![] }];
+    assert_eq!(plan_elsewhere(&toy.status), []);
+    toy.status.cut_off[0].since_ms = JOINING_MS_MAX;
+    assert_eq!(plan_elsewhere(&toy.status), [AdminCall::Forget { node: spare }]);
+}
+
+#[test]
+fn a_node_that_is_still_starting_leaves_before_a_warm_one() {
+    let mut toy = Toy::new(1);
+    toy.settle();
+    toy.status.desired_nodes = 2;
+    toy.turn();
+    toy.status.desired_nodes = 1;
+    assert_eq!(toy.plan(), [Action::Admin(set(2, NodeState::Draining))]);
+    toy.settle();
+    assert_eq!((toy.processes.len(), toy.held_by(1)), (1, GROUPS));
+}
+
+#[test]
+fn a_dead_node_leaves_before_a_live_one() {
+    let mut toy = Toy::new(2);
+    toy.settle();
+    toy.status.desired_nodes = 1;
+    toy.status.nodes[0].heartbeat_age_ms = None;
+    assert_eq!(toy.plan(), [], "a new leader doesn't know yet");
+    toy.status.cut_off = vec![CutOff { node: NodeId(1), since_ms: 1, waiting: vec![] }];
+    toy.settle();
+    assert_eq!((toy.processes.len(), toy.held_by(2)), (1, GROUPS));
+}
+
+#[test]
+fn a_process_that_never_came_up_is_stopped_when_it_is_not_needed() {
+    let mut toy = Toy::new(1);
+    toy.settle();
+    let name = "node-2".to_owned();
+    toy.processes.push(NodeProcess { name, node: None, former: vec![], has_failed: true });
+    assert_eq!(toy.plan(), [Action::StopNode("node-2".into())]);
+    toy.status.desired_nodes = 2;
+    assert_eq!(toy.plan(), []);
+    toy.status.desired_nodes = 1;
+    toy.processes.remove(0);
+    assert_eq!(toy.plan(), [], "it may be node 1, whose record was lost");
 }
 
 #[test]

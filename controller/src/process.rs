@@ -113,6 +113,20 @@ impl Process {
         serde_json::from_str(&std::fs::read_to_string(self.ready_file(layout)).ok()?).ok()
     }
 
+    /// The file in which a server that ends leaves its exit code and, from the second line, why.
+    fn failed_file(&self, layout: &Layout) -> PathBuf {
+        layout.run(&format!("{}.failed", self.name))
+    }
+    /// Why the server ended last, unless it has served since.
+    pub fn failure(&self, layout: &Layout) -> Option<String> {
+        let text = std::fs::read_to_string(self.failed_file(layout)).ok()?;
+        if self.ready(layout).is_some() {
+            let _ = std::fs::remove_file(self.failed_file(layout));
+            return None;
+        }
+        Some(text.split_once('\n')?.1.to_owned())
+    }
+
     /// Looks whether the process still runs, and notes when it has died. True if it runs.
     pub fn check(&mut self) -> bool {
         let Some(pid) = self.pid else { return false };
@@ -149,7 +163,7 @@ impl Process {
             .open(&log_path)
             .map_err(Error::file("open", &log_path))?;
         let log2 = log.try_clone().map_err(Error::file("open", &log_path))?;
-        let child = Command::new(&spec.program)
+        let mut child = Command::new(&spec.program)
             .args(&spec.args)
             .envs(spec.env.iter().map(|(k, v)| (k, v)))
             .stdin(Stdio::null())
@@ -159,7 +173,11 @@ impl Process {
             .spawn()
             .map_err(Error::file("run", &spec.program))?;
         let pid = Pid::from_raw(child.id() as i32);
-        write_pid(layout, &self.name, pid)?;
+        if let Err(error) = write_pid(layout, &self.name, pid) {
+            // The disk is full. No later controller could find this process.
+            let _ = child.kill().and_then(|()| child.wait());
+            return Err(error);
+        }
         if self.started.is_some() {
             self.restarts += 1;
             tracing::warn!(name = self.name, %pid, restarts = self.restarts, "restarted");
@@ -188,6 +206,7 @@ impl Process {
         }
         let _ = std::fs::remove_file(layout.run(&format!("{}.pid", self.name)));
         let _ = std::fs::remove_file(self.ready_file(layout));
+        let _ = std::fs::remove_file(self.failed_file(layout));
     }
 }
 

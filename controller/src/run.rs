@@ -4,9 +4,10 @@ use crate::error::ControllerError as Error;
 use crate::exec::Exec;
 use crate::layout::{Endpoints, Layout, write_atomically};
 use crate::local::{Launch, LocalCluster};
-use crate::plan::{Action, plan_elsewhere, plan_with_memory};
+use crate::plan::{Action, limit_starts, plan_elsewhere, plan_with_memory};
 use crate::process;
-use crate::size::Wish;
+use crate::room::Room;
+use crate::size::{Limit, Wish};
 use crate::sizer::{Basis, Sizer};
 use ebb_dataplane_protocol::auth::Role as PeerRole;
 use ebb_dataplane_protocol::{MapVersion, Medium};
@@ -105,7 +106,11 @@ pub async fn run(
         };
         if published.as_ref() != Some(&endpoints) {
             let text = serde_json::to_vec_pretty(&endpoints).unwrap_or_default();
-            write_atomically(&layout.endpoints(), &text)?;
+            if let Err(error) = write_atomically(&layout.endpoints(), &text) {
+                // The controller must outlive a full disk: only it restarts the servers.
+                tracing::error!(%error, "cannot publish the servers' addresses; trying again");
+                continue;
+            }
             let identity = Identity::new(key.clone(), PeerRole::Controller);
             meta = Some(MetaClient::new(endpoints.meta.clone(), identity));
             published = Some(endpoints);
@@ -222,21 +227,26 @@ async fn turn<L: Launch>(
         admin(meta, wish.clone()).await?;
         return Ok(Done { actions: vec![Action::Admin(wish)], ..Done::default() });
     }
+    let room = Room::measure(&cluster.layout).most(&cluster.config);
     if !status.shutting_down {
         let status = status.only(Medium::Device);
         let elsewhere = status.map.nodes.iter().map(|n| n.capacity_bytes).min();
+        let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
+        let anywhere = (u32::MAX, Limit::Max);
         let basis = match &exec {
             None => Basis {
                 node_bytes: cluster.config.node_capacity_bytes,
-                room: cluster.room(),
+                default_max: (processors, Limit::Processors),
+                room: if cluster.config.tuning.nodes_elsewhere { anywhere } else { room },
                 start_ms: None,
-                own_devices: false,
+                own_machines: false,
             },
             Some(exec) => Basis {
                 node_bytes: elsewhere.unwrap_or(cluster.config.node_capacity_bytes),
-                room: ELSEWHERE_MAX,
+                default_max: (ELSEWHERE_MAX, Limit::Max),
+                room: anywhere,
                 start_ms: Some(exec.machines.start_ms()),
-                own_devices: true,
+                own_machines: true,
             },
         };
         if let Some(wish) = sizer.wish(&status, basis, now_ms) {
@@ -251,11 +261,19 @@ async fn turn<L: Launch>(
         plan_elsewhere(&status).into_iter().map(Action::Admin).collect()
     } else {
         let wish = cluster.memory_wish(status.jobs.latency_sensitive, now_ms);
-        let warnings = Vec::from_iter(wish.clone().err());
+        let mut warnings = cluster.failures();
+        warnings.extend(wish.clone().err());
+        let mut actions = plan_with_memory(&status, &devices, &memory, wish.unwrap_or(0));
+        // A person's number is no reason to fill the disk or the memory, either.
+        let (most, limit) = room;
+        if limit_starts(&mut actions, (most as usize).saturating_sub(devices.len())) {
+            let wanted = status.desired_nodes;
+            warnings.push(format!("{wanted} data nodes are wanted, but {}", limit.clause(most)));
+        }
         if warnings != status.controller_warnings {
             admin(meta, AdminCall::Warn(warnings)).await?;
         }
-        plan_with_memory(&status, &devices, &memory, wish.unwrap_or(0))
+        actions
     };
     let starting = devices.iter().chain(&memory).filter(|p| p.node.is_none()).count();
     let done = Done {

@@ -52,6 +52,10 @@ const HOLD_MAX_MS: u64 = 300_000;
 /// The hold of the last node, with which the whole cache goes. With 20 s, many small jobs on nodes
 /// that start in 60 s have too few nodes for 17 instead of 3 % of the time.
 const HOLD_LAST_MS: u64 = 300_000;
+/// The hold of a second node that came back within this time after it had left. Else a light load
+/// in bursts starts and stops it every minute. Not after bursts that needed more nodes: then many
+/// small jobs would cost 2.6 instead of 2.2 times as much as with an oracle.
+const BURSTS_MS: u64 = 300_000;
 
 /// Hints of a job count for so many starts: the nodes arrive, and the job has time to begin.
 const HINT_STARTS: f64 = 1.5;
@@ -152,16 +156,37 @@ pub struct Policy {
     pub start_ms: u64,
     /// Copies of dirty data. So there are as many nodes or more, or none. 0 counts as 1.
     pub copies: u32,
-    /// Never fewer nodes.
+    /// Never fewer nodes, unless `max` is lower.
     pub min: u32,
-    /// No more nodes, unless data needs them.
+    /// Never more nodes. If data needs more, writers wait for S3.
     pub max: u32,
+    /// Where `max` comes from.
+    pub limit: Limit,
 }
 
-impl Policy {
-    /// Most [`Sample::keep_bytes`] for which so many nodes are enough.
-    pub(crate) fn room_bytes(&self, nodes: u32) -> u64 {
-        ((f64::from(nodes) * self.node_bytes as f64 * ROOM) as u64).saturating_sub(1)
+/// What limits the number of nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Limit {
+    /// `--max`, or its default for nodes on other machines.
+    #[default]
+    Max,
+    /// The default of `--max` on one machine.
+    Processors,
+    /// The free space of the disk, without the metadata's reserve.
+    Disk,
+    /// The free memory.
+    Memory,
+}
+
+impl Limit {
+    /// A clause that says why there are at most `max` nodes.
+    pub fn clause(self, max: u32) -> String {
+        match self {
+            Self::Max => format!("the maximum is {max}"),
+            Self::Processors => format!("the default maximum on this machine is {max}"),
+            Self::Disk => format!("the disk has room for {max}"),
+            Self::Memory => format!("the memory has room for {max}"),
+        }
     }
 }
 
@@ -193,7 +218,7 @@ impl Wish {
 /// | the last sample is older than 5 s | the wish in force, or what data needs |
 /// | a speed or wait that is infinite or not a number | adds no node, and no node leaves |
 /// | a node's space or speed is 0 | load and jobs get nodes, and no node leaves |
-/// | `max` below `min` or `copies` | that one |
+/// | `max` below `min` or `copies`, or below what data needs | `max` |
 ///
 /// A lower `max` counts at once, even if the surplus nodes have dirty data and S3 is away. They
 /// drain until their data is safe.
@@ -201,7 +226,8 @@ pub fn wish(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64) -> W
     let copies = policy.copies.max(1);
     let for_job = Wish { nodes: if jobs.is_empty() { 0 } else { copies }, reason: Reason::Job };
     let Some(s) = samples.last() else {
-        return Wish { nodes: policy.min.max(for_job.nodes), reason: Reason::NoSamples };
+        let nodes = policy.min.max(for_job.nodes).min(policy.max);
+        return Wish { nodes, reason: Reason::NoSamples };
     };
     let data = match policy.node_bytes {
         0 => u32::from(s.keep_bytes > 0),
@@ -210,20 +236,17 @@ pub fn wish(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64) -> W
     let least = Wish { nodes: policy.min, reason: Reason::Minimum { nodes: policy.min } }
         .or_more(for_job)
         .or_more(Wish { nodes: data, reason: Reason::Data { bytes: s.dirty_bytes, nodes: data } });
-    // Data goes before the limit.
-    let most = policy.max.max(least.nodes);
     let start_ms = policy.start_ms.clamp(START_MIN_MS, START_MAX_MS);
-    let n = s.wish.min(most);
+    let n = s.wish.min(policy.max);
     let hinted = hinted(jobs, policy, start_ms);
     let view = View { samples, s, policy, now_ms, start_ms, n, copies, least, hinted };
     let mut wish = view.more().unwrap_or_else(|| view.same_or_fewer());
-    let wanted = wish.nodes.max(s.wish);
-    if wanted > most && wish.nodes >= most {
-        wish = Wish { nodes: most, reason: Reason::Limit { wanted, max: most } };
-    }
-    // And so do its copies.
     if (1..copies).contains(&wish.nodes) {
         wish = Wish { nodes: copies, reason: Reason::Copies { copies } };
+    }
+    let (wanted, Policy { max, limit, .. }) = (wish.nodes.max(s.wish), *policy);
+    if wanted > max && wish.nodes >= max {
+        wish = Wish { nodes: max, reason: Reason::Limit { wanted, max, limit } };
     }
     wish
 }
@@ -293,6 +316,24 @@ impl View<'_> {
         since.is_some_and(|s| self.now_ms.saturating_sub(s.at_ms) < ARRIVAL_STARTS * self.start_ms)
     }
 
+    /// Whether the second node came back soon after it had left, and was needed lately. With
+    /// several copies: the first node beyond them.
+    fn is_bursty(&self) -> bool {
+        let is_few = |s: &Sample| s.wish <= self.copies;
+        let mut back = self.samples.iter().rev();
+        let (Some(came), Some(left)) = (back.find(|s| is_few(s)), back.find(|s| !is_few(s))) else {
+            return false;
+        };
+        let (nodes, room) = (f64::from(self.copies) * CALM, self.policy.node_bytes as f64);
+        let is_needed =
+            |s: &Sample| is_few(s) || s.speed > nodes || s.keep_bytes as f64 > nodes * room;
+        let lately = self.last(BURSTS_MS).unwrap_or(self.samples);
+        self.n > self.copies
+            && came.at_ms - left.at_ms < BURSTS_MS
+            && lately.iter().any(is_needed)
+            && lately.iter().all(|s| s.wish <= self.copies + 1)
+    }
+
     /// More nodes, if data or load needs them.
     fn more(&self) -> Option<Wish> {
         let s = self.s;
@@ -302,7 +343,8 @@ impl View<'_> {
         let speed = finite(s.speed);
         let nodes = ceil(speed / BUSY + self.hinted);
         let load = match self.hinted > 0.0 {
-            true => Reason::Hints { speed, hinted: self.hinted, nodes },
+            true => Reason::Hints { nodes },
+            false if s.active == 0 => Reason::Wake,
             false => Reason::Load { speed, nodes },
         };
         let mut need = self.least.or_more(Wish { nodes, reason: load });
@@ -317,7 +359,7 @@ impl View<'_> {
                 let reason = Reason::Busy { active: s.active, speed, nodes };
                 need = need.or_more(Wish { nodes, reason });
             } else if finite(s.wait) > WAIT && settled() {
-                let reason = Reason::Waits { active: s.active, wait: s.wait, nodes };
+                let reason = Reason::Waits { active: s.active, nodes };
                 need = need.or_more(Wish { nodes, reason });
             }
         }
@@ -350,10 +392,7 @@ impl View<'_> {
             && self.last(GHOST_MS).is_some_and(|last| last.iter().all(too_small))
         {
             let nodes = n.saturating_add(1);
-            return Wish {
-                nodes,
-                reason: Reason::Cache { bytes_per_s: s.ghost_bytes_per_s, nodes },
-            };
+            return Wish { nodes, reason: Reason::Cache { bytes_per_s: s.ghost_bytes_per_s } };
         }
         self.fewer(cap, node_speed)
     }
@@ -391,6 +430,10 @@ impl View<'_> {
         if enough >= n || are_last && enough > 0 {
             return self.stay(Reason::Suits { nodes: n });
         }
+        let enough = if self.is_bursty() { enough.max(self.copies + 1) } else { enough };
+        if enough >= n {
+            return self.stay(Reason::Bursts { nodes: n });
+        }
         // Hits of what has no room on `m` nodes, and those that are missing already.
         let lost = |m: u32| {
             let room = f64::from(m) * cap - s.keep_bytes as f64;
@@ -421,24 +464,26 @@ pub enum Reason {
     Unknown,
     /// [`Policy::min`].
     Minimum { nodes: u32 },
-    /// [`Policy::max`], or what data needs if that is more.
-    Limit { wanted: u32, max: u32 },
+    /// [`Policy::max`].
+    Limit { wanted: u32, max: u32, limit: Limit },
     /// A job has one node at least, or one for each copy.
     Job,
     /// Each copy of dirty data is on a node of its own.
     Copies { copies: u32 },
     /// Data that can't be dropped needs space.
     Data { bytes: u64, nodes: u32 },
+    /// A client needs a node, and there is none.
+    Wake,
     /// The load needs more nodes.
     Load { speed: f64, nodes: u32 },
     /// New jobs announced more load or data than they have yet.
-    Hints { speed: f64, hinted: f64, nodes: u32 },
+    Hints { nodes: u32 },
     /// All nodes are full, by their speed.
     Busy { active: u32, speed: f64, nodes: u32 },
     /// All nodes are full, by the time that requests wait.
-    Waits { active: u32, wait: f64, nodes: u32 },
+    Waits { active: u32, nodes: u32 },
     /// The cache is too small.
-    Cache { bytes_per_s: u64, nodes: u32 },
+    Cache { bytes_per_s: u64 },
     /// Nodes are on their way.
     Starting { nodes: u32 },
     /// Nodes drain.
@@ -447,6 +492,8 @@ pub enum Reason {
     Watching { hold_ms: u64 },
     /// Requests waited during the hold.
     Waited { hold_ms: u64 },
+    /// The load comes in bursts that need this node.
+    Bursts { nodes: u32 },
     /// Fewer nodes would lose hits.
     Hits { bytes_per_s: u64, nodes: u32 },
     /// S3 is too slow for the dirty data of leaving nodes, or away.
@@ -469,39 +516,43 @@ impl fmt::Display for Reason {
             }
             Self::Unknown => write!(f, "some figures are missing: no node leaves"),
             Self::Minimum { nodes } => write!(f, "the minimum is {}", Nodes(nodes)),
-            Self::Limit { wanted, max } => {
-                write!(f, "{} would be better; the limit is {max}", Nodes(wanted))
+            Self::Limit { wanted, max, limit } => {
+                write!(f, "{} would be better, but {}", Nodes(wanted), limit.clause(max))
             }
             Self::Job => write!(f, "a job runs"),
-            Self::Copies { copies } => write!(f, "dirty data has {copies} copies: {copies}"),
+            Self::Copies { copies } => {
+                write!(f, "{copies} copies of dirty data need {}", Nodes(copies))
+            }
             Self::Data { bytes, nodes } => {
-                write!(f, "{} that S3 doesn't have need {}", Bytes(bytes), Nodes(nodes))
+                write!(f, "{} that S3 doesn't have yet need {}", Bytes(bytes), Nodes(nodes))
             }
+            Self::Wake => write!(f, "a client needs a node"),
             Self::Load { speed, nodes } => {
-                write!(f, "the load would fill {speed:.1} nodes: {nodes}")
+                let busy = percent(speed / f64::from(nodes.max(1)));
+                write!(f, "the load needs {}, and keeps them {busy} % busy", Nodes(nodes))
             }
-            Self::Hints { speed, hinted, nodes } => write!(
-                f,
-                "the load would fill {speed:.1} nodes, and new jobs announce {hinted:.1} more: \
-                 {nodes}"
-            ),
+            Self::Hints { nodes } => {
+                write!(f, "the load and the hints of new jobs need {}", Nodes(nodes))
+            }
             Self::Busy { active, speed, nodes } => {
                 let busy = percent(speed / f64::from(active.max(1)));
-                write!(f, "{} {} busy at {busy} %: {nodes}", Nodes(active), is(active))
+                let (are, active) = (is(active), Nodes(active));
+                write!(f, "{active} {are} {busy} % busy, so {} are wanted", Nodes(nodes))
             }
-            Self::Waits { active, wait, nodes } => {
-                let wait = percent(wait);
-                write!(f, "requests to {} take {wait} % longer: {nodes}", Nodes(active))
+            Self::Waits { active, nodes } => {
+                write!(f, "requests wait for {}, so {} are wanted", Nodes(active), Nodes(nodes))
             }
-            Self::Cache { bytes_per_s, nodes } => write!(
-                f,
-                "one more node would answer {}/s that S3 answers now: {nodes}",
-                Bytes(bytes_per_s)
-            ),
+            Self::Cache { bytes_per_s } => {
+                let bytes = Bytes(bytes_per_s);
+                write!(f, "one more node would answer {bytes}/s that S3 answers now")
+            }
+            Self::Bursts { nodes } => {
+                write!(f, "the load comes in bursts, so {} stay", Nodes(nodes))
+            }
             Self::Starting { nodes } => write!(f, "{} {} starting", Nodes(nodes), is(nodes)),
             Self::Leaving { nodes } => write!(f, "{} {} leaving", Nodes(nodes), is(nodes)),
             Self::Watching { hold_ms } => {
-                write!(f, "no node leaves before the load is known for {} s", s(hold_ms))
+                write!(f, "no node leaves until the load has been watched for {} s", s(hold_ms))
             }
             Self::Waited { hold_ms } => {
                 write!(f, "requests had to wait in the last {} s: no node leaves", s(hold_ms))
@@ -515,7 +566,7 @@ impl fmt::Display for Reason {
                 write!(f, "S3 is too slow for {dirty} of dirty data: no node leaves")
             }
             Self::Suits { nodes: 0 } => write!(f, "no node is needed"),
-            Self::Suits { nodes } => write!(f, "the load suits {}", Nodes(nodes)),
+            Self::Suits { nodes } => write!(f, "{} {} right for the load", Nodes(nodes), is(nodes)),
             Self::Fits { hold_ms, nodes: 0 } => {
                 write!(f, "no node was needed in the last {} s", s(hold_ms))
             }

@@ -13,6 +13,7 @@ const QUICK: Policy = Policy {
     copies: 1,
     min: 0,
     max: 64,
+    limit: Limit::Max,
 };
 /// Nodes that start in a minute.
 const SLOW: Policy = Policy { node_bytes: 2_000 * GB, start_ms: 60_000, ..QUICK };
@@ -65,7 +66,7 @@ impl Case {
     /// A history that makes sense: a load that the nodes can serve, with noise.
     fn random(dice: &mut Dice) -> Self {
         let kind = if dice.below(2) == 0 { QUICK } else { SLOW };
-        let policy = Policy { min: dice.below(3), max: dice.below(12), ..kind };
+        let policy = Policy { min: dice.below(3), max: 1 + dice.below(11), ..kind };
         let wish = dice.below(10);
         let active = if dice.below(4) == 0 { dice.below(wish + 1) } else { wish };
         let (nodes, cap) = (f64::from(active), policy.node_bytes as f64);
@@ -176,15 +177,13 @@ impl Toy {
 }
 
 #[test]
-fn data_has_room_whatever_the_limit_which_holds_otherwise() {
+fn the_limit_holds_and_data_has_room_below_it() {
     for_seeds(|dice| {
-        let case = Case::random(dice);
-        let (nodes, keep) = (case.nodes(), case.last().keep_bytes);
-        assert!(u64::from(nodes) * case.policy.node_bytes >= keep, "{nodes} nodes: {case:?}");
-        let data = (keep as f64 / case.policy.node_bytes as f64 / ROOM).ceil() as u32;
-        let job = u32::from(!case.jobs.is_empty());
-        let limit = case.policy.max.max(case.policy.min).max(data).max(job);
-        assert!(nodes <= limit, "{nodes} nodes: {case:?}");
+        let mut case = Case::random(dice);
+        case.policy.copies = 1 + dice.below(3);
+        let (nodes, max) = (case.nodes(), case.policy.max);
+        let has_room = u64::from(nodes) * case.policy.node_bytes >= case.last().keep_bytes;
+        assert!(nodes == max || nodes < max && has_room, "{nodes} nodes: {case:?}");
     });
 }
 
@@ -308,6 +307,21 @@ fn the_last_node_has_a_hold_of_its_own() {
 }
 
 #[test]
+fn short_bursts_dont_start_and_stop_a_node_every_minute() {
+    let mut toy = Toy::new(Policy { max: 2, ..QUICK }, 1, 0.1);
+    let mut wishes = Vec::new();
+    for _ in 0..10 {
+        for (load, seconds) in [(0.9, 5), (0.1, 55)] {
+            toy.load = load;
+            wishes.extend(toy.run(seconds));
+        }
+    }
+    wishes.dedup();
+    assert_eq!(wishes, [1, 2, 1, 2], "it learns from the first return");
+    assert_eq!(toy.run(600).last(), Some(&1), "the bursts have ended");
+}
+
+#[test]
 fn a_reader_that_pauses_keeps_its_cache() {
     let reads = Sample {
         speed: 0.9,
@@ -335,7 +349,7 @@ fn figures_that_cant_be_right_never_remove_a_node() {
 
     let busy = Sample { speed: 2.9, wish: 3, active: 3, ..Sample::default() };
     let case = Case::steady(Policy { min: 7, max: 5, ..QUICK }, 30, busy);
-    assert_eq!(case.nodes(), 7, "the minimum wins");
+    assert_eq!(case.nodes(), 5, "the maximum wins");
 
     let idle = Sample { speed: 0.1, ..busy };
     let case = Case::steady(QUICK, 30, idle);
@@ -363,7 +377,7 @@ fn figures_that_cant_be_right_never_remove_a_node() {
     }
     let huge = Sample { speed: f64::MAX, keep_bytes: u64::MAX, ..busy };
     let policy = Policy { node_bytes: 1, max: 9, ..QUICK };
-    assert_eq!(Case::steady(policy, 30, huge).nodes(), u32::MAX, "data goes before the limit");
+    assert_eq!(Case::steady(policy, 30, huge).nodes(), 9);
 }
 
 #[test]
@@ -399,22 +413,42 @@ fn reasons_are_sentences_with_figures() {
     let one = Sample { wish: 1, active: 1, ..Sample::default() };
     let two = Sample { speed: 1.0, wish: 2, active: 2, ..Sample::default() };
     let four = Sample { speed: 0.3, wish: 4, active: 4, ..Sample::default() };
-    let limited = Policy { max: 4, ..QUICK };
-    says(QUICK, 9, 7, Sample { speed: 1.88, ..two }, "2 nodes are busy at 94 %: 7");
-    says(QUICK, 9, 4, Sample { speed: 1.0, ..one }, "1 node is busy at 100 %: 4");
-    says(QUICK, 9, 7, Sample { wait: 0.8, ..two }, "requests to 2 nodes take 80 % longer: 7");
-    says(QUICK, 9, 3, Sample { speed: 1.7, ..two }, "the load would fill 1.7 nodes: 3");
-    says(limited, 9, 4, Sample { speed: 1.9, ..two }, "7 nodes would be better; the limit is 4");
+    let limited = Policy { max: 4, limit: Limit::Disk, ..QUICK };
+    says(
+        QUICK,
+        9,
+        7,
+        Sample { speed: 1.88, ..two },
+        "2 nodes are 94 % busy, so 7 nodes are wanted",
+    );
+    says(QUICK, 9, 4, Sample { speed: 1.0, ..one }, "1 node is 100 % busy, so 4 nodes are wanted");
+    says(
+        QUICK,
+        9,
+        7,
+        Sample { wait: 0.8, ..two },
+        "requests wait for 2 nodes, so 7 nodes are wanted",
+    );
+    says(
+        QUICK,
+        9,
+        3,
+        Sample { speed: 1.7, ..two },
+        "the load needs 3 nodes, and keeps them 57 % busy",
+    );
+    says(QUICK, 9, 1, Sample { speed: WAKE_SPEED, ..Sample::default() }, "a client needs a node");
+    let sentence = "7 nodes would be better, but the disk has room for 4";
+    says(limited, 9, 4, Sample { speed: 1.9, ..two }, sentence);
     let data = Sample { keep_bytes: 110 * GB, dirty_bytes: 100 * GB, ..one };
-    says(QUICK, 9, 3, data, "100.0 GB that S3 doesn't have need 3 nodes");
+    says(QUICK, 9, 3, data, "100.0 GB that S3 doesn't have yet need 3 nodes");
     says(Policy { min: 3, ..QUICK }, 9, 3, two, "the minimum is 3 nodes");
     let misses = Sample { clean_bytes: 119 * GB, ghost_bytes_per_s: GB / 5, ..two };
-    says(QUICK, 99, 3, misses, "one more node would answer 200.0 MB/s that S3 answers now: 3");
+    says(QUICK, 99, 3, misses, "one more node would answer 200.0 MB/s that S3 answers now");
 
-    says(QUICK, 99, 2, two, "the load suits 2 nodes");
+    says(QUICK, 99, 2, two, "2 nodes are right for the load");
     says(QUICK, 99, 1, four, "the load of the last 20 s fits on 1 node");
     says(QUICK, 999, 0, one, "no node was needed in the last 300 s");
-    says(QUICK, 9, 4, four, "no node leaves before the load is known for 20 s");
+    says(QUICK, 9, 4, four, "no node leaves until the load has been watched for 20 s");
     says(QUICK, 2, 4, Sample { active: 1, ..four }, "3 nodes are starting");
     says(QUICK, 99, 4, Sample { leaving: 1, ..four }, "1 node is leaving");
     let hits = Sample { clean_bytes: 240 * GB, hit_bytes_per_s: GB / 3, ..four };
@@ -424,7 +458,7 @@ fn reasons_are_sentences_with_figures() {
 
     let jobs = vec![Job { hint_bytes_per_s: 3 * GB, ..Job::default() }];
     let case = Case { jobs, ..Case::steady(SLOW, 9, one) };
-    let sentence = "the load would fill 0.0 nodes, and new jobs announce 3.0 more: 3";
+    let sentence = "the load and the hints of new jobs need 3 nodes";
     assert_eq!((case.nodes(), case.wish().reason.to_string().as_str()), (3, sentence));
     let case = Case { policy: QUICK, ..case };
     assert_eq!(case.nodes(), 1, "hints don't count where nodes start quickly");

@@ -1,7 +1,7 @@
 //! Automatic sizing: makes samples of the cluster's status, once a second, and says how many data
 //! nodes there should be ([`crate::size`]).
 
-use crate::size::{History, Job, Policy, Sample, WAKE_SPEED, Wish, wish};
+use crate::size::{History, Job, Limit, Policy, Sample, WAKE_SPEED, Wish, wish};
 use ebb_dataplane_protocol::control::{CoreStats, JOBS_PERMILLE_MAX};
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::NodeStatus;
@@ -14,7 +14,7 @@ const SAMPLE_MS: u64 = 1_000;
 const MEAN_MS: u64 = 3_000;
 /// Speed of a node until a busy one has shown another.
 const NODE_BYTES_PER_S: u64 = 500 << 20;
-/// A node shows its speed when it is this busy.
+/// A node shows its speed, and whether requests wait for it, when it is this busy.
 const BUSY_ENOUGH: f64 = 0.5;
 /// Speed of S3 until a flush has shown another.
 const S3_BYTES_PER_S: u64 = 50 << 20;
@@ -47,11 +47,14 @@ pub struct Basis {
     /// Device space of a node.
     pub node_bytes: u64,
     /// Most nodes, if the operator set no maximum.
-    pub room: u32,
+    pub default_max: (u32, Limit),
+    /// Most nodes, whatever the operator set.
+    pub room: (u32, Limit),
     /// Time that a node takes to start, in ms. `None`: the time from the wish until it serves.
     pub start_ms: Option<u64>,
-    /// Each node has a device of its own. Otherwise one more doesn't help when the device is full.
-    pub own_devices: bool,
+    /// Each node has a machine of its own. Otherwise one more doesn't help when the device is full,
+    /// or when other programs have the processors.
+    pub own_machines: bool,
 }
 
 /// The state of automatic sizing. A new controller begins with nothing: it may add nodes at once,
@@ -98,22 +101,29 @@ impl Sizer {
         if last.is_some_and(|at| now_ms < at + SAMPLE_MS) {
             return None;
         }
-        let mut sample = self.sample(status, basis.own_devices, now_ms);
+        let sample = self.sample(status, basis.own_machines, now_ms);
+        let copies = copies(status);
+        let asked = match sizing.max {
+            0 => (basis.default_max.0.max(sizing.min).max(copies), basis.default_max.1),
+            max => (max, Limit::Max),
+        };
+        let (max, limit) = if basis.room.0 < asked.0 { basis.room } else { asked };
         let policy = Policy {
             node_bytes: node_bytes(status).unwrap_or(basis.node_bytes),
             node_bytes_per_s: self.node_bytes_per_s,
             start_ms: basis.start_ms.unwrap_or(self.start_ms),
-            copies: copies(status),
+            copies,
             min: sizing.min,
-            max: if sizing.max == 0 { basis.room.max(sizing.min) } else { sizing.max },
+            max,
+            limit,
         };
-        if status.jobs.jobs > 0 && sample.s3_bytes_per_s > 0 {
-            // At the maximum, data of jobs goes to S3 (R89). It doesn't bring more nodes.
-            let most = policy.room_bytes(policy.max.max(status.desired_nodes));
-            sample.keep_bytes = sample.keep_bytes.min(most);
-        }
         self.history.push(sample);
         let jobs = self.hints.jobs(&status.jobs, (self.bytes_per_s, sample.keep_bytes), now_ms);
+        // After `ebb scale 0` the nodes leave, whatever they still hold or do.
+        let is_needed = status.wake_wanted || !jobs.is_empty() || sizing.min > 0;
+        if sample.wish == 0 && sample.active + sample.leaving > 0 && !is_needed {
+            return None;
+        }
         let wish = wish(self.history.samples(), &jobs, &policy, now_ms);
         if wish.nodes > status.desired_nodes && !sizing.dry_run {
             self.wished = Some((now_ms, wish.nodes));
@@ -121,9 +131,10 @@ impl Sizer {
         Some(wish)
     }
 
-    fn sample(&mut self, status: &ClusterStatus, own_devices: bool, now_ms: u64) -> Sample {
+    fn sample(&mut self, status: &ClusterStatus, own_machines: bool, now_ms: u64) -> Sample {
         let count = |state| status.map.nodes.iter().filter(|n| n.state == state).count() as u32;
         let active = count(NodeState::Active);
+        self.wished.take_if(|(_, nodes)| status.desired_nodes < *nodes);
         if let Some((at, nodes)) = self.wished
             && active >= nodes
         {
@@ -163,11 +174,16 @@ impl Sizer {
                 continue;
             }
             let (busy_ms, part) = (busy_ms as f64, 1.0 / node.cores.len() as f64);
-            let device_ms = if own_devices { more(|c| c.device_ms) as f64 } else { 0.0 };
+            let device_ms = if own_machines { more(|c| c.device_ms) as f64 } else { 0.0 };
             speed += part * (busy_ms.max(device_ms) / ms.max(1) as f64).min(1.0);
             busy += part * busy_ms;
-            // At most 1, so that one busy core doesn't speak for all.
-            wait += part * (more(|c| c.wait_ms) as f64 / busy_ms.max(1.0)).min(1.0);
+            // On a busy machine a few requests wait much longer than they are served. So a core
+            // counts as if it served for a part of the time at least.
+            let serving_ms = BUSY_ENOUGH * ms.max(1) as f64;
+            if own_machines || busy_ms >= serving_ms {
+                // At most 1, so that one busy core doesn't speak for all.
+                wait += part * (more(|c| c.wait_ms) as f64 / busy_ms.max(serving_ms)).min(1.0);
+            }
             bytes += more(|c| c.read_bytes + c.write_bytes);
             ghost_bytes += more(|c| c.ghost_bytes);
             let (hits, misses) = (more(|c| c.hits), more(|c| c.misses));
@@ -285,7 +301,13 @@ mod tests {
     use ebb_metaplane_protocol::admin::Sizing;
 
     const NODE: u64 = 1 << 30;
-    const BASIS: Basis = Basis { node_bytes: NODE, room: 8, start_ms: None, own_devices: false };
+    const BASIS: Basis = Basis {
+        node_bytes: NODE,
+        default_max: (8, Limit::Max),
+        room: (u32::MAX, Limit::Disk),
+        start_ms: None,
+        own_machines: false,
+    };
 
     /// A cluster whose nodes take over what is asked for as soon as they are wished for.
     struct Toy {
@@ -296,7 +318,7 @@ mod tests {
         wait_ms: u64,
         ghost_bytes: u64,
         device_ms: u64,
-        own_devices: bool,
+        own_machines: bool,
         /// The first node needs so many times as long for the same.
         slow: f64,
         start_ms: Option<u64>,
@@ -313,7 +335,7 @@ mod tests {
                 wait_ms: 0,
                 ghost_bytes: 0,
                 device_ms: 0,
-                own_devices: true,
+                own_machines: true,
                 slow: 1.0,
                 start_ms: None,
             };
@@ -368,7 +390,7 @@ mod tests {
                 self.now_ms += 1000;
                 self.work(load);
                 let basis =
-                    Basis { start_ms: self.start_ms, own_devices: self.own_devices, ..BASIS };
+                    Basis { start_ms: self.start_ms, own_machines: self.own_machines, ..BASIS };
                 if let Some(wish) = self.sizer.wish(&self.status, basis, self.now_ms) {
                     self.resize(wish.nodes);
                 }
@@ -392,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn data_of_jobs_brings_nodes_up_to_the_maximum_and_beyond_it_only_without_s3() {
+    fn data_of_jobs_brings_nodes_up_to_the_maximum_also_without_s3() {
         let mut toy = Toy::new(Sizing { max: 3, ..Sizing::default() });
         toy.status.jobs.jobs = 1;
         let fill = |toy: &mut Toy| {
@@ -405,7 +427,7 @@ mod tests {
         };
         assert_eq!([(); 5].map(|()| fill(&mut toy)), [2, 3, 3, 3, 3]);
         toy.status.s3_error = Some(("away".into(), 0));
-        assert_eq!(fill(&mut toy), 4);
+        assert_eq!(fill(&mut toy), 3);
     }
 
     #[test]
@@ -421,9 +443,9 @@ mod tests {
 
     #[test]
     fn dirty_data_with_two_copies_has_two_nodes_or_none() {
-        let mut toy = Toy::new(Sizing { max: 1, ..Sizing::default() });
+        let mut toy = Toy::new(Sizing::default());
         toy.status.replicas = 2;
-        assert_eq!(toy.run(60, 0.3), 2, "more than the maximum");
+        assert_eq!(toy.run(60, 0.3), 2);
         toy.status.jobs.jobs = 1;
         assert_eq!(toy.run(400, 0.0), 2, "a job's data has two copies, too");
         toy.status.jobs.jobs = 0;
@@ -467,10 +489,19 @@ mod tests {
     }
 
     #[test]
-    fn a_full_device_brings_nodes_that_have_other_devices() {
-        for (own_devices, nodes) in [(true, 4), (false, 1)] {
+    fn a_light_load_on_a_busy_machine_brings_no_node() {
+        for (own_machines, wait_ms) in [(false, 900), (true, 200)] {
             let mut toy = Toy::new(Sizing::default());
-            (toy.own_devices, toy.device_ms) = (own_devices, 980);
+            (toy.own_machines, toy.wait_ms) = (own_machines, wait_ms);
+            assert_eq!((0..60).map(|_| toy.run(1, 0.05)).max(), Some(1));
+        }
+    }
+
+    #[test]
+    fn a_full_device_brings_nodes_that_have_other_devices() {
+        for (own_machines, nodes) in [(true, 4), (false, 1)] {
+            let mut toy = Toy::new(Sizing::default());
+            (toy.own_machines, toy.device_ms) = (own_machines, 980);
             assert_eq!(toy.run(4, 0.2), nodes);
         }
     }
@@ -508,14 +539,14 @@ mod tests {
 
     #[test]
     fn a_full_node_brings_more_though_others_have_room() {
-        let mut toy = Toy::new(Sizing { max: 2, ..Sizing::default() });
+        let mut toy = Toy::new(Sizing::default());
         toy.resize(2);
         for (node, pressure) in toy.status.nodes.iter_mut().zip([900, 300]) {
             let core = &mut node.cores[0];
             (core.capacity_bytes, core.pressure_permille) = (NODE, pressure);
             core.dirty_bytes = NODE / 1000 * u64::from(pressure);
         }
-        assert_eq!(toy.run(6, 0.0), 3, "also above the maximum");
+        assert_eq!(toy.run(6, 0.0), 3);
         toy.status.nodes[2].cores[0].capacity_bytes = NODE;
         toy.status.moves = vec![PgId(0)];
         assert_eq!(toy.run(60, 0.0), 3, "the third one has no group yet");

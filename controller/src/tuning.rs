@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// Least bytes of each core of a memory node.
 const MEMORY_CORE_BYTES_MIN: u64 = 64 << 20;
+/// Memory of a data node that no setting names: mostly the bodies of uploads.
+const NODE_OTHER_BYTES: u64 = 64 << 20;
 
 /// The settings. A key that the file leaves out has its default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +77,12 @@ impl Tuning {
     /// Cores of the memory node: as many as other nodes have, if it is large enough.
     pub fn memory_cores(&self) -> u16 {
         (self.memory_bytes / MEMORY_CORE_BYTES_MIN).clamp(1, self.cores_per_node.into()) as u16
+    }
+
+    /// The memory that a data node may come to use.
+    pub fn node_memory_bytes(&self) -> u64 {
+        let buffers = u64::from(self.cores_per_node) * self.arena_bytes;
+        buffers + self.index_bytes + self.dram_bytes + NODE_OTHER_BYTES
     }
 
     fn check(&self) -> Result<(), String> {

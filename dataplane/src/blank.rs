@@ -1,4 +1,4 @@
-//! Checks whether a block device is blank before it is formatted. Only reads.
+//! Checks whether a block device is blank before it is formatted, and makes it blank again.
 //!
 //! File systems, partition tables, volume groups, arrays and encryption all write near the
 //! beginning or end of a device. So a device is blank if its first and last 4 MiB are zeros; any
@@ -65,6 +65,14 @@ pub(crate) fn look(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<Option
         }
     }
     Ok(None)
+}
+
+/// Makes a device blank whose first `bytes` are a store. The store has written nothing beyond them.
+pub(crate) fn make(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<()> {
+    let zeros = vec![0u8; LOOKED_AT.min(bytes) as usize];
+    device.write_at(bytes - zeros.len() as u64, &zeros)?;
+    device.write_at(0, &zeros)?;
+    device.sync()
 }
 
 fn known(head: &[u8]) -> Option<&'static str> {

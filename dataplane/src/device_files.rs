@@ -7,6 +7,7 @@
 //! it is blank, and needs no zeros. Data of others, or a damaged device file, is never overwritten.
 
 use crate::blank::{self, NotBlank};
+use ebb_dataplane_protocol::disk::reserve_bytes;
 use ebb_dataplane_protocol::{ClusterId, CoreId, NodeId};
 use ebb_ring::{Buf, DeviceFile, FileError, OpenMode, ZeroFiller};
 use ebb_store::{
@@ -58,6 +59,21 @@ pub enum DeviceFileError {
         path: PathBuf,
         /// The error.
         source: FormatError,
+    },
+    /// The disk is too small for a new device file.
+    #[error(
+        "{path}: the disk has no room for {} MiB and a reserve of {} MiB: free some space, or \
+         make the node smaller",
+        bytes >> 20,
+        reserve_bytes >> 20
+    )]
+    NoRoom {
+        /// The path.
+        path: PathBuf,
+        /// The size of the file.
+        bytes: u64,
+        /// The space that must stay free.
+        reserve_bytes: u64,
     },
     /// Another node uses the directory.
     #[error("{dir}: already in use by another process (locked); stop that one first")]
@@ -254,13 +270,37 @@ const REST_MAX: Duration = Duration::from_secs(2);
 /// A store that writes a batch at least this often is busy; an idle one writes a few per second.
 const BUSY: Duration = Duration::from_millis(50);
 
-/// A device file whose store is not open yet.
+/// The temporary name of a new device file. The file is removed when this is dropped, so that a
+/// start that fails leaves nothing on the disk.
 #[derive(Debug)]
+pub(crate) struct Temporary(PathBuf);
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+/// Checks that a new file leaves the disk's reserve free: the metadata may be on this disk. A
+/// `fallocate` that fails would fill the disk for a moment.
+fn check_room(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFileError> {
+    let disk = path.parent().and_then(|dir| nix::sys::statvfs::statvfs(dir).ok());
+    // Some file systems report no size.
+    let Some(disk) = disk.filter(|disk| disk.blocks() > 0) else { return Ok(()) };
+    let reserve_bytes =
+        if is_memory { 0 } else { reserve_bytes(disk.blocks() * disk.fragment_size()) };
+    if disk.blocks_available() * disk.fragment_size() < bytes.saturating_add(reserve_bytes) {
+        return Err(DeviceFileError::NoRoom { path: path.to_owned(), bytes, reserve_bytes });
+    }
+    Ok(())
+}
+
+/// A device file that doesn't serve yet.
 pub(crate) enum Unopened {
-    /// The device file existed before.
-    Existing(DeviceFile, Identity),
+    /// The device file existed before. Its store is recovered.
+    Existing(DeviceFile, Box<Store>),
     /// A new file under its temporary name. It is formatted when the node's id is known.
-    Fresh(DeviceFile, Geometry, PathBuf),
+    Fresh(DeviceFile, Geometry, Temporary),
     /// A blank block device, not formatted.
     Blank(DeviceFile, Geometry),
 }
@@ -277,6 +317,7 @@ impl Unopened {
         dir: &Path,
         core: u16,
         bytes: u64,
+        is_memory: bool,
         cluster: ClusterId,
     ) -> Result<Self, DeviceFileError> {
         let path = path_of(dir, core);
@@ -291,10 +332,11 @@ impl Unopened {
         }
         let geometry = Geometry::for_device(bytes)
             .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
-        let temporary = path.with_extension("ebb.new");
-        // A file from a format that did not finish.
-        let _ = std::fs::remove_file(&temporary);
-        let file = DeviceFile::open(&temporary, OpenMode::CreateNew)?;
+        let temporary = Temporary(path.with_extension("ebb.new"));
+        // A file from a format that was killed.
+        let _ = std::fs::remove_file(&temporary.0);
+        check_room(&path, geometry.device_bytes, is_memory)?;
+        let file = DeviceFile::open(&temporary.0, OpenMode::CreateNew)?;
         if file.reserve(geometry.device_bytes)? {
             let filler = file.zero_filler();
             filler.fill(0..geometry.checkpoint_start(0))?;
@@ -306,7 +348,7 @@ impl Unopened {
             tracing::info!(path = %path.display(), bytes = geometry.device_bytes, "zero-filling a new device file");
             file.zero_filler().fill(0..geometry.device_bytes)?;
         }
-        Ok(Self::Fresh(file, geometry, path))
+        Ok(Self::Fresh(file, geometry, temporary))
     }
 
     /// Opens a core's block device as a whole; a new one must be blank.
@@ -341,7 +383,8 @@ impl Unopened {
         }
     }
 
-    /// Checks that an existing device file belongs to this core and cluster.
+    /// Checks that an existing device file belongs to this core and cluster, and recovers its
+    /// store.
     fn existing(
         file: DeviceFile,
         found: Identity,
@@ -357,36 +400,79 @@ impl Unopened {
             let reason = format!("it is core {}'s device file, not core {core}'s", found.core);
             return Err(DeviceFileError::Mismatch { path, reason });
         }
-        Ok(Self::Existing(file, found))
+        let store = Store::open(&mut BlockingDevice(&file), cluster)
+            .map_err(|source| DeviceFileError::Open { path, source })?;
+        Ok(Self::Existing(file, Box::new(store)))
     }
 
-    /// The id of its store, if it has one.
-    pub(crate) fn store_id(&self) -> Option<u128> {
+    /// The identity of its store, if it has one.
+    pub(crate) fn identity(&self) -> Option<Identity> {
         match self {
-            Self::Existing(_, identity) => Some(identity.store),
+            Self::Existing(_, store) => Some(store.identity()),
             Self::Fresh(..) | Self::Blank(..) => None,
         }
     }
 
-    /// Bytes for chunks, as far as they are known before the store is open.
+    /// Checks that the device files of a node belong together.
+    pub(crate) fn check_one_store(files: &[Self]) -> Result<(), DeviceFileError> {
+        let first = files.iter().find_map(Self::identity).map(|identity| identity.store);
+        for file in files {
+            if let Self::Existing(file, store) = file
+                && Some(store.identity().store) != first
+            {
+                let reason = "it belongs to another store than the other device files".to_owned();
+                return Err(DeviceFileError::Mismatch { path: file.path().to_owned(), reason });
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether S3 has all of its data.
+    pub(crate) fn is_clean(&self) -> bool {
+        let Self::Existing(_, store) = self else { return true };
+        let stats = store.stats();
+        stats.dirty_bytes == 0 && stats.pinned_inodes == 0
+    }
+
+    /// Deletes a device file, or makes a block device blank. Only if it [`Self::is_clean`].
+    pub(crate) fn erase(self) -> Result<(), DeviceFileError> {
+        let Self::Existing(file, store) = self else { return Ok(()) };
+        let path = file.path().to_owned();
+        let erased = match file.is_block() {
+            true => blank::make(&mut BlockingDevice(&file), store.geometry().device_bytes),
+            false => std::fs::remove_file(&path),
+        };
+        let doing = "erasing the store of a removed node";
+        erased.map_err(|source| DeviceFileError::Open {
+            path,
+            source: OpenError::Io { doing, source },
+        })
+    }
+
+    /// Bytes for chunks.
     pub(crate) fn capacity_bytes(&self) -> u64 {
         let data = |g: &Geometry| u64::from(g.data_blocks()) * ebb_store::BLOCK as u64;
         match self {
-            Self::Existing(file, _) => {
-                file.size().ok().and_then(|n| Geometry::for_device(n).ok()).map_or(0, |g| data(&g))
-            }
+            Self::Existing(_, store) => data(&store.geometry()),
             Self::Fresh(_, geometry, _) | Self::Blank(_, geometry) => data(geometry),
         }
     }
 
     /// Formats the device file if it is new, and opens its store.
     pub(crate) fn open(self, identity: Identity) -> Result<(DeviceFile, Store), DeviceFileError> {
-        let (file, path) = match self {
-            Self::Existing(file, found) => {
-                let path = file.path().to_owned();
-                let reason = if found.store != identity.store {
-                    Some("it belongs to another store than the other device files".to_owned())
-                } else if found.pg_count != identity.pg_count {
+        let format = |file: &DeviceFile, geometry| {
+            format_device(&mut BlockingDevice(file), geometry, identity)
+                .map_err(|source| DeviceFileError::Format { path: file.path().to_owned(), source })
+        };
+        let recover =
+            |file: DeviceFile| match Store::open(&mut BlockingDevice(&file), identity.cluster) {
+                Ok(store) => Ok((file, store)),
+                Err(source) => Err(DeviceFileError::Open { path: file.path().to_owned(), source }),
+            };
+        let (file, mut store) = match self {
+            Self::Existing(file, store) => {
+                let found = store.identity();
+                let reason = if found.pg_count != identity.pg_count {
                     Some(format!(
                         "it was made for {} placement groups, the cluster has {}",
                         found.pg_count.per_pool(),
@@ -399,33 +485,28 @@ impl Unopened {
                     None
                 };
                 if let Some(reason) = reason {
-                    return Err(DeviceFileError::Mismatch { path, reason });
+                    return Err(DeviceFileError::Mismatch { path: file.path().to_owned(), reason });
                 }
-                (file, path)
+                (file, *store)
             }
             Self::Blank(file, geometry) => {
-                let path = file.path().to_owned();
-                tracing::info!(path = %path.display(), bytes = geometry.device_bytes, "formatting a blank device");
-                format_device(&mut BlockingDevice(&file), geometry, identity)
-                    .map_err(|source| DeviceFileError::Format { path: path.clone(), source })?;
-                (file, path)
+                tracing::info!(path = %file.path().display(), bytes = geometry.device_bytes, "formatting a blank device");
+                format(&file, geometry)?;
+                recover(file)?
             }
-            Self::Fresh(file, geometry, path) => {
-                format_device(&mut BlockingDevice(&file), geometry, identity)
-                    .map_err(|source| DeviceFileError::Format { path: path.clone(), source })?;
+            Self::Fresh(file, geometry, temporary) => {
+                format(&file, geometry)?;
                 file.sync_all()?;
-                let temporary = file.path().to_owned();
                 drop(file);
-                let dir = path.parent().unwrap_or(Path::new(".")).to_owned();
-                let renamed = std::fs::rename(&temporary, &path)
+                let dir = temporary.0.parent().unwrap_or(Path::new(".")).to_owned();
+                let path = path_of(&dir, identity.core.0);
+                let renamed = std::fs::rename(&temporary.0, &path)
                     .and_then(|()| std::fs::File::open(&dir))
                     .and_then(|d| d.sync_all());
                 renamed.map_err(|source| DeviceFileError::Directory { dir, source })?;
-                (open_device(&path, LOCK_PATIENCE)?, path)
+                recover(open_device(&path, LOCK_PATIENCE)?)?
             }
         };
-        let mut store = Store::open(&mut BlockingDevice(&file), identity.cluster)
-            .map_err(|source| DeviceFileError::Open { path, source })?;
         // A new file, or one whose filling with zeros was interrupted.
         let hole = file.first_hole(store.geometry().data_start());
         if let Some(unwritten) = hole.and_then(|at| store.leave_unwritten(at)) {

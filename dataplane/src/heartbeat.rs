@@ -32,6 +32,7 @@ const REGISTER_PATIENCE: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub(crate) struct Registration {
     pub(crate) store: u128,
+    pub(crate) known_as: Option<NodeId>,
     pub(crate) host: String,
     pub(crate) ports: Vec<u16>,
     pub(crate) capacity_bytes: u64,
@@ -52,6 +53,9 @@ pub enum HeartbeatError {
     /// Retries do not help: the key is wrong, or the answer makes no sense.
     #[error("the metadata plane refuses this node: {0}")]
     Refused(String),
+    /// The node's store is no part of the cluster any more.
+    #[error("the metadata plane refuses this node: {0}")]
+    Removed(String),
     /// Another process serves this store, or the node was removed from the cluster.
     #[error(
         "this node was superseded or removed: another process serves its store, or it left the cluster"
@@ -67,6 +71,7 @@ pub(crate) async fn register(
 ) -> Result<Registered, HeartbeatError> {
     let request = Request::Node(NodeCall::Register {
         store: who.store,
+        known_as: who.known_as,
         host: who.host.clone(),
         ports: who.ports.clone(),
         capacity_bytes: who.capacity_bytes,
@@ -88,6 +93,9 @@ pub(crate) async fn register(
                 return Ok(Registered { node, map, bucket_config });
             }
             Ok(Response::Node(Err(FsError::Again { .. }))) => tokio::time::sleep(BEAT).await,
+            Ok(Response::Node(Err(FsError::NotPermitted(why)))) if who.known_as.is_some() => {
+                return Err(HeartbeatError::Removed(why));
+            }
             Ok(Response::Node(Err(e))) => return Err(HeartbeatError::Refused(e.to_string())),
             Ok(other) => return Err(HeartbeatError::Refused(format!("it answered {other:?}"))),
             Err(e @ (RpcError::WrongKey { .. } | RpcError::Malformed(_))) => {

@@ -1,8 +1,9 @@
 //! A data node's process: its start, its parts, and its end.
 //!
-//! The start: open device files, bind ports, register with the metadata plane, format new files,
-//! start the cores. Nothing is served before the first lease. The end: take no new frames, finish
-//! the requests in progress, stop the rings.
+//! The start: try a ring, open the stores, bind ports, register with the metadata plane, format new
+//! files, start the cores. So a node that can't serve doesn't register (R100). Nothing is served
+//! before the first lease. The end: take no new frames, finish the requests in progress, stop the
+//! rings.
 
 use crate::clock;
 use crate::config::{ConfigError, NodeConfig};
@@ -125,30 +126,42 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     let key = config.key()?;
     let cluster = config.cluster_id()?;
 
-    let prepare = config.clone();
+    ebb_ring::check_setup(&ring_config(&config))
+        .map_err(|source| CoreError::Setup { core: 0, source })?;
+    let dir = config.dir.clone();
     // The directory lock is held as long as the node runs.
-    let (_lock, files) = blocking(0, move || prepare_device_files(&prepare)).await??;
-    let store = match files.iter().find_map(Unopened::store_id) {
-        Some(store) => store,
-        None if config.memory => Medium::Memory.new_store(random()?),
-        None => Medium::Device.new_store(random()?),
-    };
-    let binding = config.clone();
-    let (listeners, ports) = blocking(0, move || listen(&binding)).await??;
-    let who = Registration {
-        store,
-        host: config.host().to_owned(),
-        ports: ports.clone(),
-        capacity_bytes: files.iter().map(Unopened::capacity_bytes).sum(),
-        boot: random()?,
-    };
+    let _lock = blocking(0, move || DirectoryLock::take(&dir)).await??;
     let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Data) };
     let meta = MetaClient::new(config.meta.clone(), identity);
     let mut shutdown = std::pin::pin!(shutdown);
-    let registered = tokio::select! {
-        registered = heartbeat::register(&meta, &key, &who) => registered?,
-        () = &mut shutdown => return Ok(()),
+    let (files, listeners, who, registered) = loop {
+        let prepare = config.clone();
+        let files = blocking(0, move || prepare_device_files(&prepare)).await??;
+        let known = files.iter().find_map(Unopened::identity);
+        let medium = if config.memory { Medium::Memory } else { Medium::Device };
+        let binding = config.clone();
+        let (listeners, ports) = blocking(0, move || listen(&binding)).await??;
+        let who = Registration {
+            store: known.map_or(medium.new_store(random()?), |known| known.store),
+            known_as: known.map(|known| known.node).filter(|node| *node != NodeId(0)),
+            host: config.host().to_owned(),
+            ports,
+            capacity_bytes: files.iter().map(Unopened::capacity_bytes).sum(),
+            boot: random()?,
+        };
+        let registered = tokio::select! {
+            registered = heartbeat::register(&meta, &key, &who) => registered,
+            () = &mut shutdown => return Ok(()),
+        };
+        match registered {
+            Err(HeartbeatError::Removed(_)) if files.iter().all(Unopened::is_clean) => {
+                tracing::info!("this node was removed, and has only a cache: it begins anew");
+                blocking(0, move || files.into_iter().try_for_each(Unopened::erase)).await??;
+            }
+            registered => break (files, listeners, who, registered?),
+        }
     };
+    let (store, ports) = (who.store, who.ports.clone());
     let node = registered.node;
     let pg_count = registered.map.pg_count();
     let bucket_config: BucketConfig =
@@ -378,16 +391,16 @@ fn ring_config(config: &NodeConfig) -> ebb_ring::Config {
     }
 }
 
-fn prepare_device_files(config: &NodeConfig) -> Result<(DirectoryLock, Vec<Unopened>), NodeError> {
+fn prepare_device_files(config: &NodeConfig) -> Result<Vec<Unopened>, NodeError> {
     let cluster = config.cluster_id()?;
-    let lock = DirectoryLock::take(&config.dir)?;
     let each = config.capacity_bytes / u64::from(config.cores);
     let file = |core: u16| match config.devices.get(usize::from(core)) {
         Some(device) => Unopened::prepare_device(device, core, cluster),
-        None => Unopened::prepare(&config.dir, core, each, cluster),
+        None => Unopened::prepare(&config.dir, core, each, config.memory, cluster),
     };
-    let files = (0..config.cores).map(file).collect::<Result<_, _>>()?;
-    Ok((lock, files))
+    let files = (0..config.cores).map(file).collect::<Result<Vec<_>, _>>()?;
+    Unopened::check_one_store(&files)?;
+    Ok(files)
 }
 
 fn listen(config: &NodeConfig) -> Result<(Vec<TcpListener>, Vec<u16>), NodeError> {

@@ -6,6 +6,7 @@
 //! existing files, removals, renames, flushes.
 
 use crate::base::Base;
+use ebb_dataplane_protocol::disk::reserve_bytes;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_voter::raft::disk;
 use std::sync::Arc;
@@ -13,9 +14,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Bytes of the reserve: the log up to its next snapshot, and the state's own transactions. On a
-/// small disk the reserve is a quarter of it.
-const RESERVE: u64 = 256 << 20;
 /// The fastest clients write some 30 MB of log between two checks.
 const EVERY: Duration = Duration::from_secs(1);
 
@@ -30,7 +28,7 @@ impl Room {
     /// Records the free bytes of a disk. Returns `Some` if the shortage began or ended.
     fn note(&self, free: u64, total: u64) -> Option<bool> {
         self.free.store(free, Ordering::Relaxed);
-        let reserve = RESERVE.min(total / 4);
+        let reserve = reserve_bytes(total);
         let was = self.short.load(Ordering::Relaxed);
         // The end needs more space than the begin: one removed file must not end the shortage.
         let short = free < if was { reserve + reserve / 8 } else { reserve };
@@ -86,10 +84,11 @@ mod tests {
     #[test]
     fn a_reserve_stays_and_one_file_less_does_not_end_the_shortage() {
         let (room, gib) = (Room::default(), 1 << 30);
+        let reserve = reserve_bytes(100 * gib);
         assert_eq!((room.note(gib, 100 * gib), room.is_short()), (None, false));
-        assert_eq!(room.note(RESERVE - 1, 100 * gib), Some(true));
-        assert_eq!((room.note(RESERVE, 100 * gib), room.is_short()), (None, true));
-        assert_eq!(room.note(RESERVE * 2, 100 * gib), Some(false));
+        assert_eq!(room.note(reserve - 1, 100 * gib), Some(true));
+        assert_eq!((room.note(reserve, 100 * gib), room.is_short()), (None, true));
+        assert_eq!(room.note(reserve * 2, 100 * gib), Some(false));
         assert_eq!(room.note(gib / 9, gib / 2), Some(true), "a quarter of a small disk");
     }
 }

@@ -7,6 +7,7 @@ use ebb_cli::{find, output};
 use ebb_controller::process;
 use ebb_controller::run::{admin_within, status_within};
 use ebb_dataplane_protocol::control::CoreStats;
+use ebb_dataplane_protocol::{Medium, NodeInfo, NodeState};
 use ebb_metaplane_protocol::admin::{FlushReport, Sizing, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use std::time::{Duration, Instant};
@@ -14,6 +15,8 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_millis(100);
 /// Time limit of a short call: longer than the election of a leader.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(6);
+/// A decision of the controller arrives within this time after it has read the status.
+const CROSSING: Duration = Duration::from_secs(1);
 /// Time limit of a flush. The server replies when the flush is done.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(3600);
 
@@ -157,7 +160,7 @@ fn print_status(
         output::line(&format!(
             "  node {:<3} {:<9} {}:{} {} groups, {} dirty, {} clean of {}{}, hit rate {}{}, heartbeat {}",
             node.id,
-            format!("{:?}", node.state).to_lowercase(),
+            state_text(s, node),
             node.host,
             node.ports.iter().map(u16::to_string).collect::<Vec<_>>().join(","),
             s.map.groups_of(node.id).count(),
@@ -198,9 +201,19 @@ fn print_status(
     Ok(())
 }
 
+/// A node's state. A node that could join, but isn't needed, is a spare.
+pub(crate) fn state_text(s: &ClusterStatus, node: &NodeInfo) -> String {
+    let is_active = |n: &&NodeInfo| n.state == NodeState::Active && n.medium() == Medium::Device;
+    let are_enough = s.map.nodes.iter().filter(is_active).count() >= s.desired_nodes as usize;
+    match node.state {
+        NodeState::Joining if are_enough => "spare".into(),
+        state => format!("{state:?}").to_lowercase(),
+    }
+}
+
 /// How the wanted number of nodes came about.
 fn sizing_text(s: &ClusterStatus) -> String {
-    let Some((sizing, reason)) = &s.sizing else { return String::new() };
+    let Some((sizing, reason)) = &s.sizing else { return " (fixed)".into() };
     let limits = match sizing.max {
         0 => format!("{} or more", sizing.min),
         max => format!("{} to {max}", sizing.min),
@@ -212,23 +225,21 @@ fn sizing_text(s: &ClusterStatus) -> String {
 /// `ebb scale`
 pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
+    let check_room = |nodes| {
+        let layout = find::layout(cli).ok().filter(|_| cli.cluster.is_none());
+        let local = layout.and_then(|layout| Some((layout.load().ok()?, layout)));
+        local.map_or(Ok(()), |(config, layout)| crate::up::check_room(&layout, &config, nodes))
+    };
     let nodes = match args.nodes {
-        Nodes::Number(_) if args.min + args.max > 0 || args.dry_run => {
+        Nodes::Number(_) if args.min > 0 || args.max > 0 || args.dry_run => {
             return Err(CliError::usage("--min, --max and --dry-run are for `ebb scale auto`"));
         }
-        Nodes::Number(nodes) => {
-            if cli.cluster.is_none()
-                && let Ok(layout) = find::layout(cli)
-                && let Ok(config) = layout.load()
-            {
-                crate::up::check_room(&layout, &config, nodes)?;
-            }
-            nodes
-        }
+        Nodes::Number(nodes) => nodes,
         Nodes::Auto if args.wait => {
             return Err(CliError::usage("--wait is for a number of nodes: auto never ends"));
         }
         Nodes::Auto => {
+            check_room(args.min)?;
             let sizing = Sizing { min: args.min, max: args.max, dry_run: args.dry_run };
             admin_within(&meta, AdminCall::Size(sizing), PATIENCE).await?;
             return match cli.json {
@@ -237,8 +248,25 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
             };
         }
     };
+    check_room(nodes)?;
     let before = status_within(&meta, PATIENCE).await?;
-    admin_within(&meta, AdminCall::SetDesired { nodes }, PATIENCE).await?;
+    let sizing = before.sizing.as_ref().map(|(sizing, _)| *sizing);
+    // Automatic sizing has zero nodes, too, unless it would start one again at once.
+    let stays_on = nodes == 0
+        && before.jobs.jobs == 0
+        && sizing.is_some_and(|sizing| sizing.min == 0 && !sizing.dry_run);
+    let call = match stays_on {
+        true => AdminCall::Resize { nodes, reason: "`ebb scale 0` stops the nodes".into() },
+        false => AdminCall::SetDesired { nodes },
+    };
+    admin_within(&meta, call.clone(), PATIENCE).await?;
+    match (sizing, stays_on) {
+        (None, _) => {}
+        (_, true) => {
+            eprintln!("ebb: automatic sizing stays on: the next read or write starts a node")
+        }
+        (_, false) => eprintln!("ebb: automatic sizing is off now; `ebb scale auto` turns it on"),
+    }
     if !args.wait {
         if !cli.json {
             output::line(&format!("scaling to {nodes}: see `ebb status`"))?;
@@ -257,11 +285,16 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
             }
             Err(e) => return Err(e.into()),
         };
+        if stays_on && s.desired_nodes > 0 && started.elapsed() < CROSSING {
+            // A decision of the controller crossed the call.
+            admin_within(&meta, call.clone(), PATIENCE).await?;
+        }
         let held = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
         let groups = if nodes == 0 { 0 } else { s.map.groups().count() };
-        let settled =
-            s.map.nodes.iter().all(|n| n.state == ebb_dataplane_protocol::NodeState::Active);
-        let devices = s.map.nodes.iter().filter(|n| !s.map.is_in_memory(n.id)).count();
+        // Spares don't count.
+        let settled = s.map.nodes.iter().all(|n| n.state != NodeState::Draining);
+        let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_in_memory(n.id);
+        let devices = s.map.nodes.iter().filter(serves).count();
         if devices == nodes as usize && settled && held == groups && s.moves.is_empty() {
             spinner.finish_and_clear();
             let ms = started.elapsed().as_millis() as u64;
@@ -279,6 +312,9 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
         if started.elapsed() > Duration::from_secs(args.deadline) {
             admin_within(&meta, AdminCall::SetDesired { nodes: before.desired_nodes }, PATIENCE)
                 .await?;
+            if let Some(sizing) = sizing {
+                admin_within(&meta, AdminCall::Size(sizing), PATIENCE).await?;
+            }
             let why = s.s3_error.map(|(e, _)| format!("; S3 says: {e}")).unwrap_or_default();
             return Err(CliError::unsafe_to_go_on(format!(
                 "not done after {} s: {} files are not in S3{why}; the wanted size is {} nodes again, and no data was dropped",

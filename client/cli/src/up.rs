@@ -6,7 +6,9 @@ use ebb_cli::{find, output};
 use ebb_controller::layout::medium_of;
 use ebb_controller::layout::{ClusterConfig, ClusterIdHex, Layout};
 use ebb_controller::process;
+use ebb_controller::room::Room;
 use ebb_controller::run::{DOWN_FILE, admin, admin_within, status};
+use ebb_controller::size::Limit;
 use ebb_controller::tuning::Tuning;
 use ebb_controller::voters::{Voters, process_name};
 use ebb_dataplane_protocol::ClusterId;
@@ -194,21 +196,28 @@ fn check(args: &Up, config: &ClusterConfig, servers: usize) -> Result<(), CliErr
     Err(CliError::usage(why))
 }
 
-/// Checks that the disk has room for so many data nodes.
+/// Checks that the disk and the memory have room for so many data nodes.
 pub(crate) fn check_room(
     layout: &Layout,
     config: &ClusterConfig,
     nodes: u32,
 ) -> Result<(), CliError> {
-    let room = layout.room(config.node_capacity_bytes);
+    let (room, limit) = Room::measure(layout).most(config);
     if nodes <= room || config.tuning.nodes_elsewhere {
         return Ok(());
     }
-    Err(CliError::usage(format!(
-        "{nodes} data nodes of {}: the disk of {} has room for {room}",
-        output::bytes(config.node_capacity_bytes),
-        layout.dir().display(),
-    )))
+    Err(CliError::usage(match limit {
+        Limit::Memory => format!(
+            "{nodes} data nodes that use up to {} each: {}. docs/CONFIG.md has smaller settings",
+            output::bytes(config.tuning.node_memory_bytes()),
+            limit.clause(room),
+        ),
+        _ => format!(
+            "{nodes} data nodes of {}: the disk of {} has room for {room}, beside a reserve for the metadata",
+            output::bytes(config.node_capacity_bytes),
+            layout.dir().display(),
+        ),
+    }))
 }
 
 /// Makes the directory of a new cluster.

@@ -31,6 +31,7 @@ fn serve_by_rule(trace: &Trace, kind: &Kind, first: f64, luck: Luck, late_wait: 
         copies: 1,
         min: 0,
         max: 64,
+        ..Policy::default()
     };
     let rule = |s: &Seen<'_>| wish(s.history.samples(), s.jobs, &policy, s.now_ms).nodes;
     serve(trace, kind, (first / 0.7).ceil() as u32, luck, late_wait, rule)

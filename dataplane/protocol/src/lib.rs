@@ -13,6 +13,7 @@ pub mod checksum;
 pub mod codec;
 pub mod control;
 pub mod data;
+pub mod disk;
 pub mod grant;
 pub mod hash;
 pub mod header;

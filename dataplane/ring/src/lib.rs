@@ -85,4 +85,5 @@ pub use nix::errno::Errno;
 pub use op::OpId;
 pub use reactor::{Reactor, Stats};
 pub use segment::{Segment, Segments};
+pub use setup::check_setup;
 pub use wake::{MailSender, Mailbox, SendRefused, Waker, mailbox};

@@ -87,6 +87,13 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
     Ok(Built { ring, arena, warnings })
 }
 
+/// Checks that a reactor of this configuration could get its ring, without its buffers.
+pub fn check_setup(cfg: &Config) -> Result<(), SetupError> {
+    cfg.check().map_err(SetupError::Config)?;
+    layout::plan(cfg).map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
+    register_files(&open_ring(cfg, &LADDER)?.0, cfg)
+}
+
 fn open_ring(cfg: &Config, ladder: &[Rung]) -> Result<(IoUring, &'static str), SetupError> {
     let mut last = Errno::EINVAL;
     for rung in ladder {

@@ -85,7 +85,7 @@ impl Maps<'_> {
     }
 
     pub(crate) fn register_node(&mut self, call: &NodeCall) -> FsResult<NodeId> {
-        let NodeCall::Register { store, host, ports, capacity_bytes, boot } = call else {
+        let NodeCall::Register { store, known_as, host, ports, capacity_bytes, boot } = call else {
             return refused("not a registration");
         };
         if self.read().is_abandoned(*store) {
@@ -96,8 +96,16 @@ impl Maps<'_> {
             ));
         }
         let mut map = self.read().map()?;
-        let id = match map.nodes.iter().find(|n| n.store == *store) {
-            Some(n) => n.id,
+        let found = map.nodes.iter().find(|n| n.store == *store).map(|n| n.id);
+        if let Some(former) = known_as.filter(|id| Some(*id) != found) {
+            // R100: the node couldn't use a new id with this store.
+            return Err(FsError::NotPermitted(format!(
+                "node {former} was removed, or belongs to metadata that was lost: wipe its directory, \
+                 then it joins as a new one"
+            )));
+        }
+        let id = match found {
+            Some(id) => id,
             None => {
                 if self.read().counter(Counter::ShuttingDown)? != 0 {
                     return Err(FsError::ShuttingDown);

@@ -61,7 +61,8 @@ impl Machine {
             }
             Query::StatFs => {
                 let map = r.map()?;
-                let alive = map.nodes.iter().filter(|n| n.state != NodeState::Gone);
+                // Spares hold nothing.
+                let alive = map.nodes.iter().filter(|n| n.state != NodeState::Joining);
                 let devices = alive.filter(|n| !map.is_in_memory(n.id));
                 Ok(QueryReply::StatFs(StatFs {
                     inodes: r.counter(Counter::Inodes)?,

@@ -10,6 +10,7 @@ const PG: PgId = PgId(3);
 pub(crate) fn register(w: &mut World, store: u128, boot: u128) -> CoreRef {
     let call = NodeCall::Register {
         store,
+        known_as: None,
         host: "h".into(),
         ports: vec![10],
         capacity_bytes: 1 << 30,

@@ -83,6 +83,7 @@ fn a_clock_that_jumps_back_changes_nothing() {
 fn register(store: u128, ports: Vec<u16>) -> Command {
     Command::RegisterNode(NodeCall::Register {
         store,
+        known_as: None,
         host: "h".into(),
         ports,
         capacity_bytes: 1 << 30,

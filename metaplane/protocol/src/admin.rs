@@ -246,7 +246,7 @@ pub struct NodeStatus {
 pub struct Sizing {
     /// Fewest data nodes.
     pub min: u32,
-    /// Most data nodes, unless data needs more; 0: the controller's default.
+    /// Most data nodes; 0: the controller's default.
     pub max: u32,
     /// The controller only says what it would do.
     pub dry_run: bool,

@@ -13,6 +13,8 @@ pub enum NodeCall {
     Register {
         /// Identity of its store, made when it was formatted.
         store: u128,
+        /// The id that its store has; `None`: a new store. `NotPermitted` unless the map agrees.
+        known_as: Option<NodeId>,
         /// Host that clients connect to.
         host: String,
         /// One port per core.

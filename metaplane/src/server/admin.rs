@@ -105,15 +105,7 @@ impl Service {
         match call {
             AdminCall::Status => Ok(AdminReply::Status(Box::new(self.status().await?))),
             AdminCall::SetDesired { nodes } => {
-                let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
-                // Includes the copies that single directories require.
-                let asked = map.groups().map(|(_, g)| g.min_in_sync).max();
-                let min = u32::from(self.config.min_in_sync.max(asked.unwrap_or(0)));
-                if nodes > 0 && nodes < min {
-                    return Err(FsError::Invalid(format!(
-                        "writes need {min} copies, which {nodes} nodes can't hold (min_in_sync, user.ebb.replicas)"
-                    )));
-                }
+                self.check_copies(nodes).await?;
                 if self.counts_now()?.sizing.is_some() {
                     self.submit_internal(Command::SetSizing(None)).await?;
                 }
@@ -127,6 +119,7 @@ impl Service {
                         sizing.min, sizing.max
                     )));
                 }
+                self.check_copies(sizing.max).await?;
                 self.submit_internal(Command::SetSizing(Some(sizing))).await.map(done)
             }
             AdminCall::Resize { nodes, reason } => {
@@ -235,6 +228,20 @@ impl Service {
             Ok(_) if self.voter.leading_term() == term => Ok(()),
             other => Err(FsError::NotLeader(other.err().flatten())),
         }
+    }
+
+    /// Refuses a number of nodes above zero that can't hold the copies that writes need.
+    async fn check_copies(&self, nodes: u32) -> FsResult<()> {
+        let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
+        // Includes the copies that single directories require.
+        let asked = map.groups().map(|(_, g)| g.min_in_sync).max();
+        let min = u32::from(self.config.min_in_sync.max(asked.unwrap_or(0)));
+        if nodes > 0 && nodes < min {
+            return Err(FsError::Invalid(format!(
+                "writes need {min} copies, which {nodes} nodes can't hold (min_in_sync, user.ebb.replicas)"
+            )));
+        }
+        Ok(())
     }
 
     fn counts_now(&self) -> FsResult<ebb_namespace::MachineCounts> {

@@ -70,6 +70,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
     };
     let register = NodeCall::Register {
         store: 1,
+        known_as: None,
         host: "127.0.0.1".into(),
         ports: vec![port],
         capacity_bytes: 1 << 30,

@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use ebb_dataplane_protocol::disk::reserve_bytes;
 use futures::StreamExt;
 use md5::{Digest, Md5};
 use s3s::{
@@ -42,6 +43,8 @@ const QUEUE_PIECES: usize = 8;
 const STREAMS_MAX: usize = 64;
 /// The timeout for the next piece of a body.
 const BODY_IDLE: Duration = Duration::from_secs(60);
+/// Objects up to this size may use a disk's reserve, so that a cluster can renew its ownership.
+const SMALL_BYTES: u64 = 4096;
 const COPY_BUFFER_BYTES: usize = 256 * 1024;
 /// S3's own limit for one PUT or part.
 pub(super) const BODY_BYTES_MAX: u64 = 5 * 1024 * 1024 * 1024;
@@ -141,10 +144,25 @@ impl Writer {
     }
 
     fn write(&mut self, piece: &[u8]) -> io::Result<()> {
+        self.check_room(piece.len() as u64)?;
         self.file.write_all(piece)?;
         self.md5.update(piece);
         self.checks.update(piece);
         self.size += piece.len() as u64;
+        Ok(())
+    }
+
+    /// Refuses bytes that would take the last half of the disk's reserve: the metadata may be on
+    /// this disk. The first half is for flushes while the leader refuses new names.
+    fn check_room(&self, bytes: u64) -> io::Result<()> {
+        if self.size + bytes <= SMALL_BYTES {
+            return Ok(());
+        }
+        let disk = nix::sys::statvfs::fstatvfs(&self.file)?;
+        let reserve = reserve_bytes(disk.blocks() * disk.fragment_size());
+        if disk.blocks_available() * disk.fragment_size() < bytes + reserve / 2 {
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full"));
+        }
         Ok(())
     }
 
@@ -316,6 +334,7 @@ impl Staging {
                 let copied = if hash {
                     copy_hashed(&mut part, &mut writer)?
                 } else {
+                    writer.check_room(length)?;
                     // Uses copy_file_range if the file system supports it.
                     let n = io::copy(&mut part, &mut writer.file)?;
                     writer.size += n;

@@ -47,6 +47,7 @@ pub(crate) struct Run {
 pub(crate) fn register(store: u128) -> Command {
     Command::RegisterNode(NodeCall::Register {
         store,
+        known_as: None,
         host: "h".into(),
         ports: vec![1],
         capacity_bytes: 1 << 30,

@@ -1,0 +1,160 @@
+//! How many data nodes this machine has room for, on its disk and in its memory. Both limits are
+//! hard: a full disk stops the metadata server, and without memory the kernel kills any process.
+
+use crate::layout::{ClusterConfig, Layout, medium_of};
+use crate::process;
+use crate::size::Limit;
+use ebb_dataplane_protocol::Medium;
+use ebb_dataplane_protocol::disk::reserve_bytes;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// Memory that data nodes leave to the metadata server, the mounts and their users.
+const MEMORY_RESERVE_BYTES: u64 = 256 << 20;
+
+/// What the data nodes use, and what is free.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Room {
+    /// Nodes that have a directory, also those that are starting.
+    nodes: u32,
+    disk_bytes: u64,
+    /// Free bytes of the disk, and those that the nodes have already.
+    disk_usable_bytes: u64,
+    /// The same of the memory.
+    memory_usable_bytes: u64,
+}
+
+impl Room {
+    /// Looks at the machine. The cluster's directory need not exist.
+    pub fn measure(layout: &Layout) -> Self {
+        let nodes = layout.nodes();
+        let disk = nodes.ancestors().find_map(|dir| nix::sys::statvfs::statvfs(dir).ok());
+        let mut room = Self {
+            nodes: 0,
+            disk_bytes: disk.map_or(0, |fs| fs.blocks() * fs.fragment_size()),
+            disk_usable_bytes: disk.map_or(0, |fs| fs.blocks_available() * fs.fragment_size()),
+            memory_usable_bytes: free_memory_bytes(),
+        };
+        for node in std::fs::read_dir(&nodes).into_iter().flatten().flatten() {
+            let name = node.file_name().to_string_lossy().into_owned();
+            if medium_of(&name) != Some(Medium::Device) {
+                continue;
+            }
+            let files = std::fs::read_dir(node.path()).into_iter().flatten().flatten();
+            room.nodes += 1;
+            room.disk_usable_bytes +=
+                files.filter_map(|f| f.metadata().ok()).map(|m| m.blocks() * 512).sum::<u64>();
+            let resident = process::living(layout, &name)
+                .and_then(|pid| figure(Path::new(&format!("/proc/{pid}/status")), "RssAnon:"));
+            room.memory_usable_bytes += resident.unwrap_or(0) << 10;
+        }
+        room
+    }
+
+    /// The most data nodes, and what limits them.
+    pub fn most(&self, config: &ClusterConfig) -> (u32, Limit) {
+        self.most_of(config.node_capacity_bytes, config.tuning.node_memory_bytes())
+    }
+
+    fn most_of(&self, device_bytes: u64, memory_bytes: u64) -> (u32, Limit) {
+        let fit = |usable: u64, reserve: u64, each: u64| {
+            u32::try_from(usable.saturating_sub(reserve) / each.max(1)).unwrap_or(u32::MAX)
+        };
+        let on_disk = |reserve| fit(self.disk_usable_bytes, reserve, device_bytes);
+        // A new node leaves more than the reserve, so that the metadata can grow. A node goes only
+        // if the reserve itself is short, and the last one stays.
+        let reserve = reserve_bytes(self.disk_bytes);
+        let disk = on_disk(reserve + reserve / 4).max(on_disk(reserve).max(1).min(self.nodes));
+        // Free memory changes from second to second, so no node goes because of it.
+        let memory = fit(self.memory_usable_bytes, MEMORY_RESERVE_BYTES, memory_bytes);
+        let memory = memory.max(self.nodes).max(1);
+        if disk <= memory { (disk, Limit::Disk) } else { (memory, Limit::Memory) }
+    }
+}
+
+/// Whether the memory has room for so many more bytes.
+pub(crate) fn memory_holds(bytes: u64) -> bool {
+    bytes.saturating_add(MEMORY_RESERVE_BYTES) <= free_memory_bytes()
+}
+
+/// The number after `name` in a file of the kernel; with an empty name, the file's first number.
+fn figure(file: &Path, name: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(file).ok()?;
+    text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+}
+
+/// Memory that new processes can get: of the machine, and below the limits of this process's
+/// control groups.
+fn free_memory_bytes() -> u64 {
+    let machine = figure(Path::new("/proc/meminfo"), "MemAvailable:").map_or(1 << 60, |k| k << 10);
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    free_in_groups(Path::new("/sys/fs/cgroup"), &groups).map_or(machine, |free| free.min(machine))
+}
+
+/// The least free memory in the control groups of `/proc/PID/cgroup` and above them.
+fn free_in_groups(root: &Path, groups: &str) -> Option<u64> {
+    let free = |line: &str| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        let (root, limit, used, total) = match controllers {
+            "" => (root.to_owned(), "memory.max", "memory.current", ""),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                (root.join("memory"), "memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
+            }
+            _ => return None,
+        };
+        let free = |group: &Path| {
+            let dir = root.join(group);
+            // The kernel drops cached files when it needs their memory.
+            let cached = ["active_file ", "inactive_file "]
+                .map(|name| figure(&dir.join("memory.stat"), &format!("{total}{name}")));
+            let used = figure(&dir.join(used), "")?.saturating_sub(cached.iter().flatten().sum());
+            Some(figure(&dir.join(limit), "")?.saturating_sub(used))
+        };
+        Path::new(group.trim_start_matches('/')).ancestors().filter_map(free).min()
+    };
+    groups.lines().filter_map(free).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn most(nodes: u32, disk_mib: u64, memory_mib: u64) -> (u32, Limit) {
+        let (disk_usable_bytes, memory_usable_bytes) = (disk_mib << 20, memory_mib << 20);
+        let room = Room { nodes, disk_bytes: 1 << 40, disk_usable_bytes, memory_usable_bytes };
+        room.most_of(1_000 << 20, 300 << 20)
+    }
+
+    #[test]
+    fn nodes_leave_the_reserves_of_disk_and_memory() {
+        assert_eq!(most(1, 3_320, 9_000), (3, Limit::Disk));
+        assert_eq!(most(1, 3_319, 9_000).0, 2);
+        assert_eq!(most(3, 3_256, 9_000).0, 3, "the metadata has grown: the third node stays");
+        assert_eq!(most(3, 3_255, 9_000).0, 2, "it gives its space back");
+        assert_eq!([most(1, 1_000, 9_000).0, most(0, 1_000, 9_000).0], [1, 0]);
+        assert_eq!(most(1, 9_000, 1_155), (2, Limit::Memory));
+        assert_eq!([most(3, 9_000, 0).0, most(0, 9_000, 0).0], [3, 1]);
+    }
+
+    #[test]
+    fn the_tightest_control_group_counts_and_cached_files_are_free() {
+        let root = tempfile::tempdir().expect("a directory");
+        for (file, text) in [
+            ("a/b/memory.max", "max\n"),
+            ("a/b/memory.current", "10\n"),
+            ("a/memory.max", "1000\n"),
+            ("a/memory.current", "900\n"),
+            ("a/memory.stat", "anon 600\ninactive_file 200\nactive_file 100\n"),
+            ("memory/memory.limit_in_bytes", "500\n"),
+            ("memory/memory.usage_in_bytes", "450\n"),
+            ("memory/memory.stat", "inactive_file 1\ntotal_inactive_file 20\n"),
+        ] {
+            let file = root.path().join(file);
+            std::fs::create_dir_all(file.parent().expect("a parent")).expect("created");
+            std::fs::write(file, text).expect("written");
+        }
+        assert_eq!(free_in_groups(root.path(), "0::/a/b\n"), Some(400));
+        assert_eq!(free_in_groups(root.path(), "4:memory:/of/the/host\n0::/\n"), Some(70));
+        assert_eq!(free_in_groups(root.path(), "3:cpu:/a\n0::/\n"), None);
+    }
+}
