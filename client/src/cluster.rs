@@ -2,7 +2,6 @@
 
 use crate::Result;
 use crate::config::Config;
-use crate::deadline::left;
 use crate::error::{ClientError, unexpected};
 use crate::leased::{self, Leased};
 use crate::map::MapCache;
@@ -17,11 +16,11 @@ use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Op, OpReply, Query, QueryReply, Request, Response,
 };
+use ebb_rpc::awake::Instant;
 use ebb_rpc::{Identity, MetaClient};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 use tracing::Instrument;
 
 /// A client of a cluster. Clones are cheap, and share the session.
@@ -206,7 +205,7 @@ impl Shared {
         let id = RequestId::of_read(session);
         tracing::debug!(target: RequestId::LOG, request = %id, ?query, "asking");
         let request = Request::Query { session, query: query.clone() };
-        let reply = match self.meta.call(&request, left(deadline)).await {
+        let reply = match self.meta.call(&request, deadline.left()).await {
             Ok(Response::Query(Err(FsError::Again { retry_after_ms, why }))) => {
                 wait_again(deadline, retry_after_ms, why).await.map(|()| None)
             }
@@ -264,7 +263,7 @@ impl Shared {
             let id = RequestId(session, ticket.sequence());
             let span = tracing::debug_span!(target: RequestId::LOG, "mutate", request = %id);
             tracing::debug!(target: RequestId::LOG, parent: &span, ?op, "sent");
-            let called = self.meta.call_in_doubt(&request, left(deadline)).instrument(span).await;
+            let called = self.meta.call_in_doubt(&request, deadline.left()).instrument(span).await;
             let (response, doubt) = called.map_err(|e| ClientError::from(e).of_request(id))?;
             let reply = match response {
                 Response::Op(reply) => reply,

@@ -147,7 +147,7 @@ impl OpenInode {
     /// The same, for a caller that has locked `committing`.
     pub(crate) async fn commit_locked(
         self: &Arc<Self>,
-        deadline: tokio::time::Instant,
+        deadline: ebb_rpc::awake::Instant,
     ) -> Result<()> {
         let was_appended_to = {
             let state = self.state();
@@ -166,7 +166,7 @@ impl OpenInode {
     }
 
     #[boxed]
-    async fn commit_pending(&self, deadline: tokio::time::Instant) -> Result<()> {
+    async fn commit_pending(&self, deadline: ebb_rpc::awake::Instant) -> Result<()> {
         let Some((commit, changes)) = self.pending_commit() else {
             let mut state = self.state();
             state.fresh = false;

@@ -2,22 +2,16 @@
 
 use crate::Result;
 use crate::error::ClientError;
-use std::time::Duration;
-use tokio::time::Instant;
+use ebb_rpc::awake::Instant;
 
 /// Waits for a lock whose owners may be waiting for servers, until `deadline`.
 pub(crate) async fn turn<T>(
     lock: &tokio::sync::Mutex<T>,
     deadline: Instant,
 ) -> Result<tokio::sync::MutexGuard<'_, T>> {
-    tokio::time::timeout_at(deadline, lock.lock()).await.map_err(|_| {
+    ebb_rpc::awake::timeout_at(deadline, lock.lock()).await.map_err(|_| {
         ClientError::Metadata(
             "timeout: earlier calls on the same file still wait for a server".into(),
         )
     })
-}
-
-/// The time until `deadline`.
-pub(crate) fn left(deadline: Instant) -> Duration {
-    deadline.saturating_duration_since(Instant::now())
 }

@@ -8,8 +8,8 @@ use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{Grant, GrantMode, HandleId, SignedGrant};
 use ebb_metaplane_protocol::op::{OpenMode, Opened};
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
+use ebb_rpc::awake::Instant;
 use std::sync::Arc;
-use tokio::time::Instant;
 
 /// A grant, with its decoded content.
 pub(crate) struct GrantState {

@@ -177,7 +177,7 @@ impl Shared {
 
 impl OpenInode {
     /// Replaces all loans of this inode by handles.
-    pub(crate) async fn take_handles(&self, deadline: tokio::time::Instant) -> Result<()> {
+    pub(crate) async fn take_handles(&self, deadline: ebb_rpc::awake::Instant) -> Result<()> {
         let lent: Vec<u64> = {
             let state = self.state();
             state.holds.iter().filter(|h| matches!(h.1, Hold::Loan(_))).map(|h| *h.0).collect()
@@ -189,7 +189,7 @@ impl OpenInode {
     }
 
     /// Replaces a local file's loan by a handle. A file that no longer exists becomes stale.
-    async fn take_handle(&self, local: u64, deadline: tokio::time::Instant) -> Result<()> {
+    async fn take_handle(&self, local: u64, deadline: ebb_rpc::awake::Instant) -> Result<()> {
         let _one = turn(&self.granting, deadline).await?;
         let is_lent = || matches!(self.state().holds.get(&local), Some(Hold::Loan(_)));
         if !is_lent() {

@@ -1,14 +1,14 @@
 //! The last known cluster map. It is fetched again when a node or a grant has a newer version.
 
 use crate::Result;
-use crate::deadline::{left, turn};
+use crate::deadline::turn;
 use crate::error::{ClientError, unexpected};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion};
 use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
 use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
 use std::sync::{Arc, PoisonError, RwLock};
-use tokio::time::Instant;
 
 /// The newest map that this client has seen.
 #[derive(Default)]
@@ -46,7 +46,7 @@ impl MapCache {
         match meta
             .call(
                 &Request::Query { session: ebb_dataplane_protocol::SessionId(0), query },
-                left(deadline),
+                deadline.left(),
             )
             .await?
         {

@@ -3,14 +3,14 @@
 
 use crate::Result;
 use crate::cluster::Shared;
-use crate::deadline::{left, turn};
+use crate::deadline::turn;
 use crate::error::unexpected;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
 use std::sync::{Mutex, PoisonError, Weak};
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// The current session. `epoch` counts the sessions of this client. Handles, grants and connections
 /// contain it, so that those of an expired session are recognised.
@@ -74,7 +74,7 @@ impl Session {
         if self.state().epoch != epoch {
             return Ok(false);
         }
-        let (id, ttl) = open(meta, label, left(deadline)).await?;
+        let (id, ttl) = open(meta, label, deadline.left()).await?;
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) =
             State { id, epoch: epoch + 1, ttl };
         Ok(true)
@@ -91,15 +91,18 @@ impl Session {
 }
 
 /// Renews the session after each third of its lease, until the client ends. A failed renewal is
-/// repeated at the next turn. An expired session is replaced.
+/// repeated soon: a leader that was away must hear it. An expired session is replaced.
 pub(crate) async fn renew(shared: Weak<Shared>) {
+    let mut has_failed = false;
     loop {
         let Some(ttl) = shared.upgrade().map(|s| s.session.state().ttl) else { return };
-        tokio::time::sleep(ttl / 3).await;
+        tokio::time::sleep(ttl / if has_failed { 30 } else { 3 }).await;
         let Some(shared) = shared.upgrade() else { return };
         let (session, epoch) = shared.session.current();
         let request = Request::Session(SessionCall::Renew(session));
-        match shared.meta.call(&request, ttl / 3).await {
+        let renewed = shared.meta.call(&request, ttl / 3).await;
+        has_failed = renewed.is_err();
+        match renewed {
             Ok(Response::Session(Ok(_))) => {}
             Ok(Response::Session(Err(FsError::SessionExpired))) => {
                 if let Err(e) = shared.reopen_session(epoch, shared.deadline()).await {

@@ -24,10 +24,10 @@ use ebb_dataplane_protocol::{
     PgEpoch, PgId, RequestId, Status, crc32c,
 };
 use ebb_metaplane_protocol::{Query, QueryReply};
+use ebb_rpc::awake::Instant;
 use ebb_rpc::{Frame, RpcError};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 use tracing::Instrument;
 
 /// Reads up to this size have their own connection.
@@ -336,7 +336,7 @@ impl<'a> Transfer<'a> {
     async fn silence(&self, link: &Link, map: &ClusterMap, pg: PgId, from: CoreRef) -> RpcError {
         tokio::time::sleep(SILENCE).await;
         let moved = self.moved(map, pg, from);
-        match tokio::time::timeout(REQUEST_TIMEOUT - SILENCE, moved).await {
+        match ebb_rpc::awake::timeout(REQUEST_TIMEOUT - SILENCE, moved).await {
             Ok(()) => link.silent(),
             Err(_) => link.connection.timed_out(REQUEST_TIMEOUT),
         }

@@ -5,17 +5,18 @@ use crate::error::ControllerError as Error;
 use crate::layout::{Layout, write_atomically};
 use crate::machines::{Call, Machines, Verb};
 use crate::process;
+use ebb_rpc::awake::Instant;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time that a call may take.
 const CALL_TIME: Duration = Duration::from_secs(300);
-/// Time that all machines have to stop at the end of a cluster. `ebb down` waits for a minute.
+/// Time that all machines have to stop at the end of a cluster. `ebb down` waits longer.
 const END_TIME: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
 /// Characters of the program's last lines in a warning.
@@ -42,16 +43,21 @@ pub struct Exec {
     saved: Vec<u8>,
 }
 
+/// The machines that the last controller knew.
+pub fn load(layout: &Layout) -> Result<Machines, Error> {
+    let path = layout.machines();
+    match std::fs::read(&path) {
+        Ok(json) => serde_json::from_slice(&json)
+            .map_err(|e| Error::BadConfig { path, reason: e.to_string() }),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Machines::default()),
+        Err(e) => Err(Error::file("read", path)(e)),
+    }
+}
+
 impl Exec {
     /// Continues where the last controller ended. Its calls are ended, too.
     pub fn resume(layout: Layout, program: PathBuf, now_ms: u64) -> Result<Self, Error> {
-        let path = layout.machines();
-        let mut machines = match std::fs::read(&path) {
-            Ok(json) => serde_json::from_slice(&json)
-                .map_err(|e| Error::BadConfig { path, reason: e.to_string() })?,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Machines::default(),
-            Err(e) => return Err(Error::file("read", path)(e)),
-        };
+        let mut machines = load(&layout)?;
         for name in machines.names() {
             if let Some(pid) = process::living(&layout, &name) {
                 // The process may just have ended.
@@ -164,7 +170,8 @@ impl Exec {
         self.machines.stop_all();
         let deadline = Instant::now() + END_TIME;
         while !self.machines.names().is_empty() && Instant::now() < deadline {
-            self.tend(meta, started.elapsed().as_millis() as u64)?;
+            // Only the file can fail, and that is reported below.
+            let _ = self.tend(meta, started.elapsed().as_millis() as u64);
             tokio::time::sleep(POLL).await;
         }
         let names = self.machines.names();

@@ -39,6 +39,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         jobs: JobTotals::default(),
         shutting_down: false,
         read_only: false,
+        is_down: false,
         counters: vec![],
         cut_off: vec![],
         lost_files: 0,

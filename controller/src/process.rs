@@ -3,6 +3,7 @@
 
 use crate::error::ControllerError as Error;
 use crate::layout::{Layout, write_atomically};
+use ebb_rpc::awake::Instant;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
@@ -10,7 +11,7 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Pause before a restart. It doubles as long as the process dies soon after each start.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);

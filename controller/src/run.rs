@@ -13,11 +13,12 @@ use ebb_dataplane_protocol::auth::Role as PeerRole;
 use ebb_dataplane_protocol::{MapVersion, Medium};
 use ebb_metaplane_protocol::admin::Sizing;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
+use ebb_rpc::awake::Instant;
 use ebb_rpc::{Identity, MetaClient};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::File;
 use std::future::Future;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Pause between turns. A dead server is noticed after at most this time.
 const TURN: Duration = Duration::from_millis(200);
@@ -33,7 +34,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// they may cost money.
 const ELSEWHERE_MAX: u32 = 8;
 
-/// File that `ebb down` writes before it stops the controller. It says what to delete.
+/// File that `ebb down` makes before its shutdown is final. It asks the controller to end then.
 pub const DOWN_FILE: &str = "down";
 
 /// Locks the cluster's directory for as long as the returned value lives. If the former controller
@@ -61,8 +62,9 @@ async fn lock(layout: &Layout) -> Result<Flock<File>, Error> {
     }
 }
 
-/// Runs the cluster of `layout` until `stop` resolves, then stops its servers. If `ebb down` said
-/// that the bucket has everything, it also deletes the directories of nodes and voters.
+/// Runs the cluster of `layout` until `stop` resolves, then stops its servers. It also ends
+/// after the shutdown of `ebb down`. Then the bucket has everything, so it gives all machines back,
+/// and deletes the directories of nodes and voters.
 pub async fn run(
     layout: Layout,
     launch: impl Launch,
@@ -86,9 +88,9 @@ pub async fn run(
     let mut sizer = Sizer::default();
     let started = Instant::now();
     tokio::pin!(stop);
-    loop {
+    let is_clean = loop {
         tokio::select! {
-            () = &mut stop => break,
+            () = &mut stop => break false,
             () = tokio::time::sleep(pace.pause) => {}
         }
         if let Err(error) = cluster.tend() {
@@ -116,7 +118,9 @@ pub async fn run(
             published = Some(endpoints);
         }
         let Some(meta) = &meta else { continue };
-        may_wipe(&layout, meta).await;
+        if is_down(&layout, meta).await {
+            break true;
+        }
         let now_ms = started.elapsed().as_millis() as u64;
         match turn(&mut cluster, &mut exec, meta, !resumed, (&mut sizer, now_ms)).await {
             Ok(done) => {
@@ -128,17 +132,15 @@ pub async fn run(
                 pace.pause = TURN;
             }
         }
-    }
+    };
     tracing::info!("stopping");
     if let Err(error) = cluster.retire_voters().await {
         tracing::error!(%error, "cannot delete a removed voter's directory");
     }
-    let is_clean = match &meta {
-        Some(meta) => may_wipe(&layout, meta).await,
-        None => false,
-    };
-    if let Some(exec) = exec.as_mut().filter(|_| is_clean) {
-        exec.stop_all(&cluster.config.meta_addresses(), started).await?;
+    if let Some(exec) = exec.as_mut().filter(|_| is_clean)
+        && let Err(error) = exec.stop_all(&cluster.config.meta_addresses(), started).await
+    {
+        tracing::error!(%error, "cannot note which machines were given back");
     }
     cluster.stop_all().await;
     if is_clean {
@@ -152,18 +154,18 @@ pub async fn run(
     Ok(())
 }
 
-/// Whether `ebb down` has allowed to delete the servers' directories, and the cluster still refuses
-/// writes. If `ebb down` was killed and the cluster has resumed, its file is removed.
-async fn may_wipe(layout: &Layout, meta: &MetaClient) -> bool {
+/// Whether `ebb down` has asked the controller to end, and its shutdown is final (R102). If that
+/// command was killed and the cluster has resumed, its file is removed.
+async fn is_down(layout: &Layout, meta: &MetaClient) -> bool {
     let file = layout.run(DOWN_FILE);
-    if std::fs::read_to_string(&file).unwrap_or_default().trim() != "clean" {
+    if !file.exists() {
         return false;
     }
-    let Ok(status) = status_within(meta, 3 * PATIENCE).await else { return false };
+    let Ok(status) = status(meta).await else { return false };
     if !status.shutting_down {
         let _ = std::fs::remove_file(file);
     }
-    status.shutting_down
+    status.is_down
 }
 
 /// What a turn did, and the status before it.
@@ -249,7 +251,9 @@ async fn turn<L: Launch>(
                 own_machines: true,
             },
         };
-        if let Some(wish) = sizer.wish(&status, basis, now_ms) {
+        // The nodes' counters run on while the controller stalls, so the sizer has to see the gap.
+        let machine_ms = now_ms + ebb_rpc::awake::stalled().as_millis() as u64;
+        if let Some(wish) = sizer.wish(&status, basis, machine_ms) {
             resize(meta, &status, wish).await?;
         }
     }

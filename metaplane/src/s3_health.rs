@@ -99,7 +99,7 @@ impl S3Health {
     /// Waits for a periodic call, however long it takes. If S3 is silent meanwhile, records that.
     pub(crate) async fn watched<T>(&self, what: &str, call: impl Future<Output = T>) -> T {
         let mut call = std::pin::pin!(call);
-        match tokio::time::timeout(SILENCE, &mut call).await {
+        match ebb_rpc::awake::timeout(SILENCE, &mut call).await {
             Ok(answer) => answer,
             Err(_) => {
                 self.failed(&format!("no answer to {what} for {} s", SILENCE.as_secs()));

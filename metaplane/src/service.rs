@@ -23,6 +23,9 @@ pub(crate) struct Service {
     /// The requests that wait for a lock.
     pub(crate) lock_waits: crate::server::lock_waits::LockWaits,
     pub(crate) sessions: SessionClock,
+    /// The time of this process's stalls that holds of jobs have got already.
+    pub(crate) stalls_added: tokio::sync::Mutex<std::time::Duration>,
+    pub(crate) shutdown: crate::leader::shutdown::Asked,
     /// Why the controller chose the present number of nodes.
     pub(crate) resized: Mutex<String>,
     /// The controller's warnings for operators.

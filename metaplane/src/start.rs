@@ -22,6 +22,7 @@ use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::header::BODY_BYTES_MAX_META;
 use ebb_metaplane_protocol::shards::Shard;
 use ebb_rpc::Identity;
+use ebb_rpc::awake::Instant;
 use ebb_s3::{Bucket, Conditions, ErrorKind, S3Error};
 use ebb_voter::environment::Environment;
 use ebb_voter::{Voter, VoterError};
@@ -33,7 +34,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -136,6 +137,8 @@ impl Shared {
             port: Arc::clone(&self.port),
             lock_waits: Default::default(),
             sessions: Default::default(),
+            stalls_added: Default::default(),
+            shutdown: Default::default(),
             resized: Default::default(),
             controller_warnings: Default::default(),
             names: Default::default(),
@@ -322,7 +325,7 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
         // A server that accepts connections but never replies counts as unavailable. The probe has
         // no timeout: it is many requests, which take long on a slow server.
         let left = patience.saturating_sub(begun.elapsed());
-        let error = match tokio::time::timeout(left, service.objects.bucket.check()).await {
+        let error = match ebb_rpc::awake::timeout(left, service.objects.bucket.check()).await {
             // Only writes need conditions: a read compares the etag of its reply.
             Ok(Ok(())) if service.config.bucket.read_only => return Ok(Conditions::default()),
             Ok(Ok(())) => match ebb_s3::probe::probe(&service.objects.bucket, &who).await {

@@ -1,7 +1,7 @@
 //! The command line.
 
 use clap::{Args, Parser, Subcommand};
-use ebb_cli::target::{Target, parse_bytes, version};
+use ebb_cli::target::{Target, maybe_empty, parse_bytes, version};
 use std::ffi::OsString;
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -148,6 +148,12 @@ pub(crate) struct Up {
     pub steal_bucket: bool,
     #[command(flatten)]
     pub access: crate::bucket_options::BucketOptions,
+    /// Takes the place of the global option in the help: `ebb up` refuses it.
+    #[arg(long, hide = true, global = true, env = "EBB_CLUSTER")]
+    cluster: Option<String>,
+    /// The same.
+    #[arg(long, hide = true, global = true, env = "EBB_KEY_FILE", value_parser = maybe_empty())]
+    key_file: Option<PathBuf>,
 }
 
 /// `ebb fsck`
@@ -278,13 +284,13 @@ pub(crate) struct MetaId {
 /// `ebb scale`
 #[derive(Args, Debug)]
 pub(crate) struct Scale {
-    /// Number of data nodes, or `auto`: the load decides
+    /// Number of data nodes, which then stays; 0 lasts until a client needs a node. `auto`: the load decides
     #[arg(value_name = "N|auto", value_parser = parse_nodes)]
     pub nodes: Nodes,
     /// With auto: fewest data nodes
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub min: u32,
-    /// With auto: most data nodes; default: as many as the machine has room for, or 8 elsewhere
+    /// With auto: most data nodes, then writers wait; default: one for each processor, or 8 elsewhere
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub max: u32,
     /// With auto: change nothing; `ebb status` shows what would be done

@@ -10,7 +10,8 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{Medium, NodeInfo, NodeState};
 use ebb_metaplane_protocol::admin::{FlushReport, Sizing, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
-use std::time::{Duration, Instant};
+use ebb_rpc::awake::Instant;
+use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(100);
 /// Time limit of a short call: longer than the election of a leader.
@@ -89,7 +90,11 @@ fn print_status(
             n => format!(", {n} still to be moved"),
         },
         if s.moves.is_empty() { String::new() } else { format!(", {} moving", s.moves.len()) },
-        if s.shutting_down { ", SHUTTING DOWN" } else { "" },
+        match (s.shutting_down, s.is_down) {
+            (_, true) => ", SHUT DOWN",
+            (true, _) => ", SHUTTING DOWN",
+            _ => "",
+        },
     ))?;
     let others =
         s.map.groups().any(|(pg, _)| s.map.copies(pg).is_some() && !s.map.is_for_memory(pg));

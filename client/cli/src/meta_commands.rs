@@ -13,10 +13,11 @@ use ebb_controller::voters::{Voters, process_name};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
 use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(100);
 /// Time limit of a call. A new voter catches up during it.

@@ -6,11 +6,12 @@ use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
 use ebb_client::{Cluster, Config, FileSystem};
 use ebb_fuse::MountError;
+use ebb_rpc::awake::Instant;
 use nix::mount::{MntFlags, umount2};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time limit for a detached mount to appear.
 const MOUNT_PATIENCE: Duration = Duration::from_secs(30);

@@ -23,6 +23,7 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
             record_failure(config.ready_file.clone(), s3(config).await)
         }
         ServeWhat::Meta(file) => {
+            ebb_rpc::awake::follow_runtime();
             let mut config: ebb_metaplane::MetaConfig = read(file)?;
             config.planner = Some(ebb_controller::plan::plan_elsewhere);
             private::check_secret(&config.key_file)?;

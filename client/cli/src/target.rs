@@ -33,7 +33,7 @@ pub struct Target {
 }
 
 /// A path that may be empty. Clap refuses empty paths, even those from the environment.
-fn maybe_empty() -> impl TypedValueParser<Value = PathBuf> {
+pub fn maybe_empty() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }
 

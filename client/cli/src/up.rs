@@ -14,8 +14,9 @@ use ebb_controller::voters::{Voters, process_name};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::Medium;
 use ebb_dataplane_protocol::auth::Role;
-use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_metaplane_protocol::admin::{FlushReport, SHUTDOWN_LEASE};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
+use ebb_rpc::awake::Instant;
 use ebb_rpc::{Identity, MetaClient};
 use nix::sys::signal::{Signal, kill};
 use std::os::unix::process::CommandExt;
@@ -23,7 +24,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Time limit for the start of a cluster. Formatting the devices takes most of it.
@@ -75,7 +76,7 @@ pub(crate) async fn up(cli: &Cli, args: &Up) -> Result<(), CliError> {
     };
     if status.shutting_down && !started {
         return Err(CliError::new(
-            "the cluster is shutting down, because an `ebb down` runs or was killed: finish it with `ebb down`, then run `ebb up`",
+            "the cluster is shutting down, because an `ebb down` runs: wait for its end, or finish it with `ebb down`. Then run `ebb up`",
         ));
     }
     debug_assert_eq!(config.cluster, layout.load()?.cluster);
@@ -385,7 +386,7 @@ async fn wait_until_serving(
 ) -> Result<ClusterStatus, CliError> {
     let key = layout.load_key()?;
     let voters: Vec<String> = layout.load()?.voters().iter().map(|v| process_name(v.id)).collect();
-    let deadline = Instant::now() + START_PATIENCE;
+    let begun = Instant::now();
     let mut last = String::from("the controller did not start");
     let mut silent_since = Instant::now();
     loop {
@@ -399,10 +400,13 @@ async fn wait_until_serving(
                     let groups = s.map.groups().count();
                     let all = groups > 0 && held == groups;
                     let asleep = wish == 0 && s.wake_nodes > 0;
-                    if (wish > 0 && (all || nodes_elsewhere)) || asleep {
+                    // The shutdown of a killed `ebb down` ends by itself.
+                    let may_resume = s.shutting_down && begun.elapsed() < 2 * SHUTDOWN_LEASE;
+                    if ((wish > 0 && (all || nodes_elsewhere)) || asleep) && !may_resume {
                         return Ok(s.only(Medium::Device));
                     }
                     last = format!("{held} of {groups} placement groups have a node");
+                    s.controller_warnings.iter().for_each(|why| last += &format!("; {why}"));
                     progress(&last);
                 }
                 Err(e) => last = e.to_string(),
@@ -423,7 +427,7 @@ async fn wait_until_serving(
         if let Some((name, words)) = ailing(layout, &voters) {
             return Err(trouble(layout, &name, &words));
         }
-        if Instant::now() > deadline {
+        if begun.elapsed() > START_PATIENCE {
             return Err(CliError::new(format!(
                 "the cluster does not start: {last} (logs: {})",
                 layout.dir().join("log").display()
@@ -532,6 +536,8 @@ fn announce(
 const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(30);
 /// Lower limit, however short `--patience` is: the call must be able to report progress.
 const SHUTDOWN_PATIENCE_MIN: Duration = Duration::from_secs(5);
+/// Time limit for the controller to stop all machines and servers.
+const STOP_PATIENCE: Duration = Duration::from_secs(120);
 
 /// Flushes everything, then stops.
 pub(crate) async fn down(cli: &Cli, args: &Down) -> Result<(), CliError> {
@@ -558,23 +564,42 @@ pub(crate) async fn down(cli: &Cli, args: &Down) -> Result<(), CliError> {
             layout.dir().display()
         )));
     };
-    let mut said = "keep";
-    if !args.keep {
-        shut_down(cli, args).await?;
-        said = "clean";
+    if args.keep {
+        kill(pid, Signal::SIGTERM)
+            .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
+    } else {
+        shut_down(cli, args, Some(&layout.run(DOWN_FILE))).await?;
     }
-    ebb_controller::layout::write_atomically(&layout.run(DOWN_FILE), said.as_bytes())?;
-    kill(pid, Signal::SIGTERM)
-        .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
     let spinner = output::spinner("stopping the servers", cli.json);
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while process::living(&layout, "controller").is_some() {
+    let deadline = Instant::now() + STOP_PATIENCE;
+    let log = layout.log("controller");
+    while process::living(&layout, "controller") == Some(pid) {
         if Instant::now() > deadline {
-            return Err(CliError::new(format!("the controller (pid {pid}) does not stop")));
+            let log = log.display();
+            return Err(CliError::new(format!(
+                "the controller (pid {pid}) does not stop: see {log}"
+            )));
         }
         tokio::time::sleep(POLL).await;
     }
     spinner.finish_and_clear();
+    // Unless an `ebb up` has started the next controller.
+    if !args.keep && process::living(&layout, "controller").is_none() {
+        let machines = ebb_controller::exec::load(&layout)?.names();
+        let left = match (layout.has_metadata(), machines.is_empty()) {
+            (true, _) => {
+                Some("the controller has ended before it cleared its directory".to_owned())
+            }
+            (_, false) => Some(format!("{} could not be stopped", machines.join(", "))),
+            _ => None,
+        };
+        if let Some(left) = left {
+            return Err(CliError::new(format!(
+                "the cluster is shut down, but {left}: see {}. `ebb up` and `ebb down` try again",
+                log.display()
+            )));
+        }
+    }
     if cli.json {
         return output::json(&serde_json::json!({ "down": true, "kept": args.keep }));
     }
@@ -596,7 +621,7 @@ async fn down_elsewhere(cli: &Cli, args: &Down) -> Result<(), CliError> {
             "--keep needs no command for this cluster: just stop the servers on their machines",
         ));
     }
-    shut_down(cli, args).await?;
+    shut_down(cli, args, None).await?;
     if cli.json {
         return output::json(&serde_json::json!({ "down": false, "flushed": true }));
     }
@@ -605,8 +630,9 @@ async fn down_elsewhere(cli: &Cli, args: &Down) -> Result<(), CliError> {
     output::line(&format!("{state}; now stop the servers on their machines"))
 }
 
-/// Stops all writers, and flushes. If that fails or is interrupted, the writers go on.
-async fn shut_down(cli: &Cli, args: &Down) -> Result<(), CliError> {
+/// Stops all writers, and flushes. If that fails or is interrupted, the writers go on. Else
+/// it makes the file `for_controller`, and then the shutdown final (R102).
+async fn shut_down(cli: &Cli, args: &Down, for_controller: Option<&Path>) -> Result<(), CliError> {
     crate::job_commands::before_down(cli, args).await?;
     let meta = find::meta(cli)?;
     // A closed terminal doesn't end the shutdown halfway.
@@ -626,12 +652,21 @@ async fn shut_down(cli: &Cli, args: &Down) -> Result<(), CliError> {
     let spinner = output::spinner("flushing to S3", cli.json);
     let flushed = flush_all(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
     spinner.finish_and_clear();
-    if flushed.is_err()
-        && let Err(e) = admin(&meta, AdminCall::Resume).await
-    {
-        eprintln!("ebb: writers may still be stopped, until `ebb down` is run again: {e}");
+    // The file is empty, so that a full disk takes it.
+    let make = |file: &Path| {
+        std::fs::write(file, "").map_err(|e| CliError::new(format!("{}: {e}", file.display())))
+    };
+    if let Err(error) = flushed.and_then(|()| for_controller.map_or(Ok(()), make)) {
+        if let Err(e) = admin(&meta, AdminCall::Resume).await {
+            eprintln!("ebb: writers go on when the metadata servers can undo the shutdown: {e}");
+        }
+        return Err(error);
     }
-    flushed
+    let patience = Duration::from_secs(args.patience).max(SHUTDOWN_PATIENCE_MIN);
+    admin_within(&meta, AdminCall::ConfirmShutdown, patience).await.map_err(|e| {
+        CliError::unsafe_to_go_on(format!("the cluster may still run, see `ebb status`: {e}"))
+    })?;
+    Ok(())
 }
 
 /// The S3 errors of metadata servers and data nodes, for the message of a failure.

@@ -109,7 +109,7 @@ impl Connection {
             let cluster = handshake::connect(&mut stream, address, identity).await?;
             Ok::<_, RpcError>((stream, cluster))
         };
-        let (stream, cluster) = tokio::time::timeout(timeout, opening).await.map_err(|_| {
+        let (stream, cluster) = crate::awake::timeout(timeout, opening).await.map_err(|_| {
             RpcError::Timeout { address: address.to_owned(), ms: timeout.as_millis() as u64 }
         })??;
         let (read, write) = stream.into_split();
@@ -169,7 +169,7 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Frame, RpcError> {
         let call = self.call_all([Frame::new(header, body, payload)]);
-        let replies = tokio::time::timeout(timeout, call).await;
+        let replies = crate::awake::timeout(timeout, call).await;
         replies.map_err(|_| self.timed_out(timeout))?.map(|[reply]| reply)
     }
 

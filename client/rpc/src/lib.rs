@@ -7,6 +7,7 @@
 //!
 //! The meaning of the calls, grants, maps and sessions are in ebb-client.
 
+pub mod awake;
 mod connection;
 mod error;
 mod frame;

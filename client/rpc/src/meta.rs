@@ -5,6 +5,7 @@
 //! others are idempotent. So after a broken connection, a timeout or a leader change the client
 //! tries again, with growing pauses, until the caller's timeout.
 
+use crate::awake::Instant;
 use crate::connection::{Connection, WeakConnection};
 use crate::error::RpcError;
 use crate::frame::Frame;
@@ -16,7 +17,6 @@ use std::pin::Pin;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
-use tokio::time::Instant;
 
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -201,7 +201,7 @@ impl LeaderClient {
         doubt: &mut bool,
     ) -> Result<Response, RpcError> {
         let connection = self.connection(deadline).await?;
-        let left = deadline.saturating_duration_since(Instant::now()).max(BACKOFF_MIN);
+        let left = deadline.left().max(BACKOFF_MIN);
         let timeout = match request {
             // A second flush would only run beside the first, whose report would be lost.
             Request::Admin(AdminCall::Flush { .. }) => left,
@@ -234,7 +234,7 @@ impl LeaderClient {
     }
 
     async fn connection(&self, deadline: Instant) -> Result<Connection, RpcError> {
-        let mut current = tokio::time::timeout_at(deadline, self.inner.current.lock())
+        let mut current = crate::awake::timeout_at(deadline, self.inner.current.lock())
             .await
             .map_err(|_| RpcError::Timeout {
                 address: self.known_addresses().join(","),
@@ -255,7 +255,7 @@ impl LeaderClient {
             (address.unwrap_or_default(), known.addresses.len() <= 1)
         };
         let limit = if alone { CONNECT_TIMEOUT } else { CONNECT_ONE_OF_TIMEOUT };
-        let left = deadline.saturating_duration_since(Instant::now()).max(BACKOFF_MIN);
+        let left = deadline.left().max(BACKOFF_MIN);
         let c = Connection::connect(&address, &self.inner.identity, left.min(limit)).await?;
         current.connection = Some(c.clone());
         let changed = Arc::clone(&self.inner.changed);

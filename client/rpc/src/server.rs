@@ -148,7 +148,7 @@ impl<H: Handler> Serving<H> {
     ) {
         let _ = stream.set_nodelay(true);
         let proving = handshake::accept(&mut stream, key, cluster);
-        let proved = tokio::time::timeout(HANDSHAKE_TIMEOUT, proving).await;
+        let proved = crate::awake::timeout(HANDSHAKE_TIMEOUT, proving).await;
         self.strangers.lock().unwrap_or_else(PoisonError::into_inner).remove(&connection);
         let hello = match proved {
             Ok(Ok(hello)) => hello,

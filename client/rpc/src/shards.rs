@@ -4,6 +4,7 @@
 //! it opens a session, or a reply is `Elsewhere`. From then on the inode or the name in a request
 //! selects the shard, and an `Elsewhere` in the reply names the next one.
 
+use crate::awake::Instant;
 use crate::error::RpcError;
 use crate::handshake::Identity;
 use crate::meta::LeaderClient;
@@ -14,7 +15,6 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// Limit of shards to which one request is sent in turn. A change is sent to each only once.
 const HOPS_MAX: usize = 64;
@@ -131,7 +131,7 @@ impl MetaClient {
     ) -> Result<(Response, bool), RpcError> {
         let is_mutation = matches!(request, Request::Mutate { .. });
         while let Some(shard) = path.last().filter(|_| path.len() <= HOPS_MAX) {
-            let left = deadline.saturating_duration_since(Instant::now());
+            let left = deadline.left();
             let (response, doubted) = self.shard(*shard).call_in_doubt(request, left).await?;
             doubt |= doubted;
             match elsewhere(&response) {
@@ -166,7 +166,7 @@ impl MetaClient {
                 *op = own;
             }
             let shard = of_request(&part, count);
-            let left = deadline.saturating_duration_since(Instant::now());
+            let left = deadline.left();
             let (response, doubt) = self.shard(shard).call_in_doubt(&part, left).await?;
             all.1 |= doubt;
             if !matches!(response, Response::Op(Ok(_))) {

@@ -405,6 +405,11 @@ impl<B: Buffer> Core<B> {
         self.placement.lease_lives(now_ms)
     }
 
+    /// Ends the lease earlier, by a time that the caller's clock has left out.
+    pub fn shorten_lease(&mut self, ms: u64) {
+        self.placement.shorten_lease(ms);
+    }
+
     /// Whether the device failed.
     pub fn failed(&self) -> bool {
         self.store.failed()

@@ -177,6 +177,10 @@ impl Placement {
         now_ms < self.lease_until_ms
     }
 
+    pub(crate) fn shorten_lease(&mut self, ms: u64) {
+        self.lease_until_ms = self.lease_until_ms.saturating_sub(ms);
+    }
+
     /// The group has other members since `epoch`.
     pub(crate) fn release(&mut self, pg: PgId, epoch: PgEpoch) {
         let e = self.released.entry(pg).or_insert(epoch);

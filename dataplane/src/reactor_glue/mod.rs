@@ -27,7 +27,7 @@ use ebb_ring::{
     Arena, Buf, ConnId, DeviceFile, Event, FileId, ListenerId, MailSender, Mailbox, Reactor,
     SetupError, TurnError, mailbox,
 };
-use ebb_rpc::Seldom;
+use ebb_rpc::{Seldom, awake};
 use ebb_store::Store;
 pub(crate) use link::Caller;
 use nix::time::{ClockId, clock_gettime};
@@ -155,7 +155,10 @@ pub(crate) struct Glue {
     jobs: JobSender,
     report: Arc<Mutex<Report>>,
     refresh: Arc<tokio::sync::Notify>,
+    /// The node's clock without the stalls of its process, which count against no peer (R101).
     now_ms: u64,
+    /// The time of these stalls.
+    stalled_ms: u64,
     tick_at_ms: u64,
     /// When the report was last published.
     published_ms: u64,
@@ -219,6 +222,7 @@ impl Glue {
             report: setup.report,
             refresh: setup.refresh,
             now_ms: clock::now_ms(),
+            stalled_ms: 0,
             tick_at_ms: 0,
             published_ms: 0,
             load: load::Load::default(),
@@ -240,7 +244,7 @@ impl Glue {
             self.reactor
                 .turn(Some(timeout), &mut events)
                 .map_err(|source| CoreError::Turn { core, source })?;
-            self.now_ms = clock::now_ms();
+            self.read_clock();
             for event in events.drain(..) {
                 self.event(event);
             }
@@ -261,6 +265,14 @@ impl Glue {
                 return Ok(());
             }
         }
+    }
+
+    fn read_clock(&mut self) {
+        let stalled_ms = (awake::stalled().as_millis() as u64).max(self.stalled_ms);
+        // I5: the lease runs on during a stall.
+        self.core.shorten_lease(stalled_ms - self.stalled_ms);
+        self.stalled_ms = stalled_ms;
+        self.now_ms = self.now_ms.max(clock::now_ms().saturating_sub(stalled_ms));
     }
 
     fn timeout(&self) -> Duration {
@@ -368,6 +380,7 @@ impl Glue {
                 }
                 Mail::Placement { me, map, lease_until_ms } => {
                     self.peers.set_map(&mut self.reactor, Arc::clone(&map), self.now_ms);
+                    let lease_until_ms = lease_until_ms.saturating_sub(self.stalled_ms);
                     let event = CoreEvent::Placement { me, map, lease_until_ms };
                     self.core.handle(self.now_ms, event);
                     // The heartbeat acks this map from the report.

@@ -121,10 +121,8 @@ impl Ctx<'_> {
             Command::TakeOver { pg, from, to, keep_old } => {
                 done(self.maps().take_over(*pg, *from, *to, *keep_old))
             }
-            Command::SetShutdown(down) => {
-                self.kv.set_counter(Counter::ShuttingDown, u64::from(*down));
-                CommandReply::Done
-            }
+            Command::SetShutdown(down) => done(self.maps().set_shutdown(*down)),
+            Command::ConfirmShutdown => done(self.maps().confirm_shutdown()),
             Command::FlushBegin { inodes, via_temporary } => {
                 or_refused(self.flush_begin(inodes, *via_temporary), CommandReply::Tickets)
             }
@@ -167,6 +165,7 @@ impl Ctx<'_> {
             Command::Shard(command) => self.shard_command(command),
             Command::Stay { pg, from } => done(self.maps().stay(*pg, *from)),
             Command::LeadAnew(core, from) => done(self.maps().lead_anew(*core, *from)),
+            Command::ExtendHolds(ms) => done(Jobs { ctx: self }.extend_holds(*ms)),
             Command::JobStep(names) => done(Jobs { ctx: self }.job_step(*names)),
             Command::UnshownGone(keys) => {
                 self.forget_unshown(keys);

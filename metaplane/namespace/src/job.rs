@@ -222,6 +222,14 @@ impl Jobs<'_, '_> {
         Ok(OpOutcome::Job(self.ctx.read().job_info(number, job)?))
     }
 
+    pub(crate) fn extend_holds(&mut self, ms: u64) -> FsResult<()> {
+        for (number, mut job) in self.ctx.read().all_jobs()? {
+            job.until.0 = job.until.0.saturating_add(ms.min(HOLD_MS_MAX) as i64 * 1_000_000);
+            self.put_job(number, &job);
+        }
+        Ok(())
+    }
+
     pub(crate) fn end_job(&mut self, number: u64) -> FsResult<OpOutcome> {
         let job = self.live_job(number)?;
         self.close_job(number, job)?;

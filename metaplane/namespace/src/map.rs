@@ -10,6 +10,9 @@ use ebb_dataplane_protocol::{
 };
 use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
+/// The counter `ShuttingDown` of a shutdown that no leader undoes by itself (R102).
+pub(crate) const SHUTDOWN_FINAL: u64 = 2;
+
 /// The stored form of the map, without the number of groups per pool, which is a setting of the
 /// cluster. Part of the format.
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
@@ -157,6 +160,20 @@ impl Maps<'_> {
         }
         map.version = MapVersion(map.version.0 + 1);
         self.put_map(&map);
+        Ok(())
+    }
+
+    pub(crate) fn set_shutdown(&mut self, down: bool) -> FsResult<()> {
+        let state = if down { self.read().counter(Counter::ShuttingDown)?.max(1) } else { 0 };
+        self.kv.set_counter(Counter::ShuttingDown, state);
+        Ok(())
+    }
+
+    pub(crate) fn confirm_shutdown(&mut self) -> FsResult<()> {
+        if self.read().counter(Counter::ShuttingDown)? == 0 {
+            return refused("the shutdown was undone meanwhile: run `ebb down` again");
+        }
+        self.kv.set_counter(Counter::ShuttingDown, SHUTDOWN_FINAL);
         Ok(())
     }
 

@@ -96,6 +96,8 @@ pub struct MachineCounts {
     pub sizing: Option<Sizing>,
     /// Whether the cluster is shutting down.
     pub shutting_down: bool,
+    /// Whether that shutdown is final.
+    pub is_down: bool,
     /// Files whose data was lost with an abandoned node.
     pub lost_files: u64,
     /// Sums over all jobs.
@@ -419,6 +421,7 @@ impl Reader<'_> {
             wake_nodes: self.counter(Counter::WakeNodes)? as u32,
             sizing: Sizing::from_bits(self.counter(Counter::Sizing)?),
             shutting_down: self.counter(Counter::ShuttingDown)? != 0,
+            is_down: self.counter(Counter::ShuttingDown)? == crate::map::SHUTDOWN_FINAL,
             lost_files: self.lost_files()?,
             jobs: self.job_totals()?,
         })

@@ -10,6 +10,10 @@ use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, InodeId, Medium, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };
 use rkyv::{Archive, Deserialize, Serialize};
+use std::time::Duration;
+
+/// A shutdown that isn't final lasts for so long after the last call of `ebb down` (PROTOCOL R102).
+pub const SHUTDOWN_LEASE: Duration = Duration::from_secs(10);
 
 /// A request of an operator or the controller.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -70,11 +74,14 @@ pub enum AdminCall {
         inode: InodeId,
     },
     /// `ebb down`: no new grants, creates and joins; then flushes everything. Reply
-    /// [`AdminReply::Flushed`]; with zero remaining it is safe to stop.
+    /// [`AdminReply::Flushed`]; with zero remaining, `ConfirmShutdown` follows. The leader undoes
+    /// a shutdown after [`SHUTDOWN_LEASE`] without either call.
     Shutdown {
         /// Give up dirty data instead.
         abandon: bool,
     },
+    /// Makes a shutdown final; then it is safe to stop. Refused if it was undone. Reply `Done`.
+    ConfirmShutdown,
     /// Cancels `Shutdown`. Reply `Done`.
     Resume,
     /// Reports what would be lost if a node never came back. With `yes`, gives that data up and
@@ -405,6 +412,8 @@ pub struct ClusterStatus {
     pub shutting_down: bool,
     /// Only files of jobs can be changed, and nothing is written to the bucket.
     pub read_only: bool,
+    /// Whether that shutdown is final: the servers may stop.
+    pub is_down: bool,
     /// Counters of the leader.
     pub counters: Vec<(String, u64)>,
 }

@@ -290,6 +290,11 @@ pub enum Command {
     /// Begins a new epoch and a new lead in each group of which this core is the primary (PROTOCOL
     /// R96). Refused unless the map has this version.
     LeadAnew(CoreRef, MapVersion),
+    /// Holds all jobs for so many more milliseconds: the leader has stalled, and their holders
+    /// couldn't reach it (PROTOCOL R101).
+    ExtendHolds(u64),
+    /// Makes a shutdown final (PROTOCOL R102). Refused if there is none.
+    ConfirmShutdown,
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).

@@ -205,7 +205,7 @@ impl Objects {
         }
         let objects = Arc::clone(self);
         let refresh = tokio::spawn(async move { objects.refresh_now(dir, &prefix, name).await });
-        if tokio::time::timeout(OUTSIDE_WAIT, refresh).await.is_err() {
+        if ebb_rpc::awake::timeout(OUTSIDE_WAIT, refresh).await.is_err() {
             self.health.silent("a LIST took too long");
         }
         Ok(true)

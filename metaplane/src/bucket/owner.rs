@@ -12,12 +12,13 @@ use crate::error::{MetaError, endpoint};
 use ebb_dataplane_protocol::Incarnation;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
+use ebb_rpc::awake::Instant;
 use ebb_s3::{Condition, Conditions, ErrorKind, Etag, Metadata, S3Error};
 use ebb_voter::VoterError;
 use ebb_voter::raft::clock::now;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 use tokio::sync::Mutex;
 
 /// How often the owner object is renewed.

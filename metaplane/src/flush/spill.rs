@@ -11,11 +11,12 @@ use crate::base::{Stop, fs_error};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{CoreRef, InodeId};
 use ebb_metaplane_protocol::FsResult;
+use ebb_rpc::awake::Instant;
 use futures::future::join_all;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A core spills from this pressure on. Automatic sizing adds nodes at 800, and writes of jobs wait
 /// at 900 (R90).

@@ -8,6 +8,7 @@ pub(crate) mod group_moves;
 pub(crate) mod lent;
 pub(crate) mod planner;
 pub(crate) mod sessions;
+pub(crate) mod shutdown;
 pub(crate) mod walks;
 
 use crate::base::Stop;
@@ -123,6 +124,7 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
         // Work that exists once in a cluster.
         task!(run_balance);
         task!(run_sessions);
+        task!(run_shutdown_lease);
         task!(objects.run_owner);
         task!(run_groups);
         task!(nodes.run_replicas);

@@ -1,17 +1,19 @@
 //! Leases of sessions. Renewals are recorded in memory and committed in batches. A session without
 //! a renewal for a whole lease is ended, which fences its writes (PROTOCOL §5).
 //!
-//! A new leader has no renewals in memory, so it first gives every session a full lease.
+//! A new leader has no renewals in memory, so it first gives every session a full lease. The
+//! leader's own stalls don't count against a session (R101).
 
 use crate::base::{Stop, count, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::limits::SESSION_TTL_MS;
+use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock::now;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How often renewals are committed.
 const COMMIT_EVERY: Duration = Duration::from_millis(SESSION_TTL_MS / 4);
@@ -127,8 +129,9 @@ impl Service {
         let all = self.voter.read(|_, r| r.sessions()).await.map_err(fs_error)??;
         let ids: Vec<SessionId> = all.into_iter().map(|s| s.0).collect();
         if !ids.is_empty() {
-            self.submit(Command::RenewSessions(ids)).await?;
+            self.submit(Command::RenewSessions(ids.clone())).await?;
         }
+        ids.into_iter().for_each(|session| self.sessions.renew(session));
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 use crate::base::{Stop, fs_error};
 use crate::service::Service;
 use ebb_metaplane_protocol::{Command, FsResult};
+use ebb_rpc::awake;
 use ebb_voter::raft::clock::now;
 
 /// Entries of one step.
@@ -13,6 +14,7 @@ impl Service {
     /// The leader's loop.
     pub(crate) async fn run_moves(&self, stop: Stop) {
         let tick = self.config.timings.tick() * 4;
+        *self.stalls_added.lock().await = awake::stalled();
         while !stop.wait(&self.wakes.moves, tick).await {
             if let Err(e) = self.step_moves(&stop).await {
                 tracing::debug!(error = %e, "a walk over many files failed; retrying");
@@ -27,11 +29,27 @@ impl Service {
         while !stop.is_set() && self.voter.peek(|_, r| r.uncounted()).map_err(fs_error)?? > 0 {
             self.submit_internal(Command::CountQuotas(STEP)).await?;
         }
-        while !stop.is_set()
-            && self.voter.peek(|_, r| r.has_job_steps(now())).map_err(fs_error)??
-        {
+        while !stop.is_set() {
+            let at = now();
+            self.extend_holds().await?;
+            if !self.voter.peek(|_, r| r.has_job_steps(at)).map_err(fs_error)?? {
+                break;
+            }
             self.submit_internal(Command::JobStep(STEP)).await?;
         }
+        Ok(())
+    }
+
+    /// Adds the time of new stalls of this leader to the holds of jobs, which are times of the
+    /// log (R101).
+    pub(crate) async fn extend_holds(&self) -> FsResult<()> {
+        let mut added = self.stalls_added.lock().await;
+        let stalled = awake::stalled();
+        let ms = stalled.saturating_sub(*added).as_millis() as u64;
+        if ms > 0 && self.voter.peek(|_, r| r.counts()).map_err(fs_error)??.jobs.jobs > 0 {
+            self.submit_internal(Command::ExtendHolds(ms)).await?;
+        }
+        *added = stalled;
         Ok(())
     }
 }

@@ -13,8 +13,9 @@ use ebb_metaplane_protocol::admin::{AbandonReport, StrandedFile};
 use ebb_metaplane_protocol::job::CUT_OFF_WAIT_MS;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
+use ebb_rpc::awake::Instant;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Most files named in a report.
 const NAMED_MAX: usize = 1_000;
@@ -29,29 +30,26 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 impl Nodes {
     /// The leader's loop that gives up files of jobs whose only node is lost (R91).
     pub(crate) async fn run_job_losses(&self, stop: Stop) {
-        // Counted in looks, not by the clock: a leader that was paused could not hear any node.
-        let mut waited = BTreeMap::new();
+        let mut rounds = BTreeMap::new();
         while !stop.sleep(LOOK_EVERY).await {
-            if let Err(error) = self.look_for_job_losses(&mut waited).await {
+            if let Err(error) = self.look_for_job_losses(&mut rounds).await {
                 tracing::debug!(%error, "giving up files of jobs failed; retrying");
             }
         }
     }
 
-    async fn look_for_job_losses(&self, waited: &mut BTreeMap<NodeId, Duration>) -> FsResult<()> {
-        let map = self.map()?;
-        waited.retain(|node, _| map.node(*node).is_some() && self.is_cut_off(*node));
+    /// `rounds`: when files of each node were last given up.
+    async fn look_for_job_losses(&self, rounds: &mut BTreeMap<NodeId, Instant>) -> FsResult<()> {
+        let (map, wait) = (self.map()?, Duration::from_millis(CUT_OFF_WAIT_MS));
+        rounds.retain(|_, at| at.elapsed() < wait);
         for node in map.nodes.iter().map(|n| n.id) {
             let Some((since, _)) = self.cut_off(node).await? else { continue };
-            let time = waited.entry(node).or_default();
-            *time = since.min(*time + LOOK_EVERY);
-            if *time < Duration::from_millis(CUT_OFF_WAIT_MS) || map.only_on(node).next().is_none()
-            {
+            if since < wait || rounds.contains_key(&node) || map.only_on(node).next().is_none() {
                 continue;
             }
             self.give_up_jobs_on(node).await?;
             // Files that were on their way to S3 are left for the next round.
-            *time = Duration::ZERO;
+            rounds.insert(node, Instant::now());
         }
         Ok(())
     }

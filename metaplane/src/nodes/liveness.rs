@@ -3,7 +3,8 @@
 //! A lease counts from when its heartbeat was sent. The leader records the heartbeat's arrival
 //! before it reads the map for the reply. So the lease has ended when lease + drift have passed
 //! since that record. Without a new lease the node's process serves nothing. A new leader doesn't
-//! know the leases that the last one gave, and counts from its own start.
+//! know the leases that the last one gave, and counts from its own start. Its own stalls don't count
+//! (R101).
 //!
 //! While groups of a node get a stand-in, the node is *barred*: a lease given between the decision
 //! and the new epoch would be under the old map. Silence has no other effect: only the node itself
@@ -13,9 +14,10 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::Wishes;
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, PgId};
 use ebb_metaplane_protocol::admin::NodeStatus;
+use ebb_rpc::awake::Instant;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// At this pressure, dirty data is flushed before it is due.
 const PRESSURE_PERMILLE: u16 = 500;

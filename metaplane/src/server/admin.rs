@@ -16,11 +16,12 @@ use ebb_metaplane_protocol::dump::RECORDS_MAX;
 use ebb_metaplane_protocol::lease::LEASE;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FileKind, FsError, FsResult};
 use ebb_namespace::FlushStage;
+use ebb_rpc::awake::Instant;
 use futures::StreamExt;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Inodes visited by one step of a walk.
 const WALK_STEP: usize = 1_000;
@@ -172,16 +173,16 @@ impl Service {
                 Ok(AdminReply::Done)
             }
             AdminCall::Shutdown { abandon } => {
+                let _step = self.shutdown.step().await;
                 Ok(AdminReply::Flushed(self.shut_down(abandon).await?))
             }
+            AdminCall::ConfirmShutdown => {
+                let _step = self.shutdown.step().await;
+                self.submit_internal(Command::ConfirmShutdown).await.map(done)
+            }
             AdminCall::Resume => {
-                self.flusher.flushes.all.store(false, Ordering::Release);
-                // Before the bucket was put to sleep, this needs no S3, which may be unavailable.
-                if !self.objects.owns_bucket() && !self.config.bucket.read_only {
-                    self.objects.wake_bucket().await?;
-                }
-                self.shut_others_down(false).await?;
-                self.submit_internal(Command::SetShutdown(false)).await.map(done)
+                let _step = self.shutdown.step().await;
+                self.resume().await.map(|()| AdminReply::Done)
             }
             AdminCall::Abandon { node, yes } => {
                 Ok(AdminReply::Abandoned(self.nodes.abandon(node, yes).await?))

@@ -11,10 +11,11 @@ use ebb_dataplane_protocol::{CoreRef, PgId};
 use ebb_metaplane_protocol::check::{BATCH_MAX, CheckProgress, Finding, Stray, Strays};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{Check, Reader};
+use ebb_rpc::awake::Instant;
 use ebb_voter::raft::kv::Moment;
 use futures::StreamExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Most findings that wait to be fetched.

@@ -9,9 +9,10 @@ use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::dump::{DumpPage, RECORDS_MAX};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{Reader, Walk};
+use ebb_rpc::awake::Instant;
 use ebb_voter::raft::kv::Moment;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A snapshot that no client asked for in this time is dropped.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);

@@ -78,6 +78,9 @@ impl Service {
         {
             *purpose = Purpose::Job;
         }
+        if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
+            Box::pin(self.extend_holds()).await?;
+        }
         let mut admitted = false;
         let begun = Instant::now();
         let mut pause = Duration::from_millis(1);

@@ -7,8 +7,8 @@ use crate::service::Service;
 use ebb_dataplane_protocol::replica::Wishes;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
 use ebb_rpc::Secret;
+use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock;
-use std::time::Instant;
 
 impl Service {
     pub(super) async fn node(&self, call: NodeCall) -> FsResult<NodeReply> {

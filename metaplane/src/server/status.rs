@@ -176,6 +176,7 @@ impl Service {
             jobs: counts.jobs,
             shutting_down: counts.shutting_down,
             read_only: bucket.read_only,
+            is_down: counts.is_down,
             counters,
             map,
         })

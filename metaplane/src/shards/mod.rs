@@ -17,9 +17,10 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
+use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long the reply to messages waits for deletes in S3.
 const DELETES_WAIT: Duration = Duration::from_secs(2);

@@ -1,0 +1,178 @@
+//! The clock for deadlines that judge others (PROTOCOL R101). It counts only time in which this
+//! process runs.
+//!
+//! A process that was stopped, swapped out or frozen with its machine has heard nobody meanwhile.
+//! By the machine's clock all its peers would be late. So a thread ticks, and this clock never gets
+//! more than [`LEAD`] ahead of the last tick. The first reader after a stall needs no tick to see it.
+//!
+//! This clock is never fast, so it may also time the wait for the end of another's lease. A lease
+//! that this process holds must use the machine's clock.
+
+use std::ops::Add;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::time::Duration;
+
+/// Time between two ticks.
+const TICK: Duration = Duration::from_millis(250);
+/// The most that one stall counts.
+const LEAD: Duration = Duration::from_secs(1);
+
+/// The state of the clock. Its caller passes the machine's time, in ns.
+struct Clock {
+    /// The time of all stalls before the last tick.
+    stalled_ns: AtomicU64,
+    /// The clock stops here until the next tick.
+    limit_ns: AtomicU64,
+}
+
+impl Clock {
+    fn new() -> Self {
+        Self { stalled_ns: AtomicU64::new(0), limit_ns: AtomicU64::new(LEAD.as_nanos() as u64) }
+    }
+
+    /// The time awake, and the time of all stalls. The order of the reads keeps the clock from
+    /// going back, wherever the caller is stopped.
+    fn read(&self, machine_ns: impl FnOnce() -> u64) -> (u64, u64) {
+        let (limit, stalled) = (self.limit_ns.load(SeqCst), self.stalled_ns.load(SeqCst));
+        let machine = machine_ns();
+        let awake = machine.saturating_sub(stalled).min(limit);
+        (awake, machine - awake)
+    }
+
+    /// One thread at a time may call this.
+    fn tick(&self, machine_ns: impl FnOnce() -> u64) {
+        let (awake, stalled) = self.read(machine_ns);
+        self.stalled_ns.store(stalled, SeqCst);
+        self.limit_ns.store(awake + LEAD.as_nanos() as u64, SeqCst);
+    }
+}
+
+/// The clock of this process.
+struct Process {
+    begun: std::time::Instant,
+    clock: Clock,
+    /// Whether a runtime ticks, in place of the thread. Locked for each tick.
+    has_runtime: Mutex<bool>,
+}
+
+static PROCESS: LazyLock<Process> = LazyLock::new(|| {
+    let ticks = std::thread::Builder::new().name("ebb-awake".into()).spawn(|| {
+        while PROCESS.tick(false) {
+            std::thread::sleep(TICK);
+        }
+    });
+    let clock = Clock::new();
+    if let Err(error) = ticks {
+        tracing::warn!(%error, "no thread for the clock: stalls count against deadlines");
+        clock.limit_ns.store(u64::MAX, SeqCst);
+    }
+    Process { begun: std::time::Instant::now(), clock, has_runtime: Mutex::new(false) }
+});
+
+impl Process {
+    fn machine_ns(&self) -> u64 {
+        self.begun.elapsed().as_nanos() as u64
+    }
+
+    fn read(&self) -> (u64, u64) {
+        self.clock.read(|| self.machine_ns())
+    }
+
+    /// Returns `false` to the thread when a runtime has taken over.
+    fn tick(&self, is_runtime: bool) -> bool {
+        let mut has_runtime = self.has_runtime.lock().unwrap_or_else(PoisonError::into_inner);
+        *has_runtime |= is_runtime;
+        self.clock.tick(|| self.machine_ns());
+        !*has_runtime
+    }
+}
+
+/// From now on, time in which the caller's runtime is blocked is a stall, too: by a log on a disk
+/// that hangs, for example. The runtime must live as long as the process.
+pub fn follow_runtime() {
+    tokio::spawn(async {
+        loop {
+            PROCESS.tick(true);
+            tokio::time::sleep(TICK).await;
+        }
+    });
+}
+
+/// The time of all stalls of this process so far.
+pub fn stalled() -> Duration {
+    Duration::from_nanos(PROCESS.read().1)
+}
+
+/// A time on this clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Instant(Duration);
+
+impl Instant {
+    /// The present time.
+    pub fn now() -> Self {
+        Self(Duration::from_nanos(PROCESS.read().0))
+    }
+
+    /// The time that this process has run since then.
+    pub fn elapsed(self) -> Duration {
+        Self::now().0.saturating_sub(self.0)
+    }
+
+    /// The time until then; zero if it is over.
+    pub fn left(self) -> Duration {
+        self.0.saturating_sub(Self::now().0)
+    }
+}
+
+impl Add<Duration> for Instant {
+    type Output = Self;
+
+    fn add(self, time: Duration) -> Self {
+        Self(self.0.saturating_add(time))
+    }
+}
+
+/// The error of [`timeout`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Elapsed;
+
+/// Like [`tokio::time::timeout`], on this clock.
+pub fn timeout<F: Future>(
+    limit: Duration,
+    work: F,
+) -> impl Future<Output = Result<F::Output, Elapsed>> {
+    timeout_at(Instant::now() + limit, work)
+}
+
+/// Like [`tokio::time::timeout_at`], on this clock.
+pub async fn timeout_at<F: Future>(deadline: Instant, work: F) -> Result<F::Output, Elapsed> {
+    let mut work = std::pin::pin!(work);
+    loop {
+        match tokio::time::timeout(deadline.left(), &mut work).await {
+            Ok(output) => return Ok(output),
+            Err(_) if deadline.left().is_zero() => return Err(Elapsed),
+            Err(_) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: u64 = 1_000_000;
+
+    #[test]
+    fn a_stall_counts_as_one_second_before_and_after_the_next_tick() {
+        let clock = Clock::new();
+        for ms in (0..=10_000).step_by(250) {
+            clock.tick(|| ms * MS);
+        }
+        assert_eq!(clock.read(|| 10_900 * MS), (10_900 * MS, 0), "a late tick is no stall");
+        assert_eq!(clock.read(|| 52_000 * MS), (11_000 * MS, 41_000 * MS));
+        clock.tick(|| 52_000 * MS);
+        assert_eq!(clock.read(|| 52_000 * MS), (11_000 * MS, 41_000 * MS));
+        assert_eq!(clock.read(|| 52_200 * MS), (11_200 * MS, 41_000 * MS));
+    }
+}
