@@ -147,6 +147,8 @@ def test_help_and_versions_are_there():
         q = subprocess.run([harness.EBB, command, "--help"], capture_output=True, text=True)
         check(q.returncode == 0 and "Usage" in q.stdout, f"ebb {command} --help")
         check(command != "up" or q.stdout.count("\n") <= 24, f"it fits on a screen: {q.stdout}")
+        check(("--key-file" in q.stdout) != (command == "up") or command == "bench",
+              f"options that `ebb {command}` takes")
     check(Path(harness.EBB).exists(), "the binary")
 
 

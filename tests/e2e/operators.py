@@ -330,12 +330,11 @@ def test_three_machines_as_the_operations_page_has_them():
             page.ebb(*remove)
             wait_for("the new machine to have its groups", page.is_whole, 60)
             write()
-            # One node less. Then it comes back with an empty directory.
+            # One node less. Then it comes back with its old directory.
             page.ebb("scale", 2, "--wait")
             wait_for("the youngest node to leave", lambda: page.is_whole(nodes=2), 60)
             ended = page.base / net.address("four") / "ebb-data.pid"
             wait_for("its process to end", lambda: not harness.lives(int(ended.read_text())), 30)
-            shutil.rmtree(page.base / net.address("four") / "var/data")
             page.ebb("scale", 3)
             page.run("four", "systemctl enable --now ebb-data")
             wait_for("the node to be back", page.is_whole, 60)

@@ -74,6 +74,17 @@ def test_the_controller_chooses_the_number_of_nodes_and_says_why():
             check(refused.returncode != 0 and refused.stderr, f"`ebb scale {' '.join(wrong)}` says what is wrong")
 
 
+def test_a_scale_to_zero_leaves_automatic_sizing_on_and_other_numbers_say_that_they_end_it():
+    with cluster(nodes=1, size="256MiB") as c:
+        c.ebb("scale", "auto")
+        (c.mount() / "file").write_text("dirty")
+        said = c.ebb("scale", 0, "--wait", "--deadline", 60).stderr
+        check("stays on" in said and c.status()["sizing"], f"sizing is off: {said}")
+        check(c.ebb("cat", "/file").stdout == "dirty", "a read brings a node back")
+        said = c.ebb("scale", 1).stderr
+        check("is off" in said and not c.status()["sizing"], f"it doesn't say so: {said}")
+
+
 def test_a_program_starts_nodes_on_other_machines():
     """Its failures are named and repeated, a controller that dies in the middle leaves nothing behind, and `ebb down` gives all machines back."""
     with cluster(start=False, nodes=1, flush_after_ms=1000) as c:
