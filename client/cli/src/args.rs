@@ -284,13 +284,13 @@ pub(crate) struct MetaId {
 /// `ebb scale`
 #[derive(Args, Debug)]
 pub(crate) struct Scale {
-    /// Number of data nodes, which then stays; 0 lasts until a client needs a node. `auto`: the load decides
+    /// A fixed number of data nodes (0: until a client needs one), or `auto`: the load decides
     #[arg(value_name = "N|auto", value_parser = parse_nodes)]
     pub nodes: Nodes,
     /// With auto: fewest data nodes
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub min: u32,
-    /// With auto: most data nodes, then writers wait; default: one for each processor, or 8 elsewhere
+    /// With auto: most data nodes; default: one for each processor, or 8 elsewhere
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub max: u32,
     /// With auto: change nothing; `ebb status` shows what would be done

@@ -3,7 +3,7 @@
 //!
 //! A process that was stopped, swapped out or frozen with its machine has heard nobody meanwhile.
 //! By the machine's clock all its peers would be late. So a thread ticks, and this clock never gets
-//! more than [`LEAD`] ahead of the last tick. The first reader after a stall needs no tick to see it.
+//! more than [`LEAD`] ahead of the last tick. So the first reader after a stall needs no tick.
 //!
 //! This clock is never fast, so it may also time the wait for the end of another's lease. A lease
 //! that this process holds must use the machine's clock.

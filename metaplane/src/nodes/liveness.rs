@@ -3,8 +3,8 @@
 //! A lease counts from when its heartbeat was sent. The leader records the heartbeat's arrival
 //! before it reads the map for the reply. So the lease has ended when lease + drift have passed
 //! since that record. Without a new lease the node's process serves nothing. A new leader doesn't
-//! know the leases that the last one gave, and counts from its own start. Its own stalls don't count
-//! (R101).
+//! know the leases that the last one gave, and counts from its own start. Its own stalls don't
+//! count (R101).
 //!
 //! While groups of a node get a stand-in, the node is *barred*: a lease given between the decision
 //! and the new epoch would be under the old map. Silence has no other effect: only the node itself
