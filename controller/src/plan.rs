@@ -175,7 +175,8 @@ fn node_set(
     // R100: only nodes that serve count against other nodes. If too few do, draining nodes are
     // kept first, because they have data. Then new ones join.
     let mut active = nodes_in(status, NodeState::Active);
-    active.retain(|node| has_process(*node) || !is_cut_off(*node));
+    let is_replaced = |node| processes.iter().any(|p| p.node.is_some() && p.former.contains(&node));
+    active.retain(|node| has_process(*node) || !is_cut_off(*node) && !is_replaced(*node));
     let missing = wish.saturating_sub(active.iter().filter(|node| !is_cut_off(**node)).count());
     let mut draining = nodes_in(status, NodeState::Draining);
     let mut joining = nodes_in(status, NodeState::Joining);
@@ -199,8 +200,9 @@ fn node_set(
     // A process that hasn't registered may yet be any node that has no process.
     let is_named = |n: &NodeInfo| {
         has_process(n.id)
-            || processes.iter().any(|p| p.former.contains(&n.id))
-            || n.state == NodeState::Joining && !alive(status, n.id)
+            || !alive(status, n.id)
+                && (n.state == NodeState::Joining
+                    || processes.iter().any(|p| p.former.contains(&n.id)))
     };
     let is_needless = missing == 0 && status.map.nodes.iter().all(is_named);
     // Processes that count as wanted nodes: those that run or start, except draining ones.
@@ -231,8 +233,7 @@ fn node_set(
         }
         let may_hold_jobs =
             status.jobs.jobs > 0 && !c.waiting.is_empty() && c.since_ms < CUT_OFF_WAIT_MS;
-        let has_new_store = |p: &NodeProcess| p.node.is_some() && p.former.contains(&c.node);
-        if may_hold_jobs && processes.iter().any(has_new_store) {
+        if may_hold_jobs && is_replaced(c.node) {
             actions.push(Action::Admin(AdminCall::StoreLost { node: c.node }));
         }
     }

@@ -422,6 +422,14 @@ fn a_node_that_is_still_starting_leaves_before_a_warm_one() {
 }
 
 #[test]
+fn a_new_store_joins_before_the_lease_of_the_lost_one_has_ended() {
+    let mut toy = Toy::new(1);
+    toy.settle();
+    (toy.processes[0].node, toy.processes[0].former) = (Some(toy.join(1)), vec![NodeId(1)]);
+    assert_eq!(toy.plan(), [Action::Admin(set(2, NodeState::Active))]);
+}
+
+#[test]
 fn a_dead_node_leaves_before_a_live_one() {
     let mut toy = Toy::new(2);
     toy.settle();
