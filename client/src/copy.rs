@@ -37,7 +37,7 @@ impl FileSystem {
             }
             Ok(old)
                 if old.kind == FileKind::Directory
-                    && !self.readdir(old.inode, b"", 1).await?.0.is_empty() =>
+                    && !self.read_names(old.inode, b"", 1).await?.0.is_empty() =>
             {
                 return Err(FsError::NotEmpty.into());
             }

@@ -265,8 +265,22 @@ impl FileSystem {
         after: &[u8],
         limit: u32,
     ) -> Result<(Vec<DirEntry>, bool)> {
-        let _ = self.publish_pending(Which::In(inode)).await;
-        let query = Query::ReadDir { inode, after: after.to_vec(), limit };
+        self.page(inode, Query::ReadDir { inode, after: after.to_vec(), limit }).await
+    }
+
+    /// Like [`Self::readdir`], but without a request to S3 for each object of another program.
+    /// [`DirEntry::known`] says which attributes are certain.
+    pub async fn read_names(
+        &self,
+        inode: InodeId,
+        after: &[u8],
+        limit: u32,
+    ) -> Result<(Vec<DirEntry>, bool)> {
+        self.page(inode, Query::ReadNames { inode, after: after.to_vec(), limit }).await
+    }
+
+    async fn page(&self, dir: InodeId, query: Query) -> Result<(Vec<DirEntry>, bool)> {
+        let _ = self.publish_pending(Which::In(dir)).await;
         match self.shared.cluster.query(query).await? {
             QueryReply::Page { mut entries, end } => {
                 for entry in &mut entries {

@@ -106,8 +106,11 @@ impl Leased {
         let (attr, lease) = match reply {
             QueryReply::Leased(attr, lease) => (attr, lease),
             QueryReply::LeasedPage { entries, end, lease, compared } => {
-                if let (Some(mut cache), Some(asked), Query::ReadDir { inode, .. }) =
-                    (self.cache(), asked.0, query)
+                if let (
+                    Some(mut cache),
+                    Some(asked),
+                    Query::ReadDir { inode, .. } | Query::ReadNames { inode, .. },
+                ) = (self.cache(), asked.0, query)
                 {
                     cache.store_page(asked, lease, *inode, &entries);
                 }

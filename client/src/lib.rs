@@ -62,7 +62,7 @@ pub use ebb_metaplane_protocol::job::{JobHints, JobInfo};
 pub use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
 pub use ebb_metaplane_protocol::lock::{Lock, LockMode, Locked};
 pub use ebb_metaplane_protocol::op::Replace;
-pub use ebb_metaplane_protocol::query::{DirEntry, StatFs};
+pub use ebb_metaplane_protocol::query::{DirEntry, KnownPart, StatFs};
 pub use ebb_metaplane_protocol::xattr::{XattrMode, Xattrs};
 pub use error::ClientError;
 pub use files::{FileHandle, OpenFlags, OpenedFile};

@@ -250,7 +250,7 @@ impl FileSystem {
         // The deepest entries first, without recursion, and a directory when it is empty.
         let mut stack = vec![(parent, name.to_vec(), attr.inode)];
         while let Some((above, name, dir)) = stack.last().cloned() {
-            let (page, _) = self.readdir(dir, b"", 256).await?;
+            let (page, _) = self.read_names(dir, b"", 256).await?;
             if page.is_empty() {
                 self.rmdir(above, &name).await?;
                 stack.pop();

@@ -41,6 +41,10 @@ pub struct Tuning {
     /// Metadata servers answer reads without asking each other, for a moment after a majority has
     /// replied (PROTOCOL R62).
     pub lease_reads: bool,
+    /// The size and time in S3's listing are enough: `stat` and reads send no HEAD.
+    pub listing_is_enough: bool,
+    /// Metadata in use is compared with the bucket when it is this many milliseconds old.
+    pub outside_ms: u64,
 }
 
 impl Default for Tuning {
@@ -59,6 +63,8 @@ impl Default for Tuning {
             meta_shards: 1,
             meta_voters: 0,
             lease_reads: false,
+            listing_is_enough: false,
+            outside_ms: 4_000,
         }
     }
 }
@@ -94,6 +100,7 @@ impl Tuning {
         };
         let memory = nix::sys::sysinfo::sysinfo().map_or(1 << 40, |machine| machine.ram_total());
         within("min_in_sync", self.min_in_sync.into(), 1, 8)?;
+        within("outside_ms", self.outside_ms, 1_000, 365 * 24 * 3_600_000)?;
         within("cores_per_node", self.cores_per_node.into(), 1, 256)?;
         within("arena_bytes", self.arena_bytes, 48 << 20, memory)?;
         within("index_bytes", self.index_bytes, 16 << 20, memory)?;

@@ -75,6 +75,9 @@ pub struct MetaConfig {
     /// it (PROTOCOL R62).
     #[serde(default)]
     pub lease_reads: bool,
+    /// The size and time in S3's listing are enough, where no directory says otherwise (R108).
+    #[serde(default)]
+    pub listing_is_enough: bool,
     /// A file that is written when the server serves: its address and process id, as JSON.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
@@ -191,6 +194,7 @@ impl MetaConfig {
             planner: None,
             steal_bucket: false,
             lease_reads: false,
+            listing_is_enough: false,
             ready_file: None,
             s3_patience_s: s3_patience_default(),
             cache_bytes: cache_default(),

@@ -1,9 +1,12 @@
 """What Ebbtide costs in S3: counts of requests and of bytes."""
 
+import errno
 import os
 import random
+import subprocess
 import time
 
+from front import refuse
 from harness import check, cluster, wait_for
 
 MIB = 1 << 20
@@ -84,3 +87,108 @@ def test_epochs_over_a_data_set_larger_than_the_cache_hit_most_of_the_cache():
             fetched.append(sum(r.received for r in c.s3.front.seen("GET")) // MIB)
         print(f"of 384 MiB the epochs fetched {fetched}")
         check(max(fetched[1:]) <= 200, f"of 384 MiB the epochs fetched {fetched}")
+
+
+def counts(c):
+    """How many HEADs and LISTs were sent since the last call."""
+    found = len(c.s3.front.seen("HEAD")), len(c.s3.front.seen("LIST"))
+    c.s3.front.forget()
+    return found
+
+
+def test_a_listing_of_names_sends_no_head():
+    with cluster(s3="any", nodes=1, outside_ms=600_000) as c:
+        # The directory `part` is listed after all files, but its name comes first.
+        files = [f"part-{n:05}.txt" for n in range(4500)]
+        sizes = {f"set/{name}": 10 + 5000 * (n % 2) for n, name in enumerate(files)}
+        c.s3.front.make_up(sizes | {"set/part/x": 1})
+        mnt = c.mount()
+        (mnt / "set").stat()
+        c.s3.front.forget()
+        with os.scandir(mnt / "set") as entries:
+            check(next(entries).name == "part", "the first name")
+            check(len(c.s3.front.seen("LIST")) <= 3, "the first name waited for the whole listing")
+            check([e.name for e in entries if e.is_file()] == files, "the names differ")
+        check(c.ebb("ls", "/set").stdout.split() == ["part", *files], "`ebb ls` differs")
+        heads, lists = counts(c)
+        check(heads == 0 and lists <= 7, f"{heads} HEADs and {lists} LISTs for 4,501 names")
+
+        for name in files[100::200]:
+            (mnt / "set" / name).stat()
+        check(counts(c)[0] == 22, "a `stat` here and there is one HEAD")
+        for name in files[1000:1500]:
+            check((mnt / "set" / name).stat().st_size == sizes[f"set/{name}"], f"{name}'s size")
+        times = sorted(r.at for r in c.s3.front.seen("HEAD"))
+        check(497 <= len(times) <= 628, f"{len(times)} HEADs for 500 files in order")
+        check(len(set(r.key for r in c.s3.front.seen("HEAD"))) == len(times), "HEADs were repeated")
+        # One after another they would be 25 ms apart.
+        check(sum(b - a < 0.02 for a, b in zip(times, times[1:])) > 100, "HEADs went one by one")
+
+
+def test_kinds_and_modes_are_right_after_a_listing_of_names():
+    with cluster(nodes=1) as c:
+        mnt = c.mount()
+        (mnt / "d").mkdir()
+        for folder in mnt, mnt / "d":
+            (folder / "file").write_bytes(b"x")
+            (folder / "file").chmod(0o751)
+            (folder / "link").symlink_to("file")
+            os.mkfifo(folder / "pipe")
+        c.forget_all_but_the_bucket()
+        mnt = c.mount()
+        for folder in mnt, mnt / "d":
+            with os.scandir(folder) as entries:
+                kinds = {e.name: (e.is_symlink(), e.is_file()) for e in entries if e.name != "d"}
+            check(kinds == {"file": (False, True), "link": (True, True), "pipe": (False, False)},
+                  f"{folder}: {kinds}")
+            check((folder / "file").stat().st_mode == 0o100751, "the mode is lost")
+
+
+def test_where_the_listing_is_enough_a_first_read_is_one_get():
+    for by_cluster in False, True:
+        with cluster(s3="any", nodes=1, listing_is_enough=by_cluster, outside_ms=1000) as c:
+            for n in range(20):
+                c.s3.put(f"set/{n % 2}/{n:02}", b"text", Metadata={"mode": str(0o100750)})
+            mnt = c.mount()
+            if not by_cluster:
+                os.setxattr(mnt / "set", "user.ebb.listing_is_enough", b"true")
+                c.ebb("flush", "--wait")
+            c.s3.front.forget()
+            said = subprocess.run(["ls", "-lR", mnt / "set"], capture_output=True, text=True)
+            check(said.returncode == 0 and said.stdout.count("-rw-r--r--") == 20, said)
+            check((mnt / "set/0/02").read_bytes() == b"text", "the bytes differ")
+            seen = [r.op for r in c.s3.front.seen(under="set/")]
+            check(seen == ["GET"], f"`ls -lR` and a read sent {seen}")
+
+            c.s3.put("set/1/05", b"longer text")
+            wait_for("the outside change", lambda: (mnt / "set/1/05").stat().st_size == 11)
+            # A change keeps the attributes that the listing doesn't show.
+            (mnt / "set/1/03").rename(mnt / "set/moved")
+            with open(mnt / "set/0/02", "ab") as file:
+                file.write(b" and more")
+            c.ebb("flush", "--wait")
+            for key, body in ("set/moved", b"text"), ("set/0/02", b"text and more"):
+                metadata = c.s3.boto.head_object(Bucket="ebb", Key=key)["Metadata"]
+                mode = {name.lower(): value for name, value in metadata.items()}["mode"]
+                check((int(mode), c.s3.get(key)) == (0o100750, body), f"{key}: {metadata}")
+
+
+def test_one_forbidden_object_fails_only_its_own_file():
+    with cluster(s3="any", nodes=1) as c:
+        for key in "set/", "set/a", "set/b", "set/secret", "set/z":
+            c.s3.put(key, b"" if key == "set/" else b"text")
+        c.s3.front.rule = lambda r: r.key in ("set/", "set/secret") and refuse(403, "AccessDenied")
+        mnt = c.mount()
+        for command in ["ls"], ["ls", "-l"]:
+            said = subprocess.run([*command, mnt / "set"], capture_output=True, text=True)
+            check(said.returncode == 0 and "secret" in said.stdout and not said.stderr, said)
+        check(len(c.ebb("ls", "-l", "/set").stdout.splitlines()) == 4, "`ebb ls -l` lacks names")
+        check([(mnt / "set" / name).read_bytes() for name in "abz"] == [b"text"] * 3, "neighbours")
+        for use in lambda path: path.read_bytes(), lambda path: path.chmod(0o600):
+            try:
+                use(mnt / "set/secret")
+                check(False, "the forbidden file was used")
+            except OSError as e:
+                check(e.errno == errno.EACCES, f"the forbidden file: {e}")
+        c.s3.front.rule = None
+        check((mnt / "set/secret").read_bytes() == b"text", "the file stays forbidden")

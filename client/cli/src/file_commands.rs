@@ -116,6 +116,16 @@ async fn is_directory(fs: &FileSystem, place: &Place) -> bool {
 pub(crate) async fn ls(cli: &Cli, args: &Ls) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let attr = fs.resolve_following(inside(&args.path)).await.map_err(on(&args.path))?;
+        if attr.kind == FileKind::Directory && !args.long && !cli.json {
+            let mut after = Vec::new();
+            loop {
+                let page = fs.read_names(attr.inode, &after, u32::MAX).await;
+                let (mut page, end) = page.map_err(on(&args.path))?;
+                page.iter().try_for_each(|e| output::line(&String::from_utf8_lossy(&e.name)))?;
+                let Some(last) = page.pop().filter(|_| !end) else { return Ok(()) };
+                after = last.name;
+            }
+        }
         let entries = if attr.kind == FileKind::Directory {
             fs.list(attr.inode)
                 .await

@@ -136,6 +136,8 @@ fn meta_config(
     meta.shards = config.tuning.meta_shards;
     meta.voters = config.tuning.meta_voters;
     meta.lease_reads = config.tuning.lease_reads;
+    meta.listing_is_enough = config.tuning.listing_is_enough;
+    meta.timings.outside_ms = config.tuning.outside_ms;
     meta.replicas = config.replicas;
     meta.min_in_sync = config.tuning.min_in_sync;
     meta.timings.flush_after_ms = config.tuning.flush_after_ms;

@@ -5,7 +5,7 @@
 //! the listing (`rm -r`). A seek backwards reads from the start of a page again.
 
 use crate::filesystem::Shared;
-use ebb_client::{Attr, DirEntry, FileKind, FileSystem, InodeId, Result};
+use ebb_client::{Attr, DirEntry, FileKind, FileSystem, InodeId, KnownPart, Result};
 
 /// Entries of a page.
 const PAGE: u32 = 1000;
@@ -57,7 +57,7 @@ impl DirStream {
     }
 
     async fn load(&mut self, fs: &FileSystem, first: u64, after: Vec<u8>) -> Result<()> {
-        let (page, end) = fs.readdir(self.inode, &after, PAGE).await?;
+        let (page, end) = fs.read_names(self.inode, &after, PAGE).await?;
         if self.starts.last().is_none_or(|(known, _)| *known < first) {
             self.starts.push((first, after));
         }
@@ -86,6 +86,21 @@ pub(crate) struct Part<'a> {
 }
 
 impl Part<'_> {
+    /// Whether the attributes of some entries are only those of S3's listing.
+    pub(crate) fn lacks_attrs(&self) -> bool {
+        self.entries.iter().any(|e| e.known != KnownPart::Attrs)
+    }
+
+    /// Each entry's offset after it, name and inode, and its kind if that is known.
+    pub(crate) fn names(&self) -> impl Iterator<Item = (u64, &[u8], InodeId, Option<FileKind>)> {
+        let dots = self.dots.iter().map(|(name, inode)| (*name, *inode, Some(FileKind::Directory)));
+        let entries = self.entries.iter().map(|e| {
+            (e.name.as_slice(), e.attr.inode, (e.known != KnownPart::Name).then_some(e.attr.kind))
+        });
+        let all = (self.offset + 1..).zip(dots.chain(entries));
+        all.map(|(position, (name, inode, kind))| (position, name, inode, kind))
+    }
+
     /// Adds entries until `add` returns true, which means that the reply is full. `add` gets the
     /// offset after the entry.
     pub(crate) fn fill(&self, mut add: impl FnMut(u64, &[u8], InodeId, Option<&Attr>) -> bool) {

@@ -10,6 +10,7 @@ use crate::kernel_cache::KernelCache;
 use crate::known::Known;
 use crate::locks::lock;
 use crate::mount::MountConfig;
+use crate::names_only::{Device, Reply};
 use crate::privileges::may_not_keep_privileges;
 use ebb_client::{FileHandle, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr};
 use fuser::{
@@ -53,6 +54,7 @@ pub(crate) struct Shared {
     next_stream: AtomicU64,
     local_locks: bool,
     pub(crate) kernel: KernelCache,
+    pub(crate) device: Device,
 }
 
 impl Shared {
@@ -74,6 +76,7 @@ impl Shim {
             streams: Mutex::default(),
             next_stream: AtomicU64::new(1),
             kernel: KernelCache::new(&config.fs),
+            device: Device::default(),
             local_locks: config.local_locks,
         };
         Self { shared: Arc::new(shared), runtime }
@@ -592,7 +595,7 @@ impl Filesystem for Shim {
 
     fn readdir(
         &self,
-        _req: &Request,
+        req: &Request,
         dir: INodeNo,
         fh: fuser::FileHandle,
         offset: u64,
@@ -601,10 +604,13 @@ impl Filesystem for Shim {
         let Some(stream) = self.shared.streams().get(&fh.0).cloned() else {
             return reply.error(Errno::EBADF);
         };
-        let dir = inode(dir);
+        let (dir, request) = (inode(dir), req.unique());
         self.start(async move |s| {
             let mut stream = stream.lock().await;
             match part(&s, &mut stream, offset).await {
+                Ok(part) if part.lacks_attrs() => {
+                    s.device.send_names(request, &part, Reply::Plain(reply));
+                }
                 Ok(part) => {
                     part.fill(|position, name, inode, a| {
                         let kind = kind(a.map_or(FileKind::Directory, |a| a.kind));
@@ -620,7 +626,7 @@ impl Filesystem for Shim {
 
     fn readdirplus(
         &self,
-        _req: &Request,
+        req: &Request,
         dir: INodeNo,
         fh: fuser::FileHandle,
         offset: u64,
@@ -629,10 +635,13 @@ impl Filesystem for Shim {
         let Some(stream) = self.shared.streams().get(&fh.0).cloned() else {
             return reply.error(Errno::EBADF);
         };
-        let dir = inode(dir);
+        let (dir, request) = (inode(dir), req.unique());
         self.start(async move |s| {
             let mut stream = stream.lock().await;
             match part(&s, &mut stream, offset).await {
+                Ok(part) if part.lacks_attrs() => {
+                    s.device.send_names(request, &part, Reply::Plus(reply));
+                }
                 Ok(part) => {
                     // Keeps notifications back until the kernel has the reply.
                     let turn = s.kernel.turn();

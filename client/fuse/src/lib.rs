@@ -16,6 +16,7 @@ mod known;
 mod locks;
 mod mount;
 mod mountinfo;
+mod names_only;
 mod privileges;
 mod stale;
 mod xattr;

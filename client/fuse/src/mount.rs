@@ -13,7 +13,7 @@ use nix::mount::{MntFlags, MsFlags};
 use std::ffi::OsStr;
 use std::future::Future;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -262,7 +262,7 @@ fn begin(config: MountConfig, path: &Path, runtime: Handle) -> io::Result<Sessio
     options.n_threads = Some(config.threads.clamp(1, 16));
     options.acl = if config.allow_other { SessionACL::All } else { SessionACL::Owner };
     let shim = Shim::new(&config, runtime);
-    let notifier = shim.notifier_slot();
+    let (notifier, device) = (shim.notifier_slot(), shim.shared.device.clone());
     let session = if nix::unistd::geteuid().is_root() {
         let device = mount_directly(&config, path)?;
         Session::from_fd(shim, device, options.acl, options).inspect_err(|_| {
@@ -279,6 +279,7 @@ fn begin(config: MountConfig, path: &Path, runtime: Handle) -> io::Result<Sessio
         Session::new(shim, path, &options)?
     };
     let _ = notifier.set(session.notifier());
+    let _ = device.0.set(session.as_fd().try_clone_to_owned()?.into());
     Ok(session)
 }
 

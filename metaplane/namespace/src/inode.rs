@@ -47,7 +47,7 @@ pub(crate) struct Inode {
     /// The directory of its name (of its last name, once unlinked).
     pub(crate) parent: InodeId,
     pub(crate) name: Name,
-    /// False: known only from a LIST; a HEAD is due before the attributes are shown or stored.
+    /// False: known only from a LIST; a HEAD is due before the inode is changed or stored (R108).
     pub(crate) attrs_complete: bool,
     /// Counts changes of the object's metadata.
     pub(crate) meta_version: u64,

@@ -57,7 +57,7 @@ impl Reader<'_> {
             Err(FsError::Stale) => return Ok(None),
             Err(e) => return Err(e),
         };
-        if n.nlink == 0 || n.lost || !n.attrs_complete || !self.is_borrower(session) {
+        if n.nlink == 0 || n.lost || !self.is_borrower(session) {
             return Ok(None);
         }
         Ok(Some((n.attr(), self.make_grant(&n, session, GrantMode::Read)?)))

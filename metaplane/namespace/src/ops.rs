@@ -290,7 +290,8 @@ impl Ctx<'_> {
     ) -> FsResult<OpOutcome> {
         let mut n = self.read().file_inode(inode)?;
         self.read().check_handle_room(session)?;
-        if !n.attrs_complete {
+        // The leader decides whether a reader needs them (R108).
+        if !n.attrs_complete && (open.write || open.truncate) {
             return Err(crate::again(crate::why::ATTRIBUTES));
         }
         if open.write || open.truncate {

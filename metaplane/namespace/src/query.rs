@@ -34,8 +34,8 @@ impl Machine {
             Query::GetAttr(inode) | Query::Compare(inode) | Query::Freshen(inode) => {
                 Ok(QueryReply::Attr(r.inode(*inode)?.attr()))
             }
-            Query::ReadDir { inode, after, limit } => {
-                let DirPage { entries, end, .. } = r.page(*inode, after, *limit)?;
+            Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
+                let DirPage { entries, end } = r.page(*inode, after, *limit)?;
                 Ok(QueryReply::Page { entries, end })
             }
             Query::Lend(_) => Ok(QueryReply::Lent(None)),

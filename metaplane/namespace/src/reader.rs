@@ -5,13 +5,14 @@
 use crate::counters::Counter;
 use crate::dirtiness::Phase;
 use crate::kv::KvRead;
+use crate::limits::SYMLINK_BYTES_MAX;
 use crate::tables::*;
 use crate::walks::Walk;
 use ebb_dataplane_protocol::{Generation, InodeId, Lineage};
 use ebb_metaplane_protocol::admin::Sizing;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject};
-use ebb_metaplane_protocol::query::{DirEntry, PAGE_ENTRIES_MAX};
-use ebb_metaplane_protocol::xattr::outside_ms_of;
+use ebb_metaplane_protocol::query::{DirEntry, KnownPart, PAGE_ENTRIES_MAX};
+use ebb_metaplane_protocol::xattr::{Xattrs, listing_is_enough_of, outside_ms_of};
 use ebb_metaplane_protocol::{Attr, FsResult, JobTotals, Time};
 
 /// Reads of the state in a store.
@@ -37,8 +38,6 @@ pub struct DirPage {
     pub entries: Vec<DirEntry>,
     /// Whether this is the last page.
     pub end: bool,
-    /// Inodes among them whose attributes must still be read from S3.
-    pub due: Vec<InodeId>,
 }
 
 /// An inode of the dirty queue.
@@ -153,18 +152,42 @@ impl Reader<'_> {
     /// Entries of a directory in name order after `after` (empty: from the start), at most
     /// [`PAGE_ENTRIES_MAX`].
     pub fn page(&self, dir: InodeId, after: &[u8], limit: u32) -> FsResult<DirPage> {
-        self.dir_inode(dir)?;
+        let d = self.dir_inode(dir)?;
+        // A directory in which Ebbtide or s3fs makes a symbolic link gets a marker.
+        let is_bare = dir != InodeId::ROOT && d.attrs_complete && d.view.backing.is_none();
         let limit = limit.clamp(1, PAGE_ENTRIES_MAX) as usize;
         let mut names = self.entries(dir, after, limit + 1)?;
         let end = names.len() <= limit;
         names.truncate(limit);
-        let (mut entries, mut due) = (Vec::with_capacity(names.len()), Vec::new());
+        let mut entries = Vec::with_capacity(names.len());
         for (name, id) in names {
             let n = self.inode(id)?;
-            due.extend((!n.attrs_complete).then_some(id));
-            entries.push(DirEntry { name, attr: n.attr() });
+            let known = match n.attrs_complete {
+                true => KnownPart::Attrs,
+                false if is_bare || n.is_dir() || n.size > SYMLINK_BYTES_MAX as u64 => {
+                    KnownPart::Kind
+                }
+                false => KnownPart::Name,
+            };
+            entries.push(DirEntry { name, attr: n.attr(), known });
         }
-        Ok(DirPage { entries, end, due })
+        Ok(DirPage { entries, end })
+    }
+
+    /// The entries after an inode whose attributes are fetched with its own. They are as many as
+    /// the entries right before it that have theirs, `most` at most. So a program that goes through
+    /// a directory in order doubles the number at each miss, and one that picks files adds few.
+    pub fn due_after(&self, inode: InodeId, most: usize) -> FsResult<Vec<InodeId>> {
+        let n = self.inode(inode)?;
+        let dir = be(n.parent.0);
+        let before = self.0.scan(&key(ENTRY, &[&dir]), &key(ENTRY, &[&dir, &n.name]), most, true);
+        let has_attrs = |v: &[u8]| u64_at(v, 0).is_ok_and(|id| !self.lacks_attrs(InodeId(id)));
+        let run = before.iter().take_while(|(_, v)| has_attrs(v)).count();
+        if run == 0 {
+            return Ok(Vec::new());
+        }
+        let after = self.entries(n.parent, &n.name, run)?.into_iter();
+        Ok(after.map(|(_, id)| id).filter(|id| self.lacks_attrs(*id)).collect())
     }
 
     /// Key and etag for the HEAD that an inode's attributes need. `None`: they are known. For a
@@ -325,15 +348,26 @@ impl Reader<'_> {
     /// How old a client's view of an object may be when others change the object, if a directory
     /// above the inode sets it ([`OUTSIDE`](ebb_metaplane_protocol::xattr::OUTSIDE)).
     pub fn outside_ms(&self, inode: InodeId) -> FsResult<Option<u64>> {
+        self.set_above(inode, outside_ms_of)
+    }
+
+    /// Whether the size and time in S3's listing are enough, if a directory above the inode says
+    /// so ([`LISTING_IS_ENOUGH`](ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH)).
+    pub fn listing_is_enough(&self, inode: InodeId) -> FsResult<Option<bool>> {
+        self.set_above(inode, listing_is_enough_of)
+    }
+
+    /// The value of the nearest directory that has one, from the inode up to the root.
+    fn set_above<T>(&self, inode: InodeId, of: fn(&Xattrs) -> Option<T>) -> FsResult<Option<T>> {
         let mut at = inode;
         loop {
             let Some(n) = self.find_inode(at)? else { return Ok(None) };
             // Nearly no directory sets it: this saves reading a second record.
             if n.is_dir()
                 && n.has_xattrs()
-                && let Some(ms) = outside_ms_of(&self.xattrs(&n)?)
+                && let Some(value) = of(&self.xattrs(&n)?)
             {
-                return Ok(Some(ms));
+                return Ok(Some(value));
             }
             if at == InodeId::ROOT {
                 return Ok(None);

@@ -68,7 +68,7 @@ pub enum FsError {
     /// This server doesn't lead; the leader's address, if known.
     #[error("not the leader")]
     NotLeader(Option<String>),
-    /// S3 does not answer.
+    /// S3 does not answer now. The client library retries; its user sees a delay, then EIO.
     #[error("S3 is unavailable: {0}")]
     S3Unavailable(String),
     /// The cluster is being taken down.
@@ -112,6 +112,9 @@ pub enum FsError {
     /// EROFS.
     #[error("the cluster is read-only: only files of jobs can be changed")]
     ReadOnly,
+    /// EACCES: S3 refuses until a person changes something, for this reason.
+    #[error("{0}")]
+    S3Refused(String),
 }
 
 impl FsError {
@@ -119,6 +122,7 @@ impl FsError {
     pub fn errno(&self) -> i32 {
         match self {
             Self::NotFound | Self::NoJob(_) => 2,
+            Self::S3Refused(_) => 13,
             Self::Exists => 17,
             Self::NotDirectory => 20,
             Self::IsDirectory => 21,

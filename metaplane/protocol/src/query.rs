@@ -71,6 +71,27 @@ pub enum Query {
     Lend(InodeId),
     /// All jobs, oldest first ([`crate::job`]). Reply [`QueryReply::Jobs`].
     Jobs,
+    /// Like [`Query::ReadDir`], but sends no HEAD: entries may lack attributes ([`KnownPart`]).
+    ReadNames {
+        /// Directory.
+        inode: InodeId,
+        /// Starts after this name; empty: from the start.
+        after: Name,
+        /// At most this many (and [`PAGE_ENTRIES_MAX`]).
+        limit: u32,
+    },
+}
+
+/// How much of a [`DirEntry`] is certain. S3's listing shows only an object's size and time; the
+/// other attributes are defaults until a HEAD has shown them (docs/PROTOCOL.md, R108).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum KnownPart {
+    /// Only the name: the object may be a symbolic link or a special file.
+    Name,
+    /// The name and the kind.
+    Kind,
+    /// All that `stat` shows.
+    Attrs,
 }
 
 /// An entry of a directory page.
@@ -80,6 +101,8 @@ pub struct DirEntry {
     pub name: Name,
     /// Attributes.
     pub attr: Attr,
+    /// Which of them are certain.
+    pub known: KnownPart,
 }
 
 /// Replies to [`Query`]s.

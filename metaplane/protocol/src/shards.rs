@@ -151,6 +151,7 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
             Query::Resolve { path } => path.first().map_or(0, |name| of_name(name, count)),
             Query::GetAttr(inode)
             | Query::ReadDir { inode, .. }
+            | Query::ReadNames { inode, .. }
             | Query::ReadLink(inode)
             | Query::Parent(inode)
             | Query::Compare(inode)
@@ -253,6 +254,8 @@ pub enum ShardCall {
         after: Name,
         /// Maximum number of names.
         limit: u32,
+        /// Whether attributes that S3's listing lacks are fetched.
+        with_attrs: bool,
     },
 }
 

@@ -128,6 +128,20 @@ pub fn outside_ms_of(xattrs: &Xattrs) -> Option<u64> {
     outside_ms_of_text(value)
 }
 
+/// On a directory: `true` if the size and time in S3's listing are enough for everything below it.
+/// Then `stat` and an open for reading send no HEAD.
+pub const LISTING_IS_ENOUGH: &[u8] = b"user.ebb.listing_is_enough";
+
+fn bool_of_text(value: &[u8]) -> Option<bool> {
+    std::str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// The value of [`LISTING_IS_ENOUGH`] that a directory's attributes set.
+pub fn listing_is_enough_of(xattrs: &Xattrs) -> Option<bool> {
+    let (_, value) = xattrs.iter().find(|(name, _)| name == LISTING_IS_ENOUGH)?;
+    bool_of_text(value)
+}
+
 /// Condition for setting an attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum XattrMode {
@@ -184,6 +198,9 @@ pub fn change(
         return Err(FsError::Invalid(
             "user.ebb.outside is how old outside changes may be: 30s, or open, or never".into(),
         ));
+    }
+    if name == LISTING_IS_ENOUGH && value.is_some_and(|v| bool_of_text(v).is_none()) {
+        return Err(FsError::Invalid("user.ebb.listing_is_enough is true or false".into()));
     }
     let Some(value) = value else {
         xattrs.remove(at.map_err(|_| FsError::NoAttribute)?);

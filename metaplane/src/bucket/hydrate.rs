@@ -1,38 +1,73 @@
-//! Completes the attributes of inodes that only a LIST has shown, before a client sees them. Sends
-//! one HEAD for each, many at once.
+//! Completes the attributes of inodes that only a LIST has shown (PROTOCOL R108). Sends one HEAD
+//! for each, many at once. An object that S3 refuses doesn't fail the others.
 
 use super::Objects;
 use super::attributes;
 use crate::base::fs_error;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{Adopt, IngestAttrs};
-use ebb_metaplane_protocol::{Command, FsResult};
+use ebb_metaplane_protocol::{Command, FsError, FsResult};
+use ebb_namespace::Reader;
 use futures::{StreamExt, TryStreamExt};
 
 /// Most HEADs in flight for one request.
 const CONCURRENCY: usize = 32;
+/// Most neighbours whose attributes are fetched with those that a client waits for.
+const AHEAD_MAX: usize = 127;
 
 enum Found {
     Attrs(InodeId, String, IngestAttrs),
     Gone(Adopt),
     Known,
+    /// S3 replied, but not with the attributes. It would reply the same again.
+    Refused(InodeId, FsError),
 }
 
 impl Objects {
-    /// Completes the attributes of those inodes that lack some.
+    /// Whether clients get the attributes of S3's listing for this inode, without a HEAD.
+    pub(crate) fn is_listing_enough(&self, r: Reader<'_>, inode: InodeId) -> bool {
+        r.listing_is_enough(inode).ok().flatten().unwrap_or(self.config.listing_is_enough)
+    }
+
+    /// Completes the attributes of those inodes that lack some. Fails if S3 refuses one of them.
     pub(crate) async fn hydrate(&self, inodes: Vec<InodeId>) -> FsResult<()> {
+        self.hydrate_readable(inodes).await?.pop().map_or(Ok(()), |(_, why)| Err(why))
+    }
+
+    /// Completes an inode's attributes for a client, with those that it will probably want next.
+    /// Returns why S3 refuses the inode's object, if it does.
+    pub(crate) async fn hydrate_ahead(&self, inode: InodeId) -> FsResult<Option<FsError>> {
+        let ahead = self.voter.peek(|_, r| r.due_after(inode, AHEAD_MAX)).map_err(fs_error)?;
+        let inodes = [inode].into_iter().chain(ahead.unwrap_or_default()).collect();
+        let refused = self.hydrate_readable(inodes).await?;
+        Ok(refused.into_iter().find(|(id, _)| *id == inode).map(|(_, why)| why))
+    }
+
+    /// Completes the attributes of those inodes that lack some. Returns those that S3 refuses.
+    pub(crate) async fn hydrate_readable(
+        &self,
+        inodes: Vec<InodeId>,
+    ) -> FsResult<Vec<(InodeId, FsError)>> {
         let found: Vec<Found> = futures::stream::iter(inodes)
-            .map(|inode| self.head_attrs(inode))
+            .map(|inode| async move {
+                match self.head_attrs(inode).await {
+                    Err(e @ (FsError::S3Refused(_) | FsError::Io(_))) => {
+                        Ok(Found::Refused(inode, e))
+                    }
+                    found => found,
+                }
+            })
             .buffer_unordered(CONCURRENCY)
             .try_collect()
             .await?;
         let mut attrs = Vec::new();
-        let mut gone = Vec::new();
+        let (mut gone, mut refused) = (Vec::new(), Vec::new());
         for f in found {
             match f {
                 Found::Attrs(inode, etag, a) => attrs.push((inode, etag, a)),
                 Found::Gone(adopt) => gone.push(adopt),
                 Found::Known => {}
+                Found::Refused(inode, why) => refused.push((inode, why)),
             }
         }
         if !attrs.is_empty() {
@@ -41,7 +76,18 @@ impl Objects {
         if !gone.is_empty() {
             self.submit_internal(Command::Adopt(gone)).await?;
         }
-        Ok(())
+        Ok(refused)
+    }
+
+    /// Completes the attributes of a directory whose listing shows no marker: it needs no HEAD.
+    pub(super) async fn hydrate_bare(&self, dir: InodeId) -> FsResult<()> {
+        let Ok((attr, true)) = self.voter.peek(|_, r| r.attr(dir)).map_err(fs_error)? else {
+            return Ok(());
+        };
+        let attrs =
+            IngestAttrs { mtime: attr.mtime, ..attributes::of_prefix(&self.config.bucket, true) };
+        let command = Command::SetIngestAttrs(vec![(dir, String::new(), attrs)]);
+        self.submit_internal(command).await.map(drop)
     }
 
     async fn head_attrs(&self, inode: InodeId) -> FsResult<Found> {

@@ -2,7 +2,8 @@
 //!
 //! Only one listing of a directory runs at a time. Other tasks wait for it, and then check the
 //! state again. Each page carries the sequence that the state machine had before the LIST: names
-//! that changed since then are skipped.
+//! that changed since then are skipped. In a long listing the LIST of the next page is in flight
+//! while a page is committed.
 
 use super::{Objects, attributes};
 use crate::base::count;
@@ -11,15 +12,42 @@ use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::Origin;
-use ebb_s3::{BucketConfig, ListPage, ListRequest, ListedObject};
+use ebb_s3::{BucketConfig, ListPage, ListRequest, ListedObject, S3Error};
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
 
 /// Keys of one page: S3's own limit.
 pub(super) const PAGE_KEYS: u32 = 1000;
 /// Most pages that one background listing reads ahead.
 const BACKGROUND_PAGES_MAX: usize = 100;
+
+/// Most pages that were asked for before they are needed, and how long each may be used.
+const EARLY_PAGES_MAX: usize = 32;
+const EARLY_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// A LIST that was sent.
+#[derive(Debug)]
+struct Asked {
+    at: Instant,
+    /// The state machine's sequence before that.
+    listed_at: u64,
+    page: JoinHandle<Result<ListPage, S3Error>>,
+}
+
+/// The next pages of long listings, by their prefix and the key before them.
+#[derive(Debug, Default)]
+pub(crate) struct EarlyPages(Mutex<HashMap<(String, String), Asked>>);
+
+impl EarlyPages {
+    fn young(&self) -> MutexGuard<'_, HashMap<(String, String), Asked>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, asked| asked.at.elapsed() < EARLY_PAGE_AGE_MAX);
+        all
+    }
+}
 
 /// One lock for each running listing. A task that wants the same one waits, and uses its result.
 #[derive(Debug)]
@@ -52,26 +80,32 @@ impl Objects {
         let Origin::Listing { continuation: seen } = &before.1 else { return Ok(true) };
         let _listing = lock.lock().await;
         // Another task may have listed it meanwhile.
-        let (prefix, origin, listed_at) = self.origin(dir)?;
+        let (prefix, origin, sequence) = self.origin(dir)?;
         let Origin::Listing { continuation } = origin else { return Ok(true) };
         if continuation != *seen {
             return Ok(false);
         }
         self.may_grow()?;
-        self.know_policy(dir).await?;
-        count(&self.counts.lists);
-        let request = ListRequest {
-            prefix: prefix.clone(),
-            delimiter: Some("/".into()),
-            start_after: (!continuation.is_empty()).then(|| continuation.clone()),
-            continuation: None,
-            max_keys: Some(PAGE_KEYS),
-        };
-        let page =
-            self.health.note(self.bucket.list(&request).await).map_err(|e| super::fs_error(&e))?;
+        let early = self.early_pages.young().remove(&(prefix.clone(), continuation.clone()));
+        let Asked { listed_at, page, .. } =
+            early.unwrap_or_else(|| self.ask_for_page(&prefix, &continuation, sequence));
+        let page = page.await.map_err(|e| FsError::Io(format!("a listing ended early: {e}")))?;
+        let page = self.health.note(page).map_err(|e| super::fs_error(&e))?;
         let (entries, last) = entries_of(&self.config.bucket, &page, &prefix);
         let next = page.next.is_some().then_some(last);
         let complete = next.is_none();
+        if continuation.is_empty() {
+            match page.objects.iter().any(|object| object.key == prefix) {
+                true => self.know_policy(dir).await?,
+                false => self.hydrate_bare(dir).await?,
+            }
+        } else if let Some(next) = &next {
+            let mut early = self.early_pages.young();
+            if early.len() < EARLY_PAGES_MAX {
+                let asked = self.ask_for_page(&prefix, next, sequence);
+                early.insert((prefix, next.clone()), asked);
+            }
+        }
         let page = IngestPage { from: continuation, next };
         let command = Command::Ingest { dir, listed_at, entries, page: Some(page) };
         match self.submit_internal(command).await {
@@ -82,10 +116,26 @@ impl Objects {
         }
     }
 
+    /// Sends the LIST for the page after a key.
+    fn ask_for_page(&self, prefix: &str, after: &str, listed_at: u64) -> Asked {
+        count(&self.counts.lists);
+        let request = ListRequest {
+            prefix: prefix.to_owned(),
+            delimiter: Some("/".into()),
+            start_after: (!after.is_empty()).then(|| after.to_owned()),
+            continuation: None,
+            max_keys: Some(PAGE_KEYS),
+        };
+        let bucket = self.bucket.clone();
+        let page = tokio::spawn(async move { bucket.list(&request).await });
+        Asked { at: Instant::now(), listed_at, page }
+    }
+
     /// Loads a directory's attributes: they say how many copies the files entered there get.
     pub(super) async fn know_policy(&self, dir: InodeId) -> FsResult<()> {
         match self.voter.peek(|_, r| r.attr(dir)).map_err(crate::base::fs_error)? {
-            Ok((_, true)) => self.hydrate(vec![dir]).await,
+            // A marker that S3 refuses doesn't hide the names below it.
+            Ok((_, true)) => self.hydrate_readable(vec![dir]).await.map(drop),
             // The command will report the error.
             Ok((_, false)) | Err(_) => Ok(()),
         }
@@ -99,6 +149,11 @@ impl Objects {
             Ok((prefix, origin, r.sequence()?))
         });
         read.map_err(crate::base::fs_error)?
+    }
+
+    /// Whether a directory's listing has begun, or is complete.
+    pub(super) fn has_first_page(&self, dir: InodeId) -> FsResult<bool> {
+        Ok(self.origin(dir)?.1 != Origin::Listing { continuation: String::new() })
     }
 
     /// Lists a whole directory.

@@ -3,10 +3,12 @@
 
 use super::Objects;
 use super::attributes;
+use super::list::directory_of;
 use crate::base::count;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
+use ebb_namespace::LookupState;
 use ebb_s3::{ListRequest, ObjectInfo, S3Error};
 
 impl Objects {
@@ -30,7 +32,8 @@ impl Objects {
         Ok(!page.objects.is_empty())
     }
 
-    /// Asks S3 for a name and commits what it finds. Returns `false` if the name doesn't exist.
+    /// Asks S3 for a name and commits what it finds. Returns `false` if the name doesn't exist;
+    /// else the caller reads the state again.
     pub(crate) async fn look_up(
         &self,
         dir: InodeId,
@@ -38,11 +41,22 @@ impl Objects {
         file_key: &str,
         dir_key: &str,
     ) -> FsResult<bool> {
+        let is_enough = self.voter.peek(|_, r| self.is_listing_enough(r, dir));
+        if is_enough.map_err(crate::base::fs_error)? && !self.has_first_page(dir)? {
+            // In most directories the first page has all names, and saves the HEAD.
+            return self.list_page(dir).await.map(|_| true);
+        }
         self.know_policy(dir).await?;
         let failed = |e: S3Error| super::fs_error(&e);
         let listed_at = self.voter.peek(|_, r| r.sequence()).map_err(crate::base::fs_error)??;
         let (file, below) = tokio::join!(self.head(file_key), self.any_below(dir_key));
-        let entry = match (file.map_err(failed)?, below.map_err(failed)?) {
+        let below = below.map_err(failed)?;
+        let file = match file.map_err(failed) {
+            // A policy may refuse the HEAD of a key that has no object.
+            Err(FsError::S3Refused(_)) if below => None,
+            file => file?,
+        };
+        let entry = match (file, below) {
             (Some(info), _) => IngestEntry {
                 name: name.to_vec(),
                 object: Some(IngestObject {
@@ -55,11 +69,29 @@ impl Objects {
             (None, true) => self.found_dir(name, dir_key).await?,
             (None, false) => return Ok(false),
         };
+        self.enter(dir, listed_at, entry).await.map(|()| true)
+    }
+
+    /// Commits a subdirectory of this name, if S3 has one that the listing hasn't reached yet.
+    pub(crate) async fn look_for_directory(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+        let known = self.voter.peek(|_, r| (r.lookup_state(dir, name), r.sequence()));
+        let (Ok(LookupState::AskS3 { dir_key, .. }), Ok(listed_at)) =
+            known.map_err(crate::base::fs_error)?
+        else {
+            return Ok(());
+        };
+        if !self.any_below(&dir_key).await.map_err(|e| super::fs_error(&e))? {
+            return Ok(());
+        }
+        let entry = directory_of(&self.config.bucket, &String::from_utf8_lossy(name), dir_key);
+        self.enter(dir, listed_at, entry).await
+    }
+
+    async fn enter(&self, dir: InodeId, listed_at: u64, entry: IngestEntry) -> FsResult<()> {
         let entries = vec![entry];
         match self.submit_internal(Command::Ingest { dir, listed_at, entries, page: None }).await {
-            Ok(_) => Ok(true),
-            // A delete was committed meanwhile: the caller reads the state again.
-            Err(FsError::Invalid(_)) => Ok(true),
+            // `Invalid`: a delete was committed meanwhile. The caller reads the state again.
+            Ok(_) | Err(FsError::Invalid(_)) => Ok(()),
             Err(e) => Err(e),
         }
     }
@@ -81,7 +113,17 @@ impl Objects {
     }
 
     async fn found_dir(&self, name: &[u8], dir_key: &str) -> FsResult<IngestEntry> {
-        let marker = self.head(dir_key).await.map_err(|e| super::fs_error(&e))?;
+        let marker = match self.head(dir_key).await.map_err(|e| super::fs_error(&e)) {
+            // A marker that S3 refuses doesn't hide the names below it.
+            Err(FsError::S3Refused(_)) => {
+                return Ok(directory_of(
+                    &self.config.bucket,
+                    &String::from_utf8_lossy(name),
+                    dir_key.to_owned(),
+                ));
+            }
+            marker => marker?,
+        };
         Ok(match marker {
             Some(info) => IngestEntry {
                 name: name.to_vec(),

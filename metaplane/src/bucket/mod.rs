@@ -41,6 +41,7 @@ pub(crate) struct Objects {
     heads: Semaphore,
     /// Directories that are being listed.
     listings: list::Locks<InodeId>,
+    early_pages: list::EarlyPages,
     /// Keys from which a look at the bucket is running.
     looks: list::Locks<String>,
     comparisons: outside::Comparisons,
@@ -71,6 +72,7 @@ impl Objects {
             conditions: Default::default(),
             health: Default::default(),
             listings: Default::default(),
+            early_pages: Default::default(),
             looks: Default::default(),
             comparisons: Default::default(),
             owned_in: Default::default(),
@@ -132,6 +134,7 @@ impl Objects {
 pub(crate) fn fs_error(e: &S3Error) -> FsError {
     match e.kind {
         ErrorKind::NotFound => FsError::NotFound,
+        ErrorKind::Denied => FsError::S3Refused(e.to_string()),
         ErrorKind::Invalid | ErrorKind::Integrity | ErrorKind::Corrupt => {
             FsError::Io(e.to_string())
         }

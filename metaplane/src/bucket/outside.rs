@@ -147,6 +147,16 @@ impl Objects {
             }
             return Ok(false);
         }
+        let lacks_attrs = self.voter.peek(|_, r| matches!(r.attr(inode), Ok((_, true))));
+        if lacks_attrs.map_err(fs_error)? && !age_max.is_zero() && self.health.may_wait() {
+            // The listing is enough for this file, and one look serves its neighbours, too.
+            let objects = Arc::clone(self);
+            let look = tokio::spawn(async move { objects.look_from(&known.key).await });
+            if tokio::time::timeout(OUTSIDE_WAIT, look).await.is_err() {
+                self.health.silent("a LIST took too long");
+            }
+            return Ok(true);
+        }
         // A client that opens one file mostly opens its neighbours next.
         let directory = known.key.rfind('/').map_or("", |at| &known.key[..=at]);
         let begun = self.comparisons.since(directory, Some(&after(directory)));

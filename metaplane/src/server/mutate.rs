@@ -409,9 +409,8 @@ impl Service {
 
     /// Updates the attributes of a file that is about to be opened, and checks its object in S3.
     pub(crate) async fn freshen(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
-        let due = self.voter.peek(|_, r| r.attr(inode)).map_err(fs_error)?;
-        match due {
-            Ok((_, true)) => Box::pin(self.objects.hydrate(vec![inode])).await,
+        match self.voter.peek(|_, r| self.attr_for_client(r, inode)).map_err(fs_error)? {
+            Ok((_, true)) => Box::pin(self.objects.hydrate_ahead(inode)).await?.map_or(Ok(()), Err),
             Ok((_, false)) => self.objects.refresh_file(inode, true).await.map(drop),
             // The command will return the error.
             Err(_) => Ok(()),

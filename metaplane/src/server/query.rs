@@ -6,9 +6,9 @@ use crate::base::{UPLOAD_STEPS, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::Lease;
-use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
+use ebb_metaplane_protocol::query::{KnownPart, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Query, QueryReply};
-use ebb_namespace::{DirPage, LookupState, Machine, Origin};
+use ebb_namespace::{DirPage, LookupState, Machine, Origin, Reader};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -77,8 +77,9 @@ impl Service {
             }
             Query::Jobs => self.plain(&query).await,
             Query::Lend(inode) => Ok(QueryReply::Lent(self.lend_file(session, *inode).await?)),
-            Query::ReadDir { inode, after, limit } => {
-                self.own_page(session, *inode, after, *limit).await
+            Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
+                let with_attrs = matches!(query, Query::ReadDir { .. });
+                self.own_page(session, *inode, after, *limit, with_attrs).await
             }
             Query::ReadLink(inode) | Query::Xattrs(inode) => {
                 self.attr(*inode).await?;
@@ -117,7 +118,13 @@ impl Service {
         self.voter.read(|kv, _| Machine::query(kv, query)).await.map_err(fs_error)?
     }
 
-    /// The complete attributes of an inode.
+    /// The attributes of an inode, and whether a HEAD is due before a client gets them.
+    pub(super) fn attr_for_client(&self, r: Reader<'_>, inode: InodeId) -> FsResult<(Attr, bool)> {
+        let (attr, lacks_some) = r.attr(inode)?;
+        Ok((attr, lacks_some && !self.objects.is_listing_enough(r, inode)))
+    }
+
+    /// The complete attributes of an inode. Those of the listing if S3 refuses the object's HEAD.
     pub(super) async fn attr(self: &Arc<Self>, inode: InodeId) -> FsResult<Attr> {
         Ok(self.attr_leased(NOBODY, inode).await?.0)
     }
@@ -143,13 +150,15 @@ impl Service {
         let mut asked = false;
         for _ in 0..ROUNDS_MAX {
             let look = self.voter.read(|_, r| -> FsResult<_> {
-                let (attr, due) = r.attr(inode)?;
+                let (attr, due) = self.attr_for_client(r, inode)?;
                 Ok((attr, due, self.lease(session, &[inode])))
             });
             let (attr, due, lease) = look.await.map_err(fs_error)??;
             if due {
-                Box::pin(self.objects.hydrate(vec![inode])).await?;
-                continue;
+                match Box::pin(self.objects.hydrate_ahead(inode)).await? {
+                    Some(_refused) => return Ok((attr, None)),
+                    None => continue,
+                }
             }
             if asked || attr.kind == FileKind::Directory {
                 return Ok((attr, lease));
@@ -202,7 +211,10 @@ impl Service {
             let (state, held, lease) = self
                 .voter
                 .read(|_, r| -> FsResult<_> {
-                    let (state, held) = r.lookup_for(session, parent, name)?;
+                    let (mut state, held) = r.lookup_for(session, parent, name)?;
+                    if let LookupState::Found { needs_attrs: due @ true, .. } = &mut state {
+                        *due = !self.objects.is_listing_enough(r, parent);
+                    }
                     let lease = match &state {
                         _ if held.is_some() => None,
                         LookupState::Found { attr, .. } => {
@@ -230,7 +242,10 @@ impl Service {
                     }
                 }
                 LookupState::Found { attr, needs_attrs: true } => {
-                    Box::pin(self.objects.hydrate(vec![attr.inode])).await?;
+                    if Box::pin(self.objects.hydrate_ahead(attr.inode)).await?.is_some() {
+                        // `stat` shows what the listing has. An open gets the error.
+                        return Ok((Some(attr), None));
+                    }
                 }
                 LookupState::Absent => {
                     if asked || !Box::pin(self.objects.refresh_names(parent, Some(name))).await? {
@@ -274,18 +289,22 @@ impl Service {
         Err(changing())
     }
 
-    /// A page of the names that this metadata shard has in a directory.
+    /// A page of the names that this metadata shard has in a directory. `with_attrs`: fetches the
+    /// attributes that S3's listing lacks.
     pub(crate) async fn own_page(
         self: &Arc<Self>,
         session: SessionId,
         dir: InodeId,
         after: &[u8],
         limit: u32,
+        with_attrs: bool,
     ) -> FsResult<QueryReply> {
         let limit = limit.clamp(1, PAGE_ENTRIES_MAX);
         if after.is_empty() {
             Box::pin(self.objects.refresh_names(dir, None)).await?;
         }
+        // Up to the name `passed` the listing can add no subdirectory that this page must show.
+        let (mut passed, mut has_listed, mut refused) = (after.to_vec(), false, Vec::new());
         for _ in 0..PAGES_MAX {
             let compared = self.objects.is_compared(dir);
             // One view for both: between two views, another session could get the names delegated
@@ -294,10 +313,14 @@ impl Service {
                 .voter
                 .read(|_, r| {
                     let held = r.delegated_to_another(dir, session)?;
-                    let page = r.page(dir, after, limit)?;
+                    let mut page = r.page(dir, after, limit)?;
+                    if self.objects.is_listing_enough(r, dir) {
+                        page.entries.iter_mut().for_each(|e| e.known = KnownPart::Attrs);
+                    }
+                    let known = || page.entries.iter().filter(|e| e.known == KnownPart::Attrs);
                     let mut lease = None;
-                    if page.due.is_empty() && held.is_none() {
-                        let inodes = page.entries.iter().map(|e| e.attr.inode).chain([dir]);
+                    if held.is_none() && (page.entries.is_empty() || known().next().is_some()) {
+                        let inodes = known().map(|e| e.attr.inode).chain([dir]);
                         lease = self.lease_page(session, inodes);
                     }
                     Ok((page, r.directory_origin(dir)?, held, lease))
@@ -308,44 +331,52 @@ impl Service {
                 Box::pin(self.may_look(session, dir)).await?;
                 continue;
             }
-            let DirPage { mut entries, mut end, due } = page;
+            let DirPage { mut entries, mut end } = page;
             if let (prefix, Origin::Listing { continuation }) = &origin {
-                let known = known_below(prefix, continuation);
+                let (known, may_be_directory) = known_below(prefix, continuation, &passed);
                 let sure = entries.iter().take_while(|e| e.name.as_slice() < known).count();
-                let full = sure == entries.len() && !end;
-                if !full && (sure == 0 || end) {
-                    // No entry is certain, or more may follow the last one. A page goes out only
-                    // when its certain entries fill it, or after S3 was asked for more.
+                if sure == 0 && may_be_directory && (has_listed || !end) {
+                    // Otherwise no name would be certain before the listing has passed all
+                    // names like `part-00001`, because a directory `part` may follow them.
+                    Box::pin(self.objects.look_for_directory(dir, known)).await?;
+                    passed = known.to_vec();
+                    continue;
+                }
+                if sure == 0 {
                     Box::pin(self.objects.list_page(dir)).await?;
+                    has_listed = true;
                     continue;
                 }
                 entries.truncate(sure);
                 end = false;
             }
-            let shown: Vec<InodeId> =
-                due.into_iter().filter(|id| entries.iter().any(|e| e.attr.inode == *id)).collect();
-            if shown.is_empty() {
+            let due = entries.iter().filter(|e| with_attrs && e.known != KnownPart::Attrs);
+            let due: Vec<_> =
+                due.map(|e| e.attr.inode).filter(|id| !refused.contains(id)).collect();
+            if due.is_empty() {
                 return Ok(match lease {
                     Some(lease) => QueryReply::LeasedPage { entries, end, lease, compared },
                     None => QueryReply::Page { entries, end },
                 });
             }
-            Box::pin(self.objects.hydrate(shown)).await?;
+            let failed = Box::pin(self.objects.hydrate_readable(due)).await?;
+            refused.extend(failed.into_iter().map(|(inode, _)| inode));
         }
         Err(changing())
     }
 }
 
-/// All names below this bound are known when a prefix is listed up to a key.
+/// All names after `passed` and below this bound are known when a prefix is listed up to a key.
+/// Also returns whether the bound itself may be a directory that isn't listed yet.
 ///
 /// Keys come in byte order, and a directory's name ends with `/` in them. So a directory `a` is
 /// listed after a file `a-b`. Unlisted names below the last key's own name can only be its proper
 /// prefixes that are followed by a byte before `/`.
-fn known_below<'a>(prefix: &str, continuation: &'a str) -> &'a [u8] {
-    let Some(last) = continuation.strip_prefix(prefix) else { return b"" };
+fn known_below<'a>(prefix: &str, continuation: &'a str, passed: &[u8]) -> (&'a [u8], bool) {
+    let Some(last) = continuation.strip_prefix(prefix) else { return (b"", false) };
     let last = last.trim_end_matches('/').as_bytes();
-    let cut = (1..last.len()).find(|&i| last[i] < b'/');
-    &last[..cut.unwrap_or(last.len())]
+    let cut = (1..last.len()).find(|&i| last[i] < b'/' && &last[..i] > passed);
+    (&last[..cut.unwrap_or(last.len())], cut.is_some())
 }
 
 #[cfg(test)]
@@ -360,7 +391,7 @@ mod tests {
         sorted.sort_unstable();
         let name = |key: &str| key["p/".len()..].split('/').next().unwrap_or_default().to_owned();
         for i in 0..sorted.len() {
-            let bound = known_below("p/", sorted[i]).to_vec();
+            let bound = known_below("p/", sorted[i], b"").0.to_vec();
             let seen: Vec<String> = sorted[..=i].iter().map(|k| name(k)).collect();
             for key in &sorted[i + 1..] {
                 let n = name(key);
@@ -371,6 +402,9 @@ mod tests {
                 );
             }
         }
-        assert_eq!(known_below("p/", ""), b"");
+        assert_eq!(known_below("p/", "", b"").0, b"");
+        assert_eq!(known_below("p/", "p/a-1.x", b""), (&b"a"[..], true));
+        assert_eq!(known_below("p/", "p/a-1.x", b"a"), (&b"a-1"[..], true));
+        assert_eq!(known_below("p/", "p/a-1.x", b"a-1"), (&b"a-1.x"[..], false));
     }
 }

@@ -144,8 +144,8 @@ impl Service {
                 let (attr, lease) = self.own_attr(session, InodeId::ROOT).await?;
                 ShardReply::Root(attr, lease)
             }
-            ShardCall::Names { after, limit } => {
-                let (entries, end) = self.own_names(&after, limit).await?;
+            ShardCall::Names { after, limit, with_attrs } => {
+                let (entries, end) = self.own_names(&after, limit, with_attrs).await?;
                 ShardReply::Names { entries, end }
             }
         })

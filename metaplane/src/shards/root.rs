@@ -64,8 +64,13 @@ impl Service {
     }
 
     /// The root's names in this shard.
-    pub(super) async fn own_names(self: &Arc<Self>, after: &[u8], limit: u32) -> FsResult<Page> {
-        match self.own_page(SessionId(0), InodeId::ROOT, after, limit).await? {
+    pub(super) async fn own_names(
+        self: &Arc<Self>,
+        after: &[u8],
+        limit: u32,
+        with_attrs: bool,
+    ) -> FsResult<Page> {
+        match self.own_page(SessionId(0), InodeId::ROOT, after, limit, with_attrs).await? {
             QueryReply::Page { entries, end } => Ok((entries, end)),
             _ => Ok((Vec::new(), true)),
         }
@@ -76,15 +81,18 @@ impl Service {
         self: &Arc<Self>,
         after: &[u8],
         limit: u32,
+        with_attrs: bool,
     ) -> FsResult<QueryReply> {
         let limit = limit.clamp(1, PAGE_ENTRIES_MAX);
         let asked = self.shard.others().map(|shard| async move {
-            match self.ask_shard(shard, ShardCall::Names { after: after.to_vec(), limit }).await? {
+            let call = ShardCall::Names { after: after.to_vec(), limit, with_attrs };
+            match self.ask_shard(shard, call).await? {
                 ShardReply::Names { entries, end } => Ok((entries, end)),
                 other => unexpected(&other),
             }
         });
-        let (own, others) = futures::join!(self.own_names(after, limit), join_all(asked));
+        let own = self.own_names(after, limit, with_attrs);
+        let (own, others) = futures::join!(own, join_all(asked));
         let mut pages = vec![own?];
         for other in others {
             pages.push(other?);
@@ -103,8 +111,10 @@ impl Service {
             return None;
         }
         match query {
-            Query::ReadDir { inode: InodeId::ROOT, after, limit } => {
-                Some(Box::pin(self.root_names(after, *limit)).await)
+            Query::ReadDir { inode: InodeId::ROOT, after, limit }
+            | Query::ReadNames { inode: InodeId::ROOT, after, limit } => {
+                let with_attrs = matches!(query, Query::ReadDir { .. });
+                Some(Box::pin(self.root_names(after, *limit, with_attrs)).await)
             }
             Query::GetAttr(InodeId::ROOT) | Query::Freshen(InodeId::ROOT) => Some(
                 Box::pin(self.root(session)).await.map(|(attr, leases)| match leases.is_empty() {
@@ -142,7 +152,8 @@ mod tests {
             xattrs: false,
             in_job: false,
         };
-        let entry = |n: &&str| DirEntry { name: n.as_bytes().to_vec(), attr: attr.clone() };
+        let known = ebb_metaplane_protocol::query::KnownPart::Attrs;
+        let entry = |n: &&str| DirEntry { name: n.as_bytes().to_vec(), attr: attr.clone(), known };
         (names.iter().map(entry).collect(), end)
     }
 

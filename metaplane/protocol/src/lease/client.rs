@@ -3,7 +3,7 @@
 use super::{DRIFT, Lease, Watch, Watched, shard_of};
 use crate::attr::Attr;
 use crate::op::Name;
-use crate::query::DirEntry;
+use crate::query::{DirEntry, KnownPart};
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use std::collections::BTreeMap;
@@ -330,7 +330,7 @@ impl Cache {
         if self.attrs.len() + page.len() > ATTRS_MAX || self.names + page.len() > NAMES_MAX {
             return;
         }
-        for e in page {
+        for e in page.iter().filter(|e| e.known == KnownPart::Attrs) {
             self.store_entry(ticket, lease, (dir, &e.name), Some(&e.attr));
         }
     }
