@@ -1,5 +1,6 @@
 """What Ebbtide costs in S3: counts of requests and of bytes."""
 
+import contextlib
 import errno
 import os
 import random
@@ -160,14 +161,17 @@ def test_where_the_listing_is_enough_a_first_read_is_one_get():
             seen = [r.op for r in c.s3.front.seen(under="set/")]
             check(seen == ["GET"], f"`ls -lR` and a read sent {seen}")
 
-            c.s3.put("set/1/05", b"longer text")
-            wait_for("the outside change", lambda: (mnt / "set/1/05").stat().st_size == 11)
+            def is_replaced():
+                with contextlib.suppress(OSError):
+                    return (mnt / "set/0/02").read_bytes() == b"longer text"
+            c.s3.put("set/0/02", b"longer text")
+            wait_for("the outside change", is_replaced, 20)
             # A change keeps the attributes that the listing doesn't show.
             (mnt / "set/1/03").rename(mnt / "set/moved")
-            with open(mnt / "set/0/02", "ab") as file:
+            with open(mnt / "set/0/04", "ab") as file:
                 file.write(b" and more")
             c.ebb("flush", "--wait")
-            for key, body in ("set/moved", b"text"), ("set/0/02", b"text and more"):
+            for key, body in ("set/moved", b"text"), ("set/0/04", b"text and more"):
                 metadata = c.s3.boto.head_object(Bucket="ebb", Key=key)["Metadata"]
                 mode = {name.lower(): value for name, value in metadata.items()}["mode"]
                 check((int(mode), c.s3.get(key)) == (0o100750, body), f"{key}: {metadata}")
@@ -175,7 +179,7 @@ def test_where_the_listing_is_enough_a_first_read_is_one_get():
 
 def test_one_forbidden_object_fails_only_its_own_file():
     with cluster(s3="any", nodes=1) as c:
-        for key in "set/", "set/a", "set/b", "set/secret", "set/z":
+        for key in "set/a", "set/b", "set/secret", "set/z", "set/":
             c.s3.put(key, b"" if key == "set/" else b"text")
         c.s3.front.rule = lambda r: r.key in ("set/", "set/secret") and refuse(403, "AccessDenied")
         mnt = c.mount()
