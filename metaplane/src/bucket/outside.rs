@@ -152,7 +152,7 @@ impl Objects {
             // The listing is enough for this file, and one look serves its neighbours, too.
             let objects = Arc::clone(self);
             let look = tokio::spawn(async move { objects.look_from(&known.key).await });
-            if tokio::time::timeout(OUTSIDE_WAIT, look).await.is_err() {
+            if ebb_rpc::awake::timeout(OUTSIDE_WAIT, look).await.is_err() {
                 self.health.silent("a LIST took too long");
             }
             return Ok(true);
