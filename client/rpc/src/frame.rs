@@ -38,6 +38,8 @@ pub(crate) enum ReadError {
     Header(#[from] BadHeader),
     #[error("bad frame: body checksum mismatch")]
     Body,
+    #[error("bad frame: a payload before the end of the handshake")]
+    Payload,
 }
 
 impl Frame {
@@ -58,6 +60,15 @@ impl Frame {
         from: &mut (impl AsyncRead + Unpin),
         body_bytes_max: u32,
     ) -> Result<Option<Self>, ReadError> {
+        Self::read_within(from, body_bytes_max, true).await
+    }
+
+    /// The same. Unless `is_proved`, a frame with a payload is refused before it gets memory.
+    pub(crate) async fn read_within(
+        from: &mut (impl AsyncRead + Unpin),
+        body_bytes_max: u32,
+        is_proved: bool,
+    ) -> Result<Option<Self>, ReadError> {
         let mut head = [0u8; HEADER_BYTES];
         match from.read_exact(&mut head).await {
             Ok(_) => {}
@@ -65,6 +76,9 @@ impl Frame {
             Err(e) => return Err(e.into()),
         }
         let header = Header::decode(&head, body_bytes_max)?;
+        if header.payload_bytes > 0 && !is_proved {
+            return Err(ReadError::Payload);
+        }
         let body = read_exact(from, header.body_bytes as usize, None).await?;
         if crc32c(&body) != header.body_crc {
             return Err(ReadError::Body);

@@ -148,7 +148,7 @@ pub(crate) async fn accept(
 }
 
 async fn next(stream: &mut (impl AsyncRead + Unpin)) -> Result<Frame, ReadError> {
-    match Frame::read(stream, HANDSHAKE_BODY_MAX).await? {
+    match Frame::read_within(stream, HANDSHAKE_BODY_MAX, false).await? {
         Some(frame) => Ok(frame),
         None => Err(ReadError::Io(std::io::ErrorKind::UnexpectedEof.into())),
     }

@@ -1,6 +1,6 @@
-//! Encrypts secrets that members of the cluster send each other (R82). Frames are authenticated,
-//! but not encrypted. So a secret is sealed first, with AES-256-GCM and a key that is derived from
-//! the cluster key only for this purpose.
+//! Encrypts secrets that members of the cluster send each other (R82). After the handshake, frames
+//! are neither encrypted nor authenticated. So a secret is sealed first, with AES-256-GCM and a key
+//! that is derived from the cluster key only for this purpose.
 
 use crate::handshake::random;
 use ebb_dataplane_protocol::auth::ClusterKey;

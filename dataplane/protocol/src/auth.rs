@@ -8,7 +8,7 @@
 //! ```
 //! No other request is served on a connection before the last step. Both nonces are 16 random
 //! bytes, so that no proof can be replayed. The MAC covers the hello, so that an attacker can't
-//! alter it. The channel itself is not encrypted (TLS comes later).
+//! alter it. Later frames are neither encrypted nor authenticated: their checksums have no key.
 
 use crate::codec;
 use crate::ids::{ClusterId, NodeId, SessionId};
