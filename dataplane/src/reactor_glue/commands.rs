@@ -106,6 +106,10 @@ impl Glue {
         let id = conn.id;
         // Reads nothing more from a peer that sent a bad request.
         conn.closing |= close;
+        if conn.sending == 0 {
+            conn.sending_ms = self.now_ms;
+        }
+        conn.sending += 1;
         let mut head = Vec::with_capacity(HEADER_BYTES + reply.body.len());
         head.extend_from_slice(&reply.header.encode());
         head.extend_from_slice(&reply.body);

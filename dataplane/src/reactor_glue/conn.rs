@@ -3,8 +3,8 @@
 use super::{ConnRef, Glue};
 use crate::core::PeerInfo;
 use ebb_dataplane_protocol::auth::Hello;
-use ebb_dataplane_protocol::{CoreRef, Header, SessionId};
-use ebb_ring::{Buf, ConnId, Token};
+use ebb_dataplane_protocol::{CoreRef, Header, Opcode, SessionId};
+use ebb_ring::{Buf, Class, ConnId, Pool, Token};
 use std::net::SocketAddr;
 use std::ops::Range;
 
@@ -19,6 +19,12 @@ const ROOM_MIN: usize = 64;
 const HANDSHAKE_MS: u64 = 5000;
 /// A frame must be complete by then, because it holds a buffer; otherwise its connection is closed.
 const FRAME_MS: u64 = 30_000;
+/// Bytes of a payload that one receive waits for. Each such piece shows that the frame moves.
+pub(super) const PIECE_BYTES: usize = 256 << 10;
+/// While slots are short, a connection is closed if a piece of its payload takes this long (R103).
+const PIECE_MS: u64 = 2000;
+/// The same if it takes this long to read its replies, which hold slots, too.
+const REPLIES_MS: u64 = 10_000;
 
 /// The state of a connection's handshake.
 #[derive(Debug)]
@@ -42,12 +48,12 @@ pub(super) struct Partial {
 /// The state of a partial frame's payload.
 #[derive(Debug)]
 pub(super) enum Payload {
-    /// There is no payload, or the body is not complete yet.
+    /// There is no payload, or its first block has not arrived yet.
     None,
     /// No buffer has been free since then.
     Waiting { since_ms: u64 },
-    /// The ring receives it into its buffer, and holds that buffer.
-    Receiving,
+    /// The ring receives a piece of it into its buffer, since then, and holds that buffer.
+    Receiving { since_ms: u64 },
     /// No buffer was free for too long: the payload is dropped, and then the reply is `Busy`.
     Discarding { left: usize },
 }
@@ -72,6 +78,9 @@ pub(super) struct Conn {
     pub(super) partial: Option<Partial>,
     /// Frames whose reply is not sent yet.
     pub(super) in_flight: usize,
+    /// Replies that the ring has, and since when none of them was sent.
+    pub(super) sending: usize,
+    pub(super) sending_ms: u64,
     pub(super) opened_ms: u64,
     /// When the partial frame's header came.
     pub(super) partial_ms: u64,
@@ -85,6 +94,25 @@ impl Conn {
     pub(super) fn unsent(&self) -> usize {
         self.in_flight
     }
+
+    /// The pool for the slots of its payloads. Only other cores use that of replication.
+    pub(super) fn pool(&self) -> Pool {
+        let is_core = matches!(self.stage, Stage::Ready(PeerInfo { node: Some(_), .. }));
+        let replicates =
+            self.partial.as_ref().is_some_and(|p| p.header.opcode == Opcode::Replicate);
+        if is_core && replicates { Pool::Replication } else { Pool::Clients }
+    }
+
+    /// Whether it holds slots of clients, and its peer doesn't send or doesn't read.
+    fn is_stalled(&self, now_ms: u64) -> bool {
+        let receives = match self.partial {
+            Some(Partial { payload: Payload::Receiving { since_ms }, .. }) => {
+                self.pool() == Pool::Clients && now_ms >= since_ms + PIECE_MS
+            }
+            _ => false,
+        };
+        receives || self.sending > 0 && now_ms >= self.sending_ms + REPLIES_MS
+    }
 }
 
 impl Glue {
@@ -97,6 +125,8 @@ impl Glue {
             unparsed: 0..0,
             partial: None,
             in_flight: 0,
+            sending: 0,
+            sending_ms: self.now_ms,
             opened_ms: self.now_ms,
             partial_ms: self.now_ms,
             lane: None,
@@ -134,7 +164,7 @@ impl Glue {
         }
         if matches!(
             conn.partial,
-            Some(Partial { payload: Payload::Waiting { .. } | Payload::Receiving, .. })
+            Some(Partial { payload: Payload::Waiting { .. } | Payload::Receiving { .. }, .. })
         ) {
             return;
         }
@@ -159,6 +189,7 @@ impl Glue {
         let key = Self::conn_ref(id);
         let Some(conn) = self.conns.get_mut(&key) else { return };
         conn.in_flight = conn.in_flight.saturating_sub(1);
+        (conn.sending, conn.sending_ms) = (conn.sending.saturating_sub(1), self.now_ms);
         if conn.in_flight + 1 == IN_FLIGHT_MAX {
             // The connection was paused, maybe with unparsed bytes.
             self.parse(key);
@@ -192,18 +223,23 @@ impl Glue {
         }
     }
 
-    /// Closes connections without authentication or with a frame that never completes.
-    pub(super) fn close_idle_handshakes(&mut self) {
+    /// Closes connections without authentication, with a frame that never completes, or that keep
+    /// slots from others.
+    pub(super) fn close_late(&mut self) {
         let now = self.now_ms;
+        let arena = self.reactor.arena();
+        let is_short =
+            Class::ALL.into_iter().any(|class| arena.available(class, Pool::Clients) == 0);
         let late: Vec<(ConnRef, bool)> = self
             .conns
             .iter()
-            .filter(|(_, c)| !c.closing)
+            // A connection that closes after its last reply may never get rid of that reply.
+            .filter(|(_, c)| !c.closing || c.sending > 0)
             .filter_map(|(key, c)| {
                 let ready = matches!(c.stage, Stage::Ready(_));
                 let silent = !ready && now >= c.opened_ms + HANDSHAKE_MS;
                 let stuck = ready && c.partial.is_some() && now >= c.partial_ms + FRAME_MS;
-                (silent || stuck).then_some((*key, ready))
+                (silent || stuck || is_short && c.is_stalled(now)).then_some((*key, ready))
             })
             .collect();
         for (key, ready) in late {
@@ -213,6 +249,9 @@ impl Glue {
                 self.core.stats.refused_handshakes += 1;
             }
             self.hang_up(key);
+            if let Some(conn) = self.conns.get(&key) {
+                self.reactor.close(conn.id);
+            }
         }
     }
 }

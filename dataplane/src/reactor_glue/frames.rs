@@ -1,11 +1,12 @@
 //! Framing: receives up to 16 KiB, parses all frames in it, and receives the rest of a payload
-//! directly into its slot (an arena buffer).
+//! directly into its slot (an arena buffer). A payload gets its slot only when its first block has
+//! arrived, so a header alone holds nothing (R103).
 //!
 //! A write's payload starts at byte `offset % 4096` of its slot, so its whole blocks can be written
 //! to the device without a copy. A bad frame (magic, length, checksum, or an unexpected payload)
 //! closes its connection and is counted, and has no other effect (I12).
 
-use super::conn::{Conn, IN_FLIGHT_MAX, Partial, Payload, RECEIVE_BYTES, Stage};
+use super::conn::{Conn, IN_FLIGHT_MAX, PIECE_BYTES, Partial, Payload, RECEIVE_BYTES, Stage};
 use super::{ConnRef, Glue};
 use crate::core::{Event as CoreEvent, Reply, Request};
 use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
@@ -45,8 +46,9 @@ impl Glue {
     ) {
         let key = Self::conn_ref(id);
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        let into_slot = matches!(conn.partial, Some(Partial { payload: Payload::Receiving, .. }))
-            && conn.buf.is_some();
+        let into_slot =
+            matches!(conn.partial, Some(Partial { payload: Payload::Receiving { .. }, .. }))
+                && conn.buf.is_some();
         let n = match result {
             Ok(n) => n,
             Err(_) => {
@@ -62,6 +64,9 @@ impl Glue {
         };
         if into_slot {
             debug_assert_eq!(n, range.len());
+            if conn.partial.as_ref().is_some_and(|p| range.end < in_slot(&p.header).end) {
+                return self.receive_piece(key, buf, range.end);
+            }
             let Some(partial) = conn.partial.take() else { return };
             self.dispatch(key, partial.header, partial.body, Some(buf));
         } else {
@@ -145,7 +150,7 @@ impl Glue {
                 None => Parsed::Later,
             },
             Payload::None | Payload::Waiting { .. } => self.parse_payload(key),
-            Payload::Receiving => Parsed::Later,
+            Payload::Receiving { .. } => Parsed::Later,
             Payload::Discarding { left } => {
                 let gone = left.min(unparsed.len());
                 unparsed.start += gone;
@@ -166,13 +171,15 @@ impl Glue {
     fn parse_payload(&mut self, key: ConnRef) -> Parsed {
         let now_ms = self.now_ms;
         let Some(conn) = self.conns.get_mut(&key) else { return Parsed::Later };
-        let Conn { buf: Some(buf), unparsed, partial: Some(frame), id, .. } = conn else {
+        let pool = conn.pool();
+        let Conn { buf: Some(buf), unparsed, partial: Some(frame), .. } = conn else {
             return Parsed::Later;
         };
-        let len = frame.header.payload_bytes as usize;
-        let head = frame.header.offset as usize % BLOCK;
-        let need = (head + len).next_multiple_of(BLOCK);
-        let pool = pool_of(&frame.header);
+        let place = in_slot(&frame.header);
+        let (head, len, need) = (place.start, place.len(), place.end.next_multiple_of(BLOCK));
+        if unparsed.len() < len.min(BLOCK) {
+            return Parsed::More;
+        }
         let Some(mut slot) = super::slots::take(self.reactor.arena(), need, pool) else {
             if matches!(frame.payload, Payload::None) {
                 frame.payload = Payload::Waiting { since_ms: now_ms };
@@ -189,13 +196,18 @@ impl Glue {
                 None => Parsed::Later,
             };
         }
-        frame.payload = Payload::Receiving;
-        let id = *id;
-        let rest = head + here..head + len;
-        if self.reactor.recv_exact(id, INTO_SLOT, slot, rest).is_err() {
+        self.receive_piece(key, slot, head + here);
+        Parsed::Later
+    }
+
+    /// Receives the next piece of a payload, whose slot is filled up to `from`.
+    fn receive_piece(&mut self, key: ConnRef, slot: Buf, from: usize) {
+        let Some(Conn { id, partial: Some(frame), .. }) = self.conns.get_mut(&key) else { return };
+        frame.payload = Payload::Receiving { since_ms: self.now_ms };
+        let piece = from..in_slot(&frame.header).end.min(from + PIECE_BYTES);
+        if self.reactor.recv_exact(*id, INTO_SLOT, slot, piece).is_err() {
             self.hang_up(key);
         }
-        Parsed::Later
     }
 
     /// Retries connections that wait for a slot, oldest first. A client that waited too long gets
@@ -207,9 +219,9 @@ impl Glue {
         for _ in 0..self.slotless.len() {
             let Some(key) = self.slotless.pop_front() else { break };
             let Some(conn) = self.conns.get_mut(&key).filter(|c| !c.closing) else { continue };
+            let pool = conn.pool();
             let Some(Partial { payload, header, .. }) = conn.partial.as_mut() else { continue };
             let Payload::Waiting { since_ms } = *payload else { continue };
-            let pool = pool_of(header);
             if empty.contains(&pool) {
                 self.slotless.push_back(key);
                 continue;
@@ -251,9 +263,10 @@ impl Glue {
     }
 }
 
-/// The pool for a payload's slot.
-fn pool_of(header: &Header) -> Pool {
-    if header.opcode == Opcode::Replicate { Pool::Replication } else { Pool::Clients }
+/// The bytes of its slot that a payload fills.
+fn in_slot(header: &Header) -> Range<usize> {
+    let head = header.offset as usize % BLOCK;
+    head..head + header.payload_bytes as usize
 }
 
 /// Whether a frame is allowed in this state, checked before anything is allocated for it.

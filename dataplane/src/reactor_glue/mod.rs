@@ -411,7 +411,7 @@ impl Glue {
 
     fn tick(&mut self) {
         self.tick_at_ms = self.now_ms + TICK_MS;
-        self.close_idle_handshakes();
+        self.close_late();
         // Some ticks come early.
         if self.now_ms >= self.load.at_ms + TICK_MS {
             let (turns, stats) = (self.reactor.stats().turns, &mut self.core.stats);
