@@ -3,10 +3,24 @@
 //! without a name stays until the leader reports that no session has it on loan.
 
 use crate::Reader;
+use crate::dirtiness::Phase;
+use crate::inode::Inode;
 use crate::tables::*;
 use ebb_dataplane_protocol::{Grant, GrantMode, InodeId, SessionId};
 use ebb_metaplane_protocol::{Attr, FsError, FsResult};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Inode {
+    /// The key outside `.ebb/` at which this inode has an object, or is getting one.
+    fn old_key(&self) -> Option<&str> {
+        let stored = self.view.backing.as_ref().filter(|_| !self.base_lost).map(|b| &b.key);
+        let coming = match &self.phase {
+            Phase::Flushing(flush) => Some(&flush.key),
+            _ => None,
+        };
+        stored.into_iter().chain(coming).map(String::as_str).find(|key| !key.starts_with(".ebb/"))
+    }
+}
 
 impl Reader<'_> {
     /// Whether files may be lent to a session.
@@ -35,15 +49,47 @@ impl Reader<'_> {
     /// Sessions that have unlinked files open whose objects are still in the bucket.
     pub fn holders_of_unlinked(&self) -> FsResult<Vec<SessionId>> {
         let mut holders = BTreeSet::new();
+        self.each_unlinked(OPEN, |n, holder| {
+            if n.view.backing.is_some() {
+                holders.insert(SessionId(u64_at(holder, 0)?));
+            }
+            Ok(())
+        })?;
+        Ok(holders.into_iter().collect())
+    }
+
+    /// Unlinked files, open or lent, whose objects are still at the keys of their old names.
+    pub fn unlinked_at_old_keys(&self) -> FsResult<BTreeMap<InodeId, String>> {
+        let mut found = BTreeMap::new();
+        for table in [OPEN, LINGERING] {
+            self.each_unlinked(table, |n, _| {
+                found.extend(n.old_key().map(|key| (n.id, key.to_owned())));
+                Ok(())
+            })?;
+        }
+        Ok(found)
+    }
+
+    /// Whether a file of [`Self::unlinked_at_old_keys`] still has its old key.
+    pub fn is_at_old_key(&self, inode: InodeId) -> FsResult<bool> {
+        Ok(self.find_inode(inode)?.is_some_and(|n| n.old_key().is_some()))
+    }
+
+    /// Visits the rows of unlinked files in a table whose keys begin with an inode.
+    fn each_unlinked(
+        &self,
+        table: u8,
+        mut visit: impl FnMut(&Inode, &[u8]) -> FsResult<()>,
+    ) -> FsResult<()> {
         let mut from = None;
         loop {
-            let page = self.scan_prefix(&[OPEN], from.as_deref(), 1_024);
-            let Some((last, _)) = page.last() else { return Ok(holders.into_iter().collect()) };
+            let page = self.scan_prefix(&[table], from.as_deref(), 1_024);
+            let Some((last, _)) = page.last() else { return Ok(()) };
             from = Some(after(last));
             for (k, v) in page {
-                let n = self.find_inode(InodeId(u64_at(&k, 1)?))?;
-                if n.is_some_and(|n| n.nlink == 0 && n.view.backing.is_some()) {
-                    holders.insert(SessionId(u64_at(&v, 0)?));
+                if let Some(n) = self.find_inode(InodeId(u64_at(&k, 1)?))?.filter(|n| n.nlink == 0)
+                {
+                    visit(&n, &v)?;
                 }
             }
         }

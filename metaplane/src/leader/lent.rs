@@ -8,12 +8,15 @@ use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::lease::{LEASE, Lease};
 use ebb_metaplane_protocol::query::LentFile;
 use ebb_metaplane_protocol::{Attr, Command, FsError, FsResult};
+use ebb_namespace::Reader;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Most files of one command.
 const FILES: usize = 1_000;
+/// Most objects of removed files that one flush moves to temporary keys.
+const MOVED_AT_ONCE: usize = 200;
 /// How often to check for sessions that ended.
 const SESSIONS_EVERY: Duration = Duration::from_secs(1);
 
@@ -72,8 +75,8 @@ impl Service {
     }
 
     /// Waits until files that were just unlinked are removed, or have handles. After two leases the
-    /// rest count as open: their objects stay.
-    pub(crate) async fn wait_for_lingering(&self) -> FsResult<()> {
+    /// rest count as open.
+    async fn wait_for_lingering(&self) -> FsResult<()> {
         let end = Instant::now() + 2 * LEASE;
         let look = || self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)?;
         let first: HashSet<InodeId> = look()?.into_iter().collect();
@@ -82,6 +85,39 @@ impl Service {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
+    }
+
+    /// Frees the keys of removed files that are still open, or lent to a silent client: their
+    /// objects move to temporary keys. Returns the keys that aren't free after `patience` without
+    /// progress.
+    pub(crate) async fn free_old_keys(
+        &self,
+        term: Option<u64>,
+        patience: Duration,
+    ) -> FsResult<Vec<String>> {
+        // Most such files were closed a moment ago, and go without a copy.
+        let closed_by = Instant::now() + LEASE;
+        self.wait_for_lingering().await?;
+        let found = self.voter.step(|_, r| r.unlinked_at_old_keys()).await;
+        let mut left = found.map_err(fs_error)??;
+        let (mut progressed, mut move_at) = (Instant::now(), closed_by);
+        while !left.is_empty() && progressed.elapsed() < patience {
+            self.still_leads(term)?;
+            if Instant::now() >= move_at {
+                let files: Vec<InodeId> = left.keys().copied().take(MOVED_AT_ONCE).collect();
+                self.flusher.flush_batch(files, true).await;
+                move_at = Instant::now() + LEASE;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            let before = left.len();
+            let stays = |r: &Reader<'_>, file| r.is_at_old_key(file).unwrap_or(true);
+            self.voter.peek(|_, r| left.retain(|file, _| stays(&r, *file))).map_err(fs_error)?;
+            if left.len() < before {
+                progressed = Instant::now();
+                move_at = closed_by;
+            }
+        }
+        Ok(left.into_values().collect())
     }
 
     /// The sessions with open files that have no name but an object. `lent`: includes sessions to

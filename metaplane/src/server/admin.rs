@@ -224,7 +224,7 @@ impl Service {
 
     /// Fails if this process no longer leads in the term in which a long call began. The caller
     /// then repeats the call at the new leader.
-    fn still_leads(&self, term: Option<u64>) -> FsResult<()> {
+    pub(crate) fn still_leads(&self, term: Option<u64>) -> FsResult<()> {
         match self.voter.serves() {
             Ok(_) if self.voter.leading_term() == term => Ok(()),
             other => Err(FsError::NotLeader(other.err().flatten())),
@@ -303,7 +303,7 @@ impl Service {
                 break;
             }
         }
-        self.wait_for_lingering().await?;
+        not_deleted(&mut report, self.free_old_keys(term, BLOCKED_MAX).await?);
         self.finish_deletes(term, &mut report).await?;
         Ok(report)
     }
