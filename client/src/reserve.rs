@@ -23,17 +23,29 @@ pub(crate) struct Need {
     dir: InodeId,
     shard: u8,
     shards: u8,
+    in_dir: bool,
 }
 
 impl Need {
     /// For a directory that is in the metadata shard that made it, as each delegated one is (R94).
     pub(crate) fn new(purpose: Purpose, (dir, name): (InodeId, &[u8]), shards: u8) -> Self {
-        Self { purpose, dir, shard: of_place(dir, name, shards), shards }
+        Self { purpose, dir, shard: of_place(dir, name, shards), shards, in_dir: false }
+    }
+
+    /// For a file that counts in the directory's quotas before it has a name.
+    pub(crate) fn in_dir(self) -> Self {
+        Self { in_dir: true, ..self }
     }
 
     /// The operation that makes such files.
     pub(crate) fn op(self, files: u32) -> Op {
-        Op::Reserve { files, purpose: self.purpose, shard: self.shard, dir: self.dir }
+        Op::Reserve {
+            files,
+            purpose: self.purpose,
+            shard: self.shard,
+            dir: self.dir,
+            in_dir: self.in_dir,
+        }
     }
 }
 

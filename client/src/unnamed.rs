@@ -432,7 +432,7 @@ impl FileSystem {
         owner: Owner,
     ) -> Result<OpenedFile> {
         let need = self.shared.need(Purpose::of(&self.getattr(dir).await?), (dir, b""));
-        let mut file = self.reserve_one(need).await?;
+        let mut file = self.reserve_one(need.in_dir()).await?;
         let (mode, uid, gid) = (Some(mode), Some(owner.uid), Some(owner.gid));
         let set = SetAttr { mode, uid, gid, ..SetAttr::default() };
         file.attr = self.setattr(file.attr.inode, set).await?;

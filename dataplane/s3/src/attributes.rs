@@ -12,7 +12,6 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::{checksums::EBB_CRC, types::Metadata};
 
@@ -25,7 +24,7 @@ const AGENT: &str = "user-agent";
 const AGENT_EBB: &str = "ebbtide";
 /// Metadata name of the [`EbbTag`].
 pub const EBB: &str = "ebb";
-/// Metadata name of the [`LinkMark`].
+/// Metadata name of the mark of a file with several names (docs/PROTOCOL.md, R58).
 pub const EBB_LINK: &str = "ebb-link";
 /// Metadata name of the extended attributes, all in one text (docs/SEMANTICS.md).
 pub const XATTRS: &str = "ebb-xattrs";
@@ -151,10 +150,10 @@ impl Attributes {
             }
             found.permissions = mode & PERMISSION_BITS;
         }
-        if let Some(uid) = metadata.get(OWNER).and_then(|text| text.trim().parse().ok()) {
+        if let Some(uid) = metadata.get(OWNER).and_then(|text| parse_id(text)) {
             found.uid = uid;
         }
-        if let Some(gid) = metadata.get(GROUP).and_then(|text| text.trim().parse().ok()) {
+        if let Some(gid) = metadata.get(GROUP).and_then(|text| parse_id(text)) {
             found.gid = gid;
         }
         if let Some(time) = metadata.get(MTIME).and_then(|text| parse_time(text)) {
@@ -183,6 +182,11 @@ impl Attributes {
         self.write_to(&mut metadata);
         metadata
     }
+}
+
+/// A user or a group. The largest number is none: Linux lets not even root remove a file with it.
+fn parse_id(text: &str) -> Option<u32> {
+    text.trim().parse().ok().filter(|id| *id != u32::MAX)
 }
 
 /// Octal, with or without type bits ("0100644", "0644", "100644", "0o644").
@@ -270,80 +274,9 @@ impl fmt::Display for EbbTag {
     }
 }
 
-/// Marks an object as one of several names of a file; objects with equal marks have equal content.
-/// If someone copies the object to another key, the mark is copied too, but it is valid only at the
-/// key for which it was made.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct LinkMark {
-    pub cluster: u128,
-    pub file: u64,
-    pub content: u64,
-    pub meta_version: u64,
-}
-
-impl LinkMark {
-    /// Version of the text format.
-    const VERSION: &'static str = "1";
-
-    /// The mark of the object at `key`, relative to the prefix. `None` also if the mark is damaged
-    /// or was made for another key.
-    pub fn from_metadata(key: &str, metadata: &Metadata) -> Option<Self> {
-        let mut fields = metadata.get(EBB_LINK)?.trim().split('.');
-        if fields.next()? != Self::VERSION {
-            return None;
-        }
-        let mut hex = || fields.next().filter(|t| t.bytes().all(|b| b.is_ascii_hexdigit()));
-        let (cluster, numbers) = (hex()?, [hex()?, hex()?, hex()?, hex()?]);
-        if fields.next().is_some() {
-            return None;
-        }
-        let number = |text: &str| u64::from_str_radix(text, 16).ok();
-        let [file, content, meta_version, at] = numbers.map(number);
-        (at? == Self::hash(key)).then_some(())?;
-        Some(Self {
-            cluster: u128::from_str_radix(cluster, 16).ok()?,
-            file: file?,
-            content: content?,
-            meta_version: meta_version?,
-        })
-    }
-
-    /// `1.CLUSTER.FILE.CONTENT.META.KEY`, all in hexadecimal. KEY is the first eight bytes of the
-    /// SHA-256 of the key.
-    pub fn write_to(&self, key: &str, metadata: &mut Metadata) {
-        let Self { cluster, file, content, meta_version } = self;
-        let (version, at) = (Self::VERSION, Self::hash(key));
-        let text = format!("{version}.{cluster:x}.{file:x}.{content:x}.{meta_version:x}.{at:x}");
-        metadata.insert(EBB_LINK.into(), text);
-    }
-
-    fn hash(key: &str) -> u64 {
-        let digest = Sha256::digest(key.as_bytes());
-        digest.iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_link_mark_counts_only_at_its_own_key() {
-        let mark = LinkMark { cluster: u128::MAX, file: 7, content: 0, meta_version: u64::MAX };
-        let mut metadata = Metadata::default();
-        assert_eq!(LinkMark::from_metadata("a/b", &metadata), None);
-        mark.write_to("a/b", &mut metadata);
-        assert_eq!(LinkMark::from_metadata("a/b", &metadata), Some(mark));
-        for other in ["a/c", "b", "backup/a/b", ""] {
-            assert_eq!(LinkMark::from_metadata(other, &metadata), None, "{other}");
-        }
-        let text = metadata[EBB_LINK].clone();
-        assert!(text.len() <= 102, "{text}");
-        for bad in ["", "1", "2.1.1.1.1.1", "1.1.1.1.1", "1.1.1.1.1.+1", &format!("{text}.1")] {
-            metadata.insert(EBB_LINK.into(), bad.to_owned());
-            assert_eq!(LinkMark::from_metadata("a/b", &metadata), None, "{bad}");
-        }
-    }
 
     /// A small xorshift generator. Failures print the seed.
     struct Random(u64);
@@ -421,6 +354,8 @@ mod tests {
             ("file-permissions", ""),
             ("file-owner", "-1"),
             ("file-owner", "root"),
+            ("file-owner", "4294967295"),
+            ("file-group", "4294967295"),
             ("file-mtime", "yesterday"),
             ("file-mtime", "99999999999999999999999999999999999999999ns"),
             ("file-mtime", "1.2.3"),

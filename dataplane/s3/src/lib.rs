@@ -25,7 +25,7 @@ pub mod probe;
 pub mod server;
 pub mod types;
 
-pub use attributes::{Attributes, EbbTag, FileKind, LinkMark, Timestamp};
+pub use attributes::{Attributes, EbbTag, FileKind, Timestamp};
 pub use checksums::Checksums;
 pub use client::{Bucket, GetBody, SUMMED_PART_BYTES, UploadBody};
 pub use config::{BucketConfig, StaticCredentials, Timeouts};

@@ -60,13 +60,13 @@ impl Reader<'_> {
         }
     }
 
-    /// Checks whether a reserved file of `size` bytes may get a name in any directory. Returns the
+    /// Checks whether a reserved file may get a name in any directory. Returns the
     /// inode that it replaces.
     fn check_added(
         &self,
         dir: &Inode,
         p: &Publish,
-        size: u64,
+        file: &Inode,
         replace: Replace,
     ) -> FsResult<Option<Loaded>> {
         // Reserved files belong to no directory's pool.
@@ -74,7 +74,7 @@ impl Reader<'_> {
             return Err(FsError::CrossDevice);
         }
         self.refuse_in_shutdown()?;
-        self.check_quota(dir.id, 0, size)?;
+        self.check_quota_naming(file, dir.id)?;
         let Some(old) = self.holder(dir.id, &p.name)? else {
             if let Replace::Version(..) = replace {
                 return Err(FsError::NotFound);
@@ -140,12 +140,13 @@ impl Ctx<'_> {
         Ok(OpOutcome::Done)
     }
 
-    /// Makes files without a name, each opened for writing.
+    /// Makes files without a name, each opened for writing. They count in the quotas above `dir`.
     pub(crate) fn reserve_files(
         &mut self,
         session: SessionId,
         files: u32,
         purpose: Purpose,
+        dir: Option<InodeId>,
     ) -> FsResult<OpOutcome> {
         self.read().refuse_in_shutdown()?;
         if files == 0 || files > RESERVED_MAX {
@@ -155,13 +156,19 @@ impl Ctx<'_> {
         if s.handles.saturating_add(files) > HANDLES_PER_SESSION_MAX {
             return Err(FsError::NotPermitted("too many open files in this session".into()));
         }
+        let mut charged_to = Vec::new();
+        if let Some(dir) = dir {
+            self.read().dir_inode(dir)?;
+            self.read().check_quota(dir, 0, 1)?;
+            charged_to = self.read().limited_dirs(dir)?;
+        }
         let pool = self.maps().memory_pool_if(purpose == Purpose::JobInMemory)?;
         let mut reserved = Vec::new();
         for _ in 0..files {
             let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;
             let place = (InodeId::ROOT, b"".as_slice());
             let mut n = Inode::new(id, FileKind::File, place, (0, 0, 0), self.now);
-            n.nlink = 0;
+            (n.nlink, n.charged_to) = (0, charged_to.clone());
             n.set_in_job(purpose != Purpose::Bucket);
             n.grant_write(0, self.now)?;
             let grant = self.read().make_grant(&n, session, GrantMode::Write)?;
@@ -203,7 +210,7 @@ impl Ctx<'_> {
         n.merge_commit(&p.commit, self.now)?;
         let replaced = match p.how {
             Naming::Delegated => None,
-            Naming::Added { replace, .. } => self.read().check_added(&dir, p, n.size, replace)?,
+            Naming::Added { replace, .. } => self.read().check_added(&dir, p, &n, replace)?,
         };
         // The last check; from here on the state changes.
         let name = match self.read().entry(p.parent, &p.name)? {
@@ -241,6 +248,7 @@ impl Ctx<'_> {
         at: Time,
     ) -> FsResult<Attr> {
         (n.parent, n.name, n.nlink) = (parent, name.clone(), 1);
+        n.charged_to.clear();
         let in_job = self.read().belongs_to_job(&n)?;
         n.set_in_job(in_job);
         n.changed_at(at, self.now);

@@ -26,8 +26,8 @@ pub(crate) struct Body {
     pub(crate) from_nodes: bool,
     /// Whether S3 copies the clean object.
     pub(crate) copied: bool,
-    /// For a file with several names: the tag of all their objects.
-    pub(crate) link: Option<LinkTag>,
+    /// For a file with several names: the version that all their objects are marked with.
+    pub(crate) link: Option<LinkVersion>,
     /// Whether the clean object has headers or metadata of other programs (R76).
     pub(crate) foreign: bool,
 }
@@ -50,7 +50,7 @@ impl Body {
             attr: n.attr(),
             xattrs,
             link: (n.is_file() && n.has_links())
-                .then(|| n.link_tag(n.next_content(), n.meta_version)),
+                .then(|| n.link_version(n.next_content(), n.meta_version)),
             view: n.view.clone(),
             target: n.kind.is_inline().then(|| n.target.clone()),
             length,

@@ -14,7 +14,7 @@ use crate::tables::*;
 use ebb_dataplane_protocol::{Backing, ContentId, Generation, InodeId, Lineage, ViewVersion};
 use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::flush::{Adopt, ForeignObject, IngestAttrs, IngestEntry, IngestObject};
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time, xattr};
 
 /// Maximum number of remembered deletes that are read for one directory of a listing. If there are
 /// more, the directory may only be added by a later listing.
@@ -392,7 +392,16 @@ impl Ctx<'_> {
 
     /// Sets attributes from a HEAD, extended ones included.
     fn set_attrs(&mut self, n: &mut Inode, attrs: &IngestAttrs) -> FsResult<()> {
-        self.put_xattrs(n, attrs.more.xattrs())?;
+        let mut xattrs = attrs.more.xattrs().to_vec();
+        // The limit on the number of quotas holds for markers of other programs, too.
+        if n.is_dir()
+            && xattr::limits_of(&xattrs).is_some()
+            && self.read().quota(n.id)?.is_none()
+            && self.read().check_may_limit(n).is_err()
+        {
+            xattrs.retain(|(name, _)| name != xattr::QUOTA);
+        }
+        self.put_xattrs(n, &xattrs)?;
         set_attrs(n, attrs, self.now);
         Ok(())
     }

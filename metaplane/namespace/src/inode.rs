@@ -75,6 +75,8 @@ pub(crate) struct Inode {
     /// further name of a file ([`crate::link`]): the file's number, big-endian. For a file that was
     /// found with several names: the link tag of their objects.
     pub(crate) target: Vec<u8>,
+    /// For a file without a name: the directories in whose quotas it counts ([`crate::quota`]).
+    pub(crate) charged_to: Vec<InodeId>,
     /// Only for directories.
     pub(crate) dir: Option<Directory>,
 }
@@ -120,6 +122,7 @@ impl Inode {
             base_lost: false,
             lost: false,
             target: Vec::new(),
+            charged_to: Vec::new(),
             dir: (kind == FileKind::Directory).then(|| Directory::complete(now)),
         }
     }
@@ -402,7 +405,7 @@ impl Ctx<'_> {
         }
         self.note_held(n.inode.id, n.held, None)?;
         self.kv.add(Counter::LostFiles, -i64::from(n.lost))?;
-        self.quotas().recharge(n.id, n.charge, None)?;
+        self.quotas().recharge(n.id, n.charge.take(), None)?;
         self.kv.add(Counter::UsedBytes, (n.used as i64).wrapping_neg())?;
         self.kv.add(Counter::Inodes, -1)?;
         if let Some(file) = n.inode.link_of() {

@@ -452,6 +452,7 @@ impl Ctx<'_> {
             n.nlink = 0;
             n.touch(self.now);
             if n.is_file() && self.lingers(id)? {
+                n.charged_to = self.read().limited_dirs(n.parent)?;
                 self.save(n)?;
             } else {
                 self.remove_inode(n)?;

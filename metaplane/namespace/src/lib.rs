@@ -94,6 +94,8 @@ pub mod why {
     /// No path shows a key below the directory; the key follows. Check whether it is still in the
     /// bucket, then retry.
     pub const UNSHOWN: &str = "unshown ";
+    /// A quota has room only after the last close of files without a name.
+    pub const NAMELESS: &str = "nameless";
     /// The lock must wait for another owner's lock.
     pub use ebb_metaplane_protocol::lock::LOCKED;
 }

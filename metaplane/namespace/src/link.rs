@@ -15,7 +15,7 @@ use crate::tables::*;
 use ebb_dataplane_protocol::{Backing, ContentId, InodeId, NAME_BYTES_MAX, ViewVersion};
 use ebb_metaplane_protocol::attr::LINKS_MAX;
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::flush::LinkTag;
+use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 /// The source for the object of a further name.
@@ -42,9 +42,9 @@ impl Inode {
         self.link_of().unwrap_or(self.id)
     }
 
-    /// The tag in the objects of all its names, for this content and these attributes.
-    pub(crate) fn link_tag(&self, content: ContentId, meta_version: u64) -> LinkTag {
-        LinkTag { cluster: 0, file: self.id.0, content: content.0, meta_version }
+    /// The version in the marks of all its names, for this content and these attributes.
+    pub(crate) fn link_version(&self, content: ContentId, meta_version: u64) -> LinkVersion {
+        LinkVersion { file: self.id.0, content: content.0, meta_version }
     }
 
     /// Whether it has further names.
@@ -118,7 +118,7 @@ impl Reader<'_> {
             Some(b) if n.attrs_complete => {
                 // As last stored: later writes come with the next store.
                 (body.attr.size, body.length, body.copied) = (b.length, b.length, b.length > 0);
-                body.link = Some(n.link_tag(n.view.content, n.stored_meta));
+                body.link = Some(n.link_version(n.view.content, n.stored_meta));
                 Ok(Source::Stored(Box::new(body)))
             }
             _ => Ok(Source::Unstored(file)),
@@ -157,7 +157,7 @@ impl Ctx<'_> {
             if !n.name.is_empty() {
                 return Err(FsError::NotFound);
             }
-            self.read().check_quota(parent, 0, n.size)?;
+            self.read().check_quota_naming(&n, parent)?;
             return self.name_file(n, parent, name.to_vec(), self.now).map(OpOutcome::Attr);
         }
         if into_job && !n.is_in_job() {
@@ -286,7 +286,7 @@ impl Ctx<'_> {
         if self.read().is_read_only()? {
             return Ok(());
         }
-        let place = key(JOIN, &[&tag.bytes()]);
+        let place = key(JOIN, &[&tag.0]);
         let (mut first, mut content) = (None, 0);
         if let Some(v) = self.kv.get(&place) {
             content = u64_at(&v, 8)?;
@@ -297,7 +297,7 @@ impl Ctx<'_> {
             self.unjoin(&mut n);
             self.kv.put(&place, &[be(id.0), be(n.view.content.0)].concat());
             // The file finds its record by this; it has no other use for `target`.
-            n.target = tag.bytes();
+            n.target = tag.0.to_vec();
             return self.save(n);
         };
         self.unjoin(&mut n);

@@ -126,7 +126,9 @@ impl Ctx<'_> {
                 Ok(OpOutcome::Done)
             }
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
-            Op::Reserve { files, purpose, .. } => self.reserve_files(session, *files, *purpose),
+            Op::Reserve { files, purpose, dir, in_dir, .. } => {
+                self.reserve_files(session, *files, *purpose, in_dir.then_some(*dir))
+            }
             Op::Publish(p) => self.publish(session, p),
             Op::ReturnNames { dirs } => self.return_names(session, dirs),
             Op::Lock { inode, lock, wait } => {
@@ -352,7 +354,7 @@ impl Ctx<'_> {
             let reserved = n.alloc_limit;
             self.read().check_quota_of(&n, write_end)?;
             n.grant_write(write_end, self.now)?;
-            if n.nlink > 0 && self.read().is_limited(n.parent)? {
+            if !self.read().quotas_over(&n)?.is_empty() {
                 // Doesn't double the limit: the quota would count more than the client asked for.
                 n.alloc_limit = reserved.max(whole_runs(n.size.max(write_end)));
             }

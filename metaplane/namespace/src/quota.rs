@@ -5,6 +5,10 @@
 //! gets a quota, [`Quotas::count_quotas`] counts the inodes below it in steps, in the order of
 //! their numbers. So a change in between is either counted already or will be.
 //!
+//! A file without a name has its bytes until its last close. It counts in the quotas that were above
+//! it when it lost its name, or was made without one. Its inode lists them, because its directory
+//! may be moved or removed meanwhile.
+//!
 //! Names are limited exactly. Bytes are checked at the grant, not at the write: a client may write
 //! to the end of a file's last 16 MiB without a new grant.
 
@@ -26,44 +30,84 @@ const QUOTAS_MAX: u64 = 10_000;
 /// Value of `counted` when all inodes are counted.
 const ALL: u64 = u64::MAX;
 
-/// What an inode adds to the quotas above it: one name, and these bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Charge {
-    pub(crate) parent: InodeId,
+/// What an inode adds to quotas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Charge {
+    /// One name and these bytes, to the quotas above a directory.
+    Named { parent: InodeId, bytes: u64 },
+    /// These bytes, to the quotas of these directories.
+    Nameless { dirs: Vec<InodeId>, bytes: u64 },
+}
+
+/// How much of a quota is used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Usage {
+    pub(crate) names: u64,
     pub(crate) bytes: u64,
+    /// The part of `bytes` that files without a name have.
+    pub(crate) nameless_bytes: u64,
+}
+
+impl Usage {
+    pub(crate) fn add(&mut self, sign: i64, charge: &Charge) {
+        let add = |sum: &mut u64, n: u64| {
+            *sum = sum.saturating_add_signed(sign.saturating_mul(n as i64));
+        };
+        match *charge {
+            Charge::Named { bytes, .. } => {
+                add(&mut self.names, 1);
+                add(&mut self.bytes, bytes);
+            }
+            Charge::Nameless { bytes, .. } => {
+                add(&mut self.nameless_bytes, bytes);
+                add(&mut self.bytes, bytes);
+            }
+        }
+    }
 }
 
 /// The record of a directory with a quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Quota {
     pub(crate) limits: Limits,
-    pub(crate) bytes: u64,
-    pub(crate) names: u64,
+    pub(crate) used: Usage,
     /// Inodes up to this number are counted.
     pub(crate) counted: u64,
 }
 
+/// Checks that quotas have room for more names and bytes. `own`: bytes of the growing file, if it
+/// has no name. If only other files without a name are in the way, the answer is `Again`: a removed
+/// file has often been closed already, and its client reports that a moment later.
+fn check_room(quotas: &[(InodeId, Quota)], names: u64, bytes: u64, own: u64) -> FsResult<()> {
+    let fits = |used: u64, more: u64, most: u64| more == 0 || used.saturating_add(more) <= most;
+    let mut answer = Ok(());
+    for (_, Quota { limits, used, .. }) in quotas {
+        let staying = used.bytes.saturating_sub(used.nameless_bytes.saturating_sub(own));
+        if !fits(used.names, names, limits.names) || !fits(staying, bytes, limits.bytes) {
+            return Err(FsError::QuotaExceeded);
+        }
+        if !fits(used.bytes, bytes, limits.bytes) {
+            answer = Err(crate::again(crate::why::NAMELESS));
+        }
+    }
+    answer
+}
+
 impl Quota {
-    fn has_room(&self, names: u64, bytes: u64) -> bool {
-        let fits = |used: u64, more: u64, most: u64| more == 0 || used.saturating_add(more) <= most;
-        fits(self.names, names, self.limits.names) && fits(self.bytes, bytes, self.limits.bytes)
-    }
-
-    fn add(&mut self, sign: i64, bytes: u64) {
-        self.names = self.names.saturating_add_signed(sign);
-        self.bytes = self.bytes.saturating_add_signed(sign.saturating_mul(bytes as i64));
-    }
-
     pub(crate) fn is_counted(&self) -> bool {
         self.counted == ALL
     }
 }
 
 impl Inode {
-    /// `None`: the inode has no name.
+    /// `None`: the inode counts in no quota.
     pub(crate) fn charge(&self) -> Option<Charge> {
-        let named = self.nlink > 0 && self.id != InodeId::ROOT;
-        named.then(|| Charge { parent: self.parent, bytes: self.used() })
+        let bytes = self.used();
+        match self.nlink {
+            0 if self.charged_to.is_empty() => None,
+            0 => Some(Charge::Nameless { dirs: self.charged_to.clone(), bytes }),
+            _ => (self.id != InodeId::ROOT).then_some(Charge::Named { parent: self.parent, bytes }),
+        }
     }
 }
 
@@ -95,19 +139,44 @@ impl Reader<'_> {
         Ok(!self.quotas_above(dir)?.is_empty())
     }
 
+    /// The quotas in which a charge counts.
+    pub(crate) fn quotas_of(&self, charge: &Charge) -> FsResult<Vec<(InodeId, Quota)>> {
+        match charge {
+            Charge::Named { parent, .. } => self.quotas_above(*parent),
+            Charge::Nameless { dirs, .. } => {
+                let quota = |&dir| self.quota(dir).map(|q| q.map(|q| (dir, q))).transpose();
+                dirs.iter().filter_map(quota).collect()
+            }
+        }
+    }
+
+    /// The quotas in which an inode counts.
+    pub(crate) fn quotas_over(&self, n: &Inode) -> FsResult<Vec<(InodeId, Quota)>> {
+        n.charge().map_or(Ok(Vec::new()), |charge| self.quotas_of(&charge))
+    }
+
+    /// The directories with a quota above `dir`, for a file there that has no name.
+    pub(crate) fn limited_dirs(&self, dir: InodeId) -> FsResult<Vec<InodeId>> {
+        Ok(self.quotas_above(dir)?.into_iter().map(|(dir, _)| dir).collect())
+    }
+
     /// Refuses an operation that would exceed a quota above `dir`.
     pub(crate) fn check_quota(&self, dir: InodeId, names: u64, bytes: u64) -> FsResult<()> {
-        match self.quotas_above(dir)?.iter().all(|(_, q)| q.has_room(names, bytes)) {
-            true => Ok(()),
-            false => Err(FsError::QuotaExceeded),
-        }
+        check_room(&self.quotas_above(dir)?, names, bytes, 0)
     }
 
     /// The same for a write to a file up to `end`.
     pub(crate) fn check_quota_of(&self, n: &Inode, end: u64) -> FsResult<()> {
         // An opened empty file may be written without another check: some bytes must be left.
         let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
-        if n.nlink == 0 { Ok(()) } else { self.check_quota(n.parent, 0, more) }
+        check_room(&self.quotas_over(n)?, 0, more, if n.nlink == 0 { n.size } else { 0 })
+    }
+
+    /// The same for the bytes of a file that gets its first name, in `dir`.
+    pub(crate) fn check_quota_naming(&self, n: &Inode, dir: InodeId) -> FsResult<()> {
+        let mut new = self.quotas_above(dir)?;
+        new.retain(|(id, _)| !n.charged_to.contains(id));
+        check_room(&new, 0, n.size, 0)
     }
 
     /// Checks a rename. What is below a directory isn't counted again, so a directory can't move to
@@ -116,7 +185,7 @@ impl Reader<'_> {
         if from == to {
             return Ok(());
         }
-        let (old, new) = (self.quotas_above(from)?, self.quotas_above(to)?);
+        let (old, mut new) = (self.quotas_above(from)?, self.quotas_above(to)?);
         let is_old = |dir: InodeId| old.iter().any(|(id, _)| *id == dir);
         if new.len() == old.len() && new.iter().all(|(id, _)| is_old(*id)) {
             return Ok(());
@@ -125,11 +194,8 @@ impl Reader<'_> {
         if n.is_dir() && !is_empty {
             return Err(FsError::CrossDevice);
         }
-        let charge = n.charge().map_or(0, |c| c.bytes);
-        match new.iter().filter(|(id, _)| !is_old(*id)).all(|(_, q)| q.has_room(1, charge)) {
-            true => Ok(()),
-            false => Err(FsError::QuotaExceeded),
-        }
+        new.retain(|(id, _)| !is_old(*id));
+        check_room(&new, 1, n.used(), 0)
     }
 
     /// Checks whether an inode may get a quota.
@@ -163,8 +229,8 @@ impl Reader<'_> {
             all.push(QuotaStatus {
                 path: String::from_utf8_lossy(&path.join(&b'/')).into_owned(),
                 limits: q.limits,
-                bytes: q.bytes,
-                names: q.names,
+                bytes: q.used.bytes,
+                names: q.used.names,
                 counted: q.is_counted(),
             });
         }
@@ -212,9 +278,9 @@ impl Quotas<'_> {
         }
         for (charge, sign) in [(old, -1), (new, 1)] {
             let Some(charge) = charge else { continue };
-            for (dir, mut q) in self.read().quotas_above(charge.parent)? {
+            for (dir, mut q) in self.read().quotas_of(&charge)? {
                 if inode.0 <= q.counted {
-                    q.add(sign, charge.bytes);
+                    q.used.add(sign, &charge);
                     self.put_quota(dir, &q);
                 }
             }
@@ -241,9 +307,9 @@ impl Quotas<'_> {
         for (_, v) in page {
             let Ok(n) = codec::decode::<Inode>(&v) else { continue };
             let Some(charge) = n.charge() else { continue };
-            for (dir, _) in self.read().quotas_above(charge.parent).unwrap_or_default() {
+            for (dir, _) in self.read().quotas_of(&charge).unwrap_or_default() {
                 if let Some(q) = unfinished.get_mut(&dir).filter(|q| n.id.0 > q.counted) {
-                    q.add(1, charge.bytes);
+                    q.used.add(1, &charge);
                 }
             }
         }

@@ -77,6 +77,33 @@ fn what_is_more_than_a_quota_is_refused_and_changes_nothing() {
 }
 
 #[test]
+fn an_unlinked_file_counts_until_its_last_close() {
+    let mut w = World::new();
+    let s = w.session();
+    let d = w.mkdir(s, ROOT, "d").expect("made");
+    limit(&mut w, d, Some("1M")).expect("set");
+    count(&mut w);
+    let below = w.mkdir(s, d, "below").expect("made");
+    let other = w.put_file(s, d, "other", &[]);
+    let mut f = w.create(s, below, "f").expect("made");
+    w.write(&mut f, 0, b"data").expect("written");
+    w.truncate(s, f.inode, 1000).expect("there is room");
+    w.unlink(s, below, "f").expect("removed");
+    // Its directory leaves the quota, and the file doesn't.
+    w.rename(s, (d, "below"), (ROOT, "moved")).expect("it is empty");
+    assert_eq!(used(&w), [("d".into(), 1, 1000)]);
+    assert_eq!(w.truncate(s, f.inode, MIB + 1), Err(FsError::QuotaExceeded));
+    assert!(matches!(w.truncate(s, other, MIB), Err(FsError::Again { .. })), "it may be closed");
+    limit(&mut w, d, None).expect("removed");
+    limit(&mut w, d, Some("1M")).expect("set again");
+    count(&mut w);
+    assert_eq!(used(&w), [("d".into(), 1, 1000)]);
+    w.close(f).expect("closed");
+    assert_eq!(used(&w), [("d".into(), 1, 0)]);
+    w.truncate(s, other, MIB).expect("there is room");
+}
+
+#[test]
 fn what_makes_no_sense_is_refused() {
     let mut w = World::new();
     let s = w.session();
@@ -100,6 +127,7 @@ fn sums_are_right_whatever_happens_meanwhile() {
             let parent = *dirs.choose(&mut random).expect("some");
             dirs.push(w.mkdir(s, parent, &format!("dir{i}")).expect("made"));
         }
+        let mut open = Vec::new();
         for _ in 0..300 {
             let dir = *dirs.choose(&mut random).expect("some");
             let other = *dirs.choose(&mut random).expect("some");
@@ -135,6 +163,11 @@ fn sums_are_right_whatever_happens_meanwhile() {
                 _ => {
                     if let Ok(mut f) = w.create(s, dir, &name) {
                         let _ = w.write(&mut f, 0, &bytes);
+                        // Some stay open for a while, and may lose their names meanwhile.
+                        open.push(f);
+                    }
+                    if open.len() > 4 {
+                        let f = open.swap_remove(random.random_range(0..open.len()));
                         w.close(f).expect("closed");
                     }
                 }

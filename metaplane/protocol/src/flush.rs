@@ -82,7 +82,7 @@ pub struct StorePlan {
     /// Extended attributes, for the object's metadata.
     pub xattrs: Xattrs,
     /// For a file with several names: its tag, for the object's metadata.
-    pub link: Option<LinkTag>,
+    pub link: Option<LinkVersion>,
     /// Whether the old object has headers, metadata or a directory marker's body from other
     /// programs. The new object keeps them (R76).
     pub foreign: bool,
@@ -258,13 +258,11 @@ pub struct Several {
     pub link: Option<LinkTag>,
 }
 
-/// Identifies a file with several names in the metadata of their objects. Objects with equal tags
-/// have the same content (docs/PROTOCOL.md, R58). Each object's metadata also has its own key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-pub struct LinkTag {
-    /// The cluster that stored them; 0 in a plan: this one.
-    pub cluster: u128,
-    /// The file's inode there.
+/// A stored version of a file with several names. The leader makes the marks of their objects from
+/// it (docs/PROTOCOL.md, R58).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct LinkVersion {
+    /// The file's inode.
     pub file: u64,
     /// Its content ([`ContentId`](ebb_dataplane_protocol::ContentId)).
     pub content: u64,
@@ -272,13 +270,9 @@ pub struct LinkTag {
     pub meta_version: u64,
 }
 
-impl LinkTag {
-    /// Its bytes, as a key of a table.
-    pub fn bytes(&self) -> Vec<u8> {
-        let numbers = [self.file, self.content, self.meta_version].map(u64::to_be_bytes);
-        [&self.cluster.to_be_bytes()[..], &numbers.concat()].concat()
-    }
-}
+/// Identifies the file that an object's valid mark names. Objects with equal tags are one file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct LinkTag(pub [u8; 32]);
 
 impl More {
     /// `target`: of a symlink. `xattrs` may be empty. `link`: for objects of a file with several

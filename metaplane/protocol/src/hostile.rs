@@ -118,6 +118,7 @@ fn requests() -> Vec<Vec<u8>> {
             purpose: crate::job::Purpose::Job,
             shard: 1,
             dir: InodeId(2),
+            in_dir: true,
         }),
         mutate(Op::ReturnNames { dirs: vec![(InodeId(1), 2)] }),
         mutate(Op::Lock {

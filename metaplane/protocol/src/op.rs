@@ -158,6 +158,8 @@ pub enum Op {
         shard: u8,
         /// A directory that the files are for. If it has moved, its new metadata shard makes them.
         dir: InodeId,
+        /// The files are for no other directory, and count in the quotas above this one.
+        in_dir: bool,
     },
     /// Names a reserved file, and commits what was written. Reply [`OpReply::Published`].
     Publish(Publish),

@@ -1,12 +1,14 @@
 //! Converts between object metadata and the state machine's attributes.
 
+use super::link_mark;
+use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, InodeId};
-use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, LinkTag, More, StorePlan};
+use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, More, StorePlan};
 use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
-use ebb_s3::attributes::{OURS, XATTRS};
+use ebb_s3::attributes::{EBB_LINK, OURS, XATTRS};
 use ebb_s3::{
-    Attributes, Bucket, BucketConfig, EbbTag, LinkMark, ListedObject, METADATA_BYTES_MAX, Metadata,
+    Attributes, Bucket, BucketConfig, EbbTag, ListedObject, METADATA_BYTES_MAX, Metadata,
     ObjectInfo, Timestamp, content_type, metadata_bytes,
 };
 
@@ -63,12 +65,8 @@ pub(crate) async fn of_object(
     let mut attrs = of(&found, true);
     attrs.foreign = is_foreign(key, &info.metadata);
     let xattrs = xattrs_of(&info.metadata);
-    let link = LinkMark::from_metadata(key, &info.metadata).map(|m| LinkTag {
-        cluster: m.cluster,
-        file: m.file,
-        content: m.content,
-        meta_version: m.meta_version,
-    });
+    let mark = info.metadata.get(EBB_LINK);
+    let link = mark.and_then(|mark| link_mark::check(mark, key, info.size, &found));
     let text = match info.size {
         _ if !attrs.kind.is_inline() => None,
         0 => Some(Vec::new()),
@@ -168,7 +166,7 @@ pub(crate) fn joined(before: &Metadata, ours: Metadata, plan: &StorePlan) -> Met
 }
 
 /// The metadata of an object that a plan writes, the nonce included.
-pub(crate) fn metadata_of(cluster: ClusterId, plan: &StorePlan) -> Metadata {
+pub(crate) fn metadata_of(cluster: ClusterId, secret: &ClusterKey, plan: &StorePlan) -> Metadata {
     let mut metadata = of_attr(&plan.attr).to_metadata();
     if let Some(known) = content_type(&plan.key).filter(|_| plan.attr.kind == FileKind::File) {
         metadata.insert(CONTENT_TYPE.to_owned(), known.to_owned());
@@ -183,14 +181,8 @@ pub(crate) fn metadata_of(cluster: ClusterId, plan: &StorePlan) -> Metadata {
     if !plan.xattrs.is_empty() {
         metadata.insert(XATTRS.to_owned(), xattr::text(&plan.xattrs));
     }
-    if let Some(l) = plan.link {
-        let mark = LinkMark {
-            cluster: cluster.0,
-            file: l.file,
-            content: l.content,
-            meta_version: l.meta_version,
-        };
-        mark.write_to(&plan.key, &mut metadata);
+    if let Some(version) = plan.link {
+        metadata.insert(EBB_LINK.to_owned(), link_mark::sign(secret, version, &plan.key));
     }
     metadata
 }
@@ -218,6 +210,7 @@ mod tests {
     use super::*;
     use ebb_dataplane_protocol::control::PutCondition;
     use ebb_dataplane_protocol::{ContentId, FileView, Generation, Lineage};
+    use ebb_metaplane_protocol::flush::LinkVersion;
     use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, XattrMode};
 
     /// All entries at their longest, with some room for later versions. Some servers also count the
@@ -257,16 +250,11 @@ mod tests {
             has_data: true,
             target: None,
             xattrs: xattrs.clone(),
-            link: Some(LinkTag {
-                cluster: 0,
-                file: u64::MAX,
-                content: u64::MAX,
-                meta_version: u64::MAX,
-            }),
+            link: Some(LinkVersion { file: u64::MAX, content: u64::MAX, meta_version: u64::MAX }),
             foreign: false,
             in_parts: false,
         };
-        let metadata = metadata_of(ClusterId(u128::MAX), &plan);
+        let metadata = metadata_of(ClusterId(u128::MAX), &ClusterKey::new([1; 32]), &plan);
         let bytes = metadata_bytes(&metadata);
         assert!(bytes + 64 <= METADATA_BYTES_MAX, "{bytes}");
         assert!(metadata.values().all(|v| v.bytes().all(|b| b.is_ascii_graphic())));

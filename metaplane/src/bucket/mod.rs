@@ -3,7 +3,8 @@
 
 pub(crate) mod attributes;
 pub(crate) mod hydrate;
-pub(crate) mod list;
+pub(crate) mod link_mark;
+mod list;
 pub(crate) mod look;
 pub(crate) mod outside;
 pub(crate) mod owner;

@@ -114,7 +114,7 @@ impl Flusher {
         plan.key = source.to_owned();
         plan.view.backing = None;
         let size = length_of(&plan);
-        let metadata: Metadata = attributes::metadata_of(self.cluster, &plan);
+        let metadata: Metadata = attributes::metadata_of(self.cluster, &self.key, &plan);
         let upload = self.begin(source, &metadata).await?;
         let mut uploads: Vec<BoxFuture<'_, Result<Part, StoreOutcome>>> = Vec::new();
         for run in runs {
@@ -158,7 +158,7 @@ impl Flusher {
     ) -> Result<RescuedRange, String> {
         let length = range.end - range.start;
         let key = format!("{}/{}-{length}", plan.key, range.start);
-        let metadata: Metadata = attributes::metadata_of(self.cluster, plan);
+        let metadata: Metadata = attributes::metadata_of(self.cluster, &self.key, plan);
         let upload = self.begin(&key, &metadata).await?;
         let from = place(runs, range.start);
         let mut parts = Vec::new();

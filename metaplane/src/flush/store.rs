@@ -172,7 +172,7 @@ impl Flusher {
 
     /// The metadata of a plan's object, including that of other programs.
     async fn metadata_of(&self, plan: &StorePlan) -> Result<Metadata, StoreOutcome> {
-        let ours = attributes::metadata_of(self.cluster, plan);
+        let ours = attributes::metadata_of(self.cluster, &self.key, plan);
         let Some(base) = plan.view.backing.as_ref().filter(|_| plan.foreign) else {
             return Ok(ours);
         };
@@ -215,7 +215,7 @@ impl Flusher {
             Ok(None) => return StoreOutcome::BaseGone,
             Err(outcome) => return outcome,
         };
-        let mut metadata = attributes::metadata_of(self.cluster, plan);
+        let mut metadata = attributes::metadata_of(self.cluster, &self.key, plan);
         if plan.foreign {
             metadata = attributes::joined(&base.metadata, metadata, plan);
         }

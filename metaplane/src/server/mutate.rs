@@ -106,6 +106,11 @@ impl Service {
                     return Ok((self.sign(session, &op, outcome), self.changed_by(session, &op)));
                 }
                 Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
+                // The files without a name are really in use.
+                Err(FsError::Again { why, .. }) if why == why::NAMELESS => {
+                    refusal = Some(FsError::QuotaExceeded);
+                    continue;
+                }
                 // The session may exist in the first metadata shard and be unknown in this one.
                 Err(FsError::SessionExpired) if !std::mem::replace(&mut admitted, true) => {
                     match Box::pin(self.admit(session)).await? {
@@ -184,7 +189,7 @@ impl Service {
     /// Waits until no other owner's lock is in the way, before the lock is proposed: a failed
     /// attempt makes no log entry. A request that doesn't want to wait is proposed at once, unless
     /// the locks in its way may be about to end (R74).
-    async fn until_unlocked(
+    pub(super) async fn until_unlocked(
         &self,
         session: SessionId,
         inode: InodeId,

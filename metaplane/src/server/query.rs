@@ -64,6 +64,8 @@ impl Service {
                 Ok(QueryReply::Attr(self.attr(*inode).await?))
             }
             Query::Locked(inode, lock) => {
+                // R74. An error shows again in the read below.
+                let _ = Box::pin(self.until_unlocked(session, *inode, lock, false)).await;
                 let look = self.voter.read(|_, r| match r.attr(*inode) {
                     // The file's locks move with it to another metadata shard.
                     Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) => Err(e),

@@ -1,7 +1,7 @@
 //! The network side: connections, requests, and the faults around the S3 service.
 //!
 //! At most `CONNECTIONS_MAX` connections are open. For a further one, the oldest connection without
-//! a request that names the access key is closed (R83). If there is none, the further one waits.
+//! a correctly signed request is closed (R83). If there is none, the further one waits.
 //! Without a fault switch, requests go directly to the service.
 
 use std::{
@@ -16,7 +16,7 @@ use http_body_util::BodyExt;
 use hyper::{
     Method, StatusCode,
     body::Incoming,
-    header::{AUTHORIZATION, DATE, ETAG, HeaderMap, HeaderValue},
+    header::{DATE, ETAG, HeaderMap, HeaderValue},
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -27,6 +27,7 @@ use tokio::{
     task::{AbortHandle, JoinSet},
 };
 
+use super::access::{OnProof, is_form};
 use crate::{
     fault::{FaultKind, Faults},
     operation::Operation,
@@ -35,6 +36,9 @@ use crate::{
 const CONNECTIONS_MAX: usize = 512;
 /// Size of one read from a connection, and so of the largest piece of a received body.
 const READ_BYTES_MAX: usize = 128 * 1024;
+/// Limit of a request's line and headers, which are read before any proof. S3 allows 8 KiB of
+/// headers.
+const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// An idle connection is closed after this time. Clients close theirs earlier (the AWS SDK after 90
 /// s), so a request seldom meets a connection that is being closed.
 const IDLE: Duration = Duration::from_secs(300);
@@ -47,8 +51,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 struct Port {
     service: S3Service,
     faults: Faults,
-    access_key: String,
-    /// Connections without a request that names the access key, by number, oldest first.
+    /// Connections without a correctly signed request, by number, oldest first.
     strangers: Mutex<BTreeMap<u64, AbortHandle>>,
 }
 
@@ -56,26 +59,17 @@ impl Port {
     fn strangers(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, AbortHandle>> {
         self.strangers.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    /// Whether a request names the access key. The signature is checked later, perhaps only after a
-    /// large body.
-    fn is_known(&self, request: &hyper::Request<Incoming>) -> bool {
-        let header = request.headers().get(AUTHORIZATION).and_then(|h| h.to_str().ok());
-        let credentials = [header, request.uri().query()];
-        credentials.into_iter().flatten().any(|text| text.contains(&self.access_key))
-    }
 }
 
 /// Serves until `stop` is true, and then finishes the requests in progress.
 pub(super) async fn serve(
     listener: TcpListener,
     service: S3Service,
-    access_key: String,
     faults: Faults,
     mut stop: watch::Receiver<bool>,
 ) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let port = Arc::new(Port { service, faults, access_key, strangers: Mutex::default() });
+    let port = Arc::new(Port { service, faults, strangers: Mutex::default() });
     let mut connections = JoinSet::new();
     let mut number = 0u64;
     loop {
@@ -125,16 +119,17 @@ async fn connection(
     mut stop: watch::Receiver<bool>,
 ) {
     let _ = stream.set_nodelay(true);
-    let handler = service_fn(|request| {
-        if port.is_known(&request) {
-            port.strangers().remove(&number);
-        }
+    let of_proof = Arc::clone(&port);
+    let proved = OnProof(Arc::new(move || drop(of_proof.strangers().remove(&number))));
+    let handler = service_fn(|mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(proved.clone());
         let answered = answer(request, &port.service, &port.faults);
         async move { answered.await.map(dated) }
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE)
+        .max_header_size(HEAD_BYTES_MAX)
         .max_buf_size(READ_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), handler);
     tokio::pin!(connection);
@@ -171,6 +166,9 @@ async fn answer(
     service: &S3Service,
     faults: &Faults,
 ) -> Result<HttpResponse, HttpError> {
+    if is_form(request.method(), request.headers()) {
+        return Ok(error_reply(StatusCode::NOT_IMPLEMENTED));
+    }
     let op = operation_of(
         request.method(),
         request.uri().path(),
@@ -249,14 +247,18 @@ async fn refuse(
 }
 
 fn error_reply(status: StatusCode) -> HttpResponse {
-    let code = match status {
-        StatusCode::SERVICE_UNAVAILABLE => "SlowDown",
-        StatusCode::FORBIDDEN => "AccessDenied",
-        _ => "InternalError",
+    let fault = "a fault switch is set";
+    let (code, message) = match status {
+        StatusCode::NOT_IMPLEMENTED => {
+            ("NotImplemented", "forms can't upload: use a presigned PUT")
+        }
+        StatusCode::SERVICE_UNAVAILABLE => ("SlowDown", fault),
+        StatusCode::FORBIDDEN => ("AccessDenied", fault),
+        _ => ("InternalError", fault),
     };
     let text = format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
-         <Error><Code>{code}</Code><Message>a fault switch is set</Message></Error>"
+         <Error><Code>{code}</Code><Message>{message}</Message></Error>"
     );
     let mut reply = HttpResponse::new(Body::from(text));
     *reply.status_mut() = status;

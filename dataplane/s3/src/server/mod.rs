@@ -5,9 +5,10 @@
 //! damaged header is reported and not served (I3, I4, I10). The server is one process on one disk:
 //! no replication, no versions, one access key. See docs/adr/0006-embedded-s3-server.md.
 //!
-//! The way of a request: `http` (connections, faults) → s3s (signatures, XML) → `service` →
-//! `objects`, `multipart` → `bucket`, `uploads` (locks, index, files).
+//! The way of a request: `http` (connections, faults) → s3s (signatures, XML) → `access` →
+//! `service` → `objects`, `multipart` → `bucket`, `uploads` (locks, index, files).
 
+mod access;
 mod admin;
 mod body;
 mod bucket;
@@ -135,9 +136,8 @@ impl EmbeddedServer {
             config.access_key.clone(),
             config.secret_key.clone(),
         ));
-        let s3 = builder.build();
-        let key = config.access_key.clone();
-        let serving = http::serve(listener, s3, key, faults.clone(), stopped.clone());
+        builder.set_access(access::Signed);
+        let serving = http::serve(listener, builder.build(), faults.clone(), stopped.clone());
         let mut tasks = vec![tokio::spawn(serving)];
         let mut admin = None;
         if let Some(address) = config.admin {

@@ -84,7 +84,7 @@ pub struct Check {
     cut: Option<BTreeSet<InodeId>>,
     moves: bool,
     /// Names and bytes below each directory with a quota.
-    below: BTreeMap<InodeId, (u64, u64)>,
+    below: BTreeMap<InodeId, crate::quota::Usage>,
 }
 
 /// Receives the findings.

@@ -5,6 +5,7 @@ use crate::Reader;
 use crate::counters::Counter;
 use crate::inode::Inode;
 use crate::key_state::{Expected, KeyState};
+use crate::quota::Usage;
 use crate::session::Session;
 use crate::tables::*;
 use crate::walks::Move;
@@ -151,9 +152,8 @@ impl Check {
         found: Found<'_>,
     ) -> FsResult<()> {
         if let Some(charge) = n.charge() {
-            for (dir, _) in r.quotas_above(charge.parent)? {
-                let (names, bytes) = self.below.entry(dir).or_default();
-                (*names, *bytes) = (*names + 1, *bytes + charge.bytes);
+            for (dir, _) in r.quotas_of(&charge)? {
+                self.below.entry(dir).or_default().add(1, &charge);
             }
         }
         let limited = n.is_dir() && n.has_xattrs() && r.limits_set(n).is_some();
@@ -175,12 +175,11 @@ impl Check {
         let below = self.below.get(&dir).copied().unwrap_or_default();
         let what = match r.quota(dir) {
             Ok(Some(q)) if Some(q.limits) != limits => "its attributes set other limits".to_owned(),
-            Ok(Some(q)) if q.is_counted() && (q.names, q.bytes) != below => {
-                let (names, bytes) = below;
-                format!(
-                    "{} names and {} bytes, but there are {names} and {bytes}",
-                    q.names, q.bytes
-                )
+            Ok(Some(q)) if q.is_counted() && q.used != below => {
+                let text = |Usage { names, bytes, nameless_bytes }| {
+                    format!("{names} names and {bytes} bytes ({nameless_bytes} without a name)")
+                };
+                format!("{}, but there are {}", text(q.used), text(below))
             }
             Ok(_) => return Ok(()),
             Err(e) => e.to_string(),

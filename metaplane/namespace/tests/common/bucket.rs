@@ -2,7 +2,7 @@
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::control::PutCondition;
-use ebb_metaplane_protocol::flush::LinkTag;
+use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{FileKind, Query, QueryReply, Time};
 use ebb_namespace::Machine;
@@ -80,4 +80,10 @@ impl super::World {
         assert_eq!(self.attr(inode).xattrs, !xattrs.is_empty());
         xattrs
     }
+}
+
+/// The tag that a leader finds in the mark of this version.
+pub fn tag_of(version: LinkVersion) -> LinkTag {
+    let numbers = [version.file, version.content, version.meta_version, 0];
+    LinkTag(numbers.map(u64::to_be_bytes).concat().try_into().expect("32 bytes"))
 }

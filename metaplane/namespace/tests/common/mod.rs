@@ -471,7 +471,7 @@ impl World {
             kind: plan.attr.kind,
             mtime: plan.attr.mtime,
             xattrs: plan.xattrs.clone(),
-            link: plan.link.map(|tag| (tag, plan.key.clone())),
+            link: plan.link.map(|v| (bucket::tag_of(v), plan.key.clone())),
         })
     }
     /// Result of a look-up (HEAD) for an attempt.

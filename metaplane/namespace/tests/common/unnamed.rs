@@ -44,7 +44,9 @@ impl World {
         files: u32,
         purpose: Purpose,
     ) -> FsResult<Vec<OpenFile>> {
-        match self.op(s, Op::Reserve { files, purpose, shard: 0, dir: InodeId::ROOT })? {
+        match self
+            .op(s, Op::Reserve { files, purpose, shard: 0, dir: InodeId::ROOT, in_dir: false })?
+        {
             OpOutcome::Reserved(made) => Ok(made
                 .into_iter()
                 .map(|(attr, handle, grant)| {

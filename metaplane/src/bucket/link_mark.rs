@@ -1,0 +1,77 @@
+//! The mark in the objects of a file with several names (PROTOCOL R58).
+//!
+//! Each stored version of such a file has an Ed25519 key pair, derived from the cluster key. The
+//! mark is the public key, and its signature of the object's key. Objects with the same public key
+//! are one file. So a new cluster checks marks without any secret, and nobody without the old
+//! cluster's key can make a mark that joins another object to the file.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
+use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
+use ebb_s3::Attributes;
+use ring::digest::{SHA256, digest};
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+
+/// The version of the text. Marks of version 1 had no signature, and don't count.
+const VERSION: &str = "2.";
+
+/// The mark for the object at `key`, relative to the prefix.
+pub(super) fn sign(secret: &ClusterKey, version: LinkVersion, key: &str) -> String {
+    let numbers = [version.file, version.content, version.meta_version].map(u64::to_be_bytes);
+    let seed = secret.sign(&[b"ebb-link", &numbers.concat()]);
+    let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("a MAC is as long as a seed");
+    let bytes = [pair.public_key().as_ref(), pair.sign(key.as_bytes()).as_ref()].concat();
+    format!("{VERSION}{}", BASE64.encode(bytes))
+}
+
+/// The file that a mark names. `None`: the mark is damaged, or wasn't made for `key`.
+///
+/// The tag includes size, mode and owner. So an object that was written again with its old mark
+/// gives the other names neither its length nor its owner.
+pub(super) fn check(mark: &str, key: &str, size: u64, found: &Attributes) -> Option<LinkTag> {
+    let bytes: [u8; 96] =
+        BASE64.decode(mark.trim().strip_prefix(VERSION)?).ok()?.try_into().ok()?;
+    let (public, signature) = bytes.split_at(32);
+    UnparsedPublicKey::new(&ED25519, public).verify(key.as_bytes(), signature).ok()?;
+    let access = [found.mode(), found.uid, found.gid].map(u32::to_be_bytes).concat();
+    let hash = digest(&SHA256, &[public, &size.to_be_bytes(), &access].concat());
+    hash.as_ref().try_into().ok().map(LinkTag)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_s3::Timestamp;
+
+    const FILE: LinkVersion = LinkVersion { file: 7, content: 1, meta_version: 2 };
+
+    fn tag(mark: &str, key: &str) -> Option<LinkTag> {
+        check(mark, key, 5, &Attributes::default_for(key, Timestamp(0)))
+    }
+
+    #[test]
+    fn a_link_mark_counts_only_at_its_own_key() {
+        let mark = sign(&ClusterKey::new([1; 32]), FILE, "a/b");
+        assert!(tag(&mark, "a/b").is_some());
+        for other in ["a/c", "b", "backup/a/b", ""] {
+            assert_eq!(tag(&mark, other), None, "{other}");
+        }
+        for bad in ["", "2.", "1.1.1.1.1.1", &mark[..mark.len() - 4], &format!("{mark}AAAA")] {
+            assert_eq!(tag(bad, "a/b"), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn only_the_cluster_that_stored_a_file_adds_a_name_to_it() {
+        let (ours, theirs) = (ClusterKey::new([1; 32]), ClusterKey::new([2; 32]));
+        let of = |secret, version, key| tag(&sign(secret, version, key), key).expect("valid");
+        let file = of(&ours, FILE, "a");
+        assert_eq!(of(&ours, FILE, "b"), file);
+        assert_ne!(of(&theirs, FILE, "b"), file);
+        assert_ne!(of(&ours, LinkVersion { content: 2, ..FILE }, "b"), file);
+        let (mark, plain) = (sign(&ours, FILE, "b"), Attributes::default_for("b", Timestamp(0)));
+        assert_ne!(check(&mark, "b", 6, &plain), Some(file));
+        assert_ne!(check(&mark, "b", 5, &Attributes { uid: 1, ..plain }), Some(file));
+    }
+}
