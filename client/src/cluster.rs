@@ -47,6 +47,9 @@ pub(crate) struct Shared {
     tasks: std::sync::Mutex<Vec<JoinHandle<()>>>,
 }
 
+/// The clients of this process, for [`Cluster::close_all`].
+static ALL: std::sync::Mutex<Vec<std::sync::Weak<Shared>>> = std::sync::Mutex::new(Vec::new());
+
 impl Shared {
     fn end_tasks(&self) {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
@@ -114,7 +117,21 @@ impl Cluster {
             tasks.push(tokio::spawn(leased::watch(Arc::downgrade(&shared))));
         }
         *shared.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
+        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&shared));
         Ok(Self { shared })
+    }
+
+    /// Ends all sessions of this process, without a flush. For a program that ends at a signal:
+    /// otherwise other clients wait for its directories and locks until the sessions expire.
+    #[boxed]
+    pub async fn close_all() {
+        let all = std::mem::take(&mut *ALL.lock().unwrap_or_else(PoisonError::into_inner));
+        let all: Vec<Self> =
+            all.iter().filter_map(|s| Some(Self { shared: s.upgrade()? })).collect();
+        // A session that can't be closed expires.
+        futures::future::join_all(all.iter().map(Self::close).collect::<Vec<_>>()).await;
     }
 
     /// Ends the session: its handles are released, and its grants become invalid. The caller must

@@ -19,6 +19,20 @@ pub struct Copied {
     pub bytes: u64,
 }
 
+/// The temporary name of a copy, which is removed if the call is cancelled.
+struct Unfinished(Option<(FileSystem, InodeId, Vec<u8>)>);
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        let Some((fs, dir, name)) = self.0.take() else { return };
+        fs.shared.runtime.clone().spawn(async move {
+            if let Err(e) = fs.remove_tree(dir, &name).await {
+                tracing::debug!(error = %e, "cannot remove a cancelled copy");
+            }
+        });
+    }
+}
+
 impl FileSystem {
     /// Copies a file, or a directory with everything below it, also across the border of a job. The
     /// copy gets its name last: before that, no client sees a part of it, and a file of that name
@@ -52,6 +66,7 @@ impl FileSystem {
         getrandom::fill(&mut random)
             .map_err(|e| ClientError::Metadata(format!("no random bytes: {e}")))?;
         let copy = format!(".ebb-copy-{:016x}", u64::from_le_bytes(random)).into_bytes();
+        let mut unfinished = Unfinished(Some((self.clone(), parent.inode, copy.clone())));
         let copied = match self.copy_tree(source, parent.inode, &copy).await {
             Ok(copied) => {
                 let named = self.rename(parent.inode, &copy, parent.inode, &name, 0).await;
@@ -62,6 +77,7 @@ impl FileSystem {
         if copied.is_err() {
             let _ = self.remove_tree(parent.inode, &copy).await;
         }
+        unfinished.0 = None;
         copied
     }
 

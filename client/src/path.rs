@@ -53,7 +53,32 @@ pub fn components(path: &[u8]) -> Result<Vec<Vec<u8>>> {
     Ok(out)
 }
 
+/// `None` if another client has removed the name, or the directory.
+fn unless_removed<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(ClientError::Fs(FsError::NotFound)) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 impl FileSystem {
+    /// The result of a call on names in `dirs`. If one of these was removed, the error is ENOENT,
+    /// as in Linux, and not ESTALE.
+    pub async fn in_dirs<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
+        if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
+            for dir in dirs {
+                // Not from the cache: the removal may still be waiting for this client's lease.
+                let cluster = &self.shared.cluster;
+                let found =
+                    cluster.query_as(cluster.session.current().0, Query::GetAttr(*dir)).await;
+                if let Err(ClientError::Fs(FsError::Stale)) = found {
+                    return Err(FsError::NotFound.into());
+                }
+            }
+        }
+        result
+    }
+
     /// The inode at a path; symbolic links are not followed.
     pub async fn resolve(&self, path: &[u8]) -> Result<Attr> {
         self.resolve_components(components(path)?).await
@@ -71,7 +96,7 @@ impl FileSystem {
             let mut at = InodeId::ROOT;
             let mut attr = None;
             for name in &path {
-                let found = self.lookup(at, name).await?;
+                let found = self.in_dirs(&[at], self.lookup(at, name).await).await?;
                 at = found.inode;
                 attr = Some(found);
             }
@@ -99,7 +124,7 @@ impl FileSystem {
         'again: loop {
             let mut at = self.getattr(InodeId::ROOT).await?;
             for i in 0..todo.len() {
-                at = self.lookup(at.inode, &todo[i]).await?;
+                at = self.in_dirs(&[at.inode], self.lookup(at.inode, &todo[i]).await).await?;
                 if at.kind == FileKind::Symlink {
                     links += 1;
                     if links > LINKS_MAX {
@@ -241,25 +266,28 @@ impl FileSystem {
         }
     }
 
-    /// Removes an entry of a directory, with everything below it.
+    /// Removes an entry of a directory, with everything below it. Other clients may remove the
+    /// same tree at the same time.
     pub async fn remove_tree(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        let attr = self.lookup(parent, name).await?;
+        let attr = self.in_dirs(&[parent], self.lookup(parent, name).await).await?;
         if attr.kind != FileKind::Directory {
-            return self.unlink(parent, name).await;
+            return self.in_dirs(&[parent], self.unlink(parent, name).await).await;
         }
         // The deepest entries first, without recursion, and a directory when it is empty.
         let mut stack = vec![(parent, name.to_vec(), attr.inode)];
         while let Some((above, name, dir)) = stack.last().cloned() {
-            let (page, _) = self.read_names(dir, b"", 256).await?;
+            let listed = self.in_dirs(&[dir], self.read_names(dir, b"", 256).await).await;
+            let (page, _) = unless_removed(listed)?.unwrap_or_default();
             if page.is_empty() {
-                self.rmdir(above, &name).await?;
+                unless_removed(self.in_dirs(&[above], self.rmdir(above, &name).await).await)?;
                 stack.pop();
                 continue;
             }
             let (dirs, files): (Vec<_>, Vec<_>) =
                 page.into_iter().partition(|entry| entry.attr.kind == FileKind::Directory);
             // Collected: with a closure in it, rustc does not see that the future is `Send`.
-            let removed: Vec<_> = files.iter().map(|entry| self.unlink(dir, &entry.name)).collect();
+            let removed: Vec<_> =
+                files.iter().map(|entry| self.unlink_if_there(dir, &entry.name)).collect();
             futures::stream::iter(removed)
                 .buffer_unordered(REMOVED_AT_ONCE)
                 .try_collect::<()>()
@@ -267,6 +295,10 @@ impl FileSystem {
             stack.extend(dirs.into_iter().next().map(|e| (dir, e.name, e.attr.inode)));
         }
         Ok(())
+    }
+
+    async fn unlink_if_there(&self, dir: InodeId, name: &[u8]) -> Result<()> {
+        unless_removed(self.in_dirs(&[dir], self.unlink(dir, name).await).await).map(drop)
     }
 
     /// Visits a subtree: each directory before its entries, names in order. Memory is limited to

@@ -16,7 +16,8 @@ use std::time::Duration;
 /// contain it, so that those of an expired session are recognised.
 pub(crate) struct Session {
     state: Mutex<State>,
-    reopening: tokio::sync::Mutex<()>,
+    /// Locked while the session is replaced. `true`: it was closed, and gets no successor.
+    closed: tokio::sync::Mutex<bool>,
 }
 
 #[derive(Clone, Copy)]
@@ -49,7 +50,7 @@ impl Session {
     pub(crate) async fn open(meta: &MetaClient, label: &str, patience: Duration) -> Result<Self> {
         let (id, ttl) = open(meta, label, patience).await?;
         let state = Mutex::new(State { id, epoch: 1, ttl });
-        Ok(Self { state, reopening: tokio::sync::Mutex::default() })
+        Ok(Self { state, closed: tokio::sync::Mutex::default() })
     }
 
     fn state(&self) -> State {
@@ -70,7 +71,10 @@ impl Session {
         epoch: u64,
         deadline: Instant,
     ) -> Result<bool> {
-        let _one = turn(&self.reopening, deadline).await?;
+        let closed = turn(&self.closed, deadline).await?;
+        if *closed {
+            return Err(crate::ClientError::Metadata("this client was closed".into()));
+        }
         if self.state().epoch != epoch {
             return Ok(false);
         }
@@ -81,6 +85,7 @@ impl Session {
     }
 
     pub(crate) async fn close(&self, meta: &MetaClient, patience: Duration) -> Result<()> {
+        *turn(&self.closed, Instant::now() + patience).await? = true;
         let request = Request::Session(SessionCall::Close(self.state().id));
         match meta.call(&request, patience).await? {
             Response::Session(Ok(_) | Err(FsError::SessionExpired)) => Ok(()),

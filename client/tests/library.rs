@@ -320,3 +320,45 @@ async fn a_walk_goes_on_after_a_directory_that_was_removed() {
     client.close().await.expect("closed");
     cluster.stop().await;
 }
+
+/// Polls a call until it has waited `waits` times, and drops it. `None`: it had not ended by then.
+async fn cancelled_after<T>(waits: usize, call: impl Future<Output = T>) -> Option<T> {
+    let (mut call, mut left) = (std::pin::pin!(call), waits);
+    std::future::poll_fn(|cx| match left.checked_sub(1) {
+        None => std::task::Poll::Ready(None),
+        Some(rest) => {
+            left = rest;
+            call.as_mut().poll(cx).map(Some)
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_cancelled_take_leaves_the_file_under_its_name() {
+    let cluster = TestCluster::start(1).await;
+    let other = connect(&cluster, "other").await;
+    // At each point at which the call waits, and at times in between.
+    for round in 0..24 {
+        other
+            .put_with("queue/work", "item", Put { sync: true, ..Put::default() })
+            .await
+            .expect("put");
+        let taker = connect(&cluster, "taker").await;
+        let take = taker.get_and_delete("queue/work");
+        let taken = match round {
+            0..8 => cancelled_after(round, take).await,
+            _ => tokio::time::timeout(Duration::from_millis(round as u64 - 8), take).await.ok(),
+        };
+        taker.close().await.expect("closed");
+        let left = names(&other, "queue").await;
+        match taken {
+            Some(taken) => assert_eq!((taken.expect("taken"), left), ("item".into(), vec![])),
+            None => {
+                assert_eq!(left, ["queue/work"], "round {round}");
+                assert_eq!(other.get("queue/work").await.expect("it is back"), "item");
+            }
+        }
+    }
+    cluster.stop().await;
+}

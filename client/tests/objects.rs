@@ -4,7 +4,7 @@ use crate::common::TestCluster;
 use crate::library::connect;
 use ebbtide_object_store::EbbtideStore;
 use object_store::integration as suite;
-use object_store::{ObjectStore, ObjectStoreExt, PutOptions, TagSet, path::Path};
+use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, TagSet, path::Path};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn it_is_an_object_store() {
@@ -31,8 +31,43 @@ async fn it_is_an_object_store() {
     drop(upload);
     let mut tags = TagSet::default();
     tags.push("a", "b");
-    let refused = store.put_opts(&Path::from("tagged"), "x".into(), PutOptions::from(tags)).await;
-    assert!(matches!(refused, Err(object_store::Error::NotImplemented { .. })), "{refused:?}");
+    let tagged =
+        store.put_opts(&Path::from("tagged"), "x".into(), PutOptions::from(tags.clone())).await;
+    tagged.expect("tags are ignored");
+    store.put_multipart_opts(&Path::from("tagged"), tags.into()).await.expect("tags are ignored");
+    client.close().await.expect("closed");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_prefix_without_objects_can_become_an_object() {
+    let cluster = TestCluster::start(1).await;
+    let client = connect(&cluster, "objects").await;
+    let store = EbbtideStore::new(client.clone());
+    let source = Path::from("source");
+    for how in ["put", "create", "parts", "copy", "rename"] {
+        let (at, below) = (Path::from(how), Path::from(format!("{how}/a/b")));
+        let make = async || match how {
+            "put" => store.put(&at, "x".into()).await.map(drop),
+            "create" => store.put_opts(&at, "x".into(), PutMode::Create.into()).await.map(drop),
+            "copy" => store.copy(&source, &at).await,
+            "rename" => store.rename(&source, &at).await,
+            _ => {
+                let mut upload = store.put_multipart(&at).await?;
+                upload.put_part("x".into()).await?;
+                upload.complete().await.map(drop)
+            }
+        };
+        store.put(&source, "x".into()).await.expect("put");
+        store.put(&below, "below".into()).await.expect("put");
+        let refused = make().await;
+        assert!(matches!(refused, Err(object_store::Error::Generic { .. })), "{how}: {refused:?}");
+        store.delete(&below).await.expect("it has stayed");
+        make().await.expect(how);
+        assert_eq!(client.get(how).await.expect(how), "x");
+        let refused = store.put(&below, "below".into()).await;
+        assert!(matches!(refused, Err(object_store::Error::Generic { .. })), "{how}: {refused:?}");
+    }
     client.close().await.expect("closed");
     cluster.stop().await;
 }

@@ -108,6 +108,11 @@ impl Client {
         self.runtime.block_on(self.client.delete(path))
     }
 
+    /// See [`crate::Client::delete_dir`].
+    pub fn delete_dir(&self, path: &str) -> Result<()> {
+        self.runtime.block_on(self.client.delete_dir(path))
+    }
+
     /// See [`crate::Client::delete_all`].
     pub fn delete_all(&self, path: &str) -> Result<()> {
         self.runtime.block_on(self.client.delete_all(path))

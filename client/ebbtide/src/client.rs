@@ -39,6 +39,8 @@ pub(crate) struct Inner {
     pub(crate) runtime: Handle,
     pid: u32,
     is_closed: AtomicBool,
+    /// Each running [`Client::get_and_delete`] has a read lock, so that a close can wait for them.
+    pub(crate) taking: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -116,6 +118,7 @@ impl Client {
             runtime: Handle::current(),
             pid: std::process::id(),
             is_closed: AtomicBool::new(false),
+            taking: Arc::default(),
         })))
     }
 
@@ -178,36 +181,6 @@ impl Client {
         parts.buffered(CONCURRENCY).try_collect().await
     }
 
-    /// Takes a file: returns its content, and removes it. Of several callers, one gets it, the
-    /// others get [`ErrorKind::NotFound`].
-    ///
-    /// If this process dies meanwhile, the file may be left beside its old name, as `.taken-…`.
-    pub async fn get_and_delete(&self, path: &str) -> Result<Bytes> {
-        let (fs, on) = (self.fs()?, Error::on(path));
-        let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
-        let taken = format!(".taken-{:016x}", random()?).into_bytes();
-        fs.rename(dir.inode, &name, dir.inode, &taken, RENAME_NOREPLACE).await.map_err(&on)?;
-        let content = async {
-            let attr = fs.lookup(dir.inode, &taken).await?;
-            fs.read_inode(&attr).await
-        };
-        match content.await {
-            Ok(content) => {
-                fs.unlink(dir.inode, &taken).await.map_err(&on)?;
-                Ok(content)
-            }
-            Err(e) => {
-                // Gives it back, unless there is a new file of that name.
-                let back = fs.rename(dir.inode, &taken, dir.inode, &name, RENAME_NOREPLACE);
-                if let Err(e) = back.await {
-                    let taken = String::from_utf8_lossy(&taken);
-                    tracing::warn!(path, %taken, error = %e, "cannot rename a file back from its temporary name");
-                }
-                Err(on(e))
-            }
-        }
-    }
-
     /// The metadata of a file or directory. Follows symbolic links.
     pub async fn stat(&self, path: &str) -> Result<Meta> {
         let attr = self.fs()?.resolve_following(path.as_bytes()).await.map_err(Error::on(path))?;
@@ -252,7 +225,8 @@ impl Client {
                     attr.inode
                 }
             };
-            let (page, end) = fs.readdir(inode, &after, PAGE).await.map_err(&on)?;
+            let listed = fs.in_dirs(&[inode], fs.readdir(inode, &after, PAGE).await).await;
+            let (page, end) = listed.map_err(&on)?;
             let next = page.last().filter(|_| !end).map(|entry| entry.name.clone());
             let metas: Vec<Result<Meta>> = page.iter().map(|e| Ok(entry(&dir, e))).collect();
             drop(on);
@@ -340,18 +314,24 @@ impl Client {
     pub async fn delete(&self, path: &str) -> Result<()> {
         let (fs, on) = (self.fs()?, Error::on(path));
         let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
-        match fs.unlink(dir.inode, &name).await {
-            Err(ClientError::Fs(FsError::IsDirectory)) => {
-                fs.rmdir(dir.inode, &name).await.map_err(on)
-            }
-            result => result.map_err(on),
-        }
+        let removed = match fs.unlink(dir.inode, &name).await {
+            Err(ClientError::Fs(FsError::IsDirectory)) => fs.rmdir(dir.inode, &name).await,
+            result => result,
+        };
+        fs.in_dirs(&[dir.inode], removed).await.map_err(on)
+    }
+
+    /// Removes an empty directory. Unlike [`Self::delete`], it never removes a file.
+    pub async fn delete_dir(&self, path: &str) -> Result<()> {
+        let (fs, on) = (self.fs()?, Error::on(path));
+        let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
+        fs.in_dirs(&[dir.inode], fs.rmdir(dir.inode, &name).await).await.map_err(on)
     }
 
     /// Removes a file, or a directory with everything below it. Does nothing if it doesn't exist.
     ///
-    /// This is not atomic: after an error, some files may be gone. It may fail with
-    /// [`ErrorKind::NotFound`] if another client removes files there at the same time.
+    /// This is not atomic: after an error, some files may be gone. Several clients may remove the
+    /// same directory at the same time.
     pub async fn delete_all(&self, path: &str) -> Result<()> {
         let fs = self.fs()?;
         let removed = async {
@@ -359,13 +339,7 @@ impl Client {
             fs.remove_tree(dir.inode, &name).await
         };
         match removed.await {
-            // If only an entry below it was missing, others may be left.
-            Err(e)
-                if is_missing(&e)
-                    && fs.resolve(path.as_bytes()).await.is_err_and(|e| is_missing(&e)) =>
-            {
-                Ok(())
-            }
+            Err(e) if is_missing(&e) => Ok(()),
             result => result.map_err(Error::on(path)),
         }
     }
@@ -420,6 +394,7 @@ impl Client {
     /// to 40 s that it is gone.
     pub async fn close(&self) -> Result<()> {
         let fs = self.fs()?;
+        let _none_is_taken = self.0.taking.write().await;
         self.0.is_closed.store(true, Ordering::Release);
         fs.close().await.map_err(Error::on("close"))
     }

@@ -43,6 +43,7 @@ mod error;
 mod file;
 mod job;
 mod meta;
+mod take;
 
 /// The content of a file. Clones and slices share its memory.
 pub use bytes::Bytes;

@@ -141,7 +141,7 @@ impl Filesystem for Shim {
                 b"." => s.fs.getattr(parent).await.and_then(with_a_name),
                 b".." => s.parent(parent).await,
                 name => {
-                    let found = s.fs.lookup(parent, name).await;
+                    let found = s.fs.in_dirs(&[parent], s.fs.lookup(parent, name).await).await;
                     s.drop_former(&found, parent).await;
                     s.note_parent(&found, parent, name);
                     found
@@ -230,6 +230,7 @@ impl Filesystem for Shim {
         if let Some(kind) = special(mode) {
             return self.start(async move |s| {
                 let result = s.fs.mknod(inode(parent), &name, (kind, rdev), mode, owner).await;
+                let result = s.fs.in_dirs(&[inode(parent)], result).await;
                 s.entry("mknod", (inode(parent), &name), result, reply);
             });
         }
@@ -243,7 +244,7 @@ impl Filesystem for Shim {
                 s.fs.release(file.handle).await?;
                 Ok(file.attr)
             };
-            let result = result.await;
+            let result = s.fs.in_dirs(&[inode(parent)], result.await).await;
             s.entry("mknod", (inode(parent), &name), result, reply);
         });
     }
@@ -261,6 +262,7 @@ impl Filesystem for Shim {
         let (name, owner) = (name.as_bytes().to_vec(), owner(of));
         self.start(async move |s| {
             let result = s.fs.mkdir(inode(parent), &name, mode, owner).await;
+            let result = s.fs.in_dirs(&[inode(parent)], result).await;
             s.note_parent(&result, inode(parent), &name);
             s.entry("mkdir", (inode(parent), &name), result, reply);
         });
@@ -270,6 +272,7 @@ impl Filesystem for Shim {
         let name = name.as_bytes().to_vec();
         self.start(async move |s| {
             let result = s.fs.unlink(inode(parent), &name).await;
+            let result = s.fs.in_dirs(&[inode(parent)], result).await;
             empty("unlink", result, reply);
         });
     }
@@ -278,6 +281,7 @@ impl Filesystem for Shim {
         let name = name.as_bytes().to_vec();
         self.start(async move |s| {
             let result = s.fs.rmdir(inode(parent), &name).await;
+            let result = s.fs.in_dirs(&[inode(parent)], result).await;
             empty("rmdir", result, reply);
         });
     }
@@ -295,6 +299,7 @@ impl Filesystem for Shim {
         let target = target.as_os_str().as_bytes().to_vec();
         self.start(async move |s| {
             let result = s.fs.symlink(inode(parent), &name, &target, owner).await;
+            let result = s.fs.in_dirs(&[inode(parent)], result).await;
             s.entry("symlink", (inode(parent), &name), result, reply);
         });
     }
@@ -318,6 +323,7 @@ impl Filesystem for Shim {
             let (from, to) = (inode(parent), inode(newparent));
             let result = s.fs.rename(from, &name, to, &new_name, flags.bits()).await;
             s.known.renamed();
+            let result = s.fs.in_dirs(&[from, to], result).await;
             if result.is_ok() {
                 // The kernel has moved its own entries; the recorded parents must follow.
                 s.note_parent(&s.fs.lookup(to, &new_name).await, to, &new_name);
@@ -339,7 +345,7 @@ impl Filesystem for Shim {
     ) {
         let (file, parent, name) = (inode(ino), inode(newparent), newname.as_bytes().to_vec());
         self.start(async move |s| {
-            let result = s.fs.link(file, parent, &name).await;
+            let result = s.fs.in_dirs(&[parent], s.fs.link(file, parent, &name).await).await;
             s.entry("link", (parent, &name), result, reply);
         });
     }
@@ -382,6 +388,7 @@ impl Filesystem for Shim {
         let flags = open_flags(flags);
         self.start(async move |s| {
             let result = s.fs.create(inode(parent), &name, mode, owner, flags).await;
+            let result = s.fs.in_dirs(&[inode(parent)], result).await;
             let result = s.opened(result, kill_suid_gid).await;
             let name = Some((inode(parent), &name[..]));
             s.created("create", name, result, (flags.write, caches), reply);
@@ -402,6 +409,7 @@ impl Filesystem for Shim {
         let (owner, caches) = (owner(of), caches(flags));
         self.start(async move |s| {
             let made = s.fs.create_nameless(inode(parent), mode, owner).await;
+            let made = s.fs.in_dirs(&[inode(parent)], made).await;
             s.created("tmpfile", None, made, (true, caches), reply);
         });
     }

@@ -43,7 +43,10 @@ impl Shim {
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
         self.start(async move |s| {
             let changed = s.fs.set_xattr(inode, &name, &value, how).await;
-            empty("setxattr", changed.map(drop), reply);
+            match changed {
+                Err(e) if s.is_removed(inode, &e) => reply.error(Errno::ENOENT),
+                changed => empty("setxattr", changed.map(drop), reply),
+            }
         });
     }
 
@@ -51,14 +54,18 @@ impl Shim {
         let name = name.as_bytes().to_vec();
         self.start(async move |s| {
             let changed = s.fs.remove_xattr(inode, &name).await;
-            empty("removexattr", changed.map(drop), reply);
+            match changed {
+                Err(e) if s.is_removed(inode, &e) => reply.error(Errno::ENOENT),
+                changed => empty("removexattr", changed.map(drop), reply),
+            }
         });
     }
 
     pub(crate) fn get_xattr(&self, inode: InodeId, name: &OsStr, size: u32, reply: ReplyXattr) {
         let name = name.as_bytes().to_vec();
-        self.start(async move |s| {
-            answer("getxattr", s.fs.xattr(inode, &name).await, size, reply);
+        self.start(async move |s| match s.fs.xattr(inode, &name).await {
+            Err(e) if s.is_removed(inode, &e) => reply.error(Errno::ENODATA),
+            value => answer("getxattr", value, size, reply),
         });
     }
 
@@ -69,7 +76,12 @@ impl Shim {
                 let names = xattrs.into_iter().map(|(name, _)| name).filter(|name| shown(name));
                 names.flat_map(|name| [name, vec![0]].concat()).collect()
             });
-            answer("listxattr", names, size, reply);
+            match names {
+                Err(e) if s.is_removed(inode, &e) => {
+                    answer("listxattr", Ok(Vec::new()), size, reply)
+                }
+                names => answer("listxattr", names, size, reply),
+            }
         });
     }
 }

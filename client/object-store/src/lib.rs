@@ -21,12 +21,14 @@
 //!
 //! # What to expect
 //!
-//! - Each object is a file, and a mount shows it. So `a` and `a/b` can't both be objects.
+//! - Each object is a file, and a mount shows it. So `a` and `a/b` can't both be objects:
+//!   the second put fails with `Error::Generic`. Directories without objects give way to a put.
 //! - A put is durable in the cluster when it returns. Outside jobs, the bucket gets it some seconds
 //!   later, at the same key.
 //! - Conditional gets and puts work. `PutMode::Update` needs the ETag, and fails in a directory
 //!   with the extended attribute `user.ebb.replicas`.
-//! - Puts with attributes or tags, and gets of a version, fail with `Error::NotImplemented`.
+//! - Tags are ignored. Puts with attributes, and gets of a version, fail with
+//!   `Error::NotImplemented`.
 //! - Deleting a missing object fails with `Error::NotFound`. A directory stays when its last object
 //!   is deleted, and is still listed as a common prefix.
 //! - Timeouts and a full cluster are `Error::Generic`, with an [`ebbtide::Error`] as the source.
@@ -71,6 +73,72 @@ impl EbbtideStore {
     pub fn new(client: Client) -> Self {
         Self { client }
     }
+
+    /// Runs a call that makes an object. If empty directories have its name, they are removed, and
+    /// the call runs again.
+    async fn making<T, F>(&self, location: &Path, call: impl Fn() -> F) -> ebbtide::Result<T>
+    where
+        F: Future<Output = ebbtide::Result<T>>,
+    {
+        match call().await {
+            Err(e) if matches!(e.kind(), ErrorKind::IsDirectory | ErrorKind::AlreadyExists) => {
+                let was_cleared = self.clear(location).await?;
+                // Another put may have removed the directory meanwhile.
+                if was_cleared || e.kind() == ErrorKind::IsDirectory {
+                    call().await
+                } else {
+                    Err(e)
+                }
+            }
+            result => result,
+        }
+    }
+
+    /// Removes a directory without objects below it. Returns whether the name is free now.
+    async fn clear(&self, location: &Path) -> ebbtide::Result<bool> {
+        let removed = async {
+            let mut dirs = vec![location.to_string()];
+            let mut below = std::pin::pin!(self.client.walk(location.as_ref()));
+            while let Some(meta) = below.try_next().await? {
+                if meta.kind != Kind::Directory {
+                    // The directory refuses its removal, with the right error.
+                    dirs.truncate(1);
+                    break;
+                }
+                dirs.push(meta.path);
+            }
+            for dir in dirs.iter().rev() {
+                match self.client.delete_dir(dir).await {
+                    Err(e) if e.kind() == ErrorKind::NotFound => {}
+                    result => result?,
+                }
+            }
+            Ok::<_, ebbtide::Error>(())
+        };
+        match removed.await {
+            Err(e) if e.kind() == ErrorKind::NotDirectory => Ok(false),
+            Err(e) if e.kind() != ErrorKind::NotFound => Err(e),
+            _ => Ok(true),
+        }
+    }
+
+    /// The error of a copy or a rename, with the path that it is about.
+    async fn on_either(&self, from: &Path, to: &Path, e: ebbtide::Error) -> Error {
+        match self.client.stat(from.as_ref()).await {
+            Ok(meta) if meta.kind == Kind::File && e.kind() != ErrorKind::NotFound => on_put(to)(e),
+            _ => on(from)(e),
+        }
+    }
+}
+
+/// Like [`on`], for an object that is being made. Other objects may be in the way of its path.
+fn on_put(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
+    move |e| match e.kind() {
+        ErrorKind::IsDirectory | ErrorKind::NotDirectory => {
+            Error::Generic { store: STORE, source: Box::new(e) }
+        }
+        _ => on(location)(e),
+    }
 }
 
 fn on(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
@@ -107,10 +175,10 @@ fn put_result(meta: &Meta) -> PutResult {
     PutResult { e_tag, version: None, extensions: Extensions::default() }
 }
 
-fn check_plain(attributes: &Attributes, has_tags: bool) -> Result<()> {
-    match attributes.is_empty() && !has_tags {
+fn check_plain(attributes: &Attributes) -> Result<()> {
+    match attributes.is_empty() {
         true => Ok(()),
-        false => Err(not_implemented("a put with attributes or tags")),
+        false => Err(not_implemented("a put with attributes")),
     }
 }
 
@@ -125,7 +193,7 @@ impl ObjectStore for EbbtideStore {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        check_plain(&options.attributes, !options.tags.encoded().is_empty())?;
+        check_plain(&options.attributes)?;
         let how = match &options.mode {
             PutMode::Overwrite => SYNC,
             PutMode::Create => Put { if_absent: true, ..SYNC },
@@ -139,12 +207,14 @@ impl ObjectStore for EbbtideStore {
                 Put { if_version: Some(version), ..SYNC }
             }
         };
-        match self.client.put_with(location.as_ref(), Bytes::from(payload), how).await {
+        let (client, data) = (&self.client, Bytes::from(payload));
+        match self.making(location, || client.put_with(location.as_ref(), data.clone(), how)).await
+        {
             Ok(meta) => Ok(put_result(&meta)),
             Err(e) if how.if_version.is_some() && e.kind() == ErrorKind::NotFound => {
                 Err(Error::Precondition { path: location.to_string(), source: Box::new(e) })
             }
-            Err(e) => Err(on(location)(e)),
+            Err(e) => Err(on_put(location)(e)),
         }
     }
 
@@ -153,9 +223,10 @@ impl ObjectStore for EbbtideStore {
         location: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        check_plain(&options.attributes, !options.tags.encoded().is_empty())?;
+        check_plain(&options.attributes)?;
+        self.clear(location).await.map_err(on_put(location))?;
         let writer = self.client.writer_with(location.as_ref(), SYNC).await;
-        let writer = Some(Arc::new(writer.map_err(on(location))?));
+        let writer = Some(Arc::new(writer.map_err(on_put(location))?));
         Ok(Box::new(Upload { location: location.clone(), writer, length: 0 }))
     }
 
@@ -246,20 +317,20 @@ impl ObjectStore for EbbtideStore {
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         let how = Put { if_absent: options.mode == CopyMode::Create, ..SYNC };
-        let copied = self.client.copy(from.as_ref(), to.as_ref(), how).await;
-        copied.map(drop).map_err(|e| on_either(from, to, e))
+        match self.making(to, || self.client.copy(from.as_ref(), to.as_ref(), how)).await {
+            Ok(_) => Ok(()),
+            Err(e) => Err(self.on_either(from, to, e).await),
+        }
     }
 
     async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
         let if_absent = options.target_mode == RenameTargetMode::Create;
-        let renamed = self.client.rename_with(from.as_ref(), to.as_ref(), if_absent).await;
-        renamed.map_err(|e| on_either(from, to, e))
+        let rename = || self.client.rename_with(from.as_ref(), to.as_ref(), if_absent);
+        match self.making(to, rename).await {
+            Ok(()) => Ok(()),
+            Err(e) => Err(self.on_either(from, to, e).await),
+        }
     }
-}
-
-/// The error of a copy or a rename, with the path that it is about.
-fn on_either(from: &Path, to: &Path, e: ebbtide::Error) -> Error {
-    on(if e.kind() == ErrorKind::AlreadyExists { to } else { from })(e)
 }
 
 fn result(
@@ -319,7 +390,7 @@ impl MultipartUpload for Upload {
     async fn complete(&mut self) -> Result<PutResult> {
         let writer = self.writer.take().and_then(Arc::into_inner);
         let writer = writer.ok_or_else(|| self.ended())?;
-        writer.finish().await.map(|meta| put_result(&meta)).map_err(on(&self.location))
+        writer.finish().await.map(|meta| put_result(&meta)).map_err(on_put(&self.location))
     }
 
     async fn abort(&mut self) -> Result<()> {

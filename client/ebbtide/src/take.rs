@@ -1,0 +1,80 @@
+//! [`Client::get_and_delete`]. It has several steps, so a task does them: the caller may be
+//! cancelled between any two.
+
+use crate::client::{Client, Put, random};
+use crate::{Error, ErrorKind, Result};
+use bytes::Bytes;
+use ebb_client::ClientError;
+use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// The content, and a channel on which the caller confirms that it has it.
+type Taken = Result<(Bytes, oneshot::Sender<()>)>;
+
+impl Client {
+    /// Takes a file: returns its content, and removes it. Of several callers, one gets it, the
+    /// others get [`ErrorKind::NotFound`].
+    ///
+    /// If the call is cancelled, the file is back a moment later, unless a new file has its name by
+    /// then. If this process dies meanwhile, the file may be left beside its old name, as
+    /// `.taken-…`.
+    pub async fn get_and_delete(&self, path: &str) -> Result<Bytes> {
+        self.fs()?;
+        let running = Arc::clone(&self.0.taking).read_owned().await;
+        let (client, owned) = (self.clone(), path.to_owned());
+        let (caller, taken) = oneshot::channel();
+        self.0.runtime.spawn(async move {
+            client.take_for(&owned, caller).await;
+            drop(running);
+        });
+        let ended = |_| Error::new(ErrorKind::Other, format!("{path}: the runtime has ended"));
+        let (content, confirm) = taken.await.map_err(ended)??;
+        let _ = confirm.send(());
+        Ok(content)
+    }
+
+    async fn take_for(&self, path: &str, caller: oneshot::Sender<Taken>) {
+        let content = match self.take(path, &caller).await {
+            Ok(content) => content,
+            Err(e) => return drop(caller.send(Err(e))),
+        };
+        let (confirm, confirmed) = oneshot::channel();
+        drop(caller.send(Ok((content.clone(), confirm))));
+        if confirmed.await.is_ok() {
+            return;
+        }
+        // The caller was cancelled during the removal.
+        let how = Put { if_absent: true, sync: true, ..Put::default() };
+        if let Err(e) = self.put_with(path, content, how).await {
+            tracing::warn!(path, error = %e, "cannot put a file back that nobody has taken");
+        }
+    }
+
+    async fn take(&self, path: &str, caller: &oneshot::Sender<Taken>) -> Result<Bytes> {
+        let (fs, on) = (self.fs()?, Error::on(path));
+        let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
+        let (dir, taken) = (dir.inode, format!(".taken-{:016x}", random()?).into_bytes());
+        let renamed = fs.rename(dir, &name, dir, &taken, RENAME_NOREPLACE).await;
+        fs.in_dirs(&[dir], renamed).await.map_err(&on)?;
+        let content = async { fs.read_inode(&fs.lookup(dir, &taken).await?).await };
+        let error = match content.await {
+            Ok(_) if caller.is_closed() => ClientError::Interrupted,
+            Ok(content) => return fs.unlink(dir, &taken).await.map(|()| content).map_err(on),
+            Err(e) => e,
+        };
+        let back = match fs.rename(dir, &taken, dir, &name, RENAME_NOREPLACE).await {
+            // A new file has the name, so the cancelled call has had its effect.
+            Err(ClientError::Fs(FsError::Exists)) if matches!(error, ClientError::Interrupted) => {
+                fs.unlink(dir, &taken).await
+            }
+            back => back,
+        };
+        if let Err(e) = back {
+            let taken = String::from_utf8_lossy(&taken);
+            tracing::warn!(path, %taken, error = %e, "cannot rename a file back from its temporary name");
+        }
+        Err(on(error))
+    }
+}
