@@ -98,6 +98,10 @@ def test_cp_copies_both_ways():
         c.ebb("cp", "-r", tree, "ebb:/copy")
         c.ebb("cp", "-r", "ebb:/copy", c.dir.parent / "back")
         want, got = digest(tree), digest(c.dir.parent / "back")
+        for device in [path for path, what in want.items() if what[0] == "special" and what[1]]:
+            # Devices get into the file system, but not out of it.
+            check(c.ebb("stat", f"/copy/{device}").stdout[0] in "bc", device)
+            del want[device]
         same(want, got, "after `ebb cp` in and out")
         c.ebb("cp", "-r", "ebb:/copy", "ebb:/inside")
         c.ebb("cp", "-r", "ebb:/inside", c.dir.parent / "again")

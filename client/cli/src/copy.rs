@@ -1,7 +1,10 @@
 //! `ebb cp`: copies local files into and out of the file system, many at a time. Like `cp -a`, it
-//! keeps modes, times and symbolic links; for root it also keeps owners.
+//! keeps modes, times and symbolic links; for root it also keeps owners. [`crate::local_tree`] says
+//! what a copy to this machine leaves out.
 
+use crate::local_tree::{LocalTree, is_sink};
 use ebb_cli::exit::CliError;
+use ebb_cli::output;
 use ebb_client::{
     Advice, Attr, Copied, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr, Time,
     TimeChange,
@@ -9,8 +12,9 @@ use ebb_client::{
 use indicatif::ProgressBar;
 use std::ffi::OsStr;
 use std::future::Future;
+use std::io::Write;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -228,7 +232,11 @@ impl Copier {
             let dir = match fs.mkdir(parent, &name, meta.mode() & 0o7777, owner).await {
                 Ok(attr) => attr.inode,
                 Err(e) if e.errno() == nix::libc::EEXIST => {
-                    fs.lookup(parent, &name).await.map_err(|e| failed(e.to_string()))?.inode
+                    let old = fs.lookup(parent, &name).await.map_err(|e| failed(e.to_string()))?;
+                    if old.kind != FileKind::Directory {
+                        return Err(failed("its target exists, and is not a directory".into()));
+                    }
+                    old.inode
                 }
                 Err(e) => return Err(failed(e.to_string())),
             };
@@ -261,6 +269,14 @@ impl Copier {
         if root.kind == FileKind::Directory && !recursive {
             return Err(CliError::usage(format!("ebb:{shown} is a directory: use --recursive")));
         }
+        if root.kind == FileKind::File && is_sink(target) {
+            let sink = || std::fs::OpenOptions::new().write(true).open(target);
+            self.copied.bytes += file_out(&self.fs, &self.bar, &root, target, sink).await?.0;
+            self.copied.files += 1;
+            return Ok(());
+        }
+        let tree = LocalTree::at(target, self.keep_owner);
+        let tree = Arc::new(tree.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?);
         let mut entries = Vec::new();
         self.fs
             .walk(source, |e| {
@@ -280,45 +296,43 @@ impl Copier {
                 target.join(OsStr::from_bytes(&entry.path))
             };
             let with_path = |e: std::io::Error| CliError::new(format!("{}: {e}", path.display()));
-            let keep_owner = self.keep_owner;
             match entry.attr.kind {
                 FileKind::Directory => {
-                    match std::fs::create_dir(&path) {
-                        Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
-                        other => other.map_err(with_path)?,
-                    }
+                    tree.directory(&entry.path).map_err(with_path)?;
                     self.copied.directories += 1;
-                    directories.push((path, entry.attr));
+                    directories.push((path, entry));
                 }
                 FileKind::Symlink => {
-                    let link = self
-                        .fs
-                        .readlink(entry.attr.inode)
-                        .await
-                        .map_err(|e| failed(e.to_string()))?;
-                    let _ = std::fs::remove_file(&path);
-                    std::os::unix::fs::symlink(OsStr::from_bytes(&link), &path)
-                        .map_err(with_path)?;
+                    let link = self.fs.readlink(entry.attr.inode).await;
+                    let link = link.map_err(|e| failed(e.to_string()))?;
+                    tree.symlink(&entry.path, &link, &entry.attr).map_err(with_path)?;
                     self.copied.files += 1;
                 }
-                kind if kind.is_special() => {
-                    special_out(&path, &entry.attr)
-                        .and_then(|()| apply_local(&path, &entry.attr, keep_owner))
-                        .map_err(with_path)?;
+                FileKind::Fifo | FileKind::Socket => {
+                    tree.pipe(&entry.path, &entry.attr).map_err(with_path)?;
                     self.copied.files += 1;
                 }
-                _ => {
-                    let (fs, bar) = (self.fs.clone(), self.bar.clone());
-                    self.spawn(
-                        async move { file_out(&fs, &bar, &entry.attr, &path, keep_owner).await },
-                    )
+                FileKind::CharDevice | FileKind::BlockDevice => {
+                    let why = "devices are left out; `cp -a` from a mount copies them";
+                    let text = output::harmless(&format!("ebb: {}: {why}", path.display()));
+                    let _ = self.bar.suspend(|| writeln!(std::io::stderr(), "{text}"));
+                }
+                FileKind::File | FileKind::HardLink => {
+                    let (fs, bar, tree) = (self.fs.clone(), self.bar.clone(), Arc::clone(&tree));
+                    self.spawn(async move {
+                        let make = || tree.file(&entry.path);
+                        let (bytes, file) = file_out(&fs, &bar, &entry.attr, &path, make).await?;
+                        tree.finish(&file, &entry.attr)
+                            .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
+                        Ok(bytes)
+                    })
                     .await?;
                 }
             }
         }
         self.drain(0).await?;
-        for (path, attr) in directories.iter().rev() {
-            apply_local(path, attr, self.keep_owner)
+        for (path, entry) in directories.iter().rev() {
+            tree.finish_directory(&entry.path, &entry.attr)
                 .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
         }
         Ok(())
@@ -443,33 +457,21 @@ async fn replace_with_special(
     }
 }
 
-/// Makes a special file on this machine. Devices need root's rights.
-fn special_out(path: &Path, attr: &Attr) -> std::io::Result<()> {
-    use nix::sys::stat::{Mode, SFlag, mknod};
-    let (kind, device) = match attr.kind {
-        FileKind::Fifo => (SFlag::S_IFIFO, 0),
-        FileKind::Socket => (SFlag::S_IFSOCK, 0),
-        FileKind::CharDevice => (SFlag::S_IFCHR, attr.size),
-        _ => (SFlag::S_IFBLK, attr.size),
-    };
-    let _ = std::fs::remove_file(path);
-    mknod(path, kind, Mode::from_bits_truncate(attr.mode), device)?;
-    Ok(())
-}
-
+/// Copies a file's bytes into the local file that `open` returns. Returns their number, and that
+/// file.
 async fn file_out(
     fs: &FileSystem,
     bar: &ProgressBar,
     attr: &Attr,
     path: &Path,
-    keep_owner: bool,
-) -> Result<u64, CliError> {
+    open: impl FnOnce() -> std::io::Result<std::fs::File>,
+) -> Result<(u64, std::fs::File), CliError> {
     use tokio::io::AsyncWriteExt;
     let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", path.display()));
     let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(|e| with_path(&e))?;
-    let result: Result<u64, CliError> = async {
+    let result: Result<_, CliError> = async {
         fs.advise(file.handle, 0..attr.size, Advice::Sequential).map_err(|e| with_path(&e))?;
-        let mut local = tokio::fs::File::create(path).await.map_err(|e| with_path(&e))?;
+        let mut local = tokio::fs::File::from_std(open().map_err(|e| with_path(&e))?);
         let mut at = 0u64;
         loop {
             let block =
@@ -482,31 +484,11 @@ async fn file_out(
             bar.inc(block.len() as u64);
         }
         local.flush().await.map_err(|e| with_path(&e))?;
-        Ok(at)
+        Ok((at, local.into_std().await))
     }
     .await;
     let released = fs.release(file.handle).await.map_err(|e| with_path(&e));
-    let bytes = result?;
+    let copied = result?;
     released?;
-    apply_local(path, attr, keep_owner).map_err(|e| with_path(&e))?;
-    Ok(bytes)
-}
-
-/// Sets owner, mode and times of a local file, in this order: a new owner removes set-id bits.
-fn apply_local(path: &Path, attr: &Attr, keep_owner: bool) -> std::io::Result<()> {
-    if keep_owner {
-        std::os::unix::fs::chown(path, Some(attr.uid), Some(attr.gid))?;
-    }
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(attr.mode))?;
-    let spec = |t: Time| {
-        nix::sys::time::TimeSpec::new(t.0.div_euclid(1_000_000_000), t.0.rem_euclid(1_000_000_000))
-    };
-    nix::sys::stat::utimensat(
-        nix::fcntl::AT_FDCWD,
-        path,
-        &spec(attr.atime),
-        &spec(attr.mtime),
-        nix::sys::stat::UtimensatFlags::NoFollowSymlink,
-    )?;
-    Ok(())
+    Ok(copied)
 }

@@ -20,9 +20,10 @@ use std::process::ExitCode;
 pub fn code_of(result: Result<(), CliError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.code == 0 => ExitCode::SUCCESS,
         Err(error) => {
             // Not `eprintln`, which panics if standard error can't be written.
-            let _ = writeln!(std::io::stderr(), "ebb: {error}");
+            let _ = writeln!(std::io::stderr(), "ebb: {}", crate::output::harmless(&error.message));
             ExitCode::from(error.code())
         }
     }
@@ -61,6 +62,11 @@ impl CliError {
     /// Wrong arguments that clap can't check.
     pub fn usage(message: impl Into<String>) -> Self {
         Self { message: message.into(), code: 2 }
+    }
+    /// Standard output failed. A closed pipe, as after `head`, ends the command without an error.
+    pub fn of_printing(e: &std::io::Error) -> Self {
+        let code = u8::from(e.kind() != std::io::ErrorKind::BrokenPipe);
+        Self { message: format!("cannot print: {e}"), code }
     }
     /// The exit code.
     pub fn code(&self) -> u8 {

@@ -66,6 +66,15 @@ pub(crate) async fn cp(cli: &Cli, args: &Cp) -> Result<(), CliError> {
     let started = std::time::Instant::now();
     let (mut files, mut directories, mut bytes) = (0, 0, 0);
     with_fs(cli, async |fs| {
+        if let Place::Local(path) = &target
+            && path.is_symlink()
+        {
+            // An earlier copy may have made this link, from an object of a stranger.
+            return Err(CliError::usage(format!(
+                "{target} is a symbolic link: remove it, or write {target}/ to copy into the \
+                 directory that it points to"
+            )));
+        }
         let into = is_directory(fs, &target).await;
         if must_be_directory && !into {
             return Err(CliError::usage(format!("{target} is not a directory")));
@@ -165,12 +174,8 @@ pub(crate) async fn cat(cli: &Cli, args: &Paths) -> Result<(), CliError> {
                     Ok(block) if block.is_empty() => break Ok(()),
                     Ok(block) => {
                         at += block.len() as u64;
-                        match std::io::stdout().lock().write_all(&block) {
-                            Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => {
-                                std::process::exit(0)
-                            }
-                            Err(e) => break Err(CliError::new(format!("cannot print: {e}"))),
-                            Ok(()) => {}
+                        if let Err(e) = std::io::stdout().lock().write_all(&block) {
+                            break Err(CliError::of_printing(&e));
                         }
                     }
                     Err(e) => break Err(on(path)(e)),

@@ -5,4 +5,5 @@ pub mod exit;
 pub mod find;
 pub mod output;
 pub mod runtime;
+pub mod signals;
 pub mod target;

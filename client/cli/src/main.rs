@@ -16,6 +16,7 @@ mod job_commands;
 mod job_paths;
 mod job_run;
 mod launch;
+mod local_tree;
 mod log;
 mod meta_commands;
 mod mount_commands;
@@ -27,7 +28,7 @@ mod private;
 mod serve;
 mod up;
 
-use args::{Cli, Command};
+use args::{Cli, Command, JobWhat};
 use clap::Parser;
 use ebb_cli::exit::{self, CliError};
 use std::sync::Mutex;
@@ -50,10 +51,19 @@ fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
         private::begin();
     }
     init_logging(&cli);
-    ebb_cli::runtime::block_on(async {
+    let has_own_handlers = match &cli.command {
+        Command::Up(_) | Command::Down(_) | Command::Serve(_) | Command::Mount(_) => true,
+        Command::Job(job) => matches!(job.what, JobWhat::Run(_)),
+        _ => false,
+    };
+    let command = Box::pin(async {
         job_paths::translate(&mut cli).await?;
         run(&cli).await
-    })
+    });
+    match has_own_handlers {
+        true => ebb_cli::runtime::block_on(command),
+        false => ebb_cli::runtime::block_on(ebb_cli::signals::ending_sessions(command)),
+    }
 }
 
 fn init_logging(cli: &Cli) {

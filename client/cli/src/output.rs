@@ -11,13 +11,20 @@ pub fn json(value: &impl Serialize) -> Result<(), CliError> {
     line(&text)
 }
 
-/// Prints a line. If the pipe is closed, the program ends without an error, as for `head`.
+/// Prints a line. A terminal gets it in [`harmless`] form.
 pub fn line(text: &str) -> Result<(), CliError> {
-    use std::io::Write;
-    match writeln!(std::io::stdout().lock(), "{text}") {
-        Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
-        other => other.map_err(|e| CliError::new(format!("cannot print: {e}"))),
-    }
+    use std::io::{IsTerminal, Write};
+    let mut out = std::io::stdout().lock();
+    let printed = match out.is_terminal() {
+        true => writeln!(out, "{}", harmless(text)),
+        false => writeln!(out, "{text}"),
+    };
+    printed.map_err(|e| CliError::of_printing(&e))
+}
+
+/// The text with `?` for control characters. An object's key may have commands for a terminal.
+pub fn harmless(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "?")
 }
 
 /// "1.5 GiB"
