@@ -61,6 +61,8 @@ MODULES = [
     "pools",
     "partitions",
     "bad_input",
+    "attacks",
+    "endings",
     "operators",
     "access",
     "clocks",
@@ -76,6 +78,9 @@ ALONE = ["benches", "histories"]
 # that take half a minute or more.
 LONG = ["shards", "histories", "benches", "suites"]
 LONG_TESTS = {
+    "attacks.test_files_without_a_name_count_in_their_quota",
+    "attacks.test_no_port_keeps_what_a_stranger_sends",
+    "endings.test_after_a_flush_no_removed_file_has_its_key",
     "bad_input.test_a_node_takes_more_files_than_its_index_has_entries",
     "costs.test_a_log_is_stored_less_and_less_often_and_within_the_limit",
     "costs.test_epochs_over_a_data_set_larger_than_the_cache_hit_most_of_the_cache",
