@@ -155,7 +155,8 @@ class Wire:
         self.version = int(re.search(r"wire (\d+)", c.ebb("--version").stdout)[1])
         self.key = bytes.fromhex((c.dir / "key").read_text().strip())
         endpoints = json.loads((c.dir / "run/endpoints.json").read_text())
-        self.meta, self.s3 = (int(a.rsplit(":")[-1]) for a in (endpoints["meta"][0], endpoints["s3"]))
+        self.meta = int(endpoints["meta"][0].rsplit(":")[-1])
+        self.s3 = int(endpoints["s3"].rsplit(":")[-1])
         self.data = c.status()["map"]["nodes"][0]["ports"][0]
 
     def frame(self, opcode, body=b"", payload=0):

@@ -36,7 +36,7 @@ pub async fn ending_sessions(
         let _ = signal_hook::low_level::emulate_default_handler(number);
     });
     let result = command.await;
-    // After a signal this waits for the end of the process: the command's errors are only its effect.
+    // After a signal this waits for the end of the process, and no error of the command is shown.
     drop(ending.lock().await);
     result
 }

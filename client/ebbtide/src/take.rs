@@ -73,7 +73,7 @@ impl Client {
         };
         if let Err(e) = back {
             let taken = String::from_utf8_lossy(&taken);
-            tracing::warn!(path, %taken, error = %e, "cannot rename a file back from its temporary name");
+            tracing::warn!(path, %taken, error = %e, "cannot give a file its name back");
         }
         Err(on(error))
     }

@@ -5,9 +5,9 @@
 //! gets a quota, [`Quotas::count_quotas`] counts the inodes below it in steps, in the order of
 //! their numbers. So a change in between is either counted already or will be.
 //!
-//! A file without a name has its bytes until its last close. It counts in the quotas that were above
-//! it when it lost its name, or was made without one. Its inode lists them, because its directory
-//! may be moved or removed meanwhile.
+//! A file without a name has its bytes until its last close. It counts in the quotas that were
+//! above it when it lost its name, or was made without one. Its inode lists them, because its
+//! directory may be moved or removed meanwhile.
 //!
 //! Names are limited exactly. Bytes are checked at the grant, not at the write: a client may write
 //! to the end of a file's last 16 MiB without a new grant.
