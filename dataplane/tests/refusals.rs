@@ -477,3 +477,38 @@ async fn a_node_that_is_told_to_stop_stops() {
     let e = ended.expect_err("it must return an error");
     assert!(e.to_string().contains("superseded"), "{e}");
 }
+
+/// R103: replies hold slots until they are sent.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_reads_no_replies_loses_their_buffers() {
+    let world = World::new(64 * MIB, 1).await;
+    let node = world.start().await;
+    world.beats(2).await;
+    let (client, file) = (Client::new(&world, node.port(), 5).await, File::new(1));
+    let data = pattern(1, MIB as usize);
+    assert_eq!(client.present(&file).await, Status::Ok);
+    // More than the copies in memory, which need no slots.
+    for chunk in 0..20 {
+        client.write(&file, chunk, 0, &data).await;
+    }
+    // A runtime that stands still after it has sent the requests, as a stopped process does.
+    let stopped = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let stopped = stopped.expect("a runtime");
+    let _hung = tokio::task::block_in_place(|| {
+        stopped.block_on(async {
+            let hung = Client::new(&world, node.port(), 6).await;
+            assert_eq!(hung.present(&file).await, Status::Ok);
+            let reads = (0..200).map(|i| Box::pin(hung.read_frame(&file, i % 20, 0, MIB as u32)));
+            drop(futures::future::select_all(reads).await);
+            hung
+        })
+    });
+    let meta = MetaPeer::new(&world, node.port()).await;
+    let end = std::time::Instant::now() + Duration::from_secs(60);
+    while meta.stats().await.refused_frames == 0 && std::time::Instant::now() < end {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    stopped.shutdown_background();
+    assert_eq!(meta.stats().await.refused_frames, 1, "its connection is closed");
+    assert_eq!(client.read(&file, 0, 0, MIB as u32).await, data);
+}

@@ -20,7 +20,8 @@ const OWNER: &str = "file-owner";
 const GROUP: &str = "file-group";
 const MTIME: &str = "file-mtime";
 const ATIME: &str = "file-atime";
-const AGENT: &str = "user-agent";
+/// Metadata name of the program that wrote the object.
+pub const AGENT: &str = "user-agent";
 const AGENT_EBB: &str = "ebbtide";
 /// Metadata name of the [`EbbTag`].
 pub const EBB: &str = "ebb";

@@ -6,7 +6,7 @@ use ebb_dataplane_protocol::{ClusterId, InodeId};
 use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, More, StorePlan};
 use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
-use ebb_s3::attributes::{EBB_LINK, OURS, XATTRS};
+use ebb_s3::attributes::{AGENT, EBB_LINK, OURS, XATTRS};
 use ebb_s3::{
     Attributes, Bucket, BucketConfig, EbbTag, ListedObject, METADATA_BYTES_MAX, Metadata,
     ObjectInfo, Timestamp, content_type, metadata_bytes,
@@ -182,6 +182,8 @@ pub(crate) fn metadata_of(cluster: ClusterId, secret: &ClusterKey, plan: &StoreP
         metadata.insert(XATTRS.to_owned(), xattr::text(&plan.xattrs));
     }
     if let Some(version) = plan.link {
+        // The mark needs the room of the program's name, which nothing reads.
+        metadata.remove(AGENT);
         metadata.insert(EBB_LINK.to_owned(), link_mark::sign(secret, version, &plan.key));
     }
     metadata
