@@ -53,7 +53,7 @@ def test_a_forged_mark_joins_no_object_to_a_file():
 
 
 def test_objects_give_a_local_copy_no_privileges_and_lead_it_nowhere():
-    with cluster(s3="ebb", nodes=1) as c:
+    with cluster(s3="any", nodes=1) as c:
         def put(key, mode, body=b"x", **more):
             c.s3.put(key, body, Metadata={"file-permissions": f"0{mode:o}", **more})
 

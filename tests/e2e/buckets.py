@@ -32,6 +32,10 @@ def is_installed(kind):
     return PROGRAMS[kind] is None or shutil.which(PROGRAMS[kind]) is not None
 
 
+def drop_expect(request):
+    request.headers.pop("Expect", None)
+
+
 class S3:
     """An S3 server with one bucket. The caller ends it: all its processes have `env`."""
 
@@ -88,7 +92,10 @@ class S3:
     @functools.cached_property
     def boto(self):
         """A boto3 client with all rights."""
-        return self.client("s3")
+        client = self.client("s3")
+        # After an empty PUT with this header, boto3 waits a minute for the next reply.
+        client.meta.events.register("before-send.s3", lambda request, **_: drop_expect(request))
+        return client
 
     def put(self, key, body=b"x", **more):
         return self.boto.put_object(Bucket=BUCKET, Key=key, Body=body, **more)

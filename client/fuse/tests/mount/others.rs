@@ -212,9 +212,7 @@ async fn a_directory_that_was_removed_is_there_for_who_has_it_open() {
             assert_eq!((seen.nlink(), seen.mode() & 0o7777), (0, 0o700));
             assert_eq!(fs::read_dir(&path).expect("opendir").count(), 0);
             open.sync_all().expect("fsync");
-            // The kernel doesn't know that another client has removed the directory.
-            let refused = if who == &pa { libc::ENOENT } else { libc::ESTALE };
-            assert_eq!(code(File::create(format!("{path}/f"))), refused);
+            assert_eq!(code(File::create(format!("{path}/f"))), libc::ENOENT);
             drop(open);
             assert_eq!(fs::metadata(pa.join("d")).is_ok(), replaced);
             let _ = fs::remove_dir(pa.join("d"));
