@@ -93,6 +93,9 @@ def test_a_directory_that_another_mount_removed_has_no_names():
             "rename out": lambda: os.rename("f", other, src_dir_fd=d),
             "rename in": lambda: os.rename(other, "new", dst_dir_fd=d),
         }
+        if "EBB_E2E_META_SHARDS" in os.environ:
+            # Between shards it is EXDEV, whatever the directory is.
+            del calls["link"]
         for name, call in calls.items():
             expect(errno.ENOENT, call, name)
         check(os.listdir(d) == [] and os.listxattr(d) == [], "it is empty")
