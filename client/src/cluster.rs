@@ -177,7 +177,7 @@ impl Cluster {
     }
 }
 
-/// Longest pause before a retry after `Again`.
+/// Longest pause before a retry after `Again`, and the pause while S3 is unavailable.
 const AGAIN_MAX: Duration = Duration::from_secs(1);
 
 impl Shared {
@@ -223,8 +223,8 @@ impl Shared {
         tracing::debug!(target: RequestId::LOG, request = %id, ?query, "asking");
         let request = Request::Query { session, query: query.clone() };
         let reply = match self.meta.call(&request, deadline.left()).await {
-            Ok(Response::Query(Err(FsError::Again { retry_after_ms, why }))) => {
-                wait_again(deadline, retry_after_ms, why).await.map(|()| None)
+            Ok(Response::Query(Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_))))) => {
+                wait_again(deadline, e).await.map(|()| None)
             }
             Ok(Response::Query(reply)) => reply.map(Some).map_err(ClientError::from),
             Ok(other) => Err(unexpected(&other)),
@@ -291,9 +291,11 @@ impl Shared {
                 other => return Err(unexpected(&other)),
             };
             match reply {
-                Err(FsError::Again { retry_after_ms, why }) if reason != Some(&why) => {
-                    let waited = wait_again(deadline, retry_after_ms, why).await;
-                    waited.map_err(|e| e.of_request(id))?;
+                Err(FsError::Again { retry_after_ms, why }) if reason == Some(&why) => {
+                    return Err(FsError::Again { retry_after_ms, why }.into());
+                }
+                Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_))) => {
+                    wait_again(deadline, e).await.map_err(|e| e.of_request(id))?;
                 }
                 // The inode kept moving between metadata shards, and none has made the change.
                 Err(FsError::Elsewhere { .. }) if Instant::now() < deadline => {
@@ -342,10 +344,15 @@ impl Shared {
     }
 }
 
-async fn wait_again(deadline: Instant, retry_after_ms: u32, why: String) -> Result<()> {
-    let pause = Duration::from_millis(u64::from(retry_after_ms.max(5))).min(AGAIN_MAX);
+/// Pauses before a retry. Returns the refusal if the deadline comes first.
+async fn wait_again(deadline: Instant, refusal: FsError) -> Result<()> {
+    let pause = match refusal {
+        FsError::Again { retry_after_ms: ms, .. } => Duration::from_millis(ms.max(5).into()),
+        _ => AGAIN_MAX,
+    };
+    let pause = pause.min(AGAIN_MAX);
     if Instant::now() + pause >= deadline {
-        return Err(FsError::Again { retry_after_ms, why }.into());
+        return Err(refusal.into());
     }
     tokio::time::sleep(pause).await;
     Ok(())

@@ -98,6 +98,7 @@ impl ClientError {
             Self::Metadata(why) => Self::Metadata(named(why)),
             Self::Fs(FsError::Io(why)) => FsError::Io(named(why)).into(),
             Self::Fs(FsError::S3Unavailable(why)) => FsError::S3Unavailable(named(why)).into(),
+            Self::Fs(FsError::S3Refused(why)) => FsError::S3Refused(named(why)).into(),
             Self::Fs(FsError::Again { retry_after_ms, why }) => {
                 FsError::Again { retry_after_ms, why: named(why) }.into()
             }

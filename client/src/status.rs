@@ -29,6 +29,8 @@ pub(crate) enum Action {
     FewTries,
     /// Fail with EIO now.
     Fail,
+    /// S3 refuses the object, for this reason: fail with EACCES now.
+    Refused(&'static str),
 }
 
 /// Pause if the server's reply has none.
@@ -56,6 +58,12 @@ pub(crate) fn action(status: Status, retry_after_ms: u32) -> Option<Action> {
         Status::S3Unavailable => Action::Wait(pause(retry_after_ms.max(250))),
         Status::NoSpace => Action::WaitForSpace(pause(retry_after_ms.max(100))),
         Status::BackingChanged => Action::BackingChanged,
+        Status::S3Refused => {
+            Action::Refused("S3 refuses to read the file's object; `ebb status` has its answer")
+        }
+        Status::Archived => {
+            Action::Refused("the file's object is archived: restore it with an S3 tool")
+        }
         Status::Corrupt => Action::SendAgain,
         Status::Superseded => Action::Reconnect,
         Status::Forbidden | Status::Internal => Action::FewTries,

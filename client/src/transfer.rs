@@ -23,7 +23,7 @@ use ebb_dataplane_protocol::{
     BLOCK_BYTES, CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Generation, Header, Opcode, PgEntry,
     PgEpoch, PgId, RequestId, Status, crc32c,
 };
-use ebb_metaplane_protocol::{Query, QueryReply};
+use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{Frame, RpcError};
 use std::sync::Arc;
@@ -475,6 +475,9 @@ impl<'a> Transfer<'a> {
                 self.wait_longer(why).await?;
             }
             Action::Fail => return Err(self.failed(why)),
+            Action::Refused(why) => {
+                return Err(ClientError::from(FsError::S3Refused(why.into())).of_request(self.id()));
+            }
         }
         Ok(())
     }

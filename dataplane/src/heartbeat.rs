@@ -120,6 +120,7 @@ pub(crate) struct Heartbeat {
     pub(crate) mailboxes: Mailboxes,
     pub(crate) refresh: Arc<Notify>,
     pub(crate) trouble: Arc<Trouble>,
+    pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_s3::Bucket>>,
 }
 
 impl Heartbeat {
@@ -198,6 +199,7 @@ impl Heartbeat {
             dirty_groups: groups.into_iter().collect(),
             wishes,
             s3_error: self.trouble.last(),
+            upload_steps: self.bucket.borrow().as_ref().map_or(0, ebb_s3::Bucket::upload_steps),
             day: clock::day(),
         }
     }

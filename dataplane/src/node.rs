@@ -232,7 +232,8 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     let senders = cores.iter().map(|c| c.mail.clone()).collect();
     let _ = mailboxes.set(senders);
     let trouble = Arc::new(mover::Trouble::default());
-    let moving = mover::run(job_queue, bucket_rx, Arc::clone(&mailboxes), Arc::clone(&trouble));
+    let moving =
+        mover::run(job_queue, bucket_rx.clone(), Arc::clone(&mailboxes), Arc::clone(&trouble));
     let mover = tokio::spawn(moving);
     let resolver = tokio::spawn(resolve::run(resolve_queue, Arc::clone(&mailboxes)));
     let _ = bucket_tx.send(Some(Bucket::connect(bucket_config).await));
@@ -246,6 +247,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         mailboxes: Arc::clone(&mailboxes),
         refresh,
         trouble,
+        bucket: bucket_rx,
     };
     let beat = tokio::spawn(beat.run());
     if let Some(path) = &config.ready_file {

@@ -25,6 +25,7 @@ async fn seal(meta: &MetaPeer, file: &File) -> SealedItem {
 
 fn put(file: &File, key: &str, size: u64, condition: PutCondition) -> PutObject {
     PutObject {
+        expires_s: None,
         inode: file.inode,
         generation: file.generation,
         grant: file.meta_grant(),

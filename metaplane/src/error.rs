@@ -142,8 +142,11 @@ impl MetaError {
         let bucket = bucket.bucket.clone();
         match e.kind {
             ErrorKind::NoSuchBucket => Some(Self::NoBucket { bucket, endpoint }),
-            ErrorKind::Denied => Some(Self::Denied { bucket, endpoint, why: e.to_string() }),
             ErrorKind::Invalid => Some(Self::Refused { bucket, endpoint, why: e.to_string() }),
+            ErrorKind::Denied | ErrorKind::Credentials => {
+                Some(Self::Denied { bucket, endpoint, why: e.to_string() })
+            }
+            ErrorKind::Tls => Some(Self::Config(format!("S3 at {endpoint}: {}", e.message))),
             _ => None,
         }
     }

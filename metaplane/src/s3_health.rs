@@ -4,7 +4,7 @@
 //! calls (comparisons with the bucket). So an unavailable S3 doesn't slow down cached data. Opening
 //! and closing are logged, single calls aren't.
 
-use ebb_s3::{ErrorKind, S3Error};
+use ebb_s3::S3Error;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -25,25 +25,6 @@ struct State {
 /// The circuit breaker.
 #[derive(Debug, Default)]
 pub(crate) struct S3Health(Mutex<State>);
-
-/// Whether an error means that S3 is unavailable, rather than that it refused the request.
-pub(crate) fn is_outage(e: &S3Error) -> bool {
-    match e.kind {
-        ErrorKind::Throttled
-        | ErrorKind::Server
-        | ErrorKind::Timeout
-        | ErrorKind::Connect
-        | ErrorKind::Ambiguous
-        | ErrorKind::Denied
-        | ErrorKind::NoSuchBucket => true,
-        ErrorKind::NotFound
-        | ErrorKind::PreconditionFailed
-        | ErrorKind::Conflict
-        | ErrorKind::Integrity
-        | ErrorKind::Corrupt
-        | ErrorKind::Invalid => false,
-    }
-}
 
 impl S3Health {
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
@@ -111,7 +92,12 @@ impl S3Health {
     /// Records the outcome of a call, and returns it.
     pub(crate) fn note<T>(&self, result: Result<T, S3Error>) -> Result<T, S3Error> {
         match &result {
-            Err(e) if is_outage(e) => self.failed(&e.to_string()),
+            Err(e) if e.is_transient() || e.is_ambiguous() => self.failed(&e.to_string()),
+            // A refusal comes at once, and may concern only one object.
+            Err(e) if e.is_lasting() => {
+                self.answered();
+                self.state().last = Some((e.to_string(), Instant::now()));
+            }
             _ => self.answered(),
         }
         result

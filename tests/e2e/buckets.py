@@ -37,7 +37,7 @@ def drop_expect(request):
 
 
 class S3:
-    """An S3 server with one bucket. The caller ends it: all its processes have `env`."""
+    """An S3 server with one bucket. The caller ends `process`."""
 
     def __init__(self, kind, directory, env, ms=25, certificates=None):
         """With a folder of `certificates`, MinIO speaks TLS, and only `url` works."""

@@ -31,7 +31,9 @@ class Request:
     key: str
     query: dict
     headers: dict
+    # These two are only for rules: a recorded request has neither.
     body: bytes = dataclasses.field(repr=False)
+    head: bytes = dataclasses.field(repr=False)
     sent: int = 0
     received: int = 0
     # 0 if no reply was sent.
@@ -49,6 +51,11 @@ class Request:
         """The range that a PARTCOPY reads."""
         first, last = self.headers.get("x-amz-copy-source-range", "bytes=0--1")[6:].split("-", 1)
         return range(int(first), int(last) + 1)
+
+    @property
+    def message(self):
+        """The request's bytes, with which `Front.pass_on` can send it late."""
+        return self.head + self.body
 
     @property
     def changes(self):
@@ -168,7 +175,7 @@ class Front:
         path, _, query = target.partition("?")
         key = urllib.parse.unquote(path[1:].partition("/")[2])
         query = dict(urllib.parse.parse_qsl(query, keep_blank_values=True))
-        request = Request(operation(method, key, query, headers), key, query, headers, b"")
+        request = Request(operation(method, key, query, headers), key, query, headers, b"", head)
 
         def took(size):
             request.sent += size
@@ -181,15 +188,15 @@ class Front:
             rule = self.rule
             answer = rule(request) if rule else None
             if answer == LOSE_REPLY:
-                self.pass_on(method, head + request.body)
+                self.pass_on(method, request.message)
             if answer in (LOSE_REQUEST, LOSE_REPLY):
                 return False
-            answer = answer or self.of_made_up(request) or self.pass_on(method, head + request.body)
+            answer = answer or self.of_made_up(request) or self.pass_on(method, request.message)
             request.status, top, body = answer
             body = b"" if method == "HEAD" else body
             request.received = len(body)
         finally:
-            request.body = b""
+            request.body = request.head = b""
             self.requests.append(request)
         client.sendall(top + body)
         return b"connection: close" not in top.lower()

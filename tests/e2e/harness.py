@@ -104,7 +104,7 @@ class Cluster:
         """Starts an S3 server outside of the cluster, and makes it the cluster's: see buckets.py."""
         import buckets
         kind = os.environ.get("EBB_E2E_S3", "ebb") if kind == "any" else kind
-        self.s3 = buckets.S3(kind, self.dir.parent / "far-s3", self.env(), **more)
+        self.s3 = buckets.S3(kind, self.dir.parent / "far-s3", dict(os.environ), **more)
         self.extra_env |= self.s3.env
         self.up_options = {"bucket": "s3://ebb", "s3_endpoint": self.s3.front.url} | self.up_options
 
@@ -142,6 +142,10 @@ class Cluster:
 
     def status(self):
         return json.loads(self.ebb("status", "--json").stdout)
+
+    def warnings(self):
+        """The warnings of `ebb status`, except the lasting one about the S3 server's conditions."""
+        return [w for w in self.status()["warnings"] if "S3 server lacks the condition" not in w]
 
     def mount(self, name="mnt", *args, inside=()):
         path = self.dir.parent / name
@@ -259,6 +263,9 @@ def cluster(start=True, kind=Cluster, s3=None, **up):
         raise
     finally:
         c.destroy()
+        if c.s3:
+            c.s3.process.kill()
+            c.s3.process.wait()
         shutil.rmtree(base, ignore_errors=True)
 
 

@@ -58,7 +58,7 @@ def test_a_cluster_heals_when_a_node_loses_its_directory():
         write(m / "after", b"and on it goes")
         c.ebb("flush", "/", "--wait")
         check(c.bucket_sizes()["after"] == 14, "the file was flushed")
-        check(not c.status()["warnings"], f"warnings: {c.status()['warnings']}")
+        check(not c.warnings(), f"warnings: {c.warnings()}")
         return f"readable again after {took:.1f} s"
 
 
@@ -109,7 +109,7 @@ def test_what_only_a_lost_node_had_waits_until_it_is_given_up():
         want = b"as it is in S3" if "/both" in named else b"and never will be"
         check((m / "both").read_bytes() == want, "the file goes back to its object in S3")
         c.ebb("flush", "/", "--wait")
-        check(not c.status()["warnings"], f"warnings: {c.status()['warnings']}")
+        check(not c.warnings(), f"warnings: {c.warnings()}")
         return f"{len(named)} of {dirty + 1} files given up; {warned[0]}"
 
 

@@ -27,6 +27,15 @@ def test_an_overwritten_object_is_seen_at_the_next_open():
             wait_for("the new content", shows, 10)
 
 
+def test_stat_shows_a_change_of_a_file_that_was_only_looked_up():
+    with cluster(nodes=1) as c:
+        c.s5cmd("pipe", "s3://ebb/d/f", data="old")
+        f = c.mount() / "d/f"
+        check(f.read_text() == "old", "the first content")
+        c.s5cmd("pipe", "s3://ebb/d/f", data="longer")
+        wait_for("the new size", lambda: f.stat().st_size == 6, 15)
+
+
 def test_cached_files_need_no_s3_however_far_it_is():
     """Reads names, attributes and content of 400 unchanged files again and again, with S3 25 ms away."""
     with cluster(s3="any") as c:

@@ -37,6 +37,7 @@ MODULES = [
     "mounts",
     "outside",
     "costs",
+    "guest",
     "kills",
     "voters",
     "shards",
@@ -71,7 +72,9 @@ MODULES = [
 ]
 # The tests of flushes, outside changes and faults. Their clusters use a real S3 server, 25 ms away,
 # as does each test that asks for one.
-ON_REAL_S3 = ["cycle", "full", "outside", "kills", "links", "lost_nodes", "moves", "spills"]
+ON_REAL_S3 = [
+    "cycle", "full", "outside", "guest", "kills", "links", "lost_nodes", "moves", "spills",
+]
 # These measure, or use all processors, so they run alone.
 ALONE = ["benches", "histories"]
 # Not in the short form: modules that repeat other tests in another way or for longer, and tests
@@ -87,6 +90,9 @@ LONG_TESTS = {
     "cycle.test_down_goes_on_as_long_as_files_get_into_the_bucket",
     "cycle.test_tree_survives_flush_zero_and_wake",
     "disaster.test_a_dump_brings_names_back_when_all_servers_are_lost",
+    "guest.test_a_lost_first_put_delays_the_delete_by_a_minute_and_is_then_refused",
+    "guest.test_an_object_of_5_tib_is_read_renamed_and_written",
+    "guest.test_uploads_on_a_slow_link_are_sent_once",
     "lent.test_what_is_open_is_read_on_whoever_leads_and_whoever_unlinks_it",
     "access.test_a_read_only_cluster_with_shards_survives_zero_nodes_and_restarts",
     "access.test_a_private_authority_is_trusted_if_the_bundle_names_it",

@@ -55,7 +55,7 @@ impl Cli {
 pub(crate) enum Command {
     /// Start a cluster on this machine, or take over a running one
     #[command(after_help = crate::bucket_options::MORE)]
-    Up(Up),
+    Up(Box<Up>),
     /// Flush everything to S3, then stop; refuses to drop dirty data
     Down(Down),
     /// Show nodes, placement groups, dirty data, hit rates and warnings
@@ -89,6 +89,8 @@ pub(crate) enum Command {
     Rm(Rm),
     /// Write a subtree's dirty data to S3 now
     Flush(FlushArgs),
+    /// Take back the renames, deletes and changes of attributes that S3 refuses; loses no data
+    Revert,
     /// Drop a subtree's clean data from the cache
     Evict(OnePath),
     /// Fetch a subtree's data into the cache
@@ -537,6 +539,9 @@ pub(crate) struct FlushArgs {
     /// Return when all data that is dirty now is in S3
     #[arg(long)]
     pub wait: bool,
+    /// With --wait: give up when S3 has taken nothing for so many seconds
+    #[arg(long, default_value_t = 75, value_name = "SECONDS")]
+    pub patience: u64,
 }
 
 /// `ebb bench`

@@ -10,16 +10,21 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{Medium, NodeInfo, NodeState};
 use ebb_metaplane_protocol::admin::{FlushReport, Sizing, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
+use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(100);
 /// Time limit of a short call: longer than the election of a leader.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(6);
+/// Time limit of a call for a whole tree. The server replies when it is done.
+const TREE_PATIENCE: Duration = Duration::from_secs(3600);
+/// Time limit of a flush that makes progress.
+const FLUSH_PATIENCE: Duration = Duration::from_secs(7 * 86_400);
+/// How often `ebb flush --wait` looks at the progress.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// A decision of the controller arrives within this time after it has read the status.
 const CROSSING: Duration = Duration::from_secs(1);
-/// Time limit of a flush. The server replies when the flush is done.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(3600);
 
 #[derive(serde::Serialize)]
 struct Said<'a> {
@@ -336,14 +341,81 @@ pub(crate) async fn flush(cli: &Cli, args: &FlushArgs) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
     let call = Request::Admin(AdminCall::Flush { inode, wait: args.wait });
-    let reply = meta.call(&call, FLUSH_PATIENCE).await?;
-    spinner.finish_and_clear();
-    let report = match reply {
-        Response::Admin(Ok(AdminReply::Flushed(report))) => report,
-        Response::Admin(Err(e)) => return Err(e.into()),
-        other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+    let patience = Duration::from_secs(args.patience);
+    let reply = tokio::select! {
+        reply = meta.call(&call, FLUSH_PATIENCE) => reply.map_err(CliError::from),
+        error = until_stalled(&meta, patience, |text| spinner.set_message(text)) => Err(error),
     };
-    print_flush(cli, args, &report)
+    spinner.finish_and_clear();
+    print_flush(cli, args, &report_of(reply?)?)
+}
+
+fn report_of(reply: Response) -> Result<FlushReport, CliError> {
+    match reply {
+        Response::Admin(Ok(AdminReply::Flushed(report))) => Ok(report),
+        Response::Admin(Err(e)) => Err(e.into()),
+        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+    }
+}
+
+/// Shows the progress of flushes. Returns when there was none for `patience`.
+async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(String)) -> CliError {
+    const PROGRESS: [&str; 4] = ["flushed", "upload_steps", "keys_deleted", "moves_pending"];
+    let (mut seen, mut since) = (Vec::new(), Instant::now());
+    loop {
+        tokio::time::sleep(PROGRESS_EVERY).await;
+        let mut status = match status_within(meta, PATIENCE).await {
+            Ok(status) => status,
+            Err(e) if since.elapsed() >= patience => return e.into(),
+            Err(_) => continue,
+        };
+        status.counters.retain(|(name, _)| PROGRESS.contains(&name.as_str()));
+        if std::mem::replace(&mut seen, status.counters) != seen {
+            since = Instant::now();
+        }
+        let left = format!("{} files and {} keys left", status.dirty_inodes, status.pending_keys);
+        let overdue = status.warnings.iter().find(|warning| warning.contains("overdue"));
+        show(format!(
+            "flushing to S3: {left}{}",
+            overdue.map_or(String::new(), |w| format!("; {w}"))
+        ));
+        if since.elapsed() >= patience {
+            let errors =
+                status.nodes.into_iter().map(|node| node.s3_error).chain([status.s3_error]);
+            let reasons = status.warnings.into_iter().chain(errors.flatten().map(|(text, _)| text));
+            return CliError::s3(format!(
+                "S3 has taken nothing for {} s; {left}. The cluster keeps trying.{}",
+                patience.as_secs(),
+                reasons.map(|reason| format!("\n  {reason}")).collect::<String>()
+            ));
+        }
+    }
+}
+
+/// `ebb revert`
+pub(crate) async fn revert(cli: &Cli) -> Result<(), CliError> {
+    let call = Request::Admin(AdminCall::Revert);
+    let report = report_of(find::meta(cli)?.call(&call, TREE_PATIENCE).await?)?;
+    if cli.json {
+        output::json(&serde_json::json!({
+            "reverted": report.flushed, "remaining": report.remaining, "failed": report.failed,
+        }))?;
+    } else {
+        output::line(&match report.flushed {
+            0 => "no change was taken back".to_owned(),
+            n => format!(
+                "{n} changes taken back: in a few seconds these files have their old names and \
+                 attributes. Files that S3 has moved keep their new names"
+            ),
+        })?;
+        for (path, why) in &report.failed {
+            output::line(&format!("  {path}: {why}"))?;
+        }
+    }
+    match report.remaining {
+        0 => Ok(()),
+        n => Err(CliError::s3(format!("S3 refuses {n} files that can't be taken back"))),
+    }
 }
 
 fn print_flush(cli: &Cli, args: &FlushArgs, report: &FlushReport) -> Result<(), CliError> {
@@ -369,8 +441,8 @@ fn print_flush(cli: &Cli, args: &FlushArgs, report: &FlushReport) -> Result<(), 
     }
     if args.wait && !report.failed.is_empty() {
         return Err(CliError::s3(format!(
-            "{} files could not be written to S3; they stay dirty on the data nodes",
-            report.failed.len()
+            "{} changes are not in S3; the cluster keeps them",
+            report.remaining
         )));
     }
     Ok(())
@@ -389,7 +461,7 @@ pub(crate) async fn warm(cli: &Cli, args: &OnePath) -> Result<(), CliError> {
 }
 
 async fn subtree(cli: &Cli, call: AdminCall) -> Result<(), CliError> {
-    match find::meta(cli)?.call(&Request::Admin(call), FLUSH_PATIENCE).await? {
+    match find::meta(cli)?.call(&Request::Admin(call), TREE_PATIENCE).await? {
         Response::Admin(Ok(_)) => Ok(()),
         Response::Admin(Err(e)) => Err(e.into()),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),

@@ -112,7 +112,7 @@ impl From<ClientError> for CliError {
 impl From<FsError> for CliError {
     fn from(e: FsError) -> Self {
         match e {
-            FsError::S3Unavailable(_) => Self::s3(e.to_string()),
+            FsError::S3Unavailable(_) | FsError::S3Refused(_) => Self::s3(e.to_string()),
             e => Self::new(e.to_string()),
         }
     }

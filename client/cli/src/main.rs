@@ -103,6 +103,7 @@ async fn run(cli: &Cli) -> Result<(), CliError> {
         Command::Scale(a) => cluster_commands::scale(cli, a).await,
         Command::Job(a) => job_commands::job(cli, a).await,
         Command::Flush(a) => cluster_commands::flush(cli, a).await,
+        Command::Revert => cluster_commands::revert(cli).await,
         Command::Evict(a) => cluster_commands::evict(cli, a).await,
         Command::Warm(a) => cluster_commands::warm(cli, a).await,
         Command::Fsck(a) => fsck::fsck(cli, a).await,

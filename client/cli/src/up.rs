@@ -716,7 +716,7 @@ async fn flush_all(
             return Ok(());
         }
         progress(format!("flushing to S3: {} left", report.remaining));
-        if report.remaining < best || report.flushed > 0 {
+        if report.remaining < best || report.flushed > 0 || report.is_uploading {
             best = report.remaining;
             since = Instant::now();
         }

@@ -112,6 +112,8 @@ pub enum PutCondition {
 /// Upload one whole file of at most one run.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PutObject {
+    /// S3 must refuse the request after this time of its clock, in seconds since 1970 (R32).
+    pub expires_s: Option<u64>,
     /// The inode and its sealed generation.
     pub inode: InodeId,
     /// The sealed generation.
@@ -171,6 +173,8 @@ pub enum StoreOutcome {
     NotSealed,
     /// A device error, or a checksum mismatch that could not be repaired.
     Damaged(String),
+    /// S3 refused the mutation, and will do so until a person changes something.
+    Refused(String),
 }
 
 /// A committed flush.

@@ -11,7 +11,7 @@ pub const RUN_CHUNKS: u32 = 4;
 /// Bytes in a run (16 MiB): also the multipart part size and the limit of a single PUT.
 pub const RUN_BYTES: u64 = CHUNK_BYTES as u64 * RUN_CHUNKS as u64;
 /// Largest file: 10,000 multipart parts of one run each (S3's limit on parts).
-pub const FILE_BYTES_MAX: u64 = 10_000 * RUN_BYTES;
+pub const FILE_BYTES_MAX: u64 = 5 << 40;
 /// Longest name of a directory entry, in bytes (NAME_MAX).
 pub const NAME_BYTES_MAX: usize = 255;
 

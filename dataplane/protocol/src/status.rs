@@ -46,6 +46,10 @@ pub enum Status {
     Answered = 18,
     /// The clean data that another node's core asked for isn't here: that core reads it from S3.
     NotHere = 19,
+    /// S3 refuses to read the object: a right is missing, or its encryption key.
+    S3Refused = 20,
+    /// The object is in an archive, and must be restored first.
+    Archived = 21,
 }
 
 impl Status {
@@ -72,6 +76,8 @@ impl Status {
             17 => Self::Corrupt,
             18 => Self::Answered,
             19 => Self::NotHere,
+            20 => Self::S3Refused,
+            21 => Self::Archived,
             _ => return None,
         })
     }

@@ -151,11 +151,12 @@ impl Comparison {
     /// For a range of an object of `size` bytes whose metadata has checksums.
     pub(crate) fn new(known: Checksums, etag: &Etag, range: &Range<u64>, size: u64) -> Self {
         let are_of = known.etag() == *etag;
-        Self::units(known.crcs.into_iter().map(Some), are_of, range, size)
+        let from_first = known.crcs.into_iter().skip(range.start.div_ceil(UNIT_BYTES) as usize);
+        Self::units(from_first.map(Some), are_of, range, size)
     }
 
-    /// For a range of an object of `size` bytes. `known`: the checksums of its units, from the
-    /// first one. `are_of`: they certainly belong to these bytes.
+    /// For a range of an object of `size` bytes. `known`: the checksums of the units from the
+    /// first one that begins in the range. `are_of`: they certainly belong to these bytes.
     pub(crate) fn units(
         known: impl Iterator<Item = Option<u32>>,
         are_of: bool,
@@ -165,7 +166,7 @@ impl Comparison {
         let first = range.start.div_ceil(UNIT_BYTES);
         let end =
             if range.end == size { size.div_ceil(UNIT_BYTES) } else { range.end / UNIT_BYTES };
-        let known = known.take(end as usize).skip(first as usize).collect();
+        let known = known.take(end.saturating_sub(first) as usize).collect();
         let skip = first * UNIT_BYTES - range.start;
         Self::Units { skip, found: Units::default(), known, are_of }
     }

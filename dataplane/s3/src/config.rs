@@ -37,7 +37,7 @@ pub struct BucketConfig {
     /// Requests in flight at most, of one `Bucket` and its clones; further ones wait.
     #[serde(default = "concurrency_default")]
     pub concurrency: usize,
-    /// How often a read is tried. Mutations are always sent only once.
+    /// How often a read is tried. A mutation is repeated only after a SlowDown.
     #[serde(default = "read_attempts_default")]
     pub read_attempts: u32,
     /// Send `Content-MD5` with every upload, so that the server refuses bytes that were changed in
@@ -68,6 +68,9 @@ pub struct BucketConfig {
     /// The same for directories.
     #[serde(default = "dir_mode_default")]
     pub dir_mode: u32,
+    /// Parts of one object at most. Some servers allow fewer than the 10,000 of AWS.
+    #[serde(default = "parts_max_default")]
+    pub parts_max: u32,
 }
 
 /// The values of [`BucketConfig::sse`]: SSE-S3, SSE-KMS, and SSE-KMS with two layers.
@@ -81,15 +84,18 @@ pub(crate) const ARCHIVES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
 pub struct Timeouts {
     /// To connect, with TLS.
     pub connect_ms: u64,
-    /// From the first byte of a request to the headers of its reply, uploads included.
+    /// From the first byte of a request to the headers of its reply. Uploads and copies get more
+    /// time for their bytes.
     pub request_ms: u64,
     /// Between two pieces of a GET's body.
     pub idle_ms: u64,
+    /// How long a request is repeated while S3 asks for fewer requests.
+    pub throttled_ms: u64,
 }
 
 impl Default for Timeouts {
     fn default() -> Self {
-        Self { connect_ms: 5_000, request_ms: 60_000, idle_ms: 20_000 }
+        Self { connect_ms: 5_000, request_ms: 60_000, idle_ms: 20_000, throttled_ms: 20_000 }
     }
 }
 
@@ -99,6 +105,9 @@ impl Timeouts {
     }
     pub fn request(&self) -> Duration {
         Duration::from_millis(self.request_ms)
+    }
+    pub fn throttled(&self) -> Duration {
+        Duration::from_millis(self.throttled_ms)
     }
     pub fn idle(&self) -> Duration {
         Duration::from_millis(self.idle_ms)
@@ -134,6 +143,9 @@ fn file_mode_default() -> u32 {
 fn dir_mode_default() -> u32 {
     0o755
 }
+fn parts_max_default() -> u32 {
+    crate::types::PART_NUMBER_MAX
+}
 fn yes() -> bool {
     true
 }
@@ -160,6 +172,7 @@ impl BucketConfig {
             gid: 0,
             file_mode: file_mode_default(),
             dir_mode: dir_mode_default(),
+            parts_max: parts_max_default(),
         }
     }
 

@@ -3,6 +3,7 @@
 //! The error's kind keeps I3: after a 5xx or a lost reply, a mutation is `Ambiguous`. The object
 //! may or may not have changed, so the caller must look. No code turns such an error into success.
 //! `client::classify` chooses the kind; callers match on `kind`, never on the text.
+//! [`ErrorKind::advice`] is the one place that sorts the kinds into "try again" and "never".
 
 use crate::operation::Operation;
 
@@ -16,8 +17,14 @@ pub enum ErrorKind {
     PreconditionFailed,
     /// 409: another conditional mutation was in progress; look at the object and retry.
     Conflict,
-    /// 401 or 403, or there are no credentials.
+    /// 401 or 403: the credentials lack a right. The message names it.
     Denied,
+    /// There are no credentials, or they are expired or unknown. They may be renewed.
+    Credentials,
+    /// The object is in an archive, such as Glacier, and is not restored.
+    Archived,
+    /// The server's certificate is not trusted, or it speaks no TLS. Nothing was sent.
+    Tls,
     /// The bucket does not exist.
     NoSuchBucket,
     /// The server asks for fewer requests; it did nothing.
@@ -26,6 +33,8 @@ pub enum ErrorKind {
     Server,
     /// A read timed out.
     Timeout,
+    /// A brief upload waited too long for its turn, so it was not sent.
+    Late,
     /// There was no connection, so nothing was sent.
     Connect,
     /// A mutation was sent and its outcome is unknown: connection lost, timeout, or 5xx.
@@ -36,6 +45,30 @@ pub enum ErrorKind {
     Corrupt,
     /// The request is wrong, or the server does not support it.
     Invalid,
+}
+
+/// What a caller does after a failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Advice {
+    /// The failure passes by itself: wait, and send the request again.
+    TryAgain,
+    /// S3 will give the same answer until a person changes something.
+    Never,
+    /// The failure is about the state of the object: look at the object.
+    Look,
+}
+
+impl ErrorKind {
+    pub fn advice(self) -> Advice {
+        use ErrorKind::*;
+        match self {
+            Throttled | Server | Timeout | Late | Connect | Credentials => Advice::TryAgain,
+            Denied | Archived | Tls | NoSuchBucket | Invalid => Advice::Never,
+            NotFound | PreconditionFailed | Conflict | Ambiguous | Integrity | Corrupt => {
+                Advice::Look
+            }
+        }
+    }
 }
 
 /// A failed S3 call.
@@ -71,9 +104,11 @@ impl S3Error {
     /// The same request may succeed later, although nothing else changes. For a mutation this is
     /// true only if it is certain that nothing was done.
     pub fn is_transient(&self) -> bool {
-        matches!(
-            self.kind,
-            ErrorKind::Throttled | ErrorKind::Server | ErrorKind::Timeout | ErrorKind::Connect
-        )
+        self.kind.advice() == Advice::TryAgain
+    }
+
+    /// The same request fails until a person changes something.
+    pub fn is_lasting(&self) -> bool {
+        self.kind.advice() == Advice::Never
     }
 }

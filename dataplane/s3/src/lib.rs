@@ -27,10 +27,10 @@ pub mod types;
 
 pub use attributes::{Attributes, EbbTag, FileKind, Timestamp};
 pub use checksums::Checksums;
-pub use client::{Bucket, GetBody, SUMMED_PART_BYTES, UploadBody};
+pub use client::{BRIEF_LIFE, Bucket, GetBody, SUMMED_PART_BYTES, UploadBody};
 pub use config::{BucketConfig, StaticCredentials, Timeouts};
 pub use content_type::content_type;
-pub use error::{ErrorKind, S3Error};
+pub use error::{Advice, ErrorKind, S3Error};
 pub use operation::Operation;
 pub use probe::Conditions;
 pub use types::*;

@@ -43,6 +43,23 @@ impl Operation {
         }
     }
 
+    /// The actions that a policy must allow, as AWS and MinIO name them.
+    pub fn rights(self) -> &'static str {
+        use Operation::*;
+        match self {
+            Get | Head => "s3:GetObject",
+            List | HeadBucket => "s3:ListBucket",
+            Put | CreateMultipart | UploadPart | CompleteMultipart => "s3:PutObject",
+            Copy | UploadPartCopy => "s3:GetObject for the source, and s3:PutObject",
+            AbortMultipart => "s3:AbortMultipartUpload",
+            ListParts => "s3:ListMultipartUploadParts",
+            ListMultipartUploads => "s3:ListBucketMultipartUploads",
+            Delete | DeleteMany => "s3:DeleteObject",
+            CreateBucket => "s3:CreateBucket",
+            ListBuckets => "s3:ListAllMyBuckets",
+        }
+    }
+
     /// The name used in configuration, errors and logs.
     pub fn name(self) -> &'static str {
         use Operation::*;

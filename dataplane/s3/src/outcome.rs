@@ -21,8 +21,16 @@ impl S3Error {
         match self.kind {
             Ambiguous => StoreOutcome::Ambiguous,
             PreconditionFailed | Conflict | NotFound => StoreOutcome::ConditionFailed,
-            Denied | NoSuchBucket | Throttled | Server | Timeout | Connect | Integrity
-            | Corrupt | Invalid => StoreOutcome::Failed(self.to_string()),
+            _ if self.is_lasting() => StoreOutcome::Refused(self.to_string()),
+            _ => StoreOutcome::Failed(self.to_string()),
+        }
+    }
+
+    /// The outcome of a mutation that was not sent, because a request before it had this error.
+    pub fn prevents(&self) -> StoreOutcome {
+        match self.is_lasting() {
+            true => StoreOutcome::Refused(self.to_string()),
+            false => StoreOutcome::Failed(self.to_string()),
         }
     }
 }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use futures::future::{BoxFuture, join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -43,6 +44,8 @@ pub struct Conditions {
     pub delete_denied: bool,
     /// The credentials lack s3:AbortMultipartUpload.
     pub abort_denied: bool,
+    /// Whether the requests of [`Bucket::brief`] work, and expire.
+    pub brief_requests: bool,
 }
 
 impl Conditions {
@@ -60,6 +63,7 @@ impl Conditions {
         part_copy: true,
         delete_denied: false,
         abort_denied: false,
+        brief_requests: true,
     };
 
     /// Names of the unsupported conditions, for warnings.
@@ -222,32 +226,44 @@ impl Run<'_> {
         Ok(honoured)
     }
 
-    async fn copy(&self, name: &str, bad: Condition) -> Result<bool, S3Error> {
-        let source = self.fresh("copy-source").await?;
+    async fn copy_source(&self) -> Result<bool, S3Error> {
+        let (from, to) = (self.key("copy-source"), self.key("copied"));
+        refused(self.bucket.copy(&from, Some(&wrong()), &to, None, &Condition::None).await)
+    }
+
+    async fn copy(&self, name: &str, source: &Etag, bad: Condition) -> Result<bool, S3Error> {
         let etag = self.fresh(name).await?;
         let (from, to) = (self.key("copy-source"), self.key(name));
-        let reply = self.bucket.copy(&from, Some(&source), &to, None, &bad).await;
+        let reply = self.bucket.copy(&from, Some(source), &to, None, &bad).await;
         Ok(refused(reply)? && self.is_still(name, &etag).await?)
     }
 
+    /// Runs the tests side by side: each has keys of its own, except the source of copies.
     async fn all(&self) -> Result<Conditions, S3Error> {
-        let put_if_absent = self.put("put-absent", Condition::IfAbsent, false).await?;
-        let put_if_match = self.put("put-match", Condition::IfMatch(wrong()), true).await?;
-        let get_if_match = self.get().await?;
-        let delete_if_match = !self.delete_denied && self.delete().await?;
-        let complete_if_absent =
-            self.complete("complete-absent", Condition::IfAbsent, false).await?;
-        let complete_if_match =
-            self.complete("complete-match", Condition::IfMatch(wrong()), true).await?;
-
-        self.fresh("copy-source").await?;
-        let (from, to) = (self.key("copy-source"), self.key("copied"));
-        let reply = self.bucket.copy(&from, Some(&wrong()), &to, None, &Condition::None).await;
-        let copy_source_if_match = refused(reply)?;
-        let copy_if_absent = self.copy("copy-absent", Condition::IfAbsent).await?;
-        let copy_if_match = self.copy("copy-match", Condition::IfMatch(wrong())).await?;
-        let part_copy = self.part_copy().await?;
+        let source = &self.fresh("copy-source").await?;
+        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 11] = [
+            Box::pin(self.put("put-absent", Condition::IfAbsent, false)),
+            Box::pin(self.put("put-match", Condition::IfMatch(wrong()), true)),
+            Box::pin(self.get()),
+            Box::pin(async { Ok(!self.delete_denied && self.delete().await?) }),
+            Box::pin(self.complete("complete-absent", Condition::IfAbsent, false)),
+            Box::pin(self.complete("complete-match", Condition::IfMatch(wrong()), true)),
+            Box::pin(self.copy_source()),
+            Box::pin(self.copy("copy-absent", source, Condition::IfAbsent)),
+            Box::pin(self.copy("copy-match", source, Condition::IfMatch(wrong()))),
+            Box::pin(self.part_copy(source)),
+            Box::pin(self.brief_requests()),
+        ];
+        // Each test runs to its end, so that none leaves an upload behind.
+        let mut found = join_all(tests).await.into_iter();
+        let mut next = || found.next().unwrap_or(Ok(false));
+        let (put_if_absent, put_if_match) = (next()?, next()?);
+        let (get_if_match, delete_if_match) = (next()?, next()?);
+        let (complete_if_absent, complete_if_match) = (next()?, next()?);
+        let (copy_source_if_match, copy_if_absent, copy_if_match) = (next()?, next()?, next()?);
+        let (part_copy, brief_requests) = (next()?, next()?);
         Ok(Conditions {
+            brief_requests,
             put_if_absent,
             put_if_match,
             get_if_match,
@@ -285,14 +301,34 @@ impl Run<'_> {
         worked(self.bucket.delete(&key, Some(&etag)).await)
     }
 
-    async fn part_copy(&self) -> Result<bool, S3Error> {
-        let source = self.fresh("copy-source").await?;
+    async fn part_copy(&self, source: &Etag) -> Result<bool, S3Error> {
         let (from, to) = (self.key("copy-source"), self.key("parts"));
         let upload = self.bucket.create_multipart(&to, &Metadata::new()).await?;
         let reply =
-            self.bucket.upload_part_copy(&to, &upload, 1, &from, Some(&source), Some(0..4)).await;
+            self.bucket.upload_part_copy(&to, &upload, 1, &from, Some(source), Some(0..4)).await;
         self.end(&to, &upload, reply.as_ref().map_or(&[], std::slice::from_ref)).await?;
         worked(reply)
+    }
+
+    async fn brief_requests(&self) -> Result<bool, S3Error> {
+        let (from, to) = (&self.key("copy-source"), &self.key("brief"));
+        let copy =
+            |by: Bucket| async move { by.copy(from, None, to, None, &Condition::None).await };
+        let Some((brief, expired)) = self.bucket.brief().zip(self.bucket.expired()) else {
+            return Ok(false);
+        };
+        let is_refused = match copy(expired).await {
+            Ok(_) => false,
+            Err(e) if e.kind == ErrorKind::Timeout || e.is_lasting() => true,
+            Err(e) => return Err(e),
+        };
+        // A new leader relies on the last one's finding, so one slow reply must not change it.
+        let mut works = copy(brief).await.is_ok();
+        for _ in 0..2 {
+            let Some(brief) = self.bucket.brief().filter(|_| !works) else { break };
+            works = copy(brief).await.is_ok();
+        }
+        Ok(is_refused && works)
     }
 
     async fn sweep(&self) -> Result<(), S3Error> {
@@ -308,10 +344,11 @@ impl Run<'_> {
             "copy-absent",
             "copy-match",
             "parts",
+            "brief",
         ];
-        for name in names.into_iter().filter(|_| !self.delete_denied) {
-            self.bucket.delete(&self.key(name), None).await?;
-        }
+        let keys = names.into_iter().filter(|_| !self.delete_denied).map(|name| self.key(name));
+        let deletes = keys.map(|key| async move { self.bucket.delete(&key, None).await });
+        try_join_all(Vec::from_iter(deletes)).await?;
         Ok(())
     }
 }

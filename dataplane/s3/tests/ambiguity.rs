@@ -121,10 +121,21 @@ async fn a_late_reply_to_a_mutation_is_ambiguous() {
 }
 
 #[tokio::test]
-async fn slow_down_is_throttled_and_certain() {
+async fn slow_down_is_certain_and_waited_out_for_a_while() {
     let w = world().await;
+    let hasty = client_with(&w.server, |c| c.timeouts.throttled_ms = 0).await;
     strike(&w, Operation::Put, FaultKind::SlowDown);
-    is(w.bucket.put("k", vec![1; 3 << 20], &none(), &ALWAYS).await, ErrorKind::Throttled);
+    is(hasty.put("k", vec![1; 3 << 20], &none(), &ALWAYS).await, ErrorKind::Throttled);
+    is(w.bucket.head("k").await, ErrorKind::NotFound);
+    assert!(w.server.faults().add(Fault::next(Operation::Put, 3, FaultKind::SlowDown)));
+    w.bucket.put("k", vec![1; 3 << 20], &none(), &ALWAYS).await.expect("the fourth try");
+}
+
+#[tokio::test]
+async fn a_brief_request_is_accepted_at_once() {
+    let w = world().await;
+    w.bucket.put("k", b"data", &none(), &ALWAYS).await.expect("put");
+    w.bucket.brief().expect("the server's time").delete("k", None).await.expect("deleted");
     is(w.bucket.head("k").await, ErrorKind::NotFound);
 }
 
@@ -234,8 +245,8 @@ async fn wrong_keys_and_wrong_buckets_have_their_own_words() {
     is(stranger.check().await, ErrorKind::Denied);
     is(stranger.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::Denied);
     let forger = client_with(&w.server, |c| *c = c.clone().with_credentials("ebbkey", "no")).await;
-    is(forger.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::Denied);
-    is(forger.list(&Default::default()).await, ErrorKind::Denied);
+    is(forger.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::Credentials);
+    is(forger.list(&Default::default()).await, ErrorKind::Credentials);
     let lost = client_with(&w.server, |c| c.bucket = "nowhere".into()).await;
     is(lost.check().await, ErrorKind::NoSuchBucket);
     is(lost.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::NoSuchBucket);

@@ -233,6 +233,8 @@ pub enum Work<B> {
         metadata: Vec<(String, String)>,
         /// The condition.
         condition: PutCondition,
+        /// When S3 must refuse the request: seconds since 1970 by its clock.
+        expires_s: Option<u64>,
     },
     /// Upload one part of a multipart upload.
     UploadPart {
@@ -256,6 +258,10 @@ pub enum FetchError {
     Unavailable,
     /// The bytes do not match the object's checksums, after several tries.
     Damaged,
+    /// S3 refuses the read until a person changes something.
+    Refused,
+    /// The object is in an archive.
+    Archived,
 }
 
 /// The end of a job.

@@ -364,6 +364,8 @@ impl<B: Buffer> Filler<'_, B> {
                 FetchError::Changed => Refusal::of(Status::BackingChanged),
                 FetchError::Unavailable => Refusal::after(Status::S3Unavailable, RETRY_S3_MS),
                 FetchError::Damaged => Refusal::of(Status::Io),
+                FetchError::Refused => Refusal::of(Status::S3Refused),
+                FetchError::Archived => Refusal::of(Status::Archived),
             };
             return self.fill_failed(no, refusal);
         }

@@ -65,8 +65,8 @@ impl<B: Buffer> Io<B> {
     /// is found in the log.
     pub(super) fn refuse_client(&mut self, owed: Owed, request: RequestId, refusal: Refusal) {
         let (inode, status) = (owed.header.inode, refusal.status);
-        if matches!(status, Status::Io | Status::Corrupt | Status::Internal | Status::S3Unavailable)
-        {
+        let by_s3 = matches!(status, Status::S3Unavailable | Status::S3Refused | Status::Archived);
+        if by_s3 || matches!(status, Status::Io | Status::Corrupt | Status::Internal) {
             tracing::warn!(target: RequestId::LOG, %request, %inode, ?status, "failed");
         } else {
             tracing::debug!(target: RequestId::LOG, %request, %inode, ?status, "refused");

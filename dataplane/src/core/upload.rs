@@ -44,8 +44,17 @@ enum Asker {
 /// The S3 call that sends the body.
 #[derive(Clone, Debug)]
 enum Kind {
-    Put { key: String, metadata: Vec<(String, String)>, condition: PutCondition },
-    Part { key: String, upload_id: String, part_number: u32 },
+    Put {
+        key: String,
+        metadata: Vec<(String, String)>,
+        condition: PutCondition,
+        expires_s: Option<u64>,
+    },
+    Part {
+        key: String,
+        upload_id: String,
+        part_number: u32,
+    },
 }
 
 #[derive(Debug)]
@@ -77,8 +86,8 @@ impl<B: Buffer> Core<B> {
                 self.settle(Asker::Put(id, i), StoreOutcome::Failed("larger than a run".into()));
                 continue;
             }
-            let kind =
-                Kind::Put { key: item.key, metadata: item.metadata, condition: item.condition };
+            let PutObject { key, metadata, condition, expires_s, .. } = item;
+            let kind = Kind::Put { key, metadata, condition, expires_s };
             self.queue_upload(Upload {
                 asker: Asker::Put(id, i),
                 kind,
@@ -205,6 +214,10 @@ impl<B: Buffer> Core<B> {
                         "inode {}: a block does not match its checksum, or the device fails",
                         upload.inode
                     )),
+                    Status::S3Refused => {
+                        StoreOutcome::Refused("S3 refuses to read its object".into())
+                    }
+                    Status::Archived => StoreOutcome::Refused("its object is archived".into()),
                     status => StoreOutcome::Failed(format!("reading the body: {status:?}")),
                 });
             }
@@ -229,7 +242,9 @@ impl<B: Buffer> Core<B> {
         let body: Vec<Piece<B>> = upload.parts.iter_mut().filter_map(Option::take).collect();
         debug_assert_eq!(body.iter().map(Piece::len).sum::<usize>() as u64, upload.bytes);
         let work = match upload.kind.clone() {
-            Kind::Put { key, metadata, condition } => Work::Put { key, body, metadata, condition },
+            Kind::Put { key, metadata, condition, expires_s } => {
+                Work::Put { key, body, metadata, condition, expires_s }
+            }
             Kind::Part { key, upload_id, part_number } => {
                 Work::UploadPart { key, upload_id, part_number, body }
             }

@@ -11,6 +11,7 @@ use crate::core::{FetchError, Job, JobDone, Work};
 use crate::reactor_glue::Mail;
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_ring::{Buf, MailSender, SendRefused};
+use ebb_rpc::Seldom;
 use ebb_s3::Bucket;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -29,16 +30,22 @@ pub(crate) type Mailboxes = Arc<OnceLock<Vec<MailSender<Mail>>>>;
 /// The last request that S3 refused or did not answer. Heartbeats carry it to `ebb status`, which
 /// shows operators why files are not in S3.
 #[derive(Debug, Default)]
-pub(crate) struct Trouble(Mutex<Option<(String, u64)>>);
+pub(crate) struct Trouble {
+    last: Mutex<Option<(String, u64)>>,
+    lines: Seldom,
+}
 
 impl Trouble {
-    fn note(&self, what: String) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((what, clock::now_ms()));
+    fn note(&self, error: String) {
+        if let Some(left_out) = self.lines.due() {
+            tracing::warn!(error, left_out, "an S3 request failed");
+        }
+        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((error, clock::now_ms()));
     }
 
     /// The error, and how many ms ago it happened.
     pub(crate) fn last(&self) -> Option<(String, u64)> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         last.as_ref().map(|(what, at)| (what.clone(), clock::now_ms().saturating_sub(*at)))
     }
 }

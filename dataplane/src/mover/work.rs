@@ -57,49 +57,45 @@ pub(crate) async fn fetch(
     let fetching = bucket.fetch(key, Some(&etag), range.clone(), Some(size), |from, piece| {
         buf[at + from..][..piece.len()].copy_from_slice(piece);
     });
-    let error = match tokio::time::timeout(FETCH_TIMEOUT, fetching).await {
+    let mut error = match tokio::time::timeout(FETCH_TIMEOUT, fetching).await {
         Ok(Ok(bytes)) if bytes == wanted => return Ok(()),
         // The object is shorter than its view says.
         Ok(Ok(_)) => return Err(FetchError::Changed),
         Ok(Err(e)) => e,
         Err(_) => {
-            tracing::warn!(key, "S3 did not answer a read within {FETCH_TIMEOUT:?}");
             trouble.note(format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
             return Err(FetchError::Unavailable);
         }
     };
-    match error.kind {
-        // Another object, no object, or a shorter one: not the one that the view names.
-        ErrorKind::NotFound | ErrorKind::PreconditionFailed | ErrorKind::Invalid => {
-            tracing::debug!(%error, "a fetch found another object");
-            return Err(FetchError::Changed);
-        }
-        ErrorKind::Corrupt => {
-            tracing::error!(%error, "bytes from S3 do not match the object's checksums");
-            trouble.note(error.to_string());
-            return Err(FetchError::Damaged);
-        }
-        _ => {
-            tracing::warn!(%error, "S3 read failed");
-            trouble.note(error.to_string());
+    if matches!(error.kind, ErrorKind::NotFound | ErrorKind::PreconditionFailed) {
+        tracing::debug!(%error, "a fetch found another object");
+        return Err(FetchError::Changed);
+    }
+    // The object may be shorter than the range, or the server ignores If-Match.
+    if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Integrity) {
+        match bucket.head(key).await {
+            Ok(info) if info.etag != etag || info.size < range.end => {
+                return Err(FetchError::Changed);
+            }
+            Err(e) if e.is_not_found() => return Err(FetchError::Changed),
+            Err(e) if e.is_transient() => error = e,
+            _ => {}
         }
     }
-    if error.kind != ErrorKind::Integrity {
-        return Err(FetchError::Unavailable);
-    }
-    // The server ignores If-Match: checks which object is there.
-    match bucket.head(key).await {
-        Ok(info) if info.etag == etag && info.size >= range.end => Err(FetchError::Unavailable),
-        Ok(_) => Err(FetchError::Changed),
-        Err(e) if e.is_not_found() => Err(FetchError::Changed),
-        Err(_) => Err(FetchError::Unavailable),
-    }
+    trouble.note(error.to_string());
+    Err(match error.kind {
+        ErrorKind::Corrupt => FetchError::Damaged,
+        ErrorKind::Archived => FetchError::Archived,
+        _ if error.is_lasting() => FetchError::Refused,
+        _ => FetchError::Unavailable,
+    })
 }
 
 /// Runs a mutation once, and returns exactly what is known about its result (I3).
 pub(crate) async fn store(bucket: &Bucket, work: Work<Buf>, trouble: &Trouble) -> StoreOutcome {
     let result = match work {
-        Work::Put { key, body, metadata, condition } => {
+        Work::Put { key, body, metadata, condition, expires_s } => {
+            let bucket = bucket.until(expires_s);
             let metadata = metadata.into_iter().collect();
             let put = bucket.put(&key, body_of(body), &metadata, &(&condition).into()).await;
             put.map(|etag| (etag, Vec::new()))
@@ -117,9 +113,8 @@ pub(crate) async fn store(bucket: &Bucket, work: Work<Buf>, trouble: &Trouble) -
     match result {
         Ok((etag, crcs)) => StoreOutcome::Stored { etag: etag.as_str().to_owned(), crcs },
         Err(e) => {
-            tracing::warn!(error = %e, "S3 mutation failed");
             let outcome = e.outcome();
-            if matches!(outcome, StoreOutcome::Failed(_) | StoreOutcome::Ambiguous) {
+            if outcome != StoreOutcome::ConditionFailed && e.kind != ErrorKind::Late {
                 trouble.note(e.to_string());
             }
             outcome

@@ -176,6 +176,8 @@ impl World {
         .expect("S3 starts");
         let mut bucket_config: BucketConfig = s3.bucket_config("bucket");
         bucket_config.timeouts.request_ms = 5_000;
+        // An injected SlowDown fails its request.
+        bucket_config.timeouts.throttled_ms = 0;
         let bucket = Bucket::connect(bucket_config.clone()).await;
         let meta = Arc::new(Mutex::new(MetaState {
             map: map(1, cores),

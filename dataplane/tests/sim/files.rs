@@ -457,6 +457,7 @@ impl Sim {
                     return;
                 }
                 let item = PutObject {
+                    expires_s: None,
                     inode: f.inode,
                     generation: f.sealed,
                     grant: f.meta_grant(),

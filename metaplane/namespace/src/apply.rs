@@ -167,6 +167,15 @@ impl Ctx<'_> {
             Command::LeadAnew(core, from) => done(self.maps().lead_anew(*core, *from)),
             Command::ExtendHolds(ms) => done(Jobs { ctx: self }.extend_holds(*ms)),
             Command::JobStep(names) => done(Jobs { ctx: self }.job_step(*names)),
+            Command::UploadBegun(upload) => {
+                self.upload_begun(upload);
+                CommandReply::Done
+            }
+            Command::UploadEnded(upload) => {
+                self.upload_ended(upload);
+                CommandReply::Done
+            }
+            Command::Revert { inodes, deletes } => done(self.revert(inodes, deletes)),
             Command::UnshownGone(keys) => {
                 self.forget_unshown(keys);
                 CommandReply::Done

@@ -17,6 +17,7 @@
 //! of ours. A key with [`DANGLING_PER_KEY_MAX`] such requests starts nothing more.
 
 use crate::Reader;
+use crate::counters::Counter;
 use crate::inode::Inode;
 use crate::key_state::{Expected, KeyState, Mutation};
 use crate::limits::DANGLING_PER_KEY_MAX;
@@ -189,6 +190,22 @@ impl KeyState {
 impl Reader<'_> {
     /// Keys with requests that may still land, and until when; at most `limit`. For status.
     pub fn dangling_keys(&self, limit: usize) -> FsResult<Vec<(String, Time)>> {
+        self.dangling_where(limit, |_| true)
+    }
+
+    /// Those of them whose delete waits for that time.
+    pub fn delayed_deletes(&self, limit: usize) -> FsResult<Vec<(String, Time)>> {
+        match self.counter(Counter::PendingKeys)? {
+            0 => Ok(Vec::new()),
+            _ => self.dangling_where(limit, |state| state.delete && state.delete_waits()),
+        }
+    }
+
+    fn dangling_where(
+        &self,
+        limit: usize,
+        is_wanted: impl Fn(&KeyState) -> bool,
+    ) -> FsResult<Vec<(String, Time)>> {
         let mut found = Vec::new();
         let mut from = vec![KEY];
         while found.len() < limit {
@@ -197,7 +214,9 @@ impl Reader<'_> {
             from = after(last);
             for (k, v) in page {
                 let state: KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
-                let Some(until) = state.dangles_until() else { continue };
+                let Some(until) = state.dangles_until().filter(|_| is_wanted(&state)) else {
+                    continue;
+                };
                 let key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
                 found.push((key, until));
             }

@@ -13,6 +13,9 @@ use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult};
 
+/// The largest body of a brief PUT. S3 checks the signature first, so the body must soon follow.
+const BRIEF_PUT_BYTES_MAX: u64 = 1 << 20;
+
 /// The content of an object that is about to be stored.
 pub(crate) struct Body {
     pub(crate) attr: Attr,
@@ -166,6 +169,7 @@ impl Ctx<'_> {
                 link: None,
                 foreign: false,
                 in_parts: false,
+                expires_s: None,
             };
             n.phase = Phase::Sealing(f);
             self.save(n)?;
@@ -211,16 +215,13 @@ impl Ctx<'_> {
             }
             return Ok(FlushPlan::Blocked { blocker });
         };
-        state.delete = false;
-        state.attempt = Some(Attempt::begin(s.nonce, store.in_form(form)));
-        self.put_key(&target, &state)?;
         self.log_nonce(s.nonce, &target);
         f.nonce = s.nonce;
         f.key.clone_from(&target);
         f.meta_version = n.meta_version;
         f.copies_base = body.copied;
         f.old_valid_bytes = n.view.backing.as_ref().map_or(0, |b| b.valid_bytes());
-        let plan = StorePlan {
+        let mut plan = StorePlan {
             inode: n.id,
             generation: f.generation,
             attr: body.attr,
@@ -234,7 +235,18 @@ impl Ctx<'_> {
             link: body.link,
             foreign: body.foreign,
             in_parts: form == Form::Parts,
+            expires_s: None,
         };
+        // If a PUT of a new object is lost, the object's delete waits until the PUT has expired.
+        let may_be_brief = plan.condition == PutCondition::IfAbsent
+            && matches!(plan.way(), Way::Own | Way::Put)
+            && body.length <= BRIEF_PUT_BYTES_MAX;
+        plan.expires_s = s.expires_s.filter(|_| may_be_brief);
+        state.delete = false;
+        let attempt = Attempt::begin(s.nonce, store.in_form(form));
+        state.attempt =
+            Some(Attempt { way: Some(plan.way()), is_brief: plan.expires_s.is_some(), ..attempt });
+        self.put_key(&plan.key, &state)?;
         n.phase = Phase::Flushing(f);
         self.save(n)?;
         Ok(FlushPlan::Store(Box::new(plan)))

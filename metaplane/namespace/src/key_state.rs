@@ -19,7 +19,9 @@ use crate::limits::{TOMBSTONE_TTL_NS, TOMBSTONES_MAX};
 use crate::tables::*;
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::{Generation, InodeId, codec};
-use ebb_metaplane_protocol::flush::{AttemptResult, KeyWork, KeyWorkKind, Notice};
+use ebb_metaplane_protocol::flush::{
+    AttemptResult, BRIEF_PUT_S, KeyWork, KeyWorkKind, Notice, Way,
+};
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -48,11 +50,15 @@ pub(crate) struct Attempt {
     pub(crate) ambiguous: bool,
     /// The reply was lost: how long the request may still land after it is given up.
     pub(crate) valid_ns: i64,
+    /// How a store is sent: servers differ in the conditions of each way.
+    pub(crate) way: Option<Way>,
+    /// A PUT that S3 accepts for only [`BRIEF_PUT_S`].
+    pub(crate) is_brief: bool,
 }
 
 impl Attempt {
     pub(crate) fn begin(nonce: u128, what: Mutation) -> Self {
-        Self { nonce, what, ambiguous: false, valid_ns: 0 }
+        Self { nonce, what, ambiguous: false, valid_ns: 0, way: None, is_brief: false }
     }
 }
 
@@ -164,7 +170,7 @@ impl Reader<'_> {
                             Mutation::Delete | Mutation::Look => (None, Generation(0), 0),
                         };
                         let nonces = vec![a.nonce];
-                        KeyWorkKind::Resolve { nonces, inode, generation, length }
+                        KeyWorkKind::Resolve { nonces, inode, generation, length, way: a.way }
                     }
                     None if state.has_lapsed(now) => KeyWorkKind::Look,
                     None if state.delete && !state.delete_waits() => KeyWorkKind::Delete,
@@ -180,13 +186,8 @@ impl Reader<'_> {
         Ok(work)
     }
 
-    /// Whether an object of ours must still be deleted, or its delete is in flight. False while a
-    /// lost request delays the delete (R33).
-    fn delete_due(state: &KeyState) -> bool {
-        state.delete && !state.delete_waits()
-    }
-
-    /// Keys whose object must still be deleted, after `after_key` in key order.
+    /// Keys whose object must still be deleted, after `after_key` in key order. A lost request may
+    /// delay the delete (R33).
     pub fn deletes_due(&self, after_key: Option<&str>, limit: usize) -> FsResult<Vec<String>> {
         let mut due = Vec::new();
         let mut from = after_key.map_or(vec![KEY], |k| after(&key(KEY, &[k.as_bytes()])));
@@ -196,7 +197,7 @@ impl Reader<'_> {
             from = after(last);
             for (k, v) in page {
                 let state: KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
-                if Self::delete_due(&state) {
+                if state.delete {
                     due.push(String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?);
                 }
             }
@@ -206,7 +207,13 @@ impl Reader<'_> {
 
     /// The same for one key.
     pub fn is_delete_due(&self, s3_key: &str) -> FsResult<bool> {
-        Ok(self.key_state(s3_key)?.is_some_and(|state| Self::delete_due(&state)))
+        Ok(self.key_state(s3_key)?.is_some_and(|state| state.delete))
+    }
+
+    /// Whether a logged request may be sent: no leader has given it up.
+    pub fn is_in_flight(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
+        let attempt = self.key_state(s3_key)?.and_then(|state| state.attempt);
+        Ok(attempt.is_some_and(|a| a.nonce == nonce && !a.ambiguous))
     }
 
     /// Sequence of the last delete of a key, while remembered.
@@ -340,6 +347,8 @@ impl Ctx<'_> {
             return self.reconsider(&s3_key);
         }
         a.ambiguous = true;
+        // S3 gets 10 s for its work on a request that it has accepted.
+        let valid_ms = if a.is_brief { valid_ms.min((BRIEF_PUT_S + 10) * 1_000) } else { valid_ms };
         a.valid_ns = i64::try_from(valid_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
         self.put_key(&s3_key, &state)
     }

@@ -23,6 +23,7 @@
 //! | `B` | S3 key | the inode whose bytes are there |
 //! | `K` | S3 key | [`crate::key_state::KeyState`], only while it has more than `B` |
 //! | `A` | nonce | S3 key of the attempt |
+//! | `m` | upload id, S3 key | the multipart upload: see [`crate::uploads`] |
 //! | `T` | S3 key | sequence of its last delete |
 //! | `t` | sequence | stamp, S3 key |
 //! | `u` | S3 key | – : no path shows the key: see [`crate::unshown`] |
@@ -73,6 +74,7 @@ pub(crate) const LINGERING: u8 = b'U';
 pub(crate) const OWNER: u8 = b'B';
 pub(crate) const KEY: u8 = b'K';
 pub(crate) const ATTEMPT: u8 = b'A';
+pub(crate) const UPLOAD: u8 = b'm';
 pub(crate) const TOMBSTONE: u8 = b'T';
 pub(crate) const TOMBSTONE_AGE: u8 = b't';
 pub(crate) const UNSHOWN: u8 = b'u';

@@ -605,7 +605,8 @@ impl World {
             let nonce = u128::from(self.number());
             let (inode, generation, has_data) = (t.inode, t.generation, t.needs_seal);
             let high_water = if has_data { 5 } else { 0 };
-            let seal = SealedInode { inode, generation, has_data, high_water, nonce };
+            let seal =
+                SealedInode { inode, generation, has_data, high_water, nonce, expires_s: None };
             let CommandReply::Plans(plans) = self.apply(own, Command::FlushSealed(vec![seal]))
             else {
                 panic!("no plans")

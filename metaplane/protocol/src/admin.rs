@@ -18,6 +18,8 @@ pub const SHUTDOWN_LEASE: Duration = Duration::from_secs(10);
 /// A request of an operator or the controller.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum AdminCall {
+    /// Takes back the renames, deletes and changes of attributes that S3 refuses. Reply `Flushed`.
+    Revert,
     /// Status of the cluster. Reply [`AdminReply::Status`].
     Status,
     /// Sets the number of data nodes, and ends automatic sizing (`ebb scale N`); persisted. Reply
@@ -170,6 +172,8 @@ pub struct VoterStatus {
 /// Outcome of a flush.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FlushReport {
+    /// In a shutdown: uploads have made progress during this call.
+    pub is_uploading: bool,
     /// Inodes stored in S3.
     pub flushed: u64,
     /// Bytes uploaded.

@@ -280,6 +280,17 @@ pub enum Command {
     },
     /// These keys, which no path showed, are no longer in the bucket (PROTOCOL R77).
     UnshownGone(Vec<String>),
+    /// S3 has begun this upload for a flush (R97).
+    UploadBegun(crate::flush::Upload),
+    /// The upload is complete, or aborted.
+    UploadEnded(crate::flush::Upload),
+    /// Takes back the changes of these inodes, and the deletes of these keys (R98).
+    Revert {
+        /// Only those whose bytes are all in S3 are reverted.
+        inodes: Vec<InodeId>,
+        /// Their objects stay.
+        deletes: Vec<String>,
+    },
     /// Turns automatic sizing on, or off.
     SetSizing(Option<Sizing>),
     /// Sets the wanted number of nodes. Refused unless automatic sizing is on.

@@ -4,7 +4,7 @@
 use crate::attr::{Attr, FileKind};
 use crate::xattr::Xattrs;
 use ebb_dataplane_protocol::control::{PutCondition, StoreOutcome};
-use ebb_dataplane_protocol::{ContentId, FileView, Generation, InodeId, Lineage};
+use ebb_dataplane_protocol::{ContentId, FileView, Generation, InodeId, Lineage, RUN_BYTES};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// An inode whose flush began.
@@ -22,6 +22,9 @@ pub struct FlushTicket {
     pub alloc_limit: u64,
 }
 
+/// Seconds for which S3 accepts the first PUT of a small new object (R32).
+pub const BRIEF_PUT_S: u64 = 40;
+
 /// Result of the seals of an inode.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SealedInode {
@@ -35,6 +38,8 @@ pub struct SealedInode {
     pub high_water: u64,
     /// 128 random bits for the attempt, made by the leader.
     pub nonce: u128,
+    /// If S3 takes brief requests: [`BRIEF_PUT_S`] from now, in seconds since 1970 by its clock.
+    pub expires_s: Option<u64>,
 }
 
 /// The leader's task for a sealed inode. It is logged with its nonce before any S3 call.
@@ -89,6 +94,52 @@ pub struct StorePlan {
     /// Whether to use a multipart upload, whatever the size. A lost request that may still land
     /// could take the object of a PUT for another one (docs/PROTOCOL.md, R79).
     pub in_parts: bool,
+    /// For a brief PUT: when S3 must refuse it, as in [`SealedInode::expires_s`].
+    pub expires_s: Option<u64>,
+}
+
+/// How a plan is executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Way {
+    /// A PUT by the leader: a marker, a link, or an empty file.
+    Own,
+    /// A server-side copy with new metadata.
+    Copy,
+    /// One PUT by the node that holds the run.
+    Put,
+    /// A multipart upload.
+    Multipart,
+}
+
+impl StorePlan {
+    /// Chooses how to execute the plan.
+    pub fn way(&self) -> Way {
+        let size = self.attr.size;
+        if self.attr.kind == FileKind::Directory && self.foreign {
+            // Another program's marker may have a body.
+            Way::Copy
+        } else if self.in_parts {
+            Way::Multipart
+        } else if self.attr.kind != FileKind::File || size == 0 {
+            Way::Own
+        } else if size > RUN_BYTES {
+            // Larger objects always have parts. So it is known where their checksums are.
+            Way::Multipart
+        } else if !self.has_data && self.view.backing.is_some() {
+            Way::Copy
+        } else {
+            Way::Put
+        }
+    }
+}
+
+/// A multipart upload of this cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
+pub struct Upload {
+    /// Its key, relative to the prefix.
+    pub key: String,
+    /// S3's id of it.
+    pub id: String,
 }
 
 /// Result of a flush's S3 request.
@@ -134,7 +185,7 @@ impl AttemptResult {
     pub fn from_outcome(outcome: &StoreOutcome, length: u64) -> Option<Self> {
         match outcome {
             StoreOutcome::Stored { etag, .. } => Some(Self::Stored { etag: etag.clone(), length }),
-            StoreOutcome::Failed(why) | StoreOutcome::Damaged(why) => {
+            StoreOutcome::Failed(why) | StoreOutcome::Damaged(why) | StoreOutcome::Refused(why) => {
                 Some(Self::Failed(why.clone()))
             }
             StoreOutcome::NotSealed => Some(Self::Failed("the node lost its pins".into())),
@@ -443,6 +494,8 @@ pub enum KeyWorkKind {
         generation: Generation,
         /// The length the object would have.
         length: u64,
+        /// How it was sent. `None`: it was a delete.
+        way: Option<Way>,
     },
 }
 

@@ -40,6 +40,8 @@ pub enum NodeCall {
         wishes: Wishes,
         /// The last S3 request that failed or got no reply: what, and how many ms ago.
         s3_error: Option<(String, u64)>,
+        /// Grows while the node's uploads make progress.
+        upload_steps: u64,
         /// The node's time of day.
         day: Time,
     },

@@ -342,6 +342,8 @@ pub struct ShardCounts {
     pub jobs: JobTotals,
     /// A flush of this shard needs data nodes, and there are none.
     pub wake_wanted: bool,
+    /// Warnings for its files and keys that are overdue.
+    pub overdue: Vec<String>,
 }
 
 /// Replies to [`ShardCall`]s.

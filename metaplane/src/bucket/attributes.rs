@@ -242,6 +242,7 @@ mod tests {
             in_job: false,
         };
         let plan = StorePlan {
+            expires_s: None,
             inode: InodeId(u64::MAX),
             generation: Generation(u64::MAX),
             attr,

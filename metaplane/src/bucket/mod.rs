@@ -99,13 +99,14 @@ impl Objects {
             return Vec::new();
         }
         let found = self.conditions();
-        let condition = |name| {
-            format!(
-                "the S3 server lacks the condition {name}: a change that another program makes at \
-                 the same moment may be overwritten"
-            )
-        };
-        let mut lacks: Vec<String> = found.missing().into_iter().map(condition).collect();
+        let mut lacks = Vec::new();
+        if !found.missing().is_empty() {
+            lacks.push(format!(
+                "the S3 server lacks the conditions {}: a change that another program makes at the \
+                 same moment may be overwritten",
+                found.missing().join(", ")
+            ));
+        }
         if found.delete_denied {
             lacks.push(format!("{NO_DELETE}. The cluster tests this right when it starts"));
         }
@@ -135,10 +136,8 @@ impl Objects {
 pub(crate) fn fs_error(e: &S3Error) -> FsError {
     match e.kind {
         ErrorKind::NotFound => FsError::NotFound,
-        ErrorKind::Denied => FsError::S3Refused(e.to_string()),
-        ErrorKind::Invalid | ErrorKind::Integrity | ErrorKind::Corrupt => {
-            FsError::Io(e.to_string())
-        }
+        ErrorKind::Integrity | ErrorKind::Corrupt => FsError::Io(e.to_string()),
+        _ if e.is_lasting() => FsError::S3Refused(e.to_string()),
         _ => FsError::S3Unavailable(e.to_string()),
     }
 }

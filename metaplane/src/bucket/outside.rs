@@ -144,6 +144,10 @@ impl Objects {
         if policy == Some(NEVER) || at.is_some_and(|at| at.elapsed() < age_max) {
             if let Some(at) = at.filter(|_| policy.is_none()) {
                 self.comparisons.remember(inode, at);
+                if seen.is_none() {
+                    // The client may keep the reply under a lease, so looks must watch the key.
+                    self.comparisons.compared(&known.key, at);
+                }
             }
             return Ok(false);
         }

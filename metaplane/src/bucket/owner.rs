@@ -18,7 +18,7 @@ use ebb_voter::VoterError;
 use ebb_voter::raft::clock::now;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::sync::Mutex;
 
 /// How often the owner object is renewed.
@@ -473,7 +473,6 @@ impl Objects {
                 wanted: self.cluster.to_string(),
             });
         }
-        let owned_since = SystemTime::now();
         let ours = state.as_ref().map(|s| s.1);
         if let (Some((_, ours, true)), false) = (&state, starting)
             && self.is_asleep(term, *ours).await.map_err(|e| down(&self.config, &e))?
@@ -506,7 +505,6 @@ impl Objects {
         if read_only {
             return Ok(());
         }
-        self.sweep_uploads(owned_since).await;
         self.sweep_jobs(incarnation);
         Ok(())
     }

@@ -11,7 +11,9 @@ impl Flusher {
     pub(crate) async fn flush_own(&self, inodes: Vec<InodeId>) -> FsResult<u64> {
         let here = inodes.iter().copied().filter(|inode| self.shard_of(*inode).is_none()).collect();
         let results = self.flush_with_blockers(here).await;
-        let failed = results.iter().filter(|(_, r)| matches!(r, Flushed::Failed(_))).count();
+        let has_failed =
+            |result: &Flushed| matches!(result, Flushed::Failed(_) | Flushed::Refused(_));
+        let failed = results.iter().filter(|(_, result)| has_failed(result)).count();
         Ok(failed as u64 + self.spill_own(inodes).await?)
     }
 

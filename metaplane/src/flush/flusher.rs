@@ -5,15 +5,17 @@
 //! inode is in one batch at a time. After a failure it waits before the next attempt.
 
 use super::Flusher;
+use super::failures::{Cause, Failures};
 use super::pace::{Changed, Pace};
-use super::store::{Way, length_of, way};
+use super::store::length_of;
+use super::uploads::Running;
 use crate::base::{Stop, count, fs_error};
 use crate::nodes::seal::{Sealed, ToSeal};
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::control::{PutObject, StoreOutcome};
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Time};
-use ebb_namespace::{DirtyInode, FlushStage};
+use ebb_namespace::{Change, DirtyInode, FlushStage};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random;
 use futures::StreamExt;
@@ -35,27 +37,22 @@ const STORES_MAX: usize = 16;
 /// While a node fills up, dirty data is flushed at this age in ms, if it isn't due before. Younger
 /// data would probably be overwritten and stored again.
 const PRESSED_AGE_MS: i64 = 1_000;
-/// First pause after an inode failed. Doubles with each failure.
-const BACKOFF_MIN: Duration = Duration::from_millis(200);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Failures remembered. When there are more, all are forgotten.
-const FAILURES_MAX: usize = 10_000;
+/// How often the failures are compared with the inodes.
+const REVIEW_EVERY: Duration = Duration::from_secs(1);
 /// Longest chain of names that wait for each other.
 const CHAIN_MAX: usize = 16;
-
-#[derive(Clone, Debug)]
-struct Failure {
-    why: String,
-    attempts: u32,
-    next: Instant,
-}
 
 /// The inodes that this process is flushing, and those that failed.
 #[derive(Debug)]
 pub(crate) struct Flushes {
     active: Mutex<HashSet<InodeId>>,
-    failures: Mutex<HashMap<InodeId, Failure>>,
     pace: Mutex<Pace>,
+    pub(crate) failures: Failures<InodeId>,
+    /// The change of each inode when it failed.
+    pub(super) failed_changes: Mutex<HashMap<InodeId, Change>>,
+    /// Deletes that failed, and requests that are in doubt.
+    pub(crate) key_failures: Failures<String>,
+    pub(super) uploads: Running,
     batches: Arc<Semaphore>,
     /// Everything dirty is flushed, whatever its age.
     pub(crate) all: AtomicBool,
@@ -65,8 +62,11 @@ impl Flushes {
     pub(crate) fn new() -> Self {
         Self {
             active: Mutex::default(),
-            failures: Mutex::default(),
             pace: Mutex::default(),
+            failures: Failures::default(),
+            failed_changes: Mutex::default(),
+            key_failures: Failures::default(),
+            uploads: Running::default(),
             batches: Arc::new(Semaphore::new(BATCHES_MAX)),
             all: AtomicBool::new(false),
         }
@@ -74,7 +74,8 @@ impl Flushes {
 
     /// Forgets an earlier lead's failures and flush request. Its running flushes end by themselves.
     pub(crate) fn begin_lead(&self) {
-        self.failures().clear();
+        self.failures.retain(|_| false);
+        self.key_failures.retain(|_| false);
         self.all.store(false, Ordering::Release);
     }
 
@@ -85,9 +86,6 @@ impl Flushes {
 
     fn active(&self) -> MutexGuard<'_, HashSet<InodeId>> {
         self.active.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-    fn failures(&self) -> MutexGuard<'_, HashMap<InodeId, Failure>> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn pace(&self) -> MutexGuard<'_, Pace> {
@@ -109,39 +107,13 @@ impl Flushes {
         self.active().contains(&inode)
     }
     fn is_waiting(&self, inode: InodeId) -> bool {
-        self.failures().get(&inode).is_some_and(|f| f.next > Instant::now())
+        self.failures.is_waiting(&inode, std::time::Instant::now())
     }
-    fn failed(&self, inode: InodeId, why: &str) {
-        let mut all = self.failures();
-        if all.len() >= FAILURES_MAX {
-            all.clear();
-        }
-        let f = all.entry(inode).or_insert(Failure {
-            why: String::new(),
-            attempts: 0,
-            next: Instant::now(),
-        });
-        why.clone_into(&mut f.why);
-        let pause = BACKOFF_MIN.saturating_mul(1 << f.attempts.min(16)).min(BACKOFF_MAX);
-        f.attempts += 1;
-        f.next = Instant::now() + pause;
-    }
-    /// Remembers which inodes failed.
-    pub(super) fn note(&self, results: &[(InodeId, Flushed)]) {
-        for (inode, result) in results {
-            match result {
-                Flushed::Done(_) => drop(self.failures().remove(inode)),
-                Flushed::Failed(why) => self.failed(*inode, why),
-                Flushed::Blocked(_) => {
-                    self.failed(*inode, "its key is busy, or waits for an unanswered request");
-                }
-                Flushed::Skipped => {}
-            }
-        }
-    }
-    /// Why an inode's last flush failed.
-    pub(crate) fn why(&self, inode: InodeId) -> Option<String> {
-        self.failures().get(&inode).map(|f| f.why.clone())
+
+    /// Makes all work that has failed due again, because a user asks for it.
+    pub(crate) fn try_again(&self) {
+        self.failures.try_again(|_| true);
+        self.key_failures.try_again(|_| true);
     }
 }
 
@@ -160,6 +132,8 @@ pub(crate) enum Flushed {
     Done(u64),
     /// The flush failed, for this reason.
     Failed(String),
+    /// S3 refuses the store until a person changes something, for this reason.
+    Refused(String),
     /// Another inode's object is in the way.
     Blocked(Option<InodeId>),
     /// The inode was not dirty, or another flush has it.
@@ -170,9 +144,13 @@ impl Flusher {
     /// The leader's flush loop.
     pub(crate) async fn run_flusher(self: &Arc<Self>, stop: Stop) {
         let tick = self.config.timings.tick();
+        let mut reviewed = Instant::now();
         while !stop.wait(&self.wakes.flush, tick).await {
             if !self.objects.may_store() {
                 continue;
+            }
+            if reviewed.elapsed() >= REVIEW_EVERY && self.review_failures().await.is_ok() {
+                reviewed = Instant::now();
             }
             if let Err(e) = self.flush_due(&stop).await {
                 tracing::debug!(error = %e, "looking for inodes to flush failed; retrying");
@@ -203,18 +181,13 @@ impl Flusher {
             let Some(last) = batch.last() else { return Ok(()) };
             after = Some((last.since, last.inode));
             let again = if all || is_pressed { Vec::new() } else { self.hold_back(&mut batch)? };
-            let ready: Vec<InodeId> =
-                batch.iter().filter(|d| is_ready(d)).map(|d| d.inode).collect();
-            let attrs: Vec<InodeId> =
-                batch.iter().filter(|d| d.needs_attrs).map(|d| d.inode).collect();
+            let due = || batch.iter().filter(|d| !self.flushes.is_waiting(d.inode));
+            let ready: Vec<InodeId> = due().filter(|d| is_ready(d)).map(|d| d.inode).collect();
+            let attrs: Vec<InodeId> = due().filter(|d| d.needs_attrs).map(|d| d.inode).collect();
             let flusher = Arc::clone(self);
             tokio::spawn(async move {
                 let _slot = slot;
-                if !attrs.is_empty()
-                    && let Err(e) = flusher.objects.hydrate(attrs).await
-                {
-                    tracing::debug!(error = %e, "loading attributes before a flush failed");
-                }
+                flusher.load_attributes(attrs).await;
                 let ready = ready.into_iter().filter(|id| !flusher.flushes.is_waiting(*id));
                 for (inode, result) in flusher.flush_with_blockers(ready.collect()).await {
                     if matches!(result, Flushed::Done(1..)) && again.contains(&inode) {
@@ -245,6 +218,28 @@ impl Flusher {
         Ok(again)
     }
 
+    /// Completes the attributes of inodes before their flush. Returns those for which that failed.
+    pub(crate) async fn load_attributes(&self, inodes: Vec<InodeId>) -> Vec<(InodeId, Flushed)> {
+        let Err(error) = self.objects.hydrate(inodes.clone()).await else { return Vec::new() };
+        if !matches!(error, FsError::S3Refused(_)) {
+            let failed = inodes.into_iter().map(|id| (id, Flushed::Failed(error.to_string())));
+            let failed: Vec<_> = failed.collect();
+            self.note(&failed);
+            return failed;
+        }
+        // The refusal may concern only one object.
+        let alone = |inode| async move {
+            match self.objects.hydrate(vec![inode]).await.err()? {
+                FsError::S3Refused(why) => Some((inode, Flushed::Refused(why))),
+                e => Some((inode, Flushed::Failed(e.to_string()))),
+            }
+        };
+        let results = futures::stream::iter(inodes).map(alone).buffer_unordered(STORES_MAX);
+        let failed: Vec<_> = results.filter_map(std::future::ready).collect().await;
+        self.note(&failed);
+        failed
+    }
+
     /// Flushes inodes. If another inode's object is in the way, that inode is flushed first.
     pub(crate) async fn flush_with_blockers(
         &self,
@@ -255,7 +250,7 @@ impl Flusher {
             let Flushed::Blocked(blocker) = result else { continue };
             *result = self.unblock(*inode, *blocker).await;
         }
-        self.flushes.note(&results);
+        self.note(&results);
         results
     }
 
@@ -268,8 +263,17 @@ impl Flusher {
         for _ in 0..CHAIN_MAX * 4 {
             let Some(at) = next else { break };
             let through_temporary = chain.contains(&at) || chain.len() >= CHAIN_MAX;
+            let refused = self.flushes.failures.get(&at).filter(|f| f.cause != Cause::Passing);
+            if let Some(failure) = refused.filter(|_| self.flushes.is_waiting(at)) {
+                let (path, why) = (self.path_text(at), failure.why);
+                return Flushed::Refused(format!("the object of {path} has its key: {why}"));
+            }
             let result = self.flush_one(at, through_temporary).await;
             match result {
+                Flushed::Refused(_) => {
+                    self.note(&[(at, result)]);
+                    continue;
+                }
                 Flushed::Blocked(Some(other)) if !through_temporary => {
                     chain.push(at);
                     next = Some(other);
@@ -330,7 +334,7 @@ impl Flusher {
                     count(&self.counts.flushed);
                     self.counts.flushed_bytes.fetch_add(*bytes, Ordering::Relaxed);
                 }
-                Flushed::Failed(_) => count(&self.counts.flush_failures),
+                Flushed::Failed(_) | Flushed::Refused(_) => count(&self.counts.flush_failures),
                 _ => {}
             }
         }
@@ -360,6 +364,10 @@ impl Flusher {
         let mut seals = Vec::with_capacity(tickets.len());
         let mut extents: HashMap<InodeId, Sealed> = HashMap::new();
         let mut aborted = Vec::new();
+        // Taken before the attempts are logged, so before any leader can give one of them up.
+        let now_s = self.objects.bucket.server_time_s();
+        let expires_s = now_s.filter(|_| self.objects.conditions().brief_requests);
+        let expires_s = expires_s.map(|now_s| now_s + BRIEF_PUT_S);
         for t in &tickets {
             let found = match sealed.remove(&t.inode) {
                 Some(Err(why)) => {
@@ -376,6 +384,8 @@ impl Flusher {
                 has_data: !found.extents.is_empty(),
                 high_water: found.high_water,
                 nonce: random(),
+                // The last attempt may have failed because it was brief.
+                expires_s: expires_s.filter(|_| self.flushes.failures.get(&t.inode).is_none()),
             });
             extents.insert(t.inode, found);
         }
@@ -444,7 +454,7 @@ impl Flusher {
             Vec::new();
         let mut puts = Vec::new();
         for (plan, sealed) in plans {
-            match way(&plan) {
+            match plan.way() {
                 Way::Own => work.push(Box::pin(async move {
                     let outcome = self.store_own(&plan).await;
                     vec![(plan, outcome)]
@@ -513,7 +523,11 @@ impl Flusher {
                 // Recorded before the result: from now on the key waits for the late request (R33).
                 self.doubt(plan.nonce).await?;
             }
-            results.insert(plan.inode, flushed(&result, length_of(&plan)));
+            let flushed = match &outcome {
+                StoreOutcome::Refused(why) => Flushed::Refused(why.clone()),
+                _ => flushed(&result, length_of(&plan)),
+            };
+            results.insert(plan.inode, flushed);
             outcomes.push(FlushOutcome {
                 inode: plan.inode,
                 generation: plan.generation,

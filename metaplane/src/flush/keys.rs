@@ -3,17 +3,19 @@
 //! A DELETE is conditional on the object's etag, if the server supports that. A request in doubt is
 //! looked up by its nonce, and given up if its object isn't there. Until its signature expires, the
 //! state machine makes a late arrival harmless (R33), and requests one more look afterwards (R32).
-//! A request without a condition that fences it is given up only after it expired.
+//! A request without a condition that fences it is given up only after it expired. Therefore such a
+//! COPY or DELETE is sent with a signature that expires in seconds.
 
 use super::Flusher;
+use super::failures::Cause;
 use super::store::{Look, is_fenced};
 use crate::base::{Stop, count, fs_error};
 use crate::bucket::attributes;
 use ebb_dataplane_protocol::control::PutCondition;
-use ebb_metaplane_protocol::flush::{AttemptResult, KeyWork, KeyWorkKind};
-use ebb_metaplane_protocol::{Command, CommandReply, FsResult};
+use ebb_metaplane_protocol::flush::{AttemptResult, KeyWork, KeyWorkKind, Way};
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::FlushStage;
-use ebb_s3::{ErrorKind, Etag};
+use ebb_s3::{BRIEF_LIFE, ErrorKind, Etag, S3Error};
 use ebb_voter::random;
 use futures::StreamExt;
 use std::collections::{HashMap, HashSet};
@@ -23,16 +25,30 @@ use std::time::{Duration, Instant};
 const PAGE: usize = 200;
 /// Most calls in flight.
 const CONCURRENCY: usize = 32;
-/// Most keys remembered as failing or in doubt.
-const REMEMBERED_MAX: usize = 100_000;
+/// After its signature has expired, a request that S3 has accepted may still run for this long. The
+/// clocks of S3's servers may differ a little, too.
+const LANDING: Duration = Duration::from_secs(10);
 
-/// The loop's memory between two rounds.
-#[derive(Default)]
-struct Memory {
-    /// Deletes that failed, with the time of the next attempt.
-    later: HashMap<String, Instant>,
-    /// Requests in doubt, and since when.
-    doubts: HashMap<u128, Instant>,
+/// Requests in doubt, and since when. Each round keeps only those that it has met.
+type Doubts = HashMap<u128, Instant>;
+
+/// The outcome of a delete.
+struct Deleted {
+    result: AttemptResult,
+    /// Its reply was lost.
+    lost: bool,
+    cause: Cause,
+}
+
+impl Deleted {
+    fn certainly(result: AttemptResult) -> Self {
+        Self { result, lost: false, cause: Cause::Passing }
+    }
+
+    fn not(error: &S3Error) -> Self {
+        let cause = if error.is_lasting() { Cause::RefusedChange } else { Cause::Passing };
+        Self { cause, ..Self::certainly(AttemptResult::Failed(error.to_string())) }
+    }
 }
 
 impl Flusher {
@@ -82,44 +98,75 @@ impl Flusher {
     /// The leader's loop.
     pub(crate) async fn run_keys(&self, stop: Stop) {
         let tick = self.config.timings.tick();
-        let mut memory = Memory::default();
+        let mut doubts = Doubts::default();
         while !stop.wait(&self.wakes.keys, tick).await {
             if !self.objects.owns_bucket() {
                 continue;
             }
-            if let Err(e) = self.work_keys(&stop, &mut memory).await {
+            let (swept, worked) =
+                tokio::join!(self.sweep_uploads(), self.work_keys(&stop, &mut doubts));
+            if let Err(e) = swept.and(worked) {
                 tracing::debug!(error = %e, "working on S3 keys failed; retrying");
             }
         }
     }
 
-    async fn work_keys(&self, stop: &Stop, memory: &mut Memory) -> FsResult<()> {
+    async fn work_keys(&self, stop: &Stop, doubts: &mut Doubts) -> FsResult<()> {
+        let failures = &self.flushes.key_failures;
         let mut after: Option<String> = None;
-        let now = Instant::now();
-        memory.later.retain(|_, at| *at > now);
-        if memory.doubts.len() > REMEMBERED_MAX {
-            memory.doubts.clear();
-        }
+        let (mut failing, mut in_doubt) = (HashSet::new(), HashSet::new());
         while !stop.is_set() {
             let from = after.clone();
-            let work = self
+            let mut work = self
                 .voter
-                .peek(|_, r| {
+                .step(|_, r| {
                     r.key_work(from.as_deref(), PAGE, false, ebb_voter::raft::clock::now())
                 })
+                .await
                 .map_err(fs_error)??;
-            let Some(last) = work.last() else { return Ok(()) };
+            let Some(last) = work.last() else {
+                failing.extend(self.note_delayed_deletes()?);
+                failures.retain(|key| failing.contains(key));
+                doubts.retain(|nonce, _| in_doubt.contains(nonce));
+                break;
+            };
             after = Some(last.key.clone());
-            let work: Vec<KeyWork> =
-                work.into_iter().filter(|w| !memory.later.contains_key(&w.key)).collect();
-            self.delete_keys(&work, memory).await?;
+            let keys: Vec<String> = work.iter().map(|w| w.key.clone()).collect();
+            for w in &work {
+                if let KeyWorkKind::Resolve { nonces, .. } = &w.kind {
+                    in_doubt.extend(nonces.iter().copied());
+                }
+            }
+            work.retain(|w| !failures.is_waiting(&w.key, Instant::now()));
+            self.delete_keys(&work).await?;
             self.look_again(&work).await?;
-            self.resolve_keys(work, memory).await?;
+            self.resolve_keys(work, doubts).await?;
+            failing.extend(keys.into_iter().filter(|key| failures.get(key).is_some()));
         }
         Ok(())
     }
 
-    async fn delete_keys(&self, work: &[KeyWork], memory: &mut Memory) -> FsResult<()> {
+    /// Notes why deletes wait (R33), and returns their keys.
+    fn note_delayed_deletes(&self) -> FsResult<Vec<String>> {
+        let delayed = self.voter.peek(|_, r| r.delayed_deletes(PAGE)).map_err(fs_error)??;
+        let now = ebb_voter::raft::clock::now();
+        for (key, until) in &delayed {
+            let seconds = until.0.saturating_sub(now.0).max(0) / 1_000_000_000 + 1;
+            let why = format!(
+                "its object is deleted in {seconds} s: until then S3 may still apply a PUT that got \
+                 no reply, and the object would be back"
+            );
+            self.key_failed(key, Cause::Passing, why);
+            self.flushes.key_failures.not_later_than(key, Instant::now());
+        }
+        Ok(delayed.into_iter().map(|(key, _)| key).collect())
+    }
+
+    fn key_failed(&self, key: &str, cause: Cause, why: String) {
+        self.flushes.key_failures.note(key.to_owned(), cause, why, Instant::now());
+    }
+
+    async fn delete_keys(&self, work: &[KeyWork]) -> FsResult<()> {
         let due: Vec<(String, u128)> = work
             .iter()
             .filter(|w| w.kind == KeyWorkKind::Delete)
@@ -138,10 +185,7 @@ impl Flusher {
             .map(|(w, nonce)| self.delete_begun(w, nonce))
             .buffer_unordered(CONCURRENCY);
         while let Some(ended) = deletes.next().await {
-            if let Some(failed) = ended? {
-                let pause = self.config.timings.tick() * 2;
-                memory.later.insert(failed, Instant::now() + pause);
-            }
+            ended?;
         }
         // Flushes that waited for these keys can continue.
         self.wakes.flush.notify_one();
@@ -149,27 +193,26 @@ impl Flusher {
     }
 
     /// Sends a delete that the state machine has recorded, and commits its outcome. Outcomes that
-    /// arrive together share a log entry. Returns the key if the delete must be repeated.
-    async fn delete_begun(&self, w: KeyWork, nonce: u128) -> FsResult<Option<String>> {
-        let (result, lost) = self.delete_key(&w).await;
+    /// arrive together share a log entry.
+    async fn delete_begun(&self, w: KeyWork, nonce: u128) -> FsResult<()> {
+        let Deleted { result, lost, cause } = self.delete_key(&w, nonce).await;
         if lost {
             self.doubt(nonce).await?;
         }
-        let mut failed = None;
         match &result {
             AttemptResult::Deleted => {
                 count(&self.counts.keys_deleted);
+                self.flushes.key_failures.forget(&w.key);
                 self.forget_sums(&w.key, &w.condition).await;
             }
             AttemptResult::Failed(why) => {
-                tracing::debug!(key = w.key, error = why, "a delete failed");
-                failed = Some(w.key.clone());
+                self.key_failed(&w.key, cause, format!("its object is not deleted: {why}"));
             }
             _ => {}
         }
         let key = w.key;
         self.voter.submit(Command::KeyDone { key, nonce, result }).await.map_err(fs_error)?;
-        Ok(failed)
+        Ok(())
     }
 
     /// The last looks (R32) at keys whose lost requests have expired.
@@ -200,40 +243,52 @@ impl Flusher {
             .buffer_unordered(CONCURRENCY);
         while let Some((key, result)) = looks.next().await {
             let Some(&nonce) = nonces.get(&key) else { continue };
+            if let AttemptResult::Failed(why) = &result {
+                self.key_failed(&key, Cause::Passing, why.clone());
+            }
             self.submit(Command::KeyDone { key, nonce, result }).await?;
             self.wakes.flush.notify_one();
         }
         Ok(())
     }
 
-    /// Sends a delete. Returns its outcome, and whether its reply was lost.
-    async fn delete_key(&self, w: &KeyWork) -> (AttemptResult, bool) {
-        let expected = match &w.condition {
-            PutCondition::IfMatch(etag) => Some(Etag::new(etag)),
-            _ => None,
+    async fn delete_key(&self, w: &KeyWork, nonce: u128) -> Deleted {
+        let PutCondition::IfMatch(etag) = &w.condition else {
+            // I13: only an object whose etag we know is deleted.
+            return Deleted::certainly(AttemptResult::Deleted);
         };
-        let honoured = self.objects.conditions().delete_if_match;
-        if !honoured || expected.is_none() {
+        let expected = Etag::new(etag);
+        let fenced = is_fenced(&self.objects.conditions(), None, &w.condition);
+        let deleted = if fenced {
+            self.objects.bucket.delete(&w.key, Some(&expected)).await
+        } else {
             // Without the condition: a check first. Another program may write in between.
-            match self.look_delete(&w.key, expected.as_ref()).await {
+            match self.look_delete(&w.key, Some(&expected)).await {
                 Ok(AttemptResult::Failed(_)) => {}
-                Ok(settled) => return (settled, false),
-                Err(e) => return (AttemptResult::Failed(e.to_string()), false),
-            }
-        }
-        let condition = expected.as_ref().filter(|_| honoured);
-        match self.objects.health.note(self.objects.bucket.delete(&w.key, condition).await) {
-            Ok(()) => (AttemptResult::Deleted, false),
-            Err(e) => match e.kind {
-                ErrorKind::Ambiguous if !honoured => (AttemptResult::Ambiguous, true),
-                ErrorKind::PreconditionFailed | ErrorKind::Conflict | ErrorKind::Ambiguous => {
-                    let looked = self.look_delete(&w.key, expected.as_ref()).await;
-                    let lost = e.kind == ErrorKind::Ambiguous;
-                    (looked.unwrap_or(AttemptResult::Ambiguous), lost)
+                Ok(settled) => return Deleted::certainly(settled),
+                Err(FsError::S3Refused(why)) => {
+                    let failed = Deleted::certainly(AttemptResult::Failed(why));
+                    return Deleted { cause: Cause::RefusedChange, ..failed };
                 }
-                _ => (AttemptResult::Failed(e.to_string()), false),
-            },
-        }
+                Err(e) => return Deleted::certainly(AttemptResult::Failed(e.to_string())),
+            }
+            match self.for_unfenced(&w.key, nonce).await {
+                Ok(bucket) => bucket.delete(&w.key, None).await,
+                Err(why) => return Deleted::certainly(AttemptResult::Failed(why)),
+            }
+        };
+        let Err(e) = self.objects.health.note(deleted) else {
+            return Deleted::certainly(AttemptResult::Deleted);
+        };
+        let result = match e.kind {
+            ErrorKind::Ambiguous if !fenced => AttemptResult::Ambiguous,
+            ErrorKind::PreconditionFailed | ErrorKind::Conflict | ErrorKind::Ambiguous => {
+                let looked = self.look_delete(&w.key, Some(&expected)).await;
+                looked.unwrap_or(AttemptResult::Ambiguous)
+            }
+            _ => return Deleted::not(&e),
+        };
+        Deleted { lost: e.is_ambiguous(), ..Deleted::certainly(result) }
     }
 
     /// Looks up the outcome of a delete. `Failed`: the object is still there, unchanged.
@@ -249,52 +304,67 @@ impl Flusher {
         Ok(AttemptResult::Foreign(attributes::foreign(&self.objects.bucket, key, &info).await?))
     }
 
-    async fn resolve_keys(&self, work: Vec<KeyWork>, memory: &mut Memory) -> FsResult<()> {
-        let doubts: Vec<KeyWork> =
-            work.into_iter().filter(|w| matches!(w.kind, KeyWorkKind::Resolve { .. })).collect();
-        let mut looks = futures::stream::iter(doubts)
-            .map(|w| async move {
-                let result = self.resolve(&w).await;
-                (w, result)
-            })
-            .buffer_unordered(CONCURRENCY);
-        while let Some((w, result)) = looks.next().await {
-            let KeyWorkKind::Resolve { nonces, .. } = &w.kind else { continue };
+    async fn resolve_keys(&self, work: Vec<KeyWork>, doubts: &mut Doubts) -> FsResult<()> {
+        let mut due = Vec::new();
+        for w in work {
+            let KeyWorkKind::Resolve { nonces, way, .. } = &w.kind else { continue };
             let Some(&nonce) = nonces.last() else { continue };
-            let result = match result {
-                Ok(result) => result,
-                Err(e) => {
-                    tracing::debug!(key = w.key, error = %e, "looking up a request in doubt failed");
+            // Taken before the look: only a look after the expiry shows the request's outcome.
+            let waited = doubts.entry(nonce).or_insert_with(Instant::now).elapsed();
+            let fenced = is_fenced(&self.objects.conditions(), *way, &w.condition);
+            let lands_for = (!fenced).then(|| self.lands_within(*way).saturating_sub(waited));
+            due.push((w, nonce, waited, lands_for));
+        }
+        let mut looks = futures::stream::iter(due)
+            .map(|doubt| async move { (self.resolve(&doubt.0).await, doubt) })
+            .buffer_unordered(CONCURRENCY);
+        while let Some((found, (w, nonce, waited, lands_for))) = looks.next().await {
+            let result = match (found, lands_for) {
+                (Err(e), _) => {
+                    self.key_failed(&w.key, Cause::Passing, format!("a request is in doubt: {e}"));
                     continue;
                 }
-            };
-            let since = *memory.doubts.entry(nonce).or_insert_with(Instant::now);
-            let fenced = is_fenced(&self.objects.conditions(), &w);
-            let landed = matches!(result, AttemptResult::Stored { .. });
-            if !fenced && !landed && since.elapsed() < self.request_valid() {
+                (Ok(stored @ AttemptResult::Stored { .. }), _) => stored,
                 // Without a fence, the request takes effect whenever it arrives.
-                continue;
-            }
-            let result = if result == AttemptResult::Ambiguous {
-                // The key has no object of this request, which may still be in flight.
-                let wait = Duration::from_millis(self.config.timings.resolve_after_ms);
-                if since.elapsed() < wait {
+                (_, Some(left)) if !left.is_zero() => {
+                    let why = format!(
+                        "a request got no reply, and S3 may still apply it for {} s",
+                        left.as_secs() + 1
+                    );
+                    self.key_failed(&w.key, Cause::Passing, why);
+                    self.flushes.key_failures.not_later_than(&w.key, Instant::now() + left);
                     continue;
                 }
-                AttemptResult::Failed("it never arrived".into())
-            } else {
-                result
+                // The key has no object of this request, which may still be in flight.
+                (Ok(AttemptResult::Ambiguous), _) => {
+                    if waited < Duration::from_millis(self.config.timings.resolve_after_ms) {
+                        continue;
+                    }
+                    AttemptResult::Failed("it never arrived".into())
+                }
+                (Ok(result), _) => result,
             };
-            memory.doubts.remove(&nonce);
-            let key = w.key.clone();
+            if lands_for == Some(Duration::ZERO) {
+                // The request has expired: nothing has to wait for it any more (R33).
+                self.submit(Command::KeyDoubt { nonce, valid_ms: 0 }).await?;
+            }
+            self.flushes.key_failures.forget(&w.key);
+            if let KeyWorkKind::Resolve { inode: Some(inode), .. } = w.kind {
+                self.flushes.failures.not_later_than(&inode, Instant::now());
+            }
+            let key = w.key;
             self.voter.submit(Command::KeyDone { key, nonce, result }).await.map_err(fs_error)?;
             self.wakes.flush.notify_one();
         }
         Ok(())
     }
 
-    fn request_valid(&self) -> Duration {
-        Duration::from_millis(self.config.timings.request_valid_ms)
+    /// How long after it was sent a request without a fence may take effect.
+    fn lands_within(&self, way: Option<Way>) -> Duration {
+        let usual = Duration::from_millis(self.config.timings.request_valid_ms);
+        let is_brief =
+            self.objects.conditions().brief_requests && matches!(way, None | Some(Way::Copy));
+        if is_brief { usual.min(BRIEF_LIFE + LANDING) } else { usual }
     }
 
     async fn resolve(&self, w: &KeyWork) -> FsResult<AttemptResult> {

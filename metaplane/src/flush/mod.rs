@@ -2,12 +2,16 @@
 //! both the data nodes and S3.
 
 mod anywhere;
+pub(crate) mod failures;
 pub(crate) mod flusher;
 mod keys;
+mod overdue;
 mod pace;
+mod parts;
 mod rescue;
 mod spill;
 mod store;
+mod uploads;
 
 use crate::base::Base;
 use crate::bucket::Objects;

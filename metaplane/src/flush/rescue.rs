@@ -1,25 +1,23 @@
 //! Stores the dirty ranges of a file whose base object is lost as separate objects (PROTOCOL R36).
 //!
-//! The nodes upload the runs with dirty data from their pins into one object under the reserved
-//! prefix. Bytes that aren't dirty are zero there. S3 then copies each dirty range, and nothing
-//! else (I4), to `name.conflict-<id>/<offset>-<length>`. Only this inode uses these keys. Each
-//! object comes from an upload that is aborted when in doubt, so nothing takes effect late.
+//! The nodes upload the runs with dirty data from their pins into one staged object
+//! (`parts.rs`). Bytes that aren't dirty are zero there. S3 then copies each dirty range, and
+//! nothing else (I4), to `name.conflict-<id>/<offset>-<length>`. Only this inode uses these keys.
+//! Each object comes from an upload that is aborted when in doubt, so nothing takes effect late.
 
 use super::Flusher;
-use super::store::length_of;
+use super::parts::{PARTS_IN_FLIGHT, Source};
 use crate::bucket::attributes;
 use crate::nodes::seal::Sealed;
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_dataplane_protocol::{ByteRange, ClusterMap, RUN_BYTES, RunIndex};
 use ebb_metaplane_protocol::flush::{RescuedRange, StorePlan};
-use ebb_s3::{Condition, Etag, Metadata, Part, S3Error, UploadId};
+use ebb_s3::{Condition, EbbTag, Etag};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 
 /// Most dirty ranges of one file. A file with more stays dirty, and the error says so.
 const RANGES_MAX: usize = 10_000;
-/// Most calls in flight.
-const CONCURRENCY: usize = 8;
 /// Bytes that S3 copies in one call. Only the last part is smaller.
 const COPY_PART_BYTES: u64 = 1 << 30;
 
@@ -78,21 +76,21 @@ impl Flusher {
             return Ok(Vec::new());
         }
         let runs = runs_of(&ranges);
-        let source = format!(".ebb/rescue/{:016x}", plan.inode.0);
-        let etag = self.gather(plan, &runs, &source, map).await?;
-        let mut copies: Vec<BoxFuture<'_, Result<RescuedRange, String>>> = Vec::new();
+        let mut dirty_only = plan.clone();
+        dirty_only.view.backing = None;
+        let source = Source::new(&dirty_only, sealed, map);
+        let staged = self.stage(&source, runs.clone(), PARTS_IN_FLIGHT).await;
+        let (staged, etag, _) = staged.map_err(failed)?;
+        let mut copies: Vec<BoxFuture<'_, Result<RescuedRange, StoreOutcome>>> = Vec::new();
         for range in ranges {
-            copies.push(Box::pin(self.copy_range(plan, &source, &etag, &runs, range)));
+            copies.push(Box::pin(self.copy_range(plan, (staged.key(), &etag), &runs, range)));
         }
         let stored = futures::stream::iter(copies)
-            .buffer_unordered(CONCURRENCY)
+            .buffer_unordered(PARTS_IN_FLIGHT)
             .try_collect::<Vec<_>>()
             .await;
-        // A late delete can only hit a later temporary object, and that rescue is repeated.
-        if let Err(e) = self.objects.bucket.delete(&source, None).await {
-            tracing::warn!(key = source, error = %e, "a temporary object was not deleted");
-        }
-        let mut stored = stored?;
+        self.end_upload(staged, true).await;
+        let mut stored = stored.map_err(failed)?;
         stored.sort_unstable_by_key(|r| r.offset);
         tracing::warn!(
             key = plan.key,
@@ -102,138 +100,60 @@ impl Flusher {
         Ok(stored)
     }
 
-    /// Makes one object of the runs, from the nodes' pins. Bytes that aren't dirty are zero.
-    async fn gather(
-        &self,
-        plan: &StorePlan,
-        runs: &[RunIndex],
-        source: &str,
-        map: &ClusterMap,
-    ) -> Result<Etag, String> {
-        let mut plan = plan.clone();
-        plan.key = source.to_owned();
-        plan.view.backing = None;
-        let size = length_of(&plan);
-        let metadata: Metadata = attributes::metadata_of(self.cluster, &self.key, &plan);
-        let upload = self.begin(source, &metadata).await?;
-        let mut uploads: Vec<BoxFuture<'_, Result<Part, StoreOutcome>>> = Vec::new();
-        for run in runs {
-            uploads.push(Box::pin(self.run_part(&plan, map, &upload, *run)));
-        }
-        let parts: Result<Vec<Part>, StoreOutcome> =
-            futures::stream::iter(uploads).buffer_unordered(CONCURRENCY).try_collect().await;
-        match parts {
-            Ok(parts) => self.end(source, &upload, parts, (&plan, size_of(runs, size))).await,
-            Err(outcome) => {
-                self.abort(source, &upload).await;
-                Err(format!("uploading its dirty data: {outcome:?}"))
-            }
-        }
-    }
-
-    async fn run_part(
-        &self,
-        plan: &StorePlan,
-        map: &ClusterMap,
-        upload: &UploadId,
-        run: RunIndex,
-    ) -> Result<Part, StoreOutcome> {
-        let length = (plan.attr.size - run.start()).min(RUN_BYTES) as u32;
-        match self.node_part(plan, map, upload, run, length).await {
-            StoreOutcome::Stored { etag, crcs } => {
-                Ok(Part { number: run.0 + 1, etag: Etag::new(etag), crcs })
-            }
-            other => Err(other),
-        }
-    }
-
-    /// Copies one dirty range to its own object.
+    /// Copies one dirty range from the staged object to its own.
     async fn copy_range(
         &self,
         plan: &StorePlan,
-        source: &str,
-        etag: &Etag,
+        staged: (&str, &Etag),
         runs: &[RunIndex],
         range: ByteRange,
-    ) -> Result<RescuedRange, String> {
+    ) -> Result<RescuedRange, StoreOutcome> {
         let length = range.end - range.start;
         let key = format!("{}/{}-{length}", plan.key, range.start);
-        let metadata: Metadata = attributes::metadata_of(self.cluster, &self.key, plan);
-        let upload = self.begin(&key, &metadata).await?;
-        let from = place(runs, range.start);
-        let mut parts = Vec::new();
-        let mut at = 0;
-        while at < length {
-            let end = (at + COPY_PART_BYTES).min(length);
-            let number = parts.len() as u32 + 1;
-            let copied = self
-                .objects
-                .bucket
-                .upload_part_copy(
-                    &key,
-                    &upload,
-                    number,
-                    source,
-                    Some(etag),
-                    Some(from + at..from + end),
-                )
-                .await;
-            match copied {
-                Ok(part) => parts.push(part),
-                Err(e) => {
-                    self.abort(&key, &upload).await;
-                    return Err(failed(&e));
-                }
+        let condition = self.range_condition(plan, &key).await?;
+        let metadata = attributes::metadata_of(self.cluster, &self.key, plan);
+        let upload = self.begin_upload(&key, &metadata).await?;
+        let copy = async {
+            let (from, mut parts) = (place(runs, range.start), Vec::new());
+            for (at, number) in (0..length).step_by(COPY_PART_BYTES as usize).zip(1..) {
+                let bytes = from + at..from + (at + COPY_PART_BYTES).min(length);
+                parts.push(self.copy_part(&upload, number, staged, Some(bytes)).await?);
             }
-            at = end;
-        }
-        let etag = self.end(&key, &upload, parts, (plan, length)).await?;
-        Ok(RescuedRange { offset: range.start, length, etag: etag.as_str().to_owned() })
+            let done = self.objects.bucket.complete_multipart(&key, &upload.id, &parts, &condition);
+            self.objects.health.note(done.await).map_err(|e| e.prevents())
+        };
+        // If the reply to Complete was lost, the next rescue replaces the object.
+        let copied = copy.await;
+        self.end_upload(upload, copied.is_ok()).await;
+        Ok(RescuedRange { offset: range.start, length, etag: copied?.as_str().to_owned() })
     }
 
-    async fn begin(&self, key: &str, metadata: &Metadata) -> Result<UploadId, String> {
-        self.objects
-            .health
-            .note(self.objects.bucket.create_multipart(key, metadata).await)
-            .map_err(|e| failed(&e))
-    }
-
-    /// Completes an upload. If that fails, aborts it and checks whether it was complete before.
-    async fn end(
+    /// The condition for the object of a range: it replaces only one of an earlier rescue (I13).
+    async fn range_condition(
         &self,
+        plan: &StorePlan,
         key: &str,
-        upload: &UploadId,
-        mut parts: Vec<Part>,
-        (plan, length): (&StorePlan, u64),
-    ) -> Result<Etag, String> {
-        parts.sort_by_key(|p| p.number);
-        let done =
-            self.objects.bucket.complete_multipart(key, upload, &parts, &Condition::None).await;
-        match self.objects.health.note(done) {
-            Ok(etag) => Ok(etag),
-            Err(e) => {
-                self.abort(key, upload).await;
-                match self.objects.head(key).await {
-                    Ok(Some(info))
-                        if info.size == length
-                            && attributes::is_ours(self.cluster, &info, &[plan.nonce]) =>
-                    {
-                        Ok(info.etag)
-                    }
-                    _ => Err(failed(&e)),
-                }
+    ) -> Result<Condition, StoreOutcome> {
+        let honoured = self.objects.conditions();
+        let is_ours = |tag: EbbTag| (tag.cluster, tag.inode) == (self.cluster.0, plan.inode.0);
+        match self.objects.head(key).await.map_err(|e| e.prevents())? {
+            None if honoured.complete_if_absent => Ok(Condition::IfAbsent),
+            Some(info) if !EbbTag::from_metadata(&info.metadata).is_some_and(is_ours) => {
+                Err(StoreOutcome::Failed(format!("another program's object has the key '{key}'")))
             }
+            Some(info) if honoured.complete_if_match => Ok(Condition::IfMatch(info.etag)),
+            _ => Ok(Condition::None),
         }
     }
 }
 
-/// The size of the object of these runs.
-fn size_of(runs: &[RunIndex], size: u64) -> u64 {
-    runs.iter().map(|r| (size - r.start()).min(RUN_BYTES)).sum()
-}
-
-fn failed(e: &S3Error) -> String {
-    format!("storing its dirty data: {e}")
+fn failed(outcome: StoreOutcome) -> String {
+    match outcome {
+        StoreOutcome::Failed(why) | StoreOutcome::Refused(why) | StoreOutcome::Damaged(why) => {
+            format!("storing its dirty data: {why}")
+        }
+        other => format!("storing its dirty data: {other:?}"),
+    }
 }
 
 #[cfg(test)]
@@ -258,6 +178,5 @@ mod tests {
         assert_eq!(runs.iter().map(|r| r.0).collect::<Vec<_>>(), [0, 2, 3, 4]);
         assert_eq!(place(&runs, 5), 5);
         assert_eq!(place(&runs, 3 * RUN_BYTES - 1), 2 * RUN_BYTES - 1);
-        assert_eq!(size_of(&runs, 4 * RUN_BYTES + 100), 3 * RUN_BYTES + 100);
     }
 }

@@ -111,14 +111,14 @@ impl Flusher {
         let look = self.voter.peek(|_, r| inodes.retain(|inode| r.key_of(*inode) == Ok(None)));
         look.map_err(fs_error)?;
         let results = self.flush_batch(inodes, true).await;
-        self.flushes.note(&results);
+        self.note(&results);
         let mut failed = 0;
         for (_, result) in results {
             match result {
                 Flushed::Done(bytes) => {
                     self.counts.spilled_bytes.fetch_add(bytes, Ordering::Relaxed);
                 }
-                Flushed::Failed(_) | Flushed::Blocked(_) => failed += 1,
+                Flushed::Failed(_) | Flushed::Refused(_) | Flushed::Blocked(_) => failed += 1,
                 Flushed::Skipped => {}
             }
         }

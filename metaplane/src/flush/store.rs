@@ -5,86 +5,44 @@
 //! it. The leader itself writes only markers, links and empty files. S3 copies unchanged data.
 
 use super::Flusher;
+use super::parts::Source;
 use crate::base::{count, fs_error};
 use crate::bucket::attributes;
 use crate::nodes::cores;
 use crate::nodes::seal::Sealed;
 use ebb_dataplane_protocol::control::{
-    Control, ControlReply, PutCondition, PutObject, StoreOutcome, UploadPart,
+    Control, ControlReply, PutCondition, PutObject, StoreOutcome,
 };
 use ebb_dataplane_protocol::{
     Backing, ClusterMap, CoreRef, Grant, GrantMode, RUN_BYTES, RunIndex, SessionId, SignedGrant,
 };
 use ebb_metaplane_protocol::flush::{
-    AttemptResult, BaseChange, BaseFound, KeyWork, KeyWorkKind, LeftOver, StorePlan,
+    AttemptResult, BaseChange, BaseFound, LeftOver, StorePlan, Way,
 };
 use ebb_metaplane_protocol::{Command, FileKind, FsResult};
-use ebb_s3::{
-    Checksums, Condition, Conditions, Etag, Metadata, ObjectInfo, Part, S3Error, UploadId,
-};
-use futures::{StreamExt, TryStreamExt};
+use ebb_s3::{Bucket, Checksums, Condition, Conditions, Etag, Metadata, ObjectInfo, S3Error};
 use std::time::Duration;
 
-/// Most parts of one file in flight.
-const PARTS_IN_FLIGHT: usize = 8;
 /// While S3 joins the parts of an object, each such time counts as progress.
 const COMPLETE_STEP: Duration = Duration::from_secs(5);
-/// Attempts for one part. A repeated part replaces the first one.
-const PART_ATTEMPTS: usize = 3;
-/// Shortest timeout of an upload. It grows with the bytes.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// The slowest upload that doesn't time out.
-const UPLOAD_BYTES_PER_S: u64 = 1 << 20;
 
-// Each line of an object's checksums covers one part.
-const _: () = assert!(RUN_BYTES == ebb_s3::SUMMED_PART_BYTES);
-
-/// The timeout of a call that uploads this many bytes.
-pub(crate) fn upload_timeout(bytes: u64) -> Duration {
-    UPLOAD_TIMEOUT + Duration::from_secs(bytes / UPLOAD_BYTES_PER_S)
-}
-
-/// How a plan is executed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
-    /// A PUT by the leader: a marker, a link, or an empty file.
-    Own,
-    /// A server-side copy with new metadata.
-    Copy,
-    /// One PUT by the node that holds the run.
-    Put,
-    /// A multipart upload.
-    Multipart,
-}
-
-/// Chooses how to execute a plan.
-pub(crate) fn way(plan: &StorePlan) -> Way {
-    let size = plan.attr.size;
-    if plan.attr.kind == FileKind::Directory && plan.foreign {
-        // Another program's marker may have a body.
-        Way::Copy
-    } else if plan.in_parts {
-        Way::Multipart
-    } else if plan.attr.kind != FileKind::File || size == 0 {
-        Way::Own
-    } else if !plan.has_data && plan.view.backing.is_some() {
-        // Larger objects always have parts. So it is known where their checksums are.
-        if size <= RUN_BYTES { Way::Copy } else { Way::Multipart }
-    } else if size <= RUN_BYTES {
-        Way::Put
-    } else {
-        Way::Multipart
+/// Whether S3 refuses a request whose condition is false. Then a late one does no harm. `way`:
+/// `None` for a delete.
+pub(super) fn is_fenced(c: &Conditions, way: Option<Way>, condition: &PutCondition) -> bool {
+    let (if_absent, if_match) = match way {
+        Some(Way::Own | Way::Put) => (c.put_if_absent, c.put_if_match),
+        Some(Way::Copy) => (c.copy_if_absent, c.copy_if_match),
+        Some(Way::Multipart) => (c.complete_if_absent, c.complete_if_match),
+        None => (false, c.delete_if_match),
+    };
+    match condition {
+        PutCondition::None => false,
+        PutCondition::IfAbsent => if_absent,
+        PutCondition::IfMatch(_) => if_match,
     }
 }
 
-/// The conditions that S3 supports for an operation.
-#[derive(Clone, Copy, Debug)]
-struct Honours {
-    if_absent: bool,
-    if_match: bool,
-}
-
-fn outcome(result: Result<Etag, S3Error>) -> StoreOutcome {
+pub(super) fn outcome(result: Result<Etag, S3Error>) -> StoreOutcome {
     match result {
         Ok(etag) => StoreOutcome::Stored { etag: etag.as_str().to_owned(), crcs: Vec::new() },
         Err(e) => e.outcome(),
@@ -118,23 +76,11 @@ impl Flusher {
 
     /// The condition to send. If the server doesn't support it, the object is checked first, and a
     /// mismatch returns an error.
-    async fn guard(
-        &self,
-        plan: &StorePlan,
-        honours: Honours,
-    ) -> Result<PutCondition, StoreOutcome> {
-        let honoured = match &plan.condition {
-            PutCondition::None => true,
-            PutCondition::IfAbsent => honours.if_absent,
-            PutCondition::IfMatch(_) => honours.if_match,
-        };
-        if honoured {
+    async fn guard(&self, plan: &StorePlan) -> Result<PutCondition, StoreOutcome> {
+        if plan.condition == PutCondition::None || self.is_plan_fenced(plan) {
             return Ok(plan.condition.clone());
         }
-        let found = match self.objects.head(&plan.key).await {
-            Ok(found) => found,
-            Err(e) => return Err(StoreOutcome::Failed(e.to_string())),
-        };
+        let found = self.objects.head(&plan.key).await.map_err(|e| e.prevents())?;
         let holds = match (&plan.condition, &found) {
             (PutCondition::IfAbsent, None) => true,
             (PutCondition::IfMatch(etag), Some(info)) => info.etag.as_str() == etag,
@@ -143,9 +89,21 @@ impl Flusher {
         if holds { Ok(PutCondition::None) } else { Err(StoreOutcome::ConditionFailed) }
     }
 
-    fn put_honours(&self) -> Honours {
-        let c = self.objects.conditions();
-        Honours { if_absent: c.put_if_absent, if_match: c.put_if_match }
+    fn is_plan_fenced(&self, plan: &StorePlan) -> bool {
+        is_fenced(&self.objects.conditions(), Some(plan.way()), &plan.condition)
+    }
+
+    /// The bucket for a COPY or a DELETE without a condition. S3 accepts the request only for a few
+    /// seconds, which begin before any leader can have given it up (R32).
+    pub(super) async fn for_unfenced(&self, key: &str, nonce: u128) -> Result<Bucket, String> {
+        if !self.objects.conditions().brief_requests {
+            return Ok(self.objects.bucket.clone());
+        }
+        let brief = self.objects.bucket.brief().ok_or("S3 has not said its time")?;
+        match self.voter.read(|_, r| r.is_in_flight(key, nonce)).await {
+            Ok(Ok(true)) => Ok(brief),
+            _ => Err("another leader has taken over".into()),
+        }
     }
 
     /// The object with a plan's clean bytes. Includes its tags and grants if another program wrote
@@ -162,7 +120,7 @@ impl Flusher {
             }
         };
         let (info, more) = tokio::join!(self.objects.head(&base.key), more);
-        let failed = |e: S3Error| StoreOutcome::Failed(e.to_string());
+        let failed = |e: S3Error| e.prevents();
         let (info, more) = (info.map_err(failed)?, more.map_err(failed)?);
         Ok(info.filter(|info| info.etag.as_str() == base.etag).map(|mut info| {
             info.metadata.extend(more);
@@ -185,17 +143,17 @@ impl Flusher {
 
     /// Stores an object whose body the leader has.
     pub(crate) async fn store_own(&self, plan: &StorePlan) -> StoreOutcome {
-        let sent = match self.guard(plan, self.put_honours()).await {
-            Ok(sent) => sent,
-            Err(outcome) => return outcome,
-        };
         let body = plan.target.clone().unwrap_or_default();
         let metadata = match self.metadata_of(plan).await {
             Ok(metadata) => metadata,
             Err(outcome) => return outcome,
         };
-        let put =
-            self.objects.bucket.put(&plan.key, body, &metadata, &Condition::from(&sent)).await;
+        let sent = match self.guard(plan).await {
+            Ok(sent) => sent,
+            Err(outcome) => return outcome,
+        };
+        let bucket = self.objects.bucket.until(plan.expires_s);
+        let put = bucket.put(&plan.key, body, &metadata, &Condition::from(&sent)).await;
         outcome(self.objects.health.note(put))
     }
 
@@ -203,12 +161,6 @@ impl Flusher {
     pub(crate) async fn store_copy(&self, plan: &StorePlan) -> StoreOutcome {
         let Some(backing) = &plan.view.backing else {
             return StoreOutcome::Failed("there is no object to copy".into());
-        };
-        let c = self.objects.conditions();
-        let honours = Honours { if_absent: c.copy_if_absent, if_match: c.copy_if_match };
-        let sent = match self.guard(plan, honours).await {
-            Ok(sent) => sent,
-            Err(outcome) => return outcome,
         };
         let base = match self.base_of(plan, backing).await {
             Ok(Some(base)) => base,
@@ -224,18 +176,27 @@ impl Flusher {
             known.write_to(&mut metadata);
         }
         let etag = Etag::new(&backing.etag);
-        let copied = self
-            .objects
-            .bucket
-            .copy(&backing.key, Some(&etag), &plan.key, Some(&metadata), &Condition::from(&sent))
-            .await;
+        // The last step before the copy, so that another program has the least time between them.
+        let sent = match self.guard(plan).await {
+            Ok(sent) => Condition::from(&sent),
+            Err(outcome) => return outcome,
+        };
+        let bucket = match self.is_plan_fenced(plan) {
+            true => self.objects.bucket.clone(),
+            false => match self.for_unfenced(&plan.key, plan.nonce).await {
+                Ok(bucket) => bucket,
+                Err(why) => return StoreOutcome::Failed(why),
+            },
+        };
+        let copied =
+            bucket.copy(&backing.key, Some(&etag), &plan.key, Some(&metadata), &sent).await;
         match self.objects.health.note(copied) {
             // S3 doesn't say which of the two conditions failed.
             Err(e) if matches!(e.outcome(), StoreOutcome::ConditionFailed) => {
                 match self.objects.head(&backing.key).await {
                     Ok(Some(info)) if info.etag == etag => StoreOutcome::ConditionFailed,
                     Ok(_) => StoreOutcome::BaseGone,
-                    Err(e) => StoreOutcome::Failed(e.to_string()),
+                    Err(e) => e.prevents(),
                 }
             }
             result => outcome(result),
@@ -253,7 +214,7 @@ impl Flusher {
             return Err(StoreOutcome::Failed("no data node holds the file's group".into()));
         };
         let metadata = self.metadata_of(plan).await?;
-        let condition = self.guard(plan, self.put_honours()).await?;
+        let condition = self.guard(plan).await?;
         Ok((
             core,
             PutObject {
@@ -264,6 +225,7 @@ impl Flusher {
                 size: plan.attr.size,
                 metadata: metadata.into_iter().collect(),
                 condition,
+                expires_s: plan.expires_s,
             },
         ))
     }
@@ -275,10 +237,9 @@ impl Flusher {
         core: CoreRef,
         items: Vec<PutObject>,
     ) -> Vec<StoreOutcome> {
-        let bytes = items.iter().map(|i| i.size).sum();
         let n = items.len();
         let request = Control::PutObjects(items);
-        match self.nodes.cores.call(map, core, &request, upload_timeout(bytes)).await {
+        match self.nodes.cores.upload(map, core, &request).await {
             Ok(ControlReply::Stored(outcomes)) if outcomes.len() == n => outcomes,
             Ok(other) => {
                 let why = cores::unexpected(core, &other).to_string();
@@ -301,37 +262,26 @@ impl Flusher {
         sealed: &Sealed,
         map: &ClusterMap,
     ) -> StoreOutcome {
-        let c = self.objects.conditions();
-        let honours = Honours { if_absent: c.complete_if_absent, if_match: c.complete_if_match };
-        let metadata = match self.metadata_of(plan).await {
-            Ok(metadata) => metadata,
+        let upload = async { self.begin_upload(&plan.key, &self.metadata_of(plan).await?).await };
+        let upload = match upload.await {
+            Ok(upload) => upload,
             Err(outcome) => return outcome,
         };
-        let created = self.objects.bucket.create_multipart(&plan.key, &metadata).await;
-        let upload = match self.objects.health.note(created) {
-            Ok(upload) => upload,
-            // An upload that was created without a reply is swept at the next start.
-            Err(e) => return StoreOutcome::Failed(e.to_string()),
+        let ready = async {
+            let parts = self.upload_parts(&Source::new(plan, sealed, map), &upload).await?;
+            Ok((parts, Condition::from(&self.guard(plan).await?)))
         };
-        let parts = match self.upload_parts(plan, sealed, map, &upload).await {
-            Ok(parts) => parts,
-            Err(failed) => {
-                self.abort(&plan.key, &upload).await;
-                return failed;
-            }
-        };
-        let sent = match self.guard(plan, honours).await {
-            Ok(sent) => sent,
+        let ((parts, sums), sent) = match ready.await {
+            Ok(ready) => ready,
             Err(outcome) => {
-                self.abort(&plan.key, &upload).await;
+                self.end_upload(upload, false).await;
                 return outcome;
             }
         };
+        let bucket = &self.objects.bucket;
         let completed = {
-            let sent = Condition::from(&sent);
-            let mut request = std::pin::pin!(
-                self.objects.bucket.complete_multipart(&plan.key, &upload, &parts, &sent)
-            );
+            let request = bucket.complete_multipart(&plan.key, &upload.id, &parts, &sent);
+            let mut request = std::pin::pin!(request);
             // S3 may need minutes for a large object. The request has a timeout of its own.
             loop {
                 match tokio::time::timeout(COMPLETE_STEP, &mut request).await {
@@ -341,163 +291,27 @@ impl Flusher {
             }
         };
         let outcome = outcome(self.objects.health.note(completed));
-        if let StoreOutcome::Stored { etag, .. } = &outcome {
-            if plan.attr.size > RUN_BYTES {
-                let crcs: Vec<_> = parts.into_iter().map(|p| p.crcs).collect();
-                let (etag, size) = (Etag::new(etag), plan.attr.size);
-                let put = self.objects.bucket.put_sums(&plan.key, &etag, size, &crcs).await;
-                if let Err(e) = put {
-                    tracing::warn!(error = %e, "an object's checksums were not stored; reads of it are unchecked");
-                }
-            }
-            return outcome;
-        }
-        // The abort fences a Complete that may still be in flight: it will find no upload. The key
-        // shows whether the Complete came before.
-        let fenced = self.abort(&plan.key, &upload).await;
-        if fenced && outcome == StoreOutcome::Ambiguous {
-            return StoreOutcome::ConditionFailed;
+        let StoreOutcome::Stored { etag, .. } = &outcome else {
+            // The abort fences a Complete that may still be in flight: it will find no upload. The
+            // key shows whether the Complete came before.
+            let fenced = self.end_upload(upload, false).await;
+            let is_known = fenced && outcome == StoreOutcome::Ambiguous;
+            return if is_known { StoreOutcome::ConditionFailed } else { outcome };
+        };
+        self.end_upload(upload, true).await;
+        if plan.attr.size > RUN_BYTES
+            && let Err(e) =
+                bucket.put_sums(&plan.key, &Etag::new(etag), plan.attr.size, &sums).await
+        {
+            tracing::warn!(error = %e, "an object's checksums were not stored; reads of it are unchecked");
         }
         outcome
     }
 
     /// Keeps writers that wait for space from giving up, unless this file's last flush failed.
-    fn note_progress(&self, plan: &StorePlan) {
-        if self.flushes.why(plan.inode).is_none() {
+    pub(super) fn note_progress(&self, plan: &StorePlan) {
+        if self.flushes.failures.get(&plan.inode).is_none() {
             count(&self.counts.upload_steps);
-        }
-    }
-
-    /// Aborts an upload. Returns `true` if it can't be completed any more.
-    pub(crate) async fn abort(&self, key: &str, upload: &UploadId) -> bool {
-        let aborted = self.objects.bucket.abort_multipart(key, upload).await;
-        if let Err(e) = &aborted {
-            tracing::warn!(error = %e, "an upload was not aborted; it is swept at the next start");
-        }
-        aborted.is_ok()
-    }
-
-    async fn upload_parts(
-        &self,
-        plan: &StorePlan,
-        sealed: &Sealed,
-        map: &ClusterMap,
-        upload: &UploadId,
-    ) -> Result<Vec<Part>, StoreOutcome> {
-        let runs = RunIndex::count_for(length_of(plan)).max(1);
-        let mut parts: Vec<Part> = futures::stream::iter(0..runs)
-            .map(|run| self.part(plan, sealed, map, upload, RunIndex(run)))
-            .buffer_unordered(PARTS_IN_FLIGHT)
-            .inspect_ok(|_| self.note_progress(plan))
-            .try_collect()
-            .await?;
-        parts.sort_by_key(|p| p.number);
-        Ok(parts)
-    }
-
-    async fn part(
-        &self,
-        plan: &StorePlan,
-        sealed: &Sealed,
-        map: &ClusterMap,
-        upload: &UploadId,
-        run: RunIndex,
-    ) -> Result<Part, StoreOutcome> {
-        let (start, end) = (run.start(), (run.start() + RUN_BYTES).min(plan.attr.size));
-        let number = run.0 + 1;
-        let dirty = sealed.extents.iter().any(|e| e.start < end && e.end > start);
-        let is_hole = !dirty && plan.view.backing.as_ref().is_none_or(|b| b.valid_bytes() <= start);
-        let own = if plan.attr.kind != FileKind::File || plan.attr.size == 0 {
-            Some(plan.target.clone().unwrap_or_default())
-        } else {
-            // On the way to zero nodes, groups without dirty data lose their node first.
-            let has_no_node = cores::primary_of_run(map, plan.inode, run).is_none();
-            (is_hole && has_no_node).then(|| vec![0; (end - start) as usize])
-        };
-        if let Some(body) = own {
-            let part = self.objects.bucket.upload_part(&plan.key, upload, number, body).await;
-            return self.objects.health.note(part).map_err(|e| StoreOutcome::Failed(e.to_string()));
-        }
-        let mut clean = plan.view.backing.as_ref().filter(|b| !dirty && end <= b.valid_bytes());
-        let mut last = StoreOutcome::Failed("not tried".into());
-        for _ in 0..PART_ATTEMPTS {
-            let result = match clean {
-                Some(b) => {
-                    let base = Etag::new(&b.etag);
-                    let range = (start > 0 || end < b.length).then_some(start..end);
-                    let copied = self
-                        .objects
-                        .bucket
-                        .upload_part_copy(&plan.key, upload, number, &b.key, Some(&base), range)
-                        .await;
-                    match copied {
-                        Ok(part) => {
-                            // If the base ends after this part, its last checksum covers other
-                            // bytes.
-                            let same = end == b.length || end == run.start() + RUN_BYTES;
-                            let crcs = match same && b.length > RUN_BYTES {
-                                true => {
-                                    self.objects
-                                        .bucket
-                                        .part_sums(&b.key, &base, b.length, run.0)
-                                        .await
-                                }
-                                false => Vec::new(),
-                            };
-                            StoreOutcome::Stored { etag: part.etag.as_str().to_owned(), crcs }
-                        }
-                        Err(e) => e.outcome(),
-                    }
-                }
-                None => self.node_part(plan, map, upload, run, (end - start) as u32).await,
-            };
-            match result {
-                StoreOutcome::Stored { etag, crcs } => {
-                    return Ok(Part { number, etag: Etag::new(etag), crcs });
-                }
-                // The source object changed. The node may have the bytes in its cache.
-                StoreOutcome::ConditionFailed if clean.is_some() => clean = None,
-                StoreOutcome::ConditionFailed => return Err(StoreOutcome::BaseGone),
-                // The run has no dirty data, so the node wasn't asked to seal it.
-                StoreOutcome::NotSealed if !dirty => return Err(StoreOutcome::BaseGone),
-                fatal @ (StoreOutcome::BaseGone
-                | StoreOutcome::NotSealed
-                | StoreOutcome::Damaged(_)) => return Err(fatal),
-                StoreOutcome::Ambiguous => {
-                    last = StoreOutcome::Failed("the reply to a part was lost".into());
-                }
-                failed @ StoreOutcome::Failed(_) => last = failed,
-            }
-        }
-        Err(last)
-    }
-
-    pub(crate) async fn node_part(
-        &self,
-        plan: &StorePlan,
-        map: &ClusterMap,
-        upload: &UploadId,
-        run: RunIndex,
-        length: u32,
-    ) -> StoreOutcome {
-        let Some(core) = cores::primary_of_run(map, plan.inode, run) else {
-            self.want_nodes();
-            return StoreOutcome::Failed("no data node holds the run's group".into());
-        };
-        let request = Control::UploadPart(UploadPart {
-            inode: plan.inode,
-            generation: plan.generation,
-            grant: self.plan_grant(plan, map),
-            key: plan.key.clone(),
-            upload_id: upload.as_str().to_owned(),
-            part_number: run.0 + 1,
-            run,
-            length,
-        });
-        match self.nodes.cores.call(map, core, &request, upload_timeout(u64::from(length))).await {
-            Ok(ControlReply::Part(outcome)) => outcome,
-            Ok(other) => StoreOutcome::Failed(cores::unexpected(core, &other).to_string()),
-            Err(e) => StoreOutcome::Failed(e.to_string()),
         }
     }
 
@@ -532,7 +346,7 @@ impl Flusher {
             }
         };
         let landed = matches!(result, AttemptResult::Stored { .. });
-        if lost && !landed && !stores_fenced(&self.objects.conditions(), &plan.condition) {
+        if lost && !landed && !self.is_plan_fenced(plan) {
             return (AttemptResult::Ambiguous, true);
         }
         (result, lost && !landed)
@@ -619,23 +433,6 @@ impl Flusher {
     /// Asks the controller for data nodes: some data is needed that no node holds.
     pub(crate) fn want_nodes(&self) {
         self.nodes.wake_wanted.store(true, std::sync::atomic::Ordering::Release);
-    }
-}
-
-/// Whether all ways to store support a condition, so that a late request is refused.
-fn stores_fenced(c: &Conditions, condition: &PutCondition) -> bool {
-    match condition {
-        PutCondition::None => false,
-        PutCondition::IfAbsent => c.put_if_absent && c.complete_if_absent && c.copy_if_absent,
-        PutCondition::IfMatch(_) => c.put_if_match && c.complete_if_match && c.copy_if_match,
-    }
-}
-
-/// The same for a request in doubt.
-pub(crate) fn is_fenced(c: &Conditions, w: &KeyWork) -> bool {
-    match &w.kind {
-        KeyWorkKind::Resolve { inode: None, .. } => c.delete_if_match,
-        _ => stores_fenced(c, &w.condition),
     }
 }
 

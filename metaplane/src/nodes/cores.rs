@@ -9,6 +9,11 @@ use std::time::Duration;
 
 /// The timeout to connect and authenticate.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// While a core uploads, it is asked for a sign of life at this interval, with this timeout.
+const PING_EVERY: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(50);
+/// The timeout of a call for uploads. The node itself ends each upload much sooner.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
 /// A failed call to a core.
 #[derive(Debug, thiserror::Error)]
@@ -86,6 +91,27 @@ impl Cores {
         match result.map_err(|source| CoreError::Call { core, source })? {
             ControlReply::Refused(why) => Err(CoreError::Refused { core, why }),
             reply => Ok(reply),
+        }
+    }
+
+    /// Sends a request for uploads. Only the node knows how slow its link to S3 is, so the call
+    /// waits as long as the core answers other requests.
+    pub(crate) async fn upload(
+        &self,
+        map: &ClusterMap,
+        core: CoreRef,
+        request: &Control,
+    ) -> Result<ControlReply, CoreError> {
+        let pings = async {
+            loop {
+                tokio::time::sleep(PING_EVERY).await;
+                // A timeout closes the connection, which ends the call.
+                let _ = self.call(map, core, &Control::Stats, PING_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            reply = self.call(map, core, request, UPLOAD_TIMEOUT) => reply,
+            never = pings => never,
         }
     }
 

@@ -37,6 +37,7 @@ pub(crate) struct Heard {
     pub(crate) wishes: Wishes,
     /// The last S3 error, with its age in ms when the heartbeat was sent.
     pub(crate) s3_error: Option<(String, u64)>,
+    pub(crate) upload_steps: u64,
     pub(crate) clock_ahead_ms: i64,
 }
 
@@ -153,9 +154,9 @@ impl Liveness {
         self.table().since.elapsed()
     }
 
-    /// Records a heartbeat.
-    pub(crate) fn heard(&self, node: NodeId, what: Heard) {
-        self.table().heard.insert(node, what);
+    /// Records a heartbeat. Returns the one before it.
+    pub(crate) fn heard(&self, node: NodeId, what: Heard) -> Option<Heard> {
+        self.table().heard.insert(node, what)
     }
 
     /// The requests for their groups that nodes sent with their last heartbeats.

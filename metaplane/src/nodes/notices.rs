@@ -259,6 +259,7 @@ impl Nodes {
             for (id, item) in round {
                 match sealed.remove(&item.inode) {
                     Some(Ok(found)) => reports.push(SealedInode {
+                        expires_s: None,
                         inode: item.inode,
                         generation: item.generation,
                         has_data: !found.extents.is_empty(),

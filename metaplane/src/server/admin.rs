@@ -1,6 +1,7 @@
 //! Requests of operators and the controller: scale, groups, flush, evict, warm, shutdown.
 
 use crate::base::fs_error;
+use crate::flush::failures::Cause;
 use crate::flush::flusher::{Flushed, is_ready};
 use crate::leader::group_moves::are_there;
 use crate::nodes::cores;
@@ -32,10 +33,8 @@ const FLUSH_ATTEMPTS: usize = 4;
 /// An inode is given up only after failing for this long: a busy node or a late notice may refuse
 /// now and accept a moment later.
 const FAILING_MIN: Duration = Duration::from_secs(3);
-/// A busy key becomes free when the requests in flight for it have ended, and those are bounded. A
-/// flush gives up after it found the key busy this often and for this long. Time in which another
-/// flush stores the file doesn't count.
-const BLOCKED_ATTEMPTS: usize = 40;
+/// A flush gives up a file or a key that has waited this long: for its key, for a request in doubt,
+/// or for a node. Time in which another flush stores the file doesn't count.
 const BLOCKED_MAX: Duration = Duration::from_secs(60);
 /// A new leader owns the bucket after this time, unless S3 or another cluster prevents it.
 const TAKEN_OVER_MAX: Duration = Duration::from_secs(10);
@@ -56,9 +55,8 @@ const WARM_TIMEOUT: Duration = Duration::from_secs(120);
 /// A file that a flush couldn't store yet.
 struct Failing {
     since: Instant,
-    /// How often it failed. A busy key isn't counted here.
+    /// How often it failed. A wait isn't counted.
     attempts: usize,
-    blocked: usize,
     why: String,
 }
 
@@ -72,22 +70,13 @@ pub(crate) struct Stored {
 
 impl Failing {
     fn new() -> Self {
-        Self { since: Instant::now(), attempts: 0, blocked: 0, why: String::new() }
+        Self { since: Instant::now(), attempts: 0, why: String::new() }
     }
 
     fn is_hopeless(&self) -> bool {
         let long = self.since.elapsed();
-        let failed = self.attempts >= FLUSH_ATTEMPTS && long >= FAILING_MIN;
-        failed || self.blocked >= BLOCKED_ATTEMPTS && long >= BLOCKED_MAX
+        self.attempts >= FLUSH_ATTEMPTS && long >= FAILING_MIN || long >= BLOCKED_MAX
     }
-}
-
-/// Adds objects to a report that should be deleted, and still exist.
-fn not_deleted(report: &mut FlushReport, keys: Vec<String>) {
-    report.remaining += keys.len() as u64;
-    let why = "removed or renamed in the cluster, but not yet deleted from the bucket";
-    let room = FAILED_NAMED.saturating_sub(report.failed.len());
-    report.failed.extend(keys.into_iter().take(room).map(|key| (key, why.to_owned())));
 }
 
 impl Service {
@@ -161,6 +150,7 @@ impl Service {
                 let remaining = self.counts_now()?.dirty_inodes;
                 Ok(AdminReply::Flushed(FlushReport { remaining, ..FlushReport::default() }))
             }
+            AdminCall::Revert => Ok(AdminReply::Flushed(self.flusher.revert().await?)),
             AdminCall::Evict { inode } => self.evict(inode).await.map(|()| AdminReply::Done),
             AdminCall::Warm { inode } => {
                 self.voter.read(|_, r| r.attr(inode)).await.map_err(fs_error)??;
@@ -303,7 +293,8 @@ impl Service {
                 break;
             }
         }
-        not_deleted(&mut report, self.free_old_keys(term, BLOCKED_MAX).await?);
+        let open = self.free_old_keys(term, BLOCKED_MAX).await?;
+        self.not_deleted(&mut report, open);
         self.finish_deletes(term, &mut report).await?;
         Ok(report)
     }
@@ -333,9 +324,26 @@ impl Service {
         }
     }
 
+    /// Adds objects to a report that should be deleted, and still exist.
+    fn not_deleted(&self, report: &mut FlushReport, keys: Vec<String>) {
+        report.remaining += keys.len() as u64;
+        for key in keys.into_iter().take(FAILED_NAMED.saturating_sub(report.failed.len())) {
+            let why = match self.flusher.flushes.key_failures.get(&key) {
+                Some(failure) => failure.text(),
+                None => "removed or renamed here, but not yet deleted from the bucket".to_owned(),
+            };
+            report.failed.push((key, why));
+        }
+    }
+
     /// Waits for the pending deletes, for each key once. Includes the objects at keys of other
     /// metadata shards that files left.
     async fn finish_deletes(&self, term: Option<u64>, report: &mut FlushReport) -> FsResult<()> {
+        let (failures, asked) = (&self.flusher.flushes.key_failures, std::time::Instant::now());
+        failures.try_again(|_| true);
+        let is_refused = |key: &String| {
+            failures.get(key).is_some_and(|f| f.cause != Cause::Passing && f.last >= asked)
+        };
         let mut after: Option<String> = None;
         loop {
             let due = self.voter.step(|_, r| r.deletes_due(after.as_deref(), WALK_STEP)).await;
@@ -347,10 +355,12 @@ impl Service {
                 self.still_leads(term)?;
                 let before = due.len();
                 due = self.wait_for_deletes(due, Instant::now() + PAUSE_MAX).await?;
-                if due.len() < before {
+                if due.iter().all(is_refused) {
+                    self.not_deleted(report, std::mem::take(&mut due));
+                } else if due.len() < before {
                     progressed = Instant::now();
                 } else if progressed.elapsed() >= BLOCKED_MAX {
-                    not_deleted(report, due);
+                    self.not_deleted(report, due);
                     return Ok(());
                 }
             }
@@ -364,7 +374,7 @@ impl Service {
                 return Ok(());
             }
             if begun.elapsed() >= BLOCKED_MAX {
-                not_deleted(report, untaken);
+                self.not_deleted(report, untaken);
                 return Ok(());
             }
             self.still_leads(term)?;
@@ -409,44 +419,46 @@ impl Service {
                     report.flushed += 1;
                     continue;
                 };
-                if d.needs_attrs {
+                if self.flusher.flushes.is_active(id) {
+                    // Another flush is at work, and is bounded itself.
+                    failures.entry(id).and_modify(|f| f.since = Instant::now());
+                } else if d.needs_attrs {
                     attrs.push(id);
-                } else if is_ready(&d) && !self.flusher.flushes.is_active(id) {
+                } else if is_ready(&d) {
                     ready.push(id);
-                } else if matches!(d.stage, FlushStage::Flushing(..))
-                    && !self.flusher.flushes.is_active(id)
-                {
+                } else {
+                    let f = failures.entry(id).or_insert_with(Failing::new);
+                    f.why = match d.stage {
+                        FlushStage::Flushing(..) => "its last request got no reply".into(),
+                        _ => "a data node doesn't answer".into(),
+                    };
                     self.wakes.keys.notify_one();
                 }
             }
-            if !attrs.is_empty() {
-                self.objects.hydrate(attrs).await?;
-            }
             let mut paused = ready.is_empty();
             let mut failed = false;
+            let mut results = self.flusher.load_attributes(attrs).await;
             for batch in ready.chunks(WALK_STEP) {
-                for (id, result) in self.flusher.flush_with_blockers(batch.to_vec()).await {
-                    match result {
-                        Flushed::Done(bytes) => {
-                            waiting.remove(&id);
-                            report.flushed += 1;
-                            report.bytes += bytes;
-                        }
-                        Flushed::Failed(why) => {
-                            failed = true;
-                            let f = failures.entry(id).or_insert_with(Failing::new);
-                            f.attempts += 1;
-                            f.why = why;
-                        }
-                        Flushed::Blocked(_) => {
-                            failed = true;
-                            let f = failures.entry(id).or_insert_with(Failing::new);
-                            f.blocked += 1;
-                            f.why = "its key is busy".into();
-                        }
-                        Flushed::Skipped => paused = true,
+                results.extend(self.flusher.flush_with_blockers(batch.to_vec()).await);
+            }
+            for (id, result) in results {
+                let (attempts, why) = match result {
+                    Flushed::Done(bytes) => {
+                        waiting.remove(&id);
+                        report.flushed += 1;
+                        report.bytes += bytes;
+                        continue;
                     }
-                }
+                    Flushed::Skipped => {
+                        paused = true;
+                        (0, "it can't be flushed now".into())
+                    }
+                    Flushed::Failed(why) | Flushed::Refused(why) => (1, why),
+                    Flushed::Blocked(_) => (0, "its key is busy".into()),
+                };
+                failed |= !paused || attempts > 0;
+                let f = failures.entry(id).or_insert_with(Failing::new);
+                (f.attempts, f.why) = (f.attempts + attempts, why);
             }
             let given_up: Vec<InodeId> = failures
                 .iter()
@@ -459,7 +471,8 @@ impl Service {
                 waiting.remove(&id);
                 report.remaining += 1;
                 if report.failed.len() < FAILED_NAMED {
-                    let why = failures.remove(&id).map_or_else(String::new, |f| f.why);
+                    let why = self.flusher.why(id).or(failures.remove(&id).map(|f| f.why));
+                    let why = why.unwrap_or_default();
                     report.failed.push((self.path_text(id), why));
                 }
             }
@@ -579,7 +592,10 @@ impl Service {
             // An earlier call has put the bucket to sleep.
             return Ok(FlushReport::default());
         }
-        self.flusher.flushes.all.store(true, Ordering::Release);
+        if !self.flusher.flushes.all.swap(true, Ordering::AcqRel) {
+            self.flusher.flushes.try_again();
+        }
+        let steps = self.counts.upload_steps.load(Ordering::Relaxed);
         let before = self.counts.flushed.load(Ordering::Relaxed);
         let bytes = self.counts.flushed_bytes.load(Ordering::Relaxed);
         let begun = Instant::now();
@@ -606,6 +622,7 @@ impl Service {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
+        report.is_uploading = self.counts.upload_steps.load(Ordering::Relaxed) > steps;
         report.flushed = self.counts.flushed.load(Ordering::Relaxed) - before;
         report.bytes = self.counts.flushed_bytes.load(Ordering::Relaxed) - bytes;
         Ok(report)
@@ -615,7 +632,9 @@ impl Service {
     pub(crate) async fn left_to_store(&self, stored: &mut Stored) -> FsResult<u64> {
         let c = self.counts_now()?;
         let transfers = self.voter.peek(|_, r| r.has_transfers()).map_err(fs_error)?;
+        let uploads = self.voter.peek(|_, r| r.uploads(1)).map_err(fs_error)??;
         let rest = c.dirty_inodes
+            + u64::from(c.dirty_inodes == 0) * uploads.len() as u64
             + c.pending_keys
             + c.notices
             + c.moves
@@ -654,6 +673,8 @@ impl Service {
         let keys = self.voter.peek(|_, r| r.dangling_keys(FAILED_NAMED)).map_err(fs_error)??;
         let jobs = self.voter.peek(|_, r| r.jobs()).map_err(fs_error)?.unwrap_or_default();
         let jobs = jobs.into_iter().map(|job| (job.path(), "this job has not ended".to_owned()));
+        let now = std::time::Instant::now();
+        let (_, refused) = self.flusher.flushes.key_failures.overdue(FAILED_NAMED, now);
         let at = ebb_voter::raft::clock::now().0;
         let waiting = keys.into_iter().map(|(key, until)| {
             let left = until.0.saturating_sub(at).max(0) / 1_000_000_000;
@@ -664,8 +685,9 @@ impl Service {
         });
         Ok(dirty
             .iter()
-            .filter_map(|d| Some((self.path_text(d.inode), self.flusher.flushes.why(d.inode)?)))
+            .filter_map(|d| Some((self.path_text(d.inode), self.flusher.why(d.inode)?)))
             .take(FAILED_NAMED)
+            .chain(refused.into_iter().map(|(key, failure)| (key, failure.text())))
             .chain(jobs.take(FAILED_NAMED))
             .chain(waiting)
             .collect())

@@ -140,7 +140,7 @@ fn not_leader(response: &Response) -> Option<&str> {
 fn log_result(request: RequestId, error: Option<&FsError>) {
     match error {
         None => tracing::debug!(target: RequestId::LOG, %request, "done"),
-        Some(error @ (FsError::Io(_) | FsError::S3Unavailable(_))) => {
+        Some(error @ (FsError::Io(_) | FsError::S3Unavailable(_) | FsError::S3Refused(_))) => {
             tracing::warn!(target: RequestId::LOG, %request, %error, "failed")
         }
         Some(error) => tracing::debug!(target: RequestId::LOG, %request, %error, "refused"),

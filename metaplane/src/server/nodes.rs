@@ -35,6 +35,7 @@ impl Service {
                 dirty_groups,
                 wishes,
                 s3_error,
+                upload_steps,
                 day,
             } => {
                 let clock_ahead_ms = (day.0 - clock::day().0) / 1_000_000;
@@ -60,9 +61,13 @@ impl Service {
                         dirty_groups,
                         wishes,
                         s3_error,
+                        upload_steps,
                         clock_ahead_ms,
                     };
-                    self.nodes.liveness.heard(node, heard);
+                    let before = self.nodes.liveness.heard(node, heard);
+                    if before.is_some_and(|before| before.upload_steps < upload_steps) {
+                        crate::base::count(&self.counts.upload_steps);
+                    }
                     if asks {
                         self.wakes.members.notify_one();
                     }

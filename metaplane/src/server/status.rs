@@ -70,6 +70,7 @@ impl Service {
         moves.sort_unstable();
         moves.dedup();
         warnings.extend(self.objects.lacks());
+        warnings.extend(self.flusher.overdue());
         // A new leader first gets some time to take ownership.
         if !self.objects.owns_bucket()
             && !self.config.bucket.read_only
@@ -119,6 +120,7 @@ impl Service {
             // All metadata shards have the same counters in the same order.
             counters.iter_mut().zip(other.counters).for_each(|(sum, (_, n))| sum.1 += n);
             quotas.extend(other.quotas);
+            warnings.extend(other.overdue);
         }
         quotas.truncate(QUOTAS_SHOWN);
         let port = &self.port;

@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::shards::{Followed, ShardCall, ShardReply, unexpected
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 /// The first shard replies after this time if nothing changes.
 const HOLD: Duration = Duration::from_millis(500);
@@ -75,14 +75,11 @@ impl Service {
 
     /// The leader's loop.
     pub(crate) async fn run_follow(self: &Arc<Self>, stop: Stop) {
-        let (mut heard, mut swept) = (Instant::now(), false);
+        let mut heard = Instant::now();
         while !stop.is_set() {
             match self.follow_once().await {
-                Ok(owns) => {
+                Ok(()) => {
                     heard = Instant::now();
-                    if owns && !std::mem::replace(&mut swept, true) {
-                        self.objects.sweep_uploads(SystemTime::now()).await;
-                    }
                     continue;
                 }
                 Err(e) => tracing::debug!(error = %e, "the first metadata shard doesn't reply"),
@@ -96,8 +93,8 @@ impl Service {
         }
     }
 
-    /// Follows the first shard once. Returns whether the cluster owns the bucket.
-    async fn follow_once(&self) -> FsResult<bool> {
+    /// Follows the first shard once.
+    async fn follow_once(&self) -> FsResult<()> {
         let look = self.voter.peek(|_, r| -> FsResult<_> {
             let counts = r.counts()?;
             Ok((r.map_version()?, r.map()?.incarnation, (counts.desired_nodes, counts.wake_nodes)))
@@ -132,7 +129,7 @@ impl Service {
             self.wakes.stirred.notify_one();
             self.wakes.flush.notify_one();
         }
-        Ok(owns_bucket)
+        Ok(())
     }
 
     /// Returns when this shard knows this map or a newer one.

@@ -12,8 +12,8 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An operator may wait this long.
-const PATIENCE_ADMIN: Duration = Duration::from_secs(3_600);
+/// An operator may wait this long: a flush of terabytes takes hours.
+const PATIENCE_ADMIN: Duration = Duration::from_secs(7 * 86_400);
 
 impl Service {
     pub(super) async fn own_counts(&self) -> FsResult<ShardCounts> {
@@ -32,6 +32,7 @@ impl Service {
             counters: self.counts.named(),
             quotas,
             jobs: c.jobs,
+            overdue: self.flusher.overdue(),
             wake_wanted: self.nodes.is_wake_wanted(&map),
         })
     }
@@ -122,6 +123,7 @@ impl Service {
             AdminCall::Flush { inode, .. }
             | AdminCall::Evict { inode }
             | AdminCall::Warm { inode } => *inode,
+            AdminCall::Revert => InodeId::ROOT,
             AdminCall::AddVoter { .. } | AdminCall::RemoveVoter { .. } => {
                 return Box::pin(self.seat(call)).await.map(|()| Some(AdminReply::Done));
             }
@@ -132,13 +134,14 @@ impl Service {
             return if shard == self.shard.own { Ok(None) } else { ask(shard).await.map(Some) };
         }
         let others = join_all(self.shard.others().map(ask)).await;
-        let AdminCall::Flush { wait: true, .. } = call else {
-            return others.into_iter().find(Result::is_err).transpose().map(|_| None);
+        let mut sum = match call {
+            AdminCall::Flush { wait: true, .. } => self.flush_under(inode).await?,
+            AdminCall::Revert => self.flusher.revert().await?,
+            _ => return others.into_iter().find(Result::is_err).transpose().map(|_| None),
         };
-        let mut sum = self.flush_under(inode).await?;
         for reply in others {
             let AdminReply::Flushed(theirs) = reply? else { continue };
-            let FlushReport { flushed, bytes, remaining, failed } = theirs;
+            let FlushReport { flushed, bytes, remaining, failed, .. } = theirs;
             sum.flushed += flushed;
             sum.bytes += bytes;
             sum.remaining += remaining;

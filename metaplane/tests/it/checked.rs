@@ -48,6 +48,36 @@ async fn a_lost_reply_holds_back_nothing_that_is_written_later() {
     meta.stop().await;
 }
 
+/// A server that allows two parts stands for a file above 156 GiB: each part has several runs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn parts_of_several_runs_make_the_same_object_with_the_same_checksums() {
+    let world = World::new().await;
+    let mut config = world.config(7, "meta");
+    config.bucket.parts_max = 2;
+    let meta = world.start_with(config).await;
+    let (nodes, c) = cluster(&world, &meta, 2).await;
+    let fs = fs(&meta.address).await;
+    let mut body = bytes(&mut StdRng::seed_from_u64(5), MIB + 1).repeat(50);
+    let file = fs.write_file(b"f", &body, 0o600, OWNER).await.expect("written").inode;
+    c.settle().await;
+    // The first part is clean now. The second one has a clean run and a dirty one.
+    write_at(&fs, file, 49 * MIB as u64, b"new").await;
+    body[49 * MIB..][..3].copy_from_slice(b"new");
+    c.settle().await;
+    check(&world, "f", &body).await;
+    assert!(world.head("f").await.expect("there").etag.as_str().ends_with("-2"));
+    c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
+    let flip = Fault::next(Operation::Get, 3, FaultKind::Flip { byte: 9 });
+    world.s3.faults().add(flip.on_key("f"));
+    assert!(fs.read_file(b"f").await.expect("read") == body.as_slice());
+    let staged = ebb_s3::ListRequest { prefix: ".ebb/stage/".into(), ..Default::default() };
+    assert_eq!(world.bucket.list(&staged).await.expect("listed").objects, []);
+    assert_eq!(world.bucket.list_multipart_uploads("").await.expect("listed"), []);
+    fs.close().await.expect("closed");
+    nodes.stop().await;
+    meta.stop().await;
+}
+
 /// Every second reply has a flipped bit, for Ebbtide's own objects and for another program's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bytes_that_s3_sends_wrong_reach_nobody() {

@@ -652,7 +652,7 @@ async fn what_is_dirty_of_a_file_without_its_base_is_stored_and_nothing_is_made_
         let _ = fs.release(open).await;
         assert_eq!(c.status().await.dirty_inodes, 0);
     }
-    let prefix = ".ebb/rescue/".to_owned();
+    let prefix = ".ebb/stage/".to_owned();
     let request = ebb_s3::ListRequest { prefix, ..ebb_s3::ListRequest::default() };
     let left = world.bucket.list(&request).await.expect("listed");
     assert_eq!(left.objects, Vec::new());
@@ -714,11 +714,11 @@ async fn the_status_says_why_files_are_not_in_s3() {
     assert!(world.head("refused-put").await.is_some());
 
     deny(Operation::Get);
-    let reader = fs.clone();
-    let reading = tokio::spawn(async move { reader.read_file(b"refused-get").await });
+    let refused = fs.read_file(b"refused-get").await.expect_err("a refusal isn't waited out");
+    assert_eq!(refused.errno(), 13, "{refused}");
     until("the status names the GET", || async { names(error().await, "refused-get") }).await;
     world.s3.faults().clear();
-    assert_eq!(reading.await.expect("no panic").expect("read").len(), 100_000);
+    assert_eq!(fs.read_file(b"refused-get").await.expect("read").len(), 100_000);
     fs.close().await.expect("closed");
     nodes.stop().await;
     meta.stop().await;

@@ -94,6 +94,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
             dirty_groups: Vec::new(),
             wishes: Default::default(),
             s3_error: None,
+            upload_steps: 0,
             day: Time(0),
         };
         let NodeReply::Lease { map: Some(map), .. } = call(beat).await else { panic!("no lease") };

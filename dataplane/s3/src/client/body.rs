@@ -5,6 +5,7 @@
 //! checksums of the object are compared after the last byte (`checksums.rs`).
 
 use std::{
+    collections::VecDeque,
     convert::Infallible,
     ops::Range,
     pin::Pin,
@@ -17,13 +18,16 @@ use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::sums::Sums;
+use super::{link::StepCounter, sums::Sums};
 use crate::{
-    checksums::{Checksums, Comparison, Verdict},
+    checksums::{Checksums, Comparison, UNIT_BYTES, Verdict},
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::ObjectInfo,
 };
+
+/// Most bytes that a body hands to its connection at once.
+const FRAME_BYTES: usize = 1 << 20;
 
 /// The bytes of an upload, in pieces, so that they need not be copied into one buffer.
 #[derive(Debug, Clone, Default)]
@@ -44,15 +48,15 @@ impl UploadBody {
         Checksums::of(&self.pieces)
     }
 
-    pub(super) fn into_stream(self) -> ByteStream {
-        let mut pieces = self.pieces;
+    /// The body for the SDK. Each frame that the connection takes is a step.
+    pub(super) fn into_stream(self, steps: StepCounter) -> ByteStream {
+        let left = self.len();
+        let mut pieces = VecDeque::from(self.pieces);
         pieces.retain(|p| !p.is_empty());
-        if pieces.len() <= 1 {
-            return ByteStream::from(pieces.pop().unwrap_or_default());
+        if pieces.len() <= 1 && left <= FRAME_BYTES as u64 {
+            return ByteStream::from(pieces.pop_front().unwrap_or_default());
         }
-        let left = pieces.iter().map(|p| p.len() as u64).sum();
-        let body = Pieces { pieces: pieces.into_iter(), left };
-        ByteStream::new(SdkBody::from_body_1_x(body))
+        ByteStream::new(SdkBody::from_body_1_x(Pieces { pieces, left, steps }))
     }
 }
 
@@ -84,8 +88,9 @@ impl<const N: usize> From<&'static [u8; N]> for UploadBody {
 
 /// Pieces as an HTTP body of known length.
 struct Pieces {
-    pieces: std::vec::IntoIter<Bytes>,
+    pieces: VecDeque<Bytes>,
     left: u64,
+    steps: StepCounter,
 }
 
 impl Body for Pieces {
@@ -96,11 +101,13 @@ impl Body for Pieces {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let piece = self.pieces.next();
-        if let Some(piece) = &piece {
-            self.left -= piece.len() as u64;
+        let Some(mut frame) = self.pieces.pop_front() else { return Poll::Ready(None) };
+        if frame.len() > FRAME_BYTES {
+            self.pieces.push_front(frame.split_off(FRAME_BYTES));
         }
-        Poll::Ready(piece.map(|p| Ok(Frame::data(p))))
+        self.left -= frame.len() as u64;
+        self.steps.step();
+        Poll::Ready(Some(Ok(Frame::data(frame))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -150,8 +157,9 @@ impl GetBody {
     /// Sets the checksums to compare with, if they are known.
     pub(super) fn compare_with(&mut self, known: &Sums) {
         if !known.is_empty() && self.received == 0 {
-            let known = known.iter().copied();
-            self.compared = Comparison::units(known, true, &self.range, self.info.size);
+            let first = self.range.start.div_ceil(UNIT_BYTES);
+            let from_first = (first..).map(|unit| known.of_unit(unit));
+            self.compared = Comparison::units(from_first, true, &self.range, self.info.size);
         }
     }
 

@@ -3,7 +3,7 @@
 //! This module keeps I3. The server's error code decides first, then the HTTP status. Otherwise a
 //! mutation is `Ambiguous`, unless the request cannot have reached the server.
 
-use std::error::Error;
+use std::{error::Error, io};
 
 use aws_sdk_s3::error::{DisplayErrorContext, SdkError};
 use aws_smithy_runtime_api::client::{orchestrator::HttpResponse, result::ConnectorError};
@@ -24,7 +24,9 @@ where
     let (kind, mut message) = match &error {
         SdkError::ServiceError(reply) => {
             let status = reply.raw().status().as_u16();
-            let code = reply.err().code().unwrap_or_default();
+            // MinIO has the code in a header, too.
+            let in_header = reply.raw().headers().get("x-minio-error-code");
+            let code = reply.err().code().or(in_header).unwrap_or_default();
             let text = reply.err().message().unwrap_or_default();
             // Code and text are empty if the reply is a HEAD's, or cannot be parsed.
             let message = format!("HTTP {status} {code} {text}").trim_end().to_owned();
@@ -47,23 +49,51 @@ where
             };
             (kind, "no reply in time".to_owned())
         }
-        SdkError::DispatchFailure(failure) => (
-            of_connector(op, failure.as_connector_error(), &error),
-            DisplayErrorContext(&error).to_string(),
-        ),
-        SdkError::ConstructionFailure(_) => {
-            let text = DisplayErrorContext(&error).to_string();
-            let kind =
-                if is_about_credentials(&text) { ErrorKind::Denied } else { ErrorKind::Invalid };
-            (kind, text)
+        SdkError::DispatchFailure(failure) => {
+            (of_connector(op, failure.as_connector_error(), &error), causes(&error))
         }
-        _ => (unknown(op, ErrorKind::Server), DisplayErrorContext(&error).to_string()),
+        SdkError::ConstructionFailure(_) => {
+            let text = causes(&error);
+            let lacks_key = is_about_credentials(&text);
+            (if lacks_key { ErrorKind::Credentials } else { ErrorKind::Invalid }, text)
+        }
+        _ => (unknown(op, ErrorKind::Server), causes(&error)),
     };
     // S3 was never asked. The SDK's text is a dump of all its providers.
-    if kind == ErrorKind::Denied && message.contains("found in chain") {
+    if kind == ErrorKind::Credentials && message.contains("found in chain") {
         message = "no credentials found".to_owned();
     }
-    S3Error::new(kind, op, key, shorten(message))
+    let mut message = shorten(message);
+    match kind {
+        ErrorKind::Archived => message += "; the object is archived: restore it with an S3 tool",
+        ErrorKind::Tls => {
+            message += "; TLS failed: check the endpoint, or set AWS_CA_BUNDLE to the file of the \
+                        certificate's authority";
+        }
+        _ => {}
+    }
+    S3Error::new(kind, op, key, message)
+}
+
+/// A request that got no reply in time.
+pub(super) fn silent(op: Operation, key: &str) -> S3Error {
+    S3Error::new(unknown(op, ErrorKind::Timeout), op, key, "no reply in time")
+}
+
+/// Whether a HEAD was refused without a reason: its reply has no body. Expired credentials and a
+/// missing right then look the same.
+pub(super) fn lacks_reason(error: &S3Error) -> bool {
+    let words = error.message.split(';').next().unwrap_or_default().split_whitespace().count();
+    matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid) && words == 2
+}
+
+/// The texts of an error's causes, without the SDK's dump of its structures.
+fn causes(error: &(dyn Error + 'static)) -> String {
+    let mut texts: Vec<String> =
+        std::iter::successors(error.source(), |e| (*e).source()).map(|e| e.to_string()).collect();
+    texts.retain(|text| !["io error", "other", "client error (Connect)"].contains(&text.as_str()));
+    texts.dedup();
+    if texts.is_empty() { error.to_string() } else { texts.join(": ") }
 }
 
 /// The outcome is unknown: `Ambiguous` for a mutation, `otherwise` for a read.
@@ -86,7 +116,18 @@ fn of_reply(op: Operation, status: u16, code: &str) -> ErrorKind {
         "BadDigest" | "IncompleteBody" | "XAmzContentSHA256Mismatch" => {
             return ErrorKind::Integrity;
         }
+        "ExpiredToken"
+        | "ExpiredTokenException"
+        | "TokenRefreshRequired"
+        | "InvalidToken"
+        | "InvalidTokenId"
+        | "InvalidAccessKeyId"
+        | "SignatureDoesNotMatch" => return ErrorKind::Credentials,
+        "InvalidObjectState" => return ErrorKind::Archived,
         "NotImplemented" => return ErrorKind::Invalid,
+        "KMS.ThrottlingException" | "RequestThrottled" => return ErrorKind::Throttled,
+        // The request was too long under way, or a clock is wrong. The reply corrects the next one.
+        "RequestTimeTooSkewed" => return ErrorKind::Timeout,
         // The server timed out while it waited for the request's body, so it did nothing.
         "RequestTimeout" => return ErrorKind::Timeout,
         _ => {}
@@ -94,6 +135,7 @@ fn of_reply(op: Operation, status: u16, code: &str) -> ErrorKind {
     match status {
         401 | 403 => ErrorKind::Denied,
         404 => ErrorKind::NotFound,
+        408 => ErrorKind::Timeout,
         409 => ErrorKind::Conflict,
         412 => ErrorKind::PreconditionFailed,
         429 => ErrorKind::Throttled,
@@ -110,14 +152,14 @@ fn of_connector(
     error: &(dyn Error + 'static),
 ) -> ErrorKind {
     if never_connected(error) {
-        return ErrorKind::Connect;
+        return if is_about_tls(error) { ErrorKind::Tls } else { ErrorKind::Connect };
     }
     // The SDK also reports errors from before the sending, such as missing credentials, as a
     // dispatch failure. Such an error has no HTTP error in its chain.
     let sent = find::<hyper_util::client::legacy::Error>(error).is_some()
         || find::<hyper::Error>(error).is_some();
     if !sent && is_about_credentials(&DisplayErrorContext(error).to_string()) {
-        return ErrorKind::Denied;
+        return ErrorKind::Credentials;
     }
     match connector {
         Some(c) if c.is_timeout() => unknown(op, ErrorKind::Timeout),
@@ -129,6 +171,14 @@ fn of_connector(
 /// Whether the connection failed, so that nothing of the request was sent.
 fn never_connected(error: &(dyn Error + 'static)) -> bool {
     find::<hyper_util::client::legacy::Error>(error).is_some_and(|e| e.is_connect())
+}
+
+/// rustls reports a refused certificate, and bytes that are no TLS, as invalid data. The connector
+/// wraps that in a second I/O error.
+fn is_about_tls(error: &(dyn Error + 'static)) -> bool {
+    let outer = find::<io::Error>(error);
+    let inner = std::iter::successors(outer, |e| e.get_ref()?.downcast_ref::<io::Error>());
+    inner.into_iter().any(|e| e.kind() == io::ErrorKind::InvalidData)
 }
 
 fn is_about_credentials(text: &str) -> bool {
@@ -170,6 +220,28 @@ mod tests {
             assert!(of_reply(Operation::Get, status, "") != ErrorKind::Ambiguous, "{status}");
         }
         assert_eq!(of_reply(Operation::Put, 503, "SlowDown"), ErrorKind::Throttled);
+    }
+
+    #[test]
+    fn answers_are_sorted_into_try_again_and_never() {
+        use crate::Advice::*;
+        for (status, code, advice) in [
+            (503, "SlowDown", TryAgain),
+            (400, "ExpiredToken", TryAgain),
+            (403, "InvalidAccessKeyId", TryAgain),
+            (403, "RequestTimeTooSkewed", TryAgain),
+            (400, "RequestTimeout", TryAgain),
+            (400, "KMS.ThrottlingException", TryAgain),
+            (403, "AccessDenied", Never),
+            (403, "InvalidObjectState", Never),
+            (400, "KMS.DisabledException", Never),
+            (400, "EntityTooLarge", Never),
+            (412, "PreconditionFailed", Look),
+        ] {
+            for op in [Operation::Get, Operation::Put] {
+                assert_eq!(of_reply(op, status, code).advice(), advice, "{op} {code}");
+            }
+        }
     }
 
     #[test]

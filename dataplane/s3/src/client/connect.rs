@@ -89,11 +89,8 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
         _ => None,
     };
     let s3_http = s3_http.unwrap_or_else(|| http.clone());
-    let timeouts = TimeoutConfig::builder()
-        .connect_timeout(config.timeouts.connect())
-        .operation_attempt_timeout(config.timeouts.request())
-        .operation_timeout(config.timeouts.request())
-        .build();
+    // `Bucket::send` limits the time of each request.
+    let timeouts = TimeoutConfig::builder().connect_timeout(config.timeouts.connect()).build();
     let mut sdk = aws_sdk_s3::config::Builder::from(&shared)
         .http_client(s3_http.clone())
         .retry_config(RetryConfig::disabled())

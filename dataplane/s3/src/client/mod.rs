@@ -2,35 +2,44 @@
 //! clone.
 //!
 //! * Retries: the SDK's own are off. Reads (GET up to its first byte, HEAD, LIST) are tried
-//!   `read_attempts` times, with a growing, random pause. Mutations are sent exactly once (I3, I7):
-//!   only the owner of the key's state may retry, after it has looked at the object.
+//!   `read_attempts` times, with a growing, random pause. A mutation that may have been done is
+//!   never sent again (I3, I7): only the owner of the key's state may retry, after it has looked at
+//!   the object. After a SlowDown S3 did nothing, so every request is repeated (`throttle.rs`).
 //! * Bounded (I9): at most `concurrency` requests are in flight. A GET counts until its body is
 //!   read or dropped, so never hold more open bodies than that.
 //! * To drop the future of a mutation is the same as to lose its reply.
 
 mod blank;
 mod body;
+mod brief;
 mod classify;
 mod connect;
 mod credentials;
 mod foreign_xml;
 mod headers;
+mod link;
 mod multipart;
 mod read;
 mod self_signed;
 mod sums;
+mod throttle;
 mod web_identity;
 mod write;
 
 use async_recursion::async_recursion as boxed;
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
 
-use aws_sdk_s3::{Client, error::SdkError};
+use aws_sdk_s3::{Client, error::SdkError, primitives::ByteStream};
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub use body::{GetBody, UploadBody};
+pub use brief::BRIEF_LIFE;
 pub(crate) use read::decode;
 pub use sums::SUMMED_PART_BYTES;
 
@@ -49,6 +58,8 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Bucket {
     inner: Arc<Inner>,
+    /// The time with which this value signs a PUT, a COPY or a DELETE: see [`Bucket::until`].
+    signed_at: Option<SystemTime>,
 }
 
 struct Inner {
@@ -57,8 +68,17 @@ struct Inner {
     prefix: String,
     permits: Arc<Semaphore>,
     sums: sums::Remembered,
+    shared: Arc<Shared>,
     /// The same bucket with permits of its own, for reads by callers that already hold one.
     beside: Option<Bucket>,
+}
+
+/// What all requests of a process have found out about the server.
+#[derive(Default)]
+struct Shared {
+    throttle: throttle::Throttle,
+    link: link::Link,
+    clock: brief::ServerClock,
 }
 
 /// Requests in flight at most through `Inner::beside`.
@@ -75,16 +95,26 @@ impl Bucket {
     /// nothing: a wrong endpoint or key shows only at the first call ([`Bucket::check`]).
     #[boxed]
     pub async fn connect(config: BucketConfig) -> Self {
-        let client = connect::client(&config).await;
-        let most = config.concurrency.clamp(1, 4096);
-        let beside = Self::over(client.clone(), config.clone(), BESIDE, None);
-        Self::over(client, config, most, Some(beside))
+        let shared = Arc::new(Shared::default());
+        let client = shared.clock.set_by(&connect::client(&config).await);
+        let over = |most, beside| {
+            let inner = Inner {
+                client: client.clone(),
+                config: config.clone(),
+                prefix: config.key_prefix(),
+                permits: Arc::new(Semaphore::new(most)),
+                sums: sums::Remembered::default(),
+                shared: Arc::clone(&shared),
+                beside,
+            };
+            Self { inner: Arc::new(inner), signed_at: None }
+        };
+        over(config.concurrency.clamp(1, 4096), Some(over(BESIDE, None)))
     }
 
-    fn over(client: Client, config: BucketConfig, most: usize, beside: Option<Self>) -> Self {
-        let (permits, prefix) = (Arc::new(Semaphore::new(most)), config.key_prefix());
-        let sums = sums::Remembered::default();
-        Self { inner: Arc::new(Inner { client, config, prefix, permits, sums, beside }) }
+    /// A number that grows while uploads send bytes, unless the last upload has failed.
+    pub fn upload_steps(&self) -> u64 {
+        self.inner.shared.link.steps()
     }
 
     pub fn config(&self) -> &BucketConfig {
@@ -107,14 +137,11 @@ impl Bucket {
             other => return other,
         }
         let op = Operation::CreateBucket;
-        let _permit = self.permit(op, "").await?;
-        match self.client().create_bucket().bucket(self.name()).send().await {
-            Ok(_) => Ok(()),
-            Err(e) => match classify::classify(op, "", e) {
-                // Another client created it between the two calls.
-                e if e.kind == ErrorKind::Conflict => self.check().await,
-                e => Err(e),
-            },
+        let create = || self.client().create_bucket().bucket(self.name()).send();
+        match self.send(op, "", Duration::ZERO, create).await {
+            // Another client created it between the two calls.
+            Err(e) if e.kind == ErrorKind::Conflict => self.check().await,
+            result => result.map(drop),
         }
     }
 
@@ -173,28 +200,87 @@ impl Bucket {
         &self,
         op: Operation,
         key: &str,
+        call: impl FnMut() -> F,
+    ) -> Result<(T, OwnedSemaphorePermit), S3Error>
+    where
+        F: Future<Output = Result<T, SdkError<E, HttpResponse>>>,
+        E: ProvideErrorMetadata + std::error::Error + 'static,
+    {
+        debug_assert!(!op.is_mutation());
+        self.send(op, key, Duration::ZERO, call).await
+    }
+
+    /// Sends a request with a body, when the link has room for it.
+    async fn upload<T, E, F>(
+        &self,
+        (op, key): (Operation, &str),
+        body: &UploadBody,
+        mut call: impl FnMut(ByteStream) -> F,
+    ) -> Result<T, S3Error>
+    where
+        F: Future<Output = Result<T, SdkError<E, HttpResponse>>>,
+        E: ProvideErrorMetadata + std::error::Error + 'static,
+    {
+        let link = &self.inner.shared.link;
+        let share = link.admit(body.len()).await;
+        if self.is_late() {
+            return Err(S3Error::new(ErrorKind::Late, op, key, "it waited for other uploads"));
+        }
+        let with_body = || call(body.clone().into_stream(link.step_counter()));
+        let result = self.send(op, key, share.allowance(), with_body).await;
+        share.end(result.as_ref().err());
+        result.map(|(reply, _)| reply)
+    }
+
+    /// Sends a request, and repeats it as the head of this module says. Each attempt may take
+    /// `longer` than others.
+    async fn send<T, E, F>(
+        &self,
+        op: Operation,
+        key: &str,
+        longer: Duration,
         mut call: impl FnMut() -> F,
     ) -> Result<(T, OwnedSemaphorePermit), S3Error>
     where
         F: Future<Output = Result<T, SdkError<E, HttpResponse>>>,
         E: ProvideErrorMetadata + std::error::Error + 'static,
     {
-        debug_assert!(!op.is_mutation(), "a mutation must not be retried");
+        let (config, throttle) = (&self.inner.config, &self.inner.shared.throttle);
         let permit = self.permit(op, key).await?;
-        let attempts = self.inner.config.read_attempts.clamp(1, 16);
-        let mut attempt = 1;
+        let attempts = if op.is_mutation() { 1 } else { config.read_attempts.clamp(1, 16) };
+        let (begun, mut attempt) = (Instant::now(), 1);
         loop {
-            let error = match call().await {
+            let turn = throttle.turn().await;
+            let result =
+                match tokio::time::timeout(config.timeouts.request() + longer, call()).await {
+                    Ok(result) => result.map_err(|e| classify::classify(op, key, e)),
+                    Err(_) => Err(classify::silent(op, key)),
+                };
+            let throttled = result.as_ref().is_err_and(|e| e.kind == ErrorKind::Throttled);
+            throttle.answered(turn, throttled);
+            let error = match result {
                 Ok(value) => return Ok((value, permit)),
-                Err(e) => classify::classify(op, key, e),
+                Err(error) => error,
             };
-            if !error.is_transient() || attempt == attempts {
-                return Err(error);
+            let waits = throttled && begun.elapsed() < config.timeouts.throttled();
+            let repeats = error.is_transient() && attempt < attempts;
+            if !waits && !repeats {
+                return Err(self.explained(error));
             }
-            tracing::debug!(%error, attempt, "S3 read failed, trying again");
+            tracing::debug!(%error, attempt, "an S3 request failed, trying again");
             tokio::time::sleep(retry_pause(attempt)).await;
             attempt += 1;
         }
+    }
+
+    /// Adds the right that a refused request needs, and its resource.
+    fn explained(&self, mut error: S3Error) -> S3Error {
+        if error.kind == ErrorKind::Denied {
+            let (rights, bucket, prefix) = (error.op.rights(), self.name(), &self.inner.prefix);
+            let key = &error.key;
+            error.message += &format!("; this needs the right {rights} for {bucket}/{prefix}{key}");
+        }
+        error
     }
 }
 

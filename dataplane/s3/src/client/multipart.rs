@@ -4,14 +4,12 @@
 //! again. If the reply to a Complete is lost, the caller must look the object up (I3).
 
 use async_recursion::async_recursion as boxed;
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use aws_sdk_s3::types::{CompletedMultipartUpload, CompletedPart, EncodingType};
 
 use super::{
-    Bucket, UploadBody,
-    classify::classify,
-    foreign_xml, headers,
+    Bucket, UploadBody, foreign_xml, headers,
     read::{decode, system_time},
     write::{is_sealed, length, made, sdk_metadata},
 };
@@ -24,6 +22,10 @@ use crate::{
 
 /// A listing with more pages counts as endless.
 const PAGES_MAX: usize = 10_000;
+/// The slowest speed at which S3 may copy a part.
+const COPY_BYTES_PER_S: u64 = 4 << 20;
+/// S3 may need so long for each part when it completes an upload.
+const COMPLETE_PER_PART: Duration = Duration::from_millis(100);
 
 impl Bucket {
     #[boxed]
@@ -46,19 +48,18 @@ impl Bucket {
     ) -> Result<UploadId, S3Error> {
         let op = Operation::CreateMultipart;
         let full = self.full_key(op, key)?;
-        let _permit = self.permit(op, key).await?;
-        let reply = self
-            .client()
-            .create_multipart_upload()
-            .bucket(self.name())
-            .key(full)
-            .set_metadata(sdk_metadata(metadata))
-            .customize()
-            .mutate_request(headers::send(&self.as_configured(key, metadata)))
-            .interceptor(foreign_xml::CREATE)
-            .send()
-            .await
-            .map_err(|e| classify(op, key, e))?;
+        let create = || {
+            self.client()
+                .create_multipart_upload()
+                .bucket(self.name())
+                .key(&full)
+                .set_metadata(sdk_metadata(metadata))
+                .customize()
+                .mutate_request(headers::send(&self.as_configured(key, metadata)))
+                .interceptor(foreign_xml::CREATE)
+                .send()
+        };
+        let (reply, _) = self.send(op, key, Duration::ZERO, create).await?;
         match reply.upload_id() {
             Some(id) if !id.is_empty() => Ok(UploadId::new(id)),
             _ => Err(S3Error::new(ErrorKind::Ambiguous, op, key, "reply without an upload id")),
@@ -86,22 +87,22 @@ impl Bucket {
         let op = Operation::UploadPart;
         let full = self.full_key(op, key)?;
         let checksums = self.config().content_md5.then(|| body.checksums());
-        let _permit = self.permit(op, key).await?;
-        let reply = self
-            .client()
-            .upload_part()
-            .bucket(self.name())
-            .key(full)
-            .upload_id(upload.as_str())
-            .part_number(part_number(op, key, number)?)
-            .content_length(length(op, key, &body)?)
-            .set_content_md5(checksums.as_ref().map(Checksums::content_md5))
-            .body(body.into_stream())
-            .customize()
-            .disable_payload_signing()
-            .send()
-            .await
-            .map_err(|e| classify(op, key, e))?;
+        let (part, length) = (part_number(op, key, number)?, length(op, key, &body)?);
+        let send = |stream| {
+            self.client()
+                .upload_part()
+                .bucket(self.name())
+                .key(&full)
+                .upload_id(upload.as_str())
+                .part_number(part)
+                .content_length(length)
+                .set_content_md5(checksums.as_ref().map(Checksums::content_md5))
+                .body(stream)
+                .customize()
+                .disable_payload_signing()
+                .send()
+        };
+        let reply = self.upload((op, key), &body, send).await?;
         let crcs = checksums.map(Checksums::crcs).unwrap_or_default();
         Ok(Part { number, etag: made(op, key, reply.e_tag())?, crcs })
     }
@@ -124,8 +125,8 @@ impl Bucket {
             let text = format!("empty range {}..{}", range.start, range.end);
             return Err(S3Error::new(ErrorKind::Invalid, op, key, text));
         }
-        let _permit = self.permit(op, key).await?;
-        let reply = self
+        let bytes = range.as_ref().map_or(0, |r| r.end - r.start);
+        let request = self
             .client()
             .upload_part_copy()
             .bucket(self.name())
@@ -134,10 +135,9 @@ impl Bucket {
             .part_number(part_number(op, key, number)?)
             .copy_source(self.copy_source(op, source)?)
             .set_copy_source_range(range.map(|r| format!("bytes={}-{}", r.start, r.end - 1)))
-            .set_copy_source_if_match(source_etag.map(Etag::quoted))
-            .send()
-            .await
-            .map_err(|e| classify(op, key, e))?;
+            .set_copy_source_if_match(source_etag.map(Etag::quoted));
+        let longer = Duration::from_secs(bytes / COPY_BYTES_PER_S);
+        let (reply, _) = self.send(op, key, longer, || request.clone().send()).await?;
         let etag = made(op, key, reply.copy_part_result().and_then(|r| r.e_tag()))?;
         Ok(Part { number, etag, crcs: Vec::new() })
     }
@@ -162,8 +162,7 @@ impl Bucket {
             );
         }
         let (if_match, if_none_match) = condition.headers();
-        let permit = self.permit(op, key).await?;
-        let reply = self
+        let request = self
             .client()
             .complete_multipart_upload()
             .bucket(self.name())
@@ -171,13 +170,10 @@ impl Bucket {
             .upload_id(upload.as_str())
             .multipart_upload(CompletedMultipartUpload::builder().set_parts(Some(named)).build())
             .set_if_match(if_match)
-            .set_if_none_match(if_none_match)
-            .customize()
-            .interceptor(foreign_xml::COMPLETE)
-            .send()
-            .await
-            .map_err(|e| classify(op, key, e))?;
-        drop(permit);
+            .set_if_none_match(if_none_match);
+        let complete = || request.clone().customize().interceptor(foreign_xml::COMPLETE).send();
+        let longer = COMPLETE_PER_PART * parts.len() as u32;
+        let (reply, _) = self.send(op, key, longer, complete).await?;
         let expected = Etag::of_parts(parts).filter(|_| !is_sealed(reply.server_side_encryption()));
         self.confirmed((op, key), made(op, key, reply.e_tag())?, expected).await
     }
@@ -187,16 +183,13 @@ impl Bucket {
     pub async fn abort_multipart(&self, key: &str, upload: &UploadId) -> Result<(), S3Error> {
         let op = Operation::AbortMultipart;
         let full = self.full_key(op, key)?;
-        let _permit = self.permit(op, key).await?;
-        let reply = self
+        let request = self
             .client()
             .abort_multipart_upload()
             .bucket(self.name())
             .key(full)
-            .upload_id(upload.as_str())
-            .send()
-            .await;
-        match reply.map_err(|e| classify(op, key, e)) {
+            .upload_id(upload.as_str());
+        match self.send(op, key, Duration::ZERO, || request.clone().send()).await {
             Ok(_) => Ok(()),
             Err(e) if e.kind == ErrorKind::NotFound => Ok(()),
             Err(e) => Err(e),

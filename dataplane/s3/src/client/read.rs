@@ -13,7 +13,7 @@ use aws_sdk_s3::{
 };
 use bytes::Bytes;
 
-use super::{Bucket, GetBody, headers, sums::SUMMED_PART_BYTES, write::is_sealed};
+use super::{Bucket, GetBody, classify, headers, sums::SUMMED_PART_BYTES, write::is_sealed};
 use crate::{
     checksums::{Checksums, Comparison, UNIT_BYTES},
     error::{ErrorKind, S3Error},
@@ -205,9 +205,10 @@ impl Bucket {
         // The checksums of objects of parts are in an object of their own.
         let of_parts =
             etag.filter(|e| e.is_of_parts()).zip(size.filter(|n| *n > SUMMED_PART_BYTES));
+        let start = range.as_ref().map_or(0, |r| r.start);
         let sums = async {
             match of_parts {
-                Some((etag, size)) => Some(self.sums(key, etag, size).await),
+                Some((etag, size)) => Some(self.sums(key, etag, size, start).await),
                 None => None,
             }
         };
@@ -234,6 +235,7 @@ impl Bucket {
             Err(e) if e.kind == ErrorKind::Denied && self.is_unlisted(key).await => {
                 return Err(S3Error::new(ErrorKind::NotFound, op, key, "no listing has it"));
             }
+            Err(e) if classify::lacks_reason(&e) => return Err(self.reason_of(e).await),
             reply => reply?,
         };
         let (Some(etag), Some(Ok(size))) =
@@ -256,6 +258,18 @@ impl Bucket {
             Some(first) => first.key != key,
             None => page.next.is_none(),
         })
+    }
+
+    /// The reason why a HEAD was refused: the reply to a GET of one byte has it.
+    async fn reason_of(&self, refused: S3Error) -> S3Error {
+        match self.get(&refused.key, None, Some(0..1)).await {
+            // 416: the object is empty, and could be read.
+            Err(e) if (e.is_lasting() || e.is_transient()) && !e.message.contains("HTTP 416") => {
+                S3Error { op: refused.op, ..e }
+            }
+            // The reason has passed, as with credentials that were renewed meanwhile.
+            _ => S3Error { kind: ErrorKind::Server, ..refused },
+        }
     }
 
     /// One page of keys in byte order.

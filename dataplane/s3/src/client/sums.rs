@@ -8,6 +8,9 @@
 //! ```text
 //! 1 ETAG SIZE\n     then for each 16 MiB a line: base64 of the CRC-32C of each 256 KiB, or nothing
 //! ```
+//!
+//! Such a *section* has at most 10,000 lines. A larger object has several, each but the last filled
+//! up with spaces to 3.5 MiB. So a reader fetches only the section that it needs.
 
 use std::{
     collections::VecDeque,
@@ -29,17 +32,35 @@ use crate::{
 const SUMS: &str = ".ebb/sums/";
 /// Bytes of the object that one line covers.
 pub const SUMMED_PART_BYTES: u64 = 64 * UNIT_BYTES;
-/// Objects whose checksums are kept in memory, and their bytes at most; the newest always stays.
+/// Lines of a section, the bytes of the object that they cover, and the bytes of their text.
+const SECTION_LINES: usize = 10_000;
+const SECTION_COVERS: u64 = SECTION_LINES as u64 * SUMMED_PART_BYTES;
+const SECTION_BYTES: u64 = 14 * UNIT_BYTES;
+/// Sections that are kept in memory, and their bytes at most.
 const OBJECTS_MAX: usize = 64;
 const BYTES_MAX: usize = 32 << 20;
 
-/// CRC-32Cs of an object's units, where they are known.
-pub(crate) type Sums = Vec<Option<u32>>;
+/// CRC-32Cs of the units of one section, where they are known.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Sums {
+    first_unit: u64,
+    units: Vec<Option<u32>>,
+}
+
+impl Sums {
+    pub(super) fn is_empty(&self) -> bool {
+        self.units.is_empty()
+    }
+
+    /// The checksum of a unit, by its number in the object.
+    pub(super) fn of_unit(&self, unit: u64) -> Option<u32> {
+        *self.units.get(unit.checked_sub(self.first_unit)? as usize)?
+    }
+}
 
 #[derive(Debug)]
 struct Entry {
-    key: String,
-    etag: Etag,
+    of: (String, Etag, u64),
     sums: Arc<OnceCell<Arc<Sums>>>,
 }
 
@@ -48,43 +69,44 @@ struct Entry {
 pub(super) struct Remembered(Mutex<VecDeque<Entry>>);
 
 impl Remembered {
-    fn cell(&self, key: &str, etag: &Etag) -> Arc<OnceCell<Arc<Sums>>> {
+    fn cell(&self, key: &str, etag: &Etag, section: u64) -> Arc<OnceCell<Arc<Sums>>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = all.iter().position(|e| e.key == key && e.etag == *etag);
-        let entry = found.and_then(|at| all.remove(at)).unwrap_or_else(|| Entry {
-            key: key.to_owned(),
-            etag: etag.clone(),
-            sums: Arc::default(),
-        });
+        let of = (key.to_owned(), etag.clone(), section);
+        let found = all.iter().position(|e| e.of == of);
+        let entry = found
+            .and_then(|at| all.remove(at))
+            .unwrap_or_else(|| Entry { of, sums: Arc::default() });
         let cell = Arc::clone(&entry.sums);
         all.push_front(entry);
-        let bytes =
-            |e: &Entry| e.sums.get().map_or(0, |sums| sums.len() * size_of::<Option<u32>>());
-        while all.len() > OBJECTS_MAX
-            || (all.len() > 1 && all.iter().map(bytes).sum::<usize>() > BYTES_MAX)
-        {
+        let bytes = |e: &Entry| e.sums.get().map_or(0, |sums| size_of_val(&sums.units[..]));
+        while all.len() > OBJECTS_MAX || all.iter().map(bytes).sum::<usize>() > BYTES_MAX {
             all.pop_back();
         }
         cell
     }
 }
 
-fn encode(etag: &Etag, size: u64, parts: &[Vec<u32>]) -> String {
-    let mut text = format!("1 {etag} {size}\n");
-    for crcs in parts {
-        let bytes: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_be_bytes()).collect();
-        text.push_str(&base64::encode(bytes));
-        text.push('\n');
+fn encode(etag: &Etag, size: u64, runs: &[Vec<u32>]) -> String {
+    let mut text = String::new();
+    for (section, lines) in runs.chunks(SECTION_LINES).enumerate() {
+        text += &" ".repeat((section * SECTION_BYTES as usize).saturating_sub(text.len()));
+        text += &format!("1 {etag} {size}\n");
+        for crcs in lines {
+            let bytes: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_be_bytes()).collect();
+            text.push_str(&base64::encode(bytes));
+            text.push('\n');
+        }
     }
     text
 }
 
-/// Parses a text, if it is about this object.
-fn decode(text: &str, etag: &Etag, size: u64) -> Option<Sums> {
-    let mut lines = text.lines();
+/// Parses the text of a section, if it is about this object.
+fn decode(text: &str, etag: &Etag, size: u64, section: u64) -> Option<Sums> {
+    let mut lines = text.trim_end_matches(' ').lines();
     (lines.next()? == format!("1 {etag} {size}")).then_some(())?;
-    let mut sums = Sums::new();
-    for start in (0..size).step_by(SUMMED_PART_BYTES as usize) {
+    let first = section * SECTION_COVERS;
+    let mut sums = Vec::new();
+    for start in (first..size.min(first + SECTION_COVERS)).step_by(SUMMED_PART_BYTES as usize) {
         let units = (size - start).min(SUMMED_PART_BYTES).div_ceil(UNIT_BYTES) as usize;
         let bytes = base64::decode(lines.next()?).ok()?;
         let (crcs, rest) = bytes.as_chunks::<4>();
@@ -95,11 +117,12 @@ fn decode(text: &str, etag: &Etag, size: u64) -> Option<Sums> {
         }
         rest.is_empty().then_some(())?;
     }
-    lines.next().is_none().then_some(sums)
+    lines.next().is_none().then_some(Sums { first_unit: first / UNIT_BYTES, units: sums })
 }
 
 impl Bucket {
-    /// Writes the checksums of an object's parts, each of [`SUMMED_PART_BYTES`] except the last.
+    /// Writes the checksums of an object: one list for each [`SUMMED_PART_BYTES`], empty if
+    /// unknown.
     pub async fn put_sums(
         &self,
         key: &str,
@@ -117,35 +140,38 @@ impl Bucket {
         self.delete(&format!("{SUMS}{key}"), None).await
     }
 
-    /// The checksums of an object of parts, read once; empty: they are unknown.
+    /// The checksums of the section with byte `at` of an object, read once; empty: unknown.
     pub(super) fn sums<'a>(
         &'a self,
         key: &'a str,
         etag: &'a Etag,
         size: u64,
+        at: u64,
     ) -> BoxFuture<'a, Arc<Sums>> {
-        let cell = self.inner.sums.cell(key, etag);
+        let section = at / SECTION_COVERS;
+        let cell = self.inner.sums.cell(key, etag, section);
         let read = async move || {
-            let longest = 1_000 + size / UNIT_BYTES * 6;
+            let first = section * SECTION_BYTES;
+            let range = first..first + SECTION_BYTES.min(1_000 + size / UNIT_BYTES * 6);
             // Uses permits of its own: a caller that waits for this already holds one.
             let beside = self.inner.beside.as_ref().unwrap_or(self);
-            let found = beside.get_bytes(&format!("{SUMS}{key}"), None, 0..longest).await;
+            let found = beside.get_bytes(&format!("{SUMS}{key}"), None, range).await;
             let text = match found {
                 Ok(bytes) => String::from_utf8(bytes.into()).ok(),
-                Err(e) if e.is_not_found() => None,
+                Err(e) if e.is_not_found() || e.is_lasting() => None,
                 Err(e) => return Err(e),
             };
-            Ok(Arc::new(text.and_then(|text| decode(&text, etag, size)).unwrap_or_default()))
+            let sums = text.and_then(|text| decode(&text, etag, size, section));
+            Ok(Arc::new(sums.unwrap_or_default()))
         };
         Box::pin(async move { cell.get_or_try_init(read).await.cloned().unwrap_or_default() })
     }
 
-    /// The checksums of part `number` (from 0) of an object, if all are known.
-    pub async fn part_sums(&self, key: &str, etag: &Etag, size: u64, number: u32) -> Vec<u32> {
-        let first = number as usize * (SUMMED_PART_BYTES / UNIT_BYTES) as usize;
-        let sums = self.sums(key, etag, size).await;
-        let part = sums.iter().skip(first).take((SUMMED_PART_BYTES / UNIT_BYTES) as usize);
-        part.copied().collect::<Option<_>>().unwrap_or_default()
+    /// The checksums of the [`SUMMED_PART_BYTES`] from `start` of an object, if all are known.
+    pub async fn part_sums(&self, key: &str, etag: &Etag, size: u64, start: u64) -> Vec<u32> {
+        let sums = self.sums(key, etag, size, start).await;
+        let units = start / UNIT_BYTES..size.min(start + SUMMED_PART_BYTES).div_ceil(UNIT_BYTES);
+        units.map(|unit| sums.of_unit(unit)).collect::<Option<_>>().unwrap_or_default()
     }
 }
 
@@ -158,12 +184,27 @@ mod tests {
         let (etag, size) = (Etag::new("abc-3"), 2 * SUMMED_PART_BYTES + 5 * UNIT_BYTES + 1);
         let parts = [(0..64).collect(), Vec::new(), (100..106).collect::<Vec<u32>>()];
         let text = encode(&etag, size, &parts);
-        let sums = decode(&text, &etag, size).expect("its own");
+        let sums = decode(&text, &etag, size, 0).expect("its own").units;
         assert_eq!((sums.len(), sums[63], sums[64], sums[133]), (134, Some(63), None, Some(105)));
-        assert_eq!(decode(&text, &Etag::new("abd-3"), size), None);
-        assert_eq!(decode(&text, &etag, size + 1), None);
+        assert_eq!(decode(&text, &Etag::new("abd-3"), size, 0), None);
+        assert_eq!(decode(&text, &etag, size + 1, 0), None);
         for cut in 0..text.len() - 1 {
-            assert_eq!(decode(&text[..cut], &etag, size), None, "cut at {cut}");
+            assert_eq!(decode(&text[..cut], &etag, size, 0), None, "cut at {cut}");
+        }
+    }
+
+    #[test]
+    fn each_section_of_a_large_object_is_read_alone() {
+        let (etag, runs) = (Etag::new("abc-6667"), 2 * SECTION_LINES as u32 + 1);
+        let crcs: Vec<Vec<u32>> =
+            (0..runs).map(|run| (run * 64..run * 64 + 64).collect()).collect();
+        let size = u64::from(runs) * SUMMED_PART_BYTES;
+        let text = encode(&etag, size, &crcs);
+        for (section, text) in text.as_bytes().chunks(SECTION_BYTES as usize).enumerate() {
+            let text = std::str::from_utf8(text).expect("ASCII");
+            let sums = decode(text, &etag, size, section as u64).expect("a section");
+            let unit = section as u64 * SECTION_COVERS / UNIT_BYTES + 5;
+            assert_eq!(sums.of_unit(unit), Some(unit as u32));
         }
     }
 }

@@ -6,8 +6,9 @@
 
 use async_recursion::async_recursion as boxed;
 use aws_sdk_s3::types::{MetadataDirective, ServerSideEncryption};
+use std::time::Duration;
 
-use super::{Bucket, UploadBody, classify::classify, headers};
+use super::{Bucket, UploadBody, headers};
 use crate::{
     checksums::Checksums,
     error::{ErrorKind, S3Error},
@@ -89,26 +90,27 @@ impl Bucket {
             checksums.write_to(&mut metadata);
         }
         let expected = checksums.as_ref().map(Checksums::etag);
-        let permit = self.permit(op, key).await?;
-        let reply = self
-            .client()
-            .put_object()
-            .bucket(self.name())
-            .key(full)
-            .content_length(length(op, key, &body)?)
-            .set_content_md5(checksums.map(|c| c.content_md5()))
-            .set_metadata(sdk_metadata(&metadata))
-            .set_if_match(if_match)
-            .set_if_none_match(if_none_match)
-            .body(body.into_stream())
-            .customize()
-            .mutate_request(headers::send(&metadata))
-            // Content-MD5 protects the bytes; a signature with their SHA-256 would double the cost.
-            .disable_payload_signing()
-            .send()
-            .await
-            .map_err(|e| classify(op, key, e))?;
-        drop(permit);
+        let (length, md5) = (length(op, key, &body)?, checksums.map(|c| c.content_md5()));
+        let put = |stream| {
+            let request = self
+                .client()
+                .put_object()
+                .bucket(self.name())
+                .key(&full)
+                .content_length(length)
+                .set_content_md5(md5.clone())
+                .set_metadata(sdk_metadata(&metadata))
+                .set_if_match(if_match.clone())
+                .set_if_none_match(if_none_match.clone())
+                .body(stream)
+                .customize()
+                .mutate_request(headers::send(&metadata))
+                // Content-MD5 protects the bytes; a signature with their SHA-256 would double the
+                // cost.
+                .disable_payload_signing();
+            self.signed(request).send()
+        };
+        let reply = self.upload((op, key), &body, put).await?;
         let expected = expected.filter(|_| !is_sealed(reply.server_side_encryption()));
         self.confirmed((op, key), made(op, key, reply.e_tag())?, expected).await
     }
@@ -148,8 +150,7 @@ impl Bucket {
             Some(_) => MetadataDirective::Replace,
             None => MetadataDirective::Copy,
         };
-        let permit = self.permit(op, key).await?;
-        let reply = self
+        let request = self
             .client()
             .copy_object()
             .bucket(self.name())
@@ -159,15 +160,14 @@ impl Bucket {
             .metadata_directive(directive)
             .set_metadata(metadata.and_then(sdk_metadata))
             .set_if_match(if_match)
-            .set_if_none_match(if_none_match)
-            .customize()
-            .mutate_request(headers::send_with_copy(
-                &self.as_configured(key, metadata.unwrap_or(&Metadata::new())),
-            ))
-            .send()
-            .await
-            .map_err(|e| classify(op, key, e))?;
-        drop(permit);
+            .set_if_none_match(if_none_match);
+        let none = Metadata::new();
+        let copy = || {
+            let metadata = self.as_configured(key, metadata.unwrap_or(&none));
+            let headers = headers::send_with_copy(&metadata);
+            self.signed(request.clone().customize().mutate_request(headers)).send()
+        };
+        let (reply, _) = self.send(op, key, Duration::ZERO, copy).await?;
         let made = made(op, key, reply.copy_object_result().and_then(|r| r.e_tag()))?;
         let sealed = is_sealed(reply.server_side_encryption());
         let same = source_etag.filter(|etag| !sealed && !etag.is_of_parts()).cloned();
@@ -179,16 +179,14 @@ impl Bucket {
     pub async fn delete(&self, key: &str, if_match: Option<&Etag>) -> Result<(), S3Error> {
         let op = Operation::Delete;
         let full = self.full_key(op, key)?;
-        let _permit = self.permit(op, key).await?;
-        let reply = self
+        let request = self
             .client()
             .delete_object()
             .bucket(self.name())
             .key(full)
-            .set_if_match(if_match.map(Etag::quoted))
-            .send()
-            .await;
-        match reply.map_err(|e| classify(op, key, e)) {
+            .set_if_match(if_match.map(Etag::quoted));
+        let delete = || self.signed(request.clone().customize()).send();
+        match self.send(op, key, Duration::ZERO, delete).await {
             Ok(_) => Ok(()),
             Err(e) if e.kind == ErrorKind::NotFound => Ok(()),
             Err(e) => Err(e),

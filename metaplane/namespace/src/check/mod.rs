@@ -27,7 +27,7 @@ const PAGE: usize = 1_000;
 const CUTS_REMEMBERED_MAX: usize = 1 << 20;
 
 /// Tables, in the order of the check.
-const TABLES: [u8; 40] = [
+const TABLES: [u8; 41] = [
     NOTICE,
     MAP,
     INODE,
@@ -49,6 +49,7 @@ const TABLES: [u8; 40] = [
     OWNER,
     KEY,
     ATTEMPT,
+    UPLOAD,
     TOMBSTONE,
     TOMBSTONE_AGE,
     UNSHOWN,

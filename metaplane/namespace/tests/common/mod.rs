@@ -379,6 +379,7 @@ impl World {
         };
         let nonce = self.nonce();
         let seal = SealedInode {
+            expires_s: None,
             inode: ticket.inode,
             generation: ticket.generation,
             has_data,
@@ -632,6 +633,7 @@ impl World {
                 let (has_data, high_water) =
                     self.node.entry(*inode).or_default().seal(generation.0);
                 self.done(Command::Fenced(vec![SealedInode {
+                    expires_s: None,
                     inode: *inode,
                     generation: *generation,
                     has_data,

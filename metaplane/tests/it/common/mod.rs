@@ -65,6 +65,8 @@ impl World {
         );
         config.ready_file = Some(self.dir.path().join(format!("{dir}.ready")));
         config.s3_patience_s = 10;
+        // An injected SlowDown fails its request.
+        config.bucket.timeouts.throttled_ms = 0;
         config.timings.flush_after_ms = 3_600_000;
         // Tests that shorten this time want flushes in the middle of writes.
         config.timings.flush_after_max_ms = 0;

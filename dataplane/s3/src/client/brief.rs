@@ -1,0 +1,144 @@
+//! Requests that S3 accepts for only a few seconds (PROTOCOL R32).
+//!
+//! If the reply to a request is lost, other work on its key may have to wait until the request has
+//! expired: 15 minutes after the time in its signature (Signature Version 4). A *brief* request is
+//! signed with a time that is nearly 15 minutes ago, by the server's clock. The probe tests whether
+//! a server accepts that, and no older time.
+
+use std::{
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant, SystemTime},
+};
+
+use aws_sdk_s3::{
+    Client, Config,
+    client::customize::CustomizableOperation,
+    config::{ConfigBag, Intercept, RuntimeComponents},
+    error::BoxError,
+};
+use aws_smithy_async::time::TimeSource;
+use aws_smithy_runtime_api::client::interceptors::context::{
+    BeforeDeserializationInterceptorContextRef, BeforeTransmitInterceptorContextRef,
+};
+use aws_smithy_types::{DateTime, date_time::Format};
+
+use super::Bucket;
+
+/// How long S3 accepts a signature.
+const SIGNATURE_LIFE: Duration = Duration::from_secs(15 * 60);
+/// How long S3 accepts the requests of [`Bucket::brief`].
+pub const BRIEF_LIFE: Duration = Duration::from_secs(15);
+/// A brief upload isn't begun with less time left.
+const UPLOAD_TIME_MIN: Duration = Duration::from_secs(25);
+
+/// The `Date` of the server's last reply, and when it was read. That is never ahead of the server's
+/// clock, so a brief request expires early rather than late.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ServerClock(Arc<Mutex<Option<(SystemTime, Instant)>>>);
+
+impl ServerClock {
+    /// The same client, whose replies set this clock.
+    pub(super) fn set_by(&self, client: &Client) -> Client {
+        Client::from_conf(client.config().to_builder().interceptor(self.clone()).build())
+    }
+
+    fn now(&self) -> Option<SystemTime> {
+        let (date, read) = (*self.0.lock().unwrap_or_else(PoisonError::into_inner))?;
+        Some(date + read.elapsed())
+    }
+}
+
+impl Intercept for ServerClock {
+    fn name(&self) -> &'static str {
+        "ebb-server-clock"
+    }
+
+    fn read_after_transmit(
+        &self,
+        context: &BeforeDeserializationInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        let date = context.response().headers().get("date");
+        let date = date.and_then(|text| DateTime::from_str(text, Format::HttpDate).ok());
+        if let Some(date) = date.and_then(|date| SystemTime::try_from(date).ok()) {
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((date, Instant::now()));
+        }
+        Ok(())
+    }
+}
+
+/// The clock of one request. Only the signer sees the earlier time: the cache of credentials needs
+/// the true one.
+#[derive(Clone, Debug)]
+struct Backdated {
+    to: SystemTime,
+    signing: Arc<AtomicBool>,
+}
+
+impl TimeSource for Backdated {
+    fn now(&self) -> SystemTime {
+        if self.signing.load(Ordering::Relaxed) { self.to } else { SystemTime::now() }
+    }
+}
+
+impl Intercept for Backdated {
+    fn name(&self) -> &'static str {
+        "ebb-backdated"
+    }
+
+    fn read_before_signing(
+        &self,
+        _: &BeforeTransmitInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        self.signing.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl Bucket {
+    /// The time by the server's clock, in seconds since 1970. `None`: no reply has said it.
+    pub fn server_time_s(&self) -> Option<u64> {
+        Some(self.inner.shared.clock.now()?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs())
+    }
+
+    /// The same bucket, whose PUT, COPY and DELETE requests S3 accepts only until that time of its
+    /// clock, however late they are sent. `None`: for the usual 15 minutes.
+    pub fn until(&self, expires_s: Option<u64>) -> Self {
+        let since_1970 = |s| Duration::from_secs(s).saturating_sub(SIGNATURE_LIFE);
+        let signed_at = expires_s.and_then(|s| SystemTime::UNIX_EPOCH.checked_add(since_1970(s)));
+        Self { inner: Arc::clone(&self.inner), signed_at }
+    }
+
+    /// The same until [`BRIEF_LIFE`] from now. `None`: no reply has said the server's time.
+    pub fn brief(&self) -> Option<Self> {
+        Some(self.until(Some(self.server_time_s()? + BRIEF_LIFE.as_secs())))
+    }
+
+    /// The same with requests that have just expired, for the probe.
+    pub(crate) fn expired(&self) -> Option<Self> {
+        Some(self.until(Some(self.server_time_s()?.saturating_sub(2))))
+    }
+
+    /// Whether an upload has waited so long that it might expire on its way.
+    pub(super) fn is_late(&self) -> bool {
+        let times = self.signed_at.zip(self.inner.shared.clock.now());
+        times.is_some_and(|(signed_at, now)| now + UPLOAD_TIME_MIN > signed_at + SIGNATURE_LIFE)
+    }
+
+    /// Gives a request the time with which this value signs.
+    pub(super) fn signed<T, E, B>(
+        &self,
+        request: CustomizableOperation<T, E, B>,
+    ) -> CustomizableOperation<T, E, B> {
+        let Some(to) = self.signed_at else { return request };
+        let clock = Backdated { to, signing: Arc::default() };
+        let config = Config::builder().time_source(clock.clone());
+        request.config_override(config.disable_clock_skew_correction(true)).interceptor(clock)
+    }
+}

@@ -1,0 +1,174 @@
+//! Fits the uploads of a process to the speed of its link to S3.
+//!
+//! Uploads that run together share the link. On a slow link all of them would time out, and begin
+//! again. So a *window* limits the bytes in flight to what the link carries in 40 s, and the
+//! timeout of an upload grows with the bytes in flight. Each large upload measures the speed.
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use tokio::sync::Notify;
+
+use crate::error::S3Error;
+
+/// The link needs this many seconds for a full window.
+const WINDOW_S: f64 = 40.0;
+/// Bytes a second that are assumed at first: the window then has one part. And the least ones.
+const SPEED_FIRST: f64 = 420_000.0;
+const SPEED_MIN: f64 = 50_000.0;
+/// An upload may take this many times as long as expected.
+const SLACK: f64 = 4.0;
+/// Smaller uploads don't wait for the window.
+const SMALL_BYTES: u64 = 64 << 10;
+/// An upload measures the link, and not the latency, if it has so many bytes or takes so long.
+const MEASURES_BYTES: u64 = 1 << 20;
+const MEASURES_TIME: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Link {
+    state: Mutex<State>,
+    /// Uploads wait here, in order.
+    queue: tokio::sync::Mutex<()>,
+    freed: Notify,
+    steps: StepCounter,
+}
+
+#[derive(Debug)]
+struct State {
+    in_flight_bytes: u64,
+    bytes_per_s: f64,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self { in_flight_bytes: 0, bytes_per_s: SPEED_FIRST }
+    }
+}
+
+/// Counts the progress of uploads. Bytes that follow a failure don't count: they may be refused
+/// again.
+#[derive(Clone, Debug, Default)]
+pub(super) struct StepCounter(Arc<(AtomicU64, AtomicBool)>);
+
+impl StepCounter {
+    pub(super) fn step(&self) {
+        let (steps, failed) = &*self.0;
+        steps.fetch_add(u64::from(!failed.load(Ordering::Relaxed)), Ordering::Relaxed);
+    }
+}
+
+/// The bytes of one upload in the window.
+pub(super) struct Share<'a> {
+    link: &'a Link,
+    bytes: u64,
+    /// The bytes in flight when the upload began, with its own.
+    among: u64,
+    begun: Instant,
+}
+
+impl Link {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn step_counter(&self) -> StepCounter {
+        self.steps.clone()
+    }
+
+    pub(super) fn steps(&self) -> u64 {
+        self.steps.0.0.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the window has room for an upload.
+    pub(super) async fn admit(&self, bytes: u64) -> Share<'_> {
+        let _first = if bytes < SMALL_BYTES { None } else { Some(self.queue.lock().await) };
+        loop {
+            if let Some(share) = self.try_admit(bytes) {
+                return share;
+            }
+            self.freed.notified().await;
+        }
+    }
+
+    fn try_admit(&self, bytes: u64) -> Option<Share<'_>> {
+        let mut state = self.state();
+        let among = state.in_flight_bytes + bytes;
+        // An upload that is larger than the window goes nearly alone.
+        let fits = bytes < SMALL_BYTES
+            || state.in_flight_bytes < MEASURES_BYTES
+            || among as f64 <= state.bytes_per_s * WINDOW_S;
+        fits.then(|| {
+            state.in_flight_bytes = among;
+            Share { link: self, bytes, among, begun: Instant::now() }
+        })
+    }
+}
+
+impl Share<'_> {
+    /// How much longer than another request the upload may take.
+    pub(super) fn allowance(&self) -> Duration {
+        Duration::from_secs_f64(SLACK * self.among as f64 / self.link.state().bytes_per_s)
+    }
+
+    /// Records how the upload ended.
+    pub(super) fn end(self, error: Option<&S3Error>) {
+        self.link.steps.0.1.store(error.is_some(), Ordering::Relaxed);
+        self.link.steps.step();
+        self.measure(self.begun.elapsed(), error.is_none());
+    }
+
+    fn measure(&self, took: Duration, arrived: bool) {
+        let mut state = self.link.state();
+        let is_slow = took >= MEASURES_TIME;
+        let speed = if arrived && (is_slow || self.bytes >= MEASURES_BYTES) {
+            // These bytes shared the link for all of the time.
+            self.among.min(state.in_flight_bytes) as f64 / took.as_secs_f64().max(0.001)
+        } else if is_slow {
+            state.bytes_per_s.min(SPEED_FIRST)
+        } else {
+            return;
+        };
+        // A small upload that was slow says little: S3 may have paused.
+        let least = if self.bytes < SMALL_BYTES { SPEED_FIRST } else { SPEED_MIN };
+        state.bytes_per_s = speed.max(least.min(state.bytes_per_s));
+    }
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        self.link.state().in_flight_bytes -= self.bytes;
+        self.link.freed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PART: u64 = 16 << 20;
+
+    /// Sends rounds of parts over a link. Returns how many parts the last round had.
+    fn parts_in_flight(link: &Link, bytes_per_s: u64) -> usize {
+        let mut parts = 0;
+        for _ in 0..6 {
+            let round: Vec<_> = std::iter::from_fn(|| link.try_admit(PART)).take(8).collect();
+            parts = round.len();
+            let took = Duration::from_secs_f64((parts as u64 * PART) as f64 / bytes_per_s as f64);
+            assert!(took < Duration::from_secs(60) + round[0].allowance(), "{took:?} times out");
+            round.into_iter().for_each(|share| share.measure(took, true));
+        }
+        parts
+    }
+
+    #[test]
+    fn the_window_follows_the_link_and_no_part_times_out() {
+        assert_eq!(parts_in_flight(&Link::default(), 100_000), 1);
+        assert!(parts_in_flight(&Link::default(), 1_000_000) <= 2);
+        assert_eq!(parts_in_flight(&Link::default(), 100_000_000), 8);
+    }
+}

@@ -1,0 +1,171 @@
+//! Stores and deletes that have failed: why, and when each is tried again (PROTOCOL R98).
+//!
+//! The pause grows with the time since the first failure. After a failure that passes, it is at
+//! most 30 s. After a refusal by S3 it is at most 5 minutes if the file has data that S3 lacks. A
+//! refused change without data is tried for 15 minutes, and then only when a user asks. Pure: the
+//! caller passes the time. A new leader begins without failures.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+const REFUSED_PAUSE_MIN: Duration = Duration::from_secs(1);
+const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// A refused change without data is tried for this long.
+const REFUSED_FOR: Duration = Duration::from_secs(15 * 60);
+/// `ebb status` warns of work that has been failing for this long, or that S3 refuses.
+const OVERDUE_AFTER: Duration = Duration::from_secs(10);
+/// Failures remembered. When there are more, all are forgotten.
+const FAILURES_MAX: usize = 200_000;
+
+/// What kind of failure it was.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// It passes by itself.
+    Passing,
+    /// S3 refuses a file that has data which S3 lacks.
+    RefusedData,
+    /// S3 refuses a change that `ebb revert` can take back.
+    RefusedChange,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    pub(crate) why: String,
+    pub(crate) cause: Cause,
+    pub(crate) since: Instant,
+    /// When it last failed.
+    pub(crate) last: Instant,
+    /// When the next attempt is due. `None`: when a user asks.
+    next: Option<Instant>,
+}
+
+impl Failure {
+    /// The reason, and what a user can do.
+    pub(crate) fn text(&self) -> String {
+        let advice = match self.cause {
+            Cause::Passing => "",
+            Cause::RefusedData => {
+                ". The data stays on the nodes: mend the cause and run `ebb flush`, or move the file"
+            }
+            Cause::RefusedChange => {
+                ". Mend the cause and run `ebb flush`, or take the change back with `ebb revert`"
+            }
+        };
+        format!("{}{advice}", self.why)
+    }
+}
+
+fn pause(cause: Cause, failing_for: Duration) -> Option<Duration> {
+    match cause {
+        Cause::Passing => Some(failing_for.clamp(PAUSE_MIN, PAUSE_MAX)),
+        Cause::RefusedChange if failing_for >= REFUSED_FOR => None,
+        _ => Some((failing_for * 3).clamp(REFUSED_PAUSE_MIN, REFUSED_PAUSE_MAX)),
+    }
+}
+
+/// Failures by inode, or by key.
+#[derive(Debug)]
+pub(crate) struct Failures<K>(Mutex<HashMap<K, Failure>>);
+
+impl<K> Default for Failures<K> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: Clone + Eq + Hash> Failures<K> {
+    fn all(&self) -> MutexGuard<'_, HashMap<K, Failure>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn note(&self, of: K, cause: Cause, why: String, now: Instant) {
+        let mut all = self.all();
+        if all.len() >= FAILURES_MAX {
+            all.clear();
+        }
+        let since = all.get(&of).map_or(now, |before| before.since);
+        let next = pause(cause, now - since).map(|pause| now + pause);
+        all.insert(of, Failure { why, cause, since, last: now, next });
+    }
+
+    pub(crate) fn get(&self, of: &K) -> Option<Failure> {
+        self.all().get(of).cloned()
+    }
+
+    /// Whether the next attempt isn't due yet.
+    pub(crate) fn is_waiting(&self, of: &K, now: Instant) -> bool {
+        self.all().get(of).is_some_and(|failure| failure.next.is_none_or(|next| next > now))
+    }
+
+    /// Makes the next attempt due, for each failure that `which` chooses.
+    pub(crate) fn try_again(&self, which: impl Fn(&K) -> bool) {
+        let mut all = self.all();
+        all.iter_mut().filter(|(of, _)| which(of)).for_each(|(_, f)| f.next = Some(f.last));
+    }
+
+    /// Makes the next attempt due at this time, unless it is due before.
+    pub(crate) fn not_later_than(&self, of: &K, at: Instant) {
+        if let Some(failure) = self.all().get_mut(of) {
+            failure.next = Some(failure.next.map_or(at, |next| next.min(at)));
+        }
+    }
+
+    pub(crate) fn forget(&self, of: &K) {
+        self.all().remove(of);
+    }
+
+    pub(crate) fn retain(&self, keeps: impl Fn(&K) -> bool) {
+        self.all().retain(|of, _| keeps(of));
+    }
+
+    pub(crate) fn with_cause(&self, cause: Cause) -> Vec<K> {
+        self.all().iter().filter(|(_, f)| f.cause == cause).map(|(of, _)| of.clone()).collect()
+    }
+
+    /// How many failures are overdue, and the oldest ones.
+    pub(crate) fn overdue(&self, limit: usize, now: Instant) -> (usize, Vec<(K, Failure)>) {
+        let all = self.all();
+        let is_overdue = |f: &Failure| f.cause != Cause::Passing || now - f.since >= OVERDUE_AFTER;
+        let mut overdue: Vec<_> = all.iter().filter(|(_, f)| is_overdue(f)).collect();
+        let count = overdue.len();
+        if count > limit {
+            overdue.select_nth_unstable_by_key(limit, |(_, f)| f.since);
+            overdue.truncate(limit);
+        }
+        overdue.sort_by_key(|(_, f)| f.since);
+        (count, overdue.into_iter().map(|(of, f)| (of.clone(), f.clone())).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds of a day in which work is tried that always fails.
+    fn attempts(cause: Cause) -> Vec<u64> {
+        let (failures, begun) = (Failures::default(), Instant::now());
+        let mut tried = |second: &u64| {
+            let now = begun + Duration::from_secs(*second);
+            let is_due = !failures.is_waiting(&1, now);
+            is_due.then(|| failures.note(1, cause, String::new(), now)).is_some()
+        };
+        (0..86_400).filter(&mut tried).collect()
+    }
+
+    #[test]
+    fn a_refused_change_is_given_up_and_data_never_is() {
+        let change = attempts(Cause::RefusedChange);
+        assert!(change.len() <= 10 && change.last() < Some(&1_800), "{change:?}");
+        for (cause, pause) in [(Cause::RefusedData, 300), (Cause::Passing, 30)] {
+            let all = attempts(cause);
+            assert!(all.windows(2).all(|pair| pair[1] - pair[0] <= pause));
+            assert!(
+                all.last() >= Some(&(86_400 - pause)) && (all.len() as u64) < 86_400 / pause + 10
+            );
+        }
+    }
+}

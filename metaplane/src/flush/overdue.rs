@@ -1,0 +1,139 @@
+//! Explains and resolves the work that S3 doesn't take: the warnings of `ebb status`, and
+//! `ebb revert` (PROTOCOL R98).
+
+use super::Flusher;
+use super::failures::{Cause, Failure};
+use super::flusher::{BATCH_INODES, Flushed};
+use crate::base::fs_error;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_metaplane_protocol::{Command, FsResult};
+use ebb_namespace::Change;
+use std::collections::{HashMap, HashSet};
+use std::sync::{MutexGuard, PoisonError};
+use std::time::Instant;
+
+/// Most files, and most keys, that the status names.
+const NAMED_MAX: usize = 5;
+
+impl Flusher {
+    fn failed_changes(&self) -> MutexGuard<'_, HashMap<InodeId, Change>> {
+        self.flushes.failed_changes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change_of(&self, inode: InodeId) -> Option<Change> {
+        self.voter.peek(|_, r| r.change_of(inode)).ok()?.ok()?
+    }
+
+    /// Remembers which inodes failed, and why.
+    pub(super) fn note(&self, results: &[(InodeId, Flushed)]) {
+        let failures = &self.flushes.failures;
+        for (inode, result) in results {
+            let why = match result {
+                Flushed::Skipped => continue,
+                Flushed::Done(_) => {
+                    failures.forget(inode);
+                    continue;
+                }
+                Flushed::Failed(why) | Flushed::Refused(why) => why.clone(),
+                Flushed::Blocked(_) => "its key is busy, or waits for an unanswered request".into(),
+            };
+            let Some(change) = self.change_of(*inode) else { continue };
+            let cause = match result {
+                Flushed::Refused(_) if change.can_revert => Cause::RefusedChange,
+                Flushed::Refused(_) => Cause::RefusedData,
+                _ => Cause::Passing,
+            };
+            failures.note(*inode, cause, why, Instant::now());
+            self.failed_changes().insert(*inode, change);
+        }
+    }
+
+    /// Forgets the failures of inodes that were stored or removed meanwhile. A refused inode that
+    /// has changed since is tried again: it may have its old name back.
+    pub(super) async fn review_failures(&self) -> FsResult<()> {
+        let inodes: Vec<InodeId> = self.failed_changes().keys().copied().collect();
+        let mut changed = HashSet::new();
+        for some in inodes.chunks(BATCH_INODES) {
+            let look = self.voter.step(|_, r| some.iter().map(|id| r.change_of(*id)).collect());
+            let now: FsResult<Vec<Option<Change>>> = look.await.map_err(fs_error)?;
+            let mut failed = self.failed_changes();
+            for (inode, now) in some.iter().zip(now?) {
+                let failure = self.flushes.failures.get(inode);
+                match (failure, failed.remove(inode), now) {
+                    // A removed file stays dirty while it is open.
+                    (Some(failure), Some(then), Some(now))
+                        if then.since == now.since && then.key.is_some() == now.key.is_some() =>
+                    {
+                        if then != now && failure.cause != Cause::Passing {
+                            changed.insert(*inode);
+                        }
+                        failed.insert(*inode, now);
+                    }
+                    _ => self.flushes.failures.forget(inode),
+                }
+            }
+        }
+        self.flushes.failures.try_again(|inode| changed.contains(inode));
+        Ok(())
+    }
+
+    /// Why an inode isn't stored, if a flush has failed. Its key may know better.
+    pub(crate) fn why(&self, inode: InodeId) -> Option<String> {
+        let key = self.change_of(inode)?.key;
+        let of_key = key.and_then(|key| self.flushes.key_failures.get(&key));
+        of_key.or_else(|| self.flushes.failures.get(&inode)).map(|failure| failure.text())
+    }
+
+    /// The warnings for files and keys of this metadata shard that are overdue.
+    pub(crate) fn overdue(&self) -> Vec<String> {
+        let now = Instant::now();
+        let waited = |failure: &Failure| (now - failure.since).as_secs();
+        let (files, named_files) = self.flushes.failures.overdue(NAMED_MAX, now);
+        let (keys, named_keys) = self.flushes.key_failures.overdue(NAMED_MAX, now);
+        let more = files + keys - named_files.len() - named_keys.len();
+        let (mut warnings, mut said) = (Vec::new(), HashSet::new());
+        for (inode, failure) in named_files {
+            let Some(why) = self.why(inode) else { continue };
+            let (path, seconds) = (self.path_text(inode), waited(&failure));
+            warnings.push(format!("{path} is overdue: not in S3 after {seconds} s: {why}"));
+            said.insert(path);
+        }
+        for (key, failure) in named_keys {
+            if !said.contains(&format!("/{}", key.trim_end_matches('/'))) {
+                let (seconds, why) = (waited(&failure), failure.text());
+                warnings.push(format!("the key '{key}' is overdue since {seconds} s: {why}"));
+            }
+        }
+        warnings.extend((more > 0).then(|| format!("{more} more files or keys are overdue")));
+        warnings
+    }
+
+    /// Takes back the refused changes of this metadata shard that have no data. The report counts
+    /// them as flushed, and names the refused files that stay.
+    pub(crate) async fn revert(&self) -> FsResult<FlushReport> {
+        let (failures, key_failures) = (&self.flushes.failures, &self.flushes.key_failures);
+        let (inodes, deletes) = (
+            failures.with_cause(Cause::RefusedChange),
+            key_failures.with_cause(Cause::RefusedChange),
+        );
+        for inodes in inodes.chunks(BATCH_INODES) {
+            let revert = Command::Revert { inodes: inodes.to_vec(), deletes: Vec::new() };
+            self.submit_internal(revert).await?;
+        }
+        for keys in deletes.chunks(BATCH_INODES) {
+            self.submit_internal(Command::Revert { inodes: Vec::new(), deletes: keys.to_vec() })
+                .await?;
+            keys.iter().for_each(|key| key_failures.forget(key));
+        }
+        self.review_failures().await?;
+        let mut left = failures.with_cause(Cause::RefusedChange);
+        let flushed = (inodes.len() + deletes.len()).saturating_sub(left.len()) as u64;
+        left.extend(failures.with_cause(Cause::RefusedData));
+        // Files that waited for the keys of those changes can go on.
+        failures.try_again(|_| true);
+        let named = left.iter().take(NAMED_MAX);
+        let failed = named.filter_map(|id| Some((self.path_text(*id), self.why(*id)?))).collect();
+        Ok(FlushReport { flushed, remaining: left.len() as u64, failed, ..FlushReport::default() })
+    }
+}

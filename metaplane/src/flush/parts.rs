@@ -1,0 +1,302 @@
+//! The parts of a multipart upload (PROTOCOL §3).
+//!
+//! A part is one run: S3 copies it if it is clean, else its node uploads it. S3 allows 10,000
+//! parts, so a part of a file above 156 GiB has several runs, which are on different nodes. If such
+//! a part isn't clean, its runs first become a *staged* object, from which S3 copies the part. So
+//! each byte still leaves its node once.
+
+use super::Flusher;
+use super::store::length_of;
+use super::uploads::{Begun, STAGED};
+use crate::nodes::cores;
+use crate::nodes::seal::Sealed;
+use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome, UploadPart};
+use ebb_dataplane_protocol::{Backing, ClusterMap, RUN_BYTES, RunIndex};
+use ebb_metaplane_protocol::FileKind;
+use ebb_metaplane_protocol::flush::StorePlan;
+use ebb_s3::{Condition, Etag, Metadata, Part};
+use futures::{StreamExt, TryStreamExt};
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// Most parts of one file in flight.
+pub(super) const PARTS_IN_FLIGHT: usize = 8;
+/// Attempts for one part. A repeated part replaces the first one.
+const PART_ATTEMPTS: usize = 3;
+
+// Each line of an object's checksums covers one run.
+const _: () = assert!(RUN_BYTES == ebb_s3::SUMMED_PART_BYTES);
+
+/// The checksums of runs; of each one a list, which is empty if they are unknown.
+pub(super) type Sums = Vec<Vec<u32>>;
+
+/// Where the bytes of a new object are.
+pub(super) struct Source<'a> {
+    plan: &'a StorePlan,
+    map: &'a ClusterMap,
+    /// The runs that have dirty data.
+    dirty: BTreeSet<u32>,
+}
+
+impl<'a> Source<'a> {
+    pub(super) fn new(plan: &'a StorePlan, sealed: &Sealed, map: &'a ClusterMap) -> Self {
+        let extents = sealed.extents.iter().filter(|e| e.start < e.end);
+        let dirty = extents.flat_map(|e| (e.start / RUN_BYTES) as u32..RunIndex::count_for(e.end));
+        Self { plan, map, dirty: dirty.collect() }
+    }
+
+    fn bytes_of(&self, runs: &Range<u32>) -> Range<u64> {
+        RunIndex(runs.start).start()..RunIndex(runs.end).start().min(self.plan.attr.size)
+    }
+
+    /// The object that has all bytes of these runs, if they are clean.
+    fn base_of(&self, runs: &Range<u32>) -> Option<&'a Backing> {
+        let is_clean = self.dirty.range(runs.clone()).next().is_none();
+        let base = self.plan.view.backing.as_ref().filter(|_| self.is_on_nodes());
+        base.filter(|base| is_clean && self.bytes_of(runs).end <= base.valid_bytes())
+    }
+
+    /// Whether the body is a file's data. The leader has all other bodies.
+    fn is_on_nodes(&self) -> bool {
+        self.plan.attr.kind == FileKind::File && self.plan.attr.size > 0
+    }
+}
+
+/// The runs of each part of an object, if S3 allows `parts_max` parts.
+fn runs_of_parts(length: u64, parts_max: u32) -> impl Iterator<Item = Range<u32>> {
+    let runs = RunIndex::count_for(length).max(1);
+    let each = runs.div_ceil(parts_max.max(1));
+    (0..runs.div_ceil(each)).map(move |part| part * each..runs.min((part + 1) * each))
+}
+
+/// Repeats the request for a part while its failure may pass.
+async fn with_attempts<F>(number: u32, send: impl Fn() -> F) -> Result<Part, StoreOutcome>
+where
+    F: Future<Output = StoreOutcome>,
+{
+    let mut why = String::new();
+    for _ in 0..PART_ATTEMPTS {
+        why = match send().await {
+            StoreOutcome::Stored { etag, crcs } => {
+                return Ok(Part { number, etag: Etag::new(etag), crcs });
+            }
+            StoreOutcome::Ambiguous => "the reply to a part was lost".into(),
+            StoreOutcome::Failed(why) => why,
+            other => return Err(other),
+        };
+    }
+    Err(StoreOutcome::Failed(why))
+}
+
+impl Flusher {
+    /// Makes all parts of an object. Returns them in order, with the checksums of its runs.
+    pub(super) async fn upload_parts(
+        &self,
+        source: &Source<'_>,
+        upload: &Begun<'_>,
+    ) -> Result<(Vec<Part>, Sums), StoreOutcome> {
+        let parts = runs_of_parts(length_of(source.plan), self.config.bucket.parts_max);
+        let mut parts: Vec<(Part, Sums)> = futures::stream::iter(Vec::from_iter(parts.zip(1..)))
+            .map(|(runs, number)| self.part(source, upload, number, runs))
+            .buffer_unordered(PARTS_IN_FLIGHT)
+            .inspect_ok(|_| self.note_progress(source.plan))
+            .try_collect()
+            .await?;
+        parts.sort_by_key(|(part, _)| part.number);
+        let (parts, sums): (Vec<Part>, Vec<Sums>) = parts.into_iter().unzip();
+        Ok((parts, sums.into_iter().flatten().collect()))
+    }
+
+    async fn part(
+        &self,
+        source: &Source<'_>,
+        upload: &Begun<'_>,
+        number: u32,
+        runs: Range<u32>,
+    ) -> Result<(Part, Sums), StoreOutcome> {
+        if runs.len() == 1 {
+            return self.run_part(source, upload, number, RunIndex(runs.start)).await;
+        }
+        if let Some(copied) = self.clean_part(source, upload, number, &runs).await? {
+            return Ok(copied);
+        }
+        let bytes = source.bytes_of(&runs);
+        let (staged, etag, sums) = self.stage(source, runs.map(RunIndex).collect(), 1).await?;
+        let all = Some(0..bytes.end - bytes.start);
+        let copied = self.copy_part(upload, number, (staged.key(), &etag), all).await;
+        self.end_upload(staged, true).await;
+        match copied {
+            Err(StoreOutcome::ConditionFailed) => {
+                Err(StoreOutcome::Failed("another program deleted a staged object".into()))
+            }
+            copied => Ok((copied?, sums)),
+        }
+    }
+
+    /// Makes a staged object of these runs, `in_flight` at a time. The caller ends its upload,
+    /// which deletes the object.
+    pub(super) async fn stage(
+        &self,
+        source: &Source<'_>,
+        runs: Vec<RunIndex>,
+        in_flight: usize,
+    ) -> Result<(Begun<'_>, Etag, Sums), StoreOutcome> {
+        let key = format!("{STAGED}{:032x}", ebb_voter::random());
+        let upload = self.begin_upload(&key, &Metadata::new()).await?;
+        let fill = async {
+            let (parts, sums): (Vec<Part>, Vec<Sums>) =
+                futures::stream::iter(Vec::from_iter(runs.into_iter().zip(1..)))
+                    .map(|(run, number)| self.run_part(source, &upload, number, run))
+                    .buffered(in_flight)
+                    .inspect_ok(|_| self.note_progress(source.plan))
+                    .try_collect()
+                    .await?;
+            let bucket = &self.objects.bucket;
+            let done = bucket.complete_multipart(&key, &upload.id, &parts, &Condition::None).await;
+            let etag = self.objects.health.note(done).map_err(|e| e.prevents())?;
+            Ok((etag, sums.into_iter().flatten().collect()))
+        };
+        match fill.await {
+            Ok((etag, sums)) => Ok((upload, etag, sums)),
+            Err(outcome) => {
+                self.end_upload(upload, false).await;
+                Err(outcome)
+            }
+        }
+    }
+
+    /// Has S3 copy a part from an object. `ConditionFailed`: the object has changed.
+    pub(super) async fn copy_part(
+        &self,
+        upload: &Begun<'_>,
+        number: u32,
+        (key, etag): (&str, &Etag),
+        range: Option<Range<u64>>,
+    ) -> Result<Part, StoreOutcome> {
+        let bucket = &self.objects.bucket;
+        let copy = || async {
+            let (to, id, range) = (upload.key(), &upload.id, range.clone());
+            let copied = bucket.upload_part_copy(to, id, number, key, Some(etag), range).await;
+            super::store::outcome(self.objects.health.note(copied).map(|part| part.etag))
+        };
+        with_attempts(number, copy).await
+    }
+
+    /// Has S3 copy runs from the file's object. `None`: they aren't clean, or the object has
+    /// changed. Then the nodes may have the bytes in their caches.
+    async fn clean_part(
+        &self,
+        source: &Source<'_>,
+        upload: &Begun<'_>,
+        number: u32,
+        runs: &Range<u32>,
+    ) -> Result<Option<(Part, Sums)>, StoreOutcome> {
+        let Some(base) = source.base_of(runs) else { return Ok(None) };
+        let (bytes, etag) = (source.bytes_of(runs), Etag::new(&base.etag));
+        let range = (bytes != (0..base.length)).then(|| bytes.clone());
+        let part = match self.copy_part(upload, number, (&base.key, &etag), range).await {
+            Err(StoreOutcome::ConditionFailed) => return Ok(None),
+            part => part?,
+        };
+        let mut sums = Sums::new();
+        for start in bytes.clone().step_by(RUN_BYTES as usize) {
+            // If the base ends after the file, the run's last checksum covers other bytes.
+            let is_same = bytes.end == base.length || start + RUN_BYTES <= bytes.end;
+            sums.push(match is_same && base.length > RUN_BYTES {
+                true => self.objects.bucket.part_sums(&base.key, &etag, base.length, start).await,
+                false => Vec::new(),
+            });
+        }
+        Ok(Some((part, sums)))
+    }
+
+    /// Makes a part of one run.
+    async fn run_part(
+        &self,
+        source: &Source<'_>,
+        upload: &Begun<'_>,
+        number: u32,
+        run: RunIndex,
+    ) -> Result<(Part, Sums), StoreOutcome> {
+        if let Some(copied) = self.clean_part(source, upload, number, &(run.0..run.0 + 1)).await? {
+            return Ok(copied);
+        }
+        match with_attempts(number, || self.send_run(source, upload, number, run)).await {
+            Ok(mut part) => {
+                let crcs = std::mem::take(&mut part.crcs);
+                Ok((part, vec![crcs]))
+            }
+            Err(StoreOutcome::ConditionFailed) => {
+                Err(StoreOutcome::Failed("another program aborted the upload".into()))
+            }
+            // The run has no dirty data, so the node wasn't asked to seal it.
+            Err(StoreOutcome::NotSealed) if !source.dirty.contains(&run.0) => {
+                Err(StoreOutcome::BaseGone)
+            }
+            Err(other) => Err(other),
+        }
+    }
+
+    /// Uploads a run once, from its node. The leader sends what no node has.
+    async fn send_run(
+        &self,
+        source: &Source<'_>,
+        upload: &Begun<'_>,
+        number: u32,
+        run: RunIndex,
+    ) -> StoreOutcome {
+        let Source { plan, map, .. } = *source;
+        let bytes = source.bytes_of(&(run.0..run.0 + 1));
+        let length = (bytes.end - bytes.start) as u32;
+        let is_hole = !source.dirty.contains(&run.0)
+            && plan.view.backing.as_ref().is_none_or(|base| base.valid_bytes() <= bytes.start);
+        let body = match cores::primary_of_run(map, plan.inode, run) {
+            _ if !source.is_on_nodes() => plan.target.clone().unwrap_or_default(),
+            Some(core) => {
+                let request = Control::UploadPart(UploadPart {
+                    inode: plan.inode,
+                    generation: plan.generation,
+                    grant: self.plan_grant(plan, map),
+                    key: upload.key().to_owned(),
+                    upload_id: upload.id.as_str().to_owned(),
+                    part_number: number,
+                    run,
+                    length,
+                });
+                return match self.nodes.cores.upload(map, core, &request).await {
+                    Ok(ControlReply::Part(outcome)) => outcome,
+                    Ok(other) => StoreOutcome::Failed(cores::unexpected(core, &other).to_string()),
+                    Err(e) => StoreOutcome::Failed(e.to_string()),
+                };
+            }
+            // On the way to zero nodes, groups without dirty data lose their node first.
+            None if is_hole => vec![0; length as usize],
+            None => {
+                self.want_nodes();
+                return StoreOutcome::Failed("no data node holds the run's group".into());
+            }
+        };
+        let sent = self.objects.bucket.upload_part(upload.key(), &upload.id, number, body).await;
+        match self.objects.health.note(sent) {
+            Ok(Part { etag, crcs, .. }) => StoreOutcome::Stored { etag: etag.to_string(), crcs },
+            Err(e) => e.outcome(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_dataplane_protocol::FILE_BYTES_MAX;
+
+    #[test]
+    fn the_parts_of_any_file_fit_the_limits_of_s3_and_have_each_run_once() {
+        let limit = 10_000 * RUN_BYTES;
+        for length in [0, 1, RUN_BYTES + 1, limit, limit + 1, 1 << 40, FILE_BYTES_MAX] {
+            let parts: Vec<_> = runs_of_parts(length, 10_000).collect();
+            assert!(parts.len() <= 10_000 && parts[0].len() as u64 * RUN_BYTES <= 5 << 30);
+            assert!(parts.iter().cloned().flatten().eq(0..RunIndex::count_for(length).max(1)));
+            assert_eq!(parts[0].len() == 1, length <= limit);
+        }
+    }
+}

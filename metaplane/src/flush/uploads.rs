@@ -1,0 +1,112 @@
+//! The beginning and the end of each multipart upload (PROTOCOL R97, I13).
+//!
+//! An upload is logged before its first part. Only logged uploads are aborted: by the flush that
+//! began them, or by the sweep if that flush or its leader is gone. The uploads of other programs
+//! are never listed.
+
+use super::Flusher;
+use crate::base::fs_error;
+use ebb_dataplane_protocol::control::StoreOutcome;
+use ebb_metaplane_protocol::flush::Upload;
+use ebb_metaplane_protocol::{Command, FsResult};
+use ebb_s3::{Metadata, S3Error, UploadId};
+use futures::StreamExt;
+use std::collections::HashSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The folder of objects that exist only until S3 has copied their bytes.
+pub(super) const STAGED: &str = ".ebb/stage/";
+/// Most uploads that one sweep looks at. Fewer can be running.
+const SWEPT_MAX: usize = 4_096;
+/// Most aborts in flight.
+const CONCURRENCY: usize = 16;
+
+/// The uploads that flushes of this process are using.
+#[derive(Debug, Default)]
+pub(super) struct Running(Mutex<HashSet<Upload>>);
+
+impl Running {
+    fn all(&self) -> MutexGuard<'_, HashSet<Upload>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// An upload in use. If it is dropped before its end, the sweep ends it.
+pub(super) struct Begun<'a> {
+    running: &'a Running,
+    logged: Upload,
+    pub(super) id: UploadId,
+}
+
+impl Begun<'_> {
+    pub(super) fn key(&self) -> &str {
+        &self.logged.key
+    }
+}
+
+impl Drop for Begun<'_> {
+    fn drop(&mut self) {
+        self.running.all().remove(&self.logged);
+    }
+}
+
+impl Flusher {
+    /// Begins an upload. If S3's reply is lost, an upload without parts stays, which costs nothing.
+    pub(super) async fn begin_upload(
+        &self,
+        key: &str,
+        metadata: &Metadata,
+    ) -> Result<Begun<'_>, StoreOutcome> {
+        let created = self.objects.bucket.create_multipart(key, metadata).await;
+        let id = self.objects.health.note(created).map_err(|e| e.prevents())?;
+        let logged = Upload { key: key.to_owned(), id: id.as_str().to_owned() };
+        self.flushes.uploads.all().insert(logged.clone());
+        let begun = Begun { running: &self.flushes.uploads, logged: logged.clone(), id };
+        if let Err(e) = self.submit_internal(Command::UploadBegun(logged)).await {
+            self.end_upload(begun, false).await;
+            return Err(StoreOutcome::Failed(e.to_string()));
+        }
+        Ok(begun)
+    }
+
+    /// Ends an upload: aborts it unless it is complete, and deletes a staged object. Returns
+    /// whether the upload can't be completed any more.
+    pub(super) async fn end_upload(&self, upload: Begun<'_>, is_complete: bool) -> bool {
+        self.clean_up(&upload.logged, is_complete).await
+    }
+
+    async fn clean_up(&self, upload: &Upload, is_complete: bool) -> bool {
+        let bucket = &self.objects.bucket;
+        let remove = async {
+            if !is_complete {
+                bucket.abort_multipart(&upload.key, &UploadId::new(&upload.id)).await?;
+            }
+            if upload.key.starts_with(STAGED) {
+                bucket.delete(&upload.key, None).await?;
+            }
+            Ok::<_, S3Error>(())
+        };
+        let removed = remove.await;
+        match &removed {
+            Err(error) if error.is_lasting() => tracing::warn!(%error, "an upload's parts stay"),
+            // The sweep tries again.
+            Err(_) => return false,
+            Ok(()) => {}
+        }
+        if let Err(error) = self.submit_internal(Command::UploadEnded(upload.clone())).await {
+            tracing::debug!(%error, "the next leader ends the upload again");
+        }
+        removed.is_ok()
+    }
+
+    /// Ends the logged uploads that no flush of this process is using.
+    pub(super) async fn sweep_uploads(&self) -> FsResult<()> {
+        let mut left = self.voter.peek(|_, r| r.uploads(SWEPT_MAX)).map_err(fs_error)??;
+        left.retain(|upload| !self.flushes.uploads.all().contains(upload));
+        let end = |upload| async move {
+            self.clean_up(&upload, false).await;
+        };
+        futures::stream::iter(left).for_each_concurrent(CONCURRENCY, end).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,296 @@
+"""Ebbtide as a guest in a bucket: other programs' objects, lost requests, and S3's refusals."""
+
+import collections
+import errno
+import itertools
+import os
+import random
+import subprocess
+import threading
+import time
+
+from front import LOSE_REPLY, LOSE_REQUEST, refuse, reply
+from harness import check, cluster, wait_for
+
+MIB = 1 << 20
+ALL_RIGHTS = {"Effect": "Allow", "Action": ["s3:*"], "Resource": ["arn:aws:s3:::*"]}
+
+
+def deny(action, keys):
+    return {"Effect": "Deny", "Action": [action], "Resource": [f"arn:aws:s3:::ebb/{keys}"]}
+
+
+def errno_of(call):
+    try:
+        call()
+    except OSError as e:
+        return e.errno
+
+
+def once(c, op, key, fault):
+    """Gives the next such request a fault. Returns an event that says when it has come."""
+    came = threading.Event()
+
+    def rule(request):
+        if (request.op, request.key) == (op, key) and not came.is_set():
+            came.set()
+            return fault(request) if callable(fault) else fault
+    c.s3.front.rule = rule
+    return came
+
+
+def overdue(c, name):
+    return [w for w in c.warnings() if "overdue" in w and name in w]
+
+
+def test_nothing_of_another_writer_is_changed():
+    """I13, over a cluster's whole life. Only the upload of a killed leader is aborted."""
+    with cluster(start=False, s3="any", nodes=1) as c:
+        s3, at = c.s3.boto, {"Bucket": "ebb", "Key": "theirs/model.bin"}
+        for key in ("theirs/", "theirs/a", "theirs/deep/b", "top"):
+            c.s3.put(key, b"" if key.endswith("/") else b"text", Metadata={"by": "them"})
+        uploads = []
+        for at["Key"] in ("theirs/model.bin", "large"):
+            upload = {**at, "UploadId": s3.create_multipart_upload(**at)["UploadId"]}
+            uploads.append((upload, s3.upload_part(**upload, PartNumber=1, Body=b"part")["ETag"]))
+        c.up()
+        m = c.mount()
+        check((m / "theirs/deep/b").read_bytes() == (m / "top").read_bytes() == b"text", "reads")
+        subprocess.run(["ls", "-lR", m], check=True, stdout=subprocess.DEVNULL)
+        (m / "large").write_bytes(random.randbytes(20 * MIB))
+        killed = threading.Event()
+        came = once(c, "COMPLETE", "large", lambda _: killed.wait(60) and LOSE_REQUEST)
+        c.ebb("flush")
+        wait_for("the end of our upload", came.is_set)
+        c.kill9("meta")
+        killed.set()
+        wait_for("our upload to be aborted", lambda: c.s3.front.seen("ABORT"))
+        c.ebb("flush", "--wait")
+        c.ebb("evict", "/")
+        c.ebb("fsck")
+        changed = {r.key for r in c.s3.front.seen() if r.changes}
+        check(changed == {"large"}, f"changed: {changed}")
+        ours = {r.query["uploadId"] for r in c.s3.front.seen("PART")}
+        check({r.query["uploadId"] for r in c.s3.front.seen("ABORT")} < ours, "only ours")
+        left = s3.list_multipart_uploads(Bucket="ebb", Prefix="large").get("Uploads", [])
+        check(len(left) == 1, f"uploads of that key: {left}")
+        for upload, etag in uploads:
+            parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
+            s3.complete_multipart_upload(**upload, MultipartUpload=parts)
+
+
+def test_a_lost_put_delays_nothing():
+    """MinIO lacks the conditions of COPY and DELETE, but has those of PUT."""
+    with cluster(s3="any", nodes=1) as c:
+        m = c.mount()
+        for n, fault in enumerate([LOSE_REQUEST, LOSE_REQUEST, LOSE_REPLY]):
+            (m / "f").write_text("lost" * (n + 1))
+            came = once(c, "PUT", "f", fault)
+            c.ebb("flush")
+            wait_for("the PUT", came.is_set)
+            (m / "f").write_text(f"new {n}")
+            c.ebb("flush", "--wait", timeout=40)
+            check(c.s3.get("f") == b"new %d" % n, "the new content is in the bucket")
+
+
+def test_a_late_copy_or_delete_is_waited_for_and_then_refused():
+    """Without conditions, only the signature ends them. It lasts for seconds, not 15 minutes."""
+    with cluster(s3="minio", nodes=1, flush_after_ms=200) as c:
+        m = c.mount()
+        for name in ("again", "moved"):
+            (m / name).write_text("old")
+        c.ebb("flush", "--wait")
+        held, front = {}, c.s3.front
+
+        def hold(request):
+            if request.op in ("COPY", "DELETE") and request.op not in held:
+                held[request.op] = request.message
+                return LOSE_REQUEST
+        front.rule = hold
+        (m / "again").unlink()
+        wait_for("the DELETE", lambda: "DELETE" in held)
+        (m / "moved").chmod(0o600)
+        wait_for("the COPY", lambda: "COPY" in held)
+        for name in ("again", "moved"):
+            (m / name).write_text("newer")
+        said = wait_for("a warning", lambda: overdue(c, "/moved"), 24)
+        check("got no reply" in said[0], said)
+        c.ebb("flush", "--wait", timeout=70)
+        for op, message in held.items():
+            status, _, body = front.pass_on(op, message)
+            check(status == 403 and b"RequestTimeTooSkewed" in body, f"the late {op}: {status}")
+        check(c.s3.get("again") == c.s3.get("moved") == b"newer", "the new content stays")
+        wait_for("the warnings to end", lambda: not c.warnings())
+        c.down("--patience", 20)
+
+
+def test_a_lost_first_put_delays_the_delete_by_a_minute_and_is_then_refused():
+    with cluster(s3="any", nodes=1) as c:
+        m, held = c.mount(), []
+        (m / "f").write_text("short-lived")
+        once(c, "PUT", "f", lambda r: held.append(r.message) or LOSE_REQUEST)
+        c.ebb("flush", "--wait")
+        (m / "f").unlink()
+        said = wait_for("a warning", lambda: overdue(c, "'f'"), 40)
+        check("is deleted in" in said[0], said)
+        c.ebb("flush", "--wait")
+        check(c.s3.front.pass_on("PUT", held[0])[0] == 403, "S3 refuses the late PUT")
+        check(c.s3.get("f") is None, "the object is gone")
+
+
+def test_a_flush_that_cannot_go_on_ends_with_the_reason():
+    with cluster(s3="any", nodes=1) as c:
+        m = c.mount()
+        (m / "f").write_text("data")
+        over = threading.Event()
+        c.s3.front.rule = lambda r: over.wait(60) and None if r.key == "f" else None
+        p = c.ebb("flush", "--wait", "--patience", 2, ok=False, timeout=30)
+        check(p.returncode == 4 and "taken nothing for 2 s" in p.stderr, p.stderr)
+        over.set()
+        c.ebb("flush", "--wait")
+
+
+def test_calls_wait_while_s3_asks_to_slow_down():
+    """No call fails, and the requests of all threads together become few."""
+    with cluster(start=False, s3="any", nodes=1) as c:
+        for n in range(16):
+            c.s3.put(f"set/{n}/f", b"text")
+        c.up()
+        m = c.mount()
+        (m / "out").write_bytes(random.randbytes(17 * MIB))
+        until = time.monotonic() + 6
+        c.s3.front.rule = lambda r: refuse(503, "SlowDown") if r.at < until else None
+        results = []
+
+        def work(n):
+            results.append((os.listdir(m / f"set/{n}"), (m / f"set/{n}/f").read_bytes()))
+        threads = [threading.Thread(target=work, args=(n,)) for n in range(16)]
+        for thread in threads:
+            thread.start()
+        c.ebb("flush", "--wait")
+        for thread in threads:
+            thread.join()
+        check(results == [(["f"], b"text")] * 16, f"{len(results)} of 16 threads had no error")
+        late = [r for r in c.s3.front.requests if until - 2 < r.at < until]
+        check(len(late) <= 25, f"{len(late)} requests in the last 2 s")
+        return f"{len(late)} requests in the last 2 s of SlowDown"
+
+
+def test_a_refused_read_fails_at_once_with_its_reason():
+    with cluster(start=False, s3="any", nodes=1) as c:
+        answers = {"cold": (403, "InvalidObjectState"), "sealed": (400, "KMS.DisabledException"),
+                   "secret": (403, "AccessDenied")}
+        for key in (*answers, "plain"):
+            c.s3.put(key, b"text")
+        c.s3.front.rule = lambda r: refuse(*answers[r.key]) if (
+            r.op == "GET" and r.key in answers) else None
+        c.up()
+        m = c.mount()
+        for key in answers:
+            check(errno_of((m / key).read_bytes) == errno.EACCES, f"{key} gives EACCES")
+            check(len(c.s3.front.seen("GET", under=key)) <= 4, f"{key} is not tried again and again")
+        wait_for("the missing right", lambda: "s3:GetObject for ebb/secret" in c.ebb("status").stdout)
+        check("archived" in c.ebb("cat", "/cold", ok=False).stderr, "`ebb cat` says why")
+        check((m / "plain").read_bytes() == b"text", "other objects are read")
+
+
+def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
+    with cluster(start=False, s3="minio", nodes=1, flush_after_ms=200) as c:
+        for key in ("old/cold", "old/warm", "kept/f", "back", "mode"):
+            c.s3.put(key, key.encode())
+        c.extra_env |= c.s3.key_with([ALL_RIGHTS, deny("s3:DeleteObject", "kept/*"),
+                                      deny("s3:PutObject", "shut*")])
+        c.s3.front.rule = lambda r: refuse(403, "InvalidObjectState") if (
+            r.source in ("old/cold", "mode")) else None
+        c.up()
+        m = c.mount()
+        check((m / "mode").read_text() == "mode", "a file that was read stays lent to the mount")
+        (m / "old").rename(m / "new")
+        (m / "back").rename(m / "shut-out")
+        (m / "kept/f").unlink()
+        (m / "mode").chmod(0o600)
+        (m / "shut-data").write_text("only here")
+        for name, words in [("/new/cold", "archived"), ("/shut-out", "s3:PutObject"),
+                            ("kept/f", "s3:DeleteObject"), ("/mode", "`ebb revert`"),
+                            ("/shut-data", "stays on the nodes")]:
+            said = wait_for(f"a warning for {name}", lambda: overdue(c, name), 30)
+            check(words in said[0], said)
+        p = c.ebb("flush", "--wait", ok=False, timeout=40)
+        check(p.returncode == 4 and "kept/f" in p.stdout and "/new/cold" in p.stdout, p.stdout)
+        (m / "shut-out").rename(m / "back")
+        wait_for("a file with its old name to be clean", lambda: not overdue(c, "/back")
+                 and not overdue(c, "/shut-out"), 30)
+
+        p = c.ebb("revert", ok=False)
+        check(p.returncode == 4 and "3 changes" in p.stdout and "/shut-data" in p.stdout, p.stdout)
+        (m / "shut-data").rename(m / "data")
+        c.ebb("flush", "--wait")
+        wait_for("the warnings to end", lambda: not c.warnings())
+        want = {"old/cold": "old/cold", "new/warm": "old/warm", "kept/f": "kept/f", "back": "back",
+                "mode": "mode", "data": "only here"}
+
+        def tree():
+            return {str(p.relative_to(m)): p.read_text() for p in m.rglob("*") if p.is_file()}
+        wait_for("the bucket's names", lambda: tree() == want)
+        objects = {k: c.s3.get(k).decode() for k in c.s3.keys() if k[0] != "." and k[-1] != "/"}
+        check(objects == want, objects)
+        c.down("--patience", 20)
+
+
+def test_uploads_on_a_slow_link_are_sent_once():
+    """8 Mbit/s for two nodes. The parts of this file together take longer than any fixed timeout."""
+    with cluster(s3="any") as c:
+        data = random.randbytes(96 * MIB)
+        (c.mount() / "large").write_bytes(data)
+        c.s3.front.bytes_per_s = 1_000_000
+        c.ebb("flush", "--wait", timeout=200)
+        sent = sum(r.sent for r in c.s3.front.seen("PART", "PUT"))
+        check(sent == len(data) and c.s3.get("large") == data, f"{sent} bytes were sent")
+
+
+def test_an_object_of_5_tib_is_read_renamed_and_written():
+    """No disk here has 5 TiB, so the front plays S3 for this object. It checks the parts."""
+    size = 5 << 40
+    with cluster(start=False, s3="any", nodes=1) as c:
+        front, parts, ids = c.s3.front, collections.defaultdict(dict), itertools.count()
+        front.ms = 0
+        front.make_up({"d/huge": size})
+
+        def xml(name, text):
+            return reply(200, f"<{name}Result>{text}</{name}Result>".encode())
+
+        def rule(r):
+            if r.op == "BEGIN":
+                return xml("InitiateMultipartUpload", f"<UploadId>{next(ids)}</UploadId>")
+            if r.op in ("PART", "PARTCOPY"):
+                what = (r.source, r.copied) if r.source else (b"w" * 4 + b"new" in r.body, r.sent)
+                parts[r.key][int(r.query["partNumber"])] = what
+                return xml("CopyPart", "<ETag>x</ETag>") if r.source else reply(
+                    200, headers={"ETag": "x"})
+            if r.op == "COMPLETE":
+                return xml("CompleteMultipartUpload", "<ETag>made-2</ETag>")
+        c.up()
+        m = c.mount()
+        front.rule = rule
+        with open(m / "d/huge", "r+b", buffering=0) as f:
+            check(os.pread(f.fileno(), 9, size - 4) == b"wwww", "the last bytes")
+            os.pwrite(f.fileno(), b"new", size - 100)
+            check(errno_of(lambda: os.pwrite(f.fileno(), b"x", size)) == errno.EFBIG, "the limit")
+        (m / "d/huge").rename(m / "moved")
+        c.ebb("flush", "--wait")
+        made = parts.pop("moved")
+        (stage, staged), = parts.items()
+        check(sorted(made) == list(range(1, len(made) + 1)) and len(made) <= 10_000, len(made))
+        at = 0
+        for number in range(1, len(made)):
+            source, copied = made[number]
+            check((source, copied.start) == ("d/huge", at) and len(copied) <= 5 << 30, made[number])
+            at = copied.stop
+        check(made[len(made)] == (stage, range(size - at)), made[len(made)])
+        check(staged.pop(len(staged)) == (True, 16 * MIB), "only the last run is uploaded")
+        for number, what in staged.items():
+            start = at + (number - 1) * 16 * MIB
+            check(what == ("d/huge", range(start, start + 16 * MIB)), what)
+        check(front.seen("DELETE", under=stage), "the staged object is deleted")
+        c.whole = False
+        return f"{len(made)} parts, 16 MiB sent"
