@@ -179,6 +179,9 @@ impl Cluster {
 
 /// Longest pause before a retry after `Again`, and the pause while S3 is unavailable.
 const AGAIN_MAX: Duration = Duration::from_secs(1);
+/// The leader may need so long to find that S3 is still away. A later attempt would end as a
+/// timeout of the leader.
+const S3_ATTEMPT: Duration = Duration::from_secs(14);
 
 impl Shared {
     /// The deadline of a call that begins now.
@@ -346,12 +349,13 @@ impl Shared {
 
 /// Pauses before a retry. Returns the refusal if the deadline comes first.
 async fn wait_again(deadline: Instant, refusal: FsError) -> Result<()> {
-    let pause = match refusal {
-        FsError::Again { retry_after_ms: ms, .. } => Duration::from_millis(ms.max(5).into()),
-        _ => AGAIN_MAX,
+    let (pause, attempt) = match refusal {
+        FsError::Again { retry_after_ms: ms, .. } => {
+            (Duration::from_millis(ms.max(5).into()).min(AGAIN_MAX), Duration::ZERO)
+        }
+        _ => (AGAIN_MAX, S3_ATTEMPT),
     };
-    let pause = pause.min(AGAIN_MAX);
-    if Instant::now() + pause >= deadline {
+    if Instant::now() + pause + attempt >= deadline {
         return Err(refusal.into());
     }
     tokio::time::sleep(pause).await;

@@ -132,7 +132,7 @@ def test_a_read_only_cluster_with_shards_survives_zero_nodes_and_restarts():
 def test_the_policy_on_the_page_is_enough():
     """With exactly that text. As AWS may do, the front answers 403 for a missing key."""
     with cluster(start=False, s3="minio", nodes=1, bucket=f"s3://ebb/{PREFIX}") as c:
-        c.s3.put(f"{PREFIX}theirs/a", b"text")
+        c.s3.put(f"{PREFIX}theirs/a", b"text", Tagging="team=a")
         c.extra_env |= c.s3.key_with(smallest_policy())
         c.s3.front.rule = lambda r: (
             refuse(403, "AccessDenied")
@@ -152,6 +152,8 @@ def test_the_policy_on_the_page_is_enough():
         files = [k for k in c.s3.keys() if ".ebb/" not in k and not k.endswith("/")]
         check(files == [f"{PREFIX}ours/a", f"{PREFIX}ours/big"], f"the bucket is the tree: {files}")
         check(c.s3.get(files[0]) == b"text more" and c.s3.get(files[1]) == big, "the bytes")
+        tags = c.s3.boto.get_object_tagging(Bucket="ebb", Key=files[0])["TagSet"]
+        check(tags == [{"Key": "team", "Value": "a"}], f"the tags stay: {tags}")
 
 
 def test_a_key_that_may_not_delete_starts_and_says_what_does_not_work():
@@ -160,6 +162,7 @@ def test_a_key_that_may_not_delete_starts_and_says_what_does_not_work():
         c.extra_env |= c.s3.key_with(allow("s3:ListBucket", "s3:GetObject", "s3:PutObject"))
         said = c.up().stdout
         check("s3:DeleteObject" in said and "s3:AbortMultipartUpload" in said, f"rights: {said}")
+        check("s3:GetObjectTagging" in said, f"tags are at risk: {said}")
         m = c.mount()
         fails(errno.EPERM, "unlink", (m / "theirs/a").unlink)
         fails(errno.EPERM, "rename", lambda: (m / "theirs/a").rename(m / "b"))

@@ -150,6 +150,24 @@ def test_a_flush_that_cannot_go_on_ends_with_the_reason():
         c.ebb("flush", "--wait")
 
 
+def test_a_silent_s3_is_named_by_commands_and_by_the_status():
+    with cluster(start=False, s3="any", nodes=1, flush_after_ms=200) as c:
+        c.s3.put("cold/f")
+        c.up()
+        m, over = c.mount(), threading.Event()
+        (m / "f").write_text("first")
+        c.ebb("flush", "--wait")
+        c.s3.front.rule = lambda r: over.wait(120) and None
+        (m / "f").write_text("second")
+        c.ebb("flush")
+        for command in ("cat", "ls"):
+            p = c.ebb(command, "/cold/f", ok=False)
+            check(p.returncode == 4 and "S3 is unavailable" in p.stderr, p.stderr)
+        wait_for("a warning", lambda: overdue(c, "/f"), 10)
+        over.set()
+        c.ebb("flush", "--wait")
+
+
 def test_calls_wait_while_s3_asks_to_slow_down():
     """No call fails, and the requests of all threads together become few."""
     with cluster(start=False, s3="any", nodes=1) as c:

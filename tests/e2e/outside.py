@@ -102,7 +102,8 @@ def test_a_conflict_ends_as_two_files():
         c.ebb("flush", "/", "--wait")
         (m / "f").write_text("ours, dirty")
         c.s5cmd("pipe", "s3://ebb/f", data="theirs, meanwhile")
-        c.ebb("flush", "/", "--wait", ok=False)
+        said = c.ebb("flush", "/", "--wait", ok=False).stdout
+        check("/f.conflict-" in said and "/f.conflict-" in str(c.warnings()), f"reported: {said}")
         c.ebb("flush", "/", "--wait")
 
         def names():

@@ -342,12 +342,23 @@ pub(crate) async fn flush(cli: &Cli, args: &FlushArgs) -> Result<(), CliError> {
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
     let call = Request::Admin(AdminCall::Flush { inode, wait: args.wait });
     let patience = Duration::from_secs(args.patience);
+    let before = conflicts(&meta).await;
     let reply = tokio::select! {
         reply = meta.call(&call, FLUSH_PATIENCE) => reply.map_err(CliError::from),
         error = until_stalled(&meta, patience, |text| spinner.set_message(text)) => Err(error),
     };
     spinner.finish_and_clear();
-    print_flush(cli, args, &report_of(reply?)?)
+    let report = report_of(reply?)?;
+    let mut found = conflicts(&meta).await;
+    found.retain(|conflict| !before.contains(conflict));
+    print_flush(cli, args, &report, &found)
+}
+
+/// The warnings of the status about conflicts with other programs.
+async fn conflicts(meta: &MetaClient) -> Vec<String> {
+    let mut warnings = status_within(meta, PATIENCE).await.map_or(Vec::new(), |s| s.warnings);
+    warnings.retain(|warning| warning.starts_with("conflict: "));
+    warnings
 }
 
 fn report_of(reply: Response) -> Result<FlushReport, CliError> {
@@ -418,13 +429,19 @@ pub(crate) async fn revert(cli: &Cli) -> Result<(), CliError> {
     }
 }
 
-fn print_flush(cli: &Cli, args: &FlushArgs, report: &FlushReport) -> Result<(), CliError> {
+fn print_flush(
+    cli: &Cli,
+    args: &FlushArgs,
+    report: &FlushReport,
+    conflicts: &[String],
+) -> Result<(), CliError> {
     if cli.json {
         output::json(&serde_json::json!({
             "flushed": report.flushed, "bytes": report.bytes,
-            "remaining": report.remaining, "failed": report.failed,
+            "remaining": report.remaining, "failed": report.failed, "conflicts": conflicts,
         }))?;
     } else {
+        conflicts.iter().try_for_each(|conflict| output::line(conflict))?;
         output::line(&format!(
             "{} files, {} to S3{}",
             report.flushed,

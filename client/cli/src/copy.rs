@@ -468,14 +468,14 @@ async fn file_out(
 ) -> Result<(u64, std::fs::File), CliError> {
     use tokio::io::AsyncWriteExt;
     let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", path.display()));
-    let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(|e| with_path(&e))?;
+    let of_source = |e| CliError::from(e).context(format!("the source of {}", path.display()));
+    let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(of_source)?;
     let result: Result<_, CliError> = async {
         fs.advise(file.handle, 0..attr.size, Advice::Sequential).map_err(|e| with_path(&e))?;
         let mut local = tokio::fs::File::from_std(open().map_err(|e| with_path(&e))?);
         let mut at = 0u64;
         loop {
-            let block =
-                fs.read(file.handle, at, BLOCK_BYTES as u64).await.map_err(|e| with_path(&e))?;
+            let block = fs.read(file.handle, at, BLOCK_BYTES as u64).await.map_err(of_source)?;
             if block.is_empty() {
                 break;
             }

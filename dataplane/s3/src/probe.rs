@@ -44,6 +44,8 @@ pub struct Conditions {
     pub delete_denied: bool,
     /// The credentials lack s3:AbortMultipartUpload.
     pub abort_denied: bool,
+    /// The credentials lack s3:GetObjectTagging.
+    pub tags_denied: bool,
     /// Whether the requests of [`Bucket::brief`] work, and expire.
     pub brief_requests: bool,
 }
@@ -63,6 +65,7 @@ impl Conditions {
         part_copy: true,
         delete_denied: false,
         abort_denied: false,
+        tags_denied: false,
         brief_requests: true,
     };
 
@@ -241,7 +244,7 @@ impl Run<'_> {
     /// Runs the tests side by side: each has keys of its own, except the source of copies.
     async fn all(&self) -> Result<Conditions, S3Error> {
         let source = &self.fresh("copy-source").await?;
-        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 11] = [
+        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 12] = [
             Box::pin(self.put("put-absent", Condition::IfAbsent, false)),
             Box::pin(self.put("put-match", Condition::IfMatch(wrong()), true)),
             Box::pin(self.get()),
@@ -253,6 +256,7 @@ impl Run<'_> {
             Box::pin(self.copy("copy-match", source, Condition::IfMatch(wrong()))),
             Box::pin(self.part_copy(source)),
             Box::pin(self.brief_requests()),
+            Box::pin(async { self.bucket.are_tags_denied(&self.key("copy-source")).await }),
         ];
         // Each test runs to its end, so that none leaves an upload behind.
         let mut found = join_all(tests).await.into_iter();
@@ -261,9 +265,10 @@ impl Run<'_> {
         let (get_if_match, delete_if_match) = (next()?, next()?);
         let (complete_if_absent, complete_if_match) = (next()?, next()?);
         let (copy_source_if_match, copy_if_absent, copy_if_match) = (next()?, next()?, next()?);
-        let (part_copy, brief_requests) = (next()?, next()?);
+        let (part_copy, brief_requests, tags_denied) = (next()?, next()?, next()?);
         Ok(Conditions {
             brief_requests,
+            tags_denied,
             put_if_absent,
             put_if_match,
             get_if_match,

@@ -75,6 +75,13 @@ impl<K: Eq + Hash> Locks<K> {
 impl Objects {
     /// Lists one more page of a directory. Returns `true` if the listing is complete.
     pub(crate) async fn list_page(&self, dir: InodeId) -> FsResult<bool> {
+        tokio::select! {
+            is_complete = self.list_next_page(dir) => is_complete,
+            error = self.until_silent() => Err(super::fs_error(&error)),
+        }
+    }
+
+    async fn list_next_page(&self, dir: InodeId) -> FsResult<bool> {
         let lock = self.listings.lock(dir);
         let before = self.origin(dir)?;
         let Origin::Listing { continuation: seen } = &before.1 else { return Ok(true) };

@@ -9,17 +9,37 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::LookupState;
-use ebb_s3::{ListRequest, ObjectInfo, S3Error};
+use ebb_rpc::awake;
+use ebb_s3::{ErrorKind, ListRequest, ObjectInfo, Operation, S3Error};
+use std::time::Duration;
+
+/// The time limit of a HEAD with its retries. So a client hears that S3 is away, and not that the
+/// leader is.
+const HEAD_PATIENCE: Duration = Duration::from_secs(10);
+/// While a LIST takes longer than this, HEADs show whether S3 answers at all.
+const PING_EVERY: Duration = Duration::from_secs(3);
 
 impl Objects {
     /// The HEAD of an object. `None`: there is no such object.
     pub(crate) async fn head(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
         let _permit = self.heads.acquire().await;
         count(&self.counts.heads);
-        match self.health.note(self.bucket.head(key).await) {
+        let silent = || S3Error::new(ErrorKind::Timeout, Operation::Head, key, "no reply in time");
+        let found = awake::timeout(HEAD_PATIENCE, self.bucket.head(key)).await;
+        match self.health.note(found.unwrap_or_else(|_| Err(silent()))) {
             Ok(info) => Ok(Some(info)),
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) => Err(e),
+        }
+    }
+
+    /// Returns when S3 doesn't answer. A LIST may be slow on a good server, so it has no short limit.
+    pub(super) async fn until_silent(&self) -> S3Error {
+        loop {
+            tokio::time::sleep(PING_EVERY).await;
+            if let Some(error) = self.head(".ebb/owner").await.err().filter(S3Error::is_transient) {
+                return error;
+            }
         }
     }
 
@@ -28,7 +48,10 @@ impl Objects {
         count(&self.counts.lists);
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };
-        let page = self.health.note(self.bucket.list(&request).await)?;
+        let page = tokio::select! {
+            page = self.bucket.list(&request) => self.health.note(page)?,
+            error = self.until_silent() => return Err(error),
+        };
         Ok(!page.objects.is_empty())
     }
 

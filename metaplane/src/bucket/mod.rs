@@ -110,6 +110,11 @@ impl Objects {
         if found.delete_denied {
             lacks.push(format!("{NO_DELETE}. The cluster tests this right when it starts"));
         }
+        if found.tags_denied {
+            let why = "the credentials lack s3:GetObjectTagging: an object may lose its tags when \
+                       its file changes";
+            lacks.push(why.into());
+        }
         if found.abort_denied {
             lacks.push(
                 "the credentials lack s3:AbortMultipartUpload: the parts of an upload that fails \

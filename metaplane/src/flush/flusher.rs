@@ -19,7 +19,7 @@ use ebb_namespace::{Change, DirtyInode, FlushStage};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random;
 use futures::StreamExt;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -45,7 +45,10 @@ const CHAIN_MAX: usize = 16;
 /// The inodes that this process is flushing, and those that failed.
 #[derive(Debug)]
 pub(crate) struct Flushes {
-    active: Mutex<HashSet<InodeId>>,
+    /// With the time at which the flush of each began.
+    active: Mutex<HashMap<InodeId, Instant>>,
+    /// The count of stored files and upload steps, and when it was last seen to change.
+    pub(super) progress: Mutex<(u64, Instant)>,
     pace: Mutex<Pace>,
     pub(crate) failures: Failures<InodeId>,
     /// The change of each inode when it failed.
@@ -53,6 +56,8 @@ pub(crate) struct Flushes {
     /// Deletes that failed, and requests that are in doubt.
     pub(crate) key_failures: Failures<String>,
     pub(super) uploads: Running,
+    /// The warnings for the last conflicts, and when each was found.
+    pub(super) conflicts: Mutex<VecDeque<(String, Instant)>>,
     batches: Arc<Semaphore>,
     /// Everything dirty is flushed, whatever its age.
     pub(crate) all: AtomicBool,
@@ -62,11 +67,13 @@ impl Flushes {
     pub(crate) fn new() -> Self {
         Self {
             active: Mutex::default(),
+            progress: Mutex::new((0, Instant::now())),
             pace: Mutex::default(),
             failures: Failures::default(),
             failed_changes: Mutex::default(),
             key_failures: Failures::default(),
             uploads: Running::default(),
+            conflicts: Mutex::default(),
             batches: Arc::new(Semaphore::new(BATCHES_MAX)),
             all: AtomicBool::new(false),
         }
@@ -84,7 +91,7 @@ impl Flushes {
         !self.active().is_empty()
     }
 
-    fn active(&self) -> MutexGuard<'_, HashSet<InodeId>> {
+    pub(super) fn active(&self) -> MutexGuard<'_, HashMap<InodeId, Instant>> {
         self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -95,7 +102,10 @@ impl Flushes {
     /// Claims those inodes that are not being flushed, and returns them.
     fn claim(&self, inodes: impl IntoIterator<Item = InodeId>) -> Vec<InodeId> {
         let mut active = self.active();
-        inodes.into_iter().filter(|id| active.insert(*id)).collect()
+        let now = Instant::now();
+        let mut claims =
+            |id: &InodeId| !active.contains_key(id) && active.insert(*id, now).is_none();
+        inodes.into_iter().filter(&mut claims).collect()
     }
     fn release(&self, inodes: &[InodeId]) {
         let mut active = self.active();
@@ -104,7 +114,7 @@ impl Flushes {
         }
     }
     pub(crate) fn is_active(&self, inode: InodeId) -> bool {
-        self.active().contains(&inode)
+        self.active().contains_key(&inode)
     }
     fn is_waiting(&self, inode: InodeId) -> bool {
         self.failures.is_waiting(&inode, std::time::Instant::now())
@@ -517,7 +527,7 @@ impl Flusher {
             })
             .buffer_unordered(STORES_MAX);
         let mut outcomes = Vec::new();
-        let mut without_base = Vec::new();
+        let (mut without_base, mut contested) = (Vec::new(), Vec::new());
         while let Some((plan, outcome, result, may_land)) = looked.next().await {
             if may_land {
                 // Recorded before the result: from now on the key waits for the late request (R33).
@@ -528,6 +538,9 @@ impl Flusher {
                 _ => flushed(&result, length_of(&plan)),
             };
             results.insert(plan.inode, flushed);
+            if outcome == StoreOutcome::BaseGone || matches!(result, AttemptResult::Foreign(_)) {
+                contested.push((plan.inode, plan.key.clone()));
+            }
             outcomes.push(FlushOutcome {
                 inode: plan.inode,
                 generation: plan.generation,
@@ -545,6 +558,7 @@ impl Flusher {
                 tracing::debug!(inode = %plan.inode, error = %e, "looking up a base object failed");
             }
         }
+        contested.into_iter().for_each(|(inode, key)| self.note_if_conflict(inode, &key));
         Ok(())
     }
 }

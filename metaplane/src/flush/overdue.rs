@@ -10,11 +10,16 @@ use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::Change;
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Most files, and most keys, that the status names.
 const NAMED_MAX: usize = 5;
+/// The status warns if flushes run and make no progress for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(20);
+/// The status names a conflict for this long.
+const CONFLICT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
 impl Flusher {
     fn failed_changes(&self) -> MutexGuard<'_, HashMap<InodeId, Change>> {
@@ -85,8 +90,43 @@ impl Flusher {
         of_key.or_else(|| self.flushes.failures.get(&inode)).map(|failure| failure.text())
     }
 
-    /// The warnings for files and keys of this metadata shard that are overdue.
-    pub(crate) fn overdue(&self) -> Vec<String> {
+    /// Reports a file that has stepped aside for another program's object at its key (R36).
+    pub(super) fn note_if_conflict(&self, inode: InodeId, key: &str) {
+        let path = self.path_text(inode);
+        if !path.contains(&format!(".conflict-{:x}", inode.0)) || path[1..] == *key {
+            return;
+        }
+        let warning = format!(
+            "conflict: another program changed /{key} at the same time, and keeps the name; the \
+             changes made here are in {path}"
+        );
+        tracing::warn!("{warning}");
+        let mut conflicts = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
+        conflicts.truncate(NAMED_MAX - 1);
+        conflicts.push_front((warning, Instant::now()));
+    }
+
+    /// The warning for flushes that S3 keeps waiting. They become failures only with a timeout.
+    fn stalled(&self, now: Instant) -> Option<String> {
+        let counts = [&self.counts.flushed, &self.counts.upload_steps];
+        let count = counts.iter().map(|count| count.load(Ordering::Relaxed)).sum();
+        let mut progress = self.flushes.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        if progress.0 != count {
+            *progress = (count, now);
+        }
+        let (progressed, active) = (progress.1, self.flushes.active());
+        let (inode, begun) = active.iter().map(|(id, at)| (*id, *at)).min_by_key(|(_, at)| *at)?;
+        let (files, silent) = (active.len(), now - begun.max(progressed));
+        drop((progress, active));
+        (silent >= STALLED_AFTER).then(|| {
+            let (path, seconds) = (self.path_text(inode), silent.as_secs());
+            format!("{path} is overdue: S3 has taken nothing of {files} files for {seconds} s")
+        })
+    }
+
+    /// The warnings for the last conflicts, and for files and keys of this metadata shard that are
+    /// overdue.
+    pub(crate) fn warnings(&self) -> Vec<String> {
         let now = Instant::now();
         let waited = |failure: &Failure| (now - failure.since).as_secs();
         let (files, named_files) = self.flushes.failures.overdue(NAMED_MAX, now);
@@ -106,6 +146,10 @@ impl Flusher {
             }
         }
         warnings.extend((more > 0).then(|| format!("{more} more files or keys are overdue")));
+        warnings.extend(self.stalled(now));
+        let conflicts = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = conflicts.iter().filter(|(_, found)| now - *found < CONFLICT_SHOWN_FOR);
+        warnings.extend(recent.map(|(warning, _)| warning.clone()));
         warnings
     }
 

@@ -70,7 +70,7 @@ impl Service {
         moves.sort_unstable();
         moves.dedup();
         warnings.extend(self.objects.lacks());
-        warnings.extend(self.flusher.overdue());
+        warnings.extend(self.flusher.warnings());
         // A new leader first gets some time to take ownership.
         if !self.objects.owns_bucket()
             && !self.config.bucket.read_only

@@ -61,7 +61,10 @@ where
     };
     // S3 was never asked. The SDK's text is a dump of all its providers.
     if kind == ErrorKind::Credentials && message.contains("found in chain") {
-        message = "no credentials found".to_owned();
+        message = match std::env::var("AWS_PROFILE") {
+            Ok(profile) => format!("no credentials found, also not in the profile '{profile}'"),
+            Err(_) => "no credentials found".to_owned(),
+        };
     }
     let mut message = shorten(message);
     match kind {

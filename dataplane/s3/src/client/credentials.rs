@@ -4,7 +4,8 @@
 //! them. So its cache is off, and [`Renewed`] asks a new chain of providers:
 //! * when a profile file has changed;
 //! * when half of the credentials' time is over, or five minutes before their end if that is later;
-//! * after S3 refused a request, at most once in [`LOAD_EVERY`].
+//! * after S3 refused a request, at most once in [`LOAD_EVERY`]; after a refusal that concerns a
+//!   right, once in [`LOAD_AFTER_DENIAL`].
 //!
 //! If the chain fails, the last credentials stay in use until they expire.
 
@@ -23,7 +24,7 @@ use aws_sdk_s3::{
     error::{BoxError, DisplayErrorContext},
 };
 use aws_smithy_runtime_api::client::interceptors::context::{
-    BeforeDeserializationInterceptorContextRef, BeforeTransmitInterceptorContextMut,
+    AfterDeserializationInterceptorContextRef, BeforeTransmitInterceptorContextMut,
 };
 
 use super::connect::{Reach, variable};
@@ -31,6 +32,8 @@ use super::web_identity::WebIdentity;
 
 /// Least time between two loads, unless a file has changed.
 const LOAD_EVERY: Duration = Duration::from_secs(1);
+/// The same after a denial. A revoked session is denied, but so is each forbidden object.
+const LOAD_AFTER_DENIAL: Duration = Duration::from_secs(60);
 /// Time limit of one load.
 const LOAD_PATIENCE: Duration = Duration::from_secs(20);
 /// Credentials are renewed at most this long before they expire.
@@ -214,16 +217,26 @@ impl Intercept for Renewed {
         Ok(())
     }
 
-    fn read_after_transmit(
+    fn read_after_deserialization(
         &self,
-        context: &BeforeDeserializationInterceptorContextRef<'_>,
+        context: &AfterDeserializationInterceptorContextRef<'_>,
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        // Only the status counts: the reply to a HEAD has no error code, and servers differ in
-        // their codes for an expired or revoked key.
-        if matches!(context.response().status().as_u16(), 400 | 401 | 403) {
-            self.state().is_refused = true;
+        // Servers differ in their codes for an expired key. A HEAD has no code, but a GET follows it.
+        let reply = context.response();
+        if matches!(reply.status().as_u16(), 400 | 401 | 403) {
+            let said = String::from_utf8_lossy(reply.body().bytes().unwrap_or_default());
+            let is_denial = said.contains(">AccessDenied<")
+                || reply.status().as_u16() == 403
+                    && said.is_empty()
+                    && reply
+                        .headers()
+                        .get("x-minio-error-code")
+                        .is_none_or(|c| c == "AccessDenied");
+            let mut state = self.state();
+            let is_young = state.loaded.is_some_and(|at| at.elapsed() < LOAD_AFTER_DENIAL);
+            state.is_refused |= !(is_denial && is_young);
         }
         Ok(())
     }

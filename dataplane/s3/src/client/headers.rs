@@ -3,6 +3,8 @@
 
 use async_recursion::async_recursion as boxed;
 use aws_sdk_s3::{
+    error::SdkError,
+    operation::get_object_tagging::{GetObjectTaggingError, GetObjectTaggingOutput},
     operation::head_object::HeadObjectOutput,
     types::{Grant, Permission},
 };
@@ -76,22 +78,41 @@ pub(super) fn send_with_copy(
     send(&metadata)
 }
 
-/// After a refused request: the metadata without the headers that need extra permissions or may be
-/// forbidden, if there are any. Nothing was stored yet, and the file matters more than its tags.
-pub(super) fn without_rights(error: &S3Error, metadata: &Metadata) -> Option<Metadata> {
-    let refused = matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid);
-    let (dropped, kept): (Metadata, Metadata) =
-        metadata.clone().into_iter().partition(|(name, _)| name.starts_with(":x-amz-"));
-    (refused && !dropped.is_empty()).then(|| {
-        let names: Vec<_> = dropped.keys().map(|name| &name[1..]).collect();
-        tracing::warn!(%error, ?names, "S3 refuses these headers; retrying without them");
-        kept
-    })
-}
-
 impl Bucket {
+    /// After a refused request: the metadata without the headers that need extra permissions or may
+    /// be forbidden, if there are any. Nothing was stored yet, and the file matters more than its
+    /// tags. The object's KMS key limits who may read it, so only a configured one replaces it.
+    pub(super) fn without_rights(&self, error: &S3Error, metadata: &Metadata) -> Option<Metadata> {
+        let refused = matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid);
+        let keeps_key = metadata.contains_key(SSE_KEY) && self.config().sse.is_none();
+        let may_go =
+            |name: &str| name.starts_with(":x-amz-") && !(keeps_key && name.starts_with(SSE));
+        let (dropped, kept): (Metadata, Metadata) =
+            metadata.clone().into_iter().partition(|(name, _)| may_go(name));
+        (refused && !dropped.is_empty()).then(|| {
+            let names: Vec<_> = dropped.keys().map(|name| &name[1..]).collect();
+            tracing::warn!(%error, ?names, "S3 refuses these headers; retrying without them");
+            kept
+        })
+    }
+
+    /// Whether the credentials lack the right to read an object's tags.
+    pub(crate) async fn are_tags_denied(&self, key: &str) -> Result<bool, S3Error> {
+        let full = self.full_key(Operation::Head, key)?;
+        let tags = self.read(Operation::Head, key, || self.tags_of(&full)).await;
+        Ok(tags.is_err_and(|e| e.kind == ErrorKind::Denied))
+    }
+
+    async fn tags_of(
+        &self,
+        full_key: &str,
+    ) -> Result<GetObjectTaggingOutput, SdkError<GetObjectTaggingError>> {
+        let request = self.client().get_object_tagging().bucket(self.name()).key(full_key);
+        request.customize().interceptor(foreign_xml::TAGGING).send().await
+    }
+
     /// The metadata with the configured encryption and storage class. An object that replaces
-    /// another one keeps that one's class and KMS key. This comes after [`without_rights`], so a
+    /// another one keeps that one's class and KMS key. This comes after `without_rights`, so a
     /// refusal never leads to an object that isn't encrypted as configured.
     pub(super) fn as_configured(&self, key: &str, metadata: &Metadata) -> Metadata {
         let (config, mut metadata) = (self.config(), metadata.clone());
@@ -114,15 +135,15 @@ impl Bucket {
     pub async fn tags_and_grants(&self, key: &str) -> Result<Metadata, S3Error> {
         let op = Operation::Head;
         let full = self.full_key(op, key)?;
-        let tags = self.read(op, key, || {
-            let request = self.client().get_object_tagging().bucket(self.name()).key(&full);
-            request.customize().interceptor(foreign_xml::TAGGING).send()
-        });
+        let tags = self.read(op, key, || self.tags_of(&full));
         let grants = self.read(op, key, || {
             let request = self.client().get_object_acl().bucket(self.name()).key(&full);
             request.customize().interceptor(foreign_xml::ACL).send()
         });
         let (tags, grants) = tokio::join!(tags, grants);
+        if tags.as_ref().is_err_and(|e| e.kind == ErrorKind::Denied) {
+            tracing::warn!(key, "s3:GetObjectTagging is denied: the new object may lack its tags");
+        }
         let mut headers = Metadata::new();
         if let Some((reply, _)) = if_supported(tags)? {
             let pair = |tag: &aws_sdk_s3::types::Tag| {
@@ -145,10 +166,9 @@ impl Bucket {
 fn if_supported<T>(reply: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
     match reply {
         Ok(reply) => Ok(Some(reply)),
-        Err(e) => match e.kind {
-            ErrorKind::Connect | ErrorKind::Timeout | ErrorKind::Throttled => Err(e),
-            _ => Ok(None),
-        },
+        // Some servers answer 500 to what they don't know.
+        Err(e) if e.is_transient() && e.kind != ErrorKind::Server => Err(e),
+        Err(_) => Ok(None),
     }
 }
 

@@ -35,7 +35,7 @@ impl Bucket {
         metadata: &Metadata,
     ) -> Result<UploadId, S3Error> {
         let created = self.create_multipart_once(key, metadata).await;
-        match created.as_ref().err().and_then(|e| headers::without_rights(e, metadata)) {
+        match created.as_ref().err().and_then(|e| self.without_rights(e, metadata)) {
             Some(less) => self.create_multipart_once(key, &less).await,
             None => created,
         }

@@ -67,7 +67,7 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let body = body.into();
         let put = self.put_once(key, body.clone(), metadata, condition).await;
-        match put.as_ref().err().and_then(|e| headers::without_rights(e, metadata)) {
+        match put.as_ref().err().and_then(|e| self.without_rights(e, metadata)) {
             Some(less) => self.put_once(key, body, &less, condition).await,
             None => put,
         }
@@ -129,7 +129,7 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let copied = self.copy_once(source, source_etag, key, metadata, condition).await;
         let refused = copied.as_ref().err().zip(metadata);
-        match refused.and_then(|(e, metadata)| headers::without_rights(e, metadata)) {
+        match refused.and_then(|(e, metadata)| self.without_rights(e, metadata)) {
             Some(less) => self.copy_once(source, source_etag, key, Some(&less), condition).await,
             None => copied,
         }
