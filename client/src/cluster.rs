@@ -297,7 +297,10 @@ impl Shared {
                 Err(FsError::Again { retry_after_ms, why }) if reason == Some(&why) => {
                     return Err(FsError::Again { retry_after_ms, why }.into());
                 }
-                Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_))) => {
+                // A shutdown may be undone (R38).
+                Err(
+                    e @ (FsError::Again { .. } | FsError::S3Unavailable(_) | FsError::ShuttingDown),
+                ) => {
                     wait_again(deadline, e).await.map_err(|e| e.of_request(id))?;
                 }
                 // The inode kept moving between metadata shards, and none has made the change.
@@ -353,7 +356,8 @@ async fn wait_again(deadline: Instant, refusal: FsError) -> Result<()> {
         FsError::Again { retry_after_ms: ms, .. } => {
             (Duration::from_millis(ms.max(5).into()).min(AGAIN_MAX), Duration::ZERO)
         }
-        _ => (AGAIN_MAX, S3_ATTEMPT),
+        FsError::S3Unavailable(_) => (AGAIN_MAX, S3_ATTEMPT),
+        _ => (AGAIN_MAX, Duration::ZERO),
     };
     if Instant::now() + pause + attempt >= deadline {
         return Err(refusal.into());

@@ -129,3 +129,23 @@ def test_no_lock_is_shown_after_its_close():
                         fcntl.fcntl(holder, fcntl.F_OFD_SETLK, whole)
                         check(turn or shown() == fcntl.F_WRLCK, "the lock is shown while it lasts")
                     check(shown() == fcntl.F_UNLCK, f"turn {turn}: it is shown after its close")
+
+
+def test_commands_beside_a_mount_hit_no_file_by_mistake():
+    with cluster(nodes=1) as c:
+        m, data = c.mount(), os.urandom(9 << 20)
+        for name in ("out", "alice/out"):
+            (m / name).mkdir(parents=True)
+            (m / name / "f").write_bytes(data)
+        for source, target in [(m / "out/f", "ebb:/out/f"), (m / "out", "ebb:/"),
+                               ("ebb:/out/f", m / "out/f")]:
+            p = c.ebb("cp", "-r", source, target, ok=False)
+            check(p.returncode != 0 and "same file" in p.stderr, f"{source}: {p.stderr}")
+        p = c.ebb("rm", "-r", "out", ok=False, inside=["env", "-C", m / "alice"])
+        check(p.returncode == 2 and "write /alice/out" in p.stderr, p.stderr)
+        check("write /out" in c.ebb("flush", m / "out", ok=False).stderr, "a path below a mount")
+        with open(m / "out/f", "rb") as old:
+            c.ebb("cp", __file__, "ebb:/out/f")
+            check(old.read() == data, "the old file is whole, and was not written into")
+        check((m / "out/f").read_text() == open(__file__).read(), "the copy has the name")
+        check(f"ebb umount {m}" in c.ebb("down").stderr, "`ebb down` names the mount")

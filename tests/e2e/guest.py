@@ -74,6 +74,7 @@ def test_nothing_of_another_writer_is_changed():
         check({r.query["uploadId"] for r in c.s3.front.seen("ABORT")} < ours, "only ours")
         left = s3.list_multipart_uploads(Bucket="ebb", Prefix="large").get("Uploads", [])
         check(len(left) == 1, f"uploads of that key: {left}")
+        c.down("--patience", 20)
         for upload, etag in uploads:
             parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
             s3.complete_multipart_upload(**upload, MultipartUpload=parts)
@@ -124,18 +125,29 @@ def test_a_late_copy_or_delete_is_waited_for_and_then_refused():
         c.down("--patience", 20)
 
 
-def test_a_lost_first_put_delays_the_delete_by_a_minute_and_is_then_refused():
+def test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused():
     with cluster(s3="any", nodes=1) as c:
         m, held = c.mount(), []
-        (m / "f").write_text("short-lived")
-        once(c, "PUT", "f", lambda r: held.append(r.message) or LOSE_REQUEST)
+        (m / "d").mkdir()
         c.ebb("flush", "--wait")
-        (m / "f").unlink()
-        said = wait_for("a warning", lambda: overdue(c, "'f'"), 40)
+        (m / "d/f").write_text("short-lived")
+        left = {"d/", "d/f"}
+
+        def lose(request):
+            if request.op == "PUT" and request.key in left:
+                left.remove(request.key)
+                held.append(request.message)
+                return LOSE_REQUEST
+        c.s3.front.rule = lose
+        c.ebb("flush")
+        c.ebb("flush", "/d/f", "--wait")
+        (m / "d/f").unlink()
+        said = wait_for("a warning", lambda: overdue(c, "'d/f'"), 40)
         check("is deleted in" in said[0], said)
         c.ebb("flush", "--wait")
-        check(c.s3.front.pass_on("PUT", held[0])[0] == 403, "S3 refuses the late PUT")
-        check(c.s3.get("f") is None, "the object is gone")
+        check([c.s3.front.pass_on("PUT", put)[0] for put in held] == [403, 403], "late PUTs")
+        check(c.s3.get("d/f") is None, "the object is gone")
+        c.down("--patience", 20)
 
 
 def test_a_flush_that_cannot_go_on_ends_with_the_reason():
@@ -235,6 +247,8 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
             check(words in said[0], said)
         p = c.ebb("flush", "--wait", ok=False, timeout=40)
         check(p.returncode == 4 and "kept/f" in p.stdout and "/new/cold" in p.stdout, p.stdout)
+        p = c.ebb("down", ok=False, timeout=40)
+        check(p.returncode == 5 and "/shut-data" in p.stderr, p.stderr)
         (m / "shut-out").rename(m / "back")
         wait_for("a file with its old name to be clean", lambda: not overdue(c, "/back")
                  and not overdue(c, "/shut-out"), 30)

@@ -90,7 +90,7 @@ LONG_TESTS = {
     "cycle.test_down_goes_on_as_long_as_files_get_into_the_bucket",
     "cycle.test_tree_survives_flush_zero_and_wake",
     "disaster.test_a_dump_brings_names_back_when_all_servers_are_lost",
-    "guest.test_a_lost_first_put_delays_the_delete_by_a_minute_and_is_then_refused",
+    "guest.test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused",
     "guest.test_a_silent_s3_is_named_by_commands_and_by_the_status",
     "guest.test_an_object_of_5_tib_is_read_renamed_and_written",
     "guest.test_uploads_on_a_slow_link_are_sent_once",

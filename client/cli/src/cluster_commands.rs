@@ -14,6 +14,8 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
+/// These words are in each warning about a change that S3 refuses.
+const MEND_THE_CAUSE: &str = "the cause and run `ebb flush`";
 const POLL: Duration = Duration::from_millis(100);
 /// Time limit of a short call: longer than the election of a leader.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(6);
@@ -401,6 +403,27 @@ async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(Stri
             ));
         }
     }
+}
+
+/// Before a shutdown stops all writers: tries again what S3 has refused, and fails if it still
+/// does.
+pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
+    let status = status_within(meta, PATIENCE).await;
+    if !status.is_ok_and(|s| s.warnings.iter().any(|warning| warning.contains(MEND_THE_CAUSE))) {
+        return Ok(());
+    }
+    let call = Request::Admin(AdminCall::Flush { inode: ebb_client::InodeId::ROOT, wait: true });
+    let report = report_of(meta.call(&call, TREE_PATIENCE).await?)?;
+    if report.remaining == 0 {
+        return Ok(());
+    }
+    let failed = report.failed.iter().map(|(path, why)| format!("  {path}: {why}\n"));
+    Err(CliError::unsafe_to_go_on(format!(
+        "{} changes are not in S3; the cluster still runs.\n{}`ebb down --keep` stops it and keeps \
+         them for the next `ebb up`; `ebb down --abandon` drops them.",
+        report.remaining,
+        failed.collect::<String>()
+    )))
 }
 
 /// `ebb revert`

@@ -6,9 +6,10 @@ use crate::local_tree::{LocalTree, is_sink};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_client::{
-    Advice, Attr, Copied, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr, Time,
-    TimeChange,
+    Advice, Attr, Copied, FileKind, FileSystem, InodeId, OpenFlags, OpenedFile, Owner, Replace,
+    SetAttr, Time, TimeChange,
 };
+use ebb_metaplane_protocol::FsError;
 use indicatif::ProgressBar;
 use std::ffi::OsStr;
 use std::future::Future;
@@ -114,9 +115,9 @@ impl Copier {
         let result = match (source, target) {
             (Place::Local(s), Place::Ebb(t)) => self.inward(s, t, recursive).await,
             (Place::Ebb(s), Place::Local(t)) => self.outward(s, t, recursive).await,
-            (Place::Local(_), Place::Local(_)) => {
-                Err(CliError::usage("one side must be ebb:/path; for local copies use cp"))
-            }
+            (Place::Local(_), Place::Local(_)) => Err(CliError::usage(
+                "one side must be ebb:/path. For local copies use cp, and for s3:// an S3 tool",
+            )),
             (Place::Ebb(s), Place::Ebb(t)) => {
                 let failed = |e| CliError::from(e).context(format!("{source} to {target}"));
                 if !recursive
@@ -366,6 +367,38 @@ fn attributes(meta: &std::fs::Metadata, keep_owner: bool) -> SetAttr {
     }
 }
 
+/// Whether a local file is this file, seen through a mount. A mount shows the inodes' own numbers.
+fn is_same_file(local: &std::fs::Metadata, file: &Attr) -> bool {
+    let ctime = local.ctime().saturating_mul(1_000_000_000).saturating_add(local.ctime_nsec());
+    local.ino() == file.inode.number() && (local.len() == file.size || ctime == file.ctime.0)
+}
+
+/// Opens the target of a copy. If a file has the name, it stays until the copy is complete: then
+/// this returns a file without a name, and `true`.
+async fn open_target(
+    fs: &FileSystem,
+    (parent, name): (InodeId, &[u8]),
+    source: &std::fs::Metadata,
+    owner: Owner,
+) -> ebb_client::Result<(OpenedFile, bool)> {
+    let create = |exclusive| {
+        let flags = OpenFlags { write: true, truncate: true, exclusive };
+        fs.create(parent, name, source.mode() & 0o7777, owner, flags)
+    };
+    match create(true).await {
+        Err(e) if e.errno() == nix::libc::EEXIST => {}
+        made => return Ok((made?, false)),
+    }
+    if fs.lookup(parent, name).await.is_ok_and(|old| is_same_file(source, &old)) {
+        return Err(FsError::Invalid("the target is the same file".into()).into());
+    }
+    let dir = fs.getattr(parent).await?;
+    match fs.names_later_in(&dir).await? {
+        true => Ok((fs.begin_file(&dir, name).await?, true)),
+        false => Ok((create(false).await?, false)),
+    }
+}
+
 async fn file_in(
     fs: &FileSystem,
     bar: &ProgressBar,
@@ -379,11 +412,9 @@ async fn file_in(
     let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", source.display()));
     let mut local = tokio::fs::File::open(source).await.map_err(|e| with_path(&e))?;
     let owner = Owner { uid: meta.uid(), gid: meta.gid() };
-    let flags = OpenFlags { write: true, truncate: true, exclusive: false };
-    let file = fs
-        .create(parent, name, meta.mode() & 0o7777, owner, flags)
-        .await
-        .map_err(|e| with_path(&e))?;
+    let mode = meta.mode() & 0o7777;
+    let (file, replaces) =
+        open_target(fs, (parent, name), meta, owner).await.map_err(|e| with_path(&e))?;
     let result: Result<u64, CliError> = async {
         let mut block = vec![0u8; BLOCK_BYTES.min(meta.len().max(1) as usize)];
         let mut at = 0u64;
@@ -396,11 +427,15 @@ async fn file_in(
             at += n as u64;
             bar.inc(n as u64);
         }
+        let mut inode = file.attr.inode;
+        if replaces {
+            let named =
+                fs.name_file(file.handle, (parent, name), (mode, owner), (Replace::Any, true));
+            inode = named.await.map_err(|e| with_path(&e))?.inode;
+        }
         // After the data, because writes would change the times. The commit at the close sends
         // both.
-        fs.setattr(file.attr.inode, attributes(meta, keep_owner))
-            .await
-            .map_err(|e| with_path(&e))?;
+        fs.setattr(inode, attributes(meta, keep_owner)).await.map_err(|e| with_path(&e))?;
         fs.flush(file.handle).await.map_err(|e| with_path(&e))?;
         Ok(at)
     }
@@ -468,6 +503,9 @@ async fn file_out(
 ) -> Result<(u64, std::fs::File), CliError> {
     use tokio::io::AsyncWriteExt;
     let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", path.display()));
+    if path.symlink_metadata().is_ok_and(|target| is_same_file(&target, attr)) {
+        return Err(with_path(&"the source is the same file"));
+    }
     let of_source = |e| CliError::from(e).context(format!("the source of {}", path.display()));
     let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(of_source)?;
     let result: Result<_, CliError> = async {

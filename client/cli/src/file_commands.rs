@@ -44,7 +44,13 @@ pub(crate) fn inside(path: &str) -> &[u8] {
 }
 
 pub(crate) fn on(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
-    move |e| CliError::from(e).context(path)
+    move |e| match crate::job_paths::below_mount(path.as_ref()) {
+        Some(below) if e.errno() == nix::libc::ENOENT => CliError::new(format!(
+            "{path}: {e}; paths begin at the cluster's root, not at a mount: write /{}",
+            below.display()
+        )),
+        _ => CliError::from(e).context(path),
+    }
 }
 
 fn me() -> Owner {

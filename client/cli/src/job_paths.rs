@@ -1,7 +1,8 @@
 //! Paths of jobs below a mount. `$EBB_JOB` is one if there is a mount, and each command takes it.
 //!
 //! Other paths below a mount keep their meaning as paths in the cluster. Else `ebb rm -r /data`
-//! would remove everything as soon as the cluster is mounted on `/data`.
+//! would remove everything as soon as the cluster is mounted on `/data`. Inside a mount a
+//! relative path could mean either, so it is refused there.
 
 use crate::args::{Cli, Command};
 use crate::file_commands::with_fs;
@@ -80,9 +81,33 @@ pub(crate) async fn target(fs: &FileSystem, path: &str) -> String {
     below_mount.unwrap_or_else(|| path.to_owned())
 }
 
+/// The path below a mount's root, if a local path is in a mount.
+pub(crate) fn below_mount(path: &Path) -> Option<PathBuf> {
+    let mounts = ebb_fuse::mounts();
+    mounts.iter().rev().find_map(|mount| path.strip_prefix(mount).ok()).map(Path::to_owned)
+}
+
+/// Refuses a relative path while the working directory is a folder in a mount. The command would
+/// begin at the root, and might remove another file than the user means.
+fn refuse_if_ambiguous(path: &str) -> Result<(), CliError> {
+    if path.starts_with('/') || path.starts_with("ebb:") {
+        return Ok(());
+    }
+    match std::env::current_dir().ok().and_then(|here| below_mount(&here)) {
+        Some(here) if here != Path::new("") => Err(CliError::usage(format!(
+            "{path}: paths begin at the cluster's root, not in this folder: write /{}",
+            here.join(path).display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// Replaces each argument that names a job's file below a mount by its `ebb:/path`.
 pub(crate) async fn translate(cli: &mut Cli) -> Result<(), CliError> {
     let given: Vec<String> = paths(&mut cli.command).into_iter().map(|path| path.clone()).collect();
+    if !matches!(cli.command, Command::Cp(_)) {
+        given.iter().try_for_each(|path| refuse_if_ambiguous(path))?;
+    }
     if given.iter().all(|path| !path.contains(JOBS) || mounts_of(path, JOBS).is_empty()) {
         return Ok(());
     }

@@ -137,6 +137,17 @@ async fn detached(
     Ok(())
 }
 
+/// The mounts of the cluster on this machine, by the labels of their sessions.
+pub(crate) async fn mounts_here(cli: &Cli) -> Vec<String> {
+    let mut mounts: Vec<String> =
+        ebb_fuse::mounts().iter().map(|m| m.display().to_string()).collect();
+    let Some(meta) = find::meta(cli).ok().filter(|_| !mounts.is_empty()) else { return Vec::new() };
+    let status = ebb_controller::run::status_within(&meta, crate::cluster_commands::PATIENCE).await;
+    let sessions = status.map_or(Vec::new(), |status| status.sessions);
+    mounts.retain(|mount| sessions.iter().any(|s| s.contains(&format!("mount on {mount}, pid"))));
+    mounts
+}
+
 /// `ebb umount`
 pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
     if !ebb_fuse::is_mounted(&args.target) {

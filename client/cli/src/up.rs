@@ -564,6 +564,7 @@ pub(crate) async fn down(cli: &Cli, args: &Down) -> Result<(), CliError> {
             layout.dir().display()
         )));
     };
+    let mounts = crate::mount_commands::mounts_here(cli).await;
     if args.keep {
         kill(pid, Signal::SIGTERM)
             .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
@@ -600,6 +601,9 @@ pub(crate) async fn down(cli: &Cli, args: &Down) -> Result<(), CliError> {
             )));
         }
     }
+    for mount in mounts {
+        eprintln!("ebb: {mount} is still mounted, and its calls wait: run `ebb umount {mount}`");
+    }
     if cli.json {
         return output::json(&serde_json::json!({ "down": true, "kept": args.keep }));
     }
@@ -635,6 +639,9 @@ async fn down_elsewhere(cli: &Cli, args: &Down) -> Result<(), CliError> {
 async fn shut_down(cli: &Cli, args: &Down, for_controller: Option<&Path>) -> Result<(), CliError> {
     crate::job_commands::before_down(cli, args).await?;
     let meta = find::meta(cli)?;
+    if !args.abandon {
+        crate::cluster_commands::retry_refused(&meta).await?;
+    }
     // A closed terminal doesn't end the shutdown halfway.
     let _hangup = signal(SignalKind::hangup());
     let first = crate::serve::stop()?;

@@ -237,10 +237,9 @@ impl Ctx<'_> {
             in_parts: form == Form::Parts,
             expires_s: None,
         };
-        // If a PUT of a new object is lost, the object's delete waits until the PUT has expired.
-        let may_be_brief = plan.condition == PutCondition::IfAbsent
-            && matches!(plan.way(), Way::Own | Way::Put)
-            && body.length <= BRIEF_PUT_BYTES_MAX;
+        // If the PUT is lost, deletes and some stores of its key wait until it has expired (R33).
+        let may_be_brief =
+            matches!(plan.way(), Way::Own | Way::Put) && body.length <= BRIEF_PUT_BYTES_MAX;
         plan.expires_s = s.expires_s.filter(|_| may_be_brief);
         state.delete = false;
         let attempt = Attempt::begin(s.nonce, store.in_form(form));

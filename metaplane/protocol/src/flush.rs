@@ -22,7 +22,7 @@ pub struct FlushTicket {
     pub alloc_limit: u64,
 }
 
-/// Seconds for which S3 accepts the first PUT of a small new object (R32).
+/// Seconds for which S3 accepts the PUT of a small object (R32).
 pub const BRIEF_PUT_S: u64 = 40;
 
 /// Result of the seals of an inode.

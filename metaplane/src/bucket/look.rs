@@ -33,7 +33,8 @@ impl Objects {
         }
     }
 
-    /// Returns when S3 doesn't answer. A LIST may be slow on a good server, so it has no short limit.
+    /// Returns when S3 doesn't answer. A LIST may be slow on a good server, so it has no short
+    /// limit.
     pub(super) async fn until_silent(&self) -> S3Error {
         loop {
             tokio::time::sleep(PING_EVERY).await;

@@ -44,6 +44,9 @@ pub(crate) struct Owner {
     /// new group of the same cluster lacks the state that the first group has.
     #[serde(default)]
     group: String,
+    /// The leader's machine and directory. For messages.
+    #[serde(default)]
+    place: String,
 }
 
 /// Pause between two checks whether S3 was probed.
@@ -86,6 +89,10 @@ enum Renewed {
     Lost,
     /// This leader hasn't read the object yet.
     NotYet,
+}
+
+fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
 fn millis() -> i64 {
@@ -205,6 +212,7 @@ impl Objects {
             writer: format!("{writer:032x}"),
             renewed_ms: millis(),
             group: self.voter.group(),
+            place: format!("{}:{}", host_name(), self.config.dir.display()),
         };
         let etag = match &found {
             None => None,
@@ -215,7 +223,7 @@ impl Objects {
                     return Ok(Err(MetaError::Owned {
                         bucket: self.config.bucket.bucket.clone(),
                         owner: owner.cluster.clone(),
-                        age: format!("{age} s ago"),
+                        age: format!("{age} s ago at {:?}", owner.place),
                     }));
                 }
                 // `group` matches if this group took the bucket but stopped before recording it.

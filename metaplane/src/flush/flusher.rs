@@ -39,6 +39,10 @@ const STORES_MAX: usize = 16;
 const PRESSED_AGE_MS: i64 = 1_000;
 /// How often the failures are compared with the inodes.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
+/// The PUTs of an inode that has been failing for this long aren't brief any more.
+const BRIEF_FOR: Duration = Duration::from_secs(60);
+/// Ends the reason of a failure after which the next PUT isn't brief.
+const BRIEF_FAILED: &str = "; the next attempt gets more time";
 /// Longest chain of names that wait for each other.
 const CHAIN_MAX: usize = 16;
 
@@ -118,6 +122,12 @@ impl Flushes {
     }
     fn is_waiting(&self, inode: InodeId) -> bool {
         self.failures.is_waiting(&inode, std::time::Instant::now())
+    }
+
+    /// Whether an inode's next PUT may be brief: that is not what has made it fail.
+    fn may_be_brief(&self, inode: InodeId) -> bool {
+        let failure = self.failures.get(&inode);
+        failure.is_none_or(|f| f.since.elapsed() < BRIEF_FOR && !f.why.ends_with(BRIEF_FAILED))
     }
 
     /// Makes all work that has failed due again, because a user asks for it.
@@ -394,8 +404,7 @@ impl Flusher {
                 has_data: !found.extents.is_empty(),
                 high_water: found.high_water,
                 nonce: random(),
-                // The last attempt may have failed because it was brief.
-                expires_s: expires_s.filter(|_| self.flushes.failures.get(&t.inode).is_none()),
+                expires_s: expires_s.filter(|_| self.flushes.may_be_brief(t.inode)),
             });
             extents.insert(t.inode, found);
         }
@@ -515,6 +524,12 @@ impl Flusher {
         failed
     }
 
+    /// Whether a brief PUT has used a quarter of its time. Then it may have failed for lack of it.
+    fn has_waited(&self, plan: &StorePlan) -> bool {
+        let times = plan.expires_s.zip(self.objects.bucket.server_time_s());
+        times.is_some_and(|(expires_s, now_s)| now_s + BRIEF_PUT_S * 3 / 4 > expires_s)
+    }
+
     async fn commit(
         &self,
         ended: Vec<(StorePlan, StoreOutcome)>,
@@ -535,6 +550,9 @@ impl Flusher {
             }
             let flushed = match &outcome {
                 StoreOutcome::Refused(why) => Flushed::Refused(why.clone()),
+                StoreOutcome::Failed(why) if self.has_waited(&plan) => {
+                    Flushed::Failed(format!("{why}{BRIEF_FAILED}"))
+                }
                 _ => flushed(&result, length_of(&plan)),
             };
             results.insert(plan.inode, flushed);

@@ -29,6 +29,9 @@ const CONCURRENCY: usize = 32;
 /// clocks of S3's servers may differ a little, too.
 const LANDING: Duration = Duration::from_secs(10);
 
+/// The sweep probably aborts an upload within this time.
+const ABORTED_WITHIN: Duration = Duration::from_millis(200);
+
 /// Requests in doubt, and since when. Each round keeps only those that it has met.
 type Doubts = HashMap<u128, Instant>;
 
@@ -312,7 +315,13 @@ impl Flusher {
             // Taken before the look: only a look after the expiry shows the request's outcome.
             let waited = doubts.entry(nonce).or_insert_with(Instant::now).elapsed();
             let fenced = is_fenced(&self.objects.conditions(), *way, &w.condition);
-            let lands_for = (!fenced).then(|| self.lands_within(*way).saturating_sub(waited));
+            let lands_for = match way {
+                // An upload that has ended can't be completed any more (R97).
+                Some(Way::Multipart) if !self.objects.conditions().abort_denied => {
+                    Some(if self.has_upload(&w.key)? { ABORTED_WITHIN } else { Duration::ZERO })
+                }
+                _ => (!fenced).then(|| self.lands_within(*way).saturating_sub(waited)),
+            };
             due.push((w, nonce, waited, lands_for));
         }
         let mut looks = futures::stream::iter(due)

@@ -100,8 +100,13 @@ impl Flusher {
             return Ok(self.objects.bucket.clone());
         }
         let brief = self.objects.bucket.brief().ok_or("S3 has not said its time")?;
+        self.confirm(key, nonce).await.map(|()| brief)
+    }
+
+    /// Confirms that this process leads, and that no leader has given an attempt up.
+    async fn confirm(&self, key: &str, nonce: u128) -> Result<(), String> {
         match self.voter.read(|_, r| r.is_in_flight(key, nonce)).await {
-            Ok(Ok(true)) => Ok(brief),
+            Ok(Ok(true)) => Ok(()),
             _ => Err("another leader has taken over".into()),
         }
     }
@@ -268,6 +273,8 @@ impl Flusher {
             Err(outcome) => return outcome,
         };
         let ready = async {
+            // The upload is logged by now. So a leader that gives the attempt up later aborts it.
+            self.confirm(&plan.key, plan.nonce).await.map_err(StoreOutcome::Failed)?;
             let parts = self.upload_parts(&Source::new(plan, sealed, map), &upload).await?;
             Ok((parts, Condition::from(&self.guard(plan).await?)))
         };

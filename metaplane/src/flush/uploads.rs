@@ -99,6 +99,12 @@ impl Flusher {
         removed.is_ok()
     }
 
+    /// Whether an upload to a key is logged, and has not ended.
+    pub(super) fn has_upload(&self, key: &str) -> FsResult<bool> {
+        let uploads = self.voter.peek(|_, r| r.uploads(SWEPT_MAX)).map_err(fs_error)??;
+        Ok(uploads.iter().any(|upload| upload.key == key))
+    }
+
     /// Ends the logged uploads that no flush of this process is using.
     pub(super) async fn sweep_uploads(&self) -> FsResult<()> {
         let mut left = self.voter.peek(|_, r| r.uploads(SWEPT_MAX)).map_err(fs_error)??;

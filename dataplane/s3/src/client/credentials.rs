@@ -223,7 +223,8 @@ impl Intercept for Renewed {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        // Servers differ in their codes for an expired key. A HEAD has no code, but a GET follows it.
+        // Servers differ in their codes for an expired key. A HEAD has no code, but a GET follows
+        // it.
         let reply = context.response();
         if matches!(reply.status().as_u16(), 400 | 401 | 403) {
             let said = String::from_utf8_lossy(reply.body().bytes().unwrap_or_default());
