@@ -297,8 +297,8 @@ fn check_room(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFile
 
 /// A device file that doesn't serve yet.
 pub(crate) enum Unopened {
-    /// The device file existed before. Its store is recovered.
-    Existing(DeviceFile, Box<Store>),
+    /// The device file existed before. Its store is recovered; its superblock names this node.
+    Existing(DeviceFile, Box<Store>, NodeId),
     /// A new file under its temporary name. It is formatted when the node's id is known.
     Fresh(DeviceFile, Geometry, Temporary),
     /// A blank block device, not formatted.
@@ -402,13 +402,13 @@ impl Unopened {
         }
         let store = Store::open(&mut BlockingDevice(&file), cluster)
             .map_err(|source| DeviceFileError::Open { path, source })?;
-        Ok(Self::Existing(file, Box::new(store)))
+        Ok(Self::Existing(file, Box::new(store), found.node))
     }
 
     /// The identity of its store, if it has one.
     pub(crate) fn identity(&self) -> Option<Identity> {
         match self {
-            Self::Existing(_, store) => Some(store.identity()),
+            Self::Existing(_, store, _) => Some(store.identity()),
             Self::Fresh(..) | Self::Blank(..) => None,
         }
     }
@@ -417,7 +417,7 @@ impl Unopened {
     pub(crate) fn check_one_store(files: &[Self]) -> Result<(), DeviceFileError> {
         let first = files.iter().find_map(Self::identity).map(|identity| identity.store);
         for file in files {
-            if let Self::Existing(file, store) = file
+            if let Self::Existing(file, store, _) = file
                 && Some(store.identity().store) != first
             {
                 let reason = "it belongs to another store than the other device files".to_owned();
@@ -429,14 +429,14 @@ impl Unopened {
 
     /// Whether S3 has all of its data.
     pub(crate) fn is_clean(&self) -> bool {
-        let Self::Existing(_, store) = self else { return true };
+        let Self::Existing(_, store, _) = self else { return true };
         let stats = store.stats();
         stats.dirty_bytes == 0 && stats.pinned_inodes == 0
     }
 
     /// Deletes a device file, or makes a block device blank. Only if it [`Self::is_clean`].
     pub(crate) fn erase(self) -> Result<(), DeviceFileError> {
-        let Self::Existing(file, store) = self else { return Ok(()) };
+        let Self::Existing(file, store, _) = self else { return Ok(()) };
         let path = file.path().to_owned();
         let erased = match file.is_block() {
             true => blank::make(&mut BlockingDevice(&file), store.geometry().device_bytes),
@@ -453,7 +453,7 @@ impl Unopened {
     pub(crate) fn capacity_bytes(&self) -> u64 {
         let data = |g: &Geometry| u64::from(g.data_blocks()) * ebb_store::BLOCK as u64;
         match self {
-            Self::Existing(_, store) => data(&store.geometry()),
+            Self::Existing(_, store, _) => data(&store.geometry()),
             Self::Fresh(_, geometry, _) | Self::Blank(_, geometry) => data(geometry),
         }
     }
@@ -470,8 +470,8 @@ impl Unopened {
                 Err(source) => Err(DeviceFileError::Open { path: file.path().to_owned(), source }),
             };
         let (file, mut store) = match self {
-            Self::Existing(file, store) => {
-                let found = store.identity();
+            Self::Existing(file, store, node) => {
+                let found = Identity { node, ..store.identity() };
                 let reason = if found.pg_count != identity.pg_count {
                     Some(format!(
                         "it was made for {} placement groups, the cluster has {}",

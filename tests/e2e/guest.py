@@ -269,6 +269,21 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
         c.down("--patience", 20)
 
 
+def test_a_file_at_the_key_of_an_unreadable_object_can_be_moved_away():
+    with cluster(start=False, s3="minio", nodes=1) as c:
+        c.extra_env |= c.s3.key_with([ALL_RIGHTS, deny("s3:GetObject", "d/secret")])
+        c.up()
+        m = c.mount()
+        (m / "d").mkdir()
+        (m / "d/secret").write_text("ours")
+        c.s3.put("d/secret", b"theirs")
+        p = c.ebb("flush", "--wait", ok=False, timeout=30)
+        check(p.returncode == 4 and "move the file" in p.stdout, p.stdout)
+        (m / "d/secret").rename(m / "d/mine")
+        c.ebb("flush", "--wait", timeout=30)
+        check((c.s3.get("d/secret"), c.s3.get("d/mine")) == (b"theirs", b"ours"), "both objects")
+
+
 def test_uploads_on_a_slow_link_are_sent_once():
     """8 Mbit/s for two nodes. The parts of this file together take longer than any fixed timeout."""
     with cluster(s3="any") as c:

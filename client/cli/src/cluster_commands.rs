@@ -395,7 +395,9 @@ async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(Stri
         if since.elapsed() >= patience {
             let errors =
                 status.nodes.into_iter().map(|node| node.s3_error).chain([status.s3_error]);
-            let reasons = status.warnings.into_iter().chain(errors.flatten().map(|(text, _)| text));
+            let recent = errors.flatten().filter(|(_, ms)| Duration::from_millis(*ms) < patience);
+            status.warnings.retain(|warning| warning.contains("overdue"));
+            let reasons = status.warnings.into_iter().chain(recent.map(|(text, _)| text));
             return CliError::s3(format!(
                 "S3 has taken nothing for {} s; {left}. The cluster keeps trying.{}",
                 patience.as_secs(),

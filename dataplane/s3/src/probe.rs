@@ -218,6 +218,8 @@ impl Run<'_> {
             self.end(&key, &upload, &parts).await?;
         }
         if honoured && good {
+            // Without the right to abort, `end` has replaced the object.
+            let etag = self.fresh(name).await?;
             let (upload, parts) = self.upload(name).await?;
             let condition = Condition::IfMatch(etag);
             let reply = self.bucket.complete_multipart(&key, &upload, &parts, &condition).await;

@@ -536,8 +536,8 @@ impl Flusher {
         results: &mut HashMap<InodeId, Flushed>,
     ) -> FsResult<()> {
         let mut looked = futures::stream::iter(ended)
-            .map(|(plan, outcome)| async move {
-                let (result, may_land) = self.certain(&plan, &outcome).await;
+            .map(|(plan, mut outcome)| async move {
+                let (result, may_land) = self.certain(&plan, &mut outcome).await;
                 (plan, outcome, result, may_land)
             })
             .buffer_unordered(STORES_MAX);

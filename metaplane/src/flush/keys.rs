@@ -239,6 +239,8 @@ impl Flusher {
                         Err(e) => AttemptResult::Failed(e.to_string()),
                     },
                     Ok(None) => AttemptResult::Deleted,
+                    // No look will ever say more.
+                    Err(e) if e.is_lasting() => AttemptResult::Deleted,
                     Err(e) => AttemptResult::Failed(e.to_string()),
                 };
                 (key, result)
@@ -328,6 +330,11 @@ impl Flusher {
             .map(|doubt| async move { (self.resolve(&doubt.0).await, doubt) })
             .buffer_unordered(CONCURRENCY);
         while let Some((found, (w, nonce, waited, lands_for))) = looks.next().await {
+            // If S3 refuses the look, the request is given up. The next one names the refusal.
+            let found = match found {
+                Err(FsError::S3Refused(_)) => Ok(AttemptResult::Ambiguous),
+                found => found,
+            };
             let result = match (found, lands_for) {
                 (Err(e), _) => {
                     self.key_failed(&w.key, Cause::Passing, format!("a request is in doubt: {e}"));

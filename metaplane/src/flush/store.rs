@@ -19,7 +19,7 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::flush::{
     AttemptResult, BaseChange, BaseFound, LeftOver, StorePlan, Way,
 };
-use ebb_metaplane_protocol::{Command, FileKind, FsResult};
+use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_s3::{Bucket, Checksums, Condition, Conditions, Etag, Metadata, ObjectInfo, S3Error};
 use std::time::Duration;
 
@@ -323,11 +323,11 @@ impl Flusher {
     }
 
     /// The certain outcome of a store, looked up in S3 if it was in doubt. Also returns whether the
-    /// request may still be applied later.
+    /// request may still be applied later. If S3 refuses the look-up, `outcome` says so afterwards.
     pub(crate) async fn certain(
         &self,
         plan: &StorePlan,
-        outcome: &StoreOutcome,
+        outcome: &mut StoreOutcome,
     ) -> (AttemptResult, bool) {
         let length = length_of(plan);
         if let Some(result) = AttemptResult::from_outcome(outcome, length) {
@@ -347,6 +347,11 @@ impl Flusher {
         };
         let result = match self.look(&look).await {
             Ok(result) => result,
+            Err(FsError::S3Refused(why)) if !lost => {
+                let why = format!("its key has an object that can't be read: {why}");
+                *outcome = StoreOutcome::Refused(why.clone());
+                AttemptResult::Failed(why)
+            }
             Err(e) => {
                 tracing::debug!(key = plan.key, error = %e, "looking up a request in doubt failed");
                 AttemptResult::Ambiguous
