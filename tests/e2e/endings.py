@@ -141,6 +141,8 @@ def test_commands_beside_a_mount_hit_no_file_by_mistake():
                                ("ebb:/out/f", m / "out/f")]:
             p = c.ebb("cp", "-r", source, target, ok=False)
             check(p.returncode != 0 and "same file" in p.stderr, f"{source}: {p.stderr}")
+        p = c.ebb("cp", "-r", m / "alice", "ebb:/alice/", ok=False)
+        check(p.returncode != 0 and "into itself" in p.stderr, p.stderr)
         p = c.ebb("rm", "-r", "out", ok=False, inside=["env", "-C", m / "alice"])
         check(p.returncode == 2 and "write /alice/out" in p.stderr, p.stderr)
         check("write /out" in c.ebb("flush", m / "out", ok=False).stderr, "a path below a mount")

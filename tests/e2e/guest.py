@@ -210,7 +210,7 @@ def test_a_refused_read_fails_at_once_with_its_reason():
     with cluster(start=False, s3="any", nodes=1) as c:
         answers = {"cold": (403, "InvalidObjectState"), "sealed": (400, "KMS.DisabledException"),
                    "secret": (403, "AccessDenied")}
-        for key in (*answers, "plain"):
+        for key in (*answers, "plain", "ahead"):
             c.s3.put(key, b"text")
         c.s3.front.rule = lambda r: refuse(*answers[r.key]) if (
             r.op == "GET" and r.key in answers) else None
@@ -222,6 +222,8 @@ def test_a_refused_read_fails_at_once_with_its_reason():
         wait_for("the missing right", lambda: "s3:GetObject for ebb/secret" in c.ebb("status").stdout)
         check("archived" in c.ebb("cat", "/cold", ok=False).stderr, "`ebb cat` says why")
         check((m / "plain").read_bytes() == b"text", "other objects are read")
+        c.ebb("warm", "/")
+        wait_for("`ebb warm` to fetch the rest", lambda: c.s3.front.seen("GET", under="ahead"))
 
 
 def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():

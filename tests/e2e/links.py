@@ -5,6 +5,7 @@ import json
 import os
 import random
 import shutil
+import stat
 import subprocess
 import tempfile
 from pathlib import Path
@@ -17,9 +18,9 @@ from voters import complete, leader
 def names(root):
     """For each path: its content, its number of names, and the first path of the same file."""
     found, first = {}, {}
-    for path in sorted(Path(root).rglob("*")):
-        if path.is_dir() and not path.is_symlink():
-            continue
+    # A listing sends no HEAD, so a new cluster learns of each name's mark when it is first examined.
+    paths = [path for path in sorted(Path(root).rglob("*")) if not stat.S_ISDIR(path.lstat().st_mode)]
+    for path in paths:
         s = path.lstat()
         at = str(path.relative_to(root))
         body = os.readlink(path).encode() if path.is_symlink() else path.read_bytes()
@@ -94,7 +95,9 @@ def test_names_survive_the_bucket():
         c.down()
         c.up()
         m = c.mount()
-        check(names(m) == was and os.stat(m / "big").st_mode & 0o777 == 0o640, "each name has its old content")
+        now = names(m)
+        shown = {name: (len(body), *rest) for name, (body, *rest) in now.items()}
+        check(now == was and os.stat(m / "big").st_mode & 0o777 == 0o640, f"each name has its old content and links: {shown}")
         in_bucket(c, m)
         # Another tool copies one of the objects and removes another one. The copy is a file of its
         # own, and the removed name is gone.

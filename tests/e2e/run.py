@@ -248,7 +248,7 @@ def main():
                         help="the S3 server of tests that use a real one (minio, if installed)")
     parser.add_argument("--jobs", type=int, default=1, help="tests that run at a time (1)")
     args = parser.parse_args()
-    harness.EBB = shutil.which(args.ebb) or os.path.abspath(args.ebb)
+    harness.EBB = os.path.abspath(shutil.which(args.ebb) or args.ebb)
     if args.one:
         return run_one(args.one)
     signal.signal(signal.SIGTERM, stop)

@@ -11,6 +11,7 @@ use ebb_client::{
 };
 use ebb_metaplane_protocol::FsError;
 use indicatif::ProgressBar;
+use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::future::Future;
 use std::io::Write;
@@ -90,6 +91,8 @@ pub(crate) struct Copier {
     tasks: JoinSet<Result<u64, CliError>>,
     copied: Copied,
     keep_owner: bool,
+    /// The numbers of the directories that this copy writes into.
+    targets: HashSet<u64>,
 }
 
 impl Copier {
@@ -102,6 +105,7 @@ impl Copier {
             tasks: JoinSet::new(),
             copied: Copied::default(),
             keep_owner: nix::unistd::geteuid().is_root(),
+            targets: HashSet::new(),
         }
     }
 
@@ -230,6 +234,9 @@ impl Copier {
                 self.copied.files += 1;
                 return Ok(());
             }
+            if self.is_target(&source, &meta) {
+                return Err(failed("a directory can't be copied into itself".into()));
+            }
             let dir = match fs.mkdir(parent, &name, meta.mode() & 0o7777, owner).await {
                 Ok(attr) => attr.inode,
                 Err(e) if e.errno() == nix::libc::EEXIST => {
@@ -241,6 +248,7 @@ impl Copier {
                 }
                 Err(e) => return Err(failed(e.to_string())),
             };
+            self.targets.insert(dir.number());
             self.copied.directories += 1;
             let entries = std::fs::read_dir(&source).map_err(|e| failed(e.to_string()))?;
             for entry in entries {
@@ -254,6 +262,13 @@ impl Copier {
             fs.setattr(dir, set).await.map_err(|e| failed(e.to_string()))?;
             Ok(())
         })
+    }
+
+    /// Whether a local directory is one that this copy writes into, seen through a mount.
+    fn is_target(&self, path: &Path, meta: &std::fs::Metadata) -> bool {
+        use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
+        self.targets.contains(&meta.ino())
+            && statfs(path).is_ok_and(|of| of.filesystem_type() == FUSE_SUPER_MAGIC)
     }
 
     // --- out -----------------------------------------------------------------

@@ -242,7 +242,8 @@ impl Objects {
                             found: format!("{cluster} (incarnation {i})"),
                             wanted: format!(
                                 "{} (incarnation {}), which owned the bucket last; remove the \
-                                 directory to start from the bucket",
+                                 directory to start from the bucket (files that were not in S3 \
+                                 are lost with it)",
                                 owner.cluster, owner.incarnation
                             ),
                         }));

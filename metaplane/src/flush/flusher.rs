@@ -335,8 +335,8 @@ impl Flusher {
             return Vec::new();
         }
         if !self.objects.may_store() {
-            let not_yet = || Flushed::Failed("this leader doesn't own the bucket yet".into());
-            return inodes.into_iter().map(|id| (id, not_yet())).collect();
+            let not_owner = || Flushed::Failed("the cluster doesn't own the bucket now".into());
+            return inodes.into_iter().map(|id| (id, not_owner())).collect();
         }
         let mut results: HashMap<InodeId, Flushed> =
             inodes.iter().map(|id| (*id, Flushed::Skipped)).collect();

@@ -23,6 +23,8 @@ const SPEED_FIRST: f64 = 420_000.0;
 const SPEED_MIN: f64 = 50_000.0;
 /// An upload may take this many times as long as expected.
 const SLACK: f64 = 4.0;
+/// An upload counts as progress for this many times as long as expected.
+const SENDING_SLACK: f64 = 1.5;
 /// Smaller uploads don't wait for the window.
 const SMALL_BYTES: u64 = 64 << 10;
 /// An upload measures the link, and not the latency, if it has so many bytes or takes so long.
@@ -42,11 +44,21 @@ pub(super) struct Link {
 struct State {
     in_flight_bytes: u64,
     bytes_per_s: f64,
+    /// When the last large upload began.
+    admitted: Instant,
 }
 
 impl Default for State {
     fn default() -> Self {
-        Self { in_flight_bytes: 0, bytes_per_s: SPEED_FIRST }
+        Self { in_flight_bytes: 0, bytes_per_s: SPEED_FIRST, admitted: Instant::now() }
+    }
+}
+
+impl State {
+    /// Whether the link can't be expected to have carried the bytes in flight yet.
+    fn is_sending(&self, now: Instant) -> bool {
+        let expected_s = self.in_flight_bytes as f64 / self.bytes_per_s;
+        now.saturating_duration_since(self.admitted).as_secs_f64() < SENDING_SLACK * expected_s
     }
 }
 
@@ -80,7 +92,12 @@ impl Link {
         self.steps.clone()
     }
 
+    /// Socket buffers and proxies take many megabytes at once, and then the sender sees nothing
+    /// until the reply. So the time that the link needs for those bytes counts as progress, too.
     pub(super) fn steps(&self) -> u64 {
+        if self.state().is_sending(Instant::now()) {
+            self.steps.step();
+        }
         self.steps.0.0.load(Ordering::Relaxed)
     }
 
@@ -103,8 +120,12 @@ impl Link {
             || state.in_flight_bytes < MEASURES_BYTES
             || among as f64 <= state.bytes_per_s * WINDOW_S;
         fits.then(|| {
+            let begun = Instant::now();
             state.in_flight_bytes = among;
-            Share { link: self, bytes, among, begun: Instant::now() }
+            if bytes >= SMALL_BYTES {
+                state.admitted = begun;
+            }
+            Share { link: self, bytes, among, begun }
         })
     }
 }
@@ -163,6 +184,15 @@ mod tests {
             round.into_iter().for_each(|share| share.measure(took, true));
         }
         parts
+    }
+
+    #[test]
+    fn an_upload_is_progress_only_while_the_link_may_need_the_time() {
+        let link = Link::default();
+        assert_eq!((link.steps(), link.steps()), (0, 0), "nothing is in flight");
+        let share = link.try_admit(PART).expect("the window is empty");
+        assert!(link.steps() < link.steps());
+        assert!(!link.state().is_sending(share.begun + Duration::from_secs(61)));
     }
 
     #[test]
