@@ -403,6 +403,8 @@ def test_a_cluster_that_lost_the_bucket_does_not_take_it_when_the_owner_object_i
         theirs = json.loads(c.s3.get(".ebb/owner")) | {"cluster": "7" * 32, "writer": "7"}
         c.s3.put(".ebb/owner", json.dumps(theirs).encode())
         wait_for("the warning", lambda: "doesn't own" in str(c.status()["warnings"]))
+        said = c.ebb("cp", __file__, "ebb:/new", ok=False).stderr
+        check("copy them out" in said, f"a file that can never be stored is refused: {said}")
         c.s3.boto.delete_object(Bucket="ebb", Key=".ebb/owner")
         # This renews the ownership at once.
         said = c.down("--abandon", "--patience", "1", ok=False).stderr

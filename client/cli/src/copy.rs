@@ -286,7 +286,8 @@ impl Copier {
             return Err(CliError::usage(format!("ebb:{shown} is a directory: use --recursive")));
         }
         if root.kind == FileKind::File && is_sink(target) {
-            let sink = || std::fs::OpenOptions::new().write(true).open(target);
+            let sink = std::fs::OpenOptions::new().write(true).open(target);
+            let sink = sink.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?;
             self.copied.bytes += file_out(&self.fs, &self.bar, &root, target, sink).await?.0;
             self.copied.files += 1;
             return Ok(());
@@ -336,10 +337,11 @@ impl Copier {
                 FileKind::File | FileKind::HardLink => {
                     let (fs, bar, tree) = (self.fs.clone(), self.bar.clone(), Arc::clone(&tree));
                     self.spawn(async move {
-                        let make = || tree.file(&entry.path);
-                        let (bytes, file) = file_out(&fs, &bar, &entry.attr, &path, make).await?;
-                        tree.finish(&file, &entry.attr)
-                            .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
+                        let with_path = |e| CliError::new(format!("{}: {e}", path.display()));
+                        let (draft, file) = tree.draft(&entry.path).map_err(with_path)?;
+                        let (bytes, file) = file_out(&fs, &bar, &entry.attr, &path, file).await?;
+                        tree.finish(&file, &entry.attr).map_err(with_path)?;
+                        draft.replace().map_err(with_path)?;
                         Ok(bytes)
                     })
                     .await?;
@@ -507,14 +509,13 @@ async fn replace_with_special(
     }
 }
 
-/// Copies a file's bytes into the local file that `open` returns. Returns their number, and that
-/// file.
+/// Copies a file's bytes into a local file. Returns their number, and that file.
 async fn file_out(
     fs: &FileSystem,
     bar: &ProgressBar,
     attr: &Attr,
     path: &Path,
-    open: impl FnOnce() -> std::io::Result<std::fs::File>,
+    local: std::fs::File,
 ) -> Result<(u64, std::fs::File), CliError> {
     use tokio::io::AsyncWriteExt;
     let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", path.display()));
@@ -525,7 +526,7 @@ async fn file_out(
     let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(of_source)?;
     let result: Result<_, CliError> = async {
         fs.advise(file.handle, 0..attr.size, Advice::Sequential).map_err(|e| with_path(&e))?;
-        let mut local = tokio::fs::File::from_std(open().map_err(|e| with_path(&e))?);
+        let mut local = tokio::fs::File::from_std(local);
         let mut at = 0u64;
         loop {
             let block = fs.read(file.handle, at, BLOCK_BYTES as u64).await.map_err(of_source)?;

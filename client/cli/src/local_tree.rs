@@ -7,7 +7,7 @@
 
 use ebb_client::{Attr, FileKind, Time};
 use nix::errno::Errno;
-use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat};
+use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, renameat};
 use nix::sys::stat::{self, FchmodatFlags, Mode, SFlag, UtimensatFlags};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{self, Gid, Uid, UnlinkatFlags};
@@ -17,6 +17,8 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
 
 /// Opens a directory only to name things in it.
 const PLACE: OFlag = OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
@@ -34,6 +36,32 @@ pub(crate) struct LocalTree {
 struct Entry<'a> {
     dir: OwnedFd,
     name: &'a [u8],
+}
+
+/// A file that is being copied. If it is dropped, it is removed.
+pub(crate) struct Draft {
+    dir: OwnedFd,
+    name: Vec<u8>,
+    temporary: Option<String>,
+}
+
+impl Draft {
+    /// Gives the file its name.
+    pub(crate) fn replace(mut self) -> io::Result<()> {
+        if let Some(temporary) = &self.temporary {
+            renameat(&self.dir, &**temporary, &self.dir, &*self.name)?;
+        }
+        self.temporary = None;
+        Ok(())
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        if let Some(temporary) = &self.temporary {
+            let _ = unistd::unlinkat(&self.dir, &**temporary, UnlinkatFlags::NoRemoveDir);
+        }
+    }
 }
 
 /// Whether the path is `/dev/null`, a named pipe or the like, which takes bytes and stays as it is.
@@ -82,12 +110,18 @@ impl LocalTree {
         self.finish(&openat(dir, name, how, Mode::empty())?.into(), attr)
     }
 
-    /// Makes a new file. An old one is removed first, because it may have other names.
-    pub(crate) fn file(&self, path: &[u8]) -> io::Result<File> {
+    /// Begins a new file under a temporary name. An old one stays until [`Draft::replace`].
+    pub(crate) fn draft(&self, path: &[u8]) -> io::Result<(Draft, File)> {
+        static DRAFTS: AtomicU64 = AtomicU64::new(0);
         let entry = self.entry(path)?;
-        entry.clear()?;
+        entry.check_replaceable()?;
+        let number = DRAFTS.fetch_add(1, Ordering::Relaxed);
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+        let temporary = format!(".ebb-copy-{now:x}-{}-{number}", std::process::id());
         let how = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
-        Ok(openat(&entry.dir, entry.name, how, Mode::S_IRUSR | Mode::S_IWUSR)?.into())
+        let file = openat(&entry.dir, &*temporary, how, Mode::S_IRUSR | Mode::S_IWUSR)?;
+        let draft = Draft { dir: entry.dir, name: entry.name.to_vec(), temporary: Some(temporary) };
+        Ok((draft, file.into()))
     }
 
     /// Sets owner, mode and times of an open file or directory.
@@ -126,15 +160,23 @@ impl Entry<'_> {
         }
     }
 
-    /// Frees the name. A directory or a device stays, and is an error.
-    fn clear(&self) -> io::Result<()> {
+    /// Whether something has the name. A directory or a device stays, and is an error.
+    fn check_replaceable(&self) -> io::Result<bool> {
         match self.kind()? {
-            None => Ok(()),
+            Some(SFlag::S_IFDIR) => Err(Errno::EISDIR.into()),
             Some(SFlag::S_IFCHR | SFlag::S_IFBLK) => {
                 Err(io::Error::other("a device is not replaced: remove it, or use `ebb cat`"))
             }
-            Some(_) => Ok(unistd::unlinkat(&self.dir, self.name, UnlinkatFlags::NoRemoveDir)?),
+            kind => Ok(kind.is_some()),
         }
+    }
+
+    /// Frees the name.
+    fn clear(&self) -> io::Result<()> {
+        if self.check_replaceable()? {
+            unistd::unlinkat(&self.dir, self.name, UnlinkatFlags::NoRemoveDir)?;
+        }
+        Ok(())
     }
 
     fn set_owner_and_times(&self, attr: &Attr, keep_owner: bool) -> io::Result<()> {

@@ -17,13 +17,18 @@ impl Reader<'_> {
 
     /// Refuses changes outside of jobs, if the cluster is read-only.
     pub(crate) fn check_writable(&self, session: SessionId, op: &Op) -> FsResult<()> {
-        if !self.is_read_only()? {
-            return Ok(());
+        if self.is_read_only()? && self.changes_bucket(session, op)? {
+            return Err(FsError::ReadOnly);
         }
+        Ok(())
+    }
+
+    /// Whether an operation changes something outside of jobs.
+    pub fn changes_bucket(&self, session: SessionId, op: &Op) -> FsResult<bool> {
         let touches = op.touches();
         let changed: Vec<InodeId> = match op {
             Op::BeginJob { .. } => Vec::new(),
-            Op::Reserve { purpose: Purpose::Bucket, .. } => return Err(FsError::ReadOnly),
+            Op::Reserve { purpose: Purpose::Bucket, .. } => return Ok(true),
             // EEXIST comes first, as in Linux: `mkdir -p` relies on it.
             Op::Mkdir { parent, name, .. } if self.entry(*parent, name)?.is_some() => Vec::new(),
             Op::Append { inode, .. } => vec![*inode],
@@ -38,10 +43,10 @@ impl Reader<'_> {
         for inode in changed {
             // The operation itself reports an inode that isn't here.
             if self.find_inode(inode)?.is_some_and(|n| !n.is_in_job()) {
-                return Err(FsError::ReadOnly);
+                return Ok(true);
             }
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Whether an operation removes a name whose object, or objects below it, S3 must then delete.

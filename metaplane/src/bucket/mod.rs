@@ -51,7 +51,7 @@ pub(crate) struct Objects {
     pub(crate) owned_in: AtomicU64,
     /// The term in which the doubtful S3 requests of the last leader were recorded.
     pub(crate) settled_in: AtomicU64,
-    ownership: owner::Ownership,
+    pub(crate) ownership: owner::Ownership,
 }
 
 impl std::ops::Deref for Objects {

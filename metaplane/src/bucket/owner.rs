@@ -17,7 +17,7 @@ use ebb_s3::{Condition, Conditions, ErrorKind, Etag, Metadata, S3Error};
 use ebb_voter::VoterError;
 use ebb_voter::raft::clock::now;
 use serde::{Deserialize, Serialize};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
@@ -68,15 +68,27 @@ struct Held {
     term: u64,
     owner: Owner,
     etag: Etag,
-    /// Another cluster has owned the bucket since. It may still run, even if its object is gone.
-    is_lost: bool,
 }
 
 /// This process's knowledge of the owner object.
 #[derive(Debug, Default)]
 pub(crate) struct Ownership {
     held: Mutex<Option<Held>>,
+    /// Another cluster has owned the bucket since. It may still run, even if its object is gone.
+    is_lost: AtomicBool,
 }
+
+impl Ownership {
+    /// Whether this leader has seen another cluster take the bucket.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.is_lost.load(Ordering::Relaxed)
+    }
+}
+
+/// What users are told while [`Ownership::is_lost`].
+pub(crate) const BUCKET_LOST: &str = "another cluster took the bucket (`.ebb/owner` there names it), \
+    and this one doesn't own it any more. Its dirty files will never be stored: copy them out with \
+    `ebb cp` now. Then `ebb down --keep` stops it for good";
 
 /// The outcome of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -265,8 +277,8 @@ impl Objects {
         let incarnation = Incarnation(next.incarnation);
         match self.swap_owner(etag, next).await? {
             Some((owner, etag)) => {
-                *self.ownership.held.lock().await =
-                    Some(Held { term, owner, etag, is_lost: false });
+                *self.ownership.held.lock().await = Some(Held { term, owner, etag });
+                self.ownership.is_lost.store(false, Ordering::Relaxed);
                 self.owned_in.store(term, Ordering::Release);
                 Ok(Ok(incarnation))
             }
@@ -354,7 +366,7 @@ impl Objects {
         let asleep = what == Swap::Sleep;
         let owner = &held.owner;
         let next = Owner { n: owner.n + 1, asleep, renewed_ms: millis(), ..owner.clone() };
-        if held.is_lost {
+        if self.ownership.is_lost() {
             return Ok(Renewed::Lost);
         }
         let mut from = Some(held.etag.clone());
@@ -393,7 +405,7 @@ impl Objects {
                 Ok(Renewed::ByOurs)
             }
             _ => {
-                held.is_lost = true;
+                self.ownership.is_lost.store(true, Ordering::Relaxed);
                 Ok(Renewed::Lost)
             }
         }
@@ -407,7 +419,7 @@ impl Objects {
                 self.wakes.owner.notify_one();
                 Err(ebb_namespace::again("the new leader doesn't own the bucket yet"))
             }
-            Ok(Renewed::Lost) => Err(FsError::Io("another cluster took the bucket".to_owned())),
+            Ok(Renewed::Lost) => Err(FsError::Io(BUCKET_LOST.into())),
             Err(e) => Err(super::fs_error(&e)),
         }
     }
@@ -433,7 +445,7 @@ impl Objects {
         let cluster = self.cluster.to_string();
         let asleep = |o: &Owner| o.asleep && o.cluster == cluster && o.incarnation == ours.0;
         let Some((owner, etag)) = found.filter(|(o, _)| asleep(o)) else { return Ok(false) };
-        *self.ownership.held.lock().await = Some(Held { term, owner, etag, is_lost: false });
+        *self.ownership.held.lock().await = Some(Held { term, owner, etag });
         Ok(true)
     }
 

@@ -6,6 +6,7 @@
 use super::names::Adding;
 use crate::base::fs_error;
 use crate::bucket::NO_DELETE;
+use crate::bucket::owner::BUCKET_LOST;
 use crate::service::Service;
 use ebb_dataplane_protocol::{Grant, HandleId, InodeId, Sequence, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
@@ -66,7 +67,7 @@ impl Service {
         mut op: Op,
     ) -> FsResult<(OpReply, Option<Changed>)> {
         let session = call.session;
-        let mut refusal = self.prepare(&op).await.err().map(answer_of).transpose()?;
+        let mut refusal = self.prepare(call.session, &op).await.err().map(answer_of).transpose()?;
         let adding = self.may_add_name(session, &op).await;
         if let Op::Create { delegate, .. }
         | Op::Publish(Publish { how: Naming::Added { delegate, .. }, .. }) = &mut op
@@ -386,7 +387,7 @@ impl Service {
     }
 
     /// Loads what must be known before the command is proposed.
-    async fn prepare(self: &Arc<Self>, op: &Op) -> FsResult<()> {
+    async fn prepare(self: &Arc<Self>, session: SessionId, op: &Op) -> FsResult<()> {
         let touches = op.touches();
         let (_, there) =
             tokio::try_join!(self.known_at(touches.removes), self.known_at(touches.adds))?;
@@ -394,6 +395,13 @@ impl Service {
             && self.voter.peek(|_, r| r.needs_delete(&touches)).map_err(fs_error)?
         {
             return Err(FsError::NotPermitted(NO_DELETE.into()));
+        }
+        // Files that are open go on, so that their data can be copied out.
+        if self.objects.ownership.is_lost()
+            && (touches.grows || touches.opens)
+            && self.voter.peek(|_, r| r.changes_bucket(session, op)).map_err(fs_error)??
+        {
+            return Err(FsError::NotPermitted(BUCKET_LOST.into()));
         }
         if touches.grows && there.is_none() {
             self.may_grow()?;

@@ -9,9 +9,6 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-const NOT_OWNER: &str = "the cluster doesn't own the bucket now: nothing is stored. Either S3 doesn't \
-    answer, or another cluster took the bucket (see `.ebb/owner` there). Then the dirty files will \
-    never be stored: stop writing, and copy them out with `ebb cp` before you stop this cluster";
 /// A new leader owns the bucket after this time, unless something is wrong.
 const ATTACHED_WITHIN: Duration = Duration::from_secs(3);
 
@@ -75,12 +72,14 @@ impl Service {
         warnings.extend(self.objects.lacks());
         warnings.extend(self.flusher.warnings());
         // A new leader first gets some time to take ownership.
-        if !self.objects.owns_bucket()
+        if self.objects.ownership.is_lost() {
+            warnings.push(crate::bucket::owner::BUCKET_LOST.into());
+        } else if !self.objects.owns_bucket()
             && !self.config.bucket.read_only
             && (self.objects.is_attached().await
                 || self.nodes.liveness.leads_for() > ATTACHED_WITHIN)
         {
-            warnings.push(NOT_OWNER.into());
+            warnings.push("the cluster doesn't own the bucket now: nothing is stored".into());
         }
         warnings.extend(self.room_warning());
         let cut_off = self.nodes.cut_offs(&map).await?;
