@@ -230,6 +230,34 @@ def test_a_refused_read_fails_at_once_with_its_reason():
         wait_for("`ebb warm` to fetch the rest", lambda: c.s3.front.seen("GET", under="ahead"))
 
 
+def test_a_bucket_that_seems_to_be_gone_takes_no_change_back():
+    """A HEAD's 404 has no body. It doesn't say whether the key or the bucket is missing."""
+    with cluster(start=False, s3="minio", nodes=1, flush_after_ms=600_000) as c:
+        for key in ("removed", "private"):
+            c.s3.put(key, b"text")
+        c.up()
+        m = c.mount()
+        (m / "removed").unlink()
+        (m / "private").chmod(0o600)
+        c.s3.front.rule = lambda r: refuse(404, "NoSuchBucket")
+        check(c.ebb("flush", "--wait", "--patience", "5", ok=False).returncode == 4, "the flush fails")
+        c.s3.front.rule = lambda r: None
+        c.ebb("flush", "--wait")
+        check(c.s3.get("removed") is None, "the object is deleted")
+        check((m / "private").stat().st_mode & 0o777 == 0o600, "the mode stays")
+
+
+def test_a_rename_whose_object_was_replaced_is_reported_as_lost():
+    with cluster(start=False, s3="any", nodes=1, flush_after_ms=600_000) as c:
+        c.s3.put("inbox", b"first")
+        c.up()
+        m = c.mount()
+        (m / "inbox").rename(m / "taken")
+        c.s3.put("inbox", b"second")
+        p = c.ebb("flush", "--wait", ok=False)
+        check(p.returncode == 4 and "/taken is lost" in p.stdout, p.stdout + p.stderr)
+
+
 def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
     with cluster(start=False, s3="minio", nodes=1, flush_after_ms=200) as c:
         for key in ("old/cold", "old/warm", "kept/f", "back", "mode"):

@@ -18,7 +18,8 @@ from voters import complete, leader
 def names(root):
     """For each path: its content, its number of names, and the first path of the same file."""
     found, first = {}, {}
-    # A listing sends no HEAD, so a new cluster learns of each name's mark when it is first examined.
+    # A listing sends no HEAD, so a new cluster learns of each name's mark when it is first
+    # examined.
     paths = [path for path in sorted(Path(root).rglob("*")) if not stat.S_ISDIR(path.lstat().st_mode)]
     for path in paths:
         s = path.lstat()

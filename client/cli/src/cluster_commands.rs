@@ -481,6 +481,9 @@ fn print_flush(
             output::line(&format!("  {path}: {why}"))?;
         }
     }
+    if conflicts.iter().any(|conflict| conflict.contains(" is lost: ")) {
+        return Err(CliError::s3("a renamed file has lost its object"));
+    }
     if args.wait && !report.failed.is_empty() {
         return Err(CliError::s3(format!(
             "{} changes are not in S3; the cluster keeps them",

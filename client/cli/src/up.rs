@@ -695,24 +695,34 @@ async fn flush_all(
     progress: impl Fn(String),
 ) -> Result<(), CliError> {
     let patience = Duration::from_secs(args.patience);
-    let mut best = u64::MAX;
+    // The last call has little time, so its error says less.
+    let (mut best, mut first_error) = (u64::MAX, None);
     let mut since = Instant::now();
     loop {
         let call = AdminCall::Shutdown { abandon: args.abandon };
         let rest = patience.saturating_sub(since.elapsed());
         let rest = rest.clamp(SHUTDOWN_PATIENCE_MIN, SHUTDOWN_PATIENCE);
         let report = match admin_within(meta, call, rest).await {
-            Ok(AdminReply::Flushed(report)) => report,
+            Ok(AdminReply::Flushed(report)) => {
+                first_error = None;
+                report
+            }
             Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
             // A new leader will be elected soon.
             Err(e) if since.elapsed() < patience => {
                 tracing::debug!(error = %e, "the shutdown call failed, trying again");
+                first_error.get_or_insert(e);
                 FlushReport { remaining: best, ..FlushReport::default() }
             }
             Err(e) => {
-                let text =
-                    format!("the cluster did not shut down within {} s: {e}\n", args.patience);
-                return Err(CliError::unsafe_to_go_on(text + &s3_errors(meta).await));
+                return Err(CliError::unsafe_to_go_on(format!(
+                    "the cluster did not shut down within {} s: {}\n{}`ebb down --keep` stops it \
+                     without S3. It then still owns the bucket, so another cluster needs \
+                     --steal-bucket",
+                    args.patience,
+                    first_error.unwrap_or(e),
+                    s3_errors(meta).await
+                )));
             }
         };
         // Only between two calls: a running call could release the bucket after the resume.

@@ -33,7 +33,7 @@ pub enum ErrorKind {
     Server,
     /// A read timed out.
     Timeout,
-    /// A brief upload waited too long for its turn, so it was not sent.
+    /// A brief request waited too long for its turn, so it was not sent.
     Late,
     /// There was no connection, so nothing was sent.
     Connect,

@@ -96,8 +96,11 @@ impl Objects {
         let source = self.voter.peek(|_, r| r.attrs_source(inode)).map_err(fs_error)?;
         // The inode was removed meanwhile, which the caller will notice.
         let Ok(Some((key, etag))) = source else { return Ok(Found::Known) };
-        let info = self.head(&key).await.map_err(|e| super::fs_error(&e))?;
-        match info {
+        let info = match etag.is_empty() {
+            true => self.head(&key).await,
+            false => self.head_known(&key).await,
+        };
+        match info.map_err(|e| super::fs_error(&e))? {
             Some(info) if etag.is_empty() || info.etag.as_str() == etag => {
                 let attrs = attributes::of_object(&self.bucket, &key, &info).await?;
                 Ok(Found::Attrs(inode, info.etag.as_str().to_owned(), attrs))

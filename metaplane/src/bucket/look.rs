@@ -33,6 +33,22 @@ impl Objects {
         }
     }
 
+    /// Like [`Self::head`], for an object that is known to have been there. The reply to a HEAD has
+    /// no body, so its 404 may mean the whole bucket, or come from a proxy. It counts only if a
+    /// LIST works.
+    pub(crate) async fn head_known(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
+        if let Some(info) = self.head(key).await? {
+            return Ok(Some(info));
+        }
+        match self.any_below(key).await {
+            Ok(false) => Ok(None),
+            // Another key begins like this one, or the 404 was wrong.
+            Ok(true) => self.head(key).await,
+            Err(e) if e.is_not_found() => Err(S3Error { kind: ErrorKind::NoSuchBucket, ..e }),
+            Err(e) => Err(e),
+        }
+    }
+
     /// Returns when S3 doesn't answer. A LIST may be slow on a good server, so it has no short
     /// limit.
     pub(super) async fn until_silent(&self) -> S3Error {

@@ -24,7 +24,7 @@ impl Objects {
 
     pub(super) async fn compare_with(&self, inode: InodeId, known: Revalidation) -> FsResult<()> {
         let asked = Instant::now();
-        let info = match ebb_rpc::awake::timeout(OUTSIDE_WAIT, self.head(&known.key)).await {
+        let info = match ebb_rpc::awake::timeout(OUTSIDE_WAIT, self.head_known(&known.key)).await {
             Ok(Ok(info)) => info,
             Ok(Err(_)) => return Ok(()),
             Err(_) => {

@@ -557,7 +557,10 @@ impl Flusher {
             };
             results.insert(plan.inode, flushed);
             if outcome == StoreOutcome::BaseGone || matches!(result, AttemptResult::Foreign(_)) {
-                contested.push((plan.inode, plan.key.clone()));
+                let base = plan.view.backing.as_ref().map(|base| base.key.clone());
+                let source =
+                    base.filter(|key| outcome == StoreOutcome::BaseGone && *key != plan.key);
+                contested.push((plan.inode, plan.key.clone(), source));
             }
             outcomes.push(FlushOutcome {
                 inode: plan.inode,
@@ -576,7 +579,9 @@ impl Flusher {
                 tracing::debug!(inode = %plan.inode, error = %e, "looking up a base object failed");
             }
         }
-        contested.into_iter().for_each(|(inode, key)| self.note_if_conflict(inode, &key));
+        contested
+            .into_iter()
+            .for_each(|(inode, key, source)| self.note_if_conflict(inode, &key, source));
         Ok(())
     }
 }

@@ -298,7 +298,7 @@ impl Flusher {
 
     /// Looks up the outcome of a delete. `Failed`: the object is still there, unchanged.
     async fn look_delete(&self, key: &str, expected: Option<&Etag>) -> FsResult<AttemptResult> {
-        let found = self.objects.head(key).await.map_err(|e| crate::bucket::fs_error(&e))?;
+        let found = self.objects.head_known(key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let Some(info) = found else { return Ok(AttemptResult::Deleted) };
         if expected.is_none_or(|e| *e == info.etag) {
             return Ok(AttemptResult::Failed("the object is still there".into()));

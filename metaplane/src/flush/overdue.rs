@@ -90,16 +90,24 @@ impl Flusher {
         of_key.or_else(|| self.flushes.failures.get(&inode)).map(|failure| failure.text())
     }
 
-    /// Reports a file that has stepped aside for another program's object at its key (R36).
-    pub(super) fn note_if_conflict(&self, inode: InodeId, key: &str) {
+    /// Reports a file that has stepped aside (R36): for another program's object at its key, or
+    /// because the `source` of its rename is gone.
+    pub(super) fn note_if_conflict(&self, inode: InodeId, key: &str, source: Option<String>) {
         let path = self.path_text(inode);
         if !path.contains(&format!(".conflict-{:x}", inode.0)) || path[1..] == *key {
             return;
         }
-        let warning = format!(
-            "conflict: another program changed /{key} at the same time, and keeps the name; the \
-             changes made here are in {path}"
-        );
+        let warning = match source {
+            Some(source) => format!(
+                "conflict: /{key} is lost: another program replaced or deleted '{source}' before \
+                 its rename was stored. A bucket with versions still has the old object. Bytes \
+                 that were written here are in {path}"
+            ),
+            None => format!(
+                "conflict: another program changed /{key} at the same time, and keeps the name; \
+                 the changes made here are in {path}"
+            ),
+        };
         tracing::warn!("{warning}");
         let mut conflicts = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
         conflicts.truncate(NAMED_MAX - 1);

@@ -124,7 +124,7 @@ impl Flusher {
                 false => Ok(Metadata::new()),
             }
         };
-        let (info, more) = tokio::join!(self.objects.head(&base.key), more);
+        let (info, more) = tokio::join!(self.objects.head_known(&base.key), more);
         let failed = |e: S3Error| e.prevents();
         let (info, more) = (info.map_err(failed)?, more.map_err(failed)?);
         Ok(info.filter(|info| info.etag.as_str() == base.etag).map(|mut info| {
@@ -377,7 +377,8 @@ impl Flusher {
     /// Checks the object with a file's clean bytes after a flush didn't find it.
     pub(crate) async fn look_at_base(&self, plan: &StorePlan) -> FsResult<()> {
         let Some(base) = &plan.view.backing else { return Ok(()) };
-        let info = self.objects.head(&base.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
+        let info =
+            self.objects.head_known(&base.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let found = match info {
             None => BaseFound::Gone,
             Some(info) if info.etag.as_str() == base.etag => return Ok(()),

@@ -36,6 +36,8 @@ const FAILING_MIN: Duration = Duration::from_secs(3);
 /// A flush gives up a file or a key that has waited this long: for its key, for a request in doubt,
 /// or for a node. Time in which another flush stores the file doesn't count.
 const BLOCKED_MAX: Duration = Duration::from_secs(60);
+/// A shutdown that drops dirty data waits this long for S3 to take the owner object.
+const RELEASE_PATIENCE: Duration = Duration::from_secs(10);
 /// A new leader owns the bucket after this time, unless S3 or another cluster prevents it.
 const TAKEN_OVER_MAX: Duration = Duration::from_secs(10);
 /// The pause while another flush has the files, and the shortest pause between two attempts. It
@@ -583,7 +585,9 @@ impl Service {
             return Ok(FlushReport::default());
         }
         if abandon {
-            self.objects.put_to_sleep().await?;
+            let released = tokio::time::timeout(RELEASE_PATIENCE, self.objects.put_to_sleep());
+            let silent = |_| FsError::S3Unavailable("the bucket could not be released".into());
+            released.await.map_err(silent)??;
             return Ok(FlushReport::default());
         }
         if !self.objects.owns_bucket()

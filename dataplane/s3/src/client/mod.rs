@@ -223,12 +223,11 @@ impl Bucket {
     {
         let link = &self.inner.shared.link;
         let share = link.admit(body.len()).await;
-        if self.is_late() {
-            return Err(S3Error::new(ErrorKind::Late, op, key, "it waited for other uploads"));
-        }
         let with_body = || call(body.clone().into_stream(link.step_counter()));
         let result = self.send(op, key, share.allowance(), with_body).await;
-        share.end(result.as_ref().err());
+        if !result.as_ref().is_err_and(|e| e.kind == ErrorKind::Late) {
+            share.end(result.as_ref().err());
+        }
         result.map(|(reply, _)| reply)
     }
 
@@ -251,6 +250,9 @@ impl Bucket {
         let (begun, mut attempt) = (Instant::now(), 1);
         loop {
             let turn = throttle.turn().await;
+            if op.is_mutation() && self.is_late() {
+                return Err(S3Error::new(ErrorKind::Late, op, key, "it waited for other requests"));
+            }
             let result =
                 match tokio::time::timeout(config.timeouts.request() + longer, call()).await {
                     Ok(result) => result.map_err(|e| classify::classify(op, key, e)),
@@ -273,12 +275,18 @@ impl Bucket {
         }
     }
 
-    /// Adds the right that a refused request needs, and its resource.
+    /// Adds what a person can do: the right that a refused request needs, and its resource.
     fn explained(&self, mut error: S3Error) -> S3Error {
         if error.kind == ErrorKind::Denied {
             let (rights, bucket, prefix) = (error.op.rights(), self.name(), &self.inner.prefix);
             let key = &error.key;
             error.message += &format!("; this needs the right {rights} for {bucket}/{prefix}{key}");
+        } else if error.message.contains("RequestTimeTooSkewed") {
+            error.message +=
+                "; the request was under way too long, or this machine's clock is wrong";
+        } else if error.message.contains("ExpiredToken") {
+            error.message += "; renew the credentials. New AWS_ variables take effect only after \
+                              `ebb down --keep` and `ebb up`";
         }
         error
     }
