@@ -250,7 +250,7 @@ impl Bucket {
         let (begun, mut attempt) = (Instant::now(), 1);
         loop {
             let turn = throttle.turn().await;
-            if op.is_mutation() && self.is_late() {
+            if op == Operation::Put && self.is_late() {
                 return Err(S3Error::new(ErrorKind::Late, op, key, "it waited for other requests"));
             }
             let result =
