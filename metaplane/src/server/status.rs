@@ -12,6 +12,9 @@ use std::time::Duration;
 /// A new leader owns the bucket after this time, unless something is wrong.
 const ATTACHED_WITHIN: Duration = Duration::from_secs(3);
 
+/// A core with more dirty data than this share of its capacity causes a warning.
+const FULL_PERCENT: u64 = 95;
+
 /// Clocks that differ by more cause a warning. A heartbeat may take a second or two.
 const CLOCKS_DIFFER_MS: i64 = 5_000;
 
@@ -106,6 +109,13 @@ impl Service {
         }
         for n in &nodes {
             warnings.extend(clock_text(&format!("node {}", n.node), n.clock_ahead_ms));
+            if n.cores.iter().any(|c| c.dirty_bytes > c.capacity_bytes / 100 * FULL_PERCENT) {
+                warnings.push(format!(
+                    "node {} is full of data that S3 doesn't have: writers wait, and get ENOSPC if \
+                     S3 takes nothing",
+                    n.node
+                ));
+            }
             let damaged: u64 = n.cores.iter().map(|c| c.damaged_blocks).sum();
             if damaged > 0 {
                 warnings.push(format!(
