@@ -48,9 +48,13 @@ async fn files_of_a_job_go_with_its_holder_and_what_was_kept_stays() {
         worker.cluster().jobs().await.expect("an answer").is_empty().then_some(())
     })
     .await;
-    let gone = worker.resolve(job.path().as_bytes()).await;
-    assert!(matches!(gone, Err(ClientError::Fs(FsError::NotFound))), "{gone:?}");
     assert!(worker.write_file(&path("late"), b"x", 0o644, OWNER).await.is_err());
+    // The list of jobs doesn't wait until the worker has heard that the name is gone.
+    let gone = until("the worker forgets the name", || async {
+        worker.resolve(job.path().as_bytes()).await.err()
+    })
+    .await;
+    assert!(matches!(gone, ClientError::Fs(FsError::NotFound)), "{gone:?}");
     let late = worker.cluster().hold_job(job.number, Duration::ZERO).await;
     assert!(matches!(late, Err(ClientError::Fs(FsError::NoJob(1)))), "{late:?}");
     assert_eq!(worker.read_file(b"/all/7").await.expect("read"), data);
