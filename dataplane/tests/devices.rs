@@ -91,8 +91,8 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
         ),
         (
             "another number of groups",
-            with(|b| forge(b, 54, &4u16.to_le_bytes())),
-            ["made for 4 placement groups, the cluster has 8", "left as it is"],
+            with(|b| forge(b, 54, &16u16.to_le_bytes())),
+            ["made for 16 placement groups, the cluster has 8", "left as it is"],
             false,
         ),
         (
