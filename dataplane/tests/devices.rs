@@ -27,6 +27,18 @@ fn later_version() -> String {
     format!("format version {}, this program reads version {FORMAT_VERSION}", FORMAT_VERSION + 1)
 }
 
+/// An empty device file of this cluster, from another store.
+fn formatted(core: u16, groups: u16) -> Vec<u8> {
+    let (node, core, pg_count) = (NodeId(0), CoreId(core), PgCount::new(groups));
+    let identity = ebb_store::Identity { cluster: CLUSTER, store: 12345, node, core, pg_count };
+    let geometry = Geometry::for_device(FILE_BYTES).expect("large enough");
+    let mut on_disk = vec![0; FILE_BYTES as usize];
+    for write in ebb_store::format(geometry, identity).expect("a sound geometry") {
+        on_disk[write.offset as usize..][..write.bytes.len()].copy_from_slice(&write.bytes);
+    }
+    on_disk
+}
+
 /// Overwrites bytes in each copy of the superblock, and corrects the checksum.
 fn forge(on_disk: &mut [u8], at: usize, with: &[u8]) {
     let geometry = Geometry::for_device(on_disk.len() as u64).expect("large enough");
@@ -91,8 +103,8 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
         ),
         (
             "another number of groups",
-            with(|b| forge(b, 54, &16u16.to_le_bytes())),
-            ["made for 16 placement groups, the cluster has 8", "left as it is"],
+            with(|b| *b = formatted(0, 4)),
+            ["made for 4 placement groups, the cluster has 8", "left as it is"],
             false,
         ),
         (
@@ -148,9 +160,7 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
     assert!(e.contains("this is a character device"), "{e}");
     // A device file of another store beside this node's device file.
     let two = NodeConfig { cores: 2, capacity_bytes: 2 * FILE_BYTES, ..world.config.clone() };
-    let mut other = sound.clone();
-    forge(&mut other, 52, &1u16.to_le_bytes());
-    forge(&mut other, 32, &12345u128.to_le_bytes());
+    let other = formatted(1, 8);
     std::fs::write(&path, &sound).expect("written");
     std::fs::write(world.config.dir.join("shard-1.ebb"), &other).expect("written");
     let e = refused(&two).await;
