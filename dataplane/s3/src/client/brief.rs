@@ -33,6 +33,8 @@ const SIGNATURE_LIFE: Duration = Duration::from_secs(15 * 60);
 pub const BRIEF_LIFE: Duration = Duration::from_secs(15);
 /// A brief upload isn't begun with less time left.
 const UPLOAD_TIME_MIN: Duration = Duration::from_secs(25);
+/// An upload that has expired for longer is sent all the same: see [`Bucket::is_late`].
+const LONG_EXPIRED: Duration = Duration::from_secs(60);
 
 /// The `Date` of the server's last reply, and when it was read. That is never ahead of the server's
 /// clock, so a brief request expires early rather than late.
@@ -125,10 +127,15 @@ impl Bucket {
         Some(self.until(Some(self.server_time_s()?.saturating_sub(2))))
     }
 
-    /// Whether an upload has waited so long that it might expire on its way.
+    /// Whether an upload has waited so long that it might expire on its way. One that seems to have
+    /// expired long ago is sent: either S3 refuses it, or S3's clock was set back, and only a reply
+    /// says so.
     pub(super) fn is_late(&self) -> bool {
         let times = self.signed_at.zip(self.inner.shared.clock.now());
-        times.is_some_and(|(signed_at, now)| now + UPLOAD_TIME_MIN > signed_at + SIGNATURE_LIFE)
+        times.is_some_and(|(signed_at, now)| {
+            let expires = signed_at + SIGNATURE_LIFE;
+            now + UPLOAD_TIME_MIN > expires && now < expires + LONG_EXPIRED
+        })
     }
 
     /// Gives a request the time with which this value signs.
