@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+import sys
 import time
 
 import harness
@@ -142,14 +143,19 @@ def test_large_file_goes_in_parts_and_comes_back():
 
 def test_model_loads_through_the_mount_with_mmap():
     """Reads a file by mmap that is only in the bucket."""
-    import mmap
     with cluster() as c:
         data = os.urandom(8 << 20)
         local = c.dir.parent / "m.bin"
         local.write_bytes(data)
         c.s5cmd("cp", local, "s3://ebb/models/a/m.bin")
         mnt = c.mount()
-        with open(mnt / "models/a/m.bin", "rb") as f, mmap.mmap(f.fileno(), 0, prot=mmap.PROT_READ) as m:
-            for at in (0, 5 << 20, (8 << 20) - 100, 4095):
-                check(m[at:at + 100] == data[at:at + 100], f"mmap at {at}")
-            check(m[:] == data, "the whole content by mmap")
+        # A page fault keeps the interpreter's lock, which the front's threads need to serve it.
+        reader = """if True:
+            import mmap, sys
+            data = open(sys.argv[1], "rb").read()
+            with open(sys.argv[2], "rb") as f, mmap.mmap(f.fileno(), 0, prot=mmap.PROT_READ) as m:
+                for at in (0, 5 << 20, (8 << 20) - 100, 4095):
+                    assert m[at:at + 100] == data[at:at + 100], f"mmap at {at}"
+                assert m[:] == data, "the whole content by mmap"
+        """
+        subprocess.run([sys.executable, "-c", reader, local, mnt / "models/a/m.bin"], check=True)
