@@ -80,7 +80,12 @@ class S3:
         harness.check(self.process.poll() is None, (self.dir / "log").read_text()[-2000:])
         with contextlib.suppress(OSError, botocore.exceptions.ClientError):
             socket.create_connection(("127.0.0.1", port), 1).close()
-            return self.boto.create_bucket(Bucket=BUCKET)
+            made = self.boto.create_bucket(Bucket=BUCKET)
+            if self.kind == "seaweedfs":
+                # Its first PUT may take longer than `ebb up` waits, and others fail meanwhile.
+                self.boto.put_object(Bucket=BUCKET, Key="first", Body=b"x")
+                self.boto.delete_object(Bucket=BUCKET, Key="first")
+            return made
 
     def client(self, service):
         import boto3
