@@ -121,9 +121,9 @@ impl Flusher {
             return Ok(copied);
         }
         let bytes = source.bytes_of(&runs);
-        let (staged, etag, sums) = self.stage(source, runs.map(RunIndex).collect(), 1).await?;
+        let (staged, sums) = self.stage(source, runs.map(RunIndex).collect(), 1).await?;
         let all = Some(0..bytes.end - bytes.start);
-        let copied = self.copy_part(upload, number, (staged.key(), &etag), all).await;
+        let copied = self.copy_part(upload, number, (staged.key(), None), all).await;
         self.end_upload(staged, true).await;
         match copied {
             Err(StoreOutcome::ConditionFailed) => {
@@ -135,12 +135,15 @@ impl Flusher {
 
     /// Makes a staged object of these runs, `in_flight` at a time. The caller ends its upload,
     /// which deletes the object.
+    ///
+    /// The key is random and is written once, so a copy from it needs no condition. SeaweedFS would
+    /// refuse one: it doesn't match the etag that its own Complete has returned.
     pub(super) async fn stage(
         &self,
         source: &Source<'_>,
         runs: Vec<RunIndex>,
         in_flight: usize,
-    ) -> Result<(Begun<'_>, Etag, Sums), StoreOutcome> {
+    ) -> Result<(Begun<'_>, Sums), StoreOutcome> {
         let key = format!("{STAGED}{:032x}", ebb_voter::random());
         let upload = self.begin_upload(&key, &Metadata::new()).await?;
         let fill = async {
@@ -153,11 +156,11 @@ impl Flusher {
                     .await?;
             let bucket = &self.objects.bucket;
             let done = bucket.complete_multipart(&key, &upload.id, &parts, &Condition::None).await;
-            let etag = self.objects.health.note(done).map_err(|e| e.prevents())?;
-            Ok((etag, sums.into_iter().flatten().collect()))
+            self.objects.health.note(done).map_err(|e| e.prevents())?;
+            Ok(sums.into_iter().flatten().collect())
         };
         match fill.await {
-            Ok((etag, sums)) => Ok((upload, etag, sums)),
+            Ok(sums) => Ok((upload, sums)),
             Err(outcome) => {
                 self.end_upload(upload, false).await;
                 Err(outcome)
@@ -170,13 +173,13 @@ impl Flusher {
         &self,
         upload: &Begun<'_>,
         number: u32,
-        (key, etag): (&str, &Etag),
+        (key, etag): (&str, Option<&Etag>),
         range: Option<Range<u64>>,
     ) -> Result<Part, StoreOutcome> {
         let bucket = &self.objects.bucket;
         let copy = || async {
             let (to, id, range) = (upload.key(), &upload.id, range.clone());
-            let copied = bucket.upload_part_copy(to, id, number, key, Some(etag), range).await;
+            let copied = bucket.upload_part_copy(to, id, number, key, etag, range).await;
             super::store::outcome(self.objects.health.note(copied).map(|part| part.etag))
         };
         with_attempts(number, copy).await
@@ -194,7 +197,7 @@ impl Flusher {
         let Some(base) = source.base_of(runs) else { return Ok(None) };
         let (bytes, etag) = (source.bytes_of(runs), Etag::new(&base.etag));
         let range = (bytes != (0..base.length)).then(|| bytes.clone());
-        let part = match self.copy_part(upload, number, (&base.key, &etag), range).await {
+        let part = match self.copy_part(upload, number, (&base.key, Some(&etag)), range).await {
             Err(StoreOutcome::ConditionFailed) => return Ok(None),
             part => part?,
         };

@@ -12,7 +12,7 @@ use crate::nodes::seal::Sealed;
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_dataplane_protocol::{ByteRange, ClusterMap, RUN_BYTES, RunIndex};
 use ebb_metaplane_protocol::flush::{RescuedRange, StorePlan};
-use ebb_s3::{Condition, EbbTag, Etag};
+use ebb_s3::{Condition, EbbTag};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 
@@ -80,10 +80,10 @@ impl Flusher {
         dirty_only.view.backing = None;
         let source = Source::new(&dirty_only, sealed, map);
         let staged = self.stage(&source, runs.clone(), PARTS_IN_FLIGHT).await;
-        let (staged, etag, _) = staged.map_err(failed)?;
+        let (staged, _) = staged.map_err(failed)?;
         let mut copies: Vec<BoxFuture<'_, Result<RescuedRange, StoreOutcome>>> = Vec::new();
         for range in ranges {
-            copies.push(Box::pin(self.copy_range(plan, (staged.key(), &etag), &runs, range)));
+            copies.push(Box::pin(self.copy_range(plan, staged.key(), &runs, range)));
         }
         let stored = futures::stream::iter(copies)
             .buffer_unordered(PARTS_IN_FLIGHT)
@@ -104,7 +104,7 @@ impl Flusher {
     async fn copy_range(
         &self,
         plan: &StorePlan,
-        staged: (&str, &Etag),
+        staged: &str,
         runs: &[RunIndex],
         range: ByteRange,
     ) -> Result<RescuedRange, StoreOutcome> {
@@ -117,7 +117,7 @@ impl Flusher {
             let (from, mut parts) = (place(runs, range.start), Vec::new());
             for (at, number) in (0..length).step_by(COPY_PART_BYTES as usize).zip(1..) {
                 let bytes = from + at..from + (at + COPY_PART_BYTES).min(length);
-                parts.push(self.copy_part(&upload, number, staged, Some(bytes)).await?);
+                parts.push(self.copy_part(&upload, number, (staged, None), Some(bytes)).await?);
             }
             let done = self.objects.bucket.complete_multipart(&key, &upload.id, &parts, &condition);
             self.objects.health.note(done.await).map_err(|e| e.prevents())
