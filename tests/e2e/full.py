@@ -134,5 +134,9 @@ def test_a_quota_ends_what_a_directory_takes():
         c.forget_all_but_the_bucket()
         m = c.mount()
         check(len(list((m / "team").iterdir())) == 30, "the directory has its files")
+        if c.s3 and c.s3.kind == "seaweedfs":
+            said = c.status()["warnings"]
+            check(any("lacks metadata for folders" in w for w in said), f"the loss is told: {said}")
+            return
         wait_for("the new cluster to have the quota", lambda: c.status()["quotas"] and quota()["counted"] and quota()["names"] == 30)
         check(exceeded(lambda: (m / "team" / "one more").write_bytes(b"")), "the new cluster's quota allows no more names")

@@ -144,8 +144,8 @@ class Cluster:
         return json.loads(self.ebb("status", "--json").stdout)
 
     def warnings(self):
-        """The warnings of `ebb status`, except the lasting one about the S3 server's conditions."""
-        return [w for w in self.status()["warnings"] if "S3 server lacks the condition" not in w]
+        """The warnings of `ebb status`, except the lasting ones about the S3 server."""
+        return [w for w in self.status()["warnings"] if "the S3 server lacks" not in w]
 
     def mount(self, name="mnt", *args, inside=()):
         path = self.dir.parent / name

@@ -48,6 +48,9 @@ pub struct Conditions {
     pub tags_denied: bool,
     /// Whether the requests of [`Bucket::brief`] work, and expire.
     pub brief_requests: bool,
+    /// The server has folders of its own, as SeaweedFS has. There a key that ends in '/' keeps no
+    /// metadata, can't be copied, and exists for If-None-Match as soon as a key below it does.
+    pub bare_markers: bool,
 }
 
 impl Conditions {
@@ -67,6 +70,7 @@ impl Conditions {
         abort_denied: false,
         tags_denied: false,
         brief_requests: true,
+        bare_markers: false,
     };
 
     /// Names of the unsupported conditions, for warnings.
@@ -246,7 +250,7 @@ impl Run<'_> {
     /// Runs the tests side by side: each has keys of its own, except the source of copies.
     async fn all(&self) -> Result<Conditions, S3Error> {
         let source = &self.fresh("copy-source").await?;
-        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 12] = [
+        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 13] = [
             Box::pin(self.put("put-absent", Condition::IfAbsent, false)),
             Box::pin(self.put("put-match", Condition::IfMatch(wrong()), true)),
             Box::pin(self.get()),
@@ -259,6 +263,7 @@ impl Run<'_> {
             Box::pin(self.part_copy(source)),
             Box::pin(self.brief_requests()),
             Box::pin(async { self.bucket.are_tags_denied(&self.key("copy-source")).await }),
+            Box::pin(self.bare_markers()),
         ];
         // Each test runs to its end, so that none leaves an upload behind.
         let mut found = join_all(tests).await.into_iter();
@@ -271,6 +276,7 @@ impl Run<'_> {
         Ok(Conditions {
             brief_requests,
             tags_denied,
+            bare_markers: next()?,
             put_if_absent,
             put_if_match,
             get_if_match,
@@ -338,6 +344,17 @@ impl Run<'_> {
         Ok(is_refused && works)
     }
 
+    async fn bare_markers(&self) -> Result<bool, S3Error> {
+        let (key, name) = (self.key("marker/"), "probe");
+        let metadata = Metadata::from([(name.to_owned(), "kept".to_owned())]);
+        self.bucket.put(&key, Bytes::new(), &metadata, &Condition::None).await?;
+        match self.bucket.head(&key).await {
+            Ok(info) => Ok(!info.metadata.contains_key(name)),
+            Err(e) if e.is_not_found() => Ok(true),
+            Err(e) => Err(e),
+        }
+    }
+
     async fn sweep(&self) -> Result<(), S3Error> {
         let names = [
             "put-absent",
@@ -352,6 +369,7 @@ impl Run<'_> {
             "copy-match",
             "parts",
             "brief",
+            "marker/",
         ];
         let keys = names.into_iter().filter(|_| !self.delete_denied).map(|name| self.key(name));
         let deletes = keys.map(|key| async move { self.bucket.delete(&key, None).await });

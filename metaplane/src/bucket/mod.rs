@@ -107,6 +107,11 @@ impl Objects {
                 found.missing().join(", ")
             ));
         }
+        if found.bare_markers {
+            let why = "the S3 server lacks metadata for folders: after `ebb down`, a directory has \
+                       lost its mode, owner, times, extended attributes and quota";
+            lacks.push(why.into());
+        }
         if found.delete_denied {
             lacks.push(format!("{NO_DELETE}. The cluster tests this right when it starts"));
         }

@@ -13,7 +13,7 @@ use crate::base::{Stop, count, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
-use ebb_s3::{ListRequest, ListedObject};
+use ebb_s3::{ListPage, ListRequest, ListedObject};
 use ebb_voter::raft::clock::now;
 use futures::StreamExt;
 use std::collections::{HashMap, HashSet};
@@ -302,24 +302,36 @@ impl Objects {
         }
         let listed_at = self.voter.peek(|_, r| r.sequence()).map_err(fs_error)??;
         let (begun, sent) = (now(), Instant::now());
-        count(&self.counts.lists);
-        let start_after = before(from);
-        let request = ListRequest {
-            start_after: (!start_after.is_empty()).then(|| start_after.clone()),
-            max_keys: Some(super::list::PAGE_KEYS),
-            ..ListRequest::default()
-        };
-        let page = self.health.note(self.bucket.list(&request).await);
-        let page = page.map_err(|e| super::fs_error(&e))?;
+        let (start_after, is_folder) = (before(from), from.ends_with('/'));
+        let mut page = self.keys_after(&start_after).await?;
+        let is_passed = page.next.is_none() || page.objects.iter().any(|o| o.key.as_str() > from);
+        if is_folder && is_passed && !page.objects.iter().any(|o| o.key.starts_with(from)) {
+            // SeaweedFS sorts a folder by its name without the '/', and so has skipped it.
+            page = self.keys_after(from).await?;
+        }
         let end = match (&page.next, page.objects.last()) {
             (Some(_), Some(last)) => Some(after(&last.key)),
             _ => None,
         };
-        let from = if start_after.is_empty() { start_after } else { after(&start_after) };
+        let from = match start_after.is_empty() {
+            true => start_after,
+            false if is_folder => from.to_owned(),
+            false => after(&start_after),
+        };
         let end = self.enter_changed(&from, end, begun, &page.objects).await?;
         self.enter_new(listed_at, &page.objects).await?;
         self.comparisons.state().seen.note(&from, end, sent);
         Ok(())
+    }
+
+    async fn keys_after(&self, key: &str) -> FsResult<ListPage> {
+        count(&self.counts.lists);
+        let request = ListRequest {
+            start_after: (!key.is_empty()).then(|| key.to_owned()),
+            max_keys: Some(super::list::PAGE_KEYS),
+            ..ListRequest::default()
+        };
+        self.health.note(self.bucket.list(&request).await).map_err(|e| super::fs_error(&e))
     }
 
     /// Compares the known files with a listing, and checks each one that differs. Returns the key

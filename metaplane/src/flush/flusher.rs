@@ -474,6 +474,10 @@ impl Flusher {
         let mut puts = Vec::new();
         for (plan, sealed) in plans {
             match plan.way() {
+                _ if self.is_bare_marker(&plan) => work.push(Box::pin(async move {
+                    let outcome = self.store_bare_marker(&plan).await;
+                    vec![(plan, outcome)]
+                })),
                 Way::Own => work.push(Box::pin(async move {
                     let outcome = self.store_own(&plan).await;
                     vec![(plan, outcome)]

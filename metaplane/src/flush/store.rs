@@ -162,6 +162,23 @@ impl Flusher {
         outcome(self.objects.health.note(put))
     }
 
+    pub(crate) fn is_bare_marker(&self, plan: &StorePlan) -> bool {
+        plan.attr.kind == FileKind::Directory && self.objects.conditions().bare_markers
+    }
+
+    /// Stores a marker on a server that keeps only its name. So any marker at the key will do.
+    pub(crate) async fn store_bare_marker(&self, plan: &StorePlan) -> StoreOutcome {
+        match self.objects.head(&plan.key).await {
+            Ok(Some(found)) => outcome(Ok(found.etag)),
+            Ok(None) => {
+                let (bucket, none) = (self.objects.bucket.until(plan.expires_s), Metadata::new());
+                let put = bucket.put(&plan.key, Vec::<u8>::new(), &none, &Condition::None).await;
+                outcome(self.objects.health.note(put))
+            }
+            Err(e) => e.prevents(),
+        }
+    }
+
     /// Copies the clean object, with new metadata.
     pub(crate) async fn store_copy(&self, plan: &StorePlan) -> StoreOutcome {
         let Some(backing) = &plan.view.backing else {

@@ -244,6 +244,10 @@ impl Bucket {
             let text = "reply without etag or length";
             return Err(S3Error::new(ErrorKind::Integrity, op, key, text));
         };
+        // SeaweedFS answers for each folder, with the etag of an object of no parts.
+        if key.ends_with('/') && Etag::new(etag).as_str().trim_matches('"').ends_with("-0") {
+            return Err(S3Error::new(ErrorKind::NotFound, op, key, "a folder without a marker"));
+        }
         let mut metadata = metadata(reply.metadata());
         metadata.extend(headers::of_head(&reply));
         let last_modified = system_time(reply.last_modified());
