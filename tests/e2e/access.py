@@ -1,7 +1,6 @@
 """The access that people have to a bucket: few rights, none, keys that expire (docs/BUCKETS.md)."""
 
 import base64
-import contextlib
 import errno
 import http.server
 import json
@@ -356,14 +355,6 @@ def test_a_web_identity_gets_credentials_from_minio():
             signature = openssl("dgst", "-sha256", "-sign", key, data=signed.encode())
             replace(token, f"{signed}.{text(signature)}\n")
         renew()
-
-        def is_trusted():
-            import botocore.exceptions
-            with contextlib.suppress(botocore.exceptions.ClientError):
-                return c.s3.client("sts").assume_role_with_web_identity(
-                    RoleArn="arn:minio:iam:::role/dummy-internal", RoleSessionName="test",
-                    WebIdentityToken=token.read_text().strip())
-        wait_for("MinIO to know the provider, which it does after it serves S3", is_trusted)
         goes_on_after(c, renew)
 
 

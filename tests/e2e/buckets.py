@@ -19,6 +19,7 @@ import json
 import shutil
 import socket
 import subprocess
+import warnings
 
 import harness
 from front import Front
@@ -90,6 +91,7 @@ class S3:
     def client(self, service):
         import boto3
         import botocore.config
+        warnings.filterwarnings("ignore", "Unverified HTTPS request")
         config = botocore.config.Config(proxies={}, request_checksum_calculation="when_required")
         return boto3.client(service, endpoint_url=self.url, region_name="us-east-1", verify=False,
                             aws_access_key_id=KEY, aws_secret_access_key=KEY, config=config)

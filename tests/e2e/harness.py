@@ -104,7 +104,8 @@ class Cluster:
         """Starts an S3 server outside of the cluster, and makes it the cluster's: see buckets.py."""
         import buckets
         kind = os.environ.get("EBB_E2E_S3", "ebb") if kind == "any" else kind
-        self.s3 = buckets.S3(kind, self.dir.parent / "far-s3", dict(os.environ), **more)
+        its_own = {name: v for name, v in self.extra_env.items() if name.startswith("MINIO_")}
+        self.s3 = buckets.S3(kind, self.dir.parent / "far-s3", os.environ | its_own, **more)
         self.extra_env |= self.s3.env
         self.up_options = {"bucket": "s3://ebb", "s3_endpoint": self.s3.front.url} | self.up_options
 

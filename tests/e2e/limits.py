@@ -5,7 +5,6 @@ import contextlib
 import os
 import re
 import subprocess
-import threading
 from pathlib import Path
 
 import harness
@@ -29,29 +28,23 @@ def cluster_on_a_disk(size, **up):
 
 def write_until_sizing_says(c, words):
     """Writes more than a node holds, while S3 takes nothing. No node may come, and no write fail."""
-    m, block, errors = c.mount(), os.urandom(1 << 20), []
+    m, data, source = c.mount(), os.urandom(12 << 20), c.dir.parent / "source"
+    source.write_bytes(data)
     c.s3.front.rule = lambda r: refuse(500, "InternalError") if r.op == "PUT" and "large" in r.key else None
-
-    def write():
-        try:
-            for i in range(20):
-                (m / f"large{i}").write_bytes(block * 12)
-        except OSError as error:
-            errors.append(error)
-    writer = threading.Thread(target=write, daemon=True)
-    writer.start()
+    # Not a thread: each `ebb status` would inherit its file, and wait in the close.
+    copies = 'for i in $(seq 20); do cp "$0" large$i; done'
+    writer = subprocess.Popen(["sh", "-ec", copies, source], cwd=m)
 
     def is_at_the_limit():
         status = c.status()
-        check(not errors, f"a write has failed: {errors}")
+        check(not writer.poll(), "a write has failed")
         check(status["desired_nodes"] == 1, f"more nodes are wanted: {status['sizing']}")
         cores = [core for node in status["nodes"] for core in node["cores"]]
         return words in status["sizing"][1] and cores[0]["pressure_permille"] > 900
     wait_for(f"a full node, and the words {words!r}", is_at_the_limit, 120, pause=0.2)
     c.s3.front.rule = None
-    writer.join(200)
-    check(not errors and not writer.is_alive(), f"the writer waits, then goes on: {errors}")
-    check((m / "large19").read_bytes() == block * 12, "the last file is there")
+    check(writer.wait(200) == 0, "the writer waits, then goes on")
+    check((m / "large20").read_bytes() == data, "the last file is there")
 
 
 def test_dirty_data_brings_no_node_that_takes_the_metadatas_reserve():
