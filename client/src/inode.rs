@@ -122,6 +122,8 @@ pub(crate) struct State {
     /// The last failed background write, and (below) their number. Handles remember what they saw.
     pub(crate) failure: Option<ClientError>,
     pub(crate) failures: u64,
+    /// When a write last failed for lack of space.
+    pub(crate) lacked_space: Option<Instant>,
     /// Set during a truncate. Writes wait.
     pub(crate) barrier: bool,
     pub(crate) blocks: Blocks<Fetch>,
@@ -193,6 +195,7 @@ impl State {
             has_unclaimed_end: false,
             fresh: false,
             failure: None,
+            lacked_space: None,
             failures: 0,
             barrier: false,
             blocks: Blocks::default(),
@@ -322,6 +325,9 @@ impl State {
     /// Records a failed background write.
     pub(crate) fn fail(&mut self, e: ClientError) {
         self.failures += 1;
+        if matches!(e, ClientError::NoSpace(_)) {
+            self.lacked_space = Some(Instant::now());
+        }
         self.failure = Some(e);
     }
 

@@ -499,7 +499,9 @@ impl<'a> Transfer<'a> {
             looked: now,
             seen: None,
         });
-        if now >= space.until {
+        // Writes that were queued behind a failed one have waited as long as that.
+        let lacked = self.inode.state().lacked_space;
+        if now >= space.until || lacked.is_some_and(|at| at.elapsed() < SPACE_LOOK) {
             return Err(ClientError::NoSpace(self.id()));
         }
         tokio::time::sleep(pause).await;
