@@ -34,6 +34,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         bucket: String::new(),
         warnings: vec![],
         controller_warnings: vec![],
+        unstored: Default::default(),
         s3_error: None,
         quotas: Vec::new(),
         jobs: JobTotals::default(),

@@ -131,7 +131,8 @@ def test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused(
         (m / "d").mkdir()
         c.ebb("flush", "--wait")
         (m / "d/f").write_text("short-lived")
-        left = {"d/", "d/f"}
+        (m / "d/large").write_bytes(random.randbytes(6 * MIB))
+        left = {"d/", "d/f", "d/large"}
 
         def lose(request):
             if request.op == "PUT" and request.key in left:
@@ -140,13 +141,15 @@ def test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused(
                 return LOSE_REQUEST
         c.s3.front.rule = lose
         c.ebb("flush")
-        c.ebb("flush", "/d/f", "--wait")
-        (m / "d/f").unlink()
+        for name in ("d/f", "d/large"):
+            c.ebb("flush", f"/{name}", "--wait")
+        for name in ("d/f", "d/large"):
+            (m / name).unlink()
         said = wait_for("a warning", lambda: overdue(c, "'d/f'"), 40)
         check("is deleted in" in said[0], said)
         c.ebb("flush", "--wait")
-        check([c.s3.front.pass_on("PUT", put)[0] for put in held] == [403, 403], "late PUTs")
-        check(c.s3.get("d/f") is None, "the object is gone")
+        check([c.s3.front.pass_on("PUT", put)[0] for put in held] == [403] * 3, "late PUTs")
+        check(c.s3.keys("d/") == ["d/"], "the objects are gone")
         c.down("--patience", 20)
 
 
@@ -178,6 +181,32 @@ def test_a_silent_s3_is_named_by_commands_and_by_the_status():
         wait_for("a warning", lambda: overdue(c, "/f"), 10)
         over.set()
         c.ebb("flush", "--wait")
+
+
+def test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing():
+    with cluster(s3="any", nodes=1, size="256MiB") as c:
+        m, data, waits = c.mount(), random.randbytes(60 * MIB), []
+        full = refuse(400, "QuotaExceeded")
+        c.s3.front.rule = lambda r: full if r.changes and r.key.startswith("f") else None
+        for n in range(5):
+            begun = time.monotonic()
+            if code := errno_of(lambda: (m / f"f{n}").write_bytes(data)):
+                check(code == errno.ENOSPC, f"f{n}: {errno.errorcode[code]}")
+                waits.append(round(time.monotonic() - begun))
+        check(len(waits) == 2 and max(waits) < 75, f"the writers waited for {waits} s")
+        check(any("is full of data" in w for w in c.warnings()), c.warnings())
+        c.s3.front.rule = None
+        c.ebb("flush", "--wait")
+        check(all(c.s3.get(f"f{n}") == data for n in range(3)), "the whole files are stored")
+        return f"the writers waited for {waits} s"
+
+
+def test_a_down_without_s3_says_what_works_instead():
+    with cluster(s3="any", nodes=1) as c:
+        c.s3.front.rule = lambda r: refuse(400, "ExpiredToken")
+        said = c.ebb("down", "--abandon", "--patience", 5, ok=False).stderr
+        check("--keep" in said and "--steal-bucket" in said and "renew the" in said, said)
+        c.ebb("down", "--keep")
 
 
 def test_calls_wait_while_s3_asks_to_slow_down():

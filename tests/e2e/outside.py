@@ -114,6 +114,8 @@ def test_a_conflict_ends_as_two_files():
         (name, text), = contents.items()
         check(name.startswith("f.conflict-") and text == "ours, dirty", f"our version is beside it: {name}")
         check(len(c.bucket_sizes()) == 2, "both are in the bucket")
+        (m / name).unlink()
+        wait_for("the warning to end with its file", lambda: not c.warnings(), 10)
 
 
 def test_what_others_put_into_a_listed_directory_is_seen():

@@ -92,6 +92,8 @@ LONG_TESTS = {
     "disaster.test_a_dump_brings_names_back_when_all_servers_are_lost",
     "guest.test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused",
     "guest.test_a_silent_s3_is_named_by_commands_and_by_the_status",
+    "guest.test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing",
+    "guest.test_a_down_without_s3_says_what_works_instead",
     "guest.test_an_object_of_5_tib_is_read_renamed_and_written",
     "guest.test_uploads_on_a_slow_link_are_sent_once",
     "lent.test_what_is_open_is_read_on_whoever_leads_and_whoever_unlinks_it",

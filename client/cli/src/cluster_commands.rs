@@ -8,14 +8,12 @@ use ebb_controller::process;
 use ebb_controller::run::{admin_within, status_within};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{Medium, NodeInfo, NodeState};
-use ebb_metaplane_protocol::admin::{FlushReport, Sizing, VoterStatus};
+use ebb_metaplane_protocol::admin::{Conflict, FlushReport, Sizing, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-/// These words are in each warning about a change that S3 refuses.
-const MEND_THE_CAUSE: &str = "the cause and run `ebb flush`";
 const POLL: Duration = Duration::from_millis(100);
 /// Time limit of a short call: longer than the election of a leader.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(6);
@@ -356,11 +354,9 @@ pub(crate) async fn flush(cli: &Cli, args: &FlushArgs) -> Result<(), CliError> {
     print_flush(cli, args, &report, &found)
 }
 
-/// The warnings of the status about conflicts with other programs.
-async fn conflicts(meta: &MetaClient) -> Vec<String> {
-    let mut warnings = status_within(meta, PATIENCE).await.map_or(Vec::new(), |s| s.warnings);
-    warnings.retain(|warning| warning.starts_with("conflict: "));
-    warnings
+/// The last conflicts with other programs.
+async fn conflicts(meta: &MetaClient) -> Vec<Conflict> {
+    status_within(meta, PATIENCE).await.map_or(Vec::new(), |s| s.unstored.conflicts)
 }
 
 fn report_of(reply: Response) -> Result<FlushReport, CliError> {
@@ -387,7 +383,7 @@ async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(Stri
             since = Instant::now();
         }
         let left = format!("{} files and {} keys left", status.dirty_inodes, status.pending_keys);
-        let overdue = status.warnings.iter().find(|warning| warning.contains("overdue"));
+        let overdue = status.unstored.overdue.first();
         show(format!(
             "flushing to S3: {left}{}",
             overdue.map_or(String::new(), |w| format!("; {w}"))
@@ -396,8 +392,7 @@ async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(Stri
             let errors =
                 status.nodes.into_iter().map(|node| node.s3_error).chain([status.s3_error]);
             let recent = errors.flatten().filter(|(_, ms)| Duration::from_millis(*ms) < patience);
-            status.warnings.retain(|warning| warning.contains("overdue"));
-            let reasons = status.warnings.into_iter().chain(recent.map(|(text, _)| text));
+            let reasons = status.unstored.overdue.into_iter().chain(recent.map(|(text, _)| text));
             return CliError::s3(format!(
                 "S3 has taken nothing for {} s; {left}. The cluster keeps trying.{}",
                 patience.as_secs(),
@@ -411,7 +406,7 @@ async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(Stri
 /// does.
 pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
     let status = status_within(meta, PATIENCE).await;
-    if !status.is_ok_and(|s| s.warnings.iter().any(|warning| warning.contains(MEND_THE_CAUSE))) {
+    if !status.is_ok_and(|s| s.unstored.is_refused) {
         return Ok(());
     }
     let call = Request::Admin(AdminCall::Flush { inode: ebb_client::InodeId::ROOT, wait: true });
@@ -458,8 +453,10 @@ fn print_flush(
     cli: &Cli,
     args: &FlushArgs,
     report: &FlushReport,
-    conflicts: &[String],
+    conflicts: &[Conflict],
 ) -> Result<(), CliError> {
+    let is_lost = conflicts.iter().any(|conflict| conflict.is_lost);
+    let conflicts: Vec<&str> = conflicts.iter().map(|conflict| conflict.text.as_str()).collect();
     if cli.json {
         output::json(&serde_json::json!({
             "flushed": report.flushed, "bytes": report.bytes,
@@ -481,7 +478,7 @@ fn print_flush(
             output::line(&format!("  {path}: {why}"))?;
         }
     }
-    if conflicts.iter().any(|conflict| conflict.contains(" is lost: ")) {
+    if is_lost {
         return Err(CliError::s3("a renamed file has lost its object"));
     }
     if args.wait && !report.failed.is_empty() {
@@ -502,7 +499,11 @@ pub(crate) async fn evict(cli: &Cli, args: &OnePath) -> Result<(), CliError> {
 /// `ebb warm`
 pub(crate) async fn warm(cli: &Cli, args: &OnePath) -> Result<(), CliError> {
     let inode = file_commands::resolve(cli, &args.path).await?.inode;
-    subtree(cli, AdminCall::Warm { inode }).await
+    subtree(cli, AdminCall::Warm { inode }).await?;
+    if !cli.json {
+        eprintln!("ebb: the nodes fetch it now; `ebb status` shows how far, and what S3 refuses");
+    }
+    Ok(())
 }
 
 async fn subtree(cli: &Cli, call: AdminCall) -> Result<(), CliError> {

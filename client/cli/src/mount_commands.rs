@@ -162,7 +162,8 @@ pub(crate) fn unmount(dir: &Path, lazy: bool) -> Result<(), CliError> {
         std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
     let busy = || {
         CliError::new(format!(
-            "{0} is busy: close what uses it (`fuser -vm {0}`), or `ebb umount --lazy {0}`",
+            "{0} is busy: a program uses it (`fuser -vm {0}`), or a call waits for a cluster that \
+             is down. `ebb umount --lazy {0}` detaches it anyway",
             dir.display()
         ))
     };

@@ -13,7 +13,8 @@ use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult};
 
-/// The largest body of a brief PUT. S3 checks the signature first, so the body must soon follow.
+/// S3 checks a signature before it reads the body. So a larger PUT may land long after it has
+/// expired, unless its sender is known to have stopped.
 const BRIEF_PUT_BYTES_MAX: u64 = 1 << 20;
 
 /// The content of an object that is about to be stored.
@@ -238,13 +239,11 @@ impl Ctx<'_> {
             expires_s: None,
         };
         // If the PUT is lost, deletes and some stores of its key wait until it has expired (R33).
-        let may_be_brief =
-            matches!(plan.way(), Way::Own | Way::Put) && body.length <= BRIEF_PUT_BYTES_MAX;
-        plan.expires_s = s.expires_s.filter(|_| may_be_brief);
+        plan.expires_s = s.expires_s.filter(|_| matches!(plan.way(), Way::Own | Way::Put));
+        let is_brief = plan.expires_s.is_some() && body.length <= BRIEF_PUT_BYTES_MAX;
         state.delete = false;
         let attempt = Attempt::begin(s.nonce, store.in_form(form));
-        state.attempt =
-            Some(Attempt { way: Some(plan.way()), is_brief: plan.expires_s.is_some(), ..attempt });
+        state.attempt = Some(Attempt { way: Some(plan.way()), is_brief, ..attempt });
         self.put_key(&plan.key, &state)?;
         n.phase = Phase::Flushing(f);
         self.save(n)?;

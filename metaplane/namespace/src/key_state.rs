@@ -20,7 +20,7 @@ use crate::tables::*;
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::{Generation, InodeId, codec};
 use ebb_metaplane_protocol::flush::{
-    AttemptResult, BRIEF_PUT_S, KeyWork, KeyWorkKind, Notice, Way,
+    AttemptResult, BRIEF_PUT_LANDS_MS, KeyWork, KeyWorkKind, Notice, Way,
 };
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -52,7 +52,7 @@ pub(crate) struct Attempt {
     pub(crate) valid_ns: i64,
     /// How a store is sent: servers differ in the conditions of each way.
     pub(crate) way: Option<Way>,
-    /// A PUT that S3 accepts for only [`BRIEF_PUT_S`].
+    /// A PUT that lands within [`BRIEF_PUT_LANDS_MS`] or never, whatever its sender does.
     pub(crate) is_brief: bool,
 }
 
@@ -347,8 +347,7 @@ impl Ctx<'_> {
             return self.reconsider(&s3_key);
         }
         a.ambiguous = true;
-        // S3 gets 10 s for its work on a request that it has accepted.
-        let valid_ms = if a.is_brief { valid_ms.min((BRIEF_PUT_S + 10) * 1_000) } else { valid_ms };
+        let valid_ms = if a.is_brief { valid_ms.min(BRIEF_PUT_LANDS_MS) } else { valid_ms };
         a.valid_ns = i64::try_from(valid_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
         self.put_key(&s3_key, &state)
     }

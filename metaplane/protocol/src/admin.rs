@@ -406,6 +406,9 @@ pub struct ClusterStatus {
     /// Those of the warnings that came with [`AdminCall::Warn`].
     #[serde(skip)]
     pub controller_warnings: Vec<String>,
+    /// What some of the warnings are made from.
+    #[serde(skip)]
+    pub unstored: Unstored,
     /// Last S3 error and its age in ms.
     pub s3_error: Option<(String, u64)>,
     /// Directories with a quota; only the first ones if there are many.
@@ -420,6 +423,35 @@ pub struct ClusterStatus {
     pub is_down: bool,
     /// Counters of the leader.
     pub counters: Vec<(String, u64)>,
+}
+
+/// Changes that didn't get into the bucket as they should.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Unstored {
+    /// A sentence for each of the oldest files and keys that are overdue.
+    pub overdue: Vec<String>,
+    /// Whether S3 refuses a change until a person mends the cause.
+    pub is_refused: bool,
+    /// The last conflicts with other programs.
+    pub conflicts: Vec<Conflict>,
+}
+
+/// A file that has stepped aside for another program's object.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Conflict {
+    /// What happened, with the paths.
+    pub text: String,
+    /// The file was renamed, and its object was replaced before S3 had copied it.
+    pub is_lost: bool,
+}
+
+impl Unstored {
+    /// Adds those of another metadata shard.
+    pub fn add(&mut self, other: Self) {
+        self.overdue.extend(other.overdue);
+        self.is_refused |= other.is_refused;
+        self.conflicts.extend(other.conflicts);
+    }
 }
 
 /// Replies to [`AdminCall`]s.

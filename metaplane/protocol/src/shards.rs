@@ -8,7 +8,7 @@
 //! Callers needn't know how many shards there are: a server that isn't responsible replies
 //! [`FsError::Elsewhere`], which names the shard and their number.
 
-use crate::admin::{AbandonReport, QuotaStatus, VoterStatus};
+use crate::admin::{AbandonReport, QuotaStatus, Unstored, VoterStatus};
 use crate::attr::{Attr, Time};
 use crate::command::Prepare;
 use crate::job::{JobTotals, RESERVED};
@@ -342,8 +342,8 @@ pub struct ShardCounts {
     pub jobs: JobTotals,
     /// A flush of this shard needs data nodes, and there are none.
     pub wake_wanted: bool,
-    /// Warnings for its files and keys that are overdue.
-    pub overdue: Vec<String>,
+    /// Its changes that didn't get into the bucket.
+    pub unstored: Unstored,
 }
 
 /// Replies to [`ShardCall`]s.

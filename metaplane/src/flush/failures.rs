@@ -126,6 +126,10 @@ impl<K: Clone + Eq + Hash> Failures<K> {
         self.all().iter().filter(|(_, f)| f.cause == cause).map(|(of, _)| of.clone()).collect()
     }
 
+    pub(crate) fn has_refusal(&self) -> bool {
+        self.all().values().any(|failure| failure.cause != Cause::Passing)
+    }
+
     /// How many failures are overdue, and the oldest ones.
     pub(crate) fn overdue(&self, limit: usize, now: Instant) -> (usize, Vec<(K, Failure)>) {
         let all = self.all();

@@ -13,6 +13,7 @@ use crate::base::{Stop, count, fs_error};
 use crate::nodes::seal::{Sealed, ToSeal};
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::control::{PutObject, StoreOutcome};
+use ebb_metaplane_protocol::admin::Conflict;
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Time};
 use ebb_namespace::{Change, DirtyInode, FlushStage};
@@ -60,8 +61,8 @@ pub(crate) struct Flushes {
     /// Deletes that failed, and requests that are in doubt.
     pub(crate) key_failures: Failures<String>,
     pub(super) uploads: Running,
-    /// The warnings for the last conflicts, and when each was found.
-    pub(super) conflicts: Mutex<VecDeque<(String, Instant)>>,
+    /// The last conflicts, with their files, and when each was found.
+    pub(super) conflicts: Mutex<VecDeque<(Conflict, InodeId, Instant)>>,
     batches: Arc<Semaphore>,
     /// Everything dirty is flushed, whatever its age.
     pub(crate) all: AtomicBool,
@@ -512,8 +513,15 @@ impl Flusher {
             for batch in batches(items) {
                 work.push(Box::pin(async move {
                     let (plans, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-                    let outcomes = self.put_batch(map, core, items).await;
-                    plans.into_iter().zip(outcomes).collect()
+                    match self.put_batch(map, core, items).await {
+                        Some(outcomes) => plans.into_iter().zip(outcomes).collect(),
+                        // The node may still send a body, so its signature bounds nothing.
+                        None => plans
+                            .into_iter()
+                            .map(|plan| StorePlan { expires_s: None, ..plan })
+                            .map(|plan| (plan, StoreOutcome::Ambiguous))
+                            .collect(),
+                    }
                 }));
             }
         }
@@ -550,7 +558,7 @@ impl Flusher {
         while let Some((plan, outcome, result, may_land)) = looked.next().await {
             if may_land {
                 // Recorded before the result: from now on the key waits for the late request (R33).
-                self.doubt(plan.nonce).await?;
+                self.doubt(plan.nonce, plan.expires_s.map(|_| BRIEF_PUT_LANDS_MS)).await?;
             }
             let flushed = match &outcome {
                 StoreOutcome::Refused(why) => Flushed::Refused(why.clone()),

@@ -74,7 +74,7 @@ impl Flusher {
             for w in work {
                 let KeyWorkKind::Resolve { nonces, .. } = w.kind else { continue };
                 for nonce in nonces {
-                    self.doubt(nonce).await?;
+                    self.doubt(nonce, None).await?;
                 }
             }
         }
@@ -92,9 +92,10 @@ impl Flusher {
         }
     }
 
-    /// Records that the reply to a change in S3 was lost: it may still be applied later.
-    pub(crate) async fn doubt(&self, nonce: u128) -> FsResult<()> {
-        let valid_ms = self.config.timings.request_valid_ms;
+    /// Records that the reply to a change in S3 was lost: it may still be applied later, but not
+    /// after `at_most_ms`, if that is known.
+    pub(crate) async fn doubt(&self, nonce: u128, at_most_ms: Option<u64>) -> FsResult<()> {
+        let valid_ms = self.config.timings.request_valid_ms.min(at_most_ms.unwrap_or(u64::MAX));
         self.submit(Command::KeyDoubt { nonce, valid_ms }).await.map(drop)
     }
 
@@ -200,7 +201,7 @@ impl Flusher {
     async fn delete_begun(&self, w: KeyWork, nonce: u128) -> FsResult<()> {
         let Deleted { result, lost, cause } = self.delete_key(&w, nonce).await;
         if lost {
-            self.doubt(nonce).await?;
+            self.doubt(nonce, None).await?;
         }
         match &result {
             AttemptResult::Deleted => {

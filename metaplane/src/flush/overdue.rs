@@ -6,7 +6,7 @@ use super::failures::{Cause, Failure};
 use super::flusher::{BATCH_INODES, Flushed};
 use crate::base::fs_error;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_metaplane_protocol::admin::{Conflict, FlushReport, Unstored};
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::Change;
 use std::collections::{HashMap, HashSet};
@@ -20,6 +20,11 @@ const NAMED_MAX: usize = 5;
 const STALLED_AFTER: Duration = Duration::from_secs(20);
 /// The status names a conflict for this long.
 const CONFLICT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
+
+/// Whether a file has the name that a conflict gave it (R36).
+fn is_aside(inode: InodeId, path: &str) -> bool {
+    path.contains(&format!(".conflict-{:x}", inode.0))
+}
 
 impl Flusher {
     fn failed_changes(&self) -> MutexGuard<'_, HashMap<InodeId, Change>> {
@@ -94,10 +99,11 @@ impl Flusher {
     /// because the `source` of its rename is gone.
     pub(super) fn note_if_conflict(&self, inode: InodeId, key: &str, source: Option<String>) {
         let path = self.path_text(inode);
-        if !path.contains(&format!(".conflict-{:x}", inode.0)) || path[1..] == *key {
+        if !is_aside(inode, &path) || path[1..] == *key {
             return;
         }
-        let warning = match source {
+        let is_lost = source.is_some();
+        let text = match source {
             Some(source) => format!(
                 "conflict: /{key} is lost: another program replaced or deleted '{source}' before \
                  its rename was stored. A bucket with versions still has the old object. Bytes \
@@ -108,10 +114,10 @@ impl Flusher {
                  the changes made here are in {path}"
             ),
         };
-        tracing::warn!("{warning}");
+        tracing::warn!("{text}");
         let mut conflicts = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
         conflicts.truncate(NAMED_MAX - 1);
-        conflicts.push_front((warning, Instant::now()));
+        conflicts.push_front((Conflict { text, is_lost }, inode, Instant::now()));
     }
 
     /// The warning for flushes that S3 keeps waiting. They become failures only with a timeout.
@@ -132,9 +138,9 @@ impl Flusher {
         })
     }
 
-    /// The warnings for the last conflicts, and for files and keys of this metadata shard that are
-    /// overdue.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    /// The files and keys of this metadata shard that are overdue, and its last conflicts. A user
+    /// ends a conflict by renaming or removing its file.
+    pub(crate) fn unstored(&self) -> Unstored {
         let now = Instant::now();
         let waited = |failure: &Failure| (now - failure.since).as_secs();
         let (files, named_files) = self.flushes.failures.overdue(NAMED_MAX, now);
@@ -155,10 +161,16 @@ impl Flusher {
         }
         warnings.extend((more > 0).then(|| format!("{more} more files or keys are overdue")));
         warnings.extend(self.stalled(now));
-        let conflicts = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
-        let recent = conflicts.iter().filter(|(_, found)| now - *found < CONFLICT_SHOWN_FOR);
-        warnings.extend(recent.map(|(warning, _)| warning.clone()));
-        warnings
+        let found = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let conflicts = found
+            .into_iter()
+            .filter(|(_, _, found)| now - *found < CONFLICT_SHOWN_FOR)
+            .filter(|(c, inode, _)| c.is_lost || is_aside(*inode, &self.path_text(*inode)))
+            .map(|(conflict, ..)| conflict)
+            .collect();
+        let is_refused =
+            self.flushes.failures.has_refusal() || self.flushes.key_failures.has_refusal();
+        Unstored { overdue: warnings, is_refused, conflicts }
     }
 
     /// Takes back the refused changes of this metadata shard that have no data. The report counts

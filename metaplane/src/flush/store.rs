@@ -252,27 +252,25 @@ impl Flusher {
         ))
     }
 
-    /// Uploads a batch of small files. Returns one outcome per item.
+    /// Uploads a batch of small files. Returns one outcome per item. `None`: the node has not said
+    /// them, and may have executed the request wholly or in part.
     pub(crate) async fn put_batch(
         &self,
         map: &ClusterMap,
         core: CoreRef,
         items: Vec<PutObject>,
-    ) -> Vec<StoreOutcome> {
+    ) -> Option<Vec<StoreOutcome>> {
         let n = items.len();
         let request = Control::PutObjects(items);
         match self.nodes.cores.upload(map, core, &request).await {
-            Ok(ControlReply::Stored(outcomes)) if outcomes.len() == n => outcomes,
+            Ok(ControlReply::Stored(outcomes)) if outcomes.len() == n => Some(outcomes),
             Ok(other) => {
                 let why = cores::unexpected(core, &other).to_string();
                 tracing::error!(error = why, "uploading a batch: unexpected reply");
-                vec![StoreOutcome::Ambiguous; n]
+                None
             }
-            // The request may have been executed, wholly or in part.
-            Err(cores::CoreError::Call { source, .. }) if source.may_have_happened() => {
-                vec![StoreOutcome::Ambiguous; n]
-            }
-            Err(e) => vec![StoreOutcome::Failed(e.to_string()); n],
+            Err(cores::CoreError::Call { source, .. }) if source.may_have_happened() => None,
+            Err(e) => Some(vec![StoreOutcome::Failed(e.to_string()); n]),
         }
     }
 

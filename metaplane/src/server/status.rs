@@ -12,8 +12,8 @@ use std::time::Duration;
 /// A new leader owns the bucket after this time, unless something is wrong.
 const ATTACHED_WITHIN: Duration = Duration::from_secs(3);
 
-/// A core with more dirty data than this share of its capacity causes a warning.
-const FULL_PERCENT: u64 = 95;
+/// A core with this pressure causes a warning.
+const FULL_PERMILLE: u16 = 950;
 
 /// Clocks that differ by more cause a warning. A heartbeat may take a second or two.
 const CLOCKS_DIFFER_MS: i64 = 5_000;
@@ -73,7 +73,10 @@ impl Service {
         moves.sort_unstable();
         moves.dedup();
         warnings.extend(self.objects.lacks());
-        warnings.extend(self.flusher.warnings());
+        let mut unstored = self.flusher.unstored();
+        others.iter().for_each(|other| unstored.add(other.unstored.clone()));
+        warnings.extend_from_slice(&unstored.overdue);
+        warnings.extend(unstored.conflicts.iter().map(|conflict| conflict.text.clone()));
         // A new leader first gets some time to take ownership.
         if self.objects.ownership.is_lost() {
             warnings.push(crate::bucket::owner::BUCKET_LOST.into());
@@ -109,7 +112,7 @@ impl Service {
         }
         for n in &nodes {
             warnings.extend(clock_text(&format!("node {}", n.node), n.clock_ahead_ms));
-            if n.cores.iter().any(|c| c.dirty_bytes > c.capacity_bytes / 100 * FULL_PERCENT) {
+            if n.cores.iter().any(|c| c.pressure_permille >= FULL_PERMILLE) {
                 warnings.push(format!(
                     "node {} is full of data that S3 doesn't have: writers wait, and get ENOSPC if \
                      S3 takes nothing",
@@ -132,7 +135,6 @@ impl Service {
             // All metadata shards have the same counters in the same order.
             counters.iter_mut().zip(other.counters).for_each(|(sum, (_, n))| sum.1 += n);
             quotas.extend(other.quotas);
-            warnings.extend(other.overdue);
         }
         quotas.truncate(QUOTAS_SHOWN);
         let port = &self.port;
@@ -153,7 +155,7 @@ impl Service {
         let wake_wanted = self.nodes.is_wake_wanted(&map) || is_wanted_elsewhere;
         let bucket = &self.config.bucket;
         let groups = GroupStates::of(&map, replicas);
-        if groups.degraded > 0 {
+        if groups.degraded > 0 && self.nodes.liveness.dirty_bytes() > 0 {
             warnings.push(format!(
                 "{} groups have too few complete copies of data that S3 doesn't have yet",
                 groups.degraded
@@ -185,6 +187,7 @@ impl Service {
             bucket: format!("s3://{}/{}", bucket.bucket, bucket.key_prefix()),
             warnings,
             controller_warnings,
+            unstored,
             s3_error: self.objects.health.last_error(),
             quotas,
             jobs: counts.jobs,

@@ -32,7 +32,7 @@ impl Service {
             counters: self.counts.named(),
             quotas,
             jobs: c.jobs,
-            overdue: self.flusher.warnings(),
+            unstored: self.flusher.unstored(),
             wake_wanted: self.nodes.is_wake_wanted(&map),
         })
     }
