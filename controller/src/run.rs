@@ -33,6 +33,8 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// Nodes on other machines that automatic sizing asks for at most, if the operator set no maximum:
 /// they may cost money.
 const ELSEWHERE_MAX: u32 = 8;
+/// Most nodes that start on this machine at a time. So a wish for many can be taken back.
+const STARTING_MAX: usize = 8;
 
 /// File that `ebb down` makes before its shutdown is final. It asks the controller to end then.
 pub const DOWN_FILE: &str = "down";
@@ -274,6 +276,8 @@ async fn turn<L: Launch>(
             let wanted = status.desired_nodes;
             warnings.push(format!("{wanted} data nodes are wanted, but {}", limit.clause(most)));
         }
+        let starting = devices.iter().filter(|p| p.node.is_none()).count();
+        limit_starts(&mut actions, STARTING_MAX.saturating_sub(starting));
         if warnings != status.controller_warnings {
             admin(meta, AdminCall::Warn(warnings)).await?;
         }

@@ -85,6 +85,9 @@ pub enum MountError {
          (--device /dev/fuse --cap-add SYS_ADMIN)"
     )]
     NoFuse,
+    /// The device's mode keeps this user out. fusermount3 opens it as the user, too.
+    #[error("this user may not open /dev/fuse: as root, run `chmod 666 /dev/fuse`")]
+    FuseDenied,
     /// The mount point cannot be read.
     #[error("cannot read {path}: {error}")]
     Look {
@@ -252,8 +255,12 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
         return Err(MountError::NotDirectory(path));
     }
     match std::fs::metadata("/dev/fuse") {
-        Ok(m) if m.file_type().is_char_device() => Ok(path),
-        _ => Err(MountError::NoFuse),
+        Ok(m) if m.file_type().is_char_device() => {}
+        _ => return Err(MountError::NoFuse),
+    }
+    match std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") {
+        Err(e) if e.raw_os_error() == Some(nix::libc::EACCES) => Err(MountError::FuseDenied),
+        _ => Ok(path),
     }
 }
 
