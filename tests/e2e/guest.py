@@ -351,11 +351,16 @@ def test_uploads_on_a_slow_link_are_sent_once():
     """8 Mbit/s for two nodes. The parts of this file together take longer than any fixed timeout."""
     with cluster(s3="any") as c:
         data = random.randbytes(96 * MIB)
-        (c.mount() / "large").write_bytes(data)
-        c.s3.front.bytes_per_s = 1_000_000
-        c.ebb("flush", "--wait", timeout=200)
-        sent = sum(r.sent for r in c.s3.front.seen("PART", "PUT"))
-        check(sent == len(data) and c.s3.get("large") == data, f"{sent} bytes were sent")
+        m, c.s3.front.bytes_per_s = c.mount(), 1_000_000
+        # One object in parts, and then some of one PUT each.
+        for files in ({"large": data}, {f"f{n}": data[:15 * MIB] for n in range(4)}):
+            c.s3.front.forget()
+            for name, body in files.items():
+                (m / name).write_bytes(body)
+            c.ebb("flush", "--wait", timeout=200)
+            sent = sum(r.sent for r in c.s3.front.seen("PART", "PUT"))
+            check(sent == sum(map(len, files.values())), f"{sent} bytes were sent")
+            check(all(c.s3.get(name) == body for name, body in files.items()), "the objects")
 
 
 def test_an_object_of_5_tib_is_read_renamed_and_written():

@@ -13,10 +13,6 @@ use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult};
 
-/// S3 checks a signature before it reads the body. So a larger PUT may land long after it has
-/// expired, unless its sender is known to have stopped.
-const BRIEF_PUT_BYTES_MAX: u64 = 1 << 20;
-
 /// The content of an object that is about to be stored.
 pub(crate) struct Body {
     pub(crate) attr: Attr,

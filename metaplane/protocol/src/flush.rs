@@ -24,7 +24,10 @@ pub struct FlushTicket {
 
 /// Seconds for which S3 accepts the PUT of a small object (R32).
 pub const BRIEF_PUT_S: u64 = 40;
-/// The same in ms, with 10 s for S3's work on a request that it has accepted.
+/// S3 checks a signature before it reads the body. So a larger PUT may land long after it has
+/// expired, unless its sender is known to have stopped.
+pub const BRIEF_PUT_BYTES_MAX: u64 = 1 << 20;
+/// [`BRIEF_PUT_S`] in ms, with 10 s for S3's work on a request that it has accepted.
 pub const BRIEF_PUT_LANDS_MS: u64 = (BRIEF_PUT_S + 10) * 1_000;
 
 /// Result of the seals of an inode.

@@ -11,8 +11,8 @@ use super::store::length_of;
 use super::uploads::Running;
 use crate::base::{Stop, count, fs_error};
 use crate::nodes::seal::{Sealed, ToSeal};
-use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::control::{PutObject, StoreOutcome};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, RUN_BYTES};
 use ebb_metaplane_protocol::admin::Conflict;
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Time};
@@ -44,6 +44,10 @@ const REVIEW_EVERY: Duration = Duration::from_secs(1);
 const BRIEF_FOR: Duration = Duration::from_secs(60);
 /// Ends the reason of a failure after which the next PUT isn't brief.
 const BRIEF_FAILED: &str = "; the next attempt gets more time";
+/// A proxy may hold a PUT until it has the whole body, and on a slow link a brief one expires
+/// meanwhile. So large PUTs are brief only on a link that has shown this many bytes a second, or if
+/// no more than [`RUN_BYTES`] are sent in all.
+const FAST_LINK: f64 = 8e6;
 /// Longest chain of names that wait for each other.
 const CHAIN_MAX: usize = 16;
 
@@ -64,6 +68,8 @@ pub(crate) struct Flushes {
     /// The last conflicts, with their files, and when each was found.
     pub(super) conflicts: Mutex<VecDeque<(Conflict, InodeId, Instant)>>,
     batches: Arc<Semaphore>,
+    /// Whether the last batch with a large PUT had the speed of [`FAST_LINK`].
+    is_link_fast: AtomicBool,
     /// Everything dirty is flushed, whatever its age.
     pub(crate) all: AtomicBool,
 }
@@ -80,6 +86,7 @@ impl Flushes {
             uploads: Running::default(),
             conflicts: Mutex::default(),
             batches: Arc::new(Semaphore::new(BATCHES_MAX)),
+            is_link_fast: AtomicBool::new(false),
             all: AtomicBool::new(false),
         }
     }
@@ -473,7 +480,13 @@ impl Flusher {
         let mut work: Vec<futures::future::BoxFuture<'_, Vec<(StorePlan, StoreOutcome)>>> =
             Vec::new();
         let mut puts = Vec::new();
-        for (plan, sealed) in plans {
+        let is_little = self.flushes.active().len() <= results.len()
+            && plans.iter().map(|(plan, _)| length_of(plan)).sum::<u64>() <= RUN_BYTES;
+        let is_quick = is_little || self.flushes.is_link_fast.load(Ordering::Relaxed);
+        for (mut plan, sealed) in plans {
+            if !is_quick && length_of(&plan) > BRIEF_PUT_BYTES_MAX {
+                plan.expires_s = None;
+            }
             match plan.way() {
                 _ if self.is_bare_marker(&plan) => work.push(Box::pin(async move {
                     let outcome = self.store_bare_marker(&plan).await;
@@ -511,18 +524,7 @@ impl Flusher {
         }
         for (core, items) in by_core {
             for batch in batches(items) {
-                work.push(Box::pin(async move {
-                    let (plans, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-                    match self.put_batch(map, core, items).await {
-                        Some(outcomes) => plans.into_iter().zip(outcomes).collect(),
-                        // The node may still send a body, so its signature bounds nothing.
-                        None => plans
-                            .into_iter()
-                            .map(|plan| StorePlan { expires_s: None, ..plan })
-                            .map(|plan| (plan, StoreOutcome::Ambiguous))
-                            .collect(),
-                    }
-                }));
+                work.push(Box::pin(self.put_all(map, core, batch)));
             }
         }
         let mut running = futures::stream::iter(work).buffer_unordered(STORES_MAX).ready_chunks(64);
@@ -534,6 +536,30 @@ impl Flusher {
             }
         }
         failed
+    }
+
+    /// Lets a core send a batch of PUTs, and notes their speed.
+    async fn put_all(
+        &self,
+        map: &ClusterMap,
+        core: CoreRef,
+        batch: Vec<(StorePlan, PutObject)>,
+    ) -> Vec<(StorePlan, StoreOutcome)> {
+        let (plans, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        let begun = Instant::now();
+        let Some(outcomes) = self.put_batch(map, core, items).await else {
+            // The node may still send a body, so its signature bounds nothing.
+            let lost = |plan| (StorePlan { expires_s: None, ..plan }, StoreOutcome::Ambiguous);
+            return plans.into_iter().map(lost).collect();
+        };
+        if plans.iter().any(|plan| length_of(plan) > BRIEF_PUT_BYTES_MAX)
+            && outcomes.iter().all(|outcome| matches!(outcome, StoreOutcome::Stored { .. }))
+        {
+            let speed =
+                plans.iter().map(length_of).sum::<u64>() as f64 / begun.elapsed().as_secs_f64();
+            self.flushes.is_link_fast.store(speed >= FAST_LINK, Ordering::Relaxed);
+        }
+        plans.into_iter().zip(outcomes).collect()
     }
 
     /// Whether a brief PUT has used a quarter of its time. Then it may have failed for lack of it.

@@ -143,7 +143,12 @@ impl Flusher {
     pub(crate) fn unstored(&self) -> Unstored {
         let now = Instant::now();
         let waited = |failure: &Failure| (now - failure.since).as_secs();
-        let (files, named_files) = self.flushes.failures.overdue(NAMED_MAX, now);
+        let (mut files, mut named_files) = self.flushes.failures.overdue(BATCH_INODES, now);
+        // A running batch may have stored some of them.
+        let failed = named_files.len();
+        named_files.retain(|(inode, _)| self.change_of(*inode).is_some());
+        files -= failed - named_files.len();
+        named_files.truncate(NAMED_MAX);
         let (keys, named_keys) = self.flushes.key_failures.overdue(NAMED_MAX, now);
         let more = files + keys - named_files.len() - named_keys.len();
         let (mut warnings, mut said) = (Vec::new(), HashSet::new());
