@@ -3,15 +3,23 @@
 
 use crate::Result;
 use crate::deadline::turn;
-use crate::error::ClientError;
+use crate::error::{ClientError, unexpected};
 use crate::inode::OpenInode;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::HandleId;
 use ebb_metaplane_protocol::attr::{FileKind, SetAttr, TimeChange};
 use ebb_metaplane_protocol::op::{CommitWrite, Naming, Publish, Published};
-use ebb_metaplane_protocol::{FsError, Op, OpReply};
+use ebb_metaplane_protocol::{AdminCall, FsError, Op, OpReply, Query, Request, Response};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// Time limit for the store of a write-through file. The leader gives up long before, unless S3
+/// keeps taking data.
+const STORE_PATIENCE: Duration = Duration::from_secs(7 * 86_400);
+/// How often the client checks meanwhile that the metadata plane still answers.
+const STORE_LOOK: Duration = Duration::from_secs(5);
+/// Pause while the file moves between metadata shards.
+const STORE_PAUSE: Duration = Duration::from_millis(50);
 
 impl OpenInode {
     /// The commit that is due, and the number of changes in it. `None` if there is none.
@@ -51,6 +59,7 @@ impl OpenInode {
     /// Records that a new file now has its name at the metadata plane.
     fn published(&self, done: &Published, epoch: u64, sent: Instant) {
         let shared = &self.shared;
+        self.state().is_through |= done.is_through;
         let Some(place) = self.state().place.take() else { return };
         shared.unnamed.done(&place);
         shared.cluster.names.renewed(place.parent, epoch, sent, done.names_ms);
@@ -194,10 +203,11 @@ impl OpenInode {
                     self.committed(&commit, changes);
                     return Ok(());
                 }
-                Ok((OpReply::Attr(attr), _)) => {
+                Ok((ref reply @ (OpReply::Attr(ref attr) | OpReply::Through(ref attr)), _)) => {
+                    self.state().is_through |= matches!(reply, OpReply::Through(_));
                     // First the new attributes, then the pending changes are removed: no reader
                     // misses both.
-                    self.state().see(&attr);
+                    self.state().see(attr);
                     self.committed(&commit, changes);
                     return Ok(());
                 }
@@ -226,6 +236,37 @@ impl OpenInode {
             }
         }
         Err(FsError::SessionExpired.into())
+    }
+
+    /// If the file is write-through, waits until the bucket has what is committed. That takes as
+    /// long as the upload does, if the metadata plane keeps answering.
+    pub(crate) async fn store_through(&self) -> Result<()> {
+        if !self.state().is_through {
+            return Ok(());
+        }
+        let cluster = &self.shared.cluster;
+        let request = Request::Admin(AdminCall::Store { inode: self.id });
+        let watch = async {
+            loop {
+                tokio::time::sleep(STORE_LOOK).await;
+                cluster.query(Query::IsThrough(self.id)).await?;
+            }
+        };
+        let store = async {
+            loop {
+                match cluster.meta.call(&request, STORE_PATIENCE).await? {
+                    Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
+                        tokio::time::sleep(STORE_PAUSE).await;
+                    }
+                    Response::Admin(reply) => return Ok(reply.map(drop)?),
+                    other => return Err(unexpected(&other)),
+                }
+            }
+        };
+        Box::pin(async {
+            tokio::select! { end = store => end, end = watch => end }
+        })
+        .await
     }
 
     /// Lets attribute changes wait for the next commit, if this client is writing the file.

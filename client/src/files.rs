@@ -436,7 +436,9 @@ impl FileSystem {
         if must_ask {
             file.inode.shared.cluster.query(Query::GetAttr(file.inode.id)).await?;
         }
-        Ok(())
+        // A file with a failed write must not replace a good object sooner than usual.
+        file.peek_failure()?;
+        file.inode.store_through().await
     }
 
     /// Closes a handle, after its last descriptor. Returns an error that no fsync has reported.
@@ -450,6 +452,8 @@ impl FileSystem {
         {
             tracing::debug!(inode = inode.id.0, error = %e, "the claim to the file's end ends with the handle");
         }
+        let must_store = file.write && inode.state().is_through;
+        let stored = if must_store { Self::settle(&file).await } else { Ok(()) };
         let mut committed = Ok(());
         let has_locked = !file.lockers().is_empty();
         if has_locked {
@@ -467,7 +471,7 @@ impl FileSystem {
         self.shared.drop_hold(&file);
         self.detach(inode);
         file.take_failure()?;
-        result
+        result.and(stored)
     }
 
     /// Ends a handle at the metadata plane, together with the commit that is still due. A handle of

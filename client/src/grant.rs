@@ -192,6 +192,7 @@ impl OpenInode {
             return Err(ClientError::Stale);
         }
         state.see(&opened.attr);
+        state.is_through |= opened.is_through;
         if state.grant.as_ref().is_none_or(|old| grant.newer_than(old)) {
             state.grant = Some(Arc::clone(&grant));
         }

@@ -124,6 +124,8 @@ pub(crate) struct State {
     pub(crate) failures: u64,
     /// When a write last failed for lack of space.
     pub(crate) lacked_space: Option<Instant>,
+    /// A reply has said that the file is write-through (PROTOCOL R109).
+    pub(crate) is_through: bool,
     /// Set during a truncate. Writes wait.
     pub(crate) barrier: bool,
     pub(crate) blocks: Blocks<Fetch>,
@@ -196,6 +198,7 @@ impl State {
             fresh: false,
             failure: None,
             lacked_space: None,
+            is_through: false,
             failures: 0,
             barrier: false,
             blocks: Blocks::default(),

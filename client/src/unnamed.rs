@@ -394,6 +394,7 @@ impl FileSystem {
             inode.state().gets_name(place, (mode, owner), now);
         }
         inode.commit().await?;
+        inode.store_through().await?;
         Ok(inode.state().effective())
     }
 

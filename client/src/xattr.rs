@@ -24,6 +24,13 @@ impl FileSystem {
         }
     }
 
+    /// Whether changes of an inode are in the bucket when their calls return: a directory above it,
+    /// or itself, has `user.ebb.durability=through`.
+    pub async fn is_through(&self, inode: InodeId) -> Result<bool> {
+        let reply = self.shared.cluster.query(Query::IsThrough(inode)).await?;
+        Ok(reply == QueryReply::IsThrough(true))
+    }
+
     /// The value of an extended attribute. ENODATA if it doesn't exist.
     pub async fn xattr(&self, inode: InodeId, name: &[u8]) -> Result<Vec<u8>> {
         check_name(name)?;

@@ -25,6 +25,23 @@ async fn names(client: &Client, dir: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_put_below_a_write_through_directory_returns_clean() {
+    let cluster = TestCluster::start(1).await;
+    let (client, fs) = (connect(&cluster, "a").await, cluster.fs("b").await);
+    // After these puts the client may name files without asking.
+    for n in 0..20 {
+        client.put(&format!("out/deep/before{n}"), "x").await.expect("put");
+    }
+    let out = fs.resolve(b"out").await.expect("there").inode;
+    fs.set_xattr(out, b"user.ebb.durability", b"through", XattrMode::Any).await.expect("set");
+    for n in 0..5 {
+        let path = format!("out/deep/after{n}");
+        client.put(&path, "x").await.expect("put");
+        assert!(!fs.resolve(path.as_bytes()).await.expect("there").dirty, "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn files_are_put_got_listed_renamed_and_taken() {
     let cluster = TestCluster::start(1).await;
     let (a, b) = (connect(&cluster, "a").await, connect(&cluster, "b").await);

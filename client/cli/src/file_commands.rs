@@ -201,18 +201,22 @@ pub(crate) async fn stat(cli: &Cli, args: &Paths) -> Result<(), CliError> {
         let mut rows = Vec::new();
         for path in &args.paths {
             let attr = fs.resolve(inside(path)).await.map_err(on(path))?;
+            let is_through = fs.is_through(attr.inode).await.map_err(on(path))?;
             if cli.json {
-                rows.push(describe(inside(path), &attr));
+                let mut row = describe(inside(path), &attr);
+                row["durability"] = if is_through { "through" } else { "back" }.into();
+                rows.push(row);
                 continue;
             }
             output::line(&long(path, &attr))?;
             output::line(&format!(
-                "  inode {}, id {:#x}, generation {}, content {}, {}",
+                "  inode {}, id {:#x}, generation {}, content {}, {}{}",
                 attr.inode.number(),
                 attr.inode.0,
                 attr.generation,
                 attr.content,
-                if attr.dirty { "not in S3" } else { "in S3" }
+                if attr.dirty { "not in S3" } else { "in S3" },
+                if is_through { ", write-through" } else { "" }
             ))?;
         }
         if cli.json { output::json(&rows) } else { Ok(()) }

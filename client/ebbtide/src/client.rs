@@ -60,7 +60,8 @@ pub struct Put {
     /// Fails with [`ErrorKind::Invalid`] in a directory with `user.ebb.replicas`.
     pub if_version: Option<Version>,
     /// Wait until the file's name is durable, as well as its bytes. Without this, the put may be
-    /// lost if this process dies within about a second. It does not wait for S3.
+    /// lost if this process dies within about a second. It does not wait for S3: only a put
+    /// in a directory with `user.ebb.durability=through` does, with or without this.
     pub sync: bool,
 }
 

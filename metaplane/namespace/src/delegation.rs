@@ -108,6 +108,10 @@ impl Ctx<'_> {
         if self.read().policy(&n)?.is_some() || self.read().is_limited(parent)? {
             return Ok(None);
         }
+        // A put would return before its file has a name (R109).
+        if self.read().is_through(parent)? {
+            return Ok(None);
+        }
         let sequence = self.sequence;
         let Some(dir) = n.dir.as_mut().filter(|d| d.is_complete()) else { return Ok(None) };
         let held = dir.delegation.filter(|(holder, _)| *holder == session);

@@ -191,7 +191,7 @@ impl Reader<'_> {
     }
 
     /// The prefix of a directory's keys: empty for the root, else ending in `/`.
-    pub(crate) fn prefix_of(&self, dir: InodeId) -> FsResult<String> {
+    pub fn prefix_of(&self, dir: InodeId) -> FsResult<String> {
         let mut prefix = String::new();
         for name in self.path_of(dir)? {
             prefix.push_str(std::str::from_utf8(&name).map_err(|_| corrupt("name"))?);

@@ -42,6 +42,9 @@ impl Machine {
             Query::Locked(..) | Query::Closing(_) => {
                 Err(FsError::Invalid("this query needs a session".into()))
             }
+            Query::IsThrough(inode) => {
+                r.inode(*inode).and_then(|_| r.is_through(*inode)).map(QueryReply::IsThrough)
+            }
             Query::Xattrs(inode) => Ok(QueryReply::Xattrs(r.xattrs(&*r.inode(*inode)?)?)),
             Query::ReadLink(inode) => {
                 let n = r.inode(*inode)?;

@@ -12,7 +12,7 @@ use ebb_dataplane_protocol::{Generation, InodeId, Lineage};
 use ebb_metaplane_protocol::admin::Sizing;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject};
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart, PAGE_ENTRIES_MAX};
-use ebb_metaplane_protocol::xattr::{Xattrs, listing_is_enough_of, outside_ms_of};
+use ebb_metaplane_protocol::xattr::{Xattrs, is_through_of, listing_is_enough_of, outside_ms_of};
 use ebb_metaplane_protocol::{Attr, FsResult, JobTotals, Time};
 
 /// Reads of the state in a store.
@@ -355,6 +355,13 @@ impl Reader<'_> {
     /// so ([`LISTING_IS_ENOUGH`](ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH)).
     pub fn listing_is_enough(&self, inode: InodeId) -> FsResult<Option<bool>> {
         self.set_above(inode, listing_is_enough_of)
+    }
+
+    /// Whether a directory above the inode makes it write-through
+    /// ([`DURABILITY`](ebb_metaplane_protocol::xattr::DURABILITY)). Never in a job.
+    pub fn is_through(&self, inode: InodeId) -> FsResult<bool> {
+        Ok(self.set_above(inode, is_through_of)? == Some(true)
+            && self.find_inode(inode)?.is_some_and(|n| n.has_key()))
     }
 
     /// The value of the nearest directory that has one, from the inode up to the root.

@@ -56,6 +56,10 @@ impl Ctx<'_> {
             self.read().check_policy(&n, copies)?;
             self.maps().open_pool(copies.and_then(Copies::pool).unwrap_or(0))?;
         }
+        // The root has no marker that would keep it, and each metadata shard has a root of its own.
+        if name == xattr::DURABILITY && value.is_some() && (!n.is_dir() || n.id == InodeId::ROOT) {
+            return crate::map::refused("user.ebb.durability is for directories below the root");
+        }
         if name == xattr::QUOTA && value.is_some() {
             self.read().check_may_limit(&n)?;
         }

@@ -20,6 +20,13 @@ pub const SHUTDOWN_LEASE: Duration = Duration::from_secs(10);
 pub enum AdminCall {
     /// Takes back the renames, deletes and changes of attributes that S3 refuses. Reply `Flushed`.
     Revert,
+    /// Stores a file if it is write-through, and waits for no other (PROTOCOL R109). Reply `Done`.
+    /// Fails if S3 refuses it or takes nothing for 60 s, and if the file has lost its name in a
+    /// conflict.
+    Store {
+        /// The file.
+        inode: InodeId,
+    },
     /// Status of the cluster. Reply [`AdminReply::Status`].
     Status,
     /// Sets the number of data nodes, and ends automatic sizing (`ebb scale N`); persisted. Reply

@@ -364,6 +364,8 @@ pub struct Opened {
     pub delegation: Option<Delegation>,
     /// After [`Op::Append`]: other sessions have the file open for writing.
     pub has_other_writers: bool,
+    /// The file is open for writing, and write-through: see [`OpReply::Through`].
+    pub is_through: bool,
 }
 
 /// Reply to [`Op::Publish`].
@@ -377,6 +379,8 @@ pub struct Published {
     pub names_ms: u32,
     /// The delegation of the directory's names, if the session asked for it and got it.
     pub delegation: Option<Delegation>,
+    /// The file is write-through: see [`OpReply::Through`].
+    pub is_through: bool,
 }
 
 /// Reply to Mkdir, Symlink and Mknod.
@@ -408,4 +412,7 @@ pub enum OpReply {
     Published(Box<Published>),
     /// A job that the session holds.
     Job(Box<JobInfo>),
+    /// A write-through file after a commit. Each fsync and close of it has to end with
+    /// [`AdminCall::Store`](crate::AdminCall::Store).
+    Through(Attr),
 }

@@ -66,6 +66,8 @@ pub enum Query {
     Closing(InodeId),
     /// Extended attributes. Reply [`QueryReply::Xattrs`].
     Xattrs(InodeId),
+    /// Whether an inode is write-through (docs/PROTOCOL.md, R109). Reply [`QueryReply::IsThrough`].
+    IsThrough(InodeId),
     /// Opens a file for reading without a log entry: the leader notes it in memory
     /// (docs/PROTOCOL.md, R59). For sessions with leases. Reply [`QueryReply::Lent`].
     Lend(InodeId),
@@ -144,6 +146,8 @@ pub enum QueryReply {
     Locked(Option<Locked>),
     /// Extended attributes, at most [`XATTRS_TEXT_BYTES_MAX`](crate::xattr::XATTRS_TEXT_BYTES_MAX).
     Xattrs(Xattrs),
+    /// Whether the inode is write-through.
+    IsThrough(bool),
     /// An open file; `None`: open it with a handle instead.
     Lent(Option<Box<LentFile>>),
     /// At most [`JOBS_MAX`](crate::job::JOBS_MAX) jobs.

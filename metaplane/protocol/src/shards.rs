@@ -159,6 +159,7 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
             | Query::Locked(inode, _)
             | Query::Closing(inode)
             | Query::Xattrs(inode)
+            | Query::IsThrough(inode)
             | Query::Lend(inode) => of_inode(*inode, count),
             Query::Jobs => of_name(RESERVED, count),
             Query::Map { .. } | Query::StatFs => 0,

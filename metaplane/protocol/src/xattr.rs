@@ -142,6 +142,24 @@ pub fn listing_is_enough_of(xattrs: &Xattrs) -> Option<bool> {
     bool_of_text(value)
 }
 
+/// On a directory: `through` if calls that change files below it return only when the bucket has
+/// the change. `back` ends that for a directory further down.
+pub const DURABILITY: &[u8] = b"user.ebb.durability";
+
+fn is_through_of_text(value: &[u8]) -> Option<bool> {
+    match value {
+        b"through" => Some(true),
+        b"back" => Some(false),
+        _ => None,
+    }
+}
+
+/// Whether a directory's attributes set [`DURABILITY`] to `through`. `None`: they don't set it.
+pub fn is_through_of(xattrs: &Xattrs) -> Option<bool> {
+    let (_, value) = xattrs.iter().find(|(name, _)| name == DURABILITY)?;
+    is_through_of_text(value)
+}
+
 /// Condition for setting an attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum XattrMode {
@@ -201,6 +219,9 @@ pub fn change(
     }
     if name == LISTING_IS_ENOUGH && value.is_some_and(|v| bool_of_text(v).is_none()) {
         return Err(FsError::Invalid("user.ebb.listing_is_enough is true or false".into()));
+    }
+    if name == DURABILITY && value.is_some_and(|v| is_through_of_text(v).is_none()) {
+        return Err(FsError::Invalid("user.ebb.durability is through or back".into()));
     }
     let Some(value) = value else {
         xattrs.remove(at.map_err(|_| FsError::NoAttribute)?);

@@ -10,7 +10,7 @@ pub(crate) mod outside;
 pub(crate) mod owner;
 pub(crate) mod relist;
 pub(crate) mod revalidate;
-mod seen;
+pub(crate) mod seen;
 mod sweep;
 
 use crate::base::Base;

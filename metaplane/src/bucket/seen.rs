@@ -17,7 +17,7 @@ pub(super) fn after(key: &str) -> String {
 
 /// A key that sorts before `key` and all keys that begin with it, but after most other smaller
 /// keys. A LIST that starts after it includes `key`.
-pub(super) fn before(key: &str) -> String {
+pub(crate) fn before(key: &str) -> String {
     let mut chars = key.chars();
     let Some(last) = chars.next_back() else { return String::new() };
     let mut less = chars.as_str().to_owned();

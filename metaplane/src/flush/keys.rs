@@ -150,6 +150,22 @@ impl Flusher {
         Ok(())
     }
 
+    /// Does the due deletes from `first` on that `which` chooses, one page at most. The loop may be
+    /// waiting for S3's reply about another key.
+    pub(crate) async fn delete_now(
+        &self,
+        first: &str,
+        which: impl Fn(&str) -> bool,
+    ) -> FsResult<()> {
+        let after = format!("{}{}", crate::bucket::seen::before(first), char::MAX);
+        let now = ebb_voter::raft::clock::now();
+        let work = self.voter.step(|_, r| r.key_work(Some(&after), PAGE, false, now)).await;
+        let mut work = work.map_err(fs_error)??;
+        let failures = &self.flushes.key_failures;
+        work.retain(|w| which(&w.key) && !failures.is_waiting(&w.key, Instant::now()));
+        if self.objects.owns_bucket() { self.delete_keys(&work).await } else { Ok(()) }
+    }
+
     /// Notes why deletes wait (R33), and returns their keys.
     fn note_delayed_deletes(&self) -> FsResult<Vec<String>> {
         let delayed = self.voter.peek(|_, r| r.delayed_deletes(PAGE)).map_err(fs_error)??;

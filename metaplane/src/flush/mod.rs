@@ -5,7 +5,7 @@ mod anywhere;
 pub(crate) mod failures;
 pub(crate) mod flusher;
 mod keys;
-mod overdue;
+pub(crate) mod overdue;
 mod pace;
 mod parts;
 mod rescue;

@@ -22,7 +22,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(20);
 const CONFLICT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
 /// Whether a file has the name that a conflict gave it (R36).
-fn is_aside(inode: InodeId, path: &str) -> bool {
+pub(crate) fn is_aside(inode: InodeId, path: &str) -> bool {
     path.contains(&format!(".conflict-{:x}", inode.0))
 }
 

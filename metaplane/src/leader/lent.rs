@@ -89,17 +89,19 @@ impl Service {
 
     /// Frees the keys of removed files that are still open, or lent to a silent client: their
     /// objects move to temporary keys. Returns the keys that aren't free after `patience` without
-    /// progress.
+    /// progress. `which` chooses the keys.
     pub(crate) async fn free_old_keys(
         &self,
         term: Option<u64>,
         patience: Duration,
+        which: impl Fn(&str) -> bool,
     ) -> FsResult<Vec<String>> {
         // Most such files were closed a moment ago, and go without a copy.
         let closed_by = Instant::now() + LEASE;
         self.wait_for_lingering().await?;
         let found = self.voter.step(|_, r| r.unlinked_at_old_keys()).await;
         let mut left = found.map_err(fs_error)??;
+        left.retain(|_, key| which(key));
         let (mut progressed, mut move_at) = (Instant::now(), closed_by);
         while !left.is_empty() && progressed.elapsed() < patience {
             self.still_leads(term)?;

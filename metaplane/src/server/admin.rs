@@ -35,7 +35,7 @@ const FLUSH_ATTEMPTS: usize = 4;
 const FAILING_MIN: Duration = Duration::from_secs(3);
 /// A flush gives up a file or a key that has waited this long: for its key, for a request in doubt,
 /// or for a node. Time in which another flush stores the file doesn't count.
-const BLOCKED_MAX: Duration = Duration::from_secs(60);
+pub(super) const BLOCKED_MAX: Duration = Duration::from_secs(60);
 /// A shutdown that drops dirty data waits this long for S3 to take the owner object.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(10);
 /// A new leader owns the bucket after this time, unless S3 or another cluster prevents it.
@@ -152,6 +152,7 @@ impl Service {
                 let remaining = self.counts_now()?.dirty_inodes;
                 Ok(AdminReply::Flushed(FlushReport { remaining, ..FlushReport::default() }))
             }
+            AdminCall::Store { inode } => self.store_file(inode).await.map(|()| AdminReply::Done),
             AdminCall::Revert => Ok(AdminReply::Flushed(self.flusher.revert().await?)),
             AdminCall::Evict { inode } => self.evict(inode).await.map(|()| AdminReply::Done),
             AdminCall::Warm { inode } => {
@@ -270,6 +271,20 @@ impl Service {
     pub(crate) async fn flush_under(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();
+        self.flush_tree(term, root, &mut report).await?;
+        let open = self.free_old_keys(term, BLOCKED_MAX, |_| true).await?;
+        self.not_deleted(&mut report, open);
+        self.finish_deletes(term, &mut report).await?;
+        Ok(report)
+    }
+
+    /// Flushes everything in a subtree that is dirty now.
+    pub(super) async fn flush_tree(
+        self: &Arc<Self>,
+        term: Option<u64>,
+        root: InodeId,
+        report: &mut FlushReport,
+    ) -> FsResult<()> {
         // Until the pending moves are complete, not all files to store again are known.
         let last = self.voter.peek(|_, r| r.last_move()).map_err(fs_error)??;
         while !self.voter.peek(|_, r| r.is_moved(last)).map_err(fs_error)?? {
@@ -287,18 +302,14 @@ impl Service {
             }
             if found.len() >= WALK_STEP || walk.is_done() {
                 let these = std::mem::take(&mut found);
-                self.flush_these(term, these.clone(), &mut report).await?;
+                self.flush_these(term, these.clone(), report).await?;
                 let links = self.voter.peek(|_, r| r.dirty_links(&these)).map_err(fs_error)??;
-                self.flush_these(term, links, &mut report).await?;
+                self.flush_these(term, links, report).await?;
             }
             if walk.is_done() && found.is_empty() {
-                break;
+                return Ok(());
             }
         }
-        let open = self.free_old_keys(term, BLOCKED_MAX).await?;
-        self.not_deleted(&mut report, open);
-        self.finish_deletes(term, &mut report).await?;
-        Ok(report)
     }
 
     /// Waits until objects are deleted, at most until `end`. Returns the keys of the others.
@@ -367,6 +378,15 @@ impl Service {
                 }
             }
         }
+        self.finish_deletes_elsewhere(term, report).await
+    }
+
+    /// Waits until the objects are deleted that files have left at keys of other metadata shards.
+    pub(super) async fn finish_deletes_elsewhere(
+        &self,
+        term: Option<u64>,
+        report: &mut FlushReport,
+    ) -> FsResult<()> {
         let begun = Instant::now();
         let last = self.voter.peek(|_, r| r.last_message()).map_err(fs_error)??;
         loop {

@@ -14,6 +14,7 @@ pub(crate) mod names;
 mod nodes;
 mod query;
 pub(crate) mod status;
+mod through;
 
 pub(crate) use self::mutate::Call;
 use crate::base::{count, fs_error};

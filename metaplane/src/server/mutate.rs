@@ -8,7 +8,9 @@ use crate::base::fs_error;
 use crate::bucket::NO_DELETE;
 use crate::bucket::owner::BUCKET_LOST;
 use crate::service::Service;
-use ebb_dataplane_protocol::{Grant, HandleId, InodeId, Sequence, SessionId, SignedGrant};
+use ebb_dataplane_protocol::{
+    Grant, GrantMode, HandleId, InodeId, Sequence, SessionId, SignedGrant,
+};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lease::Changed;
@@ -82,6 +84,7 @@ impl Service {
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
             Box::pin(self.extend_holds()).await?;
         }
+        let left_through = refusal.is_none() && self.leaves_through(session, &op).await?;
         let mut admitted = false;
         let begun = Instant::now();
         let mut pause = Duration::from_millis(1);
@@ -104,6 +107,7 @@ impl Service {
                         self.wakes.unlocked.notify_waiters();
                     }
                     self.cut_everywhere(session, &op, &outcome).await?;
+                    self.store_names(&op, left_through).await?;
                     return Ok((self.sign(session, &op, outcome), self.changed_by(session, &op)));
                 }
                 Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
@@ -275,6 +279,9 @@ impl Service {
                     let own_names_ms = self.own_names_lent(session, &attr);
                     OpReply::Made(Box::new(Made { attr, names_ms, own_names_ms }))
                 }
+                None if matches!(op, Op::Commit(_)) && self.is_through(attr.inode) => {
+                    OpReply::Through(attr)
+                }
                 None => OpReply::Attr(attr),
             },
             OpOutcome::Published(attr, delegation) => {
@@ -286,7 +293,9 @@ impl Service {
                     _ => 0,
                 };
                 let parent = self.known_attr(*parent);
-                OpReply::Published(Box::new(Published { attr, parent, names_ms, delegation }))
+                let is_through = self.is_through(attr.inode);
+                let published = Published { attr, parent, names_ms, delegation, is_through };
+                OpReply::Published(Box::new(published))
             }
             OpOutcome::Job(job) => OpReply::Job(Box::new(job)),
             OpOutcome::Reserved(files) => {
@@ -300,11 +309,13 @@ impl Service {
                     names_ms: 0,
                     delegation: None,
                     has_other_writers: false,
+                    is_through: false,
                 };
                 OpReply::Reserved(files.into_iter().map(sign).collect())
             }
             OpOutcome::Opened { attr, handle, grant, created, delegation } => {
                 let lineage = grant.view.lineage;
+                let is_through = grant.mode != GrantMode::Read && self.is_through(attr.inode);
                 let grant = SignedGrant::sign(&grant, &self.key);
                 let (parent, names_ms) = match op.touches().makes() {
                     Some(Place { dir, .. }) => {
@@ -324,6 +335,7 @@ impl Service {
                     names_ms,
                     delegation,
                     has_other_writers,
+                    is_through,
                 }))
             }
         }

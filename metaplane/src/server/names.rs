@@ -100,12 +100,15 @@ impl Service {
 
     /// For how many ms the directory's names are lent to the session that just added one.
     pub(super) fn names_lent(&self, session: SessionId, dir: InodeId) -> u32 {
+        if self.is_through(dir) {
+            return 0;
+        }
         self.lend(|owners, now| owners.renew(dir, session, now))
     }
 
     /// The same for a directory that was just made.
     pub(super) fn own_names_lent(&self, session: SessionId, made: &Attr) -> u32 {
-        if made.kind != FileKind::Directory {
+        if made.kind != FileKind::Directory || self.is_through(made.inode) {
             return 0;
         }
         let dir = made.inode;

@@ -83,7 +83,7 @@ impl Service {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
                 self.own_page(session, *inode, after, *limit, with_attrs).await
             }
-            Query::ReadLink(inode) | Query::Xattrs(inode) => {
+            Query::ReadLink(inode) | Query::Xattrs(inode) | Query::IsThrough(inode) => {
                 self.attr(*inode).await?;
                 self.plain(&query).await
             }

@@ -121,6 +121,7 @@ impl Service {
         };
         let inode = match call {
             AdminCall::Flush { inode, .. }
+            | AdminCall::Store { inode }
             | AdminCall::Evict { inode }
             | AdminCall::Warm { inode } => *inode,
             AdminCall::Revert => InodeId::ROOT,

@@ -1,0 +1,223 @@
+//! Write-through directories: a call there returns when the bucket has its change (PROTOCOL R109).
+//!
+//! The leader holds the reply to a change of names. Only the client knows which commit belongs to
+//! an fsync or a close, so it asks for a file's data itself. Neither waits for other files.
+
+use super::admin::BLOCKED_MAX;
+use crate::base::fs_error;
+use crate::flush::failures::{Cause, Failure};
+use crate::flush::overdue::is_aside;
+use crate::service::Service;
+use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_metaplane_protocol::own::LEASE;
+use ebb_metaplane_protocol::touches::Place;
+use ebb_metaplane_protocol::xattr::DURABILITY;
+use ebb_metaplane_protocol::{
+    FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response,
+};
+use ebb_namespace::{LookupState, Reader};
+use ebb_rpc::awake::Instant;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long one reply is held. The client then asks again, and waits on.
+const HOLD_MAX: Duration = Duration::from_secs(20);
+/// Time limit of a question to another metadata shard.
+const ASK_PATIENCE: Duration = Duration::from_secs(5);
+/// Pause between two looks at a pending delete.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// Whether S3 has refused a request since then, for a reason that lasts.
+fn is_refusal(failure: &Failure, since: std::time::Instant) -> bool {
+    failure.cause != Cause::Passing && failure.last >= since
+}
+
+fn not_stored(report: FlushReport) -> String {
+    let first = report.failed.into_iter().next();
+    first.map_or("S3 takes nothing".into(), |(path, why)| format!("{path} is not in S3: {why}"))
+}
+
+/// The keys of a name: that of a file, and those of a directory and all below it.
+struct Keys(String);
+
+impl Keys {
+    fn contains(&self, key: &str) -> bool {
+        key.strip_prefix(&self.0).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+
+    /// An inode that has left the name, and still needs its object.
+    fn user(&self, r: Reader<'_>) -> FsResult<Option<InodeId>> {
+        match r.owner_of(&self.0)? {
+            Some(inode) if r.key_of(inode)?.as_ref() != Some(&self.0) => Ok(Some(inode)),
+            _ => Ok(None),
+        }
+    }
+
+    /// One of them whose object must still be deleted.
+    fn undeleted(&self, r: Reader<'_>) -> FsResult<Option<String>> {
+        if r.is_delete_due(&self.0)? {
+            return Ok(Some(self.0.clone()));
+        }
+        // The character '.' sorts right before '/'.
+        let next = r.deletes_due(Some(&format!("{}.{}", self.0, char::MAX)), 1)?;
+        Ok(next.into_iter().find(|key| self.contains(key)))
+    }
+}
+
+impl Service {
+    /// Whether an inode is write-through. A file that has stepped aside in a conflict is not.
+    pub(super) fn is_through(&self, inode: InodeId) -> bool {
+        matches!(self.voter.peek(|_, r| r.is_through(inode)), Ok(Ok(true)))
+            && !is_aside(inode, &self.path_text(inode))
+    }
+
+    /// Returns when the bucket has what was committed to a file, under the file's name.
+    pub(super) async fn store_file(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
+        let look = self.voter.read(|_, r| r.attr(inode).and_then(|_| r.is_through(inode)));
+        if !look.await.map_err(fs_error)?? {
+            return Ok(());
+        }
+        self.store_tree(inode).await?;
+        let path = self.path_text(inode);
+        match is_aside(inode, &path) {
+            true => Err(FsError::Io(format!(
+                "another program changed the object at the same time; this file is now {path}"
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    /// Stores what is dirty of an inode and below it.
+    async fn store_tree(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+        let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
+        let mut progressed = Instant::now();
+        loop {
+            let mut report = FlushReport::default();
+            self.flush_tree(term, root, &mut report).await?;
+            if report.remaining == 0 {
+                return Ok(());
+            }
+            if self.flusher.flushes.failures.get(&root).is_some_and(|f| is_refusal(&f, asked)) {
+                return Err(FsError::S3Refused(not_stored(report)));
+            }
+            if report.bytes > 0 {
+                progressed = Instant::now();
+            } else if progressed.elapsed() >= BLOCKED_MAX {
+                return Err(FsError::Io(not_stored(report)));
+            }
+        }
+    }
+
+    /// Whether an operation removes a name from a write-through directory.
+    pub(super) async fn leaves_through(&self, session: SessionId, op: &Op) -> FsResult<bool> {
+        let Some(Place { dir, .. }) = op.touches().removes else { return Ok(false) };
+        let Some(shard) = self.moves_from(op)? else { return Ok(self.is_through(dir)) };
+        let request = Request::Query { session, query: Query::IsThrough(dir) };
+        // If the directory is gone, the rename reports that.
+        let reply = Box::pin(self.request_shard(shard, &request, ASK_PATIENCE)).await?;
+        Ok(reply == Response::Query(Ok(QueryReply::IsThrough(true))))
+    }
+
+    /// After an operation: holds its reply until the bucket shows the names that it changed in
+    /// write-through directories. `left_through`: see [`Self::leaves_through`].
+    pub(super) async fn store_names(self: &Arc<Self>, op: &Op, left_through: bool) -> FsResult<()> {
+        if matches!(op, Op::SetXattr { name, .. } if name == DURABILITY) {
+            // Clients may make files without asking, until their loans of names have ended (R40).
+            tokio::time::sleep(LEASE).await;
+        }
+        // A new file is stored when it is closed.
+        let adds = op.touches().adds.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
+        if !left_through && !adds.is_some_and(|place| self.is_through(place.dir)) {
+            return Ok(());
+        }
+        let (service, op) = (Arc::clone(self), op.clone());
+        let storing = tokio::spawn(async move { service.store_places(&op).await });
+        match tokio::time::timeout(HOLD_MAX, storing).await {
+            Ok(stored) => stored.map_err(|e| FsError::Io(e.to_string()))?,
+            // The retry finds the remembered reply, and comes here again.
+            Err(_) => Err(FsError::S3Unavailable("the change is not in the bucket yet".into())),
+        }
+    }
+
+    async fn store_places(self: &Arc<Self>, op: &Op) -> FsResult<()> {
+        let (touches, begun) = (op.touches(), tokio::time::Instant::now());
+        let mut has_moved_a_tree = false;
+        for place in touches.adds.into_iter().chain(touches.removes.filter(|_| touches.exchanges)) {
+            let found = self.voter.peek(|_, r| r.lookup_state(place.dir, place.name));
+            if let LookupState::Found { attr, .. } = found.map_err(fs_error)?? {
+                self.store_tree(attr.inode).await?;
+                let path = self.path_text(attr.inode);
+                if is_aside(attr.inode, &path) && !path.as_bytes().ends_with(place.name) {
+                    let why = format!("another program has taken the name; the file is now {path}");
+                    return Err(FsError::Io(why));
+                }
+                has_moved_a_tree |= touches.is_rename() && attr.kind == FileKind::Directory;
+            }
+        }
+        match touches.removes {
+            Some(_) if self.moves_from(op)?.is_some() => {
+                let mut report = FlushReport::default();
+                self.finish_deletes_elsewhere(self.voter.leading_term(), &mut report).await?;
+                if report.remaining > 0 {
+                    return Err(FsError::Io(not_stored(report)));
+                }
+            }
+            Some(place) => self.delete_keys(place).await?,
+            None => {}
+        }
+        if has_moved_a_tree {
+            // Names below it may have been lent before it became write-through.
+            tokio::time::sleep_until(begun + LEASE).await;
+        }
+        Ok(())
+    }
+
+    /// Returns when the objects of a removed name are deleted.
+    async fn delete_keys(self: &Arc<Self>, place: Place<'_>) -> FsResult<()> {
+        let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
+        let prefix = match self.voter.peek(|_, r| r.prefix_of(place.dir)).map_err(fs_error)? {
+            Ok(prefix) => prefix,
+            // The directory has been removed since, and that call waits for all below it.
+            Err(FsError::Stale | FsError::NotFound) => return Ok(()),
+            Err(e) => return Err(e),
+        };
+        let keys = Keys(prefix + &String::from_utf8_lossy(place.name));
+        let failures = &self.flusher.flushes.key_failures;
+        failures.try_again(|key| keys.contains(key));
+        let (mut waited_for, mut progressed) = (String::new(), Instant::now());
+        loop {
+            self.still_leads(term)?;
+            let look = self.voter.peek(|_, r| -> FsResult<_> {
+                let user = keys.user(r)?;
+                let has_name = user.map(|inode| r.key_of(inode)).transpose()?.flatten().is_some();
+                Ok((user, has_name, keys.undeleted(r)?))
+            });
+            let key = match look.map_err(fs_error)?? {
+                // Another name of the file, or its new one.
+                (Some(inode), true, _) => self.store_tree(inode).await.map(|()| keys.0.clone())?,
+                (Some(_), false, _) => {
+                    self.free_old_keys(term, HOLD_MAX, |key| keys.contains(key)).await?;
+                    keys.0.clone()
+                }
+                (None, _, Some(key)) => {
+                    self.flusher.delete_now(&key, |key| keys.contains(key)).await?;
+                    key
+                }
+                (None, _, None) => return Ok(()),
+            };
+            let failure = failures.get(&key);
+            let why = || failure.as_ref().map_or("S3 doesn't answer".into(), Failure::text);
+            if failure.as_ref().is_some_and(|f| is_refusal(f, asked)) {
+                return Err(FsError::S3Refused(format!("'{key}' is still in S3: {}", why())));
+            }
+            if key != waited_for {
+                (waited_for, progressed) = (key, Instant::now());
+            } else if progressed.elapsed() >= BLOCKED_MAX {
+                return Err(FsError::Io(format!("'{key}' is still in S3: {}", why())));
+            } else {
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+}

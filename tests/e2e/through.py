@@ -1,0 +1,152 @@
+"""Write-through directories: a call returns when the bucket has its change."""
+
+import errno
+import json
+import os
+import random
+import subprocess
+import threading
+import time
+
+from front import refuse
+from guest import MIB, errno_of
+from harness import check, cluster, wait_for
+
+DURABILITY = "user.ebb.durability"
+
+
+def make_through(path):
+    path.mkdir(parents=True, exist_ok=True)
+    os.setxattr(path, DURABILITY, b"through")
+    return path
+
+
+def objects(c):
+    return {key: c.s3.get(key) for key in c.s3.keys() if key[-1] != "/" and key[:5] != ".ebb/"}
+
+
+def test_each_call_returns_when_the_bucket_has_its_change():
+    with cluster(s3="any", nodes=1) as c:
+        m, other, large = c.mount(), c.mount("other"), random.randbytes(17 * MIB)
+        (m / "elsewhere").write_text("dirty")
+        (m / "out/deep").mkdir(parents=True)
+        (m / "out/cache").mkdir()
+        os.setxattr(m / "out/cache", DURABILITY, b"back")
+        d = make_through(m / "out") / "deep"
+
+        def has(**wanted):
+            found = {key.removeprefix("out/deep/"): body for key, body in objects(c).items()}
+            check(found == wanted, f"the bucket has {list(found)}, not {list(wanted)}")
+        (d / "a").write_bytes(large)
+        (m / "out/cache/f").write_text("dirty")
+        has(a=large)
+        with open(d / "a", "r+b", buffering=0) as file:
+            for size in (2, 0):
+                file.truncate(size)
+                os.fsync(file.fileno())
+                has(a=large[:size])
+            file.write(b"new")
+            # The client commits by itself after a while. That stores nothing.
+            wait_for("a commit", lambda: (other / "out/deep/a").stat().st_size == 3)
+            has(a=b"")
+        has(a=b"new")
+        (d / "empty").touch()
+        (d / "a").rename(d / "b")
+        has(b=b"new", empty=b"")
+        os.link(d / "b", d / "c")
+        (d / "c").rename(d / "empty")
+        has(b=b"new", empty=b"new")
+        (d / "b").unlink()
+        has(empty=b"new")
+        with open(d / "empty") as file:
+            (d / "empty").unlink()
+            has()
+            check(file.read() == "new", "the removed file is still read")
+        source = c.dir.parent / "source"
+        source.write_text("copied")
+        c.ebb("cp", source, "ebb:/out/deep/copy")
+        (m / "elsewhere").rename(d / "moved")
+        has(copy=b"copied", moved=b"dirty")
+        d.rename(m / "left")
+        has(**{"left/copy": b"copied", "left/moved": b"dirty"})
+        (m / "out/new").mkdir()
+        check("out/new/" in c.s3.keys(), "a new directory has its marker")
+        (m / "out/new").rmdir()
+        check("out/new/" not in c.s3.keys(), "a removed directory has none")
+        shown = json.loads(c.ebb("--json", "stat", "/out", "/out/cache/f", "/left").stdout)
+        check([row["durability"] for row in shown] == ["through", "back", "back"], shown)
+        for path, value in (("out", b"yes"), ("", b"through"), ("left/copy", b"through")):
+            code = errno_of(lambda: os.setxattr(m / path, DURABILITY, value))
+            check(code == errno.EINVAL, f"{value} on /{path}: {code}")
+
+
+def test_a_file_that_is_not_stored_under_its_name_fails_its_close():
+    with cluster(s3="any", nodes=1) as c:
+        d = make_through(c.mount() / "out")
+        c.s3.front.rule = lambda r: (refuse(403, "AccessDenied")
+                                     if r.changes and r.key == "out/denied" else None)
+        check(errno_of(lambda: (d / "denied").write_text("kept")) == errno.EACCES, "a refusal")
+        check((d / "denied").read_text() == "kept", "the data stays in the cluster")
+        c.s3.front.rule = None
+        c.ebb("flush", "--wait")
+        c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if r.op == "DELETE" else None
+        check(errno_of((d / "denied").unlink) == errno.EACCES, "a refused delete")
+        c.s3.front.rule = None
+        file = open(d / "both", "w")
+        file.write("ours")
+        c.s3.put("out/both", b"theirs")
+        check(errno_of(file.close) == errno.EIO, "a conflict")
+        aside, = d.glob("both.conflict-*")
+        check(c.s3.get(f"out/{aside.name}") == b"ours", "both versions are stored")
+        aside.write_text("a user may edit it")
+
+
+def test_a_write_through_waits_for_no_other_file():
+    with cluster(s3="any", nodes=1, flush_after_ms=200) as c:
+        m, over, held = c.mount(), threading.Event(), set()
+        d = make_through(m / "out")
+        (m / "gone").write_text("x")
+        c.ebb("flush", "--wait")
+
+        def hold(request):
+            if request.changes and request.key in ("gone", "slow"):
+                held.add(request.key)
+                over.wait(60)
+        c.s3.front.rule = hold
+        (m / "gone").unlink()
+        (m / "slow").write_text("x")
+        wait_for("the requests of other files", lambda: len(held) == 2)
+        c.s3.front.forget()
+        (d / "a").write_text("x")
+        (d / "a").rename(d / "b")
+        (d / "b").unlink()
+        done = [(r.op, r.key) for r in c.s3.front.seen() if r.changes and r.key != "out/"]
+        over.set()
+        wanted = [("PUT", "out/a"), ("COPY", "out/b"), ("DELETE", "out/a"), ("DELETE", "out/b")]
+        check(done == wanted, done)
+
+
+def test_write_through_outlasts_a_leader_a_short_outage_and_the_cluster():
+    """With several metadata shards, so that some renames go from one to another."""
+    with cluster(s3="minio", nodes=1, meta_shards=3) as c:
+        m = c.mount()
+        d = make_through(m / "out")
+        for n in range(6):
+            (m / f"plain{n}").mkdir()
+            (d / "f").write_text(str(n))
+            (d / "f").rename(m / f"plain{n}/f")
+            check("out/f" not in objects(c) and c.s3.get(f"plain{n}/f"), f"{n}: a rename out")
+            (m / f"plain{n}/f").rename(d / "g")
+            check(objects(c) == {"out/g": b"%d" % n}, f"{n}: a rename in")
+        until = time.monotonic() + 8
+        c.s3.front.rule = lambda r: (refuse(500, "InternalError")
+                                     if r.key == "out/late" and time.monotonic() < until else None)
+        writer = subprocess.Popen(["cp", d / "g", d / "late"])
+        wait_for("a refusal", lambda: any(r.status == 500 for r in c.s3.front.seen()))
+        c.kill9("meta")
+        check(writer.wait(120) == 0 and c.s3.get("out/late") == b"5", "the close has waited")
+        c.down()
+        c.up()
+        m = c.mount()
+        (m / "out/again").write_text("new")
+        check(c.s3.get("out/again") == b"new", "a new cluster has the setting")
