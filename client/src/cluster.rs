@@ -11,7 +11,7 @@ use crate::sequence::Sequencer;
 use crate::session::{self, Session};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_dataplane_protocol::{ClusterId, ClusterMap, MapVersion, NodeId, RequestId, SessionId};
+use ebb_dataplane_protocol::{ClusterId, ClusterMap, MapVersion, RequestId, SessionId};
 use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Op, OpReply, Query, QueryReply, Request, Response,
@@ -84,16 +84,7 @@ impl Cluster {
         label: &str,
         config: Config,
     ) -> Result<Self> {
-        let identity = Identity {
-            key: key.clone(),
-            cluster: ClusterId(0),
-            role: Role::Client,
-            session: SessionId(0),
-            node: NodeId(0),
-            lane: 0,
-            peer: None,
-        };
-        let meta = MetaClient::new(addresses, identity);
+        let meta = MetaClient::new(addresses, Identity::new(key.clone(), Role::Client));
         let session = Session::open(&meta, label, config.patience).await?;
         let map = MapCache::default();
         map.refresh(&meta, MapVersion(0), false, Instant::now() + config.patience).await?;
@@ -339,13 +330,11 @@ impl Shared {
     /// The identity of a data connection.
     pub(crate) fn identity(&self, cluster: ClusterId, session: SessionId, lane: u32) -> Identity {
         Identity {
-            key: self.key.clone(),
             cluster,
-            role: Role::Client,
             session,
-            node: NodeId(0),
             lane,
-            peer: None,
+            offers_clear: true,
+            ..Identity::new(self.key.clone(), Role::Client)
         }
     }
 }

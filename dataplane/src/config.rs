@@ -45,6 +45,10 @@ pub struct NodeConfig {
     /// One port per core; for missing ones and 0 the system chooses one.
     #[serde(default)]
     pub ports: Vec<u16>,
+    /// `false`: file data from and to other machines is not encrypted, because the network does
+    /// that. The handshake and the metadata plane's requests are encrypted in any case (R112).
+    #[serde(default = "yes")]
+    pub encrypt: bool,
     /// Number of cores; each has a ring, a port and a device file.
     #[serde(default = "one")]
     pub cores: u16,
@@ -85,6 +89,9 @@ pub struct NodeConfig {
 
 fn localhost() -> String {
     "127.0.0.1".into()
+}
+fn yes() -> bool {
+    true
 }
 fn one() -> u16 {
     1

@@ -8,12 +8,11 @@ use crate::clock;
 use crate::core::Report;
 use crate::mover::{Mailboxes, Trouble};
 use crate::reactor_glue::Mail;
-use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::replica::{WISHES_MAX, Wishes};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, PgId};
 use ebb_metaplane_protocol::{FsError, NodeCall, NodeReply, Request, Response};
 use ebb_ring::SendRefused;
-use ebb_rpc::{MetaClient, RpcError, Secret};
+use ebb_rpc::{MetaClient, RpcError};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -66,7 +65,6 @@ pub enum HeartbeatError {
 /// Registers, and retries until it succeeds or is refused.
 pub(crate) async fn register(
     meta: &MetaClient,
-    key: &ClusterKey,
     who: &Registration,
 ) -> Result<Registered, HeartbeatError> {
     let request = Request::Node(NodeCall::Register {
@@ -85,11 +83,6 @@ pub(crate) async fn register(
                     tokio::time::sleep(BEAT).await;
                     continue;
                 }
-                let bucket_config = Secret::BucketConfig.open(key, &bucket_config);
-                let Some(bucket_config) = bucket_config else {
-                    let why = "the bucket's configuration was not sealed with this cluster's key";
-                    return Err(HeartbeatError::Refused(why.into()));
-                };
                 return Ok(Registered { node, map, bucket_config });
             }
             Ok(Response::Node(Err(FsError::Again { .. }))) => tokio::time::sleep(BEAT).await,
@@ -112,7 +105,6 @@ pub(crate) async fn register(
 /// Renews the node's lease.
 pub(crate) struct Heartbeat {
     pub(crate) meta: MetaClient,
-    pub(crate) key: ClusterKey,
     pub(crate) who: Registration,
     pub(crate) node: NodeId,
     pub(crate) map: Arc<ClusterMap>,
@@ -145,7 +137,7 @@ impl Heartbeat {
                 Ok(Response::Node(Err(FsError::NotFound))) => {
                     // The metadata plane lost its state and does not know this node: registers
                     // again.
-                    match register(&self.meta, &self.key, &self.who).await {
+                    match register(&self.meta, &self.who).await {
                         Ok(r) if r.node == self.node => {
                             if r.map.version > self.map.version {
                                 self.map = Arc::new(r.map);

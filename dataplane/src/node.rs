@@ -150,7 +150,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
             boot: random()?,
         };
         let registered = tokio::select! {
-            registered = heartbeat::register(&meta, &key, &who) => registered,
+            registered = heartbeat::register(&meta, &who) => registered,
             () = &mut shutdown => return Ok(()),
         };
         match registered {
@@ -202,7 +202,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         let (report, refresh) = (Arc::clone(report), Arc::clone(&refresh));
         let me = CoreRef { node, core: CoreId(core) };
         let caller = Caller { key: key.clone(), cluster, me, store, boot: who.boot };
-        let ended_tx = ended_tx.clone();
+        let (ended_tx, encrypt) = (ended_tx.clone(), config.encrypt);
         let started = blocking(core, move || -> Result<_, NodeError> {
             core_store.set_memory_limit((start.index_bytes / start.cores).max(SHARE_MIN));
             let setup = CoreSetup {
@@ -222,6 +222,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
                 report,
                 refresh,
                 caller,
+                encrypt,
                 resolver,
             };
             start_core(start, setup, ended_tx)
@@ -239,7 +240,6 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     let _ = bucket_tx.send(Some(Bucket::connect(bucket_config).await));
     let beat = Heartbeat {
         meta,
-        key,
         who,
         node,
         map: Arc::new(registered.map),

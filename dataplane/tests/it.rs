@@ -2,6 +2,7 @@
 
 mod common;
 mod devices;
+mod encryption;
 mod flushing;
 mod peers;
 mod power_loss;

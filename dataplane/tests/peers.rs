@@ -227,16 +227,16 @@ async fn only_a_core_that_means_this_one_is_heard_and_only_once() {
 
 /// A core with the cluster key that answers every request with correct checksums but wrong bytes.
 fn liar(bytes: Vec<u8>) -> (u16, std::thread::JoinHandle<u64>) {
-    use ebb_dataplane_protocol::auth::{Challenge, Proof, check_client, server_proof};
     use ebb_dataplane_protocol::data::encode_checksums;
     use std::io::{Read, Write};
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bound");
     let port = listener.local_addr().expect("an address").port();
     let thread = std::thread::spawn(move || {
-        let (mut s, _) = listener.accept().expect("called");
+        let (s, _) = listener.accept().expect("called");
         s.set_read_timeout(Some(TIMEOUT)).expect("set");
-        let (mut hello, mut asked) = (Vec::new(), 0);
-        let nonce = [3; 16];
+        let port = ebb_rpc::handshake::Port::new(key(), CLUSTER);
+        let (mut s, _) = ebb_rpc::blocking::Stream::accept(s, &port, false).expect("proved");
+        let mut asked = 0;
         loop {
             let mut head = [0; 64];
             if s.read_exact(&mut head).is_err() {
@@ -245,27 +245,12 @@ fn liar(bytes: Vec<u8>) -> (u16, std::thread::JoinHandle<u64>) {
             let h = Header::decode(&head, 1 << 20).expect("a frame");
             let mut body = vec![0; h.body_bytes as usize];
             s.read_exact(&mut body).expect("its body");
-            let (reply, payload) = match h.opcode {
-                Opcode::Hello => {
-                    let proof = server_proof(&key(), &body, &nonce);
-                    hello = body;
-                    let cluster = CLUSTER;
-                    (codec::encode(&Challenge { nonce, proof, cluster }), Vec::new())
-                }
-                Opcode::Prove => {
-                    let proof: Proof = codec::decode(&body).expect("a proof");
-                    assert!(check_client(&key(), &hello, &nonce, &proof.proof));
-                    (Vec::new(), Vec::new())
-                }
-                _ => {
-                    asked += 1;
-                    let at = h.chunk.start() as usize + h.offset as usize;
-                    let mut blocks = bytes[at..at + h.length as usize].to_vec();
-                    let crcs: Vec<u32> = blocks.chunks(4096).map(crc32c).collect();
-                    blocks[5000] ^= 1;
-                    (encode_checksums(&crcs), blocks)
-                }
-            };
+            asked += 1;
+            let at = h.chunk.start() as usize + h.offset as usize;
+            let mut payload = bytes[at..at + h.length as usize].to_vec();
+            let crcs: Vec<u32> = payload.chunks(4096).map(crc32c).collect();
+            payload[5000] ^= 1;
+            let reply = encode_checksums(&crcs);
             let header = h.reply(Status::Ok).with_body(&reply).with_payload(payload.len() as u32);
             s.write_all(&[&header.encode()[..], &reply, &payload].concat()).expect("sent");
         }

@@ -20,10 +20,12 @@ import urllib.parse
 from pathlib import Path
 
 import harness
+import tls
 from harness import check, cluster, wait_for
 from semantics import expect
 
-HELLO, PROVE, WRITE = 1, 2, 0x12
+HELLO, WRITE = 1, 0x12
+HELLO_BYTES = 272
 MIB = 1 << 20
 
 
@@ -166,18 +168,12 @@ class Wire:
 
     def proved(self):
         """A connection to the data node, after its handshake."""
-        s = socket.create_connection(("127.0.0.1", self.data), 30)
-        with s.makefile("rb") as replies:
-            def ask(opcode, body):
-                s.sendall(self.frame(opcode, body))
-                head = replies.read(64)
-                check(head[24:26] == b"\0\0", f"refused: {head}")
-                return replies.read(struct.unpack_from("<I", head, 16)[0])
-
-            hello = os.urandom(16) + bytes(144)
-            parts = [b"ebb-client", hello, ask(HELLO, hello)[:16]]
-            signed = b"".join(struct.pack("<Q", len(part)) + part for part in parts)
-            ask(PROVE, hmac.digest(self.key, signed, "sha256"))
+        s = tls.Client(self.data)
+        signed = b"".join(struct.pack("<Q", len(part)) + part for part in [b"ebb-hello", s.binding])
+        proof = b"\0" + hmac.digest(self.key, signed, "sha256")
+        s.sendall(self.frame(HELLO, proof.ljust(HELLO_BYTES, b"\0")))
+        reply = s.receive()
+        check(reply[24:26] == b"\0\0", f"refused: {reply}")
         return s
 
 
@@ -192,27 +188,33 @@ def test_no_port_keeps_what_a_stranger_sends():
     """Each message lacks its end. A server that waits for it holds the rest in memory."""
     with cluster(nodes=1) as c:
         wire = Wire(c)
-        hello = wire.frame(HELLO, bytes(160))
+
+        def plain(port):
+            return socket.create_connection(("127.0.0.1", port), 30)
+
+        # A ClientHello of 4 MiB, in records of 16 KiB.
+        endless = b"".join(b"\x16\3\1\x40\0" + start.ljust(1 << 14, b"x") for start in [b"\1\x40\0\0"] + [b""] * 255)
         form = (b"POST /ebb HTTP/1.1\r\nHost: s3\r\nContent-Length: 99999999\r\n"
                 b"Content-Type: multipart/form-data; boundary=b\r\n\r\n--b\r\n"
                 b'Content-Disposition: form-data; name="file"; filename="f"\r\n'
                 b"Content-Type: text/plain\r\n\r\n")
-        cases = [("s3", wire.s3, form, 4 * MIB - 1)]
+        most = b"x" * (4 * MIB - 1)
+        cases = [("s3", plain, wire.s3, form + most)]
         for name, port in [("meta", wire.meta), ("node-1", wire.data)]:
-            cases += [(name, port, wire.frame(HELLO, payload=4 * MIB), 4 * MIB - 1),
-                      (name, port, hello + wire.frame(PROVE, payload=4 * MIB), 4 * MIB - 1)]
+            cases += [(name, plain, port, endless)]
+            cases += [(name, how, port, wire.frame(HELLO, payload=4 * MIB) + most) for how in (plain, tls.Client)]
 
         def memory(name):
             status = Path(f"/proc/{c.pid(name)}/status").read_text()
             return int(re.search(r"RssAnon:\s*(\d+)", status)[1]) << 10
 
-        for name, port, head, more in cases:
+        for name, connect, port, message in cases:
             before = memory(name)
             with contextlib.ExitStack() as strangers:
                 for _ in range(50):
-                    s = strangers.enter_context(socket.create_connection(("127.0.0.1", port), 30))
+                    s = strangers.enter_context(connect(port))
                     with contextlib.suppress(ConnectionError):
-                        s.sendall(head + b"x" * more)
+                        s.sendall(message)
                 grown = memory(name) - before
                 check(grown < 32 * MIB, f"50 strangers cost {name} {grown // MIB} MiB")
         with socket.create_connection(("127.0.0.1", wire.s3)) as s:

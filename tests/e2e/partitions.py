@@ -26,6 +26,8 @@ LEASE, DRIFT = 3.0, 0.5
 class Machines(Cluster):
     """The metadata plane (and S3) on one machine, and a data node on each of some others, started as an operator would."""
 
+    node_settings = ""
+
     def __init__(self, directory, net, **up):
         super().__init__(directory, **up)
         self.net, self.nodes, self.run = net, {}, net.hand.run
@@ -43,7 +45,7 @@ class Machines(Cluster):
         config = self.dir / "run" / f"{name}.toml"
         config.write_text(f'dir = "{self.dir.parent / name}"\nlisten = "{self.net.address(name)}"\ncapacity_bytes = {512 << 20}\n'
                           f'cluster = "{identity}"\nkey_file = "{self.dir / "key"}"\nmeta = {json.dumps(meta)}\n'
-                          f'ready_file = "{self.dir / "run" / name}.ready"\n')
+                          f'ready_file = "{self.dir / "run" / name}.ready"\n{self.node_settings}')
         with open(self.dir / "log" / f"{name}.log", "a") as log:
             command = [*self.net.inside(name), harness.EBB, "serve", "data", "--config", str(config)]
             self.nodes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.env())

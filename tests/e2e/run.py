@@ -64,6 +64,7 @@ MODULES = [
     "partitions",
     "bad_input",
     "attacks",
+    "encryption",
     "endings",
     "operators",
     "access",

@@ -1,21 +1,22 @@
 //! Our data node as a target of the load generator: a session, a read grant, and authenticated
 //! connections to the core that has most of the file.
 //!
-//! The load generator needs plain sockets, so this module does the handshake (I12) itself. There
+//! The load generator needs plain sockets, so the connections must go on in the clear (R112). There
 //! are no retries: if the map or a view changes during a turn, the measurement has to be repeated.
 
 use super::load::Target;
 use super::{core_thread, pin};
 use crate::BenchError;
-use ebb_dataplane_protocol::auth::{self, Challenge, ClusterKey, Hello, Proof, Role};
+use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
 use ebb_dataplane_protocol::{
-    CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Grant, Header, InodeId, NodeId, Opcode, PgEpoch,
-    PgId, Sequence, SessionId, SignedGrant, Status, codec,
+    CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Grant, Header, InodeId, Opcode, PgEpoch, PgId,
+    Sequence, SessionId, SignedGrant, Status, codec,
 };
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Request, Response, SessionCall, SessionReply};
+use ebb_rpc::blocking::Stream;
 use ebb_rpc::{Identity, MetaClient};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
@@ -120,25 +121,16 @@ impl Ours {
         let _ = self.meta.call(&call, Duration::from_secs(5)).await;
     }
 
-    fn prove(&self, stream: &mut TcpStream, lane: u32) -> Result<(), BenchError> {
-        let hello = Hello {
-            nonce: random()?,
+    fn prove(&self, stream: TcpStream, lane: u32) -> Result<TcpStream, BenchError> {
+        let identity = Identity {
             cluster: self.map.cluster,
-            role: Role::Client,
             session: self.session,
-            node: NodeId(0),
             lane,
-            peer: None,
+            offers_clear: true,
+            ..Identity::new(self.key.clone(), Role::Client)
         };
-        let hello = auth::encode_hello(&hello);
-        let body = exchange(stream, Opcode::Hello, &hello)?;
-        let challenge: Challenge = codec::decode(&body).map_err(failed)?;
-        if !auth::check_server(&self.key, &hello, &challenge) {
-            return Err(failed("it does not hold the cluster's key"));
-        }
-        let proof = auth::client_proof(&self.key, &hello, &challenge.nonce);
-        exchange(stream, Opcode::Prove, &codec::encode(&Proof { proof }))?;
-        Ok(())
+        let clear = Stream::connect(stream, &identity).map_err(failed)?.into_clear();
+        clear.ok_or_else(|| failed("it encrypts, and the others don't: use a node on 127.0.0.1"))
     }
 }
 
@@ -165,10 +157,10 @@ fn exchange(stream: &mut TcpStream, opcode: Opcode, body: &[u8]) -> Result<Vec<u
 impl Target for Ours {
     fn connect(&self, lane: u32) -> Result<TcpStream, BenchError> {
         let (host, port) = (self.address.0.as_str(), self.address.1);
-        let mut stream = TcpStream::connect((host, port)).map_err(failed)?;
+        let stream = TcpStream::connect((host, port)).map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
         stream.set_read_timeout(Some(PATIENCE)).map_err(failed)?;
-        self.prove(&mut stream, lane)?;
+        let mut stream = self.prove(stream, lane)?;
         exchange(&mut stream, Opcode::Present, &codec::encode(&self.signed))?;
         Ok(stream)
     }

@@ -180,6 +180,7 @@ fn data_config(
         meta: config.meta_addresses(),
         scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
         scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
+        encrypt: true,
         ready_file: Some(ready),
     };
     toml::to_string(&node).map_err(|e| e.to_string())

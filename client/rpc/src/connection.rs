@@ -6,7 +6,8 @@
 
 use crate::error::RpcError;
 use crate::frame::{Frame, READ_AHEAD_BYTES};
-use crate::handshake::{self, Identity};
+use crate::handshake::{HandshakeError, Identity};
+use crate::socket::{ReadHalf, Socket};
 use crate::writer::FrameWriter;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -18,9 +19,7 @@ use ebb_metaplane_protocol::{Request, Response};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::io::BufReader;
 use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -48,6 +47,7 @@ impl WeakConnection {
 struct Inner {
     address: String,
     cluster: ClusterId,
+    is_encrypted: bool,
     writer: FrameWriter,
     pending: Mutex<HashMap<u64, oneshot::Sender<Frame>>>,
     next_id: AtomicU64,
@@ -101,22 +101,27 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Self, RpcError> {
         let opening = async {
-            let mut stream = TcpStream::connect(address)
+            let stream = TcpStream::connect(address)
                 .await
                 .map_err(|source| RpcError::Connect { address: address.to_owned(), source })?;
             // Requests are whole frames. Waiting for more bytes would only add 40 ms.
             let _ = stream.set_nodelay(true);
-            let cluster = handshake::connect(&mut stream, address, identity).await?;
-            Ok::<_, RpcError>((stream, cluster))
+            let address = address.to_owned();
+            Socket::connect(stream, identity).await.map_err(|e| match e {
+                HandshakeError::WrongKey => RpcError::WrongKey { address },
+                e => RpcError::Handshake { address, reason: e.to_string() },
+            })
         };
-        let (stream, cluster) = crate::awake::timeout(timeout, opening).await.map_err(|_| {
+        let (socket, cluster) = crate::awake::timeout(timeout, opening).await.map_err(|_| {
             RpcError::Timeout { address: address.to_owned(), ms: timeout.as_millis() as u64 }
         })??;
-        let (read, write) = stream.into_split();
+        let is_encrypted = socket.is_encrypted();
+        let (read, write) = socket.split(READ_AHEAD_BYTES);
         let stop = CancellationToken::new();
         let inner = Arc::new(Inner {
             address: address.to_owned(),
             cluster,
+            is_encrypted,
             writer: FrameWriter::new(write, stop.clone()),
             pending: Mutex::default(),
             next_id: AtomicU64::new(1),
@@ -136,6 +141,11 @@ impl Connection {
     /// The peer's cluster.
     pub fn cluster(&self) -> ClusterId {
         self.inner.cluster
+    }
+
+    /// Whether frames are encrypted. Only those of a data connection may not be (R112).
+    pub fn is_encrypted(&self) -> bool {
+        self.inner.is_encrypted
     }
 
     /// Whether the connection broke or was closed.
@@ -274,8 +284,7 @@ impl Connection {
     }
 }
 
-async fn read_replies(inner: std::sync::Weak<Inner>, stop: CancellationToken, read: OwnedReadHalf) {
-    let mut read = BufReader::with_capacity(READ_AHEAD_BYTES, read);
+async fn read_replies(inner: std::sync::Weak<Inner>, stop: CancellationToken, mut read: ReadHalf) {
     loop {
         let frame = tokio::select! {
             biased;

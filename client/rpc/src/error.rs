@@ -22,7 +22,7 @@ pub enum RpcError {
         /// That task's error.
         why: String,
     },
-    /// The peer uses another protocol version, or belongs to another cluster.
+    /// The peer uses another protocol or version, or belongs to another cluster.
     #[error("{address} did not complete the handshake: {reason}")]
     Handshake {
         /// host:port

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::header::{BadHeader, HEADER_BYTES};
 use ebb_dataplane_protocol::{BLOCK_BYTES, Header, Opcode, Status, crc32c};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// Bytes that one read asks for. So a small frame costs one system call, not three, and many frames
 /// that arrive together also cost one. Larger payloads are read directly into their buffer.
@@ -38,8 +38,6 @@ pub(crate) enum ReadError {
     Header(#[from] BadHeader),
     #[error("bad frame: body checksum mismatch")]
     Body,
-    #[error("bad frame: a payload before the end of the handshake")]
-    Payload,
 }
 
 impl Frame {
@@ -60,15 +58,6 @@ impl Frame {
         from: &mut (impl AsyncRead + Unpin),
         body_bytes_max: u32,
     ) -> Result<Option<Self>, ReadError> {
-        Self::read_within(from, body_bytes_max, true).await
-    }
-
-    /// The same. Unless `is_proved`, a frame with a payload is refused before it gets memory.
-    pub(crate) async fn read_within(
-        from: &mut (impl AsyncRead + Unpin),
-        body_bytes_max: u32,
-        is_proved: bool,
-    ) -> Result<Option<Self>, ReadError> {
         let mut head = [0u8; HEADER_BYTES];
         match from.read_exact(&mut head).await {
             Ok(_) => {}
@@ -76,9 +65,6 @@ impl Frame {
             Err(e) => return Err(e.into()),
         }
         let header = Header::decode(&head, body_bytes_max)?;
-        if header.payload_bytes > 0 && !is_proved {
-            return Err(ReadError::Payload);
-        }
         let body = read_exact(from, header.body_bytes as usize, None).await?;
         if crc32c(&body) != header.body_crc {
             return Err(ReadError::Body);
@@ -96,12 +82,6 @@ impl Frame {
         small.extend_from_slice(&self.header.encode());
         small.extend_from_slice(&self.body);
         (small.into(), self.payload)
-    }
-
-    /// Writes the frame to a stream to which no other task writes.
-    pub(crate) async fn write(self, to: &mut (impl AsyncWrite + Unpin)) -> std::io::Result<()> {
-        let (small, payload) = self.segments();
-        to.write_all_buf(&mut bytes::Buf::chain(small, payload)).await
     }
 }
 
@@ -135,6 +115,7 @@ async fn read_exact(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::AsyncWriteExt;
 
     #[tokio::test]
     async fn the_blocks_of_a_read_are_summed_however_the_bytes_come() {
@@ -156,7 +137,8 @@ mod tests {
                 let header = Header::request(opcode, 1).reply(Status::Ok);
                 let frame = Frame::new(header, Bytes::from_static(b"body"), payload.clone());
                 let (mut to, mut from) = tokio::io::duplex(at_once);
-                let writing = tokio::spawn(async move { frame.write(&mut to).await });
+                let sent = <[_; 2]>::from(frame.segments()).concat();
+                let writing = tokio::spawn(async move { to.write_all(&sent).await });
                 let read = Frame::read(&mut from, 100).await.expect("sound").expect("one");
                 assert!(read.payload == payload, "{len} bytes, {at_once} at once");
                 assert_eq!(read.sums, if summed { of(&payload) } else { Vec::new() });

@@ -1,14 +1,29 @@
-//! Both sides of the handshake of `ebb_dataplane_protocol::auth` (I12).
+//! Both sides of the handshake of every port (I12; R110, R112). No I/O: tokio's sockets, blocking
+//! ones and the ring pass in the bytes that they receive, and send the `output`.
+//!
+//! ```text
+//! caller ⇄ server  TLS 1.3; the server shows the key of `tls`
+//! caller → server  Hello{proof, role, session, …}
+//! server → caller  Welcome{cluster, clear}, or a refusal with its reason
+//! ```
+//! The caller sends nothing between `Hello` and its reply. So both ends leave TLS at the same byte
+//! if the reply says `clear`.
 
-use crate::error::RpcError;
-use crate::frame::{Frame, ReadError};
-use bytes::Bytes;
-use ebb_dataplane_protocol::auth::{self, Challenge, ClusterKey, Hello, Proof, Role};
-use ebb_dataplane_protocol::{ClusterId, Header, NodeId, Opcode, SessionId, Status, codec};
-use tokio::io::{AsyncRead, AsyncWrite};
+use crate::tls::{self, Tls, TlsError};
+use ebb_dataplane_protocol::auth::{ClusterKey, Ends, Hello, PeerHello, Proof, Role, Welcome};
+use ebb_dataplane_protocol::header::{BadHeader, HEADER_BYTES, MAGIC, WIRE_VERSION};
+use ebb_dataplane_protocol::{ClusterId, Header, NodeId, Opcode, SessionId, Status, codec, crc32c};
+use rustls::{AlertDescription, CertificateError, ServerConfig};
+use std::io::IoSlice;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
-/// Limit of a handshake body, in bytes.
-const HANDSHAKE_BODY_MAX: u32 = 4096;
+/// Bytes that one side may send in a handshake, TLS included.
+pub const HANDSHAKE_BYTES_MAX: usize = 8192;
+/// Limit of the body of `Hello` and of its reply.
+const BODY_BYTES_MAX: u32 = 4096;
+/// The first byte of a TLS handshake.
+const TLS_HANDSHAKE: u8 = 22;
 
 /// The caller's part of the handshake.
 #[derive(Clone, Debug)]
@@ -26,11 +41,14 @@ pub struct Identity {
     /// Number of the connection within the session. A newer one with the same lane closes it.
     pub lane: u32,
     /// Sent by a core to a core of another node.
-    pub peer: Option<auth::PeerHello>,
+    pub peer: Option<PeerHello>,
+    /// The connection is for file data, and goes on in the clear if the node agrees (R112).
+    pub offers_clear: bool,
 }
 
 impl Identity {
-    /// An identity without session, node or lane, for any cluster with this key.
+    /// An identity without session, node or lane, for any cluster with this key. Its connections
+    /// stay encrypted.
     pub fn new(key: ClusterKey, role: Role) -> Self {
         Self {
             key,
@@ -40,116 +58,417 @@ impl Identity {
             node: NodeId(0),
             lane: 0,
             peer: None,
+            offers_clear: false,
         }
     }
 }
 
-/// Random bytes from the kernel.
-pub(crate) fn random<const N: usize>() -> std::io::Result<[u8; N]> {
-    let mut n = [0u8; N];
-    getrandom::fill(&mut n).map_err(|e| std::io::Error::other(format!("getrandom: {e}")))?;
-    Ok(n)
+/// The ends of a connection with these addresses, as this thread sees them.
+pub fn ends(caller: SocketAddr, server: SocketAddr) -> Ends {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
+    let namespace = std::fs::read_link("/proc/thread-self/ns/net").ok();
+    let network = boot.zip(namespace).map(|(boot, net)| format!("{boot}{}", net.display()));
+    Ends::new(caller, server, network)
 }
 
-/// Runs the caller's side. Returns the server's cluster.
-pub(crate) async fn connect(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    address: &str,
-    identity: &Identity,
-) -> Result<ClusterId, RpcError> {
-    let failed = |reason: String| RpcError::Handshake { address: address.to_owned(), reason };
-    let hello = Hello {
-        nonce: random().map_err(|e| failed(e.to_string()))?,
-        cluster: identity.cluster,
-        role: identity.role,
-        session: identity.session,
-        node: identity.node,
-        lane: identity.lane,
-        peer: identity.peer,
-    };
-    let hello_bytes = auth::encode_hello(&hello);
-    let ask =
-        |opcode, body: Vec<u8>| Frame::new(Header::request(opcode, 0), body.into(), Bytes::new());
-    ask(Opcode::Hello, hello_bytes.clone())
-        .write(stream)
-        .await
-        .map_err(|e| failed(e.to_string()))?;
-    let reply = next(stream).await.map_err(|e| failed(e.to_string()))?;
-    if reply.header.status != Status::Ok {
-        return Err(failed(String::from_utf8_lossy(&reply.body).into_owned()));
-    }
-    let challenge: Challenge = codec::decode(&reply.body)?;
-    if !auth::check_server(&identity.key, &hello_bytes, &challenge) {
-        return Err(RpcError::WrongKey { address: address.to_owned() });
-    }
-    if identity.cluster != ClusterId::default() && challenge.cluster != identity.cluster {
-        return Err(failed(format!(
-            "the server belongs to cluster {}, not to {}",
-            challenge.cluster, identity.cluster
-        )));
-    }
-    let proof = auth::client_proof(&identity.key, &hello_bytes, &challenge.nonce);
-    ask(Opcode::Prove, codec::encode(&Proof { proof }))
-        .write(stream)
-        .await
-        .map_err(|e| failed(e.to_string()))?;
-    let done = next(stream).await.map_err(|e| failed(e.to_string()))?;
-    match done.header.status {
-        Status::Ok => Ok(challenge.cluster),
-        Status::Forbidden => Err(RpcError::WrongKey { address: address.to_owned() }),
-        status => Err(failed(format!("{status:?}: {}", String::from_utf8_lossy(&done.body)))),
+/// Why a handshake failed. "It" is the other side.
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    /// The other side has another cluster key.
+    #[error("it has another cluster key: give both sides the same key file")]
+    WrongKey,
+    /// The other side speaks another version of the wire protocol.
+    #[error(
+        "it speaks wire version {0}, this program {WIRE_VERSION}: install the same version of ebb \
+         on both sides"
+    )]
+    Version(u8),
+    /// The server ended the connection before its first byte, as those without TLS do.
+    #[error(
+        "it closed the connection without an answer to TLS. If that lasts, check the address, and \
+         that `ebb --version` says wire {WIRE_VERSION} there, too"
+    )]
+    NoAnswer,
+    /// The other side ended the connection later.
+    #[error("it closed the connection")]
+    Closed,
+    /// The first bytes are not TLS.
+    #[error("it speaks neither TLS nor an older version of ebb: check the address and the port")]
+    NotTls,
+    /// TLS failed.
+    #[error("{0}; check the address and the port, and that no proxy between the two ends TLS")]
+    Tls(TlsError),
+    /// The other side sent something that no program of ours sends.
+    #[error("it sent {0}")]
+    Invalid(&'static str),
+    /// The server refused the hello, for this reason.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl From<TlsError> for HandshakeError {
+    fn from(e: TlsError) -> Self {
+        match e.0 {
+            rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
+            | rustls::Error::AlertReceived(AlertDescription::AccessDenied) => Self::WrongKey,
+            _ => Self::Tls(e),
+        }
     }
 }
 
-/// Runs the server's side. Returns only after the caller has proved that it has the key.
-pub(crate) async fn accept(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    key: &ClusterKey,
+/// What both sides do: TLS, and in it one frame each way.
+#[derive(Debug)]
+struct Exchange {
+    tls: Tls,
+    /// Bytes received so far.
+    received: usize,
+    /// The other side's frame so far.
+    frame: Vec<u8>,
+    output: Vec<u8>,
+}
+
+impl Exchange {
+    fn new(tls: Tls) -> Self {
+        Self { tls, received: 0, frame: Vec::new(), output: Vec::new() }
+    }
+
+    /// Returns the other side's frame when it is complete.
+    fn receive(&mut self, mut bytes: &[u8]) -> Result<Option<(Header, &[u8])>, HandshakeError> {
+        self.received += bytes.len();
+        if self.received > HANDSHAKE_BYTES_MAX {
+            return Err(HandshakeError::Invalid("too many bytes for a handshake"));
+        }
+        self.tls.decrypt(&mut bytes, &mut self.frame)?;
+        self.tls.take_records(&mut self.output);
+        let Some((head, body)) = self.frame.split_first_chunk() else { return Ok(None) };
+        let header = Header::decode(head, BODY_BYTES_MAX).map_err(|e| match e {
+            BadHeader::Version(theirs) => HandshakeError::Version(theirs),
+            _ => HandshakeError::Invalid("a bad header"),
+        })?;
+        if header.opcode != Opcode::Hello || header.payload_bytes > 0 {
+            return Err(HandshakeError::Invalid("a first frame that is no hello"));
+        }
+        if body.len() < header.body_bytes as usize {
+            return Ok(None);
+        }
+        if body.len() > header.body_bytes as usize || crc32c(body) != header.body_crc {
+            return Err(HandshakeError::Invalid("a hello with a wrong length or checksum"));
+        }
+        Ok(Some((header, body)))
+    }
+
+    fn send(&mut self, head: &[u8; HEADER_BYTES], body: &[u8]) -> Result<(), TlsError> {
+        self.tls.encrypt(&[IoSlice::new(head), IoSlice::new(body)], &mut self.output)
+    }
+}
+
+/// The caller's side.
+#[derive(Debug)]
+pub struct Calling {
+    exchange: Exchange,
+    identity: Identity,
+    ends: Option<Ends>,
+    has_said_hello: bool,
+}
+
+impl Calling {
+    /// Begins a handshake on a socket with these addresses.
+    pub fn new(
+        identity: &Identity,
+        local: SocketAddr,
+        server: SocketAddr,
+    ) -> Result<Self, HandshakeError> {
+        let mut exchange = Exchange::new(Tls::caller(&identity.key)?);
+        exchange.tls.take_records(&mut exchange.output);
+        let ends = identity.offers_clear.then(|| ends(local, server));
+        Ok(Self { exchange, identity: identity.clone(), ends, has_said_hello: false })
+    }
+
+    /// Takes the bytes to send. After an error they tell the server its reason.
+    pub fn output(&mut self) -> Vec<u8> {
+        self.exchange.tls.take_records(&mut self.exchange.output);
+        std::mem::take(&mut self.exchange.output)
+    }
+
+    /// Takes received bytes; none mean that the connection has ended. Returns the server's reply
+    /// at the end of the handshake.
+    pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<Welcome>, HandshakeError> {
+        match (self.exchange.received, bytes.first()) {
+            (0, None) => return Err(HandshakeError::NoAnswer),
+            (_, None) => return Err(HandshakeError::Closed),
+            // 21 is an alert, which `decrypt` reports.
+            (0, Some(first)) if ![21, TLS_HANDSHAKE].contains(first) => {
+                return Err(HandshakeError::NotTls);
+            }
+            _ => {}
+        }
+        let Some((header, body)) = self.exchange.receive(bytes)? else {
+            if !self.has_said_hello && !self.exchange.tls.is_handshaking() {
+                self.say_hello()?;
+            }
+            return Ok(None);
+        };
+        if header.status != Status::Ok {
+            return Err(HandshakeError::Refused(String::from_utf8_lossy(body).into_owned()));
+        }
+        let is_due = self.has_said_hello && header.is_reply();
+        match codec::decode::<Welcome>(body) {
+            Ok(welcome) if is_due && (self.ends.is_some() || !welcome.clear) => Ok(Some(welcome)),
+            _ => Err(HandshakeError::Invalid("a reply that doesn't fit the hello")),
+        }
+    }
+
+    fn say_hello(&mut self) -> Result<(), TlsError> {
+        let Identity { ref key, cluster, role, session, node, lane, peer, .. } = self.identity;
+        let proof = Proof::of_key(key, &self.exchange.tls.binding()?);
+        let ends = self.ends.clone();
+        let body = codec::encode(&Hello { proof, cluster, role, session, node, lane, peer, ends });
+        self.has_said_hello = true;
+        self.exchange.send(&Header::request(Opcode::Hello, 0).with_body(&body).encode(), &body)
+    }
+
+    /// What encrypts the connection from here on; `None`: it goes on in the clear.
+    pub fn finish(self, welcome: &Welcome) -> Option<Tls> {
+        (!welcome.clear).then_some(self.exchange.tls)
+    }
+}
+
+/// What a server's port needs for its handshakes.
+#[derive(Clone, Debug)]
+pub struct Port {
+    key: ClusterKey,
     cluster: ClusterId,
-) -> Result<Hello, String> {
-    let first = next(stream).await.map_err(|e| e.to_string())?;
-    if first.header.opcode != Opcode::Hello || first.header.is_reply() {
-        return Err("the first frame is not a hello".into());
-    }
-    let hello: Hello = codec::decode(&first.body).map_err(|e| e.to_string())?;
-    let nonce_s = random().map_err(|e| e.to_string())?;
-    if hello.cluster != ClusterId::default() && hello.cluster != cluster {
-        let text = format!("this is cluster {cluster}, not {}", hello.cluster);
-        let refusal = Frame::refusal(&first.header, Status::Forbidden, &text);
-        refusal.write(stream).await.map_err(|e| e.to_string())?;
-        return Err(text);
-    }
-    let challenge = Challenge {
-        nonce: nonce_s,
-        proof: auth::server_proof(key, &first.body, &nonce_s),
-        cluster,
-    };
-    Frame::new(first.header.reply(Status::Ok), codec::encode(&challenge).into(), Bytes::new())
-        .write(stream)
-        .await
-        .map_err(|e| e.to_string())?;
-    let second = next(stream).await.map_err(|e| e.to_string())?;
-    if second.header.opcode != Opcode::Prove || second.header.is_reply() {
-        return Err("the second frame is not a proof".into());
-    }
-    let proof: Proof = codec::decode(&second.body).map_err(|e| e.to_string())?;
-    if !auth::check_client(key, &first.body, &nonce_s, &proof.proof) {
-        // The caller learns only that its key is wrong.
-        let _ = Frame::refusal(&second.header, Status::Forbidden, "wrong cluster key")
-            .write(stream)
-            .await;
-        return Err("wrong cluster key".into());
-    }
-    Frame::new(second.header.reply(Status::Ok), Bytes::new(), Bytes::new())
-        .write(stream)
-        .await
-        .map_err(|e| e.to_string())?;
-    Ok(hello)
+    config: Arc<ServerConfig>,
 }
 
-async fn next(stream: &mut (impl AsyncRead + Unpin)) -> Result<Frame, ReadError> {
-    match Frame::read_within(stream, HANDSHAKE_BODY_MAX, false).await? {
-        Some(frame) => Ok(frame),
-        None => Err(ReadError::Io(std::io::ErrorKind::UnexpectedEof.into())),
+impl Port {
+    /// A port of this cluster.
+    pub fn new(key: ClusterKey, cluster: ClusterId) -> Self {
+        Self { config: tls::server_config(&key), key, cluster }
+    }
+
+    /// Begins the handshake of an accepted connection.
+    pub fn answer(&self) -> Result<Answering, HandshakeError> {
+        let exchange = Exchange::new(Tls::server(&self.config)?);
+        let hello = Header::request(Opcode::Hello, 0);
+        Ok(Answering { exchange, port: self.clone(), hello, without_tls: Vec::new() })
+    }
+}
+
+/// The server's side.
+#[derive(Debug)]
+pub struct Answering {
+    exchange: Exchange,
+    port: Port,
+    /// The header of the caller's hello.
+    hello: Header,
+    /// The first bytes of a caller that doesn't speak TLS.
+    without_tls: Vec<u8>,
+}
+
+impl Answering {
+    /// Takes the bytes to send. After an error they tell a program of ours its reason. Others get
+    /// nothing.
+    pub fn output(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.exchange.output)
+    }
+
+    /// Takes received bytes; none mean that the connection has ended. Returns the hello when the
+    /// caller has proved that it has the key. Then [`Self::welcome`] or [`Self::refuse`] follows.
+    pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<Hello>, HandshakeError> {
+        let Some(&first) = bytes.first() else {
+            let is_junk = !self.without_tls.is_empty();
+            return Err(if is_junk { HandshakeError::NotTls } else { HandshakeError::Closed });
+        };
+        if self.exchange.received == 0 && first != TLS_HANDSHAKE || !self.without_tls.is_empty() {
+            return self.receive_without_tls(bytes).map(|()| None);
+        }
+        let (header, hello) = match self.exchange.receive(bytes) {
+            Ok(Some((header, body))) => (header, codec::decode::<Hello>(body)),
+            Ok(None) => return Ok(None),
+            Err(HandshakeError::Version(theirs)) => {
+                let (head, text) = version_refusal(theirs, 0);
+                self.exchange.send(&head, text.as_bytes())?;
+                return Err(HandshakeError::Version(theirs));
+            }
+            Err(e) => return Err(e),
+        };
+        let (Ok(hello), false) = (hello, header.is_reply()) else {
+            return Err(HandshakeError::Invalid("an unreadable hello"));
+        };
+        self.hello = header;
+        if !hello.proof.is_valid(&self.port.key, &self.exchange.tls.binding()?) {
+            self.refuse("wrong cluster key");
+            return Err(HandshakeError::WrongKey);
+        }
+        if ![ClusterId::default(), self.port.cluster].contains(&hello.cluster) {
+            let why = format!("this is cluster {}, not {}", self.port.cluster, hello.cluster);
+            self.refuse(&why);
+            return Err(HandshakeError::Refused(why));
+        }
+        Ok(Some(hello))
+    }
+
+    /// Programs before wire version 27 begin with a frame. They get a refusal that they can read.
+    fn receive_without_tls(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
+        let seen = &mut self.without_tls;
+        seen.extend(bytes.iter().take(HEADER_BYTES - seen.len()));
+        if seen.iter().zip(MAGIC.to_le_bytes()).any(|(byte, magic)| *byte != magic) {
+            return Err(HandshakeError::NotTls);
+        }
+        let Some(head) = seen.first_chunk() else { return Ok(()) };
+        let Err(BadHeader::Version(theirs)) = Header::decode(head, 0) else {
+            return Err(HandshakeError::NotTls);
+        };
+        let request_id = head[8..].first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
+        let (head, text) = version_refusal(theirs, request_id);
+        self.exchange.output = [&head, text.as_bytes()].concat();
+        Err(HandshakeError::Version(theirs))
+    }
+
+    /// Refuses the hello. The connection is to be closed after the output.
+    pub fn refuse(&mut self, why: &str) {
+        let header = self.hello.reply(Status::Forbidden).with_body(why.as_bytes());
+        // If that fails, the caller only sees the connection close.
+        let _ = self.exchange.send(&header.encode(), why.as_bytes());
+    }
+
+    /// Accepts the hello. Returns the last bytes to send, and what encrypts the connection after
+    /// them, unless it goes on in the `clear`.
+    pub fn welcome(mut self, clear: bool) -> Result<(Vec<u8>, Option<Tls>), HandshakeError> {
+        let body = codec::encode(&Welcome { cluster: self.port.cluster, clear });
+        self.exchange.send(&self.hello.reply(Status::Ok).with_body(&body).encode(), &body)?;
+        Ok((self.output(), (!clear).then_some(self.exchange.tls)))
+    }
+}
+
+/// The header and the text of a refusal, in the wire version of the caller.
+fn version_refusal(theirs: u8, request_id: u64) -> ([u8; HEADER_BYTES], String) {
+    let text = format!(
+        "it speaks wire version {WIRE_VERSION}, this program {theirs}: install the same version of \
+         ebb on both sides"
+    );
+    let header = Header::request(Opcode::Hello, request_id).reply(Status::Forbidden);
+    (header.with_body(text.as_bytes()).encode_as(theirs), text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(byte: u8) -> ClusterKey {
+        ClusterKey::new([byte; 32])
+    }
+
+    fn pair(callers_key: u8) -> (Calling, Answering) {
+        let at = SocketAddr::from(([127, 0, 0, 1], 1));
+        let calling = Calling::new(&Identity::new(key(callers_key), Role::Client), at, at);
+        let answering = Port::new(key(1), ClusterId(7)).answer();
+        (calling.expect("begun"), answering.expect("begun"))
+    }
+
+    /// Both ends after TLS, and the caller's hello, which the server hasn't got.
+    fn before_hello() -> (Calling, Answering, Vec<u8>) {
+        let (mut calling, mut answering) = pair(1);
+        assert_eq!(answering.receive(&calling.output()).expect("TLS"), None);
+        calling.has_said_hello = true;
+        assert_eq!(calling.receive(&answering.output()).expect("TLS"), None);
+        assert_eq!(answering.receive(&calling.output()).expect("TLS"), None);
+        let hello = Hello {
+            proof: Proof::of_key(&key(1), &calling.exchange.tls.binding().expect("after TLS")),
+            cluster: ClusterId(7),
+            role: Role::Meta,
+            session: SessionId(0),
+            node: NodeId(0),
+            lane: 0,
+            peer: None,
+            ends: None,
+        };
+        (calling, answering, codec::encode(&hello))
+    }
+
+    fn header_of(hello: &[u8]) -> Header {
+        Header::request(Opcode::Hello, 0).with_body(hello)
+    }
+
+    #[test]
+    fn a_handshake_does_not_depend_on_how_its_bytes_arrive() {
+        let (mut calling, mut answering) = pair(1);
+        let mut hello = None;
+        for _ in 0..2 {
+            for byte in calling.output() {
+                hello = answering.receive(&[byte]).expect("valid");
+            }
+            for byte in answering.output() {
+                assert_eq!(calling.receive(&[byte]).expect("valid"), None);
+            }
+        }
+        assert_eq!(hello.expect("proved").role, Role::Client);
+        let (reply, _) = answering.welcome(false).expect("encrypted");
+        let welcome = reply.iter().map(|byte| calling.receive(&[*byte]).expect("valid")).last();
+        assert_eq!(welcome, Some(Some(Welcome { cluster: ClusterId(7), clear: false })));
+    }
+
+    #[test]
+    fn both_ends_learn_of_a_wrong_key_before_any_hello() {
+        let (mut calling, mut answering) = pair(2);
+        answering.receive(&calling.output()).expect("TLS");
+        assert!(matches!(calling.receive(&answering.output()), Err(HandshakeError::WrongKey)));
+        assert!(!calling.has_said_hello);
+        assert!(matches!(answering.receive(&calling.output()), Err(HandshakeError::WrongKey)));
+    }
+
+    #[test]
+    fn a_server_that_only_shows_the_public_key_gets_no_hello() {
+        use rustls::server::AlwaysResolvesServerRawPublicKeys;
+        let (private, public) = (tls::server_key(&key(2)).0, tls::server_key(&key(1)).1);
+        let forged = Arc::new(rustls::sign::CertifiedKey::new(vec![public], private));
+        let mut port = Port::new(key(2), ClusterId(7));
+        Arc::make_mut(&mut port.config).cert_resolver =
+            Arc::new(AlwaysResolvesServerRawPublicKeys::new(forged));
+        let (mut calling, mut answering) = (pair(1).0, port.answer().expect("begun"));
+        answering.receive(&calling.output()).expect("TLS");
+        assert!(matches!(calling.receive(&answering.output()), Err(HandshakeError::Tls(_))));
+        assert!(!calling.has_said_hello);
+    }
+
+    #[test]
+    fn a_proof_is_worth_nothing_on_another_connection() {
+        let (mut calling, mut answering, hello) = before_hello();
+        let (mut other_calling, mut other_answering, _) = before_hello();
+        for calling in [&mut calling, &mut other_calling] {
+            calling.exchange.send(&header_of(&hello).encode(), &hello).expect("encrypted");
+        }
+        assert!(answering.receive(&calling.output()).expect("its own").is_some());
+        let replayed = other_answering.receive(&other_calling.output());
+        assert!(matches!(replayed, Err(HandshakeError::WrongKey)), "{replayed:?}");
+    }
+
+    #[test]
+    fn a_caller_stays_encrypted_unless_it_has_offered_otherwise() {
+        let (mut calling, answering, _) = before_hello();
+        let (reply, _) = answering.welcome(true).expect("encrypted");
+        assert!(matches!(calling.receive(&reply), Err(HandshakeError::Invalid(_))));
+    }
+
+    #[test]
+    fn a_later_version_is_told_in_its_own_frames() {
+        let (mut calling, mut answering, hello) = before_hello();
+        let later = WIRE_VERSION + 1;
+        calling.exchange.send(&header_of(&hello).encode_as(later), &hello).expect("encrypted");
+        let refused = answering.receive(&calling.output());
+        assert!(matches!(refused, Err(HandshakeError::Version(v)) if v == later), "{refused:?}");
+        let told = calling.receive(&answering.output());
+        assert!(matches!(told, Err(HandshakeError::Version(v)) if v == later), "{told:?}");
+    }
+
+    #[test]
+    fn a_stranger_may_send_only_a_few_kibibytes() {
+        // rustls would wait for the 60,000 bytes that this ClientHello announces.
+        let mut endless = vec![22, 3, 1, 0x40, 0, 1, 0, 0xea, 0x60];
+        endless.resize(HANDSHAKE_BYTES_MAX, 0);
+        let (_, mut answering) = pair(1);
+        assert_eq!(answering.receive(&endless).expect("it waits"), None);
+        assert!(matches!(answering.receive(&[0]), Err(HandshakeError::Invalid(_))));
     }
 }

@@ -1,5 +1,5 @@
-//! Frames, handshake and calls over tokio sockets. This is the client side of every port, and the
-//! server side of the metadata plane's port.
+//! Frames and calls over tokio sockets. This is the client side of every port, and the server side
+//! of the metadata plane's port. [`handshake`] and [`tls`] do no I/O, and serve the ring, too.
 //!
 //! A [`Connection`] carries many calls at once. A call returns the reply, or an [`RpcError`] that
 //! says whether the request may have taken effect. Only [`MetaClient`] retries: its requests are
@@ -8,15 +8,17 @@
 //! The meaning of the calls, grants, maps and sessions are in ebb-client.
 
 pub mod awake;
+pub mod blocking;
 mod connection;
 mod error;
 mod frame;
-mod handshake;
+pub mod handshake;
 mod meta;
-mod sealed;
 mod seldom;
 pub mod server;
 mod shards;
+mod socket;
+pub mod tls;
 mod writer;
 
 pub use connection::Connection;
@@ -24,6 +26,5 @@ pub use error::RpcError;
 pub use frame::Frame;
 pub use handshake::Identity;
 pub use meta::LeaderClient;
-pub use sealed::Secret;
 pub use seldom::Seldom;
 pub use shards::MetaClient;

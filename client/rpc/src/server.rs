@@ -7,8 +7,9 @@
 //! sender.
 
 use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES};
-use crate::handshake;
+use crate::handshake::Port;
 use crate::seldom::Seldom;
+use crate::socket::Socket;
 use crate::writer::FrameWriter;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{ClusterKey, Hello};
@@ -19,7 +20,6 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::io::BufReader;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
@@ -37,7 +37,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// Its hello, which the handshake has proved.
-    pub hello: Hello,
+    pub hello: Arc<Hello>,
     /// Its address.
     pub address: SocketAddr,
     /// Number of the connection, unique in this process.
@@ -79,6 +79,7 @@ pub async fn serve<H: Handler>(
     counters: Arc<Counters>,
     shutdown: CancellationToken,
 ) {
+    let port = Port::new(key, cluster);
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let strangers = Arc::new(Strangers::default());
     let mut connection = 0u64;
@@ -106,7 +107,7 @@ pub async fn serve<H: Handler>(
         // A slot is free, or will be at once, because the aborted task only has to end.
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
         connection += 1;
-        let (key, handler, counters) = (key.clone(), Arc::clone(&handler), Arc::clone(&counters));
+        let (port, handler, counters) = (port.clone(), Arc::clone(&handler), Arc::clone(&counters));
         let stop = shutdown.child_token();
         let others = Arc::clone(&strangers);
         let serving = async move {
@@ -114,7 +115,7 @@ pub async fn serve<H: Handler>(
             let serving = Serving { body_bytes_max, handler, counters, strangers: others };
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = serving.connection(stream, address, connection, &key, cluster) => {}
+                () = serving.connection(stream, address, connection, &port) => {}
             }
         };
         // Under the lock, so that the task is in the table before its handshake can end.
@@ -140,24 +141,22 @@ impl<H: Handler> Serving<H> {
 
     async fn connection(
         self,
-        mut stream: TcpStream,
+        stream: TcpStream,
         address: SocketAddr,
         connection: u64,
-        key: &ClusterKey,
-        cluster: ClusterId,
+        port: &Port,
     ) {
         let _ = stream.set_nodelay(true);
-        let proving = handshake::accept(&mut stream, key, cluster);
+        let proving = Socket::accept(stream, port);
         let proved = crate::awake::timeout(HANDSHAKE_TIMEOUT, proving).await;
         self.strangers.lock().unwrap_or_else(PoisonError::into_inner).remove(&connection);
-        let hello = match proved {
-            Ok(Ok(hello)) => hello,
-            Ok(Err(reason)) => return self.refused(address, &reason),
+        let (socket, hello) = match proved {
+            Ok(Ok(proved)) => proved,
+            Ok(Err(reason)) => return self.refused(address, &reason.to_string()),
             Err(_) => return self.refused(address, "the handshake timed out"),
         };
-        let peer = Peer { hello, address, connection };
-        let (read, write) = stream.into_split();
-        let mut read = BufReader::with_capacity(REQUESTS_READ_AHEAD_BYTES, read);
+        let peer = Peer { hello: Arc::new(hello), address, connection };
+        let (mut read, write) = socket.split(REQUESTS_READ_AHEAD_BYTES);
         // Handlers that still run when the connection ends don't keep it open.
         let ended = CancellationToken::new();
         let _end = ended.clone().drop_guard();

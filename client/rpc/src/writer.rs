@@ -11,11 +11,11 @@
 //! sent, the connection ends, and all calls in flight fail.
 
 use crate::frame::Frame;
-use bytes::{Buf, Bytes};
+use crate::socket::WriteHalf;
+use bytes::Bytes;
 use std::collections::VecDeque;
-use std::io::{Error, ErrorKind, IoSlice, Result};
+use std::io::{Error, ErrorKind, Result};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::{Mutex as Lock, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
@@ -23,8 +23,6 @@ use tokio_util::sync::CancellationToken;
 const SMALL_BYTES_MAX: usize = 16 << 10;
 /// Limit of queued bytes. Further callers wait for the socket.
 const LINE_BYTES_MAX: usize = 256 << 10;
-/// Limit of pieces in one system call.
-const SLICES_MAX: usize = 128;
 
 /// Sends frames. When it is dropped, this direction of the connection is closed.
 pub(crate) struct FrameWriter {
@@ -32,7 +30,7 @@ pub(crate) struct FrameWriter {
 }
 
 struct Shared {
-    half: Arc<Lock<OwnedWriteHalf>>,
+    half: Arc<Lock<WriteHalf>>,
     line: Mutex<Line>,
     /// Cancelled when the connection has ended, on either side.
     ended: CancellationToken,
@@ -47,7 +45,7 @@ struct Line {
     led: bool,
 }
 
-type Half = OwnedMutexGuard<OwnedWriteHalf>;
+type Half = OwnedMutexGuard<WriteHalf>;
 
 fn gone() -> Error {
     Error::from(ErrorKind::ConnectionReset)
@@ -95,9 +93,9 @@ impl Shared {
     }
 
     /// Writes all pieces, and waits for the socket if necessary.
-    async fn write(&self, half: &Half, pieces: &mut VecDeque<Bytes>) -> Result<()> {
+    async fn write(&self, half: &mut Half, pieces: &mut VecDeque<Bytes>) -> Result<()> {
         let all = async {
-            while !try_write(half, pieces)? {
+            while !half.try_write(pieces)? {
                 half.writable().await?;
             }
             Ok(())
@@ -108,7 +106,7 @@ impl Shared {
 
     /// Writes the queue until it is empty.
     async fn write_line(self: Arc<Self>, half: Option<Half>, mut pieces: VecDeque<Bytes>) {
-        let half = match half {
+        let mut half = match half {
             Some(half) => half,
             None => match self.lock().await {
                 Ok(half) => half,
@@ -116,7 +114,7 @@ impl Shared {
             },
         };
         loop {
-            if self.write(&half, &mut pieces).await.is_err() {
+            if self.write(&mut half, &mut pieces).await.is_err() {
                 return;
             }
             match self.take_or_leave() {
@@ -127,49 +125,18 @@ impl Shared {
     }
 }
 
-/// Writes what the socket accepts now. Returns whether that was everything.
-fn try_write(half: &OwnedWriteHalf, pieces: &mut VecDeque<Bytes>) -> Result<bool> {
-    while !pieces.is_empty() {
-        let written = {
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let mut n = 0;
-            for (slice, piece) in slices.iter_mut().zip(pieces.iter()) {
-                *slice = IoSlice::new(piece);
-                n += 1;
-            }
-            half.try_write_vectored(&slices[..n])
-        };
-        let mut written = match written {
-            Ok(0) => return Err(ErrorKind::WriteZero.into()),
-            Ok(n) => n,
-            Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(false),
-            Err(e) => return Err(e),
-        };
-        while let Some(front) = pieces.front_mut() {
-            let n = written.min(front.len());
-            front.advance(n);
-            written -= n;
-            if front.has_remaining() {
-                break;
-            }
-            pieces.pop_front();
-        }
-    }
-    Ok(true)
-}
-
 /// The duty to write the queue. If its caller is cancelled, a task takes it over.
 struct Lead(Option<Arc<Shared>>);
 
 impl Lead {
     fn write_line(mut self) -> Result<()> {
         let Some(shared) = self.0.take() else { return Ok(()) };
-        let Ok(half) = Arc::clone(&shared.half).try_lock_owned() else {
+        let Ok(mut half) = Arc::clone(&shared.half).try_lock_owned() else {
             tokio::spawn(shared.write_line(None, VecDeque::new()));
             return Ok(());
         };
         while let Some(mut pieces) = shared.take_or_leave() {
-            if !try_write(&half, &mut pieces).map_err(|e| shared.failed(e))? {
+            if !half.try_write(&mut pieces).map_err(|e| shared.failed(e))? {
                 tokio::spawn(shared.write_line(Some(half), pieces));
                 return Ok(());
             }
@@ -190,7 +157,7 @@ impl Drop for Lead {
 }
 
 impl FrameWriter {
-    pub(crate) fn new(half: OwnedWriteHalf, ended: CancellationToken) -> Self {
+    pub(crate) fn new(half: WriteHalf, ended: CancellationToken) -> Self {
         let half = Arc::new(Lock::new(half));
         Self { shared: Arc::new(Shared { half, line: Mutex::default(), ended }) }
     }
@@ -221,15 +188,15 @@ impl FrameWriter {
                 None => {}
             }
         }
-        let half = shared.lock().await?;
+        let mut half = shared.lock().await?;
         // Queued frames go first.
         let mut all = shared.take();
         all.append(&mut pieces);
-        if try_write(&half, &mut all).map_err(|e| shared.failed(e))? {
+        if half.try_write(&mut all).map_err(|e| shared.failed(e))? {
             return Ok(());
         }
         let shared = Arc::clone(shared);
-        let rest = tokio::spawn(async move { shared.write(&half, &mut all).await });
+        let rest = tokio::spawn(async move { shared.write(&mut half, &mut all).await });
         rest.await.map_err(|_| gone())?
     }
 }

@@ -153,7 +153,7 @@ impl TestCluster {
                 let listener = tokio::net::TcpListener::bind(format!("{outside}:0")).await;
                 let listener = listener.expect("a port");
                 let port = listener.local_addr().expect("bound").port();
-                rules.serve(listener, format!("{inside}:{port}"));
+                rules.serve(listener, format!("{inside}:{port}"), key.clone(), cluster);
                 ports.push(port);
             }
             running.push(Node::start(ebb_dataplane::NodeConfig {
@@ -174,6 +174,7 @@ impl TestCluster {
                 meta: vec![address.clone()],
                 scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
                 scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
+                encrypt: true,
                 ready_file: Some(dir.path().join(format!("node{n}.ready"))),
             }));
         }

@@ -1,10 +1,15 @@
 //! A proxy between the clients and a data node. It can drop the reply to a session's next write,
 //! and the connection with it, and hold that session's writes until it is released. It passes
-//! everything else unchanged.
+//! everything else unchanged. It has the cluster's key, and so is no relay: it makes a handshake
+//! with each side.
 
+use ebb_dataplane_protocol::auth::{ClusterKey, Hello};
 use ebb_dataplane_protocol::data::CONTEXT_BYTES;
 use ebb_dataplane_protocol::header::HEADER_BYTES;
-use ebb_dataplane_protocol::{Opcode, SessionId};
+use ebb_dataplane_protocol::{ClusterId, Opcode, SessionId};
+use ebb_rpc::Identity;
+use ebb_rpc::blocking::Stream;
+use ebb_rpc::handshake::Port;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -68,14 +73,21 @@ impl Rules {
     }
 
     /// Passes everything from `listener` on to `to`, until the test ends.
-    pub fn serve(&self, listener: TcpListener, to: String) {
+    pub fn serve(&self, listener: TcpListener, to: String, key: ClusterKey, cluster: ClusterId) {
         let rules = self.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (rules, to) = (rules.clone(), to.clone());
+                let (rules, to, key) = (rules.clone(), to.clone(), key.clone());
                 tokio::spawn(async move {
-                    // The node is not running. The client sees its connection close.
-                    if let Ok(node) = TcpStream::connect(&to).await {
+                    // Not `spawn_blocking`, for which the end of a test would wait.
+                    let (joined, both) = tokio::sync::oneshot::channel();
+                    let runtime = tokio::runtime::Handle::current();
+                    std::thread::spawn(move || {
+                        let _entered = runtime.enter();
+                        let _ = joined.send(join(client, &to, key, cluster));
+                    });
+                    // If the node is not running, the client sees its connection close.
+                    if let Ok(Some((client, node))) = both.await {
                         rules.connection(client, node).await;
                     }
                 });
@@ -145,6 +157,39 @@ impl Rules {
             to.write_all(&frame.0).await?;
         }
     }
+}
+
+/// Takes a caller's hello, and says the same to the node. Returns both sockets if they go on in the
+/// clear. The leader's connections don't, and are passed on by two threads.
+fn join(
+    client: TcpStream,
+    to: &str,
+    key: ClusterKey,
+    cluster: ClusterId,
+) -> Option<(TcpStream, TcpStream)> {
+    let (client, node) = (client.into_std().ok()?, std::net::TcpStream::connect(to).ok()?);
+    client.set_nonblocking(false).ok()?;
+    let (client, hello) = Stream::accept(client, &Port::new(key.clone(), cluster), true).ok()?;
+    let Hello { role, session, lane, peer, .. } = hello;
+    let offers_clear = hello.ends.is_some();
+    let identity = Identity { session, lane, peer, offers_clear, ..Identity::new(key, role) };
+    let node = Stream::connect(node, &identity).ok()?;
+    if !offers_clear {
+        let ways = [(client.try_clone().ok()?, node.try_clone().ok()?), (node, client)];
+        for (mut from, mut to) in ways {
+            std::thread::spawn(move || {
+                let _ = std::io::copy(&mut from, &mut to);
+                let _ = to.socket().shutdown(std::net::Shutdown::Both);
+            });
+        }
+        return None;
+    }
+    let of_tokio = |stream: Stream| {
+        let socket = stream.into_clear()?;
+        socket.set_nonblocking(true).ok()?;
+        TcpStream::from_std(socket).ok()
+    };
+    of_tokio(client).zip(of_tokio(node))
 }
 
 /// The bytes of a frame.

@@ -1,21 +1,14 @@
-//! The handshake of every port (I12): a mutual HMAC-SHA256 challenge on the cluster key.
+//! The cluster key, and the two messages that follow TLS on every port (I12; R110, R112).
 //!
-//! ```text
-//! client → server  Hello{nonce_c, role, session, node, peer}
-//! server → client  Challenge{nonce_s, proof = HMAC(key, "ebb-server" ‖ hello ‖ nonce_s)}
-//! client → server  Prove{proof = HMAC(key, "ebb-client" ‖ hello ‖ nonce_s)}
-//! server → client  Ok
-//! ```
-//! No other request is served on a connection before the last step. Both nonces are 16 random
-//! bytes, so that no proof can be replayed. The MAC covers the hello, so that an attacker can't
-//! alter it. Later frames are neither encrypted nor authenticated: their checksums have no key.
+//! The caller sends [`Hello`], and the server replies with [`Welcome`]. No other request is served
+//! before that. TLS and the order of the steps are in ebb-rpc.
 
-use crate::codec;
 use crate::ids::{ClusterId, NodeId, SessionId};
 use crate::map::CoreRef;
 use hmac::{Hmac, KeyInit, Mac};
 use rkyv::{Archive, Deserialize, Serialize};
 use sha2::Sha256;
+use std::net::SocketAddr;
 
 /// Bytes of a MAC.
 pub const MAC_BYTES: usize = 32;
@@ -60,6 +53,11 @@ impl ClusterKey {
     pub fn cluster(&self) -> ClusterId {
         let mac = self.sign(&[b"ebb-cluster"]);
         ClusterId(mac.into_iter().take(16).fold(0, |id, byte| id << 8 | u128::from(byte)))
+    }
+
+    /// The secret half of the Ed25519 key that all servers show in TLS.
+    pub fn server_seed(&self) -> [u8; 32] {
+        self.sign(&[b"ebb-tls-server"])
     }
 
     fn hmac(&self, parts: &[&[u8]]) -> Hmac<Sha256> {
@@ -113,11 +111,50 @@ pub struct PeerHello {
     pub to_store: u128,
 }
 
-/// First frame of every connection.
+/// How a caller shows that it may use the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Proof {
+    /// It has the cluster key: a MAC of the connection's *binding*, a secret that TLS gives to both
+    /// ends. So the proof is worth nothing on another connection.
+    Key([u8; MAC_BYTES]),
+}
+
+impl Proof {
+    /// The proof of a caller that has the key.
+    pub fn of_key(key: &ClusterKey, binding: &[u8; 32]) -> Self {
+        Self::Key(key.sign(&[b"ebb-hello", binding]))
+    }
+
+    /// Whether the proof was made for this key and this connection.
+    pub fn is_valid(&self, key: &ClusterKey, binding: &[u8; 32]) -> bool {
+        match self {
+            Self::Key(mac) => key.verify(&[b"ebb-hello", binding], mac),
+        }
+    }
+}
+
+/// The two ends of a TCP connection, as one of them sees them.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Ends {
+    caller: SocketAddr,
+    server: SocketAddr,
+    /// Names the kernel and the network namespace of the side that looks, if they are known.
+    network: Option<String>,
+}
+
+impl Ends {
+    /// A socket for IPv6 shows IPv4 addresses in a form of its own, which this removes.
+    pub fn new(caller: SocketAddr, server: SocketAddr, network: Option<String>) -> Self {
+        let plain = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
+        Self { caller: plain(caller), server: plain(server), network }
+    }
+}
+
+/// First frame of every connection, inside TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Hello {
-    /// Caller's random nonce.
-    pub nonce: [u8; 16],
+    /// The caller's right to be here.
+    pub proof: Proof,
     /// The cluster that the caller expects; zero means any (at the first contact).
     pub cluster: ClusterId,
     /// The caller's role.
@@ -132,51 +169,32 @@ pub struct Hello {
     /// Only for [`Role::Node`]. One live connection per (calling core, lane, core): after its
     /// proof, a newer one closes the older before its first request is taken.
     pub peer: Option<PeerHello>,
+    /// An offer to go on in the clear: the connection as the caller sees it.
+    pub ends: Option<Ends>,
+}
+
+impl Hello {
+    /// Whether a data node that sees the connection as `here` takes the offer (R112). `encrypt` is
+    /// its setting. A relay has two connections, so the two sides see different ends.
+    pub fn may_go_clear(&self, here: &Ends, encrypt: bool) -> bool {
+        let Some(there) = &self.ends else { return false };
+        let is_for_data = matches!(self.role, Role::Client | Role::Node);
+        let is_direct = (here.caller, here.server) == (there.caller, there.server);
+        // Each network namespace has its own loopback addresses, and a relay may be in two.
+        let is_local = here.server.ip().is_loopback()
+            && here.network.is_some()
+            && here.network == there.network;
+        is_for_data && is_direct && (is_local || !encrypt && !here.server.ip().is_loopback())
+    }
 }
 
 /// The server's reply to [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Challenge {
-    /// The server's random nonce.
-    pub nonce: [u8; 16],
-    /// Proof that the server holds the key.
-    pub proof: [u8; MAC_BYTES],
+pub struct Welcome {
     /// The cluster the server belongs to.
     pub cluster: ClusterId,
-}
-
-/// The client's proof.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Proof {
-    /// Proof that the client holds the key.
-    pub proof: [u8; MAC_BYTES],
-}
-
-/// The server's proof; it covers the hello's encoded bytes.
-pub fn server_proof(key: &ClusterKey, hello: &[u8], nonce_s: &[u8; 16]) -> [u8; MAC_BYTES] {
-    key.sign(&[b"ebb-server", hello, nonce_s])
-}
-/// Whether the server's proof is valid.
-pub fn check_server(key: &ClusterKey, hello: &[u8], c: &Challenge) -> bool {
-    key.verify(&[b"ebb-server", hello, &c.nonce], &c.proof)
-}
-/// The client's proof; it covers the hello's encoded bytes.
-pub fn client_proof(key: &ClusterKey, hello: &[u8], nonce_s: &[u8; 16]) -> [u8; MAC_BYTES] {
-    key.sign(&[b"ebb-client", hello, nonce_s])
-}
-/// Whether the client's proof is valid.
-pub fn check_client(
-    key: &ClusterKey,
-    hello: &[u8],
-    nonce_s: &[u8; 16],
-    proof: &[u8; MAC_BYTES],
-) -> bool {
-    key.verify(&[b"ebb-client", hello, nonce_s], proof)
-}
-
-/// Encodes a hello; both proofs cover these bytes.
-pub fn encode_hello(hello: &Hello) -> Vec<u8> {
-    codec::encode(hello)
+    /// All later frames are sent without TLS.
+    pub clear: bool,
 }
 
 #[cfg(test)]
@@ -184,17 +202,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proofs_need_the_key_the_nonce_and_the_side() {
+    fn a_proof_needs_the_key_and_the_connection() {
         let key = ClusterKey::new([7; 32]);
-        let other = ClusterKey::new([8; 32]);
-        let n = [1; 16];
-        let p = client_proof(&key, b"hello", &n);
-        assert!(check_client(&key, b"hello", &n, &p));
-        assert!(!check_client(&other, b"hello", &n, &p));
-        assert!(!check_client(&key, b"hellO", &n, &p));
-        assert!(!check_client(&key, b"hello", &[2; 16], &p));
-        let c = Challenge { nonce: n, proof: p, cluster: ClusterId(0) };
-        assert!(!check_server(&key, b"hello", &c), "a client's proof isn't a server's");
+        let proof = Proof::of_key(&key, &[1; 32]);
+        assert!(proof.is_valid(&key, &[1; 32]));
+        assert!(!proof.is_valid(&ClusterKey::new([8; 32]), &[1; 32]));
+        assert!(!proof.is_valid(&key, &[2; 32]));
+    }
+
+    #[test]
+    fn only_a_direct_data_connection_may_go_clear() {
+        let ends = |caller: &str, server: &str, network: &str| {
+            let network = (!network.is_empty()).then(|| network.to_owned());
+            Ends::new(caller.parse().expect("valid"), server.parse().expect("valid"), network)
+        };
+        // The answers of a node that encrypts, and of one with `encrypt = false`.
+        let answers = |role, there: Option<&Ends>, here: &Ends| {
+            let (session, node, ends) = (SessionId(1), NodeId(0), there.cloned());
+            let (proof, cluster) = (Proof::Key([0; 32]), ClusterId(0));
+            let hello = Hello { proof, cluster, role, session, node, lane: 0, peer: None, ends };
+            [true, false].map(|encrypt| hello.may_go_clear(here, encrypt))
+        };
+        let local = ends("127.0.0.1:9", "127.0.0.1:1", "a");
+        let mapped = ends("[::ffff:127.0.0.1]:9", "[::ffff:127.0.0.1]:1", "a");
+        assert_eq!(answers(Role::Client, Some(&local), &local), [true, true]);
+        assert_eq!(answers(Role::Node, Some(&local), &mapped), [true, true]);
+        assert_eq!(answers(Role::Client, None, &local), [false, false]);
+        assert_eq!(answers(Role::Meta, Some(&local), &local), [false, false]);
+        let unknown = ends("127.0.0.1:9", "127.0.0.1:1", "");
+        assert_eq!(answers(Role::Client, Some(&unknown), &unknown), [false, false]);
+        for relayed in [
+            ends("127.0.0.1:8", "127.0.0.1:1", "a"),
+            ends("127.0.0.1:9", "127.0.0.2:1", "a"),
+            ends("127.0.0.1:9", "127.0.0.1:1", "b"),
+        ] {
+            assert_eq!(answers(Role::Client, Some(&local), &relayed), [false, false]);
+        }
+        let far = ends("10.0.0.1:9", "10.0.0.2:1", "a");
+        let here = |caller| ends(caller, "10.0.0.2:1", "b");
+        assert_eq!(answers(Role::Client, Some(&far), &here("10.0.0.1:9")), [false, true]);
+        assert_eq!(answers(Role::Client, Some(&far), &here("10.0.0.3:9")), [false, false]);
     }
 
     #[test]

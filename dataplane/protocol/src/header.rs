@@ -24,7 +24,7 @@ pub const HEADER_BYTES: usize = 64;
 /// "EBB1" read as a little-endian u32.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"EBB1");
 /// Version of the wire protocol.
-pub const WIRE_VERSION: u8 = 26;
+pub const WIRE_VERSION: u8 = 27;
 /// Largest body on a data port.
 pub const BODY_BYTES_MAX_DATA: u32 = 256 << 10;
 /// Largest body on a metadata port.
@@ -48,10 +48,8 @@ pub const FLAG_JOB: u16 = 16;
 #[repr(u8)]
 pub enum Opcode {
     // --- every port: the handshake of `auth` -------------------------------
-    /// First frame of a connection: body [`crate::auth::Hello`]; reply [`crate::auth::Challenge`].
+    /// First frame of a connection: body [`crate::auth::Hello`]; reply [`crate::auth::Welcome`].
     Hello = 0x01,
-    /// Second frame: body [`crate::auth::Proof`]; reply with an empty body.
-    Prove = 0x02,
     /// Checks that the peer is alive; empty body.
     Ping = 0x03,
     // --- data ports, clients -----------------------------------------------
@@ -85,7 +83,6 @@ impl Opcode {
     pub const fn from_u8(v: u8) -> Option<Self> {
         Some(match v {
             0x01 => Self::Hello,
-            0x02 => Self::Prove,
             0x03 => Self::Ping,
             0x10 => Self::Present,
             0x11 => Self::Read,
@@ -237,9 +234,14 @@ impl Header {
 
     /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
+        self.encode_as(WIRE_VERSION)
+    }
+
+    /// Encodes the header for a program of another wire version, to tell it why it is refused.
+    pub fn encode_as(&self, version: u8) -> [u8; HEADER_BYTES] {
         let mut b = [0u8; HEADER_BYTES];
         b[0..4].copy_from_slice(&MAGIC.to_le_bytes());
-        b[4] = WIRE_VERSION;
+        b[4] = version;
         b[5] = self.opcode as u8;
         b[6..8].copy_from_slice(&self.flags.to_le_bytes());
         b[8..16].copy_from_slice(&self.request_id.to_le_bytes());

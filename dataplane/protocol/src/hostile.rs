@@ -6,7 +6,7 @@
 //! mutations of the inputs in the normal test suite. `fuzz/` runs the same functions under
 //! libFuzzer. Servers don't use this module.
 
-use crate::auth::{Challenge, ClusterKey, Hello, Proof, Role, encode_hello};
+use crate::auth::{ClusterKey, Ends, Hello, Proof, Role, Welcome};
 use crate::codec;
 use crate::control::{Control, ControlReply, CoreStats, FlushDone, SealItem, WindowEntry};
 use crate::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
@@ -222,11 +222,10 @@ pub fn grant(bytes: &[u8]) {
 /// Checks the messages of the handshake.
 pub fn auth(bytes: &[u8]) {
     archive::<Hello>(bytes);
-    archive::<Challenge>(bytes);
-    archive::<Proof>(bytes);
-    let key = ClusterKey::new([7; 32]);
-    if let Ok(c) = codec::decode::<Challenge>(bytes) {
-        assert!(!crate::auth::check_server(&key, b"hello", &c), "an unsigned proof was accepted");
+    archive::<Welcome>(bytes);
+    if let Ok(hello) = codec::decode::<Hello>(bytes) {
+        let key = ClusterKey::new([7; 32]);
+        assert!(!hello.proof.is_valid(&key, &[1; 32]), "an unsigned proof was accepted");
     }
     if let Ok(text) = std::str::from_utf8(bytes)
         && let Ok(key) = ClusterKey::from_hex(text)
@@ -339,19 +338,21 @@ fn grants() -> Vec<Vec<u8>> {
 }
 
 fn handshakes() -> Vec<Vec<u8>> {
+    let at = ([127, 0, 0, 1], 7401).into();
     let hello = Hello {
-        nonce: [1; 16],
+        proof: Proof::Key([4; 32]),
         cluster: ClusterId(5),
         role: Role::Client,
         session: SessionId(2),
         node: NodeId(3),
         lane: 1,
         peer: None,
+        ends: None,
     };
     vec![
-        encode_hello(&hello),
-        codec::encode(&Challenge { nonce: [2; 16], cluster: ClusterId(5), proof: [3; 32] }),
-        codec::encode(&Proof { proof: [4; 32] }),
+        codec::encode(&hello),
+        codec::encode(&Hello { ends: Some(Ends::new(at, at, Some("net".into()))), ..hello }),
+        codec::encode(&Welcome { cluster: ClusterId(5), clear: true }),
         ClusterKey::new([5; 32]).to_hex().into_bytes(),
     ]
 }

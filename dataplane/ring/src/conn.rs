@@ -102,6 +102,11 @@ impl Reactor {
         self.conns.get(conn.0).map(|c| c.peer)
     }
 
+    /// This side's address, as long as the connection exists.
+    pub fn local(&self, conn: ConnId) -> Option<SocketAddr> {
+        self.conns.get(conn.0)?.stream.local_addr().ok()
+    }
+
     /// Receives the available bytes, at least one and at most `range.len()`, into `buf[range]`.
     /// [`Event::Received`] follows; the end of the stream is [`NetError::Eof`].
     pub fn recv_some(

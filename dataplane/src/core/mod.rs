@@ -476,7 +476,7 @@ impl<B: Buffer> Core<B> {
             },
             Opcode::PeerRead => r.peer.role == Role::Node,
             Opcode::Replicate => r.peer.role == Role::Node,
-            Opcode::Hello | Opcode::Prove | Opcode::Meta | Opcode::Raft => {
+            Opcode::Hello | Opcode::Meta | Opcode::Raft => {
                 return self.io.refuse(owed, Refusal::of(Status::BadRequest));
             }
         };

@@ -26,7 +26,7 @@ impl Glue {
         match command {
             Command::Read { token, offset, buf, range } => {
                 let done =
-                    self.reactor.read(self.file, RingToken(token.0), buf, range.clone(), offset);
+                    self.net.ring.read(self.file, RingToken(token.0), buf, range.clone(), offset);
                 if let Err(r) = done {
                     let buf = r.back;
                     self.refused(r.why, token, Command::Read { token, offset, buf, range });
@@ -34,7 +34,7 @@ impl Glue {
             }
             Command::Write { token, offset, buf, range } => {
                 let segment = Segment::Shared(buf, range);
-                let done = self.reactor.write(
+                let done = self.net.ring.write(
                     self.file,
                     RingToken(token.0),
                     segment,
@@ -51,7 +51,7 @@ impl Glue {
                 self.write_meta(token, offset, bytes, durable);
             }
             Command::Sync { token } => {
-                if let Err(why) = self.reactor.sync(self.file, RingToken(token.0)) {
+                if let Err(why) = self.net.ring.sync(self.file, RingToken(token.0)) {
                     self.refused(why, token, Command::Sync { token });
                 }
             }
@@ -61,7 +61,7 @@ impl Glue {
                     self.deferred.push_back(Command::Job(job));
                 }
             }
-            Command::Call(call) => self.peers.call(&mut self.reactor, call, self.now_ms),
+            Command::Call(call) => self.peers.call(&mut self.net, call, self.now_ms),
             Command::RefreshMap => {
                 // The heartbeat brings a report, too.
                 if self.published_ms < self.now_ms {
@@ -76,12 +76,12 @@ impl Glue {
     /// Writes the store's own bytes. There are few, so they are copied into a slot of the arena.
     fn write_meta(&mut self, token: Token, offset: u64, bytes: Arc<AlignedBuf>, durable: bool) {
         let len = bytes.len();
-        let mut buf = super::slots::take(self.reactor.arena(), len, Pool::Background)
+        let mut buf = super::slots::take(self.net.ring.arena(), len, Pool::Background)
             .unwrap_or_else(|| Buf::unpooled(len));
         buf[..len].copy_from_slice(&bytes);
         let durability = if durable { Durability::Dsync } else { Durability::Buffered };
         let segment = Segment::Buf(buf, 0..len);
-        let done = self.reactor.write(self.file, RingToken(token.0), segment, offset, durability);
+        let done = self.net.ring.write(self.file, RingToken(token.0), segment, offset, durability);
         if let Err(r) = done {
             self.refused(r.why, token, Command::WriteMeta { token, offset, bytes, durable });
         }
@@ -128,12 +128,12 @@ impl Glue {
                 }
             }
         }
-        if self.reactor.send(id, RingToken(0), segments).is_err() {
+        if self.net.send(id, segments.into()).is_err() {
             // The connection is broken or closing, so the reply is dropped.
             self.sent(id);
-            self.reactor.close(id);
+            self.net.ring.close(id);
         } else if close {
-            self.reactor.close_when_sent(id);
+            self.net.close_when_sent(id);
         }
     }
 }

@@ -2,9 +2,8 @@
 
 use super::{ConnRef, Glue};
 use crate::core::PeerInfo;
-use ebb_dataplane_protocol::auth::Hello;
 use ebb_dataplane_protocol::{CoreRef, Header, Opcode, SessionId};
-use ebb_ring::{Buf, Class, ConnId, Pool, Token};
+use ebb_ring::{Buf, Class, ConnId, Pool};
 use std::net::SocketAddr;
 use std::ops::Range;
 
@@ -29,10 +28,8 @@ const REPLIES_MS: u64 = 10_000;
 /// The state of a connection's handshake.
 #[derive(Debug)]
 pub(super) enum Stage {
-    /// Nothing received.
-    Hello,
-    /// The challenge was sent.
-    Proof { hello: Box<Hello>, hello_bytes: Vec<u8>, nonce: [u8; 16] },
+    /// `net` runs the handshake.
+    Handshake,
     /// The peer is authenticated.
     Ready(PeerInfo),
 }
@@ -120,8 +117,8 @@ impl Glue {
         let conn = Conn {
             id,
             peer,
-            stage: Stage::Hello,
-            buf: Some(Buf::unpooled(RECEIVE_BYTES)),
+            stage: Stage::Handshake,
+            buf: None,
             unparsed: 0..0,
             partial: None,
             in_flight: 0,
@@ -132,10 +129,9 @@ impl Glue {
             lane: None,
             closing: false,
         };
-        let key = Self::conn_ref(id);
-        self.conns.insert(key, conn);
-        self.resume(key);
-        if self.reactor.room_for_conns() < ROOM_MIN {
+        self.conns.insert(Self::conn_ref(id), conn);
+        self.net.answer(id, &self.port);
+        if self.net.ring.room_for_conns() < ROOM_MIN {
             self.close_oldest_stranger();
         }
     }
@@ -176,7 +172,7 @@ impl Glue {
         buf.copy_within(conn.unparsed.clone(), 0);
         conn.unparsed = 0..left;
         let id = conn.id;
-        if let Err(r) = self.reactor.recv_some(id, Token(0), buf, left..RECEIVE_BYTES) {
+        if let Err(r) = self.net.recv_some(id, buf, left..RECEIVE_BYTES) {
             if let Some(conn) = self.conns.get_mut(&key) {
                 conn.buf = Some(r.back);
             }
@@ -205,7 +201,7 @@ impl Glue {
             {
                 self.lanes.remove(&lane);
             }
-            self.reactor.close(id);
+            self.net.ring.close(id);
         }
     }
 
@@ -227,7 +223,7 @@ impl Glue {
     /// slots from others.
     pub(super) fn close_late(&mut self) {
         let now = self.now_ms;
-        let arena = self.reactor.arena();
+        let arena = self.net.ring.arena();
         let is_short =
             Class::ALL.into_iter().any(|class| arena.available(class, Pool::Clients) == 0);
         let late: Vec<(ConnRef, bool)> = self
@@ -250,7 +246,7 @@ impl Glue {
             }
             self.hang_up(key);
             if let Some(conn) = self.conns.get(&key) {
-                self.reactor.close(conn.id);
+                self.net.ring.close(conn.id);
             }
         }
     }

@@ -7,22 +7,19 @@
 //! closes its connection and is counted, and has no other effect (I12).
 
 use super::conn::{Conn, IN_FLIGHT_MAX, PIECE_BYTES, Partial, Payload, RECEIVE_BYTES, Stage};
+use super::net::ALTERED;
 use super::{ConnRef, Glue};
 use crate::core::{Event as CoreEvent, Reply, Request};
 use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
 use ebb_dataplane_protocol::{Header, Opcode, Status, crc32c};
-use ebb_ring::{Buf, ConnId, NetError, Pool, Token};
+use ebb_ring::{Buf, ConnId, NetError, Pool};
 use ebb_store::BLOCK;
 use std::ops::Range;
 
-/// Largest body of a handshake frame.
-const HANDSHAKE_BODY_MAX: u32 = 4096;
 /// How long a payload waits for a slot before it is answered `Busy`.
 const SLOT_PATIENCE_MS: u64 = 1000;
 /// The retry hint of that `Busy`, in ms.
 const RETRY_SLOT_MS: u32 = 50;
-/// Token of a receive directly into a slot.
-const INTO_SLOT: Token = Token(1);
 
 /// The result of one parsing step.
 enum Parsed {
@@ -51,13 +48,13 @@ impl Glue {
                 && conn.buf.is_some();
         let n = match result {
             Ok(n) => n,
-            Err(_) => {
+            Err(error) => {
                 // The stream or the network ended: the partly received frame is dropped.
                 if !into_slot {
                     conn.buf = Some(buf);
                 }
-                if !matches!(conn.stage, Stage::Ready(_)) && !conn.closing {
-                    self.core.stats.refused_handshakes += 1;
+                if error == ALTERED {
+                    return self.bad_frame(key, "TLS: the bytes were changed on their way");
                 }
                 return self.hang_up(key);
             }
@@ -92,14 +89,10 @@ impl Glue {
         }
     }
 
-    pub(super) fn bad_frame(&mut self, key: ConnRef, why: &str) {
+    fn bad_frame(&mut self, key: ConnRef, why: &str) {
         let Some(conn) = self.conns.get(&key) else { return };
         let peer = conn.peer;
-        if matches!(conn.stage, Stage::Ready(_)) {
-            self.core.stats.refused_frames += 1;
-        } else {
-            self.core.stats.refused_handshakes += 1;
-        }
+        self.core.stats.refused_frames += 1;
         if let Some(others) = self.refusals.due() {
             let core = self.index;
             tracing::warn!(core, %peer, why, others, "connection closed after a bad frame");
@@ -110,20 +103,18 @@ impl Glue {
     fn parse_one(&mut self, key: ConnRef) -> Parsed {
         let now_ms = self.now_ms;
         let Some(conn) = self.conns.get_mut(&key) else { return Parsed::Later };
-        let Conn { buf: Some(buf), unparsed, partial, stage, .. } = conn else {
+        let Conn { buf: Some(buf), unparsed, partial, .. } = conn else {
             return Parsed::Later;
         };
         if partial.is_none() {
             let Some(bytes) = buf[unparsed.clone()].first_chunk::<HEADER_BYTES>() else {
                 return Parsed::More;
             };
-            let ready = matches!(stage, Stage::Ready(_));
-            let body_max = if ready { BODY_BYTES_MAX_DATA } else { HANDSHAKE_BODY_MAX };
-            let header = match Header::decode(bytes, body_max) {
+            let header = match Header::decode(bytes, BODY_BYTES_MAX_DATA) {
                 Ok(header) => header,
                 Err(e) => return Parsed::Bad(e.to_string()),
             };
-            if let Err(why) = expected(&header, ready) {
+            if let Err(why) = expected(&header) {
                 return Parsed::Bad(why.into());
             }
             unparsed.start += HEADER_BYTES;
@@ -180,7 +171,7 @@ impl Glue {
         if unparsed.len() < len.min(BLOCK) {
             return Parsed::More;
         }
-        let Some(mut slot) = super::slots::take(self.reactor.arena(), need, pool) else {
+        let Some(mut slot) = super::slots::take(self.net.ring.arena(), need, pool) else {
             if matches!(frame.payload, Payload::None) {
                 frame.payload = Payload::Waiting { since_ms: now_ms };
                 self.slotless.push_back(key);
@@ -205,7 +196,7 @@ impl Glue {
         let Some(Conn { id, partial: Some(frame), .. }) = self.conns.get_mut(&key) else { return };
         frame.payload = Payload::Receiving { since_ms: self.now_ms };
         let piece = from..in_slot(&frame.header).end.min(from + PIECE_BYTES);
-        if self.reactor.recv_exact(*id, INTO_SLOT, slot, piece).is_err() {
+        if self.net.recv_exact(*id, slot, piece).is_err() {
             self.hang_up(key);
         }
     }
@@ -249,17 +240,11 @@ impl Glue {
     /// Handles a complete frame.
     fn dispatch(&mut self, key: ConnRef, header: Header, body: Vec<u8>, payload: Option<Buf>) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        if conn.closing {
-            return;
-        }
+        let (Stage::Ready(peer), false) = (&conn.stage, conn.closing) else { return };
         conn.in_flight += 1;
-        match &conn.stage {
-            Stage::Ready(peer) => {
-                let request = Request { conn: key, peer: *peer, header, body, payload };
-                self.core.handle(self.now_ms, CoreEvent::Request(request));
-            }
-            Stage::Hello | Stage::Proof { .. } => self.handshake(key, header, body),
-        }
+        self.request_ms = self.now_ms;
+        let request = Request { conn: key, peer: *peer, header, body, payload };
+        self.core.handle(self.now_ms, CoreEvent::Request(request));
     }
 }
 
@@ -269,22 +254,16 @@ fn in_slot(header: &Header) -> Range<usize> {
     head..head + header.payload_bytes as usize
 }
 
-/// Whether a frame is allowed in this state, checked before anything is allocated for it.
-fn expected(header: &Header, ready: bool) -> Result<(), &'static str> {
+/// Whether a frame is allowed, checked before anything is allocated for it.
+fn expected(header: &Header) -> Result<(), &'static str> {
     if header.is_reply() {
         return Err("a reply instead of a request");
-    }
-    if !ready {
-        let opening = matches!(header.opcode, Opcode::Hello | Opcode::Prove);
-        return if opening && header.payload_bytes == 0 { Ok(()) } else { Err("not a handshake") };
     }
     match header.opcode {
         Opcode::Write if header.payload_bytes == header.length && header.length > 0 => Ok(()),
         Opcode::Write => Err("a write whose payload is not its length"),
         Opcode::Replicate => Ok(()),
-        Opcode::Hello | Opcode::Prove | Opcode::Meta | Opcode::Raft => {
-            Err("an opcode that is not allowed here")
-        }
+        Opcode::Hello | Opcode::Meta | Opcode::Raft => Err("an opcode that is not allowed here"),
         _ if header.payload_bytes > 0 => Err("an unexpected payload"),
         _ => Ok(()),
     }

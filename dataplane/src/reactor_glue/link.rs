@@ -1,35 +1,25 @@
-//! One outgoing connection to another core: the caller's side of the handshake (I12), and the
-//! parsing of replies. Payloads are received directly into the buffers of their calls.
+//! One outgoing connection to another core, after its handshake: the parsing of replies.
+//! Payloads are received directly into the buffers of their calls.
 //!
 //! This module decides nothing about calls: it reports the result of each step to `peers`.
 
 use crate::core::{Channel, LinkId, Want};
-use ebb_dataplane_protocol::auth::{self, Challenge, ClusterKey, Hello, PeerHello, Proof, Role};
+use ebb_dataplane_protocol::auth::{ClusterKey, PeerHello, Role};
 use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
-use ebb_dataplane_protocol::{
-    ClusterId, CoreRef, Header, NodeId, Opcode, SessionId, Status, codec, crc32c,
-};
+use ebb_dataplane_protocol::{ClusterId, CoreRef, Header, Opcode, crc32c};
 use ebb_ring::{Buf, ConnId};
+use ebb_rpc::Identity;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Bytes of one receive while frames are parsed.
 pub(super) const RECEIVE_BYTES: usize = 16 << 10;
 
-/// Request ids of the handshake; calls have higher ones.
-const HELLO_ID: u64 = 1;
-const PROVE_ID: u64 = 2;
-pub(super) const CALLS_FROM: u64 = 3;
-
 /// The state of a link.
 #[derive(Debug)]
 pub(super) enum Stage {
-    /// The socket is being connected.
-    Connecting,
-    /// The hello was sent.
-    Hello { hello: Vec<u8> },
-    /// The proof was sent.
-    Proof,
+    /// The socket is being connected, or `net` runs the handshake.
+    Opening,
     /// Calls may be sent.
     Ready,
 }
@@ -80,8 +70,6 @@ pub(super) enum Step {
     IntoSlot(Buf, Range<usize>),
     /// A receive is in progress.
     Wait,
-    /// A reply of the handshake.
-    Greeting(Header, Vec<u8>),
     /// A call's complete reply.
     Reply(Sent, Header, Vec<u8>),
     /// Not a valid frame here.
@@ -93,7 +81,7 @@ impl Link {
         Self {
             name,
             conn,
-            stage: Stage::Connecting,
+            stage: Stage::Opening,
             opened_ms: now_ms,
             unsent: 0,
             sent: BTreeMap::new(),
@@ -160,12 +148,6 @@ impl Link {
         if crc32c(&frame.body) != frame.header.body_crc {
             return Step::Bad("a body whose checksum does not match");
         }
-        if !matches!(self.stage, Stage::Ready) {
-            return match self.partial.take() {
-                Some(p) => Step::Greeting(p.header, p.body),
-                None => Step::Wait,
-            };
-        }
         self.payload()
     }
 
@@ -213,16 +195,6 @@ impl Link {
         if !header.is_reply() {
             return Err("a request instead of a reply");
         }
-        let greeting = match self.stage {
-            Stage::Connecting => return Err("a reply before any request"),
-            Stage::Hello { .. } => Some((Opcode::Hello, HELLO_ID)),
-            Stage::Proof => Some((Opcode::Prove, PROVE_ID)),
-            Stage::Ready => None,
-        };
-        if let Some(due) = greeting {
-            let right = (header.opcode, header.request_id) == due && header.payload_bytes == 0;
-            return if right { Ok(()) } else { Err("not the handshake's reply") };
-        }
         let Some(sent) = self.sent.get(&header.request_id) else {
             return Err("a reply without its call");
         };
@@ -248,47 +220,17 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Returns the first frame, and the bytes of the hello, which both proofs cover.
-    pub(super) fn hello(
-        &self,
-        (to, channel): (CoreRef, Channel),
-        to_store: u128,
-    ) -> Option<(Vec<u8>, Vec<u8>)> {
-        let mut nonce = [0u8; 16];
-        getrandom::fill(&mut nonce).ok()?;
+    /// What this core says in its hello to another one.
+    pub(super) fn identity(&self, (to, channel): (CoreRef, Channel), to_store: u128) -> Identity {
         let peer = PeerHello { from: self.me, store: self.store, boot: self.boot, to, to_store };
-        let hello = auth::encode_hello(&Hello {
-            nonce,
+        Identity {
             cluster: self.cluster,
-            role: Role::Node,
-            session: SessionId(0),
-            node: NodeId(self.me.node.0),
+            node: self.me.node,
             lane: channel as u32,
             peer: Some(peer),
-        });
-        Some((frame(Header::request(Opcode::Hello, HELLO_ID), &hello), hello))
-    }
-
-    /// Returns the second frame, if the challenge proves that the other side has the cluster key.
-    pub(super) fn proof(
-        &self,
-        hello: &[u8],
-        header: &Header,
-        body: &[u8],
-    ) -> Result<Vec<u8>, String> {
-        if header.status != Status::Ok {
-            return Err(String::from_utf8_lossy(body).into_owned());
+            offers_clear: true,
+            ..Identity::new(self.key.clone(), Role::Node)
         }
-        let challenge: Challenge = codec::decode(body).map_err(|e| e.to_string())?;
-        if !auth::check_server(&self.key, hello, &challenge) {
-            return Err("it does not have the cluster's key".into());
-        }
-        if challenge.cluster != self.cluster {
-            return Err(format!("it belongs to cluster {}", challenge.cluster));
-        }
-        let proof = auth::client_proof(&self.key, hello, &challenge.nonce);
-        let body = codec::encode(&Proof { proof });
-        Ok(frame(Header::request(Opcode::Prove, PROVE_ID), &body))
     }
 }
 

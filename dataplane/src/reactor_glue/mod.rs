@@ -11,6 +11,7 @@ mod frames;
 mod handshake;
 mod link;
 mod load;
+mod net;
 #[cfg(test)]
 mod peer_tests;
 mod peers;
@@ -27,9 +28,11 @@ use ebb_ring::{
     Arena, Buf, ConnId, DeviceFile, Event, FileId, ListenerId, MailSender, Mailbox, Reactor,
     SetupError, TurnError, mailbox,
 };
+use ebb_rpc::handshake::Port;
 use ebb_rpc::{Seldom, awake};
 use ebb_store::Store;
 pub(crate) use link::Caller;
+use net::{Net, NetEvent};
 use nix::time::{ClockId, clock_gettime};
 use peers::Peers;
 use std::collections::VecDeque;
@@ -43,6 +46,8 @@ const MAILBOX_MAX: usize = 8192;
 const TICK_MS: u64 = 250;
 /// The sleep while something waits that no completion will wake.
 const RETRY_MS: u64 = 10;
+/// A core counts as busy for this long after a request.
+const BUSY_MS: u64 = 20;
 /// How long a draining core waits for requests in progress.
 const DRAIN_MS: u64 = 5000;
 
@@ -87,6 +92,8 @@ pub(crate) struct CoreSetup {
     pub(crate) refresh: Arc<tokio::sync::Notify>,
     /// This core, its store and its process, as other cores know them.
     pub(crate) caller: Caller,
+    /// Whether file data of other machines is encrypted.
+    pub(crate) encrypt: bool,
     pub(crate) resolver: ResolveSender,
 }
 
@@ -138,7 +145,9 @@ pub enum CoreError {
 /// One core's server.
 pub(crate) struct Glue {
     index: u16,
-    reactor: Reactor,
+    net: Net,
+    port: Port,
+    encrypt: bool,
     core: Core<Buf>,
     file: FileId,
     listener: Option<ListenerId>,
@@ -160,6 +169,8 @@ pub(crate) struct Glue {
     /// The time of these stalls.
     stalled_ms: u64,
     tick_at_ms: u64,
+    /// When the last request came.
+    request_ms: u64,
     /// When the report was last published.
     published_ms: u64,
     load: load::Load,
@@ -207,7 +218,9 @@ impl Glue {
         let core = Core::new(setup.store, key.clone(), cluster, limits, buffers);
         let glue = Self {
             index: setup.index,
-            reactor,
+            net: Net::new(reactor),
+            port: Port::new(key.clone(), cluster),
+            encrypt: setup.encrypt,
             core,
             file,
             listener: Some(listener),
@@ -224,6 +237,7 @@ impl Glue {
             now_ms: clock::now_ms(),
             stalled_ms: 0,
             tick_at_ms: 0,
+            request_ms: 0,
             published_ms: 0,
             load: load::Load::default(),
             draining_since_ms: None,
@@ -238,18 +252,14 @@ impl Glue {
     /// Runs until a message tells the core to end.
     pub(crate) fn run(mut self) -> Result<(), CoreError> {
         let core = self.index;
-        let mut events = Vec::with_capacity(1024);
         loop {
-            let timeout = self.timeout();
-            self.reactor
-                .turn(Some(timeout), &mut events)
-                .map_err(|source| CoreError::Turn { core, source })?;
+            self.net.turn(self.timeout()).map_err(|source| CoreError::Turn { core, source })?;
             self.read_clock();
-            for event in events.drain(..) {
-                self.event(event);
-            }
+            self.take_events();
+            self.net.answer_callers(self.now_ms, self.now_ms < self.request_ms + BUSY_MS);
+            self.take_events();
             self.feed_slotless();
-            self.peers.expire(&mut self.reactor, self.now_ms);
+            self.peers.expire(&mut self.net, self.now_ms);
             self.deliver_answers();
             self.core.end_turn(self.now_ms);
             self.carry_out();
@@ -298,18 +308,32 @@ impl Glue {
 
     /// Handles an event of a connection to another core.
     fn peer_event(&mut self, event: Event) {
-        let (peers, reactor, now) = (&mut self.peers, &mut self.reactor, self.now_ms);
+        let (peers, net, now) = (&mut self.peers, &mut self.net, self.now_ms);
         match event {
-            Event::Connected { conn, result, .. } => peers.connected(reactor, conn, result, now),
+            Event::Connected { conn, result, .. } => peers.connected(net, conn, result, now),
             Event::Received { conn, buf, range, result, .. } => {
-                peers.received(reactor, conn, buf, range, result, now);
+                peers.received(net, conn, buf, range, result, now);
             }
             Event::Sent { conn, segments, result, .. } => {
                 drop(segments);
-                peers.sent(reactor, conn, result, now);
+                peers.sent(net, conn, result, now);
             }
-            Event::Closed { conn, .. } => peers.closed(reactor, conn, now),
+            Event::Closed { conn, .. } => peers.closed(net, conn, now),
             other => debug_assert!(false, "not of a connection: {other:?}"),
+        }
+    }
+
+    fn take_events(&mut self) {
+        while let Some(event) = self.net.next_event() {
+            match event {
+                NetEvent::Ring(event) => self.event(event),
+                NetEvent::Hello(conn, hello) => self.hello(conn, &hello),
+                NetEvent::Welcomed(conn) => self.peers.welcomed(&mut self.net, conn, self.now_ms),
+                NetEvent::Failed(conn, why) if self.peers.owns(conn) => {
+                    self.peers.handshake_failed(&mut self.net, conn, &why, self.now_ms);
+                }
+                NetEvent::Failed(conn, why) => self.handshake_failed(conn, &why),
+            }
         }
     }
 
@@ -366,7 +390,7 @@ impl Glue {
         let ok = result.is_ok();
         if ok && self.core.batch_written(token) {
             self.carry_out();
-            self.reactor.kick();
+            self.net.ring.kick();
         }
         self.core.handle(self.now_ms, CoreEvent::Written { token, ok });
     }
@@ -376,10 +400,10 @@ impl Glue {
             match mail {
                 Mail::Job(done) => self.core.handle(self.now_ms, CoreEvent::Job(done)),
                 Mail::Resolved { host, ip } => {
-                    self.peers.resolved(&mut self.reactor, &host, ip, self.now_ms);
+                    self.peers.resolved(&mut self.net, &host, ip, self.now_ms);
                 }
                 Mail::Placement { me, map, lease_until_ms } => {
-                    self.peers.set_map(&mut self.reactor, Arc::clone(&map), self.now_ms);
+                    self.peers.set_map(&mut self.net, Arc::clone(&map), self.now_ms);
                     let lease_until_ms = lease_until_ms.saturating_sub(self.stalled_ms);
                     let event = CoreEvent::Placement { me, map, lease_until_ms };
                     self.core.handle(self.now_ms, event);
@@ -396,7 +420,7 @@ impl Glue {
         if self.draining_since_ms.is_none() {
             self.draining_since_ms = Some(self.now_ms);
             if let Some(listener) = self.listener.take() {
-                self.reactor.close_listener(listener);
+                self.net.ring.close_listener(listener);
             }
         }
     }
@@ -414,10 +438,10 @@ impl Glue {
         self.close_late();
         // Some ticks come early.
         if self.now_ms >= self.load.at_ms + TICK_MS {
-            let (turns, stats) = (self.reactor.stats().turns, &mut self.core.stats);
+            let (turns, stats) = (self.net.ring.stats().turns, &mut self.core.stats);
             let load = load::Load::now(self.now_ms, turns, stats.reads + stats.writes);
             stats.wait_ms += load.waited_ms(self.load);
-            stats.device_ms = self.reactor.stats().disk_full.as_millis() as u64;
+            stats.device_ms = self.net.ring.stats().disk_full.as_millis() as u64;
             self.load = load;
         }
         self.publish();

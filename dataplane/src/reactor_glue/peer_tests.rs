@@ -1,16 +1,20 @@
 //! Links to other cores over real sockets: a ring on this side, a scripted server on the other.
+//! The server keeps its connections encrypted.
 
 use super::link::Caller;
+use super::net::{Net, NetEvent};
 use super::peers::Peers;
 use crate::clock::now_ms;
 use crate::core::{Answer, Call, Channel, LinkId, PeerError, Token, Want};
 use crate::resolve;
-use ebb_dataplane_protocol::auth::{self, Challenge, ClusterKey, Hello, Proof, Role};
+use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::header::HEADER_BYTES;
 use ebb_dataplane_protocol::*;
 use ebb_ring::{Buf, Class, Event, Pool, Reactor};
+use ebb_rpc::blocking::Stream;
+use ebb_rpc::handshake::{HandshakeError, Port};
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -44,7 +48,7 @@ fn map(version: u64, host: &str, port: u16) -> Arc<ClusterMap> {
 
 /// The part of a core's glue that handles links.
 struct TestCore {
-    reactor: Reactor,
+    net: Net,
     peers: Peers,
     names: resolve::ResolveQueue,
     answers: Vec<Answer<Buf>>,
@@ -57,12 +61,12 @@ struct TestCore {
 impl TestCore {
     fn new(host: &str, port: u16) -> Self {
         let cfg = ebb_ring::Config { arena_bytes: 128 << 20, conns_max: 8, ..Default::default() };
-        let mut reactor = Reactor::new(cfg).expect("a ring");
+        let mut net = Net::new(Reactor::new(cfg).expect("a ring"));
         let caller = Caller { key: key(), cluster: CLUSTER, me: ME, store: 1, boot: 2 };
         let (mut senders, names) = resolve::queue(1);
         let mut peers = Peers::new(caller, senders.pop().expect("one"));
-        peers.set_map(&mut reactor, map(1, host, port), now_ms());
-        Self { reactor, peers, names, answers: Vec::new(), last: 0, now: 0, stopped: false }
+        peers.set_map(&mut net, map(1, host, port), now_ms());
+        Self { net, peers, names, answers: Vec::new(), last: 0, now: 0, stopped: false }
     }
 
     fn now(&self) -> u64 {
@@ -85,33 +89,44 @@ impl TestCore {
         };
         edit(&mut call);
         let now = self.now();
-        self.peers.call(&mut self.reactor, call, now);
+        self.peers.call(&mut self.net, call, now);
         token
     }
 
     fn turn(&mut self) {
-        let mut events = Vec::new();
-        self.reactor.turn(Some(Duration::from_millis(5)), &mut events).expect("turns");
+        self.net.turn(Duration::from_millis(5)).expect("turns");
         self.now = self.now();
-        let (reactor, peers, now) = (&mut self.reactor, &mut self.peers, self.now);
-        for event in events {
+        let (net, peers, now) = (&mut self.net, &mut self.peers, self.now);
+        while let Some(event) = net.next_event() {
+            let event = match event {
+                NetEvent::Ring(event) => event,
+                NetEvent::Welcomed(conn) => {
+                    peers.welcomed(net, conn, now);
+                    continue;
+                }
+                NetEvent::Failed(conn, why) => {
+                    peers.handshake_failed(net, conn, &why, now);
+                    continue;
+                }
+                NetEvent::Hello(..) => panic!("nobody calls"),
+            };
             match event {
                 Event::Connected { conn, result, .. } => {
-                    peers.connected(reactor, conn, result, now);
+                    peers.connected(net, conn, result, now);
                 }
                 Event::Received { conn, buf, range, result, .. } => {
-                    peers.received(reactor, conn, buf, range, result, now);
+                    peers.received(net, conn, buf, range, result, now);
                 }
-                Event::Sent { conn, result, .. } => peers.sent(reactor, conn, result, now),
+                Event::Sent { conn, result, .. } => peers.sent(net, conn, result, now),
                 Event::Closed { conn, .. } => {
-                    peers.closed(reactor, conn, now);
+                    peers.closed(net, conn, now);
                     assert!(!peers.owns(conn));
                 }
                 Event::Woken => {}
                 other => panic!("{other:?}"),
             }
         }
-        peers.expire(reactor, now);
+        peers.expire(net, now);
         self.answers.extend(peers.take_answers());
     }
 
@@ -147,13 +162,13 @@ impl TestCore {
     }
 
     fn slot(&self) -> Buf {
-        self.reactor.arena().alloc(Class::Mid1M, Pool::Clients).expect("a slot")
+        self.net.ring.arena().alloc(Class::Mid1M, Pool::Clients).expect("a slot")
     }
 }
 
 // --- the other side -----------------------------------------------------------------------------
 
-fn read_frame(s: &mut TcpStream) -> Option<(Header, Vec<u8>, Vec<u8>)> {
+fn read_frame(s: &mut Stream) -> Option<(Header, Vec<u8>, Vec<u8>)> {
     let mut head = [0; HEADER_BYTES];
     s.read_exact(&mut head).ok()?;
     let h = Header::decode(&head, 1 << 20).expect("a header");
@@ -170,32 +185,18 @@ fn reply_bytes(h: &Header, body: &[u8], payload: &[u8]) -> Vec<u8> {
     [&header.encode()[..], body, payload].concat()
 }
 
-fn greet(s: &mut TcpStream, key: &ClusterKey) -> Option<Hello> {
-    let (h, hello, _) = read_frame(s)?;
-    assert_eq!(h.opcode, Opcode::Hello);
-    let nonce = [9; 16];
-    let proof = auth::server_proof(key, &hello, &nonce);
-    let challenge = codec::encode(&Challenge { nonce, proof, cluster: CLUSTER });
-    s.write_all(&reply_bytes(&h, &challenge, &[])).ok()?;
-    let (h, proof, _) = read_frame(s)?;
-    let proof: Proof = codec::decode(&proof).expect("a proof");
-    assert!(auth::check_client(key, &hello, &nonce, &proof.proof));
-    s.write_all(&reply_bytes(&h, &[], &[])).ok()?;
-    Some(codec::decode(&hello).expect("a hello"))
-}
-
 /// A server that does the handshake on each connection and passes it, with its number, to `script`.
 fn server(
     connections: usize,
-    script: impl Fn(usize, TcpStream) + Send + 'static,
+    script: impl Fn(usize, Stream) + Send + 'static,
 ) -> (u16, std::thread::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let port = listener.local_addr().expect("an address").port();
     let thread = std::thread::spawn(move || {
         for n in 0..connections {
-            let (mut s, _) = listener.accept().expect("accepted");
+            let (s, _) = listener.accept().expect("accepted");
             s.set_read_timeout(Some(DEADLINE)).expect("set");
-            let hello = greet(&mut s, &key()).expect("greeted");
+            let (s, hello) = Stream::accept(s, &Port::new(key(), CLUSTER), false).expect("greeted");
             let peer = hello.peer.expect("a core");
             assert_eq!((hello.role, peer.from, peer.to), (Role::Node, ME, OTHER));
             assert_eq!((peer.store, peer.boot, peer.to_store), (1, 2, 0xbeef));
@@ -392,12 +393,10 @@ fn nothing_is_said_to_who_does_not_hold_the_key() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let port = listener.local_addr().expect("addr").port();
     let thread = std::thread::spawn(move || {
-        let (mut s, _) = listener.accept().expect("accepted");
-        let (h, hello, _) = read_frame(&mut s).expect("a hello");
-        let proof = auth::server_proof(&ClusterKey::new([8; 32]), &hello, &[9; 16]);
-        let challenge = Challenge { nonce: [9; 16], proof, cluster: CLUSTER };
-        s.write_all(&reply_bytes(&h, &codec::encode(&challenge), &[])).expect("sent");
-        assert!(read_frame(&mut s).is_none(), "neither a proof nor a call");
+        let (s, _) = listener.accept().expect("accepted");
+        let port = Port::new(ClusterKey::new([8; 32]), CLUSTER);
+        let heard = Stream::accept(s, &port, false).expect_err("no hello, and no call");
+        assert!(matches!(heard, HandshakeError::WrongKey | HandshakeError::Closed), "{heard}");
     });
     let mut core = TestCore::new("127.0.0.1", port);
     core.call(b"secret", |_| {});
@@ -455,7 +454,7 @@ fn calls_are_bounded_and_a_stale_link_takes_none() {
 
 #[test]
 fn a_name_is_looked_up_elsewhere_and_a_new_address_ends_the_link() {
-    let answer = |_: usize, mut s: TcpStream| {
+    let answer = |_: usize, mut s: Stream| {
         while let Some((h, ..)) = read_frame(&mut s) {
             if s.write_all(&reply_bytes(&h, b"", &[])).is_err() {
                 return;
@@ -470,13 +469,13 @@ fn a_name_is_looked_up_elsewhere_and_a_new_address_ends_the_link() {
     core.turn();
     assert!(core.answers.is_empty(), "it waits for the address");
     let here = Some("127.0.0.1".parse().expect("an address"));
-    core.peers.resolved(&mut core.reactor, &name, here, now_ms());
+    core.peers.resolved(&mut core.net, &name, here, now_ms());
     let link = core.answers(1).remove(0).link;
     core.call(b"y", |c| c.link = Some(link));
     assert!(core.answers(1)[0].outcome.is_ok());
     // The core moves: the old link ends, and the next call goes to the new address at once.
     let (moved, second) = server(1, answer);
-    core.peers.set_map(&mut core.reactor, map(2, "127.0.0.1", moved), now_ms());
+    core.peers.set_map(&mut core.net, map(2, "127.0.0.1", moved), now_ms());
     core.call(b"z", |c| c.link = Some(link));
     assert_eq!(core.answers(1)[0].outcome, Err(PeerError::Broken));
     core.call(b"z", |_| {});
@@ -484,13 +483,13 @@ fn a_name_is_looked_up_elsewhere_and_a_new_address_ends_the_link() {
     assert!(a.outcome.is_ok() && a.link != link, "{a:?}");
     first.join().expect("no panic");
     // A name without an address.
-    core.peers.set_map(&mut core.reactor, map(3, "nowhere.example", moved), now_ms());
+    core.peers.set_map(&mut core.net, map(3, "nowhere.example", moved), now_ms());
     second.join().expect("no panic");
     core.call(b"z", |_| {});
     while core.names.try_recv().is_err() {
         core.turn();
     }
-    core.peers.resolved(&mut core.reactor, "nowhere.example", None, now_ms());
+    core.peers.resolved(&mut core.net, "nowhere.example", None, now_ms());
     let a = core.answers(1).remove(0);
     assert!(matches!(a.outcome, Err(PeerError::Unreachable { .. })), "{a:?}");
 }

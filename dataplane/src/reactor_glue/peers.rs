@@ -11,13 +11,15 @@
 //!
 //! `resolve` looks up host names outside of this thread.
 
-use super::link::{CALLS_FROM, Caller, Link, Sent, Stage, Step, frame};
+use super::link::{Caller, Link, Sent, Stage, Step, frame};
+use super::net::Net;
 use crate::core::{Answer, Call, Channel, LinkId, PeerError};
 use crate::resolve::ResolveSender;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::header::PAYLOAD_BYTES_MAX;
-use ebb_dataplane_protocol::{ClusterMap, CoreRef, Header, Status};
-use ebb_ring::{Buf, ConnId, NetError, Reactor, Segment, Segments, Token};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, Header};
+use ebb_ring::{Buf, ConnId, NetError, Segment, Segments, Token};
+use ebb_rpc::handshake::HandshakeError;
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
@@ -107,7 +109,7 @@ impl Peers {
             resolver,
             answers: Vec::new(),
             last_link: 0,
-            last_request: CALLS_FROM,
+            last_request: 0,
             look_at_ms: u64::MAX,
         }
     }
@@ -132,7 +134,7 @@ impl Peers {
     }
 
     /// Takes a newer map, and ends links whose address has changed.
-    pub(super) fn set_map(&mut self, reactor: &mut Reactor, map: Arc<ClusterMap>, now_ms: u64) {
+    pub(super) fn set_map(&mut self, net: &mut Net, map: Arc<ClusterMap>, now_ms: u64) {
         if self.map.as_ref().is_some_and(|known| known.version >= map.version) {
             return;
         }
@@ -144,7 +146,7 @@ impl Peers {
             .map(|(key, _)| *key)
             .collect();
         for key in moved {
-            self.end(reactor, key, "the map names another address", None, now_ms);
+            self.end(net, key, "the map names another address", None, now_ms);
             if let Some(peer) = self.peers.get_mut(&key) {
                 // Failures of the old address do not count for the new one.
                 (peer.failures, peer.retry_at_ms) = (0, 0);
@@ -175,7 +177,7 @@ impl Peers {
     // --- calls -----------------------------------------------------------------------------------
 
     /// Takes a call from the core.
-    pub(super) fn call(&mut self, reactor: &mut Reactor, call: Call<Buf>, now_ms: u64) {
+    pub(super) fn call(&mut self, net: &mut Net, call: Call<Buf>, now_ms: u64) {
         let key = (call.peer, call.channel);
         let unreachable = PeerError::Unreachable { retry_after_ms: PAUSE_MAX_MS as u32 };
         if !self.peers.contains_key(&key) {
@@ -225,8 +227,8 @@ impl Peers {
         peer.waiting.push_back(Waiting { call, deadline_ms });
         self.look_at_ms = self.look_at_ms.min(deadline_ms);
         match peer.state {
-            State::Down => self.begin(reactor, key, now_ms),
-            State::Up(_) => self.flush(reactor, key, now_ms),
+            State::Down => self.begin(net, key, now_ms),
+            State::Up(_) => self.flush(net, key, now_ms),
             State::Resolving { .. } | State::Closing { .. } => {}
         }
     }
@@ -237,7 +239,7 @@ impl Peers {
     }
 
     /// Passes waiting calls to the ring, as many as it takes.
-    fn flush(&mut self, reactor: &mut Reactor, key: Key, now_ms: u64) {
+    fn flush(&mut self, net: &mut Net, key: Key, now_ms: u64) {
         loop {
             let Some(peer) = self.peers.get_mut(&key) else { return };
             let State::Up(link) = &mut peer.state else { return };
@@ -259,23 +261,23 @@ impl Peers {
             let (token, opcode, want) = (call.token, header.opcode, call.want);
             link.sent.insert(id, Sent { token, opcode, deadline_ms, want });
             link.unsent += 1;
-            if reactor.send(link.conn, Token(0), segments).is_err() {
+            if net.send(link.conn, segments).is_err() {
                 link.unsent -= 1;
-                return self.end(reactor, key, "the ring refused a message", None, now_ms);
+                return self.end(net, key, "the ring refused a message", None, now_ms);
             }
         }
     }
 
     // --- the making of a link --------------------------------------------------------------------
 
-    fn begin(&mut self, reactor: &mut Reactor, key: Key, now_ms: u64) {
+    fn begin(&mut self, net: &mut Net, key: Key, now_ms: u64) {
         let Some(address) = self.address(key.0) else {
             return self.failed(key, "the map does not name it", now_ms);
         };
         let Some(peer) = self.peers.get_mut(&key) else { return };
         peer.address = address;
         match peer.address.host.parse::<IpAddr>() {
-            Ok(ip) => self.connect(reactor, key, ip, now_ms),
+            Ok(ip) => self.connect(net, key, ip, now_ms),
             Err(_) if self.resolver.try_send(&peer.address.host) => {
                 peer.state = State::Resolving { since_ms: now_ms };
                 self.look_at_ms = self.look_at_ms.min(now_ms + GREETING_MS);
@@ -285,13 +287,7 @@ impl Peers {
     }
 
     /// A name was looked up.
-    pub(super) fn resolved(
-        &mut self,
-        reactor: &mut Reactor,
-        host: &str,
-        ip: Option<IpAddr>,
-        now_ms: u64,
-    ) {
+    pub(super) fn resolved(&mut self, net: &mut Net, host: &str, ip: Option<IpAddr>, now_ms: u64) {
         let waiting: Vec<Key> = self
             .peers
             .iter()
@@ -300,16 +296,16 @@ impl Peers {
             .collect();
         for key in waiting {
             match ip {
-                Some(ip) => self.connect(reactor, key, ip, now_ms),
+                Some(ip) => self.connect(net, key, ip, now_ms),
                 None => self.failed(key, "its name has no address", now_ms),
             }
         }
     }
 
-    fn connect(&mut self, reactor: &mut Reactor, key: Key, ip: IpAddr, now_ms: u64) {
+    fn connect(&mut self, net: &mut Net, key: Key, ip: IpAddr, now_ms: u64) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         let to = SocketAddr::new(ip, peer.address.port);
-        match reactor.connect(to, Token(0), Duration::from_millis(CONNECT_MS)) {
+        match net.ring.connect(to, Token(0), Duration::from_millis(CONNECT_MS)) {
             Ok(conn) => {
                 peer.state = State::Up(Box::new(Link::new(peer.link, conn, now_ms)));
                 self.conns.insert(conn, key);
@@ -324,7 +320,7 @@ impl Peers {
 
     pub(super) fn connected(
         &mut self,
-        reactor: &mut Reactor,
+        net: &mut Net,
         conn: ConnId,
         result: Result<(), NetError>,
         now_ms: u64,
@@ -332,54 +328,34 @@ impl Peers {
         let Some(&key) = self.conns.get(&conn) else { return };
         if let Err(error) = result {
             tracing::debug!(peer = ?key, %error, "no connection");
-            return self.end(reactor, key, "it cannot be connected", None, now_ms);
+            return self.end(net, key, "it cannot be connected", None, now_ms);
         }
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        let State::Up(link) = &mut peer.state else { return };
-        let Some((bytes, hello)) = self.caller.hello(key, peer.address.store) else {
-            return self.end(reactor, key, "no random bytes for a hello", None, now_ms);
-        };
-        link.stage = Stage::Hello { hello };
-        link.unsent += 1;
-        if reactor.send(conn, Token(0), bytes).is_err() {
-            link.unsent -= 1;
-            return self.end(reactor, key, "the ring refused a message", None, now_ms);
+        if matches!(peer.state, State::Up(_)) {
+            net.call(conn, &self.caller.identity(key, peer.address.store));
         }
-        self.read(reactor, key, now_ms);
     }
 
-    fn greeted(
+    /// The handshake has ended well.
+    pub(super) fn welcomed(&mut self, net: &mut Net, conn: ConnId, now_ms: u64) {
+        let Some(&key) = self.conns.get(&conn) else { return };
+        let Some(Peer { state: State::Up(link), .. }) = self.peers.get_mut(&key) else { return };
+        link.stage = Stage::Ready;
+        self.flush(net, key, now_ms);
+        self.read(net, key, now_ms);
+    }
+
+    pub(super) fn handshake_failed(
         &mut self,
-        reactor: &mut Reactor,
-        key: Key,
-        header: &Header,
-        body: &[u8],
+        net: &mut Net,
+        conn: ConnId,
+        why: &HandshakeError,
         now_ms: u64,
     ) {
-        let Some(peer) = self.peers.get_mut(&key) else { return };
-        let State::Up(link) = &mut peer.state else { return };
-        let done = match &link.stage {
-            Stage::Hello { hello } => self.caller.proof(hello, header, body).map(Some),
-            _ if header.status == Status::Ok => Ok(None),
-            _ => Err(String::from_utf8_lossy(body).into_owned()),
-        };
-        match done {
-            Ok(Some(proof)) => {
-                link.stage = Stage::Proof;
-                link.unsent += 1;
-                if reactor.send(link.conn, Token(0), proof).is_err() {
-                    link.unsent -= 1;
-                    self.end(reactor, key, "the ring refused a message", None, now_ms);
-                }
-            }
-            Ok(None) => {
-                link.stage = Stage::Ready;
-                self.flush(reactor, key, now_ms);
-            }
-            Err(why) => {
-                tracing::warn!(peer = ?key, why, "another core refused the handshake");
-                self.end(reactor, key, "the handshake was refused", None, now_ms);
-            }
+        let Some(&key) = self.conns.get(&conn) else { return };
+        if matches!(self.peers.get(&key), Some(Peer { state: State::Up(_), .. })) {
+            tracing::warn!(peer = ?key, %why, "the handshake with another core failed");
+            self.end(net, key, "the handshake failed", None, now_ms);
         }
     }
 
@@ -387,7 +363,7 @@ impl Peers {
 
     pub(super) fn received(
         &mut self,
-        reactor: &mut Reactor,
+        net: &mut Net,
         conn: ConnId,
         buf: Buf,
         range: Range<usize>,
@@ -400,7 +376,7 @@ impl Peers {
             (State::Up(_), Ok(n)) => n,
             (State::Up(link), Err(_)) => {
                 link.give_back(buf);
-                return self.end(reactor, key, "the other side ended it", None, now_ms);
+                return self.end(net, key, "the other side ended it", None, now_ms);
             }
             // The link has ended already: the data is dropped.
             (State::Closing { link, .. }, _) => return link.give_back(buf),
@@ -410,32 +386,28 @@ impl Peers {
         if let Some(Step::Reply(sent, header, body)) = link.arrived(buf, &range, n) {
             self.replied(key, sent, header, body);
         }
-        self.read(reactor, key, now_ms);
+        self.read(net, key, now_ms);
     }
 
     /// Parses the received bytes, and starts the next receive.
-    fn read(&mut self, reactor: &mut Reactor, key: Key, now_ms: u64) {
+    fn read(&mut self, net: &mut Net, key: Key, now_ms: u64) {
         loop {
             let Some(peer) = self.peers.get_mut(&key) else { return };
             let State::Up(link) = &mut peer.state else { return };
             let conn = link.conn;
             let posted = match link.step() {
                 Step::Wait => return,
-                Step::Greeting(header, body) => {
-                    self.greeted(reactor, key, &header, &body, now_ms);
-                    continue;
-                }
                 Step::Reply(sent, header, body) => {
                     self.replied(key, sent, header, body);
                     continue;
                 }
-                Step::Bad(why) => return self.end(reactor, key, why, None, now_ms),
-                Step::More(buf, range) => reactor.recv_some(conn, Token(0), buf, range),
-                Step::IntoSlot(buf, range) => reactor.recv_exact(conn, Token(0), buf, range),
+                Step::Bad(why) => return self.end(net, key, why, None, now_ms),
+                Step::More(buf, range) => net.recv_some(conn, buf, range),
+                Step::IntoSlot(buf, range) => net.recv_exact(conn, buf, range),
             };
             if let Err(r) = posted {
                 link.give_back(r.back);
-                self.end(reactor, key, "the ring refused a receive", None, now_ms);
+                self.end(net, key, "the ring refused a receive", None, now_ms);
             }
             return;
         }
@@ -453,7 +425,7 @@ impl Peers {
 
     pub(super) fn sent(
         &mut self,
-        reactor: &mut Reactor,
+        net: &mut Net,
         conn: ConnId,
         result: Result<(), NetError>,
         now_ms: u64,
@@ -463,13 +435,13 @@ impl Peers {
         let State::Up(link) = &mut peer.state else { return };
         link.unsent -= 1;
         match result {
-            Ok(()) => self.flush(reactor, key, now_ms),
-            Err(_) => self.end(reactor, key, "nothing can be sent", None, now_ms),
+            Ok(()) => self.flush(net, key, now_ms),
+            Err(_) => self.end(net, key, "nothing can be sent", None, now_ms),
         }
     }
 
     /// The ring's last event of a connection: it has returned all buffers.
-    pub(super) fn closed(&mut self, reactor: &mut Reactor, conn: ConnId, now_ms: u64) {
+    pub(super) fn closed(&mut self, net: &mut Net, conn: ConnId, now_ms: u64) {
         let Some(key) = self.conns.remove(&conn) else { return };
         // If the socket ended by itself, an earlier event has already ended the link.
         let Some(peer) = self.peers.get_mut(&key) else { return };
@@ -497,7 +469,7 @@ impl Peers {
             let retry_after_ms = (peer.retry_at_ms - now_ms) as u32;
             self.refuse_waiting(key, None, PeerError::Unreachable { retry_after_ms });
         } else {
-            self.begin(reactor, key, now_ms);
+            self.begin(net, key, now_ms);
         }
     }
 
@@ -505,19 +477,12 @@ impl Peers {
 
     /// Ends a link. Its sent calls end when the ring has closed the connection, the others now.
     /// `late`: the call that timed out.
-    fn end(
-        &mut self,
-        reactor: &mut Reactor,
-        key: Key,
-        why: &'static str,
-        late: Option<u64>,
-        now_ms: u64,
-    ) {
+    fn end(&mut self, net: &mut Net, key: Key, why: &'static str, late: Option<u64>, now_ms: u64) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         match std::mem::replace(&mut peer.state, State::Down) {
             State::Up(link) => {
                 tracing::debug!(peer = ?key, why, calls = link.sent.len(), "link ended");
-                reactor.close(link.conn);
+                net.ring.close(link.conn);
                 peer.state = State::Closing { link, late };
             }
             State::Closing { link, late } => {
@@ -554,7 +519,7 @@ impl Peers {
     }
 
     /// Ends links whose handshake or calls take too long.
-    pub(super) fn expire(&mut self, reactor: &mut Reactor, now_ms: u64) {
+    pub(super) fn expire(&mut self, net: &mut Net, now_ms: u64) {
         if now_ms < self.look_at_ms {
             return;
         }
@@ -585,9 +550,9 @@ impl Peers {
         self.look_at_ms = next;
         for (key, link_is_late, call) in late {
             if link_is_late {
-                self.end(reactor, key, "it did not answer in time", call, now_ms);
+                self.end(net, key, "it did not answer in time", call, now_ms);
             } else {
-                self.expire_waiting(reactor, key, now_ms);
+                self.expire_waiting(net, key, now_ms);
             }
         }
     }
@@ -595,12 +560,12 @@ impl Peers {
     /// Waiting calls timed out. As calls must keep their order without a gap, all waiting ones end,
     /// and the link gets a new id. A link that is still being opened continues. An open link ends,
     /// because the calls already sent on it have the old id.
-    fn expire_waiting(&mut self, reactor: &mut Reactor, key: Key, now_ms: u64) {
+    fn expire_waiting(&mut self, net: &mut Net, key: Key, now_ms: u64) {
         let next = self.new_link();
         let Some(peer) = self.peers.get_mut(&key) else { return };
         match &mut peer.state {
             State::Up(link) if matches!(link.stage, Stage::Ready) => {
-                return self.end(reactor, key, "it did not take a call in time", None, now_ms);
+                return self.end(net, key, "it did not take a call in time", None, now_ms);
             }
             State::Up(link) => link.name = next,
             State::Down | State::Resolving { .. } | State::Closing { .. } => {}

@@ -13,7 +13,7 @@ use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::{NodeCall, NodeReply, Request, Response};
 use ebb_rpc::server::{Counters, Handler, Peer, serve};
-use ebb_rpc::{Connection, Frame, Identity, Secret};
+use ebb_rpc::{Connection, Frame, Identity};
 use ebb_s3::server::{EmbeddedServer, ServerConfig};
 use ebb_s3::{Bucket, BucketConfig};
 use std::path::Path;
@@ -93,9 +93,7 @@ impl Handler for MetaStandIn {
                     let reply = NodeReply::Registered {
                         node: id,
                         map: s.map.clone(),
-                        bucket_config: Secret::BucketConfig
-                            .seal(&key(), &s.bucket)
-                            .expect("sealed"),
+                        bucket_config: s.bucket.clone(),
                     };
                     (reply, false)
                 }
@@ -228,6 +226,7 @@ impl World {
             // Only tests of the scrub switch it on: it would find the damage that other tests make.
             scrub_bytes_per_s: 0,
             scrub_rest_s: 0,
+            encrypt: true,
             ready_file: Some(dir.path().join("ready.json")),
         };
         Self { dir, s3, bucket, meta, config, stop }

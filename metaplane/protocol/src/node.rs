@@ -57,8 +57,8 @@ pub enum NodeReply {
         /// The map.
         map: ClusterMap,
         /// JSON of the S3 configuration, so that only the metadata plane has to be configured.
-        /// Sealed (R82), since it may have credentials.
-        bucket_config: Vec<u8>,
+        /// It may have credentials.
+        bucket_config: String,
     },
     /// The lease: valid for `lease_ms` from the moment the heartbeat was *sent*.
     Lease {

@@ -6,7 +6,6 @@ use crate::nodes::liveness::Heard;
 use crate::service::Service;
 use ebb_dataplane_protocol::replica::Wishes;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
-use ebb_rpc::Secret;
 use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock;
 
@@ -23,8 +22,7 @@ impl Service {
                 self.wakes.groups.notify_one();
                 let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
                 tracing::info!(%node, "a data node registered");
-                let bucket_config = Secret::BucketConfig.seal(&self.key, &self.objects.bucket_json);
-                let bucket_config = bucket_config.map_err(|e| FsError::Io(e.to_string()))?;
+                let bucket_config = self.objects.bucket_json.clone();
                 Ok(NodeReply::Registered { node, map, bucket_config })
             }
             NodeCall::Heartbeat {

@@ -47,6 +47,7 @@ impl Nodes {
                 dram_bytes: ebb_dataplane::config::DRAM_BYTES_DEFAULT,
                 scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
                 scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
+                encrypt: true,
                 ready_file: None,
             };
             let mut stopped = stopped.clone();
@@ -751,10 +752,11 @@ async fn no_secret_crosses_the_network_in_clear_text() {
     let listening = tokio::spawn(overhear(listener, meta.address.clone(), heard));
     let nodes = Nodes::start(&world, &between, 1).await;
     let c = meta.session().await;
-    until("the node registers", || async { c.status().await.map.nodes.len() == 1 }).await;
+    // A node sends heartbeats only when it has the configuration.
+    let beats = || async { c.status().await.nodes.iter().any(|node| !node.cores.is_empty()) };
+    until("the node's first heartbeat", beats).await;
+    assert!(hearing.borrow().len() > SECRET.len(), "the reply was forwarded");
     let said = |what: &str| hearing.borrow().windows(what.len()).any(|w| w == what.as_bytes());
-    // The map that arrives with the configuration has the node's address.
-    until("the reply is forwarded", || async { said("127.0.0.1") }).await;
     assert!(!said(SECRET), "the secret key of S3 was sent in clear text");
     nodes.stop().await;
     listening.abort();

@@ -1,0 +1,104 @@
+//! The handshake and TLS on a blocking socket, for benchmarks and tests that make frames by hand.
+
+use crate::handshake::{Calling, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
+use crate::socket::lock;
+use crate::tls::Tls;
+use ebb_dataplane_protocol::auth::Hello;
+use std::io::{self, BufRead, BufReader, IoSlice, Read, Write};
+use std::net::TcpStream;
+use std::sync::{Arc, Mutex};
+
+/// A socket after its handshake.
+#[derive(Debug)]
+pub struct Stream {
+    socket: BufReader<TcpStream>,
+    tls: Option<Arc<Mutex<Tls>>>,
+}
+
+/// Sends, and receives the next bytes of a handshake. None arrive if the connection has ended.
+fn exchange(socket: &mut TcpStream, output: &[u8]) -> Vec<u8> {
+    let mut input = vec![0; HANDSHAKE_BYTES_MAX];
+    let n = socket.write_all(output).and_then(|()| socket.read(&mut input));
+    input.truncate(n.unwrap_or(0));
+    input
+}
+
+impl Stream {
+    fn new(socket: TcpStream, tls: Option<Tls>) -> Self {
+        Self { socket: BufReader::new(socket), tls: tls.map(|tls| Arc::new(Mutex::new(tls))) }
+    }
+
+    /// Runs the caller's side of the handshake.
+    pub fn connect(mut socket: TcpStream, identity: &Identity) -> Result<Self, HandshakeError> {
+        let (Ok(local), Ok(server)) = (socket.local_addr(), socket.peer_addr()) else {
+            return Err(HandshakeError::Closed);
+        };
+        let mut calling = Calling::new(identity, local, server)?;
+        loop {
+            let input = exchange(&mut socket, &calling.output());
+            if let Some(welcome) = calling.receive(&input)? {
+                return Ok(Self::new(socket, calling.finish(&welcome)));
+            }
+        }
+    }
+
+    /// Runs the server's side. With `clear` it takes any offer to go on in the clear.
+    pub fn accept(
+        mut socket: TcpStream,
+        port: &Port,
+        clear: bool,
+    ) -> Result<(Self, Hello), HandshakeError> {
+        let mut answering = port.answer()?;
+        loop {
+            let input = exchange(&mut socket, &answering.output());
+            if let Some(hello) = answering.receive(&input)? {
+                let (reply, tls) = answering.welcome(clear && hello.ends.is_some())?;
+                socket.write_all(&reply).map_err(|_| HandshakeError::Closed)?;
+                return Ok((Self::new(socket, tls), hello));
+            }
+        }
+    }
+
+    /// The socket below TLS.
+    pub fn socket(&self) -> &TcpStream {
+        self.socket.get_ref()
+    }
+
+    /// A second handle, so that one thread can read while another writes.
+    pub fn try_clone(&self) -> io::Result<Self> {
+        Ok(Self { socket: BufReader::new(self.socket().try_clone()?), tls: self.tls.clone() })
+    }
+
+    /// The socket itself, if the connection goes on in the clear. Call this before any read.
+    pub fn into_clear(self) -> Option<TcpStream> {
+        self.tls.is_none().then(|| self.socket.into_inner())
+    }
+}
+
+impl Read for Stream {
+    fn read(&mut self, mut plain: &mut [u8]) -> io::Result<usize> {
+        let Some(tls) = &self.tls else { return self.socket.read(plain) };
+        let room = plain.len();
+        loop {
+            let mut records = self.socket.buffer();
+            lock(tls).decrypt(&mut records, &mut plain)?;
+            self.socket.consume(self.socket.buffer().len() - records.len());
+            if plain.len() < room || room == 0 || self.socket.fill_buf()?.is_empty() {
+                return Ok(room - plain.len());
+            }
+        }
+    }
+}
+
+impl Write for Stream {
+    fn write(&mut self, plain: &[u8]) -> io::Result<usize> {
+        let Some(tls) = &self.tls else { return self.socket.get_mut().write(plain) };
+        let mut records = Vec::new();
+        lock(tls).encrypt(&[IoSlice::new(plain)], &mut records)?;
+        self.socket.get_mut().write_all(&records).map(|()| plain.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

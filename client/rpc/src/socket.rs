@@ -1,0 +1,204 @@
+//! A tokio socket: its handshake, and then its two halves, which encrypt if the handshake says so.
+//!
+//! The halves share the state of TLS. Neither holds its lock during a system call.
+
+use crate::handshake::{Calling, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
+use crate::tls::{BATCH_BYTES, Tls};
+use bytes::{Buf, Bytes};
+use ebb_dataplane_protocol::ClusterId;
+use ebb_dataplane_protocol::auth::Hello;
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind, IoSlice};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+
+/// Limit of pieces in one system call, or in one batch of records.
+const SLICES_MAX: usize = 128;
+
+/// A socket after its handshake.
+pub(crate) struct Socket {
+    stream: TcpStream,
+    tls: Option<Tls>,
+}
+
+/// Sends, and receives the next bytes of a handshake. None arrive if the connection has ended.
+async fn exchange(stream: &mut TcpStream, output: &[u8]) -> Vec<u8> {
+    let mut input = Vec::with_capacity(HANDSHAKE_BYTES_MAX);
+    if stream.write_all(output).await.is_ok() {
+        let _ = stream.read_buf(&mut input).await;
+    }
+    input
+}
+
+impl Socket {
+    /// Runs the caller's side of the handshake. Also returns the server's cluster.
+    pub(crate) async fn connect(
+        mut stream: TcpStream,
+        identity: &Identity,
+    ) -> Result<(Self, ClusterId), HandshakeError> {
+        let (Ok(local), Ok(server)) = (stream.local_addr(), stream.peer_addr()) else {
+            return Err(HandshakeError::Closed);
+        };
+        let mut calling = Calling::new(identity, local, server)?;
+        loop {
+            let input = exchange(&mut stream, &calling.output()).await;
+            match calling.receive(&input) {
+                Ok(None) => {}
+                Ok(Some(welcome)) => {
+                    return Ok((Self { stream, tls: calling.finish(&welcome) }, welcome.cluster));
+                }
+                Err(e) => {
+                    let _ = stream.write_all(&calling.output()).await;
+                    return Err(e);
+                }
+            }
+        }
+    }
+
+    /// Runs the server's side. Returns only after the caller has proved that it has the key. The
+    /// connection stays encrypted.
+    pub(crate) async fn accept(
+        mut stream: TcpStream,
+        port: &Port,
+    ) -> Result<(Self, Hello), HandshakeError> {
+        let mut answering = port.answer()?;
+        loop {
+            let input = exchange(&mut stream, &answering.output()).await;
+            match answering.receive(&input) {
+                Ok(None) => {}
+                Ok(Some(hello)) => {
+                    let (reply, tls) = answering.welcome(false)?;
+                    stream.write_all(&reply).await.map_err(|_| HandshakeError::Closed)?;
+                    return Ok((Self { stream, tls }, hello));
+                }
+                Err(e) => {
+                    let _ = stream.write_all(&answering.output()).await;
+                    return Err(e);
+                }
+            }
+        }
+    }
+
+    /// Whether the connection is encrypted.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// The two halves. One system call reads up to `read_ahead_bytes`.
+    pub(crate) fn split(self, read_ahead_bytes: usize) -> (ReadHalf, WriteHalf) {
+        let (read, half) = self.stream.into_split();
+        let tls = self.tls.map(|tls| Arc::new(Mutex::new(tls)));
+        let read = BufReader::with_capacity(read_ahead_bytes, read);
+        (ReadHalf { read, tls: tls.clone() }, WriteHalf { half, tls, records: VecDeque::new() })
+    }
+}
+
+pub(crate) fn lock(tls: &Mutex<Tls>) -> MutexGuard<'_, Tls> {
+    tls.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The receiving half.
+pub(crate) struct ReadHalf {
+    read: BufReader<OwnedReadHalf>,
+    tls: Option<Arc<Mutex<Tls>>>,
+}
+
+impl AsyncRead for ReadHalf {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        plain: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { read, tls } = self.get_mut();
+        let Some(tls) = tls else { return Pin::new(read).poll_read(cx, plain) };
+        let room = plain.remaining();
+        loop {
+            let mut records = read.buffer();
+            lock(tls).decrypt(&mut records, plain)?;
+            let used = read.buffer().len() - records.len();
+            Pin::new(&mut *read).consume(used);
+            let is_served = plain.remaining() < room || room == 0;
+            if is_served || ready!(Pin::new(&mut *read).poll_fill_buf(cx))?.is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+        }
+    }
+}
+
+/// The sending half.
+pub(crate) struct WriteHalf {
+    half: OwnedWriteHalf,
+    tls: Option<Arc<Mutex<Tls>>>,
+    /// What is encrypted and not written: one batch at most.
+    records: VecDeque<Bytes>,
+}
+
+impl WriteHalf {
+    /// Waits until the socket may accept more.
+    pub(crate) async fn writable(&self) -> io::Result<()> {
+        self.half.writable().await
+    }
+
+    /// Writes what the socket accepts now. Returns whether that was everything. If not, a further
+    /// call must follow, also if no piece is left.
+    pub(crate) fn try_write(&mut self, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
+        let Some(tls) = &self.tls else { return try_write(&self.half, pieces) };
+        while try_write(&self.half, &mut self.records)? {
+            if pieces.is_empty() {
+                return Ok(true);
+            }
+            let mut records = Vec::new();
+            take_front(pieces, BATCH_BYTES, |plain| {
+                lock(tls).encrypt(plain, &mut records)?;
+                Ok(plain.iter().map(|slice| slice.len()).sum())
+            })?;
+            self.records.push_back(records.into());
+        }
+        Ok(false)
+    }
+}
+
+fn try_write(half: &OwnedWriteHalf, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
+    while !pieces.is_empty() {
+        match take_front(pieces, usize::MAX, |slices| half.try_write_vectored(slices)) {
+            Ok(0) => return Err(ErrorKind::WriteZero.into()),
+            Ok(_) => {}
+            Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(false),
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(true)
+}
+
+/// Shows up to `bytes_max` of the first pieces to `take`, and removes as many bytes as it returns.
+fn take_front(
+    pieces: &mut VecDeque<Bytes>,
+    mut bytes_max: usize,
+    take: impl FnOnce(&[IoSlice<'_>]) -> io::Result<usize>,
+) -> io::Result<usize> {
+    let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+    let mut n = 0;
+    for (slice, piece) in slices.iter_mut().zip(pieces.iter()) {
+        *slice = IoSlice::new(&piece[..piece.len().min(bytes_max)]);
+        (n, bytes_max) = (n + 1, bytes_max - slice.len());
+        if bytes_max == 0 {
+            break;
+        }
+    }
+    let taken = take(&slices[..n])?;
+    let mut left = taken;
+    while let Some(front) = pieces.front_mut() {
+        let n = left.min(front.len());
+        front.advance(n);
+        left -= n;
+        if front.has_remaining() {
+            break;
+        }
+        pieces.pop_front();
+    }
+    Ok(taken)
+}

@@ -1,0 +1,261 @@
+//! TLS 1.3 with rustls: the servers' key, and the records of a connection (R110). No I/O.
+//!
+//! All servers of a cluster have one Ed25519 key, which is derived from the cluster key. They send
+//! its public half raw (RFC 7250), and a caller accepts no other. So there are no certificates,
+//! names or dates. Callers have no key here: `handshake` says how they prove themselves.
+
+use bytes::BufMut;
+use ebb_dataplane_protocol::auth::ClusterKey;
+use rustls::client::Resumption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring};
+use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
+use rustls::sign::{CertifiedKey, SigningKey};
+use rustls::{
+    CertificateError, ClientConfig, ClientConnection, Connection, DigitallySignedStruct, Error,
+    ServerConfig, ServerConnection, SignatureScheme,
+};
+use std::io::{BufRead, ErrorKind, IoSlice, Write};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+/// Bytes that a sender encrypts before it hands them to the socket. They still fit into a
+/// processor's own cache, and a peer that doesn't read holds no more.
+pub const BATCH_BYTES: usize = 128 << 10;
+
+/// What precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 7).
+const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+/// Both ends are our programs, so there is one choice of everything.
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(CryptoProvider {
+        cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
+        kx_groups: vec![ring::kx_group::X25519],
+        ..ring::default_provider()
+    })
+}
+
+/// The servers' key and its public half.
+pub(crate) fn server_key(key: &ClusterKey) -> (Arc<dyn SigningKey>, CertificateDer<'static>) {
+    let pkcs8 = [PKCS8_PREFIX, &key.server_seed()].concat();
+    let private = ring::sign::any_eddsa_type(&pkcs8.into()).expect("any 32 bytes are a key");
+    let public = private.public_key().expect("Ed25519 keys have one").to_vec();
+    (private, public.into())
+}
+
+/// The configuration of a server's port.
+pub(crate) fn server_config(key: &ClusterKey) -> Arc<ServerConfig> {
+    let (private, public) = server_key(key);
+    let raw = Arc::new(CertifiedKey::new(vec![public], private));
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("the cipher suite is one of TLS 1.3")
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(raw)));
+    // Connections last long. Without resumption a server remembers nothing of a stranger.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Arc::new(config)
+}
+
+/// Accepts one public key.
+#[derive(Debug)]
+struct Pinned {
+    public: CertificateDer<'static>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Pinned {
+    fn verify_server_cert(
+        &self,
+        public: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if **public != *self.public {
+            // The server gets the alert `access_denied`.
+            return Err(CertificateError::ApplicationVerificationFailure.into());
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        _: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let public = SubjectPublicKeyInfoDer::from(&*self.public);
+        let algorithms = &self.algorithms;
+        rustls::crypto::verify_tls13_signature_with_raw_key(message, &public, signature, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ED25519]
+    }
+
+    fn requires_raw_public_keys(&self) -> bool {
+        true
+    }
+}
+
+/// TLS failed. The connection can't be used any more.
+#[derive(Debug, thiserror::Error)]
+#[error("TLS: {0}")]
+pub struct TlsError(#[from] pub(crate) Error);
+
+impl From<std::io::Error> for TlsError {
+    fn from(e: std::io::Error) -> Self {
+        Self(Error::General(e.to_string()))
+    }
+}
+
+impl From<TlsError> for std::io::Error {
+    fn from(e: TlsError) -> Self {
+        Self::new(ErrorKind::InvalidData, e)
+    }
+}
+
+/// One end of a TLS connection. Neither end sends `close_notify`: each frame has its length, so a
+/// stream that is cut short is noticed.
+#[derive(Debug)]
+pub struct Tls(Box<Connection>);
+
+impl Tls {
+    fn new(mut connection: Connection) -> Self {
+        // `encrypt` takes all records out at once.
+        connection.set_buffer_limit(None);
+        Self(Box::new(connection))
+    }
+
+    /// The end of a caller, who accepts only servers with this key.
+    pub(crate) fn caller(key: &ClusterKey) -> Result<Self, TlsError> {
+        let provider = provider();
+        let algorithms = provider.signature_verification_algorithms;
+        let mut config = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(Pinned {
+                public: server_key(key).1,
+                algorithms,
+            }))
+            .with_no_client_auth();
+        config.resumption = Resumption::disabled();
+        // rustls needs a name. An address is not sent.
+        let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
+        Ok(Self::new(ClientConnection::new(Arc::new(config), name)?.into()))
+    }
+
+    /// The end of a server.
+    pub(crate) fn server(config: &Arc<ServerConfig>) -> Result<Self, TlsError> {
+        Ok(Self::new(ServerConnection::new(Arc::clone(config))?.into()))
+    }
+
+    pub(crate) fn is_handshaking(&self) -> bool {
+        self.0.is_handshaking()
+    }
+
+    /// A secret that only the two ends of this connection have (RFC 9266).
+    pub(crate) fn binding(&self) -> Result<[u8; 32], TlsError> {
+        Ok(self.0.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", None)?)
+    }
+
+    /// Appends the records that wait to be sent.
+    pub(crate) fn take_records(&mut self, records: &mut Vec<u8>) {
+        while self.0.wants_write() && self.0.write_tls(records).is_ok() {}
+    }
+
+    /// Encrypts all of `plain`, and appends the records.
+    pub fn encrypt(
+        &mut self,
+        plain: &[IoSlice<'_>],
+        records: &mut Vec<u8>,
+    ) -> Result<(), TlsError> {
+        let bytes: usize = plain.iter().map(|slice| slice.len()).sum();
+        if self.0.writer().write_vectored(plain)? != bytes {
+            return Err(Error::EncryptError.into());
+        }
+        // A record of 16 KiB grows by 22 bytes.
+        records.reserve(bytes + bytes / 512 + 64);
+        self.take_records(records);
+        Ok(())
+    }
+
+    /// Decrypts from the front of `records`, until they are used up or `plain` is full. Keeps at
+    /// most one record, or a part of it, for the next call.
+    pub fn decrypt(
+        &mut self,
+        records: &mut &[u8],
+        plain: &mut impl BufMut,
+    ) -> Result<(), TlsError> {
+        while plain.has_remaining_mut() {
+            let mut reader = self.0.reader();
+            match reader.fill_buf() {
+                Ok([]) => return Err(Error::General("the peer has ended it".into()).into()),
+                Ok(ready) => {
+                    let n = ready.len().min(plain.remaining_mut());
+                    plain.put_slice(&ready[..n]);
+                    reader.consume(n);
+                }
+                Err(e) if e.kind() != ErrorKind::WouldBlock => return Err(e.into()),
+                Err(_) if records.is_empty() => break,
+                Err(_) => {
+                    self.0.read_tls(records)?;
+                    self.0.process_new_packets()?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sends `plain`, and returns what the other end has then, read in small steps.
+    fn pass(from: &mut Tls, to: &mut Tls, plain: &[u8]) -> Vec<u8> {
+        let (mut records, mut all) = (Vec::new(), Vec::new());
+        from.encrypt(&[IoSlice::new(plain)], &mut records).expect("encrypted");
+        let mut records = &records[..];
+        loop {
+            let before = all.len();
+            to.decrypt(&mut records, &mut (&mut all).limit(1000)).expect("decrypted");
+            if all.len() == before {
+                return all;
+            }
+        }
+    }
+
+    /// rustls changes the keys by itself after 2^24 records, which a busy connection has soon.
+    #[test]
+    fn a_connection_outlives_changes_of_its_keys() {
+        let key = ClusterKey::new([1; 32]);
+        let mut a = Tls::caller(&key).expect("begun");
+        let mut b = Tls::server(&server_config(&key)).expect("begun");
+        while a.is_handshaking() || b.is_handshaking() {
+            pass(&mut a, &mut b, b"");
+            std::mem::swap(&mut a, &mut b);
+        }
+        let plain: Vec<u8> = (0..40_000u32).map(|i| (i % 251) as u8).collect();
+        for round in 0..200 {
+            if round % 3 == 0 {
+                a.0.refresh_traffic_keys().expect("changed");
+            }
+            assert!(pass(&mut a, &mut b, &plain) == plain, "round {round}");
+            std::mem::swap(&mut a, &mut b);
+        }
+    }
+}

@@ -1,0 +1,310 @@
+//! The ring's connections with TLS (I12, R111). `send` and the two receives work as the ring's own
+//! do, and the rest of the glue sees only plain bytes. A connection that goes on in the clear
+//! (R112) has no state here: its operations go straight to the ring.
+//!
+//! This module runs the handshakes, and reports their ends. It has no deadlines: the owner of a
+//! connection closes it if the handshake takes too long.
+
+mod encrypted;
+mod share;
+
+use ebb_dataplane_protocol::auth::{Ends, Hello};
+use ebb_dataplane_protocol::hash::HashMap;
+use ebb_ring::{Buf, ConnId, Event, Reactor, Refusal, Rejected, Segments, Token};
+use ebb_rpc::Identity;
+use ebb_rpc::handshake::{self, Answering, Calling, HANDSHAKE_BYTES_MAX, HandshakeError, Port};
+use ebb_rpc::tls::Tls;
+pub(super) use encrypted::ALTERED;
+use encrypted::Encrypted;
+use nix::time::{ClockId, clock_gettime};
+use share::Share;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+/// The token of a handshake's sends and receives.
+const HANDSHAKE: Token = Token(u64::MAX);
+
+/// What happened on the ring.
+#[derive(Debug)]
+pub(super) enum NetEvent {
+    /// As the ring would report it without TLS.
+    Ring(Event),
+    /// A caller has proved that it has the key. [`Net::welcome`] or [`Net::refuse`] must follow.
+    Hello(ConnId, Box<Hello>),
+    /// A called server has accepted the hello.
+    Welcomed(ConnId),
+    /// A handshake failed. The connection is being closed.
+    Failed(ConnId, HandshakeError),
+}
+
+#[derive(Debug)]
+enum State {
+    Calling(Box<Calling>),
+    Answering(Box<Answering>),
+    Encrypted(Box<Encrypted>),
+}
+
+/// A ring, and the state of TLS of its connections.
+pub(super) struct Net {
+    /// For everything but the sends, receives and graceful closes of connections.
+    pub(super) ring: Reactor,
+    conns: HashMap<ConnId, State>,
+    /// The ring's events of this turn, the last one first.
+    from_ring: Vec<Event>,
+    /// Events of this module. They go before the ring's, so `Closed` stays a connection's last.
+    ready: VecDeque<NetEvent>,
+    /// Connections that may have a batch to encrypt.
+    senders: Vec<ConnId>,
+    /// Bytes of callers' handshakes that wait for their share of the core: one receive of each.
+    arrived: VecDeque<(ConnId, Buf, usize)>,
+    share: Share,
+}
+
+impl Net {
+    pub(super) fn new(ring: Reactor) -> Self {
+        Self {
+            ring,
+            conns: HashMap::default(),
+            from_ring: Vec::with_capacity(1024),
+            ready: VecDeque::new(),
+            senders: Vec::new(),
+            arrived: VecDeque::new(),
+            share: Share::default(),
+        }
+    }
+
+    /// Encrypts what was sent since the last turn, and turns the ring. Then [`Self::next_event`]
+    /// must be called until it has no more.
+    pub(super) fn turn(&mut self, mut timeout: Duration) -> Result<(), ebb_ring::TurnError> {
+        debug_assert!(self.from_ring.is_empty());
+        for conn in self.senders.drain(..) {
+            if let Some(State::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
+                encrypted.send_batch(&mut self.ring);
+            }
+        }
+        if !self.ready.is_empty() {
+            timeout = Duration::ZERO;
+        } else if !self.arrived.is_empty() {
+            timeout = timeout.min(Duration::from_millis(1));
+        }
+        self.ring.turn(Some(timeout), &mut self.from_ring)?;
+        self.from_ring.reverse();
+        Ok(())
+    }
+
+    pub(super) fn next_event(&mut self) -> Option<NetEvent> {
+        loop {
+            if let Some(event) = self.ready.pop_front() {
+                return Some(event);
+            }
+            match self.from_ring.pop()? {
+                Event::Sent { token: HANDSHAKE, .. } => {}
+                Event::Received { conn, token: HANDSHAKE, buf, result, .. } => {
+                    match (result, self.conns.get(&conn)) {
+                        (Ok(n), Some(State::Answering(_))) => {
+                            self.arrived.push_back((conn, buf, n))
+                        }
+                        (n, _) => self.handshake(conn, buf, n.unwrap_or(0)),
+                    }
+                }
+                Event::Sent { conn, token: encrypted::RECORDS, result, .. } => {
+                    if let Some(State::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
+                        encrypted.batch_sent(&mut self.ring, result, &mut self.ready);
+                        self.senders.push(conn);
+                    }
+                }
+                Event::Received { conn, token: encrypted::RECORDS, buf, result, .. } => {
+                    if let Some(State::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
+                        self.ready.extend(encrypted.received(&mut self.ring, buf, result));
+                    }
+                }
+                event @ Event::Closed { conn, .. } => {
+                    match self.conns.remove(&conn) {
+                        Some(State::Encrypted(encrypted)) => self.ready.extend(encrypted.unsent()),
+                        Some(State::Answering(_)) => self.arrived.retain(|(of, ..)| *of != conn),
+                        Some(State::Calling(_)) | None => {}
+                    }
+                    self.ready.push_back(NetEvent::Ring(event));
+                }
+                event => return Some(NetEvent::Ring(event)),
+            }
+        }
+    }
+
+    // --- handshakes ------------------------------------------------------------------------------
+
+    /// Begins the handshake of a connection that this side has made.
+    pub(super) fn call(&mut self, conn: ConnId, identity: &Identity) {
+        let addresses = self.ring.local(conn).zip(self.ring.peer(conn));
+        let addresses = addresses.ok_or(HandshakeError::Closed);
+        match addresses.and_then(|(local, server)| Calling::new(identity, local, server)) {
+            Ok(mut calling) => {
+                self.say(conn, calling.output());
+                self.conns.insert(conn, State::Calling(Box::new(calling)));
+                self.listen(conn, Buf::unpooled(HANDSHAKE_BYTES_MAX));
+            }
+            Err(why) => self.fail(conn, why),
+        }
+    }
+
+    /// Begins the handshake of an accepted connection.
+    pub(super) fn answer(&mut self, conn: ConnId, port: &Port) {
+        match port.answer() {
+            Ok(answering) => {
+                self.conns.insert(conn, State::Answering(Box::new(answering)));
+                self.listen(conn, Buf::unpooled(HANDSHAKE_BYTES_MAX));
+            }
+            Err(why) => self.fail(conn, why),
+        }
+    }
+
+    /// Goes on with callers' handshakes, oldest first, as far as their share allows. `is_busy`: the
+    /// core has requests to serve.
+    pub(super) fn answer_callers(&mut self, now_ms: u64, is_busy: bool) {
+        let used = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
+        if !is_busy {
+            self.share = Share::default();
+        }
+        while self.share.has_time(now_ms) {
+            let Some((conn, buf, n)) = self.arrived.pop_front() else { return };
+            let before = used().unwrap_or_default();
+            self.handshake(conn, buf, n);
+            self.share.spend(now_ms, used().unwrap_or_default().saturating_sub(before));
+        }
+    }
+
+    /// Takes `n` received bytes of a handshake; none if the connection has ended.
+    fn handshake(&mut self, conn: ConnId, buf: Buf, n: usize) {
+        let (step, output) = match self.conns.get_mut(&conn) {
+            Some(State::Answering(answering)) => {
+                let hello = answering.receive(&buf[..n]);
+                (hello.map(|h| h.map(|h| NetEvent::Hello(conn, Box::new(h)))), answering.output())
+            }
+            Some(State::Calling(calling)) => {
+                let (welcome, output) = (calling.receive(&buf[..n]), calling.output());
+                if let Ok(Some(welcome)) = &welcome
+                    && let Some(State::Calling(calling)) = self.conns.remove(&conn)
+                {
+                    self.go_on(conn, calling.finish(welcome));
+                }
+                (welcome.map(|w| w.map(|_| NetEvent::Welcomed(conn))), output)
+            }
+            Some(State::Encrypted(_)) | None => return,
+        };
+        self.say(conn, output);
+        match step {
+            Ok(Some(end)) => self.ready.push_back(end),
+            Ok(None) => self.listen(conn, buf),
+            Err(why) => self.fail(conn, why),
+        }
+    }
+
+    /// The connection of a caller, as this side sees it.
+    pub(super) fn ends(&self, conn: ConnId) -> Option<Ends> {
+        Some(handshake::ends(self.ring.peer(conn)?, self.ring.local(conn)?))
+    }
+
+    /// Accepts a hello. Returns whether the connection can be used now.
+    pub(super) fn welcome(&mut self, conn: ConnId, clear: bool) -> bool {
+        let Some(State::Answering(answering)) = self.conns.remove(&conn) else { return false };
+        let Ok((output, tls)) = answering.welcome(clear) else { return false };
+        self.say(conn, output);
+        self.go_on(conn, tls);
+        true
+    }
+
+    /// Refuses a hello, and closes the connection.
+    pub(super) fn refuse(&mut self, conn: ConnId, why: &str) {
+        if let Some(State::Answering(answering)) = self.conns.get_mut(&conn) {
+            answering.refuse(why);
+            let output = answering.output();
+            self.say(conn, output);
+        }
+        self.ring.close_when_sent(conn);
+    }
+
+    fn go_on(&mut self, conn: ConnId, tls: Option<Tls>) {
+        if let Some(tls) = tls {
+            self.conns.insert(conn, State::Encrypted(Box::new(Encrypted::new(conn, tls))));
+        }
+    }
+
+    fn say(&mut self, conn: ConnId, output: Vec<u8>) {
+        // The ring refuses it only if the connection has ended, which the next receive shows.
+        if !output.is_empty() {
+            drop(self.ring.send(conn, HANDSHAKE, output));
+        }
+    }
+
+    fn listen(&mut self, conn: ConnId, buf: Buf) {
+        if self.ring.recv_some(conn, HANDSHAKE, buf, 0..HANDSHAKE_BYTES_MAX).is_err() {
+            self.fail(conn, HandshakeError::Closed);
+        }
+    }
+
+    fn fail(&mut self, conn: ConnId, why: HandshakeError) {
+        self.ready.push_back(NetEvent::Failed(conn, why));
+        self.ring.close_when_sent(conn);
+    }
+
+    // --- after the handshake ---------------------------------------------------------------------
+
+    /// As [`Reactor::send`]. The caller bounds the messages that wait.
+    pub(super) fn send(&mut self, conn: ConnId, segments: Segments) -> Result<(), Refusal> {
+        match self.conns.get_mut(&conn) {
+            None => self.ring.send(conn, Token(0), segments).map_err(|r| r.why),
+            Some(State::Encrypted(encrypted)) => {
+                self.senders.push(conn);
+                encrypted.send(segments)
+            }
+            Some(_) => Err(Refusal::NotConnected),
+        }
+    }
+
+    /// As [`Reactor::recv_some`].
+    pub(super) fn recv_some(
+        &mut self,
+        conn: ConnId,
+        buf: Buf,
+        range: Range<usize>,
+    ) -> Result<(), Rejected<Buf>> {
+        self.recv(conn, buf, range, false)
+    }
+
+    /// As [`Reactor::recv_exact`].
+    pub(super) fn recv_exact(
+        &mut self,
+        conn: ConnId,
+        buf: Buf,
+        range: Range<usize>,
+    ) -> Result<(), Rejected<Buf>> {
+        self.recv(conn, buf, range, true)
+    }
+
+    fn recv(
+        &mut self,
+        conn: ConnId,
+        buf: Buf,
+        range: Range<usize>,
+        exact: bool,
+    ) -> Result<(), Rejected<Buf>> {
+        match self.conns.get_mut(&conn) {
+            None if exact => self.ring.recv_exact(conn, Token(0), buf, range),
+            None => self.ring.recv_some(conn, Token(0), buf, range),
+            Some(State::Encrypted(encrypted)) => {
+                self.ready.extend(encrypted.recv(&mut self.ring, buf, range, exact)?);
+                Ok(())
+            }
+            Some(_) => Err(Rejected { why: Refusal::NotConnected, back: buf }),
+        }
+    }
+
+    /// As [`Reactor::close_when_sent`].
+    pub(super) fn close_when_sent(&mut self, conn: ConnId) {
+        match self.conns.get_mut(&conn) {
+            Some(State::Encrypted(encrypted)) => encrypted.close_when_sent(&mut self.ring),
+            _ => self.ring.close_when_sent(conn),
+        }
+    }
+}

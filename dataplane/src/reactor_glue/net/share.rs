@@ -1,0 +1,48 @@
+//! The share of a busy core's time that handshakes get (R111). Anybody can ask for one, and each
+//! costs a signature and a key exchange: as much as dozens of small reads.
+
+use std::time::Duration;
+
+/// Handshakes get one part in so many.
+const HANDSHAKE_SHARE: u64 = 10;
+/// The share of this much time can be saved up. So one turn spends 2 ms on handshakes at most.
+const SAVED_US: u64 = 20_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Share {
+    /// The moment whose share is used up.
+    used_until_us: u64,
+}
+
+impl Share {
+    pub(super) fn has_time(&self, now_ms: u64) -> bool {
+        self.used_until_us <= now_ms * 1000
+    }
+
+    pub(super) fn spend(&mut self, now_ms: u64, used: Duration) {
+        let from_us = self.used_until_us.max((now_ms * 1000).saturating_sub(SAVED_US));
+        self.used_until_us = from_us + used.as_micros() as u64 * HANDSHAKE_SHARE;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endless_handshakes_get_a_tenth_of_the_time_and_little_at_once() {
+        let each = Duration::from_micros(200);
+        for turn_ms in [1, 7, 20] {
+            let (mut share, mut all) = (Share::default(), Duration::ZERO);
+            for now_ms in (50_000..60_000).step_by(turn_ms) {
+                let before = all;
+                while share.has_time(now_ms) {
+                    share.spend(now_ms, each);
+                    all += each;
+                }
+                assert!(all - before <= Duration::from_millis(2) + each, "{:?}", all - before);
+            }
+            assert!((990..1010).contains(&all.as_millis()), "{all:?} of 10 s");
+        }
+    }
+}
