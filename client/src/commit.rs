@@ -241,8 +241,12 @@ impl OpenInode {
     /// If the file is write-through, waits until the bucket has what is committed. That takes as
     /// long as the upload does, if the metadata plane keeps answering.
     pub(crate) async fn store_through(&self) -> Result<()> {
-        if !self.state().is_through {
-            return Ok(());
+        {
+            let mut state = self.state();
+            if !state.is_through {
+                return Ok(());
+            }
+            state.store_asked = Some(state.committed_changes);
         }
         let cluster = &self.shared.cluster;
         let request = Request::Admin(AdminCall::Store { inode: self.id });
@@ -330,6 +334,7 @@ impl OpenInode {
     pub(crate) fn cut(&self, attr: &ebb_metaplane_protocol::Attr) {
         let mut state = self.state();
         state.ends.clear();
+        state.store_asked = None;
         // The truncate is later than the writes before it, so its time counts.
         (state.mtime, state.ctime) = (None, None);
         state.set.mtime = None;

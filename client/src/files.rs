@@ -134,6 +134,13 @@ impl FileSystem {
             self.shared.take_names((parent, epoch), given, attr, opened.names_ms == 0);
         }
         let mut file = self.opened((reply, epoch), flags)?;
+        // No close will store it.
+        if !flags.write
+            && let Err(e) = self.file(file.handle)?.inode.store_through().await
+        {
+            let _ = self.release(file.handle).await;
+            return Err(e);
+        }
         if flags.truncate && !file.created && file.attr.size > 0 {
             // The inode was not known before, and this client's earlier writes to it must be sent
             // before the truncate.
@@ -452,7 +459,10 @@ impl FileSystem {
         {
             tracing::debug!(inode = inode.id.0, error = %e, "the claim to the file's end ends with the handle");
         }
-        let must_store = file.write && inode.state().is_through;
+        let must_store = file.write && {
+            let state = inode.state();
+            state.is_through && state.store_asked != Some(state.changes)
+        };
         let stored = if must_store { Self::settle(&file).await } else { Ok(()) };
         let mut committed = Ok(());
         let has_locked = !file.lockers().is_empty();

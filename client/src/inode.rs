@@ -126,6 +126,8 @@ pub(crate) struct State {
     pub(crate) lacked_space: Option<Instant>,
     /// A reply has said that the file is write-through (PROTOCOL R109).
     pub(crate) is_through: bool,
+    /// The number of changes when its store was last asked for. `None` after a truncate.
+    pub(crate) store_asked: Option<u64>,
     /// Set during a truncate. Writes wait.
     pub(crate) barrier: bool,
     pub(crate) blocks: Blocks<Fetch>,
@@ -199,6 +201,7 @@ impl State {
             failure: None,
             lacked_space: None,
             is_through: false,
+            store_asked: None,
             failures: 0,
             barrier: false,
             blocks: Blocks::default(),

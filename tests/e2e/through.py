@@ -1,9 +1,11 @@
 """Write-through directories: a call returns when the bucket has its change."""
 
+import ctypes
 import errno
 import json
 import os
 import random
+import shutil
 import subprocess
 import threading
 import time
@@ -19,6 +21,10 @@ def make_through(path):
     path.mkdir(parents=True, exist_ok=True)
     os.setxattr(path, DURABILITY, b"through")
     return path
+
+
+def exchange(a, b):
+    check(ctypes.CDLL(None).renameat2(-1, bytes(a), -1, bytes(b), 2) == 0, "RENAME_EXCHANGE")
 
 
 def objects(c):
@@ -53,7 +59,17 @@ def test_each_call_returns_when_the_bucket_has_its_change():
         (d / "empty").touch()
         (d / "a").rename(d / "b")
         has(b=b"new", empty=b"")
-        os.link(d / "b", d / "c")
+        for name in ("c", "third"):
+            os.link(d / "b", d / name)
+        has(b=b"new", c=b"new", third=b"new", empty=b"")
+        (d / "third").unlink()
+        os.mknod(d / "node")
+        (d / "sub").mkdir()
+        (d / "sub/f").write_text("below")
+        exchange(d / "sub", d / "node")
+        has(b=b"new", c=b"new", empty=b"", sub=b"", **{"node/f": b"below"})
+        shutil.rmtree(d / "node")
+        (d / "sub").unlink()
         (d / "c").rename(d / "empty")
         has(b=b"new", empty=b"new")
         (d / "b").unlink()
@@ -80,8 +96,8 @@ def test_each_call_returns_when_the_bucket_has_its_change():
             check(code == errno.EINVAL, f"{value} on /{path}: {code}")
 
 
-def test_a_file_that_is_not_stored_under_its_name_fails_its_close():
-    with cluster(s3="any", nodes=1) as c:
+def test_a_file_that_is_not_stored_under_its_name_fails_its_call():
+    with cluster(s3="any", nodes=1, outside_ms=600_000) as c:
         d = make_through(c.mount() / "out")
         c.s3.front.rule = lambda r: (refuse(403, "AccessDenied")
                                      if r.changes and r.key == "out/denied" else None)
@@ -99,6 +115,19 @@ def test_a_file_that_is_not_stored_under_its_name_fails_its_close():
         aside, = d.glob("both.conflict-*")
         check(c.s3.get(f"out/{aside.name}") == b"ours", "both versions are stored")
         aside.write_text("a user may edit it")
+        (d / "tree").mkdir()
+        (d / "tree/f").write_text("ours")
+        os.link(d / "tree/f", d / "second")
+        c.s3.front.rule = lambda r: (refuse(403, "AccessDenied")
+                                     if r.changes and r.key == "out/second" else None)
+        check(errno_of(lambda: (d / "second").write_text("new")) == errno.EACCES, "a second name")
+        c.s3.front.rule = None
+        (d / "other").mkdir()
+        (d / "other/g").write_text("ours")
+        for key, call in (("link", lambda: os.link(d / "other/g", d / "link")),
+                          ("moved/f", lambda: (d / "tree").rename(d / "moved"))):
+            c.s3.put(f"out/{key}", b"theirs")
+            check(errno_of(call) == errno.EIO, f"a conflict at {key}")
 
 
 def test_a_write_through_waits_for_no_other_file():

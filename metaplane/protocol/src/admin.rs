@@ -181,6 +181,8 @@ pub struct VoterStatus {
 pub struct FlushReport {
     /// In a shutdown: uploads have made progress during this call.
     pub is_uploading: bool,
+    /// S3 refuses one of the remaining files for a reason that lasts.
+    pub is_refused: bool,
     /// Inodes stored in S3.
     pub flushed: u64,
     /// Bytes uploaded.

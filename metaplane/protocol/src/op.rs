@@ -364,7 +364,7 @@ pub struct Opened {
     pub delegation: Option<Delegation>,
     /// After [`Op::Append`]: other sessions have the file open for writing.
     pub has_other_writers: bool,
-    /// The file is open for writing, and write-through: see [`OpReply::Through`].
+    /// The file is new or open for writing, and write-through: see [`OpReply::Through`].
     pub is_through: bool,
 }
 

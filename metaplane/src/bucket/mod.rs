@@ -109,7 +109,9 @@ impl Objects {
         }
         if found.bare_markers {
             let why = "the S3 server lacks metadata for folders: after `ebb down`, a directory has \
-                       lost its mode, owner, times, extended attributes and quota";
+                       lost its mode, owner, times, extended attributes and quota. If it is \
+                       SeaweedFS, it may delete a file that gets the name of a directory which was \
+                       removed in the minutes before";
             lacks.push(why.into());
         }
         if found.delete_denied {

@@ -305,7 +305,13 @@ impl Objects {
         let (start_after, is_folder) = (before(from), from.ends_with('/'));
         let mut page = self.keys_after(&start_after).await?;
         let is_passed = page.next.is_none() || page.objects.iter().any(|o| o.key.as_str() > from);
-        if is_folder && is_passed && !page.objects.iter().any(|o| o.key.starts_with(from)) {
+        // A read-only cluster has no probe that would tell.
+        let may_skip = self.conditions().bare_markers || self.config.bucket.read_only;
+        if may_skip
+            && is_folder
+            && is_passed
+            && !page.objects.iter().any(|o| o.key.starts_with(from))
+        {
             // SeaweedFS sorts a folder by its name without the '/', and so has skipped it.
             page = self.keys_after(from).await?;
         }

@@ -120,6 +120,13 @@ impl Flusher {
         conflicts.push_front((Conflict { text, is_lost }, inode, Instant::now()));
     }
 
+    /// The last conflicts that were found since then, with their inodes.
+    pub(crate) fn conflicts_since(&self, since: Instant) -> Vec<(InodeId, String)> {
+        let conflicts = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = conflicts.iter().filter(|(_, _, found)| *found >= since);
+        recent.map(|(conflict, inode, _)| (*inode, conflict.text.clone())).collect()
+    }
+
     /// The warning for flushes that S3 keeps waiting. They become failures only with a timeout.
     fn stalled(&self, now: Instant) -> Option<String> {
         let counts = [&self.counts.flushed, &self.counts.upload_steps];

@@ -301,8 +301,10 @@ impl Service {
                 found.extend(dirty.into_iter().map(|d| d.inode));
             }
             if found.len() >= WALK_STEP || walk.is_done() {
-                let these = std::mem::take(&mut found);
+                let mut these = std::mem::take(&mut found);
                 self.flush_these(term, these.clone(), report).await?;
+                // A clean file may have a new name.
+                these.extend(walk.is_done().then_some(root));
                 let links = self.voter.peek(|_, r| r.dirty_links(&these)).map_err(fs_error)??;
                 self.flush_these(term, links, report).await?;
             }
@@ -414,7 +416,7 @@ impl Service {
     ) -> FsResult<()> {
         let mut waiting: BTreeSet<InodeId> = inodes.into_iter().collect();
         let mut failures: HashMap<InodeId, Failing> = HashMap::new();
-        let mut pause = PAUSE_MIN;
+        let (mut pause, mut refused) = (PAUSE_MIN, HashSet::new());
         let begun = Instant::now();
         while !waiting.is_empty() {
             self.still_leads(term)?;
@@ -464,6 +466,7 @@ impl Service {
                 results.extend(self.flusher.flush_with_blockers(batch.to_vec()).await);
             }
             for (id, result) in results {
+                refused.extend(matches!(result, Flushed::Refused(_)).then_some(id));
                 let (attempts, why) = match result {
                     Flushed::Done(bytes) => {
                         waiting.remove(&id);
@@ -492,6 +495,7 @@ impl Service {
             for id in given_up {
                 waiting.remove(&id);
                 report.remaining += 1;
+                report.is_refused |= refused.contains(&id);
                 if report.failed.len() < FAILED_NAMED {
                     let why = self.flusher.why(id).or(failures.remove(&id).map(|f| f.why));
                     let why = why.unwrap_or_default();

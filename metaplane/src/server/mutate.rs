@@ -315,7 +315,8 @@ impl Service {
             }
             OpOutcome::Opened { attr, handle, grant, created, delegation } => {
                 let lineage = grant.view.lineage;
-                let is_through = grant.mode != GrantMode::Read && self.is_through(attr.inode);
+                let changes = created || grant.mode != GrantMode::Read;
+                let is_through = changes && self.is_through(attr.inode);
                 let grant = SignedGrant::sign(&grant, &self.key);
                 let (parent, names_ms) = match op.touches().makes() {
                     Some(Place { dir, .. }) => {

@@ -16,7 +16,7 @@ use ebb_metaplane_protocol::xattr::DURABILITY;
 use ebb_metaplane_protocol::{
     FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response,
 };
-use ebb_namespace::{LookupState, Reader};
+use ebb_namespace::{LookupState, Reader, again};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,11 +27,6 @@ const HOLD_MAX: Duration = Duration::from_secs(20);
 const ASK_PATIENCE: Duration = Duration::from_secs(5);
 /// Pause between two looks at a pending delete.
 const PAUSE: Duration = Duration::from_millis(10);
-
-/// Whether S3 has refused a request since then, for a reason that lasts.
-fn is_refusal(failure: &Failure, since: std::time::Instant) -> bool {
-    failure.cause != Cause::Passing && failure.last >= since
-}
 
 fn not_stored(report: FlushReport) -> String {
     let first = report.failed.into_iter().next();
@@ -88,7 +83,7 @@ impl Service {
         }
     }
 
-    /// Stores what is dirty of an inode and below it.
+    /// Stores what is dirty of an inode, under all its names, and below it.
     async fn store_tree(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let mut progressed = Instant::now();
@@ -96,9 +91,9 @@ impl Service {
             let mut report = FlushReport::default();
             self.flush_tree(term, root, &mut report).await?;
             if report.remaining == 0 {
-                return Ok(());
+                return self.check_conflicts(root, asked);
             }
-            if self.flusher.flushes.failures.get(&root).is_some_and(|f| is_refusal(&f, asked)) {
+            if report.is_refused {
                 return Err(FsError::S3Refused(not_stored(report)));
             }
             if report.bytes > 0 {
@@ -107,6 +102,18 @@ impl Service {
                 return Err(FsError::Io(not_stored(report)));
             }
         }
+    }
+
+    /// Fails if a name of an inode, or one below it, has gone to another program since then.
+    fn check_conflicts(&self, root: InodeId, since: std::time::Instant) -> FsResult<()> {
+        for (inode, text) in self.flusher.conflicts_since(since) {
+            let file = self.voter.peek(|_, r| r.file_of(inode)).map_err(fs_error)?;
+            if file == Ok(root) || self.path_text(inode).starts_with(&(self.path_text(root) + "/"))
+            {
+                return Err(FsError::Io(text));
+            }
+        }
+        Ok(())
     }
 
     /// Whether an operation removes a name from a write-through directory.
@@ -136,7 +143,7 @@ impl Service {
         match tokio::time::timeout(HOLD_MAX, storing).await {
             Ok(stored) => stored.map_err(|e| FsError::Io(e.to_string()))?,
             // The retry finds the remembered reply, and comes here again.
-            Err(_) => Err(FsError::S3Unavailable("the change is not in the bucket yet".into())),
+            Err(_) => Err(again("the change is not in the bucket yet")),
         }
     }
 
@@ -147,11 +154,6 @@ impl Service {
             let found = self.voter.peek(|_, r| r.lookup_state(place.dir, place.name));
             if let LookupState::Found { attr, .. } = found.map_err(fs_error)?? {
                 self.store_tree(attr.inode).await?;
-                let path = self.path_text(attr.inode);
-                if is_aside(attr.inode, &path) && !path.as_bytes().ends_with(place.name) {
-                    let why = format!("another program has taken the name; the file is now {path}");
-                    return Err(FsError::Io(why));
-                }
                 has_moved_a_tree |= touches.is_rename() && attr.kind == FileKind::Directory;
             }
         }
@@ -165,6 +167,9 @@ impl Service {
             }
             Some(place) => self.delete_keys(place).await?,
             None => {}
+        }
+        if let Some(place) = touches.adds.filter(|_| touches.exchanges) {
+            self.delete_keys(place).await?;
         }
         if has_moved_a_tree {
             // Names below it may have been lent before it became write-through.
@@ -208,7 +213,7 @@ impl Service {
             };
             let failure = failures.get(&key);
             let why = || failure.as_ref().map_or("S3 doesn't answer".into(), Failure::text);
-            if failure.as_ref().is_some_and(|f| is_refusal(f, asked)) {
+            if failure.as_ref().is_some_and(|f| f.cause != Cause::Passing && f.last >= asked) {
                 return Err(FsError::S3Refused(format!("'{key}' is still in S3: {}", why())));
             }
             if key != waited_for {
