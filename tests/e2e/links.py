@@ -95,7 +95,9 @@ def test_names_survive_the_bucket():
         was = names(m)
         c.down()
         # SeaweedFS lists a folder for some seconds after its last key is gone.
-        wait_for("the old folder to go", lambda: "d/" not in c.s5cmd("ls", "s3://ebb/").stdout.split())
+        if c.s3:
+            wait_for("the old folder to go",
+                     lambda: "d/" not in c.s5cmd("ls", "s3://ebb/").stdout.split())
         c.up()
         m = c.mount()
         now = names(m)
