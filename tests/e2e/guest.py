@@ -201,6 +201,13 @@ def test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing():
         return f"the writers waited for {waits} s"
 
 
+def test_a_cluster_starts_on_a_server_that_refuses_markers():
+    with cluster(start=False, s3="any", nodes=1) as c:
+        c.s3.front.rule = lambda r: (refuse(400, "InvalidArgument")
+                                     if r.op == "PUT" and r.key.endswith("/") else None)
+        c.up()
+
+
 def test_a_down_without_s3_says_what_works_instead():
     with cluster(s3="any", nodes=1) as c:
         c.s3.front.rule = lambda r: refuse(400, "ExpiredToken")

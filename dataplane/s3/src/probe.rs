@@ -347,8 +347,15 @@ impl Run<'_> {
     async fn bare_markers(&self) -> Result<bool, S3Error> {
         let (key, name) = (self.key("marker/"), "probe");
         let metadata = Metadata::from([(name.to_owned(), "kept".to_owned())]);
-        self.bucket.put(&key, Bytes::new(), &metadata, &Condition::None).await?;
-        match self.bucket.head(&key).await {
+        // A server that refuses markers can still store files.
+        if !worked(self.bucket.put(&key, Bytes::new(), &metadata, &Condition::None).await)? {
+            return Ok(false);
+        }
+        let found = self.bucket.head(&key).await;
+        if !self.delete_denied {
+            self.bucket.delete(&key, None).await?;
+        }
+        match found {
             Ok(info) => Ok(!info.metadata.contains_key(name)),
             Err(e) if e.is_not_found() => Ok(true),
             Err(e) => Err(e),
@@ -369,7 +376,6 @@ impl Run<'_> {
             "copy-match",
             "parts",
             "brief",
-            "marker/",
         ];
         let keys = names.into_iter().filter(|_| !self.delete_denied).map(|name| self.key(name));
         let deletes = keys.map(|key| async move { self.bucket.delete(&key, None).await });
