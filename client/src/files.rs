@@ -134,7 +134,7 @@ impl FileSystem {
             self.shared.take_names((parent, epoch), given, attr, opened.names_ms == 0);
         }
         let mut file = self.opened((reply, epoch), flags)?;
-        // No close will store it.
+        // The close of a handle for reading doesn't store a new write-through file.
         if !flags.write
             && let Err(e) = self.file(file.handle)?.inode.store_through().await
         {
@@ -421,7 +421,14 @@ impl FileSystem {
         let file = self.file(handle)?;
         let committed = Self::settle(&file).await;
         file.take_failure()?;
-        committed
+        committed?;
+        // `sync FILE` opens the file for reading, and the reply to such an open doesn't say this.
+        let must_ask = !file.write && !file.inode.state().is_through;
+        if must_ask && self.is_through(file.inode.id).await? {
+            file.inode.state().is_through = true;
+            file.inode.store_through().await?;
+        }
+        Ok(())
     }
 
     /// Waits until everything written through any handle of the file is durable on the nodes,

@@ -499,7 +499,7 @@ impl<'a> Transfer<'a> {
             looked: now,
             seen: None,
         });
-        // Writes that were queued behind a failed one have waited as long as that.
+        // A write that was queued behind a failed write has already waited, and fails at once.
         let lacked = self.inode.state().lacked_space;
         if now >= space.until || lacked.is_some_and(|at| at.elapsed() < SPACE_LOOK) {
             return Err(ClientError::NoSpace(self.id()));

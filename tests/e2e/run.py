@@ -125,6 +125,7 @@ LONG_TESTS = {
     "stalls.test_down_gives_machines_back_though_the_leader_is_silent_at_its_end",
     "stalls.test_the_cluster_works_again_after_a_killed_down",
     "replicas.test_a_lost_device_takes_nothing_acked_along",
+    "through.test_an_unlink_that_is_sent_again_still_waits_for_its_delete",
     "through.test_write_through_outlasts_a_leader_a_short_outage_and_the_cluster",
     "voters.test_kill9_and_pauses_of_the_leader_fail_no_call",
 }

@@ -103,8 +103,11 @@ def test_a_file_that_is_not_stored_under_its_name_fails_its_call():
                                      if r.changes and r.key == "out/denied" else None)
         check(errno_of(lambda: (d / "denied").write_text("kept")) == errno.EACCES, "a refusal")
         check((d / "denied").read_text() == "kept", "the data stays in the cluster")
+        sync = subprocess.run(["sync", d / "denied"], capture_output=True, text=True)
+        check(sync.returncode != 0, "`sync` opens the file for reading, and hears of it, too")
         c.s3.front.rule = None
-        c.ebb("flush", "--wait")
+        subprocess.run(["sync", d / "denied"], check=True)
+        check(c.s3.get("out/denied") == b"kept", "`sync` has stored it")
         c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if r.op == "DELETE" else None
         check(errno_of((d / "denied").unlink) == errno.EACCES, "a refused delete")
         c.s3.front.rule = None
@@ -115,6 +118,7 @@ def test_a_file_that_is_not_stored_under_its_name_fails_its_call():
         aside, = d.glob("both.conflict-*")
         check(c.s3.get(f"out/{aside.name}") == b"ours", "both versions are stored")
         aside.write_text("a user may edit it")
+        subprocess.run(["sync", aside], check=True)
         (d / "tree").mkdir()
         (d / "tree/f").write_text("ours")
         os.link(d / "tree/f", d / "second")
@@ -153,6 +157,27 @@ def test_a_write_through_waits_for_no_other_file():
         over.set()
         wanted = [("PUT", "out/a"), ("COPY", "out/b"), ("DELETE", "out/a"), ("DELETE", "out/b")]
         check(done == wanted, done)
+
+
+def test_an_unlink_that_is_sent_again_still_waits_for_its_delete():
+    """The leader holds a reply for 20 s. The look-up of the name fails for the second request."""
+    with cluster(start=False, s3="any", nodes=1) as c:
+        c.s3.put("out/f")
+        c.up()
+        c.s3.front.rule = lambda r: (refuse(403, "AccessDenied")
+                                     if r.op == "LIST" and r.query.get("max-keys") == "1000" else None)
+        d, listing, begun = make_through(c.mount() / "out"), c.s3.front.rule, []
+
+        def rule(request):
+            if request.op == "DELETE" and not begun:
+                begun.append(time.monotonic())
+                time.sleep(24)
+            elif begun and time.monotonic() < begun[0] + 24 and ".ebb/" not in request.key:
+                return refuse(403, "AccessDenied")
+            return listing(request)
+        c.s3.front.rule = rule
+        (d / "f").unlink()
+        check(c.s3.get("out/f") is None, "the unlink has returned before the delete")
 
 
 def test_write_through_outlasts_a_leader_a_short_outage_and_the_cluster():

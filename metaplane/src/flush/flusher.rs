@@ -480,6 +480,7 @@ impl Flusher {
         let mut work: Vec<futures::future::BoxFuture<'_, Vec<(StorePlan, StoreOutcome)>>> =
             Vec::new();
         let mut puts = Vec::new();
+        // No other batch runs, and this one is small: see `FAST_LINK`.
         let is_little = self.flushes.active().len() <= results.len()
             && plans.iter().map(|(plan, _)| length_of(plan)).sum::<u64>() <= RUN_BYTES;
         let is_quick = is_little || self.flushes.is_link_fast.load(Ordering::Relaxed);

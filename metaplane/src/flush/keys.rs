@@ -150,8 +150,9 @@ impl Flusher {
         Ok(())
     }
 
-    /// Does the due deletes from `first` on that `which` chooses, one page at most. The loop may be
-    /// waiting for S3's reply about another key.
+    /// Sends one page of due deletes, from the key `first` on, if `which` accepts their keys.
+    /// [`Self::run_keys`] would send them, too, but may be waiting for S3's reply about another
+    /// key.
     pub(crate) async fn delete_now(
         &self,
         first: &str,

@@ -84,7 +84,8 @@ impl Service {
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
             Box::pin(self.extend_holds()).await?;
         }
-        let left_through = refusal.is_none() && self.leaves_through(session, &op).await?;
+        // Also with a refusal: an earlier attempt may have succeeded, and its reply must be held.
+        let left_through = self.leaves_through(session, &op).await?;
         let mut admitted = false;
         let begun = Instant::now();
         let mut pause = Duration::from_millis(1);

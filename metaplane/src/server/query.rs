@@ -83,7 +83,12 @@ impl Service {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
                 self.own_page(session, *inode, after, *limit, with_attrs).await
             }
-            Query::ReadLink(inode) | Query::Xattrs(inode) | Query::IsThrough(inode) => {
+            Query::IsThrough(inode) => {
+                self.attr(*inode).await?;
+                let is_set = self.plain(&query).await? == QueryReply::IsThrough(true);
+                Ok(QueryReply::IsThrough(is_set && self.is_through(*inode)))
+            }
+            Query::ReadLink(inode) | Query::Xattrs(inode) => {
                 self.attr(*inode).await?;
                 self.plain(&query).await
             }

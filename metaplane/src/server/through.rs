@@ -1,7 +1,8 @@
 //! Write-through directories: a call there returns when the bucket has its change (PROTOCOL R109).
 //!
 //! The leader holds the reply to a change of names. Only the client knows which commit belongs to
-//! an fsync or a close, so it asks for a file's data itself. Neither waits for other files.
+//! an fsync or a close, so it asks for a file's data itself. Neither waits for the upload of
+//! another file.
 
 use super::admin::BLOCKED_MAX;
 use crate::base::fs_error;
@@ -16,12 +17,12 @@ use ebb_metaplane_protocol::xattr::DURABILITY;
 use ebb_metaplane_protocol::{
     FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response,
 };
-use ebb_namespace::{LookupState, Reader, again};
+use ebb_namespace::{LookupState, Reader, again, why};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long one reply is held. The client then asks again, and waits on.
+/// How long the leader holds one reply. The client then sends the request again.
 const HOLD_MAX: Duration = Duration::from_secs(20);
 /// Time limit of a question to another metadata shard.
 const ASK_PATIENCE: Duration = Duration::from_secs(5);
@@ -41,15 +42,15 @@ impl Keys {
         key.strip_prefix(&self.0).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// An inode that has left the name, and still needs its object.
-    fn user(&self, r: Reader<'_>) -> FsResult<Option<InodeId>> {
+    /// The inode that has left the name, if its object is still at the key.
+    fn former_owner(&self, r: Reader<'_>) -> FsResult<Option<InodeId>> {
         match r.owner_of(&self.0)? {
             Some(inode) if r.key_of(inode)?.as_ref() != Some(&self.0) => Ok(Some(inode)),
             _ => Ok(None),
         }
     }
 
-    /// One of them whose object must still be deleted.
+    /// The first key whose object must still be deleted.
     fn undeleted(&self, r: Reader<'_>) -> FsResult<Option<String>> {
         if r.is_delete_due(&self.0)? {
             return Ok(Some(self.0.clone()));
@@ -61,7 +62,8 @@ impl Keys {
 }
 
 impl Service {
-    /// Whether an inode is write-through. A file that has stepped aside in a conflict is not.
+    /// Whether an inode is write-through. A `name.conflict-…` file is not, so that a user can
+    /// edit it.
     pub(super) fn is_through(&self, inode: InodeId) -> bool {
         matches!(self.voter.peek(|_, r| r.is_through(inode)), Ok(Ok(true)))
             && !is_aside(inode, &self.path_text(inode))
@@ -104,7 +106,7 @@ impl Service {
         }
     }
 
-    /// Fails if a name of an inode, or one below it, has gone to another program since then.
+    /// Fails if a flush has found a conflict since then, at a name of the inode or below it.
     fn check_conflicts(&self, root: InodeId, since: std::time::Instant) -> FsResult<()> {
         for (inode, text) in self.flusher.conflicts_since(since) {
             let file = self.voter.peek(|_, r| r.file_of(inode)).map_err(fs_error)?;
@@ -119,11 +121,18 @@ impl Service {
     /// Whether an operation removes a name from a write-through directory.
     pub(super) async fn leaves_through(&self, session: SessionId, op: &Op) -> FsResult<bool> {
         let Some(Place { dir, .. }) = op.touches().removes else { return Ok(false) };
-        let Some(shard) = self.moves_from(op)? else { return Ok(self.is_through(dir)) };
+        let Some(mut shard) = self.moves_from(op)? else { return Ok(self.is_through(dir)) };
         let request = Request::Query { session, query: Query::IsThrough(dir) };
-        // If the directory is gone, the rename reports that.
-        let reply = Box::pin(self.request_shard(shard, &request, ASK_PATIENCE)).await?;
-        Ok(reply == Response::Query(Ok(QueryReply::IsThrough(true))))
+        for _ in 0..self.shard.count {
+            match Box::pin(self.request_shard(shard, &request, ASK_PATIENCE)).await? {
+                Response::Query(Ok(reply)) => return Ok(reply == QueryReply::IsThrough(true)),
+                Response::Query(Err(FsError::Elsewhere { shard: next, .. })) => shard = next,
+                // The rename reports that its directory is gone.
+                Response::Query(Err(FsError::Stale | FsError::NotFound)) => return Ok(false),
+                _ => break,
+            }
+        }
+        Err(again(why::MOVING))
     }
 
     /// After an operation: holds its reply until the bucket shows the names that it changed in
@@ -194,9 +203,9 @@ impl Service {
         loop {
             self.still_leads(term)?;
             let look = self.voter.peek(|_, r| -> FsResult<_> {
-                let user = keys.user(r)?;
-                let has_name = user.map(|inode| r.key_of(inode)).transpose()?.flatten().is_some();
-                Ok((user, has_name, keys.undeleted(r)?))
+                let owner = keys.former_owner(r)?;
+                let has_name = owner.map(|inode| r.key_of(inode)).transpose()?.flatten().is_some();
+                Ok((owner, has_name, keys.undeleted(r)?))
             });
             let key = match look.map_err(fs_error)?? {
                 // Another name of the file, or its new one.
@@ -212,14 +221,14 @@ impl Service {
                 (None, _, None) => return Ok(()),
             };
             let failure = failures.get(&key);
-            let why = || failure.as_ref().map_or("S3 doesn't answer".into(), Failure::text);
+            let reason = || failure.as_ref().map_or("S3 doesn't answer".into(), Failure::text);
             if failure.as_ref().is_some_and(|f| f.cause != Cause::Passing && f.last >= asked) {
-                return Err(FsError::S3Refused(format!("'{key}' is still in S3: {}", why())));
+                return Err(FsError::S3Refused(format!("'{key}' is still in S3: {}", reason())));
             }
             if key != waited_for {
                 (waited_for, progressed) = (key, Instant::now());
             } else if progressed.elapsed() >= BLOCKED_MAX {
-                return Err(FsError::Io(format!("'{key}' is still in S3: {}", why())));
+                return Err(FsError::Io(format!("'{key}' is still in S3: {}", reason())));
             } else {
                 tokio::time::sleep(PAUSE).await;
             }
