@@ -11,14 +11,15 @@ from harness import check, cluster, wait_for
 # Starts and stops data nodes as processes, as a cloud's command line does with machines. The file
 # "trouble" says what the next start does.
 PROGRAM = """#!/usr/bin/env python3
-import os, pathlib, random, re, shutil, signal, socket, subprocess, sys, time
+import contextlib, os, pathlib, random, re, shutil, signal, socket, subprocess, sys, time
 verb, name = sys.argv[1:]
 here = pathlib.Path(__file__).parent
 machine, trouble = here / "machines" / name, here / "trouble"
 if verb == "stop":
-    if machine.exists():
+    # A start that failed has left no process.
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         os.kill(int((machine / "pid").read_text()), signal.SIGKILL)
-        shutil.rmtree(machine)
+    shutil.rmtree(machine, ignore_errors=True)
     sys.exit()
 what = trouble.read_text() if trouble.exists() else ""
 trouble.unlink(missing_ok=True)
@@ -26,9 +27,10 @@ if what == "fail":
     sys.exit("no machine is free")
 machine.mkdir(parents=True)
 # Not one of those that connections get: another program could have it before the node.
-port = random.randrange(20_000, 32_000)
-with socket.socket() as s:
-    s.bind(("127.0.0.1", port))
+for port in random.sample(range(20_000, 32_000), 1000):
+    with socket.socket() as s, contextlib.suppress(OSError):
+        s.bind(("127.0.0.1", port))
+        break
 key = pathlib.Path(os.environ["EBB_KEY_FILE"])
 identity = re.search('^cluster = "(.*)"', (key.parent / "cluster.toml").read_text(), re.M)[1]
 (machine / "data.toml").write_text(f'''dir = "{machine}/data"
