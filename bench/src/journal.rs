@@ -7,9 +7,10 @@
 //! before and after the turn, when no request is in flight.
 
 use crate::BenchError;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::control::{Control, ControlReply};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef};
+use ebb_rpc::Credential;
 use ebb_rpc::{Connection, Identity};
 use serde::Serialize;
 use std::time::Duration;
@@ -76,7 +77,7 @@ impl Journals {
     pub(crate) async fn of(
         map: &ClusterMap,
         cores: &[CoreRef],
-        key: &ClusterKey,
+        key: &Credential,
     ) -> Result<Self, BenchError> {
         let identity = Identity::new(key.clone(), Role::Controller);
         let mut connections = Vec::new();

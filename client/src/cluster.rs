@@ -1,6 +1,7 @@
 //! A client's connection to a cluster: its session, its map, its data connections.
 
 use crate::Result;
+use crate::above::Above;
 use crate::config::Config;
 use crate::error::{ClientError, unexpected};
 use crate::leased::{self, Leased};
@@ -10,14 +11,14 @@ use crate::pool::Pool;
 use crate::sequence::Sequencer;
 use crate::session::{self, Session};
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_dataplane_protocol::{ClusterId, ClusterMap, MapVersion, RequestId, SessionId};
+use ebb_dataplane_protocol::auth::Role;
+use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
 use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Op, OpReply, Query, QueryReply, Request, Response,
 };
 use ebb_rpc::awake::Instant;
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{Credential, Identity, MetaClient};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -31,7 +32,9 @@ pub struct Cluster {
 
 pub(crate) struct Shared {
     pub(crate) config: Config,
-    pub(crate) key: ClusterKey,
+    credential: Credential,
+    /// Only for a client with a token.
+    pub(crate) above: Option<Above>,
     pub(crate) label: String,
     pub(crate) meta: MetaClient,
     pub(crate) session: Session,
@@ -76,22 +79,41 @@ impl std::fmt::Debug for Cluster {
 
 impl Cluster {
     /// Opens a session at one of the metadata servers `addresses` (host:port). `ebb status` shows
-    /// `label`. A wrong key fails at once, other errors after `config.patience`.
-    #[boxed]
+    /// `label`. A wrong key or token fails at once, other errors after `config.patience`.
     pub async fn connect(
         addresses: Vec<String>,
-        key: ClusterKey,
+        credential: impl Into<Credential>,
         label: &str,
         config: Config,
     ) -> Result<Self> {
-        let meta = MetaClient::new(addresses, Identity::new(key.clone(), Role::Client));
+        Self::connect_with(addresses, credential.into(), label, config).await
+    }
+
+    #[boxed]
+    async fn connect_with(
+        addresses: Vec<String>,
+        credential: Credential,
+        label: &str,
+        config: Config,
+    ) -> Result<Self> {
+        let meta = MetaClient::new(addresses, Identity::new(credential.clone(), Role::Client));
+        let mut above = None;
+        if credential.token().is_some() {
+            let rights = Request::Query { session: SessionId(0), query: Query::Rights(None) };
+            above = match meta.call(&rights, config.patience).await? {
+                Response::Query(Ok(QueryReply::Rights(rights))) => Some(Above::new(rights)),
+                Response::Query(Err(e)) => return Err(e.into()),
+                other => return Err(unexpected(&other)),
+            };
+        }
         let session = Session::open(&meta, label, config.patience).await?;
         let map = MapCache::default();
         map.refresh(&meta, MapVersion(0), false, Instant::now() + config.patience).await?;
         let leased = Leased::new(config.lease_metadata);
         let shared = Arc::new(Shared {
             config,
-            key,
+            credential,
+            above,
             label: label.to_owned(),
             meta,
             session,
@@ -138,6 +160,12 @@ impl Cluster {
         self.shared.session.current().0
     }
 
+    /// Whether this is a directory above the volumes of the client's token. The cluster doesn't
+    /// know it under this number.
+    pub fn is_made_up(&self, inode: InodeId) -> bool {
+        self.shared.made_up_path(inode).is_some()
+    }
+
     /// The last cluster map that this client has seen.
     pub fn map(&self) -> Arc<ClusterMap> {
         self.shared.map.get()
@@ -182,6 +210,21 @@ impl Shared {
 
     /// A linearizable read, repeated while the reply is `Again`. Uses the cache if it can.
     pub(crate) async fn query(&self, query: Query) -> Result<QueryReply> {
+        if let Some(above) = &self.above
+            && let Some(reply) = self.query_above(above, &query).await?
+        {
+            return Ok(reply);
+        }
+        self.query_leader(query).await
+    }
+
+    /// The path of a directory that this client makes up, above its token's volumes.
+    pub(crate) fn made_up_path(&self, inode: InodeId) -> Option<String> {
+        self.above.as_ref()?.path_of(inode)
+    }
+
+    /// Like [`Self::query`], for a query that isn't about a made-up directory.
+    pub(crate) async fn query_leader(&self, query: Query) -> Result<QueryReply> {
         if let Some(known) = self.leased.known(&query) {
             return known;
         }
@@ -255,6 +298,9 @@ impl Shared {
         deadline: Instant,
         reason: Option<&str>,
     ) -> Result<(OpReply, u64)> {
+        if let Some(refusal) = self.above.as_ref().and_then(|above| above.refusal(&op)) {
+            return Err(refusal.into());
+        }
         let mut ticket = self.meta_sequences.begin();
         let forgotten = self.leased.forgets(&op);
         loop {
@@ -327,14 +373,14 @@ impl Shared {
         Ok(())
     }
 
-    /// The identity of a data connection.
+    /// The identity of a data connection. If `session` was just replaced, nodes refuse its pass.
     pub(crate) fn identity(&self, cluster: ClusterId, session: SessionId, lane: u32) -> Identity {
         Identity {
             cluster,
             session,
             lane,
             offers_clear: true,
-            ..Identity::new(self.key.clone(), Role::Client)
+            ..Identity::new(self.credential.for_data(self.session.pass()), Role::Client)
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Errors of the library, each with one errno.
 
-use ebb_dataplane_protocol::RequestId;
+use ebb_dataplane_protocol::{RequestId, Status};
 use ebb_metaplane_protocol::{FsError, Response};
 use ebb_rpc::RpcError;
 
@@ -134,6 +134,9 @@ impl From<RpcError> for ClientError {
     fn from(e: RpcError) -> Self {
         match e {
             RpcError::WrongKey { .. } => Self::WrongKey(e.to_string()),
+            RpcError::Status { status: Status::Forbidden, message, .. } => {
+                FsError::Denied(message).into()
+            }
             other => Self::Metadata(other.to_string()),
         }
     }

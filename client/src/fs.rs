@@ -16,6 +16,7 @@ use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 use ebb_metaplane_protocol::op::RELEASES_MAX;
 use ebb_metaplane_protocol::query::{DirEntry, StatFs};
+use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::{FsError, Made, Op, OpReply, Query, QueryReply};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -198,6 +199,9 @@ impl FileSystem {
     /// invalid earlier, [`Self::on_forget`] reports it.
     pub fn lease_on(&self, attr: &Attr) -> Option<Duration> {
         let leased = &self.shared.cluster.leased;
+        if self.shared.cluster.made_up_path(attr.inode).is_some() {
+            return Some(crate::above::AGE_MAX);
+        }
         if attr.kind == FileKind::Directory && self.own_directory(attr.inode).is_some() {
             // Its times change with each file that this client creates in it, without a notice.
             return leased.lease_on_inode(attr.inode).map(|left| left.min(OWN_TIMES_MAX));
@@ -210,7 +214,10 @@ impl FileSystem {
 
     /// How long a name in a directory surely stays valid, if it belongs to that inode.
     pub fn lease_on_name(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Option<Duration> {
-        self.shared.cluster.leased.lease_on_name((dir, name), inode)
+        match self.shared.cluster.made_up_path(dir) {
+            Some(path) => (path != JOBS_PATH).then_some(crate::above::AGE_MAX),
+            None => self.shared.cluster.leased.lease_on_name((dir, name), inode),
+        }
     }
 
     /// Whether this client caches metadata under leases.

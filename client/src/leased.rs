@@ -258,9 +258,9 @@ impl Leased {
     }
 
     /// The inode at a path, if the cache has all names on the way. Follows no symbolic link.
-    pub(crate) fn inode_at(&self, path: &[Vec<u8>]) -> Option<InodeId> {
+    pub(crate) fn inode_at(&self, from: InodeId, path: &[Vec<u8>]) -> Option<InodeId> {
         let (cache, now) = (self.cache()?, Instant::now());
-        path.iter().try_fold(InodeId::ROOT, |dir, name| {
+        path.iter().try_fold(from, |dir, name| {
             let inode = cache.remembers(dir, name)?;
             cache.lease_on_name((dir, name), inode, now).map(|_| inode)
         })

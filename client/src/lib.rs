@@ -15,6 +15,7 @@
 //!
 //! `docs/SEMANTICS.md` says what POSIX keeps here, and what it doesn't.
 
+mod above;
 mod advise;
 mod append;
 mod begin;
@@ -64,6 +65,7 @@ pub use ebb_metaplane_protocol::lock::{Lock, LockMode, Locked};
 pub use ebb_metaplane_protocol::op::Replace;
 pub use ebb_metaplane_protocol::query::{DirEntry, KnownPart, StatFs};
 pub use ebb_metaplane_protocol::xattr::{XattrMode, Xattrs};
+pub use ebb_rpc::Credential;
 pub use error::ClientError;
 pub use files::{FileHandle, OpenFlags, OpenedFile};
 pub use fs::{FileSystem, Owner};

@@ -66,7 +66,7 @@ impl FileSystem {
     /// as in Linux, and not ESTALE.
     pub async fn in_dirs<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
-            for dir in dirs {
+            for dir in dirs.iter().filter(|dir| self.shared.cluster.made_up_path(**dir).is_none()) {
                 // Not from the cache: the removal may still be waiting for this client's lease.
                 let cluster = &self.shared.cluster;
                 let found =
@@ -156,7 +156,10 @@ impl FileSystem {
             return Err(ClientError::Path("the root has no parent".into()));
         };
         // Each new name drops its directory's attributes from the cache, but a delegation has them.
-        let known = self.shared.cluster.leased.inode_at(&parts);
+        let cluster = &self.shared.cluster;
+        let top = cluster.above.as_ref().and_then(|above| above.top_on(&parts));
+        let (from, depth) = top.unwrap_or((InodeId::ROOT, 0));
+        let known = cluster.leased.inode_at(from, &parts[depth..]);
         if let Some(parent) = known.and_then(|dir| self.own_directory(dir)) {
             return Ok((parent, name));
         }

@@ -1,7 +1,8 @@
 //! Files without a name that the metadata plane made for this client in advance (PROTOCOL R50).
 //! [`crate::unnamed`] takes them for new files.
 
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{InodeId, VolumeId};
+use ebb_metaplane_protocol::Attr;
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::op::{Op, Opened};
 use ebb_metaplane_protocol::shards::{of_handle, of_place};
@@ -16,36 +17,29 @@ const RESERVE_AGE_MAX: Duration = Duration::from_secs(2);
 /// With more directories that are known to have moved, all are forgotten.
 const MOVED_MAX: usize = 4_096;
 
-/// The kind of file that a new name needs. A file gets its name in the metadata shard that made it.
+/// The kind of file that a new name needs. A file gets its name in the metadata shard and the
+/// volume in which it was made.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Need {
     purpose: Purpose,
     dir: InodeId,
     shard: u8,
     shards: u8,
-    in_dir: bool,
+    volume: VolumeId,
 }
 
 impl Need {
     /// For a directory that is in the metadata shard that made it, as each delegated one is (R94).
-    pub(crate) fn new(purpose: Purpose, (dir, name): (InodeId, &[u8]), shards: u8) -> Self {
-        Self { purpose, dir, shard: of_place(dir, name, shards), shards, in_dir: false }
-    }
-
-    /// For a file that counts in the directory's quotas before it has a name.
-    pub(crate) fn in_dir(self) -> Self {
-        Self { in_dir: true, ..self }
+    /// Without the directory's attributes, the file is for no job and no volume.
+    pub(crate) fn new(attr: Option<&Attr>, (dir, name): (InodeId, &[u8]), shards: u8) -> Self {
+        let purpose = attr.map_or(Purpose::Bucket, Purpose::of);
+        let volume = attr.map_or(VolumeId::NONE, |attr| attr.volume);
+        Self { purpose, dir, shard: of_place(dir, name, shards), shards, volume }
     }
 
     /// The operation that makes such files.
     pub(crate) fn op(self, files: u32) -> Op {
-        Op::Reserve {
-            files,
-            purpose: self.purpose,
-            shard: self.shard,
-            dir: self.dir,
-            in_dir: self.in_dir,
-        }
+        Op::Reserve { files, purpose: self.purpose, shard: self.shard, dir: self.dir }
     }
 }
 
@@ -60,15 +54,15 @@ struct Queue {
 /// All files in reserve.
 #[derive(Default)]
 pub(crate) struct Reserve {
-    /// By metadata shard, and by [`Purpose`].
-    queues: HashMap<u8, [Queue; 3]>,
+    /// By metadata shard and volume, and by [`Purpose`].
+    queues: HashMap<(u8, VolumeId), [Queue; 3]>,
     /// The metadata shards to which directories have moved.
     moved: HashMap<InodeId, u8>,
 }
 
 impl Reserve {
     fn queue(&mut self, need: Need) -> &mut Queue {
-        &mut self.queues.entry(need.shard).or_default()[need.purpose as usize]
+        &mut self.queues.entry((need.shard, need.volume)).or_default()[need.purpose as usize]
     }
 
     /// Corrects the shard, if the directory is known to have moved.
@@ -85,7 +79,7 @@ impl Reserve {
             }
             self.moved.insert(need.dir, shard);
         }
-        Need { shard, ..need }
+        Need { shard, volume: file.attr.volume, ..need }
     }
 
     pub(crate) fn lacks(&mut self, need: Need) -> bool {
@@ -111,6 +105,7 @@ impl Reserve {
 
     /// Takes the files that the caller must release.
     pub(crate) fn expired(&mut self) -> impl Iterator<Item = Opened> {
+        self.queues.retain(|_, kinds| kinds.iter().any(|q| q.is_filling || !q.files.is_empty()));
         self.queues.values_mut().flatten().flat_map(|Queue { files, .. }| {
             let old = files.partition_point(|(_, came)| came.elapsed() >= RESERVE_AGE_MAX);
             files.drain(..old).map(|(file, _)| file)

@@ -25,18 +25,24 @@ struct State {
     id: SessionId,
     epoch: u64,
     ttl: Duration,
+    pass: [u8; 32],
 }
 
-async fn open(meta: &MetaClient, label: &str, patience: Duration) -> Result<(SessionId, Duration)> {
+async fn open(meta: &MetaClient, label: &str, patience: Duration) -> Result<State> {
     let mut client = [0u8; 16];
     getrandom::fill(&mut client)
         .map_err(|e| crate::ClientError::Metadata(format!("no random bytes: {e}")))?;
     let call = SessionCall::Open { client: u128::from_le_bytes(client), label: label.to_owned() };
     match meta.call(&Request::Session(call), patience).await? {
         Response::Session(reply) => match reply? {
-            SessionReply::Opened { session, ttl_ms, shards } => {
+            SessionReply::Opened { session, ttl_ms, shards, pass } => {
                 meta.set_shard_count(shards);
-                Ok((session, Duration::from_millis(ttl_ms.max(30))))
+                Ok(State {
+                    id: session,
+                    epoch: 1,
+                    ttl: Duration::from_millis(ttl_ms.max(30)),
+                    pass,
+                })
             }
             SessionReply::Done | SessionReply::Watched(_) => {
                 Err(crate::ClientError::Metadata("no session in the reply".into()))
@@ -48,8 +54,7 @@ async fn open(meta: &MetaClient, label: &str, patience: Duration) -> Result<(Ses
 
 impl Session {
     pub(crate) async fn open(meta: &MetaClient, label: &str, patience: Duration) -> Result<Self> {
-        let (id, ttl) = open(meta, label, patience).await?;
-        let state = Mutex::new(State { id, epoch: 1, ttl });
+        let state = Mutex::new(open(meta, label, patience).await?);
         Ok(Self { state, closed: tokio::sync::Mutex::default() })
     }
 
@@ -61,6 +66,11 @@ impl Session {
     pub(crate) fn current(&self) -> (SessionId, u64) {
         let s = self.state();
         (s.id, s.epoch)
+    }
+
+    /// What data nodes ask of a client without the cluster key.
+    pub(crate) fn pass(&self) -> [u8; 32] {
+        self.state().pass
     }
 
     /// Replaces the session of `epoch`. `false`: another task has already done so.
@@ -78,9 +88,9 @@ impl Session {
         if self.state().epoch != epoch {
             return Ok(false);
         }
-        let (id, ttl) = open(meta, label, deadline.left()).await?;
+        let opened = open(meta, label, deadline.left()).await?;
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) =
-            State { id, epoch: epoch + 1, ttl };
+            State { epoch: epoch + 1, ..opened };
         Ok(true)
     }
 

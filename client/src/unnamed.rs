@@ -19,7 +19,6 @@ use crate::inode::{OpenInode, Remote};
 use crate::reserve::{Need, Reserve};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
-use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::op::{Delegation, Naming, Opened, RESERVED_MAX, RETURNS_MAX, Replace};
 use ebb_metaplane_protocol::shards::{of_inode, of_place};
 use ebb_metaplane_protocol::xattr::copies_of;
@@ -253,8 +252,7 @@ impl FileSystem {
         let (_, epoch) = self.shared.cluster.session.current();
         let mut state = self.shared.unnamed.state();
         let unnamed = state.of(epoch)?;
-        let purpose = unnamed.held.get(&parent)?.attr.as_ref().map_or(Purpose::Bucket, Purpose::of);
-        let need = self.shared.need(purpose, (parent, name));
+        let need = self.shared.need(unnamed.held.get(&parent)?.attr.as_ref(), (parent, name));
         if !flags.write || unnamed.reserve.lacks(need) {
             return None;
         }
@@ -302,7 +300,7 @@ impl FileSystem {
     /// other client can see it. If the handle is released before that, the file is removed.
     pub async fn begin_file(&self, dir: &Attr, name: &[u8]) -> Result<OpenedFile> {
         let (_, epoch) = self.shared.cluster.session.current();
-        let mut need = self.shared.need(Purpose::of(dir), (dir.inode, name));
+        let mut need = self.shared.need(Some(dir), (dir.inode, name));
         let spare = self.shared.unnamed.state().of(epoch).and_then(|unnamed| {
             need = unnamed.reserve.follow(need);
             unnamed.reserve.take(need)
@@ -335,7 +333,7 @@ impl FileSystem {
         // If the directory has moved to another metadata shard, a copy made there gets the name.
         for _ in 0..COPIES_MAX {
             let Err(ClientError::Fs(FsError::CrossDevice)) = named else { break };
-            let copy = self.reserve_one(self.shared.need(Purpose::Bucket, place)).await?;
+            let copy = self.reserve_one(self.shared.need(None, place)).await?;
             let has_moved = shard(copy.attr.inode) != shard(refused);
             refused = copy.attr.inode;
             if has_moved {
@@ -432,8 +430,8 @@ impl FileSystem {
         mode: u32,
         owner: Owner,
     ) -> Result<OpenedFile> {
-        let need = self.shared.need(Purpose::of(&self.getattr(dir).await?), (dir, b""));
-        let mut file = self.reserve_one(need.in_dir()).await?;
+        let need = self.shared.need(Some(&self.getattr(dir).await?), (dir, b""));
+        let mut file = self.reserve_one(need).await?;
         let (mode, uid, gid) = (Some(mode), Some(owner.uid), Some(owner.gid));
         let set = SetAttr { mode, uid, gid, ..SetAttr::default() };
         file.attr = self.setattr(file.attr.inode, set).await?;
@@ -491,12 +489,12 @@ impl Shared {
         if wanted {
             self.recalled(parent);
         } else {
-            self.fill_reserve(self.need(attr.map_or(Purpose::Bucket, Purpose::of), (parent, b"")));
+            self.fill_reserve(self.need(attr, (parent, b"")));
         }
     }
 
-    fn need(&self, purpose: Purpose, place: (InodeId, &[u8])) -> Need {
-        Need::new(purpose, place, self.cluster.meta.shards())
+    fn need(&self, dir: Option<&Attr>, place: (InodeId, &[u8])) -> Need {
+        Need::new(dir, place, self.cluster.meta.shards())
     }
 
     /// Asks for more files without a name, if the reserve has few.
@@ -721,6 +719,7 @@ pub(crate) mod tests {
             dirty: false,
             xattrs: false,
             in_job: false,
+            volume: Default::default(),
         }
     }
 

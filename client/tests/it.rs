@@ -18,5 +18,6 @@ mod outages;
 mod pocket;
 mod reopen;
 mod shards;
+mod tokens;
 mod unnamed;
 mod xattrs;

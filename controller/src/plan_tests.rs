@@ -36,7 +36,6 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         controller_warnings: vec![],
         unstored: Default::default(),
         s3_error: None,
-        quotas: Vec::new(),
         jobs: JobTotals::default(),
         shutting_down: false,
         read_only: false,

@@ -8,6 +8,7 @@ use crate::clock;
 use crate::core::Report;
 use crate::mover::{Mailboxes, Trouble};
 use crate::reactor_glue::Mail;
+use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::replica::{WISHES_MAX, Wishes};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, PgId};
 use ebb_metaplane_protocol::{FsError, NodeCall, NodeReply, Request, Response};
@@ -108,6 +109,7 @@ pub(crate) struct Heartbeat {
     pub(crate) who: Registration,
     pub(crate) node: NodeId,
     pub(crate) map: Arc<ClusterMap>,
+    pub(crate) sessions: Option<Arc<LiveSessions>>,
     pub(crate) reports: Vec<Arc<Mutex<Report>>>,
     pub(crate) mailboxes: Mailboxes,
     pub(crate) refresh: Arc<Notify>,
@@ -124,13 +126,14 @@ impl Heartbeat {
             let sent_ms = clock::now_ms();
             let request = Request::Node(self.beat());
             match self.meta.call(&request, PATIENCE).await {
-                Ok(Response::Node(Ok(NodeReply::Lease { lease_ms, map, stop }))) => {
+                Ok(Response::Node(Ok(NodeReply::Lease { lease_ms, map, stop, sessions }))) => {
                     if stop {
                         return HeartbeatError::Superseded;
                     }
                     if let Some(map) = map.filter(|m| m.version > self.map.version) {
                         self.map = Arc::new(map);
                     }
+                    self.sessions = sessions.map(Arc::new).or(self.sessions.take());
                     // The lease counts from the sending, never from the answer.
                     self.tell_cores(sent_ms.saturating_add(lease_ms));
                 }
@@ -193,16 +196,17 @@ impl Heartbeat {
             s3_error: self.trouble.last(),
             upload_steps: self.bucket.borrow().as_ref().map_or(0, ebb_s3::Bucket::upload_steps),
             day: clock::day(),
+            sessions: self.sessions.as_ref().map(|sessions| sessions.version),
         }
     }
 
     fn tell_cores(&self, lease_until_ms: u64) {
         for (core, mailbox) in self.mailboxes.get().into_iter().flatten().enumerate() {
             let me = CoreRef { node: self.node, core: CoreId(core as u16) };
-            let map = Arc::clone(&self.map);
+            let (map, sessions) = (Arc::clone(&self.map), self.sessions.clone());
             // A full mailbox means that the core is behind; the next heartbeat sends this again.
             if let Err(SendRefused::Gone(_)) =
-                mailbox.try_send(Mail::Placement { me, map, lease_until_ms })
+                mailbox.try_send(Mail::Placement { me, map, sessions, lease_until_ms })
             {
                 tracing::debug!(core, "the core has ended");
             }

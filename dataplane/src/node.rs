@@ -239,6 +239,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     let resolver = tokio::spawn(resolve::run(resolve_queue, Arc::clone(&mailboxes)));
     let _ = bucket_tx.send(Some(Bucket::connect(bucket_config).await));
     let beat = Heartbeat {
+        sessions: None,
         meta,
         who,
         node,

@@ -95,6 +95,8 @@ pub(crate) struct Wakes {
     /// A primary has a request about its group's members.
     pub(crate) members: Notify,
     pub(crate) owner: Notify,
+    /// The roster has changed.
+    pub(crate) roster: Notify,
     /// A command was applied that may have left work for the loops.
     pub(crate) stirred: Notify,
     /// A lock ended. Wakes all tasks that wait for a lock.

@@ -50,6 +50,7 @@ impl Base {
         let patience = match call {
             ShardCall::Flush(_)
             | ShardCall::Spill(_)
+            | ShardCall::CheckBorder(_)
             | ShardCall::GiveUpJobFiles(..)
             | ShardCall::MakeWay(..)
             | ShardCall::Abandon { .. }

@@ -30,6 +30,9 @@ pub(crate) struct Service {
     pub(crate) resized: Mutex<String>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
+    pub(crate) access: crate::server::access::Access,
+    /// Locked during a change of the roster.
+    pub(crate) roster_change: tokio::sync::Mutex<()>,
     pub(crate) port: Arc<ebb_rpc::server::Counters>,
     pub(crate) names: crate::server::names::Names,
     pub(crate) checks: crate::server::check::Checks,

@@ -135,6 +135,8 @@ impl Shared {
             nodes,
             flusher: Arc::new(flusher),
             port: Arc::clone(&self.port),
+            access: Default::default(),
+            roster_change: Default::default(),
             lock_waits: Default::default(),
             sessions: Default::default(),
             stalls_added: Default::default(),

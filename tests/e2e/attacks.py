@@ -23,6 +23,7 @@ import harness
 import tls
 from harness import check, cluster, wait_for
 from semantics import expect
+from users import volumes
 
 HELLO, WRITE = 1, 0x12
 HELLO_BYTES = 272
@@ -246,9 +247,7 @@ def test_writes_that_never_end_stall_no_core():
 def test_files_without_a_name_count_in_their_quota():
     with cluster(nodes=1) as c:
         m = c.mount()
-        (m / "team").mkdir()
-        os.setxattr(m / "team", "trusted.ebb.quota", b"20MiB")
-        wait_for("the quota", lambda: c.status()["quotas"][0]["counted"])
+        c.ebb("volume", "create", "/team", "--bytes", "20MiB")
 
         def fill(fd, mebibytes):
             for _ in range(mebibytes):
@@ -265,7 +264,7 @@ def test_files_without_a_name_count_in_their_quota():
         for make in (unlinked, lambda: os.open(m / "team", os.O_TMPFILE | os.O_WRONLY)):
             fd = make()
             fill(fd, 12)
-            check(c.status()["quotas"][0]["bytes"] == 12 * MIB, f"{c.status()['quotas']}")
+            check(volumes(c)["/team"]["bytes"] == 12 * MIB, f"{volumes(c)}")
             expect(errno.EDQUOT, lambda: fill(fd, 60), "a file without a name grows")
             (m / "team/other").touch()
             expect(errno.EDQUOT, lambda: os.truncate(m / "team/other", 9 * MIB), "another grows")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import harness
 from harness import check, cluster, wait_for
+from users import volumes
 
 
 def test_more_is_written_than_a_node_holds_long_before_it_is_due():
@@ -106,13 +107,12 @@ def test_a_quota_ends_what_a_directory_takes():
         team.mkdir()
         for i in range(20):
             (team / f"file{i}").write_bytes(b"x" * 1000)
-        os.setxattr(team, "trusted.ebb.quota", b"64MiB/30")
+        c.ebb("volume", "create", "/team", "--bytes", "64MiB", "--names", 31)
 
         def quota():
-            return c.status()["quotas"][0]
+            return volumes(c)["/team"]
 
-        wait_for("all files to be counted", lambda: quota()["counted"])
-        check((quota()["names"], quota()["bytes"]) == (20, 20_000), f"{quota()}")
+        check((quota()["names"], quota()["bytes"]) == (21, 20_000), f"{quota()}")
 
         def exceeded(call):
             try:
@@ -134,9 +134,5 @@ def test_a_quota_ends_what_a_directory_takes():
         c.forget_all_but_the_bucket()
         m = c.mount()
         check(len(list((m / "team").iterdir())) == 30, "the directory has its files")
-        if c.s3 and c.s3.kind == "seaweedfs":
-            said = c.status()["warnings"]
-            check(any("lacks metadata for folders" in w for w in said), f"the loss is told: {said}")
-            return
-        wait_for("the new cluster to have the quota", lambda: c.status()["quotas"] and quota()["counted"] and quota()["names"] == 30)
+        wait_for("the new cluster to have the quota", lambda: quota()["counted"] and quota()["names"] == 31)
         check(exceeded(lambda: (m / "team" / "one more").write_bytes(b"")), "the new cluster's quota allows no more names")

@@ -90,7 +90,8 @@ class Cluster:
     # -- commands ----------------------------------------------------------
     def env(self):
         env = dict(os.environ, EBB_DIR=str(self.dir), **self.extra_env)
-        env.pop("EBB_CLUSTER", None)
+        for name in ("EBB_CLUSTER", "EBB_TOKEN", "EBB_TOKEN_FILE"):
+            env.pop(name, None)
         return env
 
     def ebb(self, *args, ok=True, timeout=300, inside=()):

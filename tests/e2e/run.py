@@ -65,6 +65,7 @@ MODULES = [
     "bad_input",
     "attacks",
     "encryption",
+    "users",
     "endings",
     "operators",
     "access",

@@ -8,7 +8,7 @@ use super::{Operation, Outcome, Plan, run};
 use crate::BenchError;
 use crate::report::{Bar, Limit, columns, median, number};
 use ebb_client::FileSystem;
-use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_rpc::Credential;
 use serde::Serialize;
 
 /// One of the two clusters.
@@ -17,7 +17,7 @@ pub struct Side {
     /// The cluster's file system.
     pub fs: FileSystem,
     /// The cluster's key.
-    pub key: ClusterKey,
+    pub key: Credential,
     /// Copies of dirty data in this cluster.
     pub replicas: u32,
 }

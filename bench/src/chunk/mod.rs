@@ -43,9 +43,9 @@ use crate::BenchError;
 use crate::baseline::{Baseline, Durable, FioJob, Sample};
 use crate::journal::{Group, Journals};
 use ebb_client::{ClientError, FileHandle, FileSystem, InodeId, OpenFlags, Owner};
-use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef};
 use ebb_metaplane_protocol::AdminCall;
+use ebb_rpc::Credential;
 use hdrhistogram::Histogram;
 use outcome::{FioTurns, Measured};
 use std::collections::{BTreeMap, HashMap};
@@ -74,7 +74,7 @@ pub struct Plan {
     /// Also run `fio` on a file in this directory, and `iperf3` on loopback, in turns with ours.
     pub baseline: Option<PathBuf>,
     /// The cluster's key, for reading the cores' counters.
-    pub key: ClusterKey,
+    pub key: Credential,
 }
 
 /// The operation that a worker repeats.

@@ -40,9 +40,9 @@ use crate::BenchError;
 use crate::chunk::{self, Slots};
 use child::{Child, Usage};
 use ebb_client::{FileSystem, OpenFlags, Owner};
-use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{CHUNK_BYTES, CoreRef};
 use ebb_metaplane_protocol::AdminCall;
+use ebb_rpc::Credential;
 use job::READ_BYTES_MAX;
 use load::{Load, Sample};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -139,7 +139,7 @@ pub struct Plan {
     /// The metadata servers.
     pub meta: Vec<String>,
     /// The cluster's key.
-    pub key: ClusterKey,
+    pub key: Credential,
     /// Also measure the minimal servers without checksums.
     pub without_checksums: bool,
     /// Makes the command of a minimal server.

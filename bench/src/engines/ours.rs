@@ -7,7 +7,7 @@
 use super::load::Target;
 use super::{core_thread, pin};
 use crate::BenchError;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
 use ebb_dataplane_protocol::{
@@ -16,6 +16,7 @@ use ebb_dataplane_protocol::{
 };
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Request, Response, SessionCall, SessionReply};
+use ebb_rpc::Credential;
 use ebb_rpc::blocking::Stream;
 use ebb_rpc::{Identity, MetaClient};
 use nix::sched::{CpuSet, sched_setaffinity};
@@ -41,7 +42,7 @@ fn odd(answer: &Response) -> BenchError {
 /// A file that is open for reading.
 pub(crate) struct Ours {
     meta: MetaClient,
-    key: ClusterKey,
+    key: Credential,
     map: Arc<ClusterMap>,
     address: (String, u16),
     session: SessionId,
@@ -60,7 +61,7 @@ impl Ours {
     /// Opens a session, and `inode` for reading. `core` is the core that will get the reads.
     pub(crate) async fn open(
         addresses: &[String],
-        key: &ClusterKey,
+        key: &Credential,
         map: Arc<ClusterMap>,
         inode: InodeId,
         core: CoreRef,
@@ -71,9 +72,9 @@ impl Ours {
         let meta = MetaClient::new(addresses.to_vec(), Identity::new(key.clone(), Role::Client));
         let label = format!("ebb bench engines, pid {}", std::process::id());
         let call = SessionCall::Open { client: u128::from_le_bytes(random()?), label };
-        let (session, ttl) = match meta.call(&Request::Session(call), PATIENCE).await {
-            Ok(Response::Session(Ok(SessionReply::Opened { session, ttl_ms, .. }))) => {
-                (session, Duration::from_millis(ttl_ms.max(30)))
+        let (session, ttl, pass) = match meta.call(&Request::Session(call), PATIENCE).await {
+            Ok(Response::Session(Ok(SessionReply::Opened { session, ttl_ms, pass, .. }))) => {
+                (session, Duration::from_millis(ttl_ms.max(30)), pass)
             }
             Ok(other) => return Err(odd(&other)),
             Err(e) => return Err(failed(e)),
@@ -100,7 +101,7 @@ impl Ours {
             }
         };
         let grant = opened.grant.peek().map_err(failed)?;
-        let (key, signed) = (key.clone(), opened.grant);
+        let (key, signed) = (key.for_data(pass), opened.grant);
         Ok(Self { meta, key, map, address, session, ttl, signed, grant })
     }
 

@@ -24,9 +24,9 @@ mod record;
 use crate::BenchError;
 use dice::Dice;
 use ebb_client::{Cluster, Config, FileSystem, InodeId, Owner};
-use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_history::history::{Answer, Line, Operation};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use ebb_rpc::Credential;
 use record::Recorder;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -58,7 +58,7 @@ pub struct Plan {
     /// host:port of the metadata servers for the library.
     pub addresses: Vec<String>,
     /// The cluster's key.
-    pub key: ClusterKey,
+    pub key: Credential,
 }
 
 /// Counters of a recording.

@@ -421,7 +421,7 @@ pub(super) async fn library(
     for n in 0..clients {
         let label = format!("ebb bench meta, pid {}, client {n}", std::process::id());
         let config = Config { patience: PATIENCE, lease_metadata: true, ..Config::default() };
-        let key = plan.identity.key.clone();
+        let key = plan.identity.credential.clone();
         let cluster = Cluster::connect(plan.addresses.clone(), key, &label, config).await?;
         let fs = FileSystem::new(&cluster);
         let name = format!(".ebb-bench-library-{}-{n}", std::process::id());

@@ -9,8 +9,9 @@ use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_client::{Cluster, Config, FileSystem, InodeId};
 use ebb_controller::Layout;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::auth::Role;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
+use ebb_rpc::Credential;
 use ebb_rpc::{Identity, MetaClient};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -124,7 +125,7 @@ async fn run_chunk(target: &Target, plan: chunk::Plan) -> Result<chunk::Outcome,
 /// Runs `ebb bench chunk --beside DIR`.
 async fn run_beside(target: &Target, args: &Chunk) -> Result<chunk::Beside, CliError> {
     let plan = plan(target, args)?;
-    let side = async |found: (Vec<String>, ClusterKey)| {
+    let side = async |found: (Vec<String>, Credential)| {
         let key = found.1.clone();
         let fs = connect(found, &plan).await?;
         let replicas = match fs.cluster().admin(AdminCall::Status, STATUS_PATIENCE).await? {
@@ -148,7 +149,7 @@ async fn run_beside(target: &Target, args: &Chunk) -> Result<chunk::Beside, CliE
 }
 
 async fn connect(
-    (addresses, key): (Vec<String>, ClusterKey),
+    (addresses, key): (Vec<String>, Credential),
     plan: &chunk::Plan,
 ) -> Result<FileSystem, CliError> {
     let label = format!("ebb bench, pid {}", std::process::id());
@@ -201,7 +202,14 @@ async fn run_mount(target: &Target, args: &Mount) -> Result<mount::Outcome, CliE
 
 fn library_config(target: &Target) -> Result<ebbtide::Config, CliError> {
     let (addresses, key) = find::cluster(target)?;
-    let config = ebbtide::Config::with_key(&addresses.join(","), &key.to_hex());
+    let servers = addresses.join(",");
+    let config = match &key {
+        Credential::Key(key) => ebbtide::Config::with_key(&servers, &key.to_hex()),
+        _ => ebbtide::Config::with_token(
+            &servers,
+            &key.token().map(|t| t.text()).unwrap_or_default(),
+        ),
+    };
     Ok(config.map_err(BenchError::from)?.label("ebb bench"))
 }
 

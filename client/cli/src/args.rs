@@ -26,7 +26,7 @@ impl Deref for Cli {
 
 impl Cli {
     /// Ignores empty values (`EBB_DIR=`). Takes the cluster of `mount` also in the form of
-    /// mount(8): as SOURCE, with the option `key_file=FILE`.
+    /// mount(8): as SOURCE, with the option `key_file=FILE` or `token_file=FILE`.
     pub(crate) fn completed(mut self) -> Self {
         self.target = self.target.completed();
         let Command::Mount(mount) = &mut self.command else { return self };
@@ -39,12 +39,13 @@ impl Cli {
                 self.target.cluster = Some(source);
             }
         }
-        mount.options.retain(|option| match option.strip_prefix("key_file=") {
-            Some(file) => {
-                self.target.key_file = Some(file.into());
-                false
+        mount.options.retain(|option| {
+            match option.split_once('=') {
+                Some(("key_file", file)) => self.target.key_file = Some(file.into()),
+                Some(("token_file", file)) => self.target.token_file = Some(file.into()),
+                _ => return true,
             }
-            None => true,
+            false
         });
         self
     }
@@ -68,6 +69,15 @@ pub(crate) enum Command {
     Scale(Scale),
     /// Run commands with a directory that is removed when they end
     Job(Job),
+    /// Add, list or revoke users
+    #[command(subcommand)]
+    User(crate::user_args::User),
+    /// Make a directory a volume, with an owner and a quota; share it
+    #[command(subcommand)]
+    Volume(crate::user_args::Volume),
+    /// Make a token, with which a user reaches their volumes
+    #[command(subcommand)]
+    Token(crate::user_args::Token),
     /// Mount the file system
     Mount(Mount),
     /// Unmount the file system
@@ -156,6 +166,9 @@ pub(crate) struct Up {
     /// The same.
     #[arg(long, hide = true, global = true, env = "EBB_KEY_FILE", value_parser = maybe_empty())]
     key_file: Option<PathBuf>,
+    /// The same.
+    #[arg(long, hide = true, global = true, env = "EBB_TOKEN_FILE", value_parser = maybe_empty())]
+    token_file: Option<PathBuf>,
 }
 
 /// `ebb fsck`
@@ -438,7 +451,7 @@ pub(crate) struct Mount {
     /// Stay in the foreground
     #[arg(long, short)]
     pub foreground: bool,
-    /// Mount options, separated by commas: ro, allow_other, local_locks, key_file=FILE, …
+    /// Mount options, separated by commas: ro, allow_other, local_locks, token_file=FILE, …
     #[arg(short = 'o', value_name = "OPTIONS", value_delimiter = ',')]
     pub options: Vec<String>,
     /// SOURCE, if it was given.

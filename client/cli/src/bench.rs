@@ -24,6 +24,9 @@ pub(crate) fn run(cli: &Cli, args: &Bench) -> Result<(), CliError> {
     if let Some(file) = &cli.key_file {
         command.env("EBB_KEY_FILE", file);
     }
+    if let Some(file) = &cli.token_file {
+        command.env("EBB_TOKEN_FILE", file);
+    }
     if cli.json {
         command.arg("--json");
     }

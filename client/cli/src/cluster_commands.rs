@@ -2,12 +2,13 @@
 
 use crate::args::{Cli, FlushArgs, Nodes, OnePath, Scale};
 use crate::{file_commands, meta_commands};
-use ebb_cli::exit::CliError;
+use ebb_cli::exit::{CliError, DENIED};
 use ebb_cli::{find, output};
 use ebb_controller::process;
 use ebb_controller::run::{admin_within, status_within};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{Medium, NodeInfo, NodeState};
+use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::admin::{Conflict, FlushReport, Sizing, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use ebb_rpc::MetaClient;
@@ -137,21 +138,6 @@ fn print_status(
         },
         s.pending_keys
     ))?;
-    for q in &s.quotas {
-        let of = |most: u64, text: fn(u64) -> String| match most {
-            u64::MAX => String::new(),
-            most => format!(" of {}", text(most)),
-        };
-        output::line(&format!(
-            "quota    /{}: {}{}, {}{} names{}",
-            q.path,
-            output::bytes(q.bytes),
-            of(q.limits.bytes, output::bytes),
-            q.names,
-            of(q.limits.names, |n| n.to_string()),
-            if q.counted { "" } else { ", still counting" }
-        ))?;
-    }
     if s.jobs.jobs > 0 {
         output::line(&format!(
             "jobs     {}, with hints for {} and {}/s",
@@ -337,18 +323,29 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
 
 /// `ebb flush`
 pub(crate) async fn flush(cli: &Cli, args: &FlushArgs) -> Result<(), CliError> {
-    let inode = file_commands::resolve(cli, &args.path).await?.inode;
+    let subtrees = file_commands::subtrees(cli, &args.path).await?;
     let meta = find::meta(cli)?;
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
-    let call = Request::Admin(AdminCall::Flush { inode, wait: args.wait });
     let patience = Duration::from_secs(args.patience);
     let before = conflicts(&meta).await;
-    let reply = tokio::select! {
-        reply = meta.call(&call, FLUSH_PATIENCE) => reply.map_err(CliError::from),
+    let flush_all = async {
+        let mut sum = FlushReport::default();
+        for &inode in &subtrees {
+            let call = Request::Admin(AdminCall::Flush { inode, wait: args.wait });
+            match report_of(meta.call(&call, FLUSH_PATIENCE).await?) {
+                // One of several volumes is only for reading.
+                Err(e) if e.code() == DENIED && subtrees.len() > 1 => {}
+                report => sum.add(report?),
+            }
+        }
+        Ok(sum)
+    };
+    let report = tokio::select! {
+        report = flush_all => report,
         error = until_stalled(&meta, patience, |text| spinner.set_message(text)) => Err(error),
     };
     spinner.finish_and_clear();
-    let report = report_of(reply?)?;
+    let report = report?;
     let mut found = conflicts(&meta).await;
     found.retain(|conflict| !before.contains(conflict));
     print_flush(cli, args, &report, &found)
@@ -373,9 +370,11 @@ async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(Stri
     let (mut seen, mut since) = (Vec::new(), Instant::now());
     loop {
         tokio::time::sleep(PROGRESS_EVERY).await;
-        let mut status = match status_within(meta, PATIENCE).await {
+        let mut status = match status_within(meta, PATIENCE).await.map_err(CliError::from) {
             Ok(status) => status,
-            Err(e) if since.elapsed() >= patience => return e.into(),
+            // A user sees no progress. The leader gives the flush up if S3 takes nothing.
+            Err(e) if e.code() == DENIED => std::future::pending().await,
+            Err(e) if since.elapsed() >= patience => return e,
             Err(_) => continue,
         };
         status.counters.retain(|(name, _)| PROGRESS.contains(&name.as_str()));
@@ -492,26 +491,33 @@ fn print_flush(
 
 /// `ebb evict`
 pub(crate) async fn evict(cli: &Cli, args: &OnePath) -> Result<(), CliError> {
-    let inode = file_commands::resolve(cli, &args.path).await?.inode;
-    subtree(cli, AdminCall::Evict { inode }).await
+    for_subtrees(cli, &args.path, |inode| AdminCall::Evict { inode }).await
 }
 
 /// `ebb warm`
 pub(crate) async fn warm(cli: &Cli, args: &OnePath) -> Result<(), CliError> {
-    let inode = file_commands::resolve(cli, &args.path).await?.inode;
-    subtree(cli, AdminCall::Warm { inode }).await?;
+    for_subtrees(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
     if !cli.json {
         eprintln!("ebb: the nodes fetch it now; `ebb status` shows how far, and what S3 refuses");
     }
     Ok(())
 }
 
-async fn subtree(cli: &Cli, call: AdminCall) -> Result<(), CliError> {
-    match find::meta(cli)?.call(&Request::Admin(call), TREE_PATIENCE).await? {
-        Response::Admin(Ok(_)) => Ok(()),
-        Response::Admin(Err(e)) => Err(e.into()),
-        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+async fn for_subtrees(
+    cli: &Cli,
+    path: &str,
+    call: fn(ebb_client::InodeId) -> AdminCall,
+) -> Result<(), CliError> {
+    let (subtrees, meta) = (file_commands::subtrees(cli, path).await?, find::meta(cli)?);
+    for &inode in &subtrees {
+        match meta.call(&Request::Admin(call(inode)), TREE_PATIENCE).await? {
+            Response::Admin(Ok(_)) => {}
+            Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => {}
+            Response::Admin(Err(e)) => return Err(e.into()),
+            other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+        }
     }
+    Ok(())
 }
 
 /// `ebb env`

@@ -8,13 +8,18 @@
 //! | 3 | no cluster found: it doesn't run, or the address or the key is wrong |
 //! | 4 | S3 refuses or doesn't answer |
 //! | 5 | refused, because dirty data would be lost, or a deadline has passed |
+//! | 6 | the token doesn't allow it, has ended, or was revoked |
 
 use ebb_client::ClientError;
 use ebb_controller::ControllerError;
+use ebb_dataplane_protocol::Status;
 use ebb_metaplane_protocol::FsError;
 use ebb_rpc::RpcError;
 use std::io::Write;
 use std::process::ExitCode;
+
+/// The exit code of a command that its token doesn't allow.
+pub const DENIED: u8 = 6;
 
 /// Prints the error, if there is one, and returns the program's exit code.
 pub fn code_of(result: Result<(), CliError>) -> ExitCode {
@@ -91,6 +96,9 @@ impl From<RpcError> for CliError {
                     "{e}; is the cluster running? `ebb status` shows it, `ebb up` starts it"
                 ))
             }
+            RpcError::Status { status: Status::Forbidden, message, .. } => {
+                FsError::Denied(message).into()
+            }
             e => Self::new(e.to_string()),
         }
     }
@@ -113,6 +121,7 @@ impl From<FsError> for CliError {
     fn from(e: FsError) -> Self {
         match e {
             FsError::S3Unavailable(_) | FsError::S3Refused(_) => Self::s3(e.to_string()),
+            FsError::Denied(_) => Self::with_code(e.to_string(), DENIED),
             e => Self::new(e.to_string()),
         }
     }

@@ -4,7 +4,9 @@ use crate::args::{Cli, Cp, Ls, Mkdir, Mv, Paths, Rm};
 use crate::copy::{Copier, Place};
 use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
-use ebb_client::{Advice, Attr, ClientError, Cluster, Config, FileKind, FileSystem, Owner, Time};
+use ebb_client::{
+    Advice, Attr, ClientError, Cluster, Config, FileKind, FileSystem, InodeId, Owner, Time,
+};
 use std::io::Write;
 
 /// Connects to the cluster with a session for this command.
@@ -57,9 +59,22 @@ fn me() -> Owner {
     Owner { uid: nix::unistd::geteuid().as_raw(), gid: nix::unistd::getegid().as_raw() }
 }
 
-/// The inode at a path, for commands on subtrees.
-pub(crate) async fn resolve(cli: &Cli, path: &str) -> Result<Attr, CliError> {
-    with_fs(cli, async |fs| fs.resolve(inside(path)).await.map_err(on(path))).await
+/// The inode at a path, for commands on subtrees. Above a token's volumes: those below the path.
+pub(crate) async fn subtrees(cli: &Cli, path: &str) -> Result<Vec<InodeId>, CliError> {
+    with_fs(cli, async |fs| {
+        let mut todo = vec![fs.resolve(inside(path)).await.map_err(on(path))?.inode];
+        let mut found = Vec::new();
+        while let Some(inode) = todo.pop() {
+            if fs.cluster().is_made_up(inode) {
+                let (entries, _) = fs.readdir(inode, b"", u32::MAX).await.map_err(on(path))?;
+                todo.extend(entries.iter().map(|entry| entry.attr.inode));
+            } else {
+                found.push(inode);
+            }
+        }
+        Ok(found)
+    })
+    .await
 }
 
 /// `ebb cp`

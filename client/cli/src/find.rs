@@ -1,11 +1,12 @@
-//! Finds the cluster that a command means: `--cluster`/`EBB_CLUSTER` with a key file, or the local
-//! one in `--dir`/`EBB_DIR` (default `~/.ebb`).
+//! Finds the cluster that a command means: `--cluster`/`EBB_CLUSTER` with a key file or a token,
+//! or the local one in `--dir`/`EBB_DIR` (default `~/.ebb`).
 
 use crate::exit::CliError;
 use crate::target::Target;
 use ebb_controller::{ControllerError, Layout};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_rpc::{Identity, MetaClient};
+use ebb_dataplane_protocol::token::Token;
+use ebb_rpc::{Credential, Identity, MetaClient};
 use std::path::Path;
 
 /// Directory of the local cluster.
@@ -22,8 +23,20 @@ pub fn layout(target: &Target) -> Result<Layout, CliError> {
     Ok(Layout::new(dir))
 }
 
-/// Addresses of the metadata servers and the key.
-pub fn cluster(target: &Target) -> Result<(Vec<String>, ClusterKey), CliError> {
+/// The token of `--token-file`, else that of `EBB_TOKEN`.
+pub fn token(target: &Target) -> Result<Option<Credential>, CliError> {
+    if let Some(file) = &target.token_file {
+        return Credential::of_token_file(file).map(Some).map_err(CliError::no_cluster);
+    }
+    let Some(text) = std::env::var_os("EBB_TOKEN").filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let token = Token::of_text(&text.to_string_lossy());
+    token.map(|t| Some(t.into())).map_err(|e| CliError::no_cluster(format!("EBB_TOKEN: {e}")))
+}
+
+/// Addresses of the metadata servers, and the token; without one, the key.
+pub fn cluster(target: &Target) -> Result<(Vec<String>, Credential), CliError> {
     let layout = layout(target)?;
     let addresses = match &target.cluster {
         Some(list) => {
@@ -34,6 +47,9 @@ pub fn cluster(target: &Target) -> Result<(Vec<String>, ClusterKey), CliError> {
     if addresses.is_empty() {
         return Err(CliError::usage("--cluster has no address: use HOST:PORT"));
     }
+    if let Some(token) = token(target)? {
+        return Ok((addresses, token));
+    }
     let key = match &target.key_file {
         Some(path) => std::fs::read_to_string(path)
             .map_err(|e| e.to_string())
@@ -41,21 +57,23 @@ pub fn cluster(target: &Target) -> Result<(Vec<String>, ClusterKey), CliError> {
             .map_err(|e| CliError::no_cluster(format!("key file {}: {e}", path.display())))?,
         None => layout.load_key().map_err(|e| {
             not_allowed(&e).unwrap_or_else(|| {
-                CliError::no_cluster(format!("{e}; give the cluster's key file with --key-file"))
+                CliError::no_cluster(format!(
+                    "{e}; give a token in EBB_TOKEN, or the cluster's key with --key-file"
+                ))
             })
         })?,
     };
-    Ok((addresses, key))
+    Ok((addresses, key.into()))
 }
 
 /// Like [`cluster`], for the cluster in a directory of this machine.
-pub fn cluster_in(dir: &Path) -> Result<(Vec<String>, ClusterKey), CliError> {
+pub fn cluster_in(dir: &Path) -> Result<(Vec<String>, Credential), CliError> {
     let dir =
         std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
     let layout = Layout::new(dir);
     let addresses = running(&layout)?;
     let key = layout.load_key().map_err(|e| CliError::no_cluster(e.to_string()))?;
-    Ok((addresses, key))
+    Ok((addresses, key.into()))
 }
 
 /// Addresses of the metadata servers of a running cluster on this machine.
@@ -89,7 +107,7 @@ fn not_allowed(e: &ControllerError) -> Option<CliError> {
         {
             Some(CliError::no_cluster(format!(
                 "you may not read {}: only the cluster's owner may. As another user, give its servers with \
-                 --cluster, and a copy of the key with --key-file",
+                 --cluster, and a token in EBB_TOKEN",
                 path.display()
             )))
         }

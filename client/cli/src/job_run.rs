@@ -91,8 +91,14 @@ async fn execute(
     let shown = command[0].to_string_lossy();
     let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {shown}: {e}"), 127);
     // Calls of `ebb` in the command mean the job's cluster, in any working directory.
-    let paths = [("EBB_DIR", &cli.dir), ("EBB_KEY_FILE", &cli.key_file)].into_iter();
-    let paths = paths.filter_map(|(name, p)| Some((name, std::path::absolute(p.as_ref()?).ok()?)));
+    let paths = [
+        ("EBB_DIR", &cli.dir),
+        ("EBB_KEY_FILE", &cli.key_file),
+        ("EBB_TOKEN_FILE", &cli.token_file),
+    ];
+    let paths = paths
+        .into_iter()
+        .filter_map(|(name, p)| Some((name, std::path::absolute(p.as_ref()?).ok()?)));
     let mut child = Command::new(&command[0])
         .args(&command[1..])
         .envs(paths)

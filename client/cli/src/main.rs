@@ -27,6 +27,8 @@ mod panics;
 mod private;
 mod serve;
 mod up;
+mod user_args;
+mod user_commands;
 
 use args::{Cli, Command, JobWhat};
 use clap::Parser;
@@ -102,6 +104,9 @@ async fn run(cli: &Cli) -> Result<(), CliError> {
         Command::Meta(a) => meta_commands::meta(cli, a).await,
         Command::Scale(a) => cluster_commands::scale(cli, a).await,
         Command::Job(a) => job_commands::job(cli, a).await,
+        Command::User(a) => user_commands::user(cli, a).await,
+        Command::Volume(a) => user_commands::volume(cli, a).await,
+        Command::Token(a) => user_commands::token(cli, a).await,
         Command::Flush(a) => cluster_commands::flush(cli, a).await,
         Command::Revert => cluster_commands::revert(cli).await,
         Command::Evict(a) => cluster_commands::evict(cli, a).await,

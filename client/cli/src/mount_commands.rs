@@ -101,6 +101,9 @@ async fn detached(
     if let Some(key) = &cli.key_file {
         command.arg("--key-file").arg(key);
     }
+    if let Some(token) = &cli.token_file {
+        command.arg("--token-file").arg(token);
+    }
     if !options.is_empty() {
         command.arg("-o").arg(options.join(","));
     }

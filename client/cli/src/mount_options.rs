@@ -17,12 +17,13 @@ pub(crate) struct MountOptions {
 type Known = (&'static str, fn(&mut MountOptions));
 
 /// All known options.
-const KNOWN: [Known; 13] = [
+const KNOWN: [Known; 14] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
     ("local_locks", |o| o.local_locks = true),
-    // `Cli::completed` has moved this option to `--key-file`; here it is only named in errors.
+    // `Cli::completed` has moved these two to their own options; here they are only for errors.
+    ("token_file=FILE", |_| {}),
     ("key_file=FILE", |_| {}),
     // Every mount has these three.
     ("nosuid", |_| {}),

@@ -27,6 +27,9 @@ pub struct Target {
     /// File with the cluster key; default: DIR/key
     #[arg(long, global = true, env = "EBB_KEY_FILE", value_name = "FILE", value_parser = maybe_empty())]
     pub key_file: Option<PathBuf>,
+    /// File with a user's token, in place of the key; EBB_TOKEN may have the token itself
+    #[arg(long, global = true, env = "EBB_TOKEN_FILE", value_name = "FILE", value_parser = maybe_empty())]
+    pub token_file: Option<PathBuf>,
     /// Print JSON
     #[arg(long, global = true)]
     pub json: bool,
@@ -42,6 +45,7 @@ impl Target {
     pub fn completed(mut self) -> Self {
         self.dir = self.dir.filter(|dir| !dir.as_os_str().is_empty());
         self.key_file = self.key_file.filter(|file| !file.as_os_str().is_empty());
+        self.token_file = self.token_file.filter(|file| !file.as_os_str().is_empty());
         self.cluster = self.cluster.filter(|cluster| !cluster.is_empty());
         self
     }
@@ -69,6 +73,15 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         return Err("out of range".into());
     }
     Ok(bytes as u64)
+}
+
+/// "90s", "15m", "8h", "30d", as seconds.
+pub fn parse_seconds(text: &str) -> Result<u64, String> {
+    let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
+    let seconds = units.into_iter().find_map(|(unit, factor)| {
+        text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor).filter(|s| *s > 0)
+    });
+    seconds.ok_or_else(|| "a whole number with its unit, such as 90s, 15m, 8h or 30d".into())
 }
 
 #[cfg(test)]

@@ -38,9 +38,9 @@ const NODE_CAPACITY: u64 = 2 << 30;
 /// Starts a cluster, or takes over a running one.
 pub(crate) async fn up(cli: &Cli, args: &Up) -> Result<(), CliError> {
     // Else `--mount` would mount that cluster, and Ctrl-C would shut it down.
-    if cli.cluster.is_some() || cli.key_file.is_some() {
+    if cli.cluster.is_some() || cli.key_file.is_some() || ebb_cli::find::token(cli)?.is_some() {
         return Err(CliError::usage(
-            "`ebb up` starts the cluster in --dir, with a key of its own: leave out --cluster and --key-file, and unset EBB_CLUSTER and EBB_KEY_FILE",
+            "`ebb up` starts the cluster in --dir, with a key of its own: leave out --cluster, --key-file and --token-file, and unset EBB_CLUSTER, EBB_KEY_FILE, EBB_TOKEN and EBB_TOKEN_FILE",
         ));
     }
     if args.nodes == Some(0) {

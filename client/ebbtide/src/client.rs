@@ -99,16 +99,20 @@ impl Client {
     /// Connects to a cluster. Must be called in a tokio runtime, which then does the background
     /// work.
     ///
-    /// Every failure is [`ErrorKind::NoCluster`], including a timeout.
+    /// A refused token is [`ErrorKind::Denied`]. Every other failure is [`ErrorKind::NoCluster`],
+    /// including a timeout.
     pub async fn connect(config: Config) -> Result<Self> {
         let limits = ebb_client::Config {
             lease_metadata: true,
             patience: config.patience,
             ..ebb_client::Config::default()
         };
-        let Config { servers, key, label, .. } = config;
+        let Config { servers, credential, label, .. } = config;
         let named = servers.join(",");
-        let cluster = Cluster::connect(servers, key, &label, limits).await.map_err(|e| {
+        let cluster = Cluster::connect(servers, credential, &label, limits).await.map_err(|e| {
+            if let ClientError::Fs(FsError::Denied(_)) = e {
+                return Error::on(&named)(e);
+            }
             let hint = "is the cluster running? (`ebb status`)";
             Error::new(ErrorKind::NoCluster, format!("{named}: {e}; {hint}"))
         })?;

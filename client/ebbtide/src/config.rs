@@ -1,18 +1,20 @@
 //! Where the cluster is.
 
 use crate::{Error, ErrorKind, Result};
+use ebb_client::Credential;
 use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::token::Token;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The cluster to connect to, and options of the client.
 ///
 /// The constructors don't connect. They fail with [`ErrorKind::NoCluster`] if they find no server
-/// address or no valid key.
+/// address or no valid key or token.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub(crate) servers: Vec<String>,
-    pub(crate) key: ClusterKey,
+    pub(crate) credential: Credential,
     pub(crate) label: String,
     pub(crate) patience: Duration,
 }
@@ -35,18 +37,37 @@ impl Config {
     /// Like [`Self::new`], with the key itself: 64 hexadecimal digits, as in the key file.
     pub fn with_key(servers: &str, key: &str) -> Result<Self> {
         let key = ClusterKey::from_hex(key).map_err(|e| no_cluster(format!("the key: {e}")))?;
+        Self::with(servers, key.into())
+    }
+
+    /// A cluster by its metadata servers, `host:port[,…]`, and a token of `ebb token create`.
+    pub fn with_token(servers: &str, token: &str) -> Result<Self> {
+        let token = Token::of_text(token).map_err(|e| no_cluster(e.to_string()))?;
+        Self::with(servers, token.into())
+    }
+
+    /// Like [`Self::with_token`], with a file that has the token. The file is read again when the
+    /// token has ended, so another program can renew it.
+    pub fn with_token_file(servers: &str, file: impl AsRef<Path>) -> Result<Self> {
+        Self::with(servers, Credential::of_token_file(file.as_ref()).map_err(no_cluster)?)
+    }
+
+    fn with(servers: &str, credential: Credential) -> Result<Self> {
         let servers = servers.split(',').map(str::trim).filter(|s| !s.is_empty());
         let servers: Vec<String> = servers.map(str::to_owned).collect();
         if servers.is_empty() {
             return Err(no_cluster("no metadata server: use host:port[,…]".into()));
         }
         let label = format!("library, pid {}", std::process::id());
-        Ok(Self { servers, key, label, patience: Duration::from_secs(60) })
+        Ok(Self { servers, credential, label, patience: Duration::from_secs(60) })
     }
 
     /// The cluster that `ebb up --dir DIR` runs on this machine.
     pub fn of_directory(dir: impl AsRef<Path>) -> Result<Self> {
-        let dir = dir.as_ref();
+        Self::new(&Self::servers_in(dir.as_ref())?, dir.as_ref().join("key"))
+    }
+
+    fn servers_in(dir: &Path) -> Result<String> {
         let endpoints = dir.join("run/endpoints.json");
         let text = std::fs::read_to_string(&endpoints).map_err(|e| {
             let dir = dir.display();
@@ -56,7 +77,7 @@ impl Config {
             .map_err(|e| no_cluster(format!("{}: {e}", endpoints.display())))?;
         let servers = found["meta"].as_array().into_iter().flatten();
         let servers: Vec<&str> = servers.filter_map(|server| server.as_str()).collect();
-        Self::new(&servers.join(","), dir.join("key"))
+        Ok(servers.join(","))
     }
 
     /// Finds the cluster from environment variables, as the command `ebb` does.
@@ -64,6 +85,7 @@ impl Config {
     /// - `EBB_CLUSTER`: the metadata servers, `host:port[,…]`. Without it, the cluster is the one
     ///   that runs in `EBB_DIR`.
     /// - `EBB_KEY_FILE`: the key file for `EBB_CLUSTER`. The default is `key` in `EBB_DIR`.
+    /// - `EBB_TOKEN_FILE`, else `EBB_TOKEN`: a token, which is used in place of the key.
     /// - `EBB_DIR`: the directory of a local cluster. The default is `~/.ebb`.
     pub fn from_env() -> Result<Self> {
         let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
@@ -73,12 +95,13 @@ impl Config {
                 .ok_or_else(|| no_cluster("no cluster directory: set EBB_DIR or HOME".into()))?
                 .join(".ebb"),
         };
-        match set("EBB_CLUSTER") {
-            Some(servers) => {
-                let key_file = set("EBB_KEY_FILE").map_or_else(|| dir.join("key"), PathBuf::from);
-                Self::new(&servers.to_string_lossy(), key_file)
-            }
-            None => Self::of_directory(dir),
+        let cluster = set("EBB_CLUSTER").map(|servers| servers.to_string_lossy().into_owned());
+        let key_file = set("EBB_KEY_FILE").filter(|_| cluster.is_some());
+        let servers = cluster.map_or_else(|| Self::servers_in(&dir), Ok)?;
+        match (set("EBB_TOKEN_FILE"), set("EBB_TOKEN")) {
+            (Some(file), _) => Self::with_token_file(&servers, file),
+            (None, Some(token)) => Self::with_token(&servers, &token.to_string_lossy()),
+            (None, None) => Self::new(&servers, key_file.map_or(dir.join("key"), PathBuf::from)),
         }
     }
 

@@ -33,6 +33,8 @@ pub enum ErrorKind {
     Invalid,
     /// The data nodes are full, or a quota is used up.
     NoSpace,
+    /// The token doesn't allow it, has ended, or was revoked.
+    Denied,
     /// No cluster was found or reached, or the key is wrong.
     NoCluster,
     /// The cluster or S3 did not reply in time. A later attempt may succeed. A change that fails
@@ -56,6 +58,7 @@ impl Error {
             ErrorKind::NotEmpty => nix::libc::ENOTEMPTY,
             ErrorKind::Invalid => nix::libc::EINVAL,
             ErrorKind::NoSpace => nix::libc::ENOSPC,
+            ErrorKind::Denied => nix::libc::EACCES,
             ErrorKind::NoCluster => nix::libc::ENOTCONN,
             ErrorKind::Unavailable => nix::libc::ETIMEDOUT,
             ErrorKind::MayHaveHappened | ErrorKind::Other => nix::libc::EIO,
@@ -73,6 +76,7 @@ impl Error {
                 ClientError::Fs(FsError::NotDirectory) => ErrorKind::NotDirectory,
                 ClientError::Fs(FsError::NotEmpty) => ErrorKind::NotEmpty,
                 ClientError::Fs(FsError::Stale) | ClientError::Stale => ErrorKind::Changed,
+                ClientError::Fs(FsError::Denied(_)) => ErrorKind::Denied,
                 ClientError::NoSpace(_) => ErrorKind::NoSpace,
                 ClientError::WrongKey(_) => ErrorKind::NoCluster,
                 ClientError::OutcomeLost(_) | ClientError::WriteLost { .. } => {

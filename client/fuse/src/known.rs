@@ -154,6 +154,7 @@ pub(crate) mod tests {
             dirty: false,
             xattrs: false,
             in_job: false,
+            volume: Default::default(),
         }
     }
 

@@ -109,6 +109,13 @@ impl Connection {
             let address = address.to_owned();
             Socket::connect(stream, identity).await.map_err(|e| match e {
                 HandshakeError::WrongKey => RpcError::WrongKey { address },
+                HandshakeError::Refused(why) if why == crate::handshake::INVALID_TOKEN => {
+                    RpcError::Status {
+                        status: ebb_dataplane_protocol::Status::Forbidden,
+                        retry_after_ms: 0,
+                        message: why,
+                    }
+                }
                 e => RpcError::Handshake { address, reason: e.to_string() },
             })
         };

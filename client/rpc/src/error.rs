@@ -31,7 +31,7 @@ pub enum RpcError {
         reason: String,
     },
     /// The peer has another cluster key (I12).
-    #[error("{address} has another cluster key: check --key-file")]
+    #[error("{address} has another cluster key: check --key-file, or the token")]
     WrongKey {
         /// host:port
         address: String,

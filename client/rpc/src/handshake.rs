@@ -9,6 +9,7 @@
 //! The caller sends nothing between `Hello` and its reply. So both ends leave TLS at the same byte
 //! if the reply says `clear`.
 
+use crate::credential::Credential;
 use crate::tls::{self, Tls, TlsError};
 use ebb_dataplane_protocol::auth::{ClusterKey, Ends, Hello, PeerHello, Proof, Role, Welcome};
 use ebb_dataplane_protocol::header::{BadHeader, HEADER_BYTES, MAGIC, WIRE_VERSION};
@@ -22,14 +23,17 @@ use std::sync::Arc;
 pub const HANDSHAKE_BYTES_MAX: usize = 8192;
 /// Limit of the body of `Hello` and of its reply.
 const BODY_BYTES_MAX: u32 = 4096;
+/// Why a server refuses a token whose secret isn't that of its claims.
+pub(crate) const INVALID_TOKEN: &str =
+    "the token is damaged or forged: copy it again, or get a new one";
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
 
 /// The caller's part of the handshake.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// The cluster key.
-    pub key: ClusterKey,
+    /// What the caller proves itself with.
+    pub credential: Credential,
     /// The wanted cluster. Zero means any cluster with this key.
     pub cluster: ClusterId,
     /// The caller's role.
@@ -48,10 +52,12 @@ pub struct Identity {
 
 impl Identity {
     /// An identity without session, node or lane, for any cluster with this key. Its connections
-    /// stay encrypted.
-    pub fn new(key: ClusterKey, role: Role) -> Self {
+    /// stay encrypted. Without the cluster key its role is that of a client.
+    pub fn new(credential: impl Into<Credential>, role: Role) -> Self {
+        let credential = credential.into();
+        let role = if matches!(credential, Credential::Key(_)) { role } else { Role::Client };
         Self {
-            key,
+            credential,
             cluster: ClusterId::default(),
             role,
             session: SessionId(0),
@@ -178,7 +184,7 @@ impl Calling {
         local: SocketAddr,
         server: SocketAddr,
     ) -> Result<Self, HandshakeError> {
-        let mut exchange = Exchange::new(Tls::caller(&identity.key)?);
+        let mut exchange = Exchange::new(Tls::caller(identity.credential.server())?);
         exchange.tls.take_records(&mut exchange.output);
         let ends = identity.offers_clear.then(|| ends(local, server));
         Ok(Self { exchange, identity: identity.clone(), ends, has_said_hello: false })
@@ -219,8 +225,9 @@ impl Calling {
     }
 
     fn say_hello(&mut self) -> Result<(), TlsError> {
-        let Identity { ref key, cluster, role, session, node, lane, peer, .. } = self.identity;
-        let proof = Proof::of_key(key, &self.exchange.tls.binding()?);
+        let Identity { ref credential, cluster, role, session, node, lane, peer, .. } =
+            self.identity;
+        let proof = credential.proof(&self.exchange.tls.binding()?);
         let ends = self.ends.clone();
         let body = codec::encode(&Hello { proof, cluster, role, session, node, lane, peer, ends });
         self.has_said_hello = true;
@@ -239,12 +246,32 @@ pub struct Port {
     key: ClusterKey,
     cluster: ClusterId,
     config: Arc<ServerConfig>,
+    takes_tokens: bool,
+    takes_passes: bool,
 }
 
 impl Port {
-    /// A port of this cluster.
+    /// A port of this cluster, for callers with its key.
     pub fn new(key: ClusterKey, cluster: ClusterId) -> Self {
-        Self { config: tls::server_config(&key), key, cluster }
+        Self {
+            config: tls::server_config(&key),
+            key,
+            cluster,
+            takes_tokens: false,
+            takes_passes: false,
+        }
+    }
+
+    /// The same for tokens, too. The server must check each of their requests (R116).
+    #[must_use]
+    pub fn with_tokens(self) -> Self {
+        Self { takes_tokens: true, ..self }
+    }
+
+    /// The same for passes, too. The server must shut out sessions that have ended (R118).
+    #[must_use]
+    pub fn with_passes(self) -> Self {
+        Self { takes_passes: true, ..self }
     }
 
     /// Begins the handshake of an accepted connection.
@@ -274,7 +301,7 @@ impl Answering {
     }
 
     /// Takes received bytes; none mean that the connection has ended. Returns the hello when the
-    /// caller has proved that it has the key. Then [`Self::welcome`] or [`Self::refuse`] follows.
+    /// caller has proved itself. Then [`Self::welcome`] or [`Self::refuse`] follows.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<Hello>, HandshakeError> {
         let Some(&first) = bytes.first() else {
             let is_junk = !self.without_tls.is_empty();
@@ -297,9 +324,17 @@ impl Answering {
             return Err(HandshakeError::Invalid("an unreadable hello"));
         };
         self.hello = header;
-        if !hello.proof.is_valid(&self.port.key, &self.exchange.tls.binding()?) {
-            self.refuse("wrong cluster key");
-            return Err(HandshakeError::WrongKey);
+        let (is_taken, why) = match hello.proof {
+            Proof::Key(_) => (true, "wrong cluster key"),
+            Proof::Token(..) => (self.port.takes_tokens, INVALID_TOKEN),
+            Proof::Pass(_) => (self.port.takes_passes, "wrong pass"),
+        };
+        if !is_taken || !hello.is_proved(&self.port.key, &self.exchange.tls.binding()?) {
+            self.refuse(why);
+            return Err(match hello.proof {
+                Proof::Key(_) => HandshakeError::WrongKey,
+                _ => HandshakeError::Refused(why.into()),
+            });
         }
         if ![ClusterId::default(), self.port.cluster].contains(&hello.cluster) {
             let why = format!("this is cluster {}, not {}", self.port.cluster, hello.cluster);
@@ -375,7 +410,10 @@ mod tests {
         assert_eq!(calling.receive(&answering.output()).expect("TLS"), None);
         assert_eq!(answering.receive(&calling.output()).expect("TLS"), None);
         let hello = Hello {
-            proof: Proof::of_key(&key(1), &calling.exchange.tls.binding().expect("after TLS")),
+            proof: Proof::Key(Proof::mac(
+                &key(1),
+                &calling.exchange.tls.binding().expect("after TLS"),
+            )),
             cluster: ClusterId(7),
             role: Role::Meta,
             session: SessionId(0),

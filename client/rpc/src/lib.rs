@@ -10,6 +10,7 @@
 pub mod awake;
 pub mod blocking;
 mod connection;
+mod credential;
 mod error;
 mod frame;
 pub mod handshake;
@@ -22,6 +23,7 @@ pub mod tls;
 mod writer;
 
 pub use connection::Connection;
+pub use credential::Credential;
 pub use error::RpcError;
 pub use frame::Frame;
 pub use handshake::Identity;

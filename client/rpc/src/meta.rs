@@ -7,11 +7,13 @@
 
 use crate::awake::Instant;
 use crate::connection::{Connection, WeakConnection};
+use crate::credential::Credential;
 use crate::error::RpcError;
 use crate::frame::Frame;
 use crate::handshake::Identity;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::Status;
+use ebb_dataplane_protocol::token::Token;
 use ebb_metaplane_protocol::{AdminCall, Request, Response};
 use std::pin::Pin;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
@@ -61,6 +63,8 @@ struct Current {
     connection: Option<Connection>,
     /// The leader's address, from a follower's reply.
     hint: Option<String>,
+    /// The token of the connection.
+    token: Option<Token>,
 }
 
 /// Addresses of present and former voters.
@@ -159,13 +163,21 @@ impl LeaderClient {
         let deadline = Instant::now() + patience;
         let mut backoff = BACKOFF_MIN;
         let mut hints = 0;
-        let mut doubt = false;
+        let (mut doubt, mut has_renewed) = (false, false);
         loop {
             let error = match self.attempt(request, deadline, &mut doubt).await {
                 Ok(response) => return Ok((response, doubt)),
                 Err(e @ (RpcError::WrongKey { .. } | RpcError::Malformed(_))) => return Err(e),
                 Err(e) => e,
             };
+            // The token may have ended, and its file may have the next one.
+            if error.status() == Some(Status::Forbidden)
+                && let Credential::Token { file: Some(_), .. } = self.inner.identity.credential
+                && !std::mem::replace(&mut has_renewed, true)
+            {
+                self.drop_old_token().await;
+                continue;
+            }
             if let RpcError::Status { status, .. } = &error
                 && !matches!(status, Status::NotLeader | Status::Busy | Status::Superseded)
             {
@@ -191,6 +203,14 @@ impl LeaderClient {
             }
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    /// Drops the connection if its token is no longer the one in the file.
+    async fn drop_old_token(&self) {
+        let mut current = self.inner.current.lock().await;
+        if current.token.as_ref() != self.inner.identity.credential.renewed().token() {
+            current.hint = current.connection.take().map(|c| c.address().to_owned());
         }
     }
 
@@ -256,7 +276,10 @@ impl LeaderClient {
         };
         let limit = if alone { CONNECT_TIMEOUT } else { CONNECT_ONE_OF_TIMEOUT };
         let left = deadline.left().max(BACKOFF_MIN);
-        let c = Connection::connect(&address, &self.inner.identity, left.min(limit)).await?;
+        let credential = self.inner.identity.credential.renewed();
+        let identity = Identity { credential, ..self.inner.identity.clone() };
+        let c = Connection::connect(&address, &identity, left.min(limit)).await?;
+        current.token = identity.credential.token().cloned();
         current.connection = Some(c.clone());
         let changed = Arc::clone(&self.inner.changed);
         changed.notify_one();

@@ -12,7 +12,8 @@ use crate::seldom::Seldom;
 use crate::socket::Socket;
 use crate::writer::FrameWriter;
 use ebb_dataplane_protocol::ClusterId;
-use ebb_dataplane_protocol::auth::{ClusterKey, Hello};
+use ebb_dataplane_protocol::auth::{ClusterKey, Hello, Proof};
+use ebb_dataplane_protocol::token::Claims;
 use futures::FutureExt;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -38,6 +39,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Peer {
     /// Its hello, which the handshake has proved.
     pub hello: Arc<Hello>,
+    /// The claims of its token, and their [`Claims::principal`]; `None`: it has the cluster key.
+    pub token: Option<Arc<(Claims, u128)>>,
     /// Its address.
     pub address: SocketAddr,
     /// Number of the connection, unique in this process.
@@ -79,7 +82,7 @@ pub async fn serve<H: Handler>(
     counters: Arc<Counters>,
     shutdown: CancellationToken,
 ) {
-    let port = Port::new(key, cluster);
+    let port = Port::new(key, cluster).with_tokens();
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let strangers = Arc::new(Strangers::default());
     let mut connection = 0u64;
@@ -155,7 +158,16 @@ impl<H: Handler> Serving<H> {
             Ok(Err(reason)) => return self.refused(address, &reason.to_string()),
             Err(_) => return self.refused(address, "the handshake timed out"),
         };
-        let peer = Peer { hello: Arc::new(hello), address, connection };
+        let token = match &hello.proof {
+            Proof::Key(_) => None,
+            Proof::Token(text, _) if let Ok(claims) = Claims::of_text(text) => {
+                let principal = claims.principal();
+                Some(Arc::new((claims, principal)))
+            }
+            // The handshake has refused these.
+            Proof::Token(..) | Proof::Pass(_) => return,
+        };
+        let peer = Peer { hello: Arc::new(hello), token, address, connection };
         let (mut read, write) = socket.split(REQUESTS_READ_AHEAD_BYTES);
         // Handlers that still run when the connection ends don't keep it open.
         let ended = CancellationToken::new();

@@ -27,6 +27,9 @@ pub const BATCH_BYTES: usize = 128 << 10;
 /// What precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 7).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
+/// The same for its public half (section 4).
+const SPKI_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
+
 /// Both ends are our programs, so there is one choice of everything.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
@@ -42,6 +45,11 @@ pub(crate) fn server_key(key: &ClusterKey) -> (Arc<dyn SigningKey>, CertificateD
     let private = ring::sign::any_eddsa_type(&pkcs8.into()).expect("any 32 bytes are a key");
     let public = private.public_key().expect("Ed25519 keys have one").to_vec();
     (private, public.into())
+}
+
+/// The 32 bytes of the public half, which a token brings.
+pub fn public_key(key: &ClusterKey) -> [u8; 32] {
+    *server_key(key).1.last_chunk().expect("it ends with the key")
 }
 
 /// The configuration of a server's port.
@@ -140,15 +148,15 @@ impl Tls {
         Self(Box::new(connection))
     }
 
-    /// The end of a caller, who accepts only servers with this key.
-    pub(crate) fn caller(key: &ClusterKey) -> Result<Self, TlsError> {
+    /// The end of a caller, who accepts only servers with this public key.
+    pub(crate) fn caller(server: [u8; 32]) -> Result<Self, TlsError> {
         let provider = provider();
         let algorithms = provider.signature_verification_algorithms;
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(Pinned {
-                public: server_key(key).1,
+                public: [SPKI_PREFIX, &server].concat().into(),
                 algorithms,
             }))
             .with_no_client_auth();
@@ -243,7 +251,7 @@ mod tests {
     #[test]
     fn a_connection_outlives_changes_of_its_keys() {
         let key = ClusterKey::new([1; 32]);
-        let mut a = Tls::caller(&key).expect("begun");
+        let mut a = Tls::caller(public_key(&key)).expect("begun");
         let mut b = Tls::server(&server_config(&key)).expect("begun");
         while a.is_handshaking() || b.is_handshaking() {
             pass(&mut a, &mut b, b"");

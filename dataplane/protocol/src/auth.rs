@@ -5,6 +5,7 @@
 
 use crate::ids::{ClusterId, NodeId, SessionId};
 use crate::map::CoreRef;
+use crate::token::Claims;
 use hmac::{Hmac, KeyInit, Mac};
 use rkyv::{Archive, Deserialize, Serialize};
 use sha2::Sha256;
@@ -60,6 +61,11 @@ impl ClusterKey {
         self.sign(&[b"ebb-tls-server"])
     }
 
+    /// The *pass* of a session: with it the session's opener reaches data nodes (R117).
+    pub fn pass(&self, session: SessionId) -> [u8; MAC_BYTES] {
+        self.sign(&[b"ebb-pass", &session.0.to_le_bytes()])
+    }
+
     fn hmac(&self, parts: &[&[u8]]) -> Hmac<Sha256> {
         let mut mac = self.begun.clone();
         for part in parts {
@@ -111,25 +117,40 @@ pub struct PeerHello {
     pub to_store: u128,
 }
 
-/// How a caller shows that it may use the cluster.
+/// How a caller shows that it may use the cluster: with a MAC of the connection's *binding*, a
+/// secret that TLS gives to both ends. So the proof is worth nothing on another connection.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Proof {
-    /// It has the cluster key: a MAC of the connection's *binding*, a secret that TLS gives to both
-    /// ends. So the proof is worth nothing on another connection.
+    /// The MAC's key is the cluster key.
     Key([u8; MAC_BYTES]),
+    /// It is the secret of a token with these claims ([`Claims::text`]). For metadata servers.
+    Token(String, [u8; MAC_BYTES]),
+    /// It is the pass of [`Hello::session`]. For data nodes.
+    Pass([u8; MAC_BYTES]),
 }
 
 impl Proof {
-    /// The proof of a caller that has the key.
-    pub fn of_key(key: &ClusterKey, binding: &[u8; 32]) -> Self {
-        Self::Key(key.sign(&[b"ebb-hello", binding]))
+    /// The MAC of a proof. `secret` is the cluster key, a token's secret or a pass.
+    pub fn mac(secret: &ClusterKey, binding: &[u8; 32]) -> [u8; MAC_BYTES] {
+        secret.sign(&[b"ebb-hello", binding])
     }
+}
 
-    /// Whether the proof was made for this key and this connection.
-    pub fn is_valid(&self, key: &ClusterKey, binding: &[u8; 32]) -> bool {
-        match self {
-            Self::Key(mac) => key.verify(&[b"ebb-hello", binding], mac),
-        }
+/// The sessions of tokens that have not ended (R118).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct LiveSessions {
+    /// Changes when one ends.
+    pub version: u64,
+    /// The last session that was opened by then. Nothing is known of later ones.
+    pub newest: SessionId,
+    /// In order.
+    pub live: Vec<SessionId>,
+}
+
+impl LiveSessions {
+    /// Whether a token's session is known to have ended.
+    pub fn has_ended(&self, session: SessionId) -> bool {
+        session <= self.newest && self.live.binary_search(&session).is_err()
     }
 }
 
@@ -174,6 +195,19 @@ pub struct Hello {
 }
 
 impl Hello {
+    /// Whether the proof was made for this cluster key and this connection. Without the key a
+    /// caller can only be a client.
+    pub fn is_proved(&self, key: &ClusterKey, binding: &[u8; 32]) -> bool {
+        let is_by = |secret: &ClusterKey, mac| secret.verify(&[b"ebb-hello", binding], mac);
+        match &self.proof {
+            Proof::Key(mac) => is_by(key, mac),
+            _ if self.role != Role::Client => false,
+            Proof::Token(claims, mac) => Claims::of_text(claims)
+                .is_ok_and(|claims| is_by(&ClusterKey::new(claims.secret(key)), mac)),
+            Proof::Pass(mac) => is_by(&ClusterKey::new(key.pass(self.session)), mac),
+        }
+    }
+
     /// Whether a data node that sees the connection as `here` takes the offer (R112). `encrypt` is
     /// its setting. A relay has two connections, so the two sides see different ends.
     pub fn may_go_clear(&self, here: &Ends, encrypt: bool) -> bool {
@@ -202,12 +236,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_needs_the_key_and_the_connection() {
-        let key = ClusterKey::new([7; 32]);
-        let proof = Proof::of_key(&key, &[1; 32]);
-        assert!(proof.is_valid(&key, &[1; 32]));
-        assert!(!proof.is_valid(&ClusterKey::new([8; 32]), &[1; 32]));
-        assert!(!proof.is_valid(&key, &[2; 32]));
+    fn a_proof_needs_its_secret_and_its_connection_and_only_the_key_makes_a_server() {
+        let (key, session) = (ClusterKey::new([7; 32]), SessionId(4));
+        let claims = Claims { user: "ada".into(), epoch: 1, caveats: Vec::new() };
+        let mac = |secret| Proof::mac(&ClusterKey::new(secret), &[1; 32]);
+        for proof in [
+            Proof::Key(mac([7; 32])),
+            Proof::Token(claims.text(), mac(claims.secret(&key))),
+            Proof::Pass(mac(key.pass(session))),
+        ] {
+            let (cluster, role, node) = (ClusterId(0), Role::Client, NodeId(0));
+            let (peer, ends) = (None, None);
+            let hello = Hello { proof, cluster, role, session, node, lane: 0, peer, ends };
+            assert!(hello.is_proved(&key, &[1; 32]));
+            assert!(!hello.is_proved(&ClusterKey::new([8; 32]), &[1; 32]));
+            assert!(!hello.is_proved(&key, &[2; 32]));
+            let server = Hello { role: Role::Meta, ..hello.clone() };
+            assert_eq!(server.is_proved(&key, &[1; 32]), matches!(hello.proof, Proof::Key(_)));
+            let next = Hello { session: SessionId(5), ..hello.clone() };
+            assert_eq!(next.is_proved(&key, &[1; 32]), !matches!(hello.proof, Proof::Pass(_)));
+        }
     }
 
     #[test]

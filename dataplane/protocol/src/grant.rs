@@ -161,8 +161,8 @@ impl SignedGrant {
         }
         Ok(codec::decode(&self.bytes)?)
     }
-    /// Decodes the grant without checking the MAC. For clients, which have the key, but need not
-    /// check the signature of their own metadata plane.
+    /// Decodes the grant without checking the MAC. For clients, which need not check the
+    /// signature of their own metadata plane.
     pub fn peek(&self) -> Result<Grant, Malformed> {
         codec::decode(&self.bytes)
     }

@@ -15,6 +15,7 @@ use crate::header::{HEADER_BYTES, Header, Opcode};
 use crate::ids::*;
 use crate::map::{ClusterMap, CoreRef, NodeInfo, NodeState, PgEntry};
 use crate::replica::{Ship, Shipped};
+use crate::token::{Caveat, Claims, Token};
 use crate::{Status, crc32c};
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
@@ -221,11 +222,12 @@ pub fn grant(bytes: &[u8]) {
 
 /// Checks the messages of the handshake.
 pub fn auth(bytes: &[u8]) {
+    archive::<crate::auth::LiveSessions>(bytes);
     archive::<Hello>(bytes);
     archive::<Welcome>(bytes);
     if let Ok(hello) = codec::decode::<Hello>(bytes) {
         let key = ClusterKey::new([7; 32]);
-        assert!(!hello.proof.is_valid(&key, &[1; 32]), "an unsigned proof was accepted");
+        assert!(!hello.is_proved(&key, &[1; 32]), "an unsigned proof was accepted");
     }
     if let Ok(text) = std::str::from_utf8(bytes)
         && let Ok(key) = ClusterKey::from_hex(text)
@@ -351,14 +353,49 @@ fn handshakes() -> Vec<Vec<u8>> {
     };
     vec![
         codec::encode(&hello),
+        codec::encode(&Hello {
+            proof: Proof::Token("ada 5\nread-only".into(), [4; 32]),
+            ..hello.clone()
+        }),
         codec::encode(&Hello { ends: Some(Ends::new(at, at, Some("net".into()))), ..hello }),
         codec::encode(&Welcome { cluster: ClusterId(5), clear: true }),
         ClusterKey::new([5; 32]).to_hex().into_bytes(),
     ]
 }
 
+fn some_token() -> Token {
+    let caveats = [Caveat::Volumes(vec!["a/b".into(), "c".into()]), Caveat::Until(9)];
+    let token = Token::new(&ClusterKey::new([7; 32]), [3; 32], "ada", 5);
+    caveats.into_iter().try_fold(token, Token::narrow).expect("valid caveats")
+}
+
+/// Tokens, their claims, and access keys. Each has one text, and no other claims get the secret of
+/// a known token.
+pub fn token(bytes: &[u8]) {
+    let Ok(text) = std::str::from_utf8(bytes) else { return };
+    if let Ok(token) = Token::of_text(text) {
+        assert_eq!(token.text(), text.trim());
+        let is_signed = token.claims().secret(&ClusterKey::new([7; 32])) == token.secret();
+        assert!(!is_signed || token.claims() == some_token().claims(), "a forged token");
+    }
+    if let Ok(claims) = Claims::of_text(text) {
+        assert_eq!(Claims::of_access_key(&claims.access_key()), Ok(claims));
+    }
+    if let Ok(claims) = Claims::of_access_key(text) {
+        assert_eq!(claims.access_key(), text);
+    }
+}
+
+fn tokens() -> Vec<Vec<u8>> {
+    let token = some_token();
+    [token.text(), token.claims().text(), token.claims().access_key()]
+        .map(String::into_bytes)
+        .into()
+}
+
 /// This crate's decoders.
-pub const DECODERS: [Decoder; 5] = [
+pub const DECODERS: [Decoder; 6] = [
+    Decoder { name: "token", seeds: tokens, run: token },
     Decoder { name: "header", seeds: headers, run: header },
     Decoder { name: "data", seeds: datas, run: data },
     Decoder { name: "control", seeds: controls, run: control },

@@ -58,6 +58,10 @@ id!(/// Position of a request in its session; (session, sequence) makes retries 
     Sequence(u64));
 id!(/// An open file description at the metadata plane.
     HandleId(u64));
+id!(/// A user of the roster.
+    UserId(u32));
+id!(/// A volume: one of the roster, or a job. A job's has the top bit, its owner and its number.
+    VolumeId(u64));
 id!(/// Version of the cluster map.
     MapVersion(u64));
 id!(/// Epoch of a placement group; one primary per epoch.
@@ -102,6 +106,31 @@ impl std::fmt::Debug for ClusterId {
 impl std::fmt::Display for ClusterId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:032x}", self.0)
+    }
+}
+
+impl UserId {
+    /// Stands for those who have the cluster key.
+    pub const OPERATOR: Self = Self(0);
+}
+
+impl VolumeId {
+    /// Stands for all that is in no volume.
+    pub const NONE: Self = Self(0);
+    const JOB: u64 = 1 << 63;
+    const JOB_BITS: u32 = 40;
+
+    /// The volume of a job.
+    pub const fn of_job(owner: UserId, job: u64) -> Self {
+        Self(Self::JOB | (owner.0 as u64) << Self::JOB_BITS | job & ((1 << Self::JOB_BITS) - 1))
+    }
+    /// Stands for all jobs of a user together. No inode is in it.
+    pub const fn of_jobs(owner: UserId) -> Self {
+        Self::of_job(owner, 0)
+    }
+    /// The job's owner; `None`: this is no job.
+    pub fn job_owner(self) -> Option<UserId> {
+        (self.0 & Self::JOB != 0).then_some(UserId(((self.0 ^ Self::JOB) >> Self::JOB_BITS) as u32))
     }
 }
 

@@ -25,6 +25,7 @@ pub mod replica;
 #[cfg(feature = "testing")]
 pub mod seeds;
 pub mod status;
+pub mod token;
 
 pub use checksum::{crc32c, crc32c_append};
 pub use grant::{Backing, ByteRange, Cut, FileView, Grant, GrantMode, GrantTag, SignedGrant};

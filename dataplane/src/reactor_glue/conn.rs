@@ -83,6 +83,8 @@ pub(super) struct Conn {
     pub(super) partial_ms: u64,
     /// The connection's key in the table of lanes.
     pub(super) lane: Option<Lane>,
+    /// The peer is a user, without the cluster key.
+    pub(super) has_pass: bool,
     pub(super) closing: bool,
 }
 
@@ -127,6 +129,7 @@ impl Glue {
             opened_ms: self.now_ms,
             partial_ms: self.now_ms,
             lane: None,
+            has_pass: false,
             closing: false,
         };
         self.conns.insert(Self::conn_ref(id), conn);

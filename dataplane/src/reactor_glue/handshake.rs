@@ -6,18 +6,24 @@
 //! same holds for another node's core, which has one connection per channel to this core.
 
 use super::Glue;
-use super::conn::{Lane, RECEIVE_BYTES, Stage};
+use super::conn::{Conn, Lane, RECEIVE_BYTES, Stage};
 use super::link::Caller;
 use crate::core::PeerInfo;
-use ebb_dataplane_protocol::auth::{Hello, PeerHello, Role};
+use ebb_dataplane_protocol::auth::{Hello, LiveSessions, PeerHello, Proof, Role};
 use ebb_dataplane_protocol::{CoreRef, SessionId};
 use ebb_ring::{Buf, ConnId};
 use ebb_rpc::handshake::HandshakeError;
+use std::sync::Arc;
 
 impl Glue {
     pub(super) fn hello(&mut self, id: ConnId, hello: &Hello) {
         let key = Self::conn_ref(id);
-        let node = match self.other_core(hello) {
+        let has_pass = matches!(hello.proof, Proof::Pass(_));
+        let caller = match has_pass && self.sessions.has_ended(hello.session) {
+            true => Err("the session has ended".into()),
+            false => self.other_core(hello),
+        };
+        let node = match caller {
             Ok(node) => node,
             Err(why) => {
                 self.net.refuse(id, &why);
@@ -30,6 +36,7 @@ impl Glue {
             return self.hang_up(key);
         }
         conn.stage = Stage::Ready(PeerInfo { role: hello.role, session: hello.session, node });
+        conn.has_pass = has_pass;
         conn.buf = Some(Buf::unpooled(RECEIVE_BYTES));
         let lane = match node {
             Some(peer) => Some(Lane::Core(peer.from, hello.lane)),
@@ -43,6 +50,20 @@ impl Glue {
             }
         }
         self.resume(key);
+    }
+
+    /// Closes the connections of tokens whose sessions have ended, and so ends their grants (R118).
+    pub(super) fn shut_out_ended(&mut self, sessions: Arc<LiveSessions>) {
+        if Arc::ptr_eq(&sessions, &self.sessions) {
+            return;
+        }
+        let has_ended = |conn: &Conn| {
+            conn.has_pass && matches!(conn.stage, Stage::Ready(p) if sessions.has_ended(p.session))
+        };
+        let ended: Vec<_> =
+            self.conns.iter().filter(|(_, c)| has_ended(c)).map(|(k, _)| *k).collect();
+        ended.into_iter().for_each(|key| self.hang_up(key));
+        self.sessions = sessions;
     }
 
     /// Another node's core names itself and the core that it wants to reach. That must be this one:

@@ -22,6 +22,7 @@ use crate::core::{ConnRef, Core, CoreLimits, Event as CoreEvent, JobDone, Report
 use crate::mover::JobSender;
 use crate::resolve::ResolveSender;
 use conn::{Conn, Lane};
+use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef};
 use ebb_ring::{
@@ -62,6 +63,8 @@ pub(crate) enum Mail {
         me: CoreRef,
         /// The map.
         map: Arc<ClusterMap>,
+        /// The sessions of tokens, as of this lease.
+        sessions: Option<Arc<LiveSessions>>,
         /// On the clock of [`clock::now_ms`].
         lease_until_ms: u64,
     },
@@ -148,6 +151,7 @@ pub(crate) struct Glue {
     net: Net,
     port: Port,
     encrypt: bool,
+    sessions: Arc<LiveSessions>,
     core: Core<Buf>,
     file: FileId,
     listener: Option<ListenerId>,
@@ -219,7 +223,8 @@ impl Glue {
         let glue = Self {
             index: setup.index,
             net: Net::new(reactor),
-            port: Port::new(key.clone(), cluster),
+            port: Port::new(key.clone(), cluster).with_passes(),
+            sessions: Arc::default(),
             encrypt: setup.encrypt,
             core,
             file,
@@ -402,7 +407,10 @@ impl Glue {
                 Mail::Resolved { host, ip } => {
                     self.peers.resolved(&mut self.net, &host, ip, self.now_ms);
                 }
-                Mail::Placement { me, map, lease_until_ms } => {
+                Mail::Placement { me, map, sessions, lease_until_ms } => {
+                    if let Some(sessions) = sessions {
+                        self.shut_out_ended(sessions);
+                    }
                     self.peers.set_map(&mut self.net, Arc::clone(&map), self.now_ms);
                     let lease_until_ms = lease_until_ms.saturating_sub(self.stalled_ms);
                     let event = CoreEvent::Placement { me, map, lease_until_ms };

@@ -111,7 +111,15 @@ impl Handler for MetaStandIn {
                     s.dirty_groups = dirty_groups;
                     let late = map_version < s.map.version && !s.behind.contains(&node);
                     let map = late.then(|| s.map.clone());
-                    (NodeReply::Lease { lease_ms: s.lease_ms, map, stop: s.stop }, s.silent)
+                    (
+                        NodeReply::Lease {
+                            lease_ms: s.lease_ms,
+                            map,
+                            stop: s.stop,
+                            sessions: None,
+                        },
+                        s.silent,
+                    )
                 }
                 other => panic!("the stand-in does not support {other:?}"),
             }

@@ -144,7 +144,7 @@ impl Ctx<'_> {
                 let mut n = Inode::new(new, FileKind::File, (parent, &name), owner, self.now);
                 (n.size, n.atime, n.mtime) = (size, times.0, times.1);
                 n.lost = true;
-                self.put_xattrs(&mut n, &xattrs)?;
+                self.put_xattrs(&mut n, &xattrs);
                 self.save(Loaded::created(n))?;
                 self.put_entry(parent, &name, new);
                 self.brought(parent)?;

@@ -78,8 +78,8 @@ impl Ctx<'_> {
             Command::Client { session, sequence, answered_below, op } => CommandReply::Op(
                 self.client_op(*session, *sequence, *answered_below, |ctx| ctx.op(*session, op)),
             ),
-            Command::OpenSession { client, label } => {
-                CommandReply::Session(self.open_session(*client, label))
+            Command::OpenSession { client, label, holder } => {
+                CommandReply::Session(self.open_session(*client, label, *holder))
             }
             Command::RenewSessions(ids) => done(self.renew_sessions(ids)),
             Command::EndSessions(ids) => done(self.end_sessions(ids)),
@@ -160,7 +160,8 @@ impl Ctx<'_> {
             }
             Command::Borrow(session) => done(self.borrow(*session)),
             Command::Reap(inodes) => done(self.reap(inodes)),
-            Command::CountQuotas(limit) => done(self.quotas().count_quotas(*limit)),
+            Command::Stamp(limit) => done(self.stamp(*limit)),
+            Command::SetRoster { roster, after } => done(self.set_roster(roster, *after)),
             Command::Repair(repairs) => done(Repairer { ctx: self }.repair_all(repairs)),
             Command::Shard(command) => self.shard_command(command),
             Command::Stay { pg, from } => done(self.maps().stay(*pg, *from)),

@@ -58,10 +58,10 @@ pub(crate) enum Counter {
     MapVersion = 32,
     /// Pools that have groups, one bit each. Others may have groups, too: see the map.
     OpenPools = 33,
-    /// Directories with a quota.
-    Quotas = 34,
-    /// Directories with a quota whose files are still being counted.
-    Uncounted = 35,
+    /// Volumes of the roster.
+    Volumes = 34,
+    /// The next inode of the pass ([`crate::volume`]); 0: no pass runs.
+    StampFrom = 35,
     /// Number of this metadata shard; the next byte is the number of shards. 0: the only one.
     Shard = 36,
     /// Transactions with other metadata shards that began before this sequence and aren't committed
@@ -75,6 +75,10 @@ pub(crate) enum Counter {
     NextJob = 41,
     /// 1: only files of jobs can be changed.
     ReadOnly = 42,
+    /// The roster's version.
+    Roster = 43,
+    /// Grows when a token's session ends.
+    SessionsEnded = 44,
 }
 
 impl Counter {

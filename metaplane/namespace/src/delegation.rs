@@ -66,7 +66,7 @@ impl Reader<'_> {
         &self,
         dir: &Inode,
         p: &Publish,
-        file: &Inode,
+        file: &Loaded,
         replace: Replace,
     ) -> FsResult<Option<Loaded>> {
         // Reserved files belong to no directory's pool.
@@ -74,7 +74,7 @@ impl Reader<'_> {
             return Err(FsError::CrossDevice);
         }
         self.refuse_in_shutdown()?;
-        self.check_quota_naming(file, dir.id)?;
+        self.check_quota_naming(file, dir)?;
         let Some(old) = self.holder(dir.id, &p.name)? else {
             if let Replace::Version(..) = replace {
                 return Err(FsError::NotFound);
@@ -104,8 +104,8 @@ impl Ctx<'_> {
         if self.read().holder_besides(&n, session)?.is_some() {
             return Ok(None);
         }
-        // Reserved files belong to no directory's pool, and to no quota.
-        if self.read().policy(&n)?.is_some() || self.read().is_limited(parent)? {
+        // Reserved files belong to no directory's pool.
+        if self.read().policy(&n)?.is_some() || self.read().is_tight(n.volume) {
             return Ok(None);
         }
         // A put would return before its file has a name (R109).
@@ -144,13 +144,13 @@ impl Ctx<'_> {
         Ok(OpOutcome::Done)
     }
 
-    /// Makes files without a name, each opened for writing. They count in the quotas above `dir`.
+    /// Makes files without a name, each opened for writing. They are in the volume of `dir`.
     pub(crate) fn reserve_files(
         &mut self,
         session: SessionId,
         files: u32,
         purpose: Purpose,
-        dir: Option<InodeId>,
+        dir: InodeId,
     ) -> FsResult<OpOutcome> {
         self.read().refuse_in_shutdown()?;
         if files == 0 || files > RESERVED_MAX {
@@ -160,19 +160,16 @@ impl Ctx<'_> {
         if s.handles.saturating_add(files) > HANDLES_PER_SESSION_MAX {
             return Err(FsError::NotPermitted("too many open files in this session".into()));
         }
-        let mut charged_to = Vec::new();
-        if let Some(dir) = dir {
-            self.read().dir_inode(dir)?;
-            self.read().check_quota(dir, 0, 1)?;
-            charged_to = self.read().limited_dirs(dir)?;
-        }
+        let dir = self.read().dir_inode(dir)?;
+        self.read().check_quota(&dir, 0, 1)?;
+        let volume = self.read().volume_of(&dir)?;
         let pool = self.maps().memory_pool_if(purpose == Purpose::JobInMemory)?;
         let mut reserved = Vec::new();
         for _ in 0..files {
             let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;
             let place = (InodeId::ROOT, b"".as_slice());
             let mut n = Inode::new(id, FileKind::File, place, (0, 0, 0), self.now);
-            (n.nlink, n.charged_to) = (0, charged_to.clone());
+            (n.nlink, n.volume) = (0, volume);
             n.set_in_job(purpose != Purpose::Bucket);
             n.grant_write(0, self.now)?;
             let grant = self.read().make_grant(&n, session, GrantMode::Write)?;
@@ -202,7 +199,8 @@ impl Ctx<'_> {
         if dir.nlink == 0 {
             return Err(FsError::NotFound);
         }
-        self.read().job_of(&dir)?;
+        self.read().check_job_is_open(&dir)?;
+        self.read().check_border(&n, &dir)?;
         if n.is_in_job() && !dir.is_in_job() {
             return Err(FsError::CrossDevice);
         }
@@ -213,7 +211,7 @@ impl Ctx<'_> {
         (n.atime, n.mtime) = (self.now, self.now);
         n.merge_commit(&p.commit, self.now)?;
         let replaced = match p.how {
-            Naming::Delegated => None,
+            Naming::Delegated => self.read().check_quota_delegated(&dir).map(|()| None)?,
             Naming::Added { replace, .. } => self.read().check_added(&dir, p, &n, replace)?,
         };
         // The last check; from here on the state changes.
@@ -252,7 +250,7 @@ impl Ctx<'_> {
         at: Time,
     ) -> FsResult<Attr> {
         (n.parent, n.name, n.nlink) = (parent, name.clone(), 1);
-        n.charged_to.clear();
+        n.volume = self.read().stamp_for(&n)?;
         let in_job = self.read().belongs_to_job(&n)?;
         n.set_in_job(in_job);
         n.changed_at(at, self.now);

@@ -297,10 +297,11 @@ impl Loader<'_, '_> {
     }
 
     fn load_xattrs(&mut self, n: &mut Inode, d: &Record) -> FsResult<()> {
-        match xattr::of_text(&d.xattrs) {
-            Some(xattrs) => self.ctx.put_xattrs(n, &xattrs),
-            None => refuse(&d.path, "its extended attributes are invalid"),
-        }
+        let Some(xattrs) = xattr::of_text(&d.xattrs) else {
+            return refuse(&d.path, "its extended attributes are invalid");
+        };
+        self.ctx.put_xattrs(n, &xattrs);
+        Ok(())
     }
 
     /// Copies a record of the dump into an inode.

@@ -14,7 +14,7 @@ use crate::tables::*;
 use ebb_dataplane_protocol::{Backing, ContentId, Generation, InodeId, Lineage, ViewVersion};
 use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::flush::{Adopt, ForeignObject, IngestAttrs, IngestEntry, IngestObject};
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time, xattr};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 /// Maximum number of remembered deletes that are read for one directory of a listing. If there are
 /// more, the directory may only be added by a later listing.
@@ -183,7 +183,7 @@ impl Ctx<'_> {
             n.view.content = ContentId(1);
             n.size = if is_dir { 0 } else { o.size };
         }
-        self.set_attrs(&mut n, attrs)?;
+        self.set_attrs(&mut n, attrs);
         self.inherit(&mut n, attrs.complete && object.is_none())?;
         self.save(Loaded::created(n))?;
         if let Some(o) = object {
@@ -229,7 +229,7 @@ impl Ctx<'_> {
             return Ok(());
         }
         n.kind = attrs.kind;
-        self.set_attrs(&mut n, attrs)?;
+        self.set_attrs(&mut n, attrs);
         self.inherit(&mut n, etag.is_empty())?;
         let marker = (n.is_dir() && n.view.backing.is_none() && !etag.is_empty())
             .then(|| self.read().target_key(&n))
@@ -277,7 +277,7 @@ impl Ctx<'_> {
                 // The same bytes, written again with other attributes.
                 let again = n.phase == Phase::Clean && n.attrs_complete && !n.has_links();
                 if again && n.kind == o.attrs.kind {
-                    self.set_attrs(&mut n, &o.attrs)?;
+                    self.set_attrs(&mut n, &o.attrs);
                     n.touch(self.now);
                 }
                 self.save(n)?;
@@ -308,7 +308,7 @@ impl Ctx<'_> {
                     n.mtime = o.attrs.mtime;
                 } else if kind_fits {
                     n.kind = o.attrs.kind;
-                    self.set_attrs(&mut n, &o.attrs)?;
+                    self.set_attrs(&mut n, &o.attrs);
                 }
                 n.touch(self.now);
                 n.set_foreign(o.attrs.foreign);
@@ -385,25 +385,15 @@ impl Ctx<'_> {
     fn inherit(&mut self, n: &mut Inode, is_bare: bool) -> FsResult<()> {
         if n.is_dir() && is_bare {
             let inherited = self.read().inherited(n.parent)?;
-            self.put_xattrs(n, &inherited)?;
+            self.put_xattrs(n, &inherited);
         }
         Ok(())
     }
 
     /// Sets attributes from a HEAD, extended ones included.
-    fn set_attrs(&mut self, n: &mut Inode, attrs: &IngestAttrs) -> FsResult<()> {
-        let mut xattrs = attrs.more.xattrs().to_vec();
-        // The limit on the number of quotas holds for markers of other programs, too.
-        if n.is_dir()
-            && xattr::limits_of(&xattrs).is_some()
-            && self.read().quota(n.id)?.is_none()
-            && self.read().check_may_limit(n).is_err()
-        {
-            xattrs.retain(|(name, _)| name != xattr::QUOTA);
-        }
-        self.put_xattrs(n, &xattrs)?;
+    fn set_attrs(&mut self, n: &mut Inode, attrs: &IngestAttrs) {
+        self.put_xattrs(n, attrs.more.xattrs());
         set_attrs(n, attrs, self.now);
-        Ok(())
     }
 }
 

@@ -75,8 +75,8 @@ pub(crate) struct Inode {
     /// further name of a file ([`crate::link`]): the file's number, big-endian. For a file that was
     /// found with several names: the link tag of their objects.
     pub(crate) target: Vec<u8>,
-    /// For a file without a name: the directories in whose quotas it counts ([`crate::quota`]).
-    pub(crate) charged_to: Vec<InodeId>,
+    /// Its stamp ([`crate::volume`]).
+    pub(crate) volume: VolumeId,
     /// Only for directories.
     pub(crate) dir: Option<Directory>,
 }
@@ -122,7 +122,7 @@ impl Inode {
             base_lost: false,
             lost: false,
             target: Vec::new(),
-            charged_to: Vec::new(),
+            volume: VolumeId::NONE,
             dir: (kind == FileKind::Directory).then(|| Directory::complete(now)),
         }
     }
@@ -217,6 +217,7 @@ impl Inode {
             dirty: self.queued().is_some() || self.is_in_job(),
             xattrs: self.has_xattrs(),
             in_job: self.is_in_job(),
+            volume: self.volume,
         }
     }
 
@@ -255,13 +256,30 @@ pub(crate) struct Loaded {
     used: u64,
     held: Option<u64>,
     lost: bool,
-    charge: Option<Charge>,
+    charge: Charge,
+    /// The directory of its name, if it had one.
+    named_in: Option<InodeId>,
     is_new: bool,
 }
 
 impl Loaded {
     pub(crate) fn created(inode: Inode) -> Self {
-        Self { inode, queued: None, used: 0, held: None, lost: false, charge: None, is_new: true }
+        let (charge, named_in) = (Charge::NONE, None);
+        Self {
+            inode,
+            queued: None,
+            used: 0,
+            held: None,
+            lost: false,
+            charge,
+            named_in,
+            is_new: true,
+        }
+    }
+
+    /// What the inode added to an account when it was loaded.
+    pub(crate) fn saved_charge(&self) -> Charge {
+        self.charge
     }
 }
 impl Deref for Loaded {
@@ -296,6 +314,7 @@ impl Reader<'_> {
             held: inode.held(),
             lost: inode.lost,
             charge: inode.charge(),
+            named_in: (inode.nlink > 0).then_some(inode.parent),
             is_new: false,
             inode,
         }))
@@ -359,7 +378,14 @@ impl Ctx<'_> {
             let in_job = self.read().belongs_to_job(&n)?;
             n.set_in_job(in_job);
         }
-        let Loaded { inode, queued, used, held, lost, charge, is_new } = n;
+        if n.named_in != Some(n.parent) {
+            n.volume = self.read().stamp_for(&n)?;
+            // Only a repair moves a directory over a border.
+            if n.is_dir() && !n.is_new && n.volume != n.charge.volume {
+                self.begin_pass();
+            }
+        }
+        let Loaded { inode, queued, used, held, lost, charge, is_new, .. } = n;
         debug_assert!(inode.generation >= inode.view.clean_generation);
         let id = be(inode.id.0);
         let now_queued = inode.queued();
@@ -382,7 +408,7 @@ impl Ctx<'_> {
         if inode.used() != used {
             self.kv.add(Counter::UsedBytes, (inode.used() as i64).wrapping_sub(used as i64))?;
         }
-        self.quotas().recharge(inode.id, charge, inode.charge())?;
+        self.accounts().recharge(charge, inode.charge())?;
         let (place, record) = (key(INODE, &[&id]), codec::encode(&inode));
         if is_new {
             self.kv.add(Counter::Inodes, 1)?;
@@ -405,7 +431,7 @@ impl Ctx<'_> {
         }
         self.note_held(n.inode.id, n.held, None)?;
         self.kv.add(Counter::LostFiles, -i64::from(n.lost))?;
-        self.quotas().recharge(n.id, n.charge.take(), None)?;
+        self.accounts().recharge(n.charge, Charge::NONE)?;
         self.kv.add(Counter::UsedBytes, (n.used as i64).wrapping_neg())?;
         self.kv.add(Counter::Inodes, -1)?;
         if let Some(file) = n.inode.link_of() {
@@ -414,7 +440,6 @@ impl Ctx<'_> {
         self.unjoin(&mut n.inode);
         if n.has_xattrs() {
             self.kv.delete(&key(XATTR, &[&id]));
-            self.quotas().limit(n.id, None)?;
         }
         if n.nlink == 0 {
             self.kv.delete(&key(LINGERING, &[&id]));

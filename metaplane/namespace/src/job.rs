@@ -13,12 +13,12 @@ use crate::Reader;
 use crate::counters::Counter;
 use crate::inode::Inode;
 use crate::tables::*;
-use ebb_dataplane_protocol::{InodeId, SessionId, codec};
+use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::{
     HOLD_MS_MAX, JOBS, JOBS_MAX, JobHints, JobInfo, JobTotals, LABEL_BYTES_MAX, RESERVED,
 };
-use ebb_metaplane_protocol::op::Name;
+use ebb_metaplane_protocol::roster::Limits;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -33,6 +33,7 @@ const ENDED: u8 = b'~';
 pub(crate) struct Job {
     label: String,
     pub(crate) dir: InodeId,
+    pub(crate) volume: VolumeId,
     /// The session whose lease keeps the job alive.
     holder: SessionId,
     /// The job lives at least until then, even without a holder.
@@ -63,7 +64,7 @@ impl Reader<'_> {
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("job"))).transpose()
     }
 
-    fn all_jobs(&self) -> FsResult<Vec<(u64, Job)>> {
+    pub(crate) fn all_jobs(&self) -> FsResult<Vec<(u64, Job)>> {
         let all = self.scan_prefix(&[JOB], None, JOBS_MAX);
         let job = |v: &[u8]| codec::decode(v).map_err(|_| corrupt("job"));
         all.iter().map(|(k, v)| Ok((u64_at(k, 1)?, job(v)?))).collect()
@@ -79,7 +80,8 @@ impl Reader<'_> {
             number,
             label: job.label,
             dir: job.dir,
-            holder: self.client_of(job.holder)?.map(|(_, label)| label),
+            volume: job.volume,
+            holder: self.client_of(job.holder)?.map(|(_, label, _)| label),
             until: job.until,
             begun: job.begun,
             hints: job.hints,
@@ -91,6 +93,12 @@ impl Reader<'_> {
     pub fn jobs(&self) -> FsResult<Vec<JobInfo>> {
         self.check_here(InodeId::ROOT, RESERVED)?;
         self.all_jobs()?.into_iter().map(|(number, job)| self.job_info(number, job)).collect()
+    }
+
+    /// The volume of a job.
+    pub fn volume_of_job(&self, number: u64) -> FsResult<VolumeId> {
+        self.check_here(InodeId::ROOT, RESERVED)?;
+        self.job(number)?.map(|job| job.volume).ok_or(FsError::NoJob(number))
     }
 
     /// Sums over all jobs.
@@ -129,15 +137,14 @@ impl Reader<'_> {
         Ok(self.find_inode(n.parent)?.is_some_and(|dir| dir.is_in_job()))
     }
 
-    /// The directory name of the live job that a directory belongs to; `None`: it isn't in a job.
     /// Refuses changes of names in `.ebb`, in `.ebb/jobs`, and in jobs that have ended (R87).
-    pub(crate) fn job_of(&self, dir: &Inode) -> FsResult<Option<Name>> {
+    pub(crate) fn check_job_is_open(&self, dir: &Inode) -> FsResult<()> {
         if !dir.is_in_job() {
-            return Ok(None);
+            return Ok(());
         }
         match self.path_of(dir.id)?.as_slice() {
             [_, _, job, ..] if job.contains(&ENDED) => Err(FsError::NotFound),
-            [_, _, job, ..] => Ok(Some(job.clone())),
+            [_, _, _, ..] => Ok(()),
             _ => Err(reserved()),
         }
     }
@@ -200,12 +207,17 @@ impl Jobs<'_, '_> {
         let mut n =
             Inode::new(dir, FileKind::Directory, (jobs, name.as_bytes()), owner, self.ctx.now);
         let inherited = self.ctx.read().inherited(jobs)?;
-        self.ctx.put_xattrs(&mut n, &inherited)?;
+        self.ctx.put_xattrs(&mut n, &inherited);
         n.set_in_job(true);
+        let user = self.ctx.read().holder_of(session)?.map_or(UserId::OPERATOR, |h| h.user);
+        let volume = VolumeId::of_job(user, number);
+        n.volume = volume;
+        self.ctx.accounts().open(volume, Limits::default());
         n.mark_dirty(self.ctx.now);
         self.ctx.place(n)?;
         let (label, begun) = (label.to_owned(), self.ctx.now);
-        let job = Job { label, dir, holder: session, until, begun, hints, has_ended: false };
+        let job =
+            Job { label, dir, volume, holder: session, until, begun, hints, has_ended: false };
         self.put_job(number, &job);
         Ok(OpOutcome::Job(self.ctx.read().job_info(number, job)?))
     }
@@ -260,7 +272,7 @@ impl Jobs<'_, '_> {
             if self.ctx.read().is_live(&job, self.ctx.now)? {
                 continue;
             }
-            let dir = job.dir;
+            let (dir, volume) = (job.dir, job.volume);
             if !job.has_ended {
                 self.close_job(number, job)?;
             }
@@ -269,6 +281,7 @@ impl Jobs<'_, '_> {
                     self.ctx.remove_name(&n)?;
                 }
                 self.ctx.kv.delete(&key(JOB, &[&be(number)]));
+                self.ctx.accounts().close(volume);
             }
         }
         Ok(())

@@ -457,10 +457,11 @@ impl Ctx<'_> {
         if let Some(file) = n.link_of() {
             self.drop_link(n, file)?;
         } else if !n.has_links() || !self.take_other_name(n.clone())? {
+            // The pass can't find the volume of a file without a name.
+            n.volume = self.read().volume_of(&n)?;
             n.nlink = 0;
             n.touch(self.now);
             if n.is_file() && self.lingers(id)? {
-                n.charged_to = self.read().limited_dirs(n.parent)?;
                 self.save(n)?;
             } else {
                 self.remove_inode(n)?;

@@ -60,6 +60,7 @@ mod tables;
 mod transfer;
 mod unshown;
 mod uploads;
+mod volume;
 mod walks;
 mod windows;
 mod xattr;

@@ -147,8 +147,9 @@ impl Ctx<'_> {
             _ => {}
         }
         self.read().check_new_name(parent, name, false)?;
-        let into_job = self.read().dir_inode(parent)?.is_in_job();
-        if n.is_in_job() && !into_job {
+        let dir = self.read().dir_inode(parent)?;
+        self.read().check_border(&n, &dir)?;
+        if n.is_in_job() && !dir.is_in_job() {
             return Err(FsError::CrossDevice);
         }
         if n.nlink == 0 {
@@ -157,11 +158,8 @@ impl Ctx<'_> {
             if !n.name.is_empty() {
                 return Err(FsError::NotFound);
             }
-            self.read().check_quota_naming(&n, parent)?;
+            self.read().check_quota_naming(&n, &dir)?;
             return self.name_file(n, parent, name.to_vec(), self.now).map(OpOutcome::Attr);
-        }
-        if into_job && !n.is_in_job() {
-            return Err(FsError::CrossDevice);
         }
         if n.is_in_job() {
             return Err(FsError::NotPermitted("a file in a job has one name".into()));
@@ -293,6 +291,12 @@ impl Ctx<'_> {
             first = self.read().find_inode(InodeId(u64_at(&v, 0)?))?;
         }
         let may = |f: &Loaded| f.is_file() && f.id != id && (1..LINKS_MAX).contains(&f.nlink);
+        // A mark is no right to a file of another volume (R114).
+        if let Some(file) = &first
+            && self.read().volume_of(file)? != self.read().volume_of(&n)?
+        {
+            return Ok(());
+        }
         let Some(mut file) = first.filter(|f| may(f) && !f.lost) else {
             self.unjoin(&mut n);
             self.kv.put(&place, &[be(id.0), be(n.view.content.0)].concat());
@@ -301,7 +305,7 @@ impl Ctx<'_> {
             return self.save(n);
         };
         self.unjoin(&mut n);
-        self.put_xattrs(&mut n, &[])?;
+        self.put_xattrs(&mut n, &[]);
         (n.kind, n.target, n.size) = (FileKind::HardLink, be(file.id.0).to_vec(), 0);
         n.stored_meta = n.meta_version;
         if file.phase != Phase::Clean || file.view.content.0 != content {

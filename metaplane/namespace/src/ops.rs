@@ -28,23 +28,21 @@ impl Reader<'_> {
     }
 
     /// Checks the names that an operation adds and removes. No other session has them by
-    /// delegation, and none leaves a job or comes into one (PROTOCOL R88).
+    /// delegation, none is in a job that has ended (PROTOCOL R87), and none leads to a volume
+    /// (R114).
     fn check_places(&self, session: SessionId, touches: &Touches<'_>) -> FsResult<()> {
         if touches.removes.is_some_and(|p| p.dir == InodeId::ROOT && p.name == RESERVED) {
             return Err(crate::job::reserved());
         }
-        let mut jobs = [None, None];
-        for (job, place) in jobs.iter_mut().zip([touches.removes, touches.adds]) {
-            let Some(place) = place else { continue };
-            if let Some(dir) = self.find_inode(place.dir)? {
-                self.check_names(&dir, session)?;
-                *job = self.job_of(&dir)?;
+        for place in touches.removes.into_iter().chain(touches.adds) {
+            let Some(dir) = self.find_inode(place.dir)? else { continue };
+            self.check_names(&dir, session)?;
+            self.check_job_is_open(&dir)?;
+            if touches.removes.is_some() {
+                self.check_unpinned(&dir, place.name)?;
             }
         }
-        match touches.is_rename() && jobs[0] != jobs[1] {
-            true => Err(FsError::CrossDevice),
-            false => Ok(()),
-        }
+        Ok(())
     }
 
     /// Checks that a new name may be added to a directory.
@@ -68,7 +66,7 @@ impl Reader<'_> {
             return Err(FsError::NotFound);
         }
         self.check_key_length(dir.id, name.len() + usize::from(is_dir))?;
-        self.check_quota(dir.id, 1, 0)?;
+        self.check_quota(dir, 1, 0)?;
         self.refuse_in_shutdown()
     }
 
@@ -100,7 +98,7 @@ impl Ctx<'_> {
                     None => {
                         self.read().check_free_name(&dir, name, false)?;
                         if open.write {
-                            self.read().check_quota(dir.id, 0, 1)?;
+                            self.read().check_quota(&dir, 0, 1)?;
                         }
                         let made =
                             self.create(session, *parent, name, (*mode, *uid, *gid), *open)?;
@@ -126,8 +124,8 @@ impl Ctx<'_> {
                 Ok(OpOutcome::Done)
             }
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
-            Op::Reserve { files, purpose, dir, in_dir, .. } => {
-                self.reserve_files(session, *files, *purpose, in_dir.then_some(*dir))
+            Op::Reserve { files, purpose, dir, .. } => {
+                self.reserve_files(session, *files, *purpose, *dir)
             }
             Op::Publish(p) => self.publish(session, p),
             Op::ReturnNames { dirs } => self.return_names(session, dirs),
@@ -213,7 +211,7 @@ impl Ctx<'_> {
         n.size = kind.inline_size(target);
         if n.is_dir() {
             let inherited = self.read().inherited(parent)?;
-            self.put_xattrs(&mut n, &inherited)?;
+            self.put_xattrs(&mut n, &inherited);
         }
         self.place(n.clone())?;
         Ok(n)
@@ -231,6 +229,7 @@ impl Ctx<'_> {
         let dir = self.read().inode(parent)?;
         let mut n = Inode::new(id, kind, (parent, name), dir.owner_below(kind, owner), self.now);
         n.set_in_job(dir.is_in_job());
+        n.volume = self.read().stamp_for(&n)?;
         n.mark_dirty(self.now);
         Ok(n)
     }
@@ -354,7 +353,7 @@ impl Ctx<'_> {
             let reserved = n.alloc_limit;
             self.read().check_quota_of(&n, write_end)?;
             n.grant_write(write_end, self.now)?;
-            if !self.read().quotas_over(&n)?.is_empty() {
+            if self.read().limits_bytes(n.volume) {
                 // Doesn't double the limit: the quota would count more than the client asked for.
                 n.alloc_limit = reserved.max(whole_runs(n.size.max(write_end)));
             }

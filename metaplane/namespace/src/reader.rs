@@ -439,7 +439,7 @@ impl Reader<'_> {
             notices: self.counter(Counter::Notices)?,
             // One loop does all three.
             moves: self.counter(Counter::Moves)?
-                + self.counter(Counter::Uncounted)?
+                + u64::from(self.is_stamping()?)
                 + u64::from(self.has_job_steps(self.clock()?)?),
             lingering: u64::from(self.any_with_prefix(&[LINGERING])),
             messages: u64::from(self.any_with_prefix(&[OUTBOX])),

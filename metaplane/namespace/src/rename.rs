@@ -77,9 +77,11 @@ impl Ctx<'_> {
         }
         self.read().refuse_in_shutdown()?;
         let source = self.read().existing_holder(from.0, from.1)?;
-        if self.read().dir_inode(to.0)?.nlink == 0 {
+        let dir = self.read().dir_inode(to.0)?;
+        if dir.nlink == 0 {
             return Err(FsError::NotFound);
         }
+        self.read().check_border(&source, &dir)?;
         check_name(to.0, to.1)?;
         let target = match self.read().holder(to.0, to.1)? {
             Some(id) => Some(self.read().inode(id)?),
@@ -107,14 +109,12 @@ impl Ctx<'_> {
             }
         }
         self.read().check_move(&source, to)?;
-        self.read().check_quota_move(&source, from.0, to.0)?;
         let old_key = self.read().target_key(&source)?;
         let new_prefix_key =
             self.read().key_in(&self.read().prefix_of(to.0)?, to.1, source.is_dir())?;
 
         if exchange && let Some(t) = target {
             self.read().check_move(&t, from)?;
-            self.read().check_quota_move(&t, to.0, from.0)?;
             let target_key = self.read().target_key(&t)?;
             self.put_entry_of(from.0, from.1, &t);
             self.put_entry_of(to.0, to.1, &source);

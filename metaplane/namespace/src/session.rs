@@ -6,9 +6,11 @@ use crate::dirtiness::Phase;
 use crate::handle::Handle;
 use crate::limits::*;
 use crate::tables::*;
+use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
+use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -21,6 +23,8 @@ const FORGET_SINGLY_MAX: u64 = 8;
 pub(crate) struct Session {
     pub(crate) client: u128,
     pub(crate) label: String,
+    /// `None`: its client has the cluster key.
+    pub(crate) holder: Option<Holder>,
     pub(crate) expires: Time,
     /// All replies below were received, and are deleted.
     pub(crate) answered_below: Sequence,
@@ -49,20 +53,42 @@ impl Reader<'_> {
         Ok(self.session(id)?.is_some())
     }
 
-    /// The identity and label of a session's client.
-    pub fn client_of(&self, id: SessionId) -> FsResult<Option<(u128, String)>> {
-        Ok(self.session(id)?.map(|s| (s.client, s.label)))
+    /// The identity, label and token of a session's client.
+    pub fn client_of(&self, id: SessionId) -> FsResult<Option<(u128, String, Option<Holder>)>> {
+        Ok(self.session(id)?.map(|s| (s.client, s.label, s.holder)))
+    }
+
+    /// The token of a session; `None`: the session doesn't exist, or its client has the key.
+    pub fn holder_of(&self, id: SessionId) -> FsResult<Option<Holder>> {
+        Ok(self.session(id)?.and_then(|s| s.holder))
+    }
+
+    fn all_sessions(&self) -> FsResult<Vec<(SessionId, Session)>> {
+        let all = self.scan_prefix(&[SESSION], None, SESSIONS_MAX as usize);
+        let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt("session"));
+        all.iter().map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), session(v)?))).collect()
     }
 
     /// All sessions with label and expiry.
     pub fn sessions(&self) -> FsResult<Vec<(SessionId, String, Time)>> {
-        self.scan_prefix(&[SESSION], None, SESSIONS_MAX as usize)
-            .into_iter()
-            .map(|(k, v)| {
-                let s: Session = codec::decode(&v).map_err(|_| corrupt("session"))?;
-                Ok((SessionId(u64_at(&k, 1)?), s.label, s.expires))
-            })
-            .collect()
+        Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.label, s.expires)).collect())
+    }
+
+    /// All sessions of tokens, in order.
+    pub fn holders(&self) -> FsResult<Vec<(SessionId, Holder)>> {
+        Ok(self.all_sessions()?.into_iter().filter_map(|(id, s)| Some((id, s.holder?))).collect())
+    }
+
+    /// The same for a data node, unless it has this version (R118).
+    pub fn live_sessions(&self, have: Option<u64>) -> FsResult<Option<LiveSessions>> {
+        let version =
+            self.counter(Counter::Incarnation)? << 48 | self.counter(Counter::SessionsEnded)?;
+        if have == Some(version) {
+            return Ok(None);
+        }
+        let newest = SessionId(self.counter(Counter::NextSession)?);
+        let live = self.holders()?.into_iter().map(|(id, _)| id).collect();
+        Ok(Some(LiveSessions { version, newest, live }))
     }
 
     /// Sessions whose lease ended before `now`. A new leader must first renew all sessions.
@@ -119,11 +145,20 @@ impl Ctx<'_> {
     }
 
     /// Opens a session for a client. A retry finds the session that it opened.
-    pub(crate) fn open_session(&mut self, client: u128, label: &str) -> FsResult<SessionId> {
+    pub(crate) fn open_session(
+        &mut self,
+        client: u128,
+        label: &str,
+        holder: Option<Holder>,
+    ) -> FsResult<SessionId> {
         let expires = self.lease_end();
         let client_key = key(CLIENT, &[&client.to_be_bytes()]);
         if let Some(v) = self.kv.get(&client_key) {
             let id = SessionId(u64_at(&v, 0)?);
+            let principal = |holder: Option<Holder>| holder.map(|h| h.principal);
+            if principal(self.read().holder_of(id)?) != principal(holder) {
+                return Err(FsError::Denied("this client has a session of another token".into()));
+            }
             self.update_session(id, |s| s.expires = expires)?;
             return Ok(id);
         }
@@ -135,7 +170,7 @@ impl Ctx<'_> {
             return Err(FsError::NotPermitted("too many sessions".into()));
         }
         let id = SessionId(self.kv.next(Counter::NextSession)?);
-        self.begin_session(id, client, label)?;
+        self.begin_session(id, client, label, holder)?;
         Ok(id)
     }
 
@@ -144,6 +179,7 @@ impl Ctx<'_> {
         id: SessionId,
         client: u128,
         label: &str,
+        holder: Option<Holder>,
     ) -> FsResult<()> {
         let expires = self.lease_end();
         let mut end = label.len().min(LABEL_BYTES_MAX);
@@ -153,6 +189,7 @@ impl Ctx<'_> {
         let session = Session {
             client,
             label: label[..end].to_owned(),
+            holder,
             expires,
             answered_below: Sequence(0),
             replies: 0,
@@ -289,6 +326,7 @@ impl Ctx<'_> {
             self.kv.delete(&key(BORROWER, &[&be(id.0)]));
             self.kv.delete(&key(SESSION, &[&be(id.0)]));
             self.kv.add(Counter::Sessions, -1)?;
+            self.kv.add(Counter::SessionsEnded, s.holder.is_some().into())?;
         }
         Ok(())
     }

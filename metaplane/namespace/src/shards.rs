@@ -14,6 +14,7 @@ use crate::tables::{Ctx, FOUNDED, key};
 use ebb_dataplane_protocol::{ClusterMap, InodeId, SessionId};
 use ebb_metaplane_protocol::command::{CommandReply, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
+use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::shards::{HANDLE_SHARD_SHIFT, SHARDS_MAX, Shard, of_inode, of_name};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
@@ -132,7 +133,9 @@ impl Ctx<'_> {
         done(match command {
             ShardCommand::Be(shard) => self.be_shard(*shard),
             ShardCommand::Follow { map, nodes } => self.follow(map.as_ref(), *nodes),
-            ShardCommand::Admit { session, client, label } => self.admit(*session, *client, label),
+            ShardCommand::Admit { session, client, label, holder } => {
+                self.admit(*session, *client, label, *holder)
+            }
             ShardCommand::OpenPool(pool) => self.maps().open_pool(*pool),
             ShardCommand::Found(shard, group) => self.found(*shard, group),
             ShardCommand::Prepare(p) => return CommandReply::Op(self.prepare(p)),
@@ -219,13 +222,19 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    fn admit(&mut self, session: SessionId, client: u128, label: &str) -> FsResult<()> {
+    fn admit(
+        &mut self,
+        session: SessionId,
+        client: u128,
+        label: &str,
+        holder: Option<Holder>,
+    ) -> FsResult<()> {
         if self.read().shard()?.is_first() {
             return refused("only metadata shard 0 opens sessions");
         }
         if self.read().session_exists(session)? {
             return Ok(());
         }
-        self.begin_session(session, client, label)
+        self.begin_session(session, client, label, holder)
     }
 }

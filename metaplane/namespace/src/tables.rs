@@ -32,7 +32,9 @@
 //! | `n` | node | boot id |
 //! | `G` | group (u16), inode | sequence since when it is there: see [`crate::held`] |
 //! | `j` | job | [`crate::job::Job`] |
-//! | `Q` | directory | its quota, and how much is used: see [`crate::quota`] |
+//! | `r` | – | the roster: users and volumes |
+//! | `v` | path, with a slash at its end | its volume: see [`crate::volume`] |
+//! | `Q` | volume | its quota, and how much is used: see [`crate::quota`] |
 //! | `X` | store (u128) | number of its abandoned node |
 //! | `W` | group (u16), session, sequence | answered below, generation: see [`crate::windows`] |
 //!
@@ -84,7 +86,9 @@ pub(crate) const NODE_BOOT: u8 = b'n';
 pub(crate) const WINDOW: u8 = b'W';
 pub(crate) const HELD: u8 = b'G';
 pub(crate) const ABANDONED: u8 = b'X';
-pub(crate) const QUOTA: u8 = b'Q';
+pub(crate) const ROSTER: u8 = b'r';
+pub(crate) const VOLUME_PATH: u8 = b'v';
+pub(crate) const ACCOUNT: u8 = b'Q';
 pub(crate) const JOB: u8 = b'j';
 pub(crate) const PREPARED: u8 = b'p';
 pub(crate) const COMMITTED: u8 = b'c';
@@ -187,8 +191,8 @@ impl Ctx<'_> {
     pub(crate) fn maps(&mut self) -> Maps<'_> {
         Maps { kv: self.kv }
     }
-    pub(crate) fn quotas(&mut self) -> Quotas<'_> {
-        Quotas { kv: self.kv }
+    pub(crate) fn accounts(&mut self) -> Accounts<'_> {
+        Accounts { kv: self.kv }
     }
 }
 
@@ -203,12 +207,12 @@ impl Maps<'_> {
     }
 }
 
-/// Changes the limits and sums of quotas. Has no method that changes an inode.
-pub(crate) struct Quotas<'a> {
+/// Changes the limits and sums of volumes. Has no method that changes an inode.
+pub(crate) struct Accounts<'a> {
     pub(crate) kv: &'a mut dyn Kv,
 }
 
-impl Quotas<'_> {
+impl Accounts<'_> {
     pub(crate) fn read(&self) -> Reader<'_> {
         Reader(&*self.kv)
     }

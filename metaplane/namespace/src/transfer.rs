@@ -32,6 +32,7 @@ use crate::walks::Walk;
 use ebb_dataplane_protocol::{Backing, HandleId, InodeId, MapVersion, SessionId, codec};
 use ebb_metaplane_protocol::command::{OpOutcome, Prepare};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
+use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::shards::{Fact, OutboxMessage, of_key};
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
@@ -100,7 +101,7 @@ struct Payload {
     /// nodes (R67).
     map: MapVersion,
     inodes: Vec<MovedInode>,
-    sessions: Vec<(SessionId, u128, String)>,
+    sessions: Vec<(SessionId, u128, String, Option<Holder>)>,
 }
 
 impl Reader<'_> {
@@ -317,9 +318,9 @@ impl Reader<'_> {
                 let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
                 handles.extend(self.handle(session, handle)?.map(|h| (handle, h)));
                 if payload.sessions.iter().all(|(s, ..)| *s != session)
-                    && let Some((client, label)) = self.client_of(session)?
+                    && let Some((client, label, holder)) = self.client_of(session)?
                 {
-                    payload.sessions.push((session, client, label));
+                    payload.sessions.push((session, client, label, holder));
                 }
             }
             let (xattrs, locks) = (self.xattrs(&n)?, self.locks(id)?);
@@ -348,6 +349,7 @@ impl Ctx<'_> {
         let dir = self.read().dir_inode(p.parent)?;
         self.read().check_names(&dir, SessionId(0))?;
         let root = self.read().existing_holder(p.parent, &p.name)?;
+        self.read().check_outside_volumes(&dir, &p.name)?;
         if root.dir.as_ref().is_some_and(|d| d.incomplete > 0) {
             return Err(crate::again(crate::why::LISTING));
         }
@@ -488,6 +490,7 @@ impl Ctx<'_> {
         if parent.is_in_job() {
             return Err(FsError::CrossDevice);
         }
+        self.read().check_outside_volumes(&parent, name)?;
         self.read().check_names(&parent, session)?;
         check_name(dir, name)?;
         let target = match self.read().holder(dir, name)? {
@@ -507,8 +510,6 @@ impl Ctx<'_> {
         }
         let below = first.inode.dir.as_ref().map_or(0, |d| 1 + d.deepest as usize);
         self.read().check_key_length(dir, name.len() + below)?;
-        let bytes = payload.inodes.iter().map(|t| t.inode.used()).sum();
-        self.read().check_quota(dir, payload.inodes.len() as u64, bytes)?;
 
         let (is_dir, root) = (first.inode.is_dir(), first.inode.id);
         let new_key = self.read().key_in(&self.read().prefix_of(dir)?, name, is_dir)?;
@@ -537,7 +538,7 @@ impl Ctx<'_> {
         from: u8,
         t: MovedInode,
         place: Option<(InodeId, &[u8])>,
-        sessions: &[(SessionId, u128, String)],
+        sessions: &[(SessionId, u128, String, Option<Holder>)],
     ) -> FsResult<()> {
         let (mut n, own) = (t.inode, self.read().shard()?);
         let id = n.id;
@@ -552,7 +553,7 @@ impl Ctx<'_> {
             n.target.clear();
         }
         n.mark_dirty(self.now);
-        self.put_xattrs(&mut n, &t.xattrs)?;
+        self.put_xattrs(&mut n, &t.xattrs);
         self.put_entry(n.parent, &n.name, id);
         // Its data on nodes is older than any cut-off: the sequence counts from 0 (R24).
         let sequence = std::mem::take(&mut self.sequence);
@@ -578,8 +579,8 @@ impl Ctx<'_> {
             if !self.read().session_exists(h.session)? {
                 let known = sessions.iter().find(|(session, ..)| *session == h.session);
                 match known.filter(|_| !own.is_first()) {
-                    Some((session, client, label)) => {
-                        self.begin_session(*session, *client, label)?
+                    Some((session, client, label, holder)) => {
+                        self.begin_session(*session, *client, label, *holder)?
                     }
                     None => {
                         writers_ended |= h.write;

@@ -60,10 +60,7 @@ impl Ctx<'_> {
         if name == xattr::DURABILITY && value.is_some() && (!n.is_dir() || n.id == InodeId::ROOT) {
             return crate::map::refused("user.ebb.durability is for directories below the root");
         }
-        if name == xattr::QUOTA && value.is_some() {
-            self.read().check_may_limit(&n)?;
-        }
-        self.put_xattrs(&mut n, &xattrs)?;
+        self.put_xattrs(&mut n, &xattrs);
         n.changed(self.now);
         let attr = n.attr();
         self.save(n)?;
@@ -71,11 +68,7 @@ impl Ctx<'_> {
     }
 
     /// Replaces all extended attributes of an inode that is about to be saved.
-    pub(crate) fn put_xattrs(
-        &mut self,
-        n: &mut Inode,
-        xattrs: &[(Vec<u8>, Vec<u8>)],
-    ) -> FsResult<()> {
+    pub(crate) fn put_xattrs(&mut self, n: &mut Inode, xattrs: &[(Vec<u8>, Vec<u8>)]) {
         let place = key(XATTR, &[&be(n.id.0)]);
         if !xattrs.is_empty() {
             self.kv.put(&place, &codec::encode(&xattrs.to_vec()));
@@ -83,7 +76,6 @@ impl Ctx<'_> {
             self.kv.delete(&place);
         }
         n.set_has_xattrs(!xattrs.is_empty());
-        if n.is_dir() { self.quotas().limit(n.id, xattr::limits_of(xattrs)) } else { Ok(()) }
     }
 
     /// Repair: keeps and stores extended attributes whose inode has no flag for them.

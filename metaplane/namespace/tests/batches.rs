@@ -97,10 +97,11 @@ fn commands_do_the_same_together_and_one_by_one() {
             backed: false,
             access: Default::default(),
         }];
-        first.extend(
-            (0..SESSIONS)
-                .map(|n| Command::OpenSession { client: u128::from(n), label: "a client".into() }),
-        );
+        first.extend((0..SESSIONS).map(|n| Command::OpenSession {
+            client: u128::from(n),
+            label: "a client".into(),
+            holder: None,
+        }));
         for step in 1..60 {
             let commands = match step {
                 1 => std::mem::take(&mut first),

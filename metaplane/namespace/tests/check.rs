@@ -47,8 +47,10 @@ fn world() -> World {
     w.write(&mut f, 0, b"bytes").expect("written");
     w.unlink(s, a, "gone").expect("unlinked");
     w.rename(s, (a, "b"), (root, "c")).expect("renamed");
-    crate::quotas::limit(&mut w, a, Some("1G/1000")).expect("limited");
-    w.done(Command::CountQuotas(1000));
+    let v = w.mkdir(s, root, "volume").expect("made");
+    w.put_file(s, v, "counted", b"bytes");
+    w.volume("volume", 1 << 30, 1_000).expect("made");
+    w.stamp_all();
     // Further names: one that is stored, and two of a file that isn't.
     w.link(s, w.lookup(root, "stays").expect("there").inode, a, "too").expect("linked");
     w.settle_all();
@@ -145,7 +147,7 @@ fn each_lost_record_is_found_and_what_follows_from_others_is_made_again() {
         }
     }
     println!("rules that noticed: {rules:?}; tables: {tables:?}");
-    assert!(tables.is_superset(&"BCDEGHIMOPQRShtTx".chars().collect()), "{tables:?}");
+    assert!(tables.is_superset(&"BCDEGHIMOPQRShrtTvx".chars().collect()), "{tables:?}");
 }
 
 /// Exchanges values, changes names and lowers counters. The repairs must lead to a sound tree with
@@ -219,7 +221,7 @@ fn repairs_of_what_is_right_change_nothing() {
             b'S' => vec![Repair::Session(SessionId(id()))],
             b'T' => vec![Repair::Tombstone(String::from_utf8_lossy(&k[1..]).into_owned())],
             b'K' => vec![Repair::Key(String::from_utf8_lossy(&k[1..]).into_owned())],
-            b'Q' => vec![Repair::Quota { dir: InodeId(id()), repairs: 7 }],
+            b'Q' => vec![Repair::Usage { volume: VolumeId(id()), by: [1; 3], repairs: 7 }],
             b'M' if v.len() == 8 => vec![Repair::AtLeast(k[1], 0)],
             _ => vec![Repair::Record(k.clone())],
         });
@@ -261,7 +263,7 @@ fn a_load_is_for_an_empty_namespace_and_refuses_nonsense() {
     refused(apply(&mut kv, Command::Load(LoadStep::Records, records.clone())), "no load has begun");
     let mut kv = World::new().kv;
     assert_eq!(apply(&mut kv, begin()), CommandReply::Done);
-    let open = Command::OpenSession { client: 1, label: String::new() };
+    let open = Command::OpenSession { client: 1, label: String::new(), holder: None };
     let reply = apply(&mut kv, open.clone());
     assert!(matches!(&reply, CommandReply::Session(Err(FsError::NotPermitted(_)))), "{reply:?}");
     let file = records.iter().find(|r| r.kind == FileKind::File).expect("a file").clone();

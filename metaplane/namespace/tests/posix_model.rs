@@ -465,7 +465,7 @@ fn the_tree_is_posix() {
         });
         let mut sessions = Vec::new();
         for client in 0..3 {
-            match r.apply(Command::OpenSession { client, label: "m".into() }) {
+            match r.apply(Command::OpenSession { client, label: "m".into(), holder: None }) {
                 CommandReply::Session(Ok(s)) => sessions.push(s),
                 other => panic!("{other:?}"),
             }

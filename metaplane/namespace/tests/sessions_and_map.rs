@@ -50,7 +50,7 @@ fn remembered_replies_are_bounded() {
 fn sessions_are_found_again_expire_and_leave_nothing() {
     let mut w = World::new();
     let before = w.read().counts().expect("readable");
-    let open = Command::OpenSession { client: 9, label: "h".into() };
+    let open = Command::OpenSession { client: 9, label: "h".into(), holder: None };
     let CommandReply::Session(Ok(s)) = w.apply(open.clone()) else { panic!("a session") };
     assert_eq!(w.apply(open), CommandReply::Session(Ok(s)));
     let expires = w.read().sessions().expect("readable")[0].2;

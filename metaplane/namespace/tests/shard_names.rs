@@ -30,7 +30,15 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
         assert!(matches!(w.apply(1, leaving), CommandReply::Op(reply) if is_again(&reply)));
     }
     let session = SessionId(SESSION.0 + 1);
-    w.done(1, Command::Shard(ShardCommand::Admit { session, client: 1, label: "other".into() }));
+    w.done(
+        1,
+        Command::Shard(ShardCommand::Admit {
+            session,
+            client: 1,
+            label: "other".into(),
+            holder: None,
+        }),
+    );
     w.apply(2, prepare(1, InodeId::ROOT, other));
     let commit = Command::Shard(ShardCommand::Commit {
         tx: (7, w.reader(1).sequence().expect("readable")),

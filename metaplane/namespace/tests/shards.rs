@@ -133,11 +133,12 @@ impl World {
             w.done(own, Command::Shard(ShardCommand::Be(Shard { own, count: SHARDS })));
             w.done(own, format);
             let open = match own {
-                0 => Command::OpenSession { client: 9, label: "client".into() },
+                0 => Command::OpenSession { client: 9, label: "client".into(), holder: None },
                 _ => Command::Shard(ShardCommand::Admit {
                     session: SESSION,
                     client: 9,
                     label: "client".into(),
+                    holder: None,
                 }),
             };
             w.apply(own, open);

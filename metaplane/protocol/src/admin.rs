@@ -4,7 +4,7 @@ use crate::check::{CheckProgress, Repair, Strays};
 use crate::dump::{DumpPage, LoadStep, Record};
 use crate::job::JobTotals;
 use crate::placement::{members_of, spread};
-use crate::xattr::Limits;
+use crate::roster::{Change, User, VolumeStatus};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, InodeId, Medium, NodeId, NodeInfo, NodeState, PgEntry, PgId,
@@ -147,6 +147,15 @@ pub enum AdminCall {
     /// Number of metadata shards. Checks, repairs, dumps and loads concern only the shard that gets
     /// the call. Reply [`AdminReply::Shards`].
     Shards,
+    /// Changes users or volumes. The reply comes when the bucket has the change, and the sessions
+    /// that have lost a right have ended. Reply `Done`.
+    Change(Change),
+    /// All users. Reply [`AdminReply::Users`].
+    Users,
+    /// The volumes that the caller may use. Reply [`AdminReply::Volumes`].
+    Volumes,
+    /// A token without caveats for the user of this name. Reply [`AdminReply::Token`].
+    Token(String),
 }
 
 /// Role of a voter in its group.
@@ -191,6 +200,16 @@ pub struct FlushReport {
     pub remaining: u64,
     /// Up to 20 that failed, as (path, reason).
     pub failed: Vec<(String, String)>,
+}
+
+impl FlushReport {
+    /// Adds the outcome of another flush.
+    pub fn add(&mut self, other: Self) {
+        self.flushed += other.flushed;
+        self.bytes += other.bytes;
+        self.remaining += other.remaining;
+        self.failed.extend(other.failed);
+    }
 }
 
 /// A file of which a node may have the only copy.
@@ -356,21 +375,6 @@ impl ClusterStatus {
     }
 }
 
-/// A directory with a quota.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
-pub struct QuotaStatus {
-    /// From the root, without a slash at either end.
-    pub path: String,
-    /// Its limits.
-    pub limits: Limits,
-    /// Bytes of the files below it.
-    pub bytes: u64,
-    /// Names below it.
-    pub names: u64,
-    /// Whether these numbers are final; if not, the files are still being counted.
-    pub counted: bool,
-}
-
 /// Status of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct ClusterStatus {
@@ -420,8 +424,6 @@ pub struct ClusterStatus {
     pub unstored: Unstored,
     /// Last S3 error and its age in ms.
     pub s3_error: Option<(String, u64)>,
-    /// Directories with a quota; only the first ones if there are many.
-    pub quotas: Vec<QuotaStatus>,
     /// Sums over all jobs.
     pub jobs: JobTotals,
     /// Whether the cluster is shutting down.
@@ -482,6 +484,12 @@ pub enum AdminReply {
     Dump(DumpPage),
     /// Unknown dirty data, and nodes that didn't answer.
     Strays(Strays),
+    /// Users.
+    Users(Vec<User>),
+    /// Volumes, in the order of their paths.
+    Volumes(Vec<VolumeStatus>),
+    /// The text of a token.
+    Token(String),
     /// Metadata shards.
     Shards {
         /// How many.

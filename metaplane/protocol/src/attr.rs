@@ -1,6 +1,6 @@
 //! Attributes of an inode.
 
-use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage};
+use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Nanoseconds since the Unix epoch; may be negative.
@@ -148,6 +148,8 @@ pub struct Attr {
     pub xattrs: bool,
     /// Whether it belongs to a job (docs/JOBS.md).
     pub in_job: bool,
+    /// Its volume. While a new volume is being counted, this may still be the old one.
+    pub volume: VolumeId,
 }
 
 /// A change of attributes; `None` leaves a field as it is.

@@ -5,7 +5,7 @@
 //! a byte that something else needs, and has no further effect when repeated.
 
 use crate::op::Name;
-use ebb_dataplane_protocol::{CoreRef, HandleId, InodeId, PgId, SessionId};
+use ebb_dataplane_protocol::{CoreRef, HandleId, InodeId, PgId, SessionId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of repairs in a call, and of findings in a reply.
@@ -77,8 +77,8 @@ pub enum Rule {
     Count,
     /// An inode is marked exactly if it has extended attributes.
     Xattrs,
-    /// The counts of a directory with a quota are right.
-    Quota,
+    /// Each inode is in the volume of its path, and the sums of each volume are right.
+    Volume,
     /// Exactly what is below `.ebb` is marked as belonging to a job. A job has its directory.
     Job,
 }
@@ -130,10 +130,14 @@ pub enum Repair {
         /// Number of repairs in that state.
         repairs: u64,
     },
-    /// Counts the files below a directory with a quota again.
-    Quota {
-        /// The directory.
-        dir: InodeId,
+    /// Writes again what follows from the roster and the jobs, and checks each inode's volume.
+    Volumes,
+    /// Corrects the sums of a volume.
+    Usage {
+        /// The volume.
+        volume: VolumeId,
+        /// Right minus found: names, bytes, and bytes without a name.
+        by: [i64; 3],
         /// As in `Count`.
         repairs: u64,
     },

@@ -10,6 +10,8 @@ use crate::flush::*;
 use crate::job::JobInfo;
 use crate::node::NodeCall;
 use crate::op::{Delegation, Name, Op};
+use crate::rights::Holder;
+use crate::roster::Roster;
 use crate::shards::{OutboxMessage, Shard};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::*;
@@ -72,6 +74,8 @@ pub enum Command {
         client: u128,
         /// Shown in `ebb status`.
         label: String,
+        /// `None`: the client has the cluster key.
+        holder: Option<Holder>,
     },
     /// Renews sessions (batched by the leader).
     RenewSessions(Vec<SessionId>),
@@ -266,8 +270,16 @@ pub enum Command {
     Borrow(SessionId),
     /// Deletes nameless files that no session has on loan; those with handles stay until these end.
     Reap(Vec<InodeId>),
-    /// Counts up to this many more inodes for directories that got a quota.
-    CountQuotas(u32),
+    /// Looks at up to this many more inodes after a volume was made or removed.
+    Stamp(u32),
+    /// Sets the users and volumes, unless the present roster is as new.
+    SetRoster {
+        /// The new roster.
+        roster: Box<Roster>,
+        /// The version that it was made from; refused if that isn't the present one. `None`: it is
+        /// a copy.
+        after: Option<u64>,
+    },
     /// For clusters with several metadata shards.
     Shard(ShardCommand),
     /// Cancels the move of a group: a new epoch, which ends its freeze (PROTOCOL R25). Late
@@ -328,6 +340,8 @@ pub enum ShardCommand {
         client: u128,
         /// Shown in `ebb status`.
         label: String,
+        /// `None`: the client has the cluster key.
+        holder: Option<Holder>,
     },
     /// Makes the groups of a pool that another metadata shard needs.
     OpenPool(u16),

@@ -115,6 +115,12 @@ pub enum FsError {
     /// EACCES: S3 refuses until a person changes something, for this reason.
     #[error("{0}")]
     S3Refused(String),
+    /// EACCES: the caller's token doesn't allow it, for this reason.
+    #[error("permission denied: {0}")]
+    Denied(String),
+    /// EBUSY.
+    #[error("a volume's directory and those above it keep their names: see `ebb volume list`")]
+    Busy,
 }
 
 impl FsError {
@@ -122,7 +128,8 @@ impl FsError {
     pub fn errno(&self) -> i32 {
         match self {
             Self::NotFound | Self::NoJob(_) => 2,
-            Self::S3Refused(_) => 13,
+            Self::S3Refused(_) | Self::Denied(_) => 13,
+            Self::Busy => 16,
             Self::Exists => 17,
             Self::NotDirectory => 20,
             Self::IsDirectory => 21,

@@ -118,7 +118,6 @@ fn requests() -> Vec<Vec<u8>> {
             purpose: crate::job::Purpose::Job,
             shard: 1,
             dir: InodeId(2),
-            in_dir: true,
         }),
         mutate(Op::ReturnNames { dirs: vec![(InodeId(1), 2)] }),
         mutate(Op::Lock {
@@ -148,7 +147,8 @@ fn requests() -> Vec<Vec<u8>> {
 }
 
 fn responses() -> Vec<Vec<u8>> {
-    let opened = SessionReply::Opened { session: SessionId(1), ttl_ms: 9, shards: 2 };
+    let opened =
+        SessionReply::Opened { session: SessionId(1), ttl_ms: 9, shards: 2, pass: [1; 32] };
     let recalled = vec![InodeId(4), InodeId(5)];
     let wanted = vec![(InodeId(8), 9)];
     let names = vec![InodeId(6)];

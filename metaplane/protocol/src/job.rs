@@ -1,7 +1,7 @@
 //! Jobs: directories that live as long as they are held (docs/JOBS.md).
 
 use crate::attr::{Attr, Time};
-use ebb_dataplane_protocol::{InodeId, PgCount};
+use ebb_dataplane_protocol::{InodeId, PgCount, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The reserved name in the root. Look-ups find it, and listings don't show it.
@@ -69,6 +69,8 @@ pub struct JobInfo {
     pub label: String,
     /// Its directory.
     pub dir: InodeId,
+    /// Its volume, which also names its owner.
+    pub volume: VolumeId,
     /// Label of the session that holds the job; `None`: that session has ended.
     pub holder: Option<String>,
     /// Until when the job lives without its holder.

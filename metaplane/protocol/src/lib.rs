@@ -24,6 +24,8 @@ pub mod op;
 pub mod own;
 pub mod placement;
 pub mod query;
+pub mod rights;
+pub mod roster;
 pub mod shards;
 pub mod touches;
 pub mod xattr;
@@ -127,6 +129,8 @@ pub enum SessionReply {
         ttl_ms: u64,
         /// Number of metadata shards.
         shards: u8,
+        /// What data nodes ask of a client without the cluster key (docs/PROTOCOL.md, R117).
+        pass: [u8; 32],
     },
     /// Renewed or closed.
     Done,

@@ -1,6 +1,7 @@
 //! Requests of data nodes.
 
 use crate::attr::Time;
+use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::Wishes;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, NodeId, PgId};
@@ -44,6 +45,8 @@ pub enum NodeCall {
         upload_steps: u64,
         /// The node's time of day.
         day: Time,
+        /// Version of the [`LiveSessions`] that the node has.
+        sessions: Option<u64>,
     },
 }
 
@@ -68,5 +71,7 @@ pub enum NodeReply {
         map: Option<ClusterMap>,
         /// The process must stop: a newer one replaced it, or the node was removed.
         stop: bool,
+        /// The sessions of tokens, if the node has another version.
+        sessions: Option<LiveSessions>,
     },
 }

@@ -156,10 +156,9 @@ pub enum Op {
         purpose: Purpose,
         /// The metadata shard that is asked first. A file gets its name in the shard that made it.
         shard: u8,
-        /// A directory that the files are for. If it has moved, its new metadata shard makes them.
+        /// A directory that the files are for: they are in its volume. If it has moved, its new
+        /// metadata shard makes them.
         dir: InodeId,
-        /// The files are for no other directory, and count in the quotas above this one.
-        in_dir: bool,
     },
     /// Names a reserved file, and commits what was written. Reply [`OpReply::Published`].
     Publish(Publish),

@@ -5,6 +5,7 @@ use crate::job::JobInfo;
 use crate::lease::Lease;
 use crate::lock::{Lock, Locked};
 use crate::op::Name;
+use crate::rights::Rights;
 use crate::xattr::Xattrs;
 use ebb_dataplane_protocol::{ClusterMap, InodeId, MapVersion, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -82,6 +83,10 @@ pub enum Query {
         /// At most this many (and [`PAGE_ENTRIES_MAX`]).
         limit: u32,
     },
+    /// What the caller's token allows now; or, for an operator, a token with these claims
+    /// ([`Claims::text`](ebb_dataplane_protocol::token::Claims::text)). `Denied` if it was revoked
+    /// or has ended. Reply [`QueryReply::Rights`].
+    Rights(Option<String>),
 }
 
 /// How much of a [`DirEntry`] is certain. S3's listing shows only an object's size and time; the
@@ -152,6 +157,8 @@ pub enum QueryReply {
     Lent(Option<Box<LentFile>>),
     /// At most [`JOBS_MAX`](crate::job::JOBS_MAX) jobs.
     Jobs(Vec<JobInfo>),
+    /// What a token allows.
+    Rights(Rights),
 }
 
 /// A file that is open for reading without a handle.

@@ -8,7 +8,7 @@
 //! Callers needn't know how many shards there are: a server that isn't responsible replies
 //! [`FsError::Elsewhere`], which names the shard and their number.
 
-use crate::admin::{AbandonReport, QuotaStatus, Unstored, VoterStatus};
+use crate::admin::{AbandonReport, Unstored, VoterStatus};
 use crate::attr::{Attr, Time};
 use crate::command::Prepare;
 use crate::job::{JobTotals, RESERVED};
@@ -16,6 +16,8 @@ use crate::lease::Lease;
 use crate::op::{Name, Op};
 use crate::placement::mix;
 use crate::query::{DirEntry, Query};
+use crate::rights::Holder;
+use crate::roster::{Roster, VolumeUse};
 use crate::{FsError, FsResult, Request, Response};
 use ebb_dataplane_protocol::{
     ClusterMap, HandleId, Incarnation, InodeId, MapVersion, NodeId, PgId, SessionId,
@@ -162,7 +164,7 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
             | Query::IsThrough(inode)
             | Query::Lend(inode) => of_inode(*inode, count),
             Query::Jobs => of_name(RESERVED, count),
-            Query::Map { .. } | Query::StatFs => 0,
+            Query::Map { .. } | Query::StatFs | Query::Rights(_) => 0,
         },
         Request::Session(_) | Request::Node(_) | Request::Admin(_) | Request::Shard(_) => 0,
     }
@@ -181,9 +183,13 @@ pub const fn elsewhere(response: &Response) -> Option<(u8, u8)> {
 /// Requests of metadata servers to other shards; role `Meta` only.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardCall {
-    /// To the first shard: the state that the others copy. The reply is delayed for a while if the
-    /// map is no newer than this version. Reply `Followed`.
-    Follow(MapVersion),
+    /// To the first shard: the state that the others copy. The reply is delayed for a while if
+    /// neither the map nor the roster is newer than these versions. Reply `Followed`.
+    Follow(MapVersion, u64),
+    /// How much it has of each volume. Reply `Uses`.
+    Uses,
+    /// Refuses if a file has names on both sides of this directory's border. Reply `Done`.
+    CheckBorder(String),
     /// To the first shard: the client of a session. Reply `Session`.
     Session(SessionId),
     /// To the first shard: which of these sessions have ended. Reply `Sessions`.
@@ -306,6 +312,8 @@ impl Fact {
 pub struct Followed {
     /// The cluster map, if it is newer.
     pub map: Option<ClusterMap>,
+    /// The roster, if it is newer.
+    pub roster: Option<Roster>,
     /// Incarnation of the cluster.
     pub incarnation: Incarnation,
     /// Whether this cluster may change the bucket.
@@ -337,8 +345,6 @@ pub struct ShardCounts {
     pub renames: u64,
     /// Counters of its leader.
     pub counters: Vec<(String, u64)>,
-    /// Directories with a quota; at most as many as a status shows.
-    pub quotas: Vec<QuotaStatus>,
     /// Sums over its jobs.
     pub jobs: JobTotals,
     /// A flush of this shard needs data nodes, and there are none.
@@ -356,8 +362,10 @@ pub enum ShardReply {
     Number(u64),
     /// The state of the first shard.
     Followed(Box<Followed>),
-    /// A session's client and label; `None`: the session has ended.
-    Session(Option<(u128, String)>),
+    /// A session's client, label and token; `None`: the session has ended.
+    Session(Option<(u128, String, Option<Holder>)>),
+    /// Volumes.
+    Uses(Vec<VolumeUse>),
     /// Sessions.
     Sessions(Vec<SessionId>),
     /// Inodes.

@@ -56,54 +56,13 @@ pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
     copies_of_text(if value == b"5/5" { b"5/4" } else { value })
 }
 
-/// On a directory: the maximum number of bytes and names below it. `10GiB`, `10GiB/100000`,
-/// `-/100000`.
-pub const QUOTA: &[u8] = b"trusted.ebb.quota";
+/// Set a quota in earlier versions. It is refused, so that no script relies on it.
+const QUOTA: &[u8] = b"trusted.ebb.quota";
 
-/// Limits of a directory; `u64::MAX`: none.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
-pub struct Limits {
-    /// Bytes of files.
-    pub bytes: u64,
-    /// Names.
-    pub names: u64,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self { bytes: u64::MAX, names: u64::MAX }
-    }
-}
-
-/// The limits that a value of [`QUOTA`] sets. `None`: invalid.
-pub fn limits_of_text(value: &[u8]) -> Option<Limits> {
-    let text = std::str::from_utf8(value).ok()?;
-    let (bytes, names) = text.split_once('/').unwrap_or((text, "-"));
-    let number = |text: &str| match text {
-        "-" => Some(u64::MAX),
-        text if text.starts_with(|c: char| c.is_ascii_digit()) => text.parse().ok(),
-        _ => None,
-    };
-    let digits = bytes.find(|c: char| !c.is_ascii_digit()).filter(|&at| at > 0);
-    let (count, unit) = bytes.split_at(digits.unwrap_or(bytes.len()));
-    let shift = match unit {
-        "" => 0,
-        "K" | "KiB" => 10,
-        "M" | "MiB" => 20,
-        "G" | "GiB" => 30,
-        "T" | "TiB" => 40,
-        "P" | "PiB" => 50,
-        _ => return None,
-    };
-    let bytes = number(count)?;
-    let bytes = if bytes == u64::MAX { bytes } else { bytes.checked_mul(1 << shift)? };
-    Some(Limits { bytes, names: number(names)? })
-}
-
-/// The limits that a directory's attributes set.
-pub fn limits_of(xattrs: &[(Vec<u8>, Vec<u8>)]) -> Option<Limits> {
-    let (_, value) = xattrs.iter().find(|(name, _)| name == QUOTA)?;
-    limits_of_text(value)
+/// Whether a token needs an operator's rights to change this attribute (docs/PROTOCOL.md, R120).
+/// [`REPLICAS`] and [`OUTSIDE`] use what all users share: nodes, and requests to S3.
+pub fn is_for_operators(name: &[u8]) -> bool {
+    name.starts_with(b"trusted.") || name == REPLICAS || name == OUTSIDE
 }
 
 /// On a directory: how long clients may see the old state of objects below it that others changed
@@ -207,10 +166,8 @@ pub fn change(
                 .into(),
         ));
     }
-    if name == QUOTA && value.is_some_and(|v| limits_of_text(v).is_none()) {
-        return Err(FsError::Invalid(
-            "trusted.ebb.quota is bytes, or bytes and names: 10GiB, 10GiB/100000, -/100000".into(),
-        ));
+    if name == QUOTA && value.is_some() {
+        return Err(FsError::Invalid("a quota belongs to a volume: see `ebb volume`".into()));
     }
     if name == OUTSIDE && value.is_some_and(|v| outside_ms_of_text(v).is_none()) {
         return Err(FsError::Invalid(
@@ -369,25 +326,6 @@ mod tests {
         change(xattrs, name, Some(value), XattrMode::Any)
     }
 
-    #[test]
-    fn quotas_are_bytes_and_names() {
-        let any = u64::MAX;
-        for (text, bytes, names) in [
-            ("10GiB", 10 << 30, any),
-            ("1T/100000", 1 << 40, 100_000),
-            ("-/5", any, 5),
-            ("0/-", 0, any),
-            ("4096", 4096, any),
-        ] {
-            assert_eq!(limits_of_text(text.as_bytes()), Some(Limits { bytes, names }), "{text}");
-        }
-        for text in ["", "/", "GiB", "-1", "10GB", "1/2/3", "10 GiB", "99999999999P", "+1", "1/"] {
-            assert_eq!(limits_of_text(text.as_bytes()), None, "{text}");
-        }
-    }
-
-    /// Random changes, compared with a map. The text has the computed length, fits into a header,
-    /// and parses to the same attributes.
     #[test]
     fn attributes_survive_their_text() {
         let mut refused = 0;

@@ -240,6 +240,7 @@ mod tests {
             dirty: true,
             xattrs: true,
             in_job: false,
+            volume: Default::default(),
         };
         let plan = StorePlan {
             expires_s: None,

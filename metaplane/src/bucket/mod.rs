@@ -10,6 +10,7 @@ pub(crate) mod outside;
 pub(crate) mod owner;
 pub(crate) mod relist;
 pub(crate) mod revalidate;
+mod roster;
 pub(crate) mod seen;
 mod sweep;
 
@@ -52,6 +53,8 @@ pub(crate) struct Objects {
     /// The term in which the doubtful S3 requests of the last leader were recorded.
     pub(crate) settled_in: AtomicU64,
     pub(crate) ownership: owner::Ownership,
+    /// The version of the roster that this process has last seen in the bucket.
+    roster_stored: tokio::sync::Mutex<u64>,
 }
 
 impl std::ops::Deref for Objects {
@@ -79,6 +82,7 @@ impl Objects {
             owned_in: Default::default(),
             settled_in: Default::default(),
             ownership: Default::default(),
+            roster_stored: Default::default(),
         })
     }
 
@@ -109,7 +113,7 @@ impl Objects {
         }
         if found.bare_markers {
             let why = "the S3 server lacks metadata for folders: after `ebb down`, a directory has \
-                       lost its mode, owner, times, extended attributes and quota. If it is \
+                       lost its mode, owner, times and extended attributes. If it is \
                        SeaweedFS, it may delete a file that gets the name of a directory which was \
                        removed in the minutes before";
             lacks.push(why.into());

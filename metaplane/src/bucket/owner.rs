@@ -9,6 +9,7 @@ use super::Objects;
 use crate::base::Stop;
 use crate::config::MetaConfig;
 use crate::error::{MetaError, endpoint};
+use bytes::Bytes;
 use ebb_dataplane_protocol::Incarnation;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
@@ -118,22 +119,58 @@ fn incarnation_of_reader() -> Incarnation {
 }
 
 impl Objects {
-    async fn read_owner(&self) -> Result<Option<(Owner, Etag)>, S3Error> {
-        let info = match self.bucket.head(KEY).await {
+    /// Up to `most` bytes of an object below `.ebb`, and its etag.
+    pub(super) async fn read_own(
+        &self,
+        key: &str,
+        most: u64,
+    ) -> Result<Option<(Bytes, Etag)>, S3Error> {
+        let info = match self.bucket.head(key).await {
             Ok(info) => info,
             Err(e) if e.is_not_found() => return Ok(None),
             Err(e) => return Err(e),
         };
-        let range = 0..info.size.clamp(1, BYTES_MAX);
-        let bytes = match self.bucket.get_bytes(KEY, Some(&info.etag), range).await {
-            Err(e) if e.is_not_found() => return Ok(None),
-            bytes => bytes?,
+        match self.bucket.get_bytes(key, Some(&info.etag), 0..info.size.clamp(1, most)).await {
+            Err(e) if e.is_not_found() => Ok(None),
+            bytes => Ok(Some((bytes?, info.etag))),
+        }
+    }
+
+    /// Writes an object below `.ebb` if it still has the etag `from`, or still doesn't exist.
+    pub(super) async fn swap_own(
+        &self,
+        key: &str,
+        from: Option<&Etag>,
+        body: Vec<u8>,
+    ) -> Result<Etag, S3Error> {
+        let c: Conditions = self.conditions();
+        let condition = match from {
+            None if c.put_if_absent => Condition::IfAbsent,
+            Some(etag) if c.put_if_match => Condition::IfMatch(etag.clone()),
+            // Without the condition: a check before the write. A warning reports this.
+            _ => {
+                let found = match self.bucket.head(key).await {
+                    Ok(info) => Some(info.etag),
+                    Err(e) if e.is_not_found() => None,
+                    Err(e) => return Err(e),
+                };
+                if found.as_ref() != from {
+                    let (kind, put) = (ErrorKind::PreconditionFailed, ebb_s3::Operation::Put);
+                    return Err(S3Error::new(kind, put, key, "another process has changed it"));
+                }
+                Condition::None
+            }
         };
+        self.bucket.put(key, body, &Metadata::new(), &condition).await
+    }
+
+    async fn read_owner(&self) -> Result<Option<(Owner, Etag)>, S3Error> {
+        let Some((bytes, etag)) = self.read_own(KEY, BYTES_MAX).await? else { return Ok(None) };
         let owner = serde_json::from_slice(&bytes).map_err(|e| {
             let text = format!("the owner object is unreadable: {e}");
             S3Error::new(ErrorKind::Invalid, ebb_s3::Operation::Get, KEY, text)
         })?;
-        Ok(Some((owner, info.etag)))
+        Ok(Some((owner, etag)))
     }
 
     /// Swaps the owner object. `Ok(None)`: another process changed it.
@@ -142,25 +179,8 @@ impl Objects {
         from: Option<&Etag>,
         owner: Owner,
     ) -> Result<Option<(Owner, Etag)>, S3Error> {
-        let c: Conditions = self.conditions();
-        let condition = match from {
-            None if c.put_if_absent => Condition::IfAbsent,
-            Some(etag) if c.put_if_match => Condition::IfMatch(etag.clone()),
-            // Without the condition: a check before the write. A warning reports this.
-            _ => {
-                let found = match self.bucket.head(KEY).await {
-                    Ok(info) => Some(info.etag),
-                    Err(e) if e.is_not_found() => None,
-                    Err(e) => return Err(e),
-                };
-                if found.as_ref() != from {
-                    return Ok(None);
-                }
-                Condition::None
-            }
-        };
         let body = serde_json::to_vec(&owner).unwrap_or_default();
-        match self.bucket.put(KEY, body, &Metadata::new(), &condition).await {
+        match self.swap_own(KEY, from, body).await {
             Ok(etag) => Ok(Some((owner, etag))),
             Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
                 self.found_ours(&owner).await
@@ -508,6 +528,10 @@ impl Objects {
             None => {
                 let be = Command::Shard(ShardCommand::Be(self.shard));
                 self.submit_internal(be).await.map_err(|e| raft(e.to_string()))?;
+                if let Some(roster) = self.read_roster().await?.map(Box::new) {
+                    let copy = Command::SetRoster { roster, after: None };
+                    self.submit_internal(copy).await.map_err(|e| raft(e.to_string()))?;
+                }
                 let format = Command::Format {
                     cluster: self.cluster,
                     pg_count: self.config.pg_count,

@@ -118,12 +118,14 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
     task!(run_lent);
     task!(run_moves);
     task!(run_waker);
+    task!(run_volumes);
     task!(run_leases);
     task!(run_transfers);
     if service.shard.is_first() {
         // Work that exists once in a cluster.
         task!(run_balance);
         task!(run_sessions);
+        task!(run_roster_store);
         task!(run_shutdown_lease);
         task!(objects.run_owner);
         task!(run_groups);

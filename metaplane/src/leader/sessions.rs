@@ -91,7 +91,7 @@ impl Service {
                 }
                 self.sessions.forget_old(ttl * 2);
             }
-            if let Err(e) = self.expire(ttl).await {
+            if let Err(e) = self.end_sessions_that_lost_rights().await.and(self.expire(ttl).await) {
                 tracing::debug!(error = %e, "ending expired sessions failed");
             }
         }

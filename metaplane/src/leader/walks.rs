@@ -1,5 +1,5 @@
 //! Long walks, with one bounded step per command: over the files of a renamed directory (PROTOCOL
-//! §9), over all inodes after a directory got a quota, and over the files of jobs that have ended.
+//! §9), over all inodes after a change of volumes, and over the files of jobs that have ended.
 
 use crate::base::{Stop, fs_error};
 use crate::service::Service;
@@ -26,8 +26,8 @@ impl Service {
         while !stop.is_set() && self.voter.peek(|_, r| r.pending_moves()).map_err(fs_error)?? > 0 {
             self.voter.submit(Command::MoveStep(STEP)).await.map_err(fs_error)?;
         }
-        while !stop.is_set() && self.voter.peek(|_, r| r.uncounted()).map_err(fs_error)?? > 0 {
-            self.submit_internal(Command::CountQuotas(STEP)).await?;
+        while !stop.is_set() && self.voter.peek(|_, r| r.is_stamping()).map_err(fs_error)?? {
+            self.submit_internal(Command::Stamp(STEP)).await?;
         }
         while !stop.is_set() {
             let at = now();

@@ -204,6 +204,15 @@ impl Service {
                 let renames = self.renames().await?;
                 Ok(AdminReply::Shards { count: self.shard.count, renames })
             }
+            AdminCall::Change(change) => {
+                self.change_roster(&change).await.map(|()| AdminReply::Done)
+            }
+            AdminCall::Users => {
+                let roster = self.voter.read(|_, r| r.roster()).await.map_err(fs_error)??;
+                Ok(AdminReply::Users(roster.users))
+            }
+            AdminCall::Volumes => self.volumes(None).await.map(AdminReply::Volumes),
+            AdminCall::Token(user) => self.token_of(&user).await.map(AdminReply::Token),
             AdminCall::Strays => Ok(AdminReply::Strays(self.strays().await?)),
             AdminCall::Voters => Ok(AdminReply::Voters(self.own_voters().await?)),
             AdminCall::AddVoter { id, address } => {
@@ -609,7 +618,12 @@ impl Service {
             return Ok(FlushReport::default());
         }
         if abandon {
-            let released = tokio::time::timeout(RELEASE_PATIENCE, self.objects.put_to_sleep());
+            let release = async {
+                // Not even this shutdown may drop a revoke (R119).
+                self.objects.store_roster(false).await?;
+                self.objects.put_to_sleep().await
+            };
+            let released = tokio::time::timeout(RELEASE_PATIENCE, release);
             let silent = |_| FsError::S3Unavailable("the bucket could not be released".into());
             released.await.map_err(silent)??;
             return Ok(FlushReport::default());
@@ -635,6 +649,7 @@ impl Service {
             // A message between metadata shards may give work to one that had none when it was
             // asked.
             if left == 0 && was_done {
+                self.objects.store_roster(true).await?;
                 self.objects.put_to_sleep().await?;
                 self.flusher.flushes.all.store(false, Ordering::Release);
                 break FlushReport::default();

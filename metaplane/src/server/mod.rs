@@ -5,6 +5,7 @@
 //! an invalid request is refused and counted, and has no other effect (I12). Requests in progress
 //! are bounded per connection (in ebb-rpc) and in total (here).
 
+pub(crate) mod access;
 pub(crate) mod admin;
 pub(crate) mod check;
 pub(crate) mod dump;
@@ -13,18 +14,21 @@ mod mutate;
 pub(crate) mod names;
 mod nodes;
 mod query;
+mod roster;
 pub(crate) mod status;
 mod through;
 
+use self::access::Caller;
 pub(crate) use self::mutate::Call;
 use crate::base::{count, fs_error};
 use crate::service::Service;
 use bytes::Bytes;
 use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::{Opcode, RequestId, Status, codec};
+use ebb_dataplane_protocol::{Opcode, RequestId, SessionId, Status, codec};
 use ebb_metaplane_protocol::lease::{DROPPED_MAX, RETURNED_MAX};
 use ebb_metaplane_protocol::{
-    Command, CommandReply, FsError, FsResult, Request, Response, SessionCall, SessionReply,
+    Command, CommandReply, FsError, FsResult, Query, QueryReply, Request, Response, SessionCall,
+    SessionReply,
 };
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::Frame;
@@ -92,6 +96,10 @@ impl Port {
             Ok(request) => request,
             Err(e) => return Frame::refusal(&frame.header, Status::BadRequest, &e.to_string()),
         };
+        let caller = peer.token.as_deref().map(|(claims, id)| service.caller(claims, *id));
+        if let Some(Err(FsError::Denied(why))) = &caller {
+            return Frame::refusal(&frame.header, Status::Forbidden, why);
+        }
         // Calls that wait long (flush, shutdown) only take a permit of their connection.
         let watches = matches!(request, Request::Session(SessionCall::Watch(..)));
         let waits = match &request {
@@ -101,7 +109,11 @@ impl Port {
         };
         let _permit = if waits { None } else { self.permits.acquire().await.ok() };
         let _busy = (!watches).then(|| service.voter.busy());
-        let response = service.respond(peer, request).await;
+        let response = match caller {
+            None => service.respond(peer, None, request).await,
+            Some(Ok(caller)) => Box::pin(service.respond_to_token(peer, &caller, request)).await,
+            Some(Err(e)) => access::failure(&request, e),
+        };
         // This node may have lost the lead and won it again meanwhile. Then it neither knows the
         // leases of the leader in between, nor has it waited for their end: it must not reply.
         let tells = matches!(response, Response::Query(_) | Response::Op(_) | Response::Leased(..));
@@ -149,13 +161,27 @@ fn log_result(request: RequestId, error: Option<&FsError>) {
 }
 
 impl Service {
-    async fn respond(self: &Arc<Self>, peer: &Peer, request: Request) -> Response {
+    async fn counted_query(
+        self: &Arc<Self>,
+        session: SessionId,
+        query: Query,
+    ) -> FsResult<QueryReply> {
+        count(&self.counts.queries);
+        let reply = self.query(session, query).await;
+        log_result(RequestId::of_read(session), reply.as_ref().err());
+        reply
+    }
+
+    /// Answers a request of a caller with the cluster key, or one that `caller` was allowed.
+    async fn respond(
+        self: &Arc<Self>,
+        peer: &Peer,
+        caller: Option<&Caller>,
+        request: Request,
+    ) -> Response {
         match request {
             Request::Query { session, query } => {
-                count(&self.counts.queries);
-                let reply = self.query(session, query).await;
-                log_result(RequestId::of_read(session), reply.as_ref().err());
-                Response::Query(reply)
+                Response::Query(self.counted_query(session, query).await)
             }
             Request::Mutate { session, sequence, answered_below, op, dropped, kept } => {
                 count(&self.counts.mutations);
@@ -176,7 +202,7 @@ impl Service {
                     Err(e) => Response::Op(Err(e)),
                 }
             }
-            Request::Session(call) => Response::Session(Box::pin(self.session(call)).await),
+            Request::Session(call) => Response::Session(Box::pin(self.session(caller, call)).await),
             Request::Node(call) => Response::Node(match peer.hello.role {
                 Role::Data => Box::pin(self.node(call)).await,
                 _ => Err(FsError::NotPermitted("only data nodes may send this".into())),
@@ -191,11 +217,12 @@ impl Service {
         }
     }
 
-    async fn session(&self, call: SessionCall) -> FsResult<SessionReply> {
+    async fn session(&self, caller: Option<&Caller>, call: SessionCall) -> FsResult<SessionReply> {
         match call {
             SessionCall::Open { .. } if !self.shard.is_first() => Err(self.shard.elsewhere(0)),
             SessionCall::Open { client, label } => {
-                let reply = self.submit(Command::OpenSession { client, label }).await?;
+                let holder = caller.map(|caller| caller.holder);
+                let reply = self.submit(Command::OpenSession { client, label, holder }).await?;
                 let CommandReply::Session(opened) = reply else { return Err(unexpected(&reply)) };
                 let session = opened?;
                 self.sessions.renew(session);
@@ -203,6 +230,7 @@ impl Service {
                     session,
                     ttl_ms: SESSION_TTL_MS,
                     shards: self.shard.count,
+                    pass: self.key.pass(session),
                 })
             }
             SessionCall::Renew(session) => {

@@ -192,6 +192,26 @@ impl Service {
         }
     }
 
+    /// Refuses an operation that its token doesn't allow (R116). An earlier attempt may have
+    /// succeeded, and its inode may be gone since. That reply has only what the log remembers: a
+    /// lying client can name any inode in `op`.
+    pub(super) async fn deny(&self, call: Call, op: &Op, error: FsError) -> FsResult<OpReply> {
+        if let FsError::Again { .. } | FsError::NotLeader(_) = error {
+            return Err(error);
+        }
+        Ok(match self.refuse(call, error).await?? {
+            OpOutcome::Attr(attr) if op.touches().makes().is_some() => {
+                OpReply::Made(Box::new(Made { attr, names_ms: 0, own_names_ms: 0 }))
+            }
+            OpOutcome::Published(attr, delegation) => {
+                let (parent, names_ms, is_through) = (None, 0, false);
+                let published = Published { attr, parent, names_ms, delegation, is_through };
+                OpReply::Published(Box::new(published))
+            }
+            outcome => self.sign(call.session, &Op::ReturnNames { dirs: Vec::new() }, outcome),
+        })
+    }
+
     /// Waits until no other owner's lock is in the way, before the lock is proposed: a failed
     /// attempt makes no log entry. A request that doesn't want to wait is proposed at once, unless
     /// the locks in its way may be about to end (R74).
@@ -287,10 +307,9 @@ impl Service {
             },
             OpOutcome::Published(attr, delegation) => {
                 let Op::Publish(Publish { parent, .. }) = op else { return OpReply::Attr(attr) };
-                // Names below a new quota aren't lent: the client must ask again.
-                let limited = self.voter.peek(|_, r| r.is_limited(*parent));
-                let names_ms = match limited {
-                    Ok(Ok(false)) => self.names_lent(session, *parent),
+                // This recalls the delegation in a volume that is nearly full.
+                let names_ms = match self.voter.peek(|_, r| r.is_tight(attr.volume)) {
+                    Ok(false) => self.names_lent(session, *parent),
                     _ => 0,
                 };
                 let parent = self.known_attr(*parent);
@@ -348,7 +367,8 @@ impl Service {
         let leases = self.voter.leases();
         let touches = op.touches();
         let affects_cache = touches.changes || touches.names().next().is_some();
-        if !affects_cache || !leases.has_client(session) {
+        // A job's directory is below the root, on which a token gets no lease (R116).
+        if !affects_cache || matches!(op, Op::BeginJob { .. }) || !leases.has_client(session) {
             return None;
         }
         let changed = touches.names().map(|place| place.dir);

@@ -35,15 +35,18 @@ impl Service {
                 s3_error,
                 upload_steps,
                 day,
+                sessions,
             } => {
                 let clock_ahead_ms = (day.0 - clock::day().0) / 1_000_000;
                 // Before the map is read: a stand-in that is decided later waits for this lease,
                 // and one that is being decided isn't in the map yet (R23).
                 let leased = self.nodes.liveness.begin_lease(node);
                 // Confirms that this process still leads: only the leader may give leases.
-                let (map, known) = self
+                let (map, known, sessions) = self
                     .voter
-                    .read(|_, r| Ok::<_, FsError>((r.map()?, r.node_boot(node)?)))
+                    .read(|_, r| {
+                        Ok::<_, FsError>((r.map()?, r.node_boot(node)?, r.live_sessions(sessions)?))
+                    })
                     .await
                     .map_err(fs_error)??;
                 let stop = known != Some(boot);
@@ -75,7 +78,7 @@ impl Service {
                 }
                 let map = (map.version > map_version).then_some(map);
                 let lease_ms = if leased && !stop { self.config.timings.lease_ms } else { 0 };
-                Ok(NodeReply::Lease { lease_ms, map, stop })
+                Ok(NodeReply::Lease { lease_ms, map, stop, sessions })
             }
         }
     }

@@ -4,6 +4,7 @@
 
 use crate::base::{UPLOAD_STEPS, fs_error};
 use crate::service::Service;
+use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::Lease;
 use ebb_metaplane_protocol::query::{KnownPart, PAGE_ENTRIES_MAX};
@@ -41,14 +42,15 @@ impl Service {
                 }
             }
             Query::Resolve { path } => {
-                if path.len() > ebb_namespace::limits::PATH_COMPONENTS_MAX {
-                    return Err(FsError::NameTooLong);
-                }
-                let mut attr = self.attr(InodeId::ROOT).await?;
-                for name in path {
-                    attr = self.lookup(session, attr.inode, name).await?;
-                }
-                Ok(QueryReply::Attr(attr))
+                self.resolve(session, InodeId::ROOT, path).await.map(QueryReply::Attr)
+            }
+            Query::Rights(None) => Err(FsError::Invalid("the cluster key allows all".into())),
+            Query::Rights(Some(text)) => {
+                let claims = Claims::of_text(text).map_err(|e| FsError::Denied(e.to_string()))?;
+                // A leader that was replaced may lack a revoke.
+                self.voter.read(|_, _| ()).await.map_err(fs_error)?;
+                let rights = self.caller(&claims, claims.principal())?.rights;
+                Ok(QueryReply::Rights(Arc::unwrap_or_clone(rights)))
             }
             Query::GetAttr(inode) | Query::Freshen(inode) => {
                 if let Query::Freshen(_) = query {
@@ -119,6 +121,23 @@ impl Service {
                 other => Ok(other),
             },
         }
+    }
+
+    /// The inode at a path from a directory.
+    pub(super) async fn resolve(
+        self: &Arc<Self>,
+        session: SessionId,
+        from: InodeId,
+        path: &[Vec<u8>],
+    ) -> FsResult<Attr> {
+        if path.len() > ebb_namespace::limits::PATH_COMPONENTS_MAX {
+            return Err(FsError::NameTooLong);
+        }
+        let mut attr = self.attr(from).await?;
+        for name in path {
+            attr = self.lookup(session, attr.inode, name).await?;
+        }
+        Ok(attr)
     }
 
     async fn plain(&self, query: &Query) -> FsResult<QueryReply> {

@@ -47,9 +47,6 @@ fn cut_off_text(c: &CutOff, groups: usize) -> String {
     }
 }
 
-/// Most directories with a quota in one status.
-pub(crate) const QUOTAS_SHOWN: usize = 100;
-
 impl Service {
     pub(crate) async fn status(&self) -> FsResult<ClusterStatus> {
         let (map, mut counts, sessions, (replicas, min_in_sync)) = self
@@ -129,14 +126,10 @@ impl Service {
             }
         }
         let mut counters = self.counts.named();
-        let mut quotas =
-            self.voter.peek(|_, r| r.quota_status(QUOTAS_SHOWN)).map_err(fs_error)??;
         for other in others {
             // All metadata shards have the same counters in the same order.
             counters.iter_mut().zip(other.counters).for_each(|(sum, (_, n))| sum.1 += n);
-            quotas.extend(other.quotas);
         }
-        quotas.truncate(QUOTAS_SHOWN);
         let port = &self.port;
         for (name, value) in [
             ("connections", &port.accepted),
@@ -189,7 +182,6 @@ impl Service {
             controller_warnings,
             unstored,
             s3_error: self.objects.health.last_error(),
-            quotas,
             jobs: counts.jobs,
             shutting_down: counts.shutting_down,
             read_only: bucket.read_only,

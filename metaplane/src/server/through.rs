@@ -12,6 +12,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::own::LEASE;
+use ebb_metaplane_protocol::rights::Rights;
 use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::xattr::DURABILITY;
 use ebb_metaplane_protocol::{
@@ -189,14 +190,35 @@ impl Service {
 
     /// Returns when the objects of a removed name are deleted.
     async fn delete_keys(self: &Arc<Self>, place: Place<'_>) -> FsResult<()> {
-        let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let prefix = match self.voter.peek(|_, r| r.prefix_of(place.dir)).map_err(fs_error)? {
             Ok(prefix) => prefix,
             // The directory has been removed since, and that call waits for all below it.
             Err(FsError::Stale | FsError::NotFound) => return Ok(()),
             Err(e) => return Err(e),
         };
-        let keys = Keys(prefix + &String::from_utf8_lossy(place.name));
+        self.delete_all(Keys(prefix + &String::from_utf8_lossy(place.name))).await
+    }
+
+    /// `ebb flush` of a token. It waits for the old keys in its own volume, and names no others.
+    pub(super) async fn flush_in_volume(
+        self: &Arc<Self>,
+        inode: InodeId,
+        rights: &Rights,
+    ) -> FsResult<FlushReport> {
+        let (term, mut report) = (self.voter.leading_term(), FlushReport::default());
+        self.flush_tree(term, inode, &mut report).await?;
+        if let Some(volume) = rights.volume_at(self.path_text(inode).trim_start_matches('/'))
+            && report.remaining == 0
+        {
+            let keys = Keys(volume.path.clone());
+            self.free_old_keys(term, BLOCKED_MAX, |key| keys.contains(key)).await?;
+            self.delete_all(keys).await?;
+        }
+        Ok(report)
+    }
+
+    async fn delete_all(self: &Arc<Self>, keys: Keys) -> FsResult<()> {
+        let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let failures = &self.flusher.flushes.key_failures;
         failures.try_again(|key| keys.contains(key));
         let (mut waited_for, mut progressed) = (String::new(), Instant::now());

@@ -1,5 +1,5 @@
-//! Every metadata shard but the first follows the first one. It gets the cluster map, the bucket's
-//! ownership, the pressure on the data nodes, and the ended sessions.
+//! Every metadata shard but the first follows the first one. It gets the cluster map, the roster,
+//! the bucket's ownership, the pressure on the data nodes, and the ended sessions.
 //!
 //! An old map does no harm: nodes refuse grants whose map is older than their group's primary
 //! (PROTOCOL R26), and a leader's requests that name an older map.
@@ -8,6 +8,7 @@ use crate::base::{Stop, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::{MapVersion, SessionId};
 use ebb_metaplane_protocol::command::ShardCommand;
+use ebb_metaplane_protocol::roster::Roster;
 use ebb_metaplane_protocol::shards::{Followed, ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use std::sync::Arc;
@@ -27,17 +28,19 @@ const SESSIONS_EVERY: Duration = Duration::from_secs(1);
 
 impl Service {
     /// The first shard's reply to a shard that follows it.
-    pub(super) async fn followed(&self, have: MapVersion) -> FsResult<Followed> {
+    pub(super) async fn followed(&self, have: MapVersion, roster: u64) -> FsResult<Followed> {
         let until = Instant::now() + HOLD;
-        let look = self.voter.read(|_, r| r.map_version()).await.map_err(fs_error)?;
-        let mut version = look?;
-        while version <= have && Instant::now() < until {
+        let is_newer = |r: ebb_namespace::Reader<'_>| -> FsResult<bool> {
+            Ok(r.map_version()? > have || r.roster_version()? > roster)
+        };
+        while Instant::now() < until && !self.voter.peek(|_, r| is_newer(r)).map_err(fs_error)?? {
             tokio::time::sleep(LOOK).await;
-            version = self.voter.peek(|_, r| r.map_version()).map_err(fs_error)??;
         }
         let look = self.voter.read(|_, r| -> FsResult<_> { Ok((r.map()?, r.counts()?)) });
         let (map, counts) = look.await.map_err(fs_error)??;
+        let present = self.roster()?;
         Ok(Followed {
+            roster: (present.version > roster).then(|| Arc::unwrap_or_clone(present)),
             incarnation: map.incarnation,
             map: (map.version > have).then_some(map),
             owns_bucket: self.objects.owns_bucket(),
@@ -48,19 +51,30 @@ impl Service {
     }
 
     async fn ask_followed(&self, have: MapVersion) -> FsResult<Followed> {
-        match self.ask_shard(0, ShardCall::Follow(have)).await? {
+        let roster = self.voter.peek(|_, r| r.roster_version()).map_err(fs_error)??;
+        match self.ask_shard(0, ShardCall::Follow(have, roster)).await? {
             ShardReply::Followed(followed) => Ok(*followed),
             other => unexpected(&other),
         }
     }
 
+    async fn copy_roster(&self, roster: Option<Roster>) -> FsResult<()> {
+        if let Some(roster) = roster.map(Box::new) {
+            self.submit_internal(Command::SetRoster { roster, after: None }).await?;
+            self.wakes.roster.notify_one();
+        }
+        Ok(())
+    }
+
     /// Formats the state of a new shard with the first shard's settings.
     pub(crate) async fn format_shard(&self) -> FsResult<()> {
-        let Followed { map, incarnation, nodes, .. } = self.ask_followed(MapVersion(0)).await?;
+        let Followed { map, roster, incarnation, nodes, .. } =
+            self.ask_followed(MapVersion(0)).await?;
         let Some(map) = map else { return Err(ebb_namespace::again("no map in metadata shard 0")) };
         // Detects a second group that servers with a different list of founders founded.
         self.ask_shard(0, ShardCall::Found(self.shard.own, self.voter.group())).await?;
         self.submit_internal(Command::Shard(ShardCommand::Be(self.shard))).await?;
+        self.copy_roster(roster).await?;
         let format = Command::Format {
             cluster: self.cluster,
             pg_count: map.pg_count().per_pool(),
@@ -100,7 +114,8 @@ impl Service {
             Ok((r.map_version()?, r.map()?.incarnation, (counts.desired_nodes, counts.wake_nodes)))
         });
         let (version, incarnation, known) = look.map_err(fs_error)??;
-        let Followed { map, nodes, pressed, is_memory_short, owns_bucket, .. } = match self
+        let asked = ebb_rpc::awake::Instant::now();
+        let Followed { map, roster, nodes, pressed, is_memory_short, owns_bucket, .. } = match self
             .ask_followed(version)
             .await?
         {
@@ -114,6 +129,8 @@ impl Service {
                 )));
             }
         };
+        self.copy_roster(roster).await?;
+        self.access.followed(asked);
         if map.is_some() || nodes != known {
             self.submit_internal(Command::Shard(ShardCommand::Follow { map, nodes })).await?;
             // Wakes the work that may have waited for another primary.

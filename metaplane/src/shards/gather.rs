@@ -1,10 +1,8 @@
 //! Operations on all metadata shards, run by the first shard's leader: counts, flushes, shutdown.
 
 use crate::base::fs_error;
-use crate::server::status::QUOTAS_SHOWN;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, PgId};
-use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardCounts, ShardReply, of_inode, unexpected};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, FsResult, Request, Response};
 use ebb_namespace::MachineCounts;
@@ -17,10 +15,9 @@ const PATIENCE_ADMIN: Duration = Duration::from_secs(7 * 86_400);
 
 impl Service {
     pub(super) async fn own_counts(&self) -> FsResult<ShardCounts> {
-        let look = self.voter.read(|_, r| -> FsResult<_> {
-            Ok((r.counts()?, r.renames()?, r.quota_status(QUOTAS_SHOWN)?, r.map()?))
-        });
-        let (c, renames, quotas, map) = look.await.map_err(fs_error)??;
+        let look =
+            self.voter.read(|_, r| -> FsResult<_> { Ok((r.counts()?, r.renames()?, r.map()?)) });
+        let (c, renames, map) = look.await.map_err(fs_error)??;
         Ok(ShardCounts {
             inodes: c.inodes,
             used_bytes: c.used_bytes,
@@ -30,7 +27,6 @@ impl Service {
             lost_files: c.lost_files,
             renames,
             counters: self.counts.named(),
-            quotas,
             jobs: c.jobs,
             unstored: self.flusher.unstored(),
             wake_wanted: self.nodes.is_wake_wanted(&map),
@@ -142,11 +138,7 @@ impl Service {
         };
         for reply in others {
             let AdminReply::Flushed(theirs) = reply? else { continue };
-            let FlushReport { flushed, bytes, remaining, failed, .. } = theirs;
-            sum.flushed += flushed;
-            sum.bytes += bytes;
-            sum.remaining += remaining;
-            sum.failed.extend(failed);
+            sum.add(theirs);
         }
         Ok(Some(AdminReply::Flushed(sum)))
     }

@@ -30,7 +30,15 @@ impl Service {
     pub(crate) async fn answer_shard(self: &Arc<Self>, call: ShardCall) -> FsResult<ShardReply> {
         let done = |_| ShardReply::Done;
         Ok(match call {
-            ShardCall::Follow(have) => ShardReply::Followed(Box::new(self.followed(have).await?)),
+            ShardCall::Follow(map, roster) => {
+                ShardReply::Followed(Box::new(self.followed(map, roster).await?))
+            }
+            ShardCall::Uses => {
+                ShardReply::Uses(self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??)
+            }
+            ShardCall::CheckBorder(path) => {
+                self.check_border(&path).await.map(|()| ShardReply::Done)?
+            }
             ShardCall::Session(session) => {
                 let client = self.voter.read(|_, r| r.client_of(session)).await;
                 ShardReply::Session(client.map_err(fs_error)??)
@@ -158,8 +166,8 @@ impl Service {
         }
         match self.ask_shard(0, ShardCall::Session(session)).await? {
             ShardReply::Session(None) => Ok(false),
-            ShardReply::Session(Some((client, label))) => {
-                let admit = ShardCommand::Admit { session, client, label };
+            ShardReply::Session(Some((client, label, holder))) => {
+                let admit = ShardCommand::Admit { session, client, label, holder };
                 self.submit_internal(Command::Shard(admit)).await?;
                 Ok(true)
             }

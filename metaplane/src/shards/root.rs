@@ -151,6 +151,7 @@ mod tests {
             dirty: false,
             xattrs: false,
             in_job: false,
+            volume: Default::default(),
         };
         let known = ebb_metaplane_protocol::query::KnownPart::Attrs;
         let entry = |n: &&str| DirEntry { name: n.as_bytes().to_vec(), attr: attr.clone(), known };

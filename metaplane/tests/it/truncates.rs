@@ -87,6 +87,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
     }
     for _ in 0..1_000 {
         let beat = NodeCall::Heartbeat {
+            sessions: None,
             node: id,
             boot: 1,
             map_version: MapVersion(0),

@@ -12,11 +12,12 @@ mod derived;
 mod inodes;
 pub(crate) mod repair;
 mod ties;
+mod volumes;
 
 use crate::Reader;
 use crate::counters::Counter;
 use crate::tables::*;
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Checked, Finding, Repair, Rule};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +28,7 @@ const PAGE: usize = 1_000;
 const CUTS_REMEMBERED_MAX: usize = 1 << 20;
 
 /// Tables, in the order of the check.
-const TABLES: [u8; 41] = [
+const TABLES: [u8; 43] = [
     NOTICE,
     MAP,
     INODE,
@@ -58,7 +59,9 @@ const TABLES: [u8; 41] = [
     HELD,
     ABANDONED,
     WINDOW,
-    QUOTA,
+    ROSTER,
+    VOLUME_PATH,
+    ACCOUNT,
     JOB,
     PREPARED,
     COMMITTED,
@@ -84,8 +87,8 @@ pub struct Check {
     /// Inodes with a cut for which there is a notice; `None`: too many.
     cut: Option<BTreeSet<InodeId>>,
     moves: bool,
-    /// Names and bytes below each directory with a quota.
-    below: BTreeMap<InodeId, crate::quota::Usage>,
+    /// The right sums of each volume.
+    used: BTreeMap<VolumeId, crate::quota::Usage>,
 }
 
 /// Receives the findings.
@@ -118,6 +121,9 @@ impl Check {
             self.moves = r.pending_moves()? > 0;
             self.unknown_tables(r, found);
             if let Err(e) = self.map(r, found) {
+                found(finding(Rule::Readable, e.to_string(), None));
+            }
+            if let Err(e) = volumes::roster(r, found) {
                 found(finding(Rule::Readable, e.to_string(), None));
             }
         }
@@ -175,7 +181,7 @@ impl Check {
                 }
                 Ok(())
             }
-            QUOTA => self.quota(r, k, found),
+            ACCOUNT => self.account(r, k, found),
             SESSION => self.session(r, (k, v), found),
             HANDLE => self.handle(r, (k, v), found),
             KEY => self.key(r, (k, v), found),
@@ -194,7 +200,6 @@ impl Check {
             NOTICE => Counter::Notices,
             MOVE => Counter::Moves,
             TOMBSTONE => Counter::Tombstones,
-            QUOTA => Counter::Quotas,
             _ => return,
         };
         self.count(counter, 1);
@@ -235,7 +240,7 @@ impl Check {
 }
 
 /// Counters that count records or bytes.
-pub(crate) const COUNTED: [Counter; 10] = [
+pub(crate) const COUNTED: [Counter; 9] = [
     Counter::Inodes,
     Counter::UsedBytes,
     Counter::DirtyInodes,
@@ -245,7 +250,6 @@ pub(crate) const COUNTED: [Counter; 10] = [
     Counter::Notices,
     Counter::Moves,
     Counter::LostFiles,
-    Counter::Quotas,
 ];
 
 /// Counters for new numbers.

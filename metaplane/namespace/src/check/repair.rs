@@ -23,7 +23,7 @@ impl Repairer<'_, '_> {
             self.repair(repair)?;
         }
         // From now on, corrections of counts that were found in this state, or before, are refused.
-        if repairs.iter().any(|r| matches!(r, Repair::Count { .. } | Repair::Quota { .. })) {
+        if repairs.iter().any(|r| matches!(r, Repair::Count { .. } | Repair::Usage { .. })) {
             self.ctx.kv.next(Counter::Repairs)?;
         }
         Ok(())
@@ -41,7 +41,13 @@ impl Repairer<'_, '_> {
             Repair::Key(s3_key) => self.mend_key(s3_key),
             Repair::Record(k) => self.mend_record(k),
             Repair::Tombstone(s3_key) => self.mend_tombstone(s3_key),
-            Repair::Quota { dir, repairs } => self.mend_quota(*dir, *repairs),
+            Repair::Volumes => self.ctx.mend_volumes(),
+            Repair::Usage { repairs, .. }
+                if self.ctx.read().counter(Counter::Repairs)? != *repairs =>
+            {
+                Ok(())
+            }
+            Repair::Usage { volume, by, .. } => self.ctx.accounts().add(*volume, *by),
             Repair::AtLeast(number, least) => self.mend_number(*number, *least),
             Repair::Count { counter, by, repairs } => self.mend_count(*counter, *by, *repairs),
         }
@@ -359,13 +365,6 @@ impl Repairer<'_, '_> {
             self.ctx.kv.set_counter(counter, least);
         }
         Ok(())
-    }
-
-    fn mend_quota(&mut self, dir: InodeId, repairs: u64) -> FsResult<()> {
-        if self.ctx.read().counter(Counter::Repairs)? != repairs {
-            return Ok(());
-        }
-        self.ctx.quotas().recount(dir)
     }
 
     /// Changes since the check have altered the wrong and the right count equally.

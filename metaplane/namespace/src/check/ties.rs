@@ -3,9 +3,7 @@
 use super::{Check, Found, finding};
 use crate::Reader;
 use crate::counters::Counter;
-use crate::inode::Inode;
 use crate::key_state::{Expected, KeyState};
-use crate::quota::Usage;
 use crate::session::Session;
 use crate::tables::*;
 use crate::walks::Move;
@@ -141,52 +139,6 @@ impl Check {
                 self.cut = None;
             }
         }
-        Ok(())
-    }
-
-    /// Adds an inode to the counts of the quotas above it.
-    pub(super) fn take_of_quotas(
-        &mut self,
-        r: Reader<'_>,
-        n: &Inode,
-        found: Found<'_>,
-    ) -> FsResult<()> {
-        if let Some(charge) = n.charge() {
-            for (dir, _) in r.quotas_of(&charge)? {
-                self.below.entry(dir).or_default().add(1, &charge);
-            }
-        }
-        let limited = n.is_dir() && n.has_xattrs() && r.limits_set(n).is_some();
-        if limited && r.quota(n.id)?.is_none() {
-            let repair = Repair::Quota { dir: n.id, repairs: r.counter(Counter::Repairs)? };
-            found(finding(
-                Rule::Quota,
-                format!("directory {} has no record of its quota", n.id),
-                repair,
-            ));
-        }
-        Ok(())
-    }
-
-    pub(super) fn quota(&mut self, r: Reader<'_>, k: &[u8], found: Found<'_>) -> FsResult<()> {
-        self.counted(k);
-        let dir = InodeId(u64_at(k, 1)?);
-        let limits = r.find_inode(dir)?.and_then(|n| r.limits_set(&n));
-        let below = self.below.get(&dir).copied().unwrap_or_default();
-        let what = match r.quota(dir) {
-            Ok(Some(q)) if Some(q.limits) != limits => "its attributes set other limits".to_owned(),
-            Ok(Some(q)) if q.is_counted() && q.used != below => {
-                let text = |Usage { names, bytes, nameless_bytes }| {
-                    format!("{names} names and {bytes} bytes ({nameless_bytes} without a name)")
-                };
-                format!("{}, but there are {}", text(q.used), text(below))
-            }
-            Ok(_) => return Ok(()),
-            Err(e) => e.to_string(),
-        };
-        let what = format!("quota of directory {dir}: {what}");
-        let repair = Repair::Quota { dir, repairs: r.counter(Counter::Repairs)? };
-        found(finding(Rule::Quota, what, repair));
         Ok(())
     }
 

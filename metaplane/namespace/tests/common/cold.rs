@@ -8,7 +8,12 @@ impl World {
     /// Lists every name of the bucket, and reads the attributes of every object, in an order that
     /// depends on `turn`.
     pub fn from_bucket(bucket: &Bucket, turn: usize) -> Self {
-        let mut w = Self::format(true);
+        Self::format(true).with_bucket(bucket, turn)
+    }
+
+    /// The same for a world that is formatted already.
+    pub fn with_bucket(self, bucket: &Bucket, turn: usize) -> Self {
+        let mut w = self;
         w.bucket = bucket.clone();
         // The link tag of an object that was copied to another key is invalid.
         for (key, o) in &mut w.bucket.objects {

@@ -172,7 +172,7 @@ impl World {
     }
     pub fn session(&mut self) -> SessionId {
         let client = 1_000 + self.nonce();
-        match self.apply(Command::OpenSession { client, label: "test".into() }) {
+        match self.apply(Command::OpenSession { client, label: "test".into(), holder: None }) {
             CommandReply::Session(Ok(s)) => s,
             other => panic!("{other:?}"),
         }

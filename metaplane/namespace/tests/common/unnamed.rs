@@ -44,9 +44,7 @@ impl World {
         files: u32,
         purpose: Purpose,
     ) -> FsResult<Vec<OpenFile>> {
-        match self
-            .op(s, Op::Reserve { files, purpose, shard: 0, dir: InodeId::ROOT, in_dir: false })?
-        {
+        match self.op(s, Op::Reserve { files, purpose, shard: 0, dir: InodeId::ROOT })? {
             OpOutcome::Reserved(made) => Ok(made
                 .into_iter()
                 .map(|(attr, handle, grant)| {

@@ -37,6 +37,7 @@ fn attr(inode: usize, version: u64) -> Attr {
         dirty: false,
         xattrs: false,
         in_job: false,
+        volume: Default::default(),
     }
 }
 

@@ -36,7 +36,7 @@ const RAFT: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("raft")
 const APPLIED: &str = "applied";
 const FORMAT: &str = "format";
 /// Version of the encoding of the pairs and of the log's commands. Grows when a type changes.
-const FORMAT_VERSION: u32 = 19;
+const FORMAT_VERSION: u32 = 20;
 /// The oldest format that can be read without a conversion: newer ones only added records.
 const FORMAT_READ_MIN: u32 = 5;
 

@@ -35,7 +35,7 @@ struct Outcome {
 async fn change(lives: &[Arc<Life>], client: u128) -> Result<(), ProposeError> {
     let leader = lives.iter().find(|l| l.leads().is_some());
     let leader = leader.ok_or(ProposeError::NotLeader(None))?;
-    let open = Command::OpenSession { client, label: "sim".into() };
+    let open = Command::OpenSession { client, label: "sim".into(), holder: None };
     leader.voter.submit(open).await.map(drop)
 }
 

@@ -1,0 +1,98 @@
+//! What a caller proves itself with: the cluster key, a token, or a session's pass (R115, R117).
+
+use ebb_dataplane_protocol::auth::{ClusterKey, Proof};
+use ebb_dataplane_protocol::token::Token;
+use std::path::{Path, PathBuf};
+
+/// A caller's secret, and the servers' public key.
+#[derive(Clone, Debug)]
+pub enum Credential {
+    /// For servers and operators.
+    Key(ClusterKey),
+    /// For a user's calls to metadata servers.
+    Token {
+        /// The token.
+        token: Token,
+        /// Where it is from. Another program may put a newer one there.
+        file: Option<PathBuf>,
+    },
+    /// For a user's calls to data nodes.
+    Pass {
+        /// The session's pass.
+        pass: ClusterKey,
+        /// The servers' public key.
+        server: [u8; 32],
+    },
+}
+
+impl From<ClusterKey> for Credential {
+    fn from(key: ClusterKey) -> Self {
+        Self::Key(key)
+    }
+}
+
+impl From<Token> for Credential {
+    fn from(token: Token) -> Self {
+        Self::Token { token, file: None }
+    }
+}
+
+fn read(file: &Path) -> Result<Token, String> {
+    let text = std::fs::read_to_string(file).map_err(|e| e.to_string());
+    let token = text.and_then(|text| Token::of_text(&text).map_err(|e| e.to_string()));
+    token.map_err(|why| format!("token file {}: {why}", file.display()))
+}
+
+impl Credential {
+    /// The token in a file. The file is read again for each new connection, so a client outlives
+    /// its token if another program renews that. The error names the file.
+    pub fn of_token_file(file: &Path) -> Result<Self, String> {
+        let token = read(file)?;
+        Ok(Self::Token { token, file: std::path::absolute(file).ok() })
+    }
+
+    /// The token, if this is one.
+    pub fn token(&self) -> Option<&Token> {
+        match self {
+            Self::Token { token, .. } => Some(token),
+            Self::Key(_) | Self::Pass { .. } => None,
+        }
+    }
+
+    /// The same with the token that its file has now, if that can be read.
+    #[must_use]
+    pub fn renewed(&self) -> Self {
+        match self {
+            Self::Token { file: Some(file), .. } if let Ok(token) = read(file) => token.into(),
+            _ => self.clone(),
+        }
+    }
+
+    /// The credential for data nodes, in a session with this pass.
+    #[must_use]
+    pub fn for_data(&self, pass: [u8; 32]) -> Self {
+        match self.token() {
+            Some(token) => Self::Pass { pass: ClusterKey::new(pass), server: token.server() },
+            None => self.clone(),
+        }
+    }
+
+    pub(crate) fn server(&self) -> [u8; 32] {
+        match self {
+            Self::Key(key) => crate::tls::public_key(key),
+            Self::Token { token, .. } => token.server(),
+            Self::Pass { server, .. } => *server,
+        }
+    }
+
+    pub(crate) fn proof(&self, binding: &[u8; 32]) -> Proof {
+        match self {
+            Self::Key(key) => Proof::Key(Proof::mac(key, binding)),
+            Self::Token { token, .. } => {
+                let secret = ClusterKey::new(token.secret());
+                Proof::Token(token.claims().text(), Proof::mac(&secret, binding))
+            }
+            Self::Pass { pass, .. } => Proof::Pass(Proof::mac(pass, binding)),
+        }
+    }
+}

@@ -1,0 +1,519 @@
+//! Tokens against real servers: an honest client, and one that lies (R115 to R120).
+
+use crate::common::{TestCluster, until};
+use bytes::Bytes;
+use ebb_client::{ClientError, Cluster, Config, Credential, FileSystem, JobHints, Owner};
+use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::token::{Caveat, Token};
+use ebb_dataplane_protocol::{
+    HandleId, Header, InodeId, Opcode, Sequence, SessionId, Status, codec,
+};
+use ebb_metaplane_protocol::attr::SetAttr;
+use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::lock::{self, LockMode};
+use ebb_metaplane_protocol::op::{CommitWrite, Naming, OpenMode, Publish, Replace};
+use ebb_metaplane_protocol::roster::{Change, Limits, Right};
+use ebb_metaplane_protocol::xattr::XattrMode;
+use ebb_metaplane_protocol::*;
+use ebb_rpc::{Connection, Identity, MetaClient, RpcError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+const ROOT: InodeId = InodeId::ROOT;
+const WRITE: OpenMode = OpenMode { write: true, truncate: false };
+
+/// Ada and Bob, each with a volume that has the file `f`. Bob may read Ada's volume `shared`.
+pub(crate) struct Team {
+    pub(crate) cluster: TestCluster,
+    pub(crate) operator: FileSystem,
+}
+
+impl Team {
+    pub(crate) async fn start(shards: u8) -> Self {
+        let cluster = TestCluster::start_with_shards(shards).await;
+        let team = Self { operator: cluster.fs("operator").await, cluster };
+        for name in ["ada", "bob"] {
+            let (name, logins) = (name.into(), Vec::new());
+            team.change(Change::AddUser { name, is_admin: None, logins, job_limits: None }).await;
+        }
+        let owner = Owner::default();
+        team.operator.mkdir(ROOT, b"users", 0o755, owner).await.expect("made");
+        for (path, user) in [("users/ada", "ada"), ("users/bob", "bob"), ("shared", "ada")] {
+            let (dir, name) = team.operator.resolve_parent(path.as_bytes()).await.expect("there");
+            team.operator.mkdir(dir.inode, &name, 0o777, owner).await.expect("made");
+            let file = format!("{path}/f");
+            team.operator.write_file(file.as_bytes(), b"old", 0o600, owner).await.expect("made");
+            let (path, owner, limits) = (path.into(), Some(user.into()), Limits::default());
+            team.change(Change::CreateVolume { path, owner, limits }).await;
+        }
+        team.share(Some(Right::Read)).await;
+        team
+    }
+
+    pub(crate) async fn change(&self, change: Change) {
+        self.operator.cluster().admin(AdminCall::Change(change), PATIENCE).await.expect("changed");
+    }
+
+    async fn share(&self, right: Option<Right>) {
+        self.change(Change::Share { path: "shared".into(), user: "bob".into(), right }).await;
+    }
+
+    pub(crate) async fn token(&self, user: &str) -> Token {
+        match self.operator.cluster().admin(AdminCall::Token(user.into()), PATIENCE).await {
+            Ok(AdminReply::Token(text)) => Token::of_text(&text).expect("a token"),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn connect(&self, credential: impl Into<Credential>) -> Result<FileSystem, ClientError> {
+        let (addresses, config) = (vec![self.cluster.address.clone()], Config::default());
+        let config = Config { lease_metadata: true, ..config };
+        Ok(FileSystem::new(&Cluster::connect(addresses, credential, "user", config).await?))
+    }
+
+    pub(crate) async fn fs(&self, user: &str) -> FileSystem {
+        self.connect(self.token(user).await).await.expect("a session")
+    }
+
+    pub(crate) async fn inode(&self, path: &str) -> InodeId {
+        self.operator.resolve(path.as_bytes()).await.expect("there").inode
+    }
+
+    /// A client that sends what the test tells it.
+    pub(crate) async fn liar(&self, token: Token) -> Liar {
+        self.try_liar(token).await.expect("a session")
+    }
+
+    pub(crate) async fn try_liar(&self, token: Token) -> FsResult<Liar> {
+        static CLIENTS: AtomicU64 = AtomicU64::new(1);
+        let identity = Identity::new(token.clone(), Role::Client);
+        let meta = MetaClient::new(vec![self.cluster.address.clone()], identity);
+        let client = CLIENTS.fetch_add(1, Ordering::Relaxed).into();
+        let open = Request::Session(SessionCall::Open { client, label: "liar".into() });
+        match meta.call(&open, PATIENCE).await.expect("a reply") {
+            Response::Session(Ok(SessionReply::Opened { session, pass, shards, .. })) => {
+                meta.set_shard_count(shards);
+                let pass = Credential::from(token).for_data(pass);
+                Ok(Liar { meta, session, pass, sequence: AtomicU64::new(1) })
+            }
+            Response::Session(Err(e)) => Err(e),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// A connection to the data node.
+    pub(crate) async fn core(&self, identity: &Identity) -> Result<Connection, RpcError> {
+        let node = &self.cluster.status().await.map.nodes[0];
+        Connection::connect(&format!("{}:{}", node.host, node.ports[0]), identity, PATIENCE).await
+    }
+}
+
+pub(crate) struct Liar {
+    pub(crate) meta: MetaClient,
+    pub(crate) session: SessionId,
+    pub(crate) pass: Credential,
+    sequence: AtomicU64,
+}
+
+impl Liar {
+    pub(crate) async fn call(&self, request: Request) -> Response {
+        until("a final reply", || async {
+            match self.meta.call(&request, PATIENCE).await.expect("a reply") {
+                Response::Op(Err(FsError::Again { .. })) => None,
+                Response::Query(Err(FsError::Again { .. })) => None,
+                response => Some(response),
+            }
+        })
+        .await
+    }
+
+    pub(crate) async fn op(&self, op: Op) -> FsResult<OpReply> {
+        self.op_as(self.session, self.sequence.fetch_add(1, Ordering::Relaxed), op).await
+    }
+
+    async fn op_as(&self, session: SessionId, sequence: u64, op: Op) -> FsResult<OpReply> {
+        let (sequence, answered_below) = (Sequence(sequence), Sequence(0));
+        let (dropped, kept) = (Vec::new(), Vec::new());
+        match self
+            .call(Request::Mutate { session, sequence, answered_below, op, dropped, kept })
+            .await
+        {
+            Response::Op(reply) => reply,
+            Response::Leased(reply, _) => Ok(reply),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn query(&self, query: Query) -> FsResult<QueryReply> {
+        match self.call(Request::Query { session: self.session, query }).await {
+            Response::Query(reply) => reply,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(crate) async fn admin(&self, call: AdminCall) -> FsResult<AdminReply> {
+        match self.call(Request::Admin(call)).await {
+            Response::Admin(reply) => reply,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(crate) async fn open(&self, inode: InodeId, open: OpenMode) -> Opened {
+        match self.op(Op::Open { inode, open }).await {
+            Ok(OpReply::Opened(opened)) => *opened,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(crate) fn identity(&self, lane: u32) -> Identity {
+        Identity { session: self.session, lane, ..Identity::new(self.pass.clone(), Role::Client) }
+    }
+}
+
+/// Each operation that changes the directory `dir` or its file `f`. `own` is the liar's directory.
+fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<Op> {
+    let (f, g) = (|| b"f".to_vec(), || b"g".to_vec());
+    let (parent, mode, uid, gid) = (dir, 0o777, 0, 0);
+    let commit =
+        CommitWrite { inode, ends: Vec::new(), mtime: Some(Time(1)), set: SetAttr::default() };
+    let how = Naming::Added { replace: Replace::Any, delegate: true };
+    let truncate = OpenMode { write: false, truncate: true };
+    vec![
+        Op::Create {
+            parent,
+            name: f(),
+            mode,
+            uid,
+            gid,
+            exclusive: false,
+            open: WRITE,
+            delegate: true,
+        },
+        Op::Mkdir { parent, name: g(), mode, uid, gid },
+        Op::Symlink { parent, name: g(), target: f(), uid, gid },
+        Op::Mknod { parent, name: g(), kind: FileKind::Fifo, device: 0, mode, uid, gid },
+        Op::Unlink { parent, name: f() },
+        Op::Rmdir { parent, name: f() },
+        Op::Rename { parent, name: f(), new_parent: own, new_name: g(), flags: 0 },
+        Op::Rename { parent: own, name: f(), new_parent: dir, new_name: f(), flags: 0 },
+        Op::Link { inode, parent: own, name: g() },
+        Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir },
+        Op::Publish(Publish {
+            how,
+            handle,
+            parent,
+            name: f(),
+            mode,
+            uid,
+            gid,
+            commit: commit.clone(),
+        }),
+        Op::Open { inode, open: WRITE },
+        Op::Open { inode, open: truncate },
+        Op::Regrant { handle, write: true, write_end: 0 },
+        Op::Append { inode, handle: None },
+        Op::Append { inode, handle: Some(handle) },
+        Op::Commit(commit.clone()),
+        Op::Release { handle, commit: Some(commit) },
+        Op::SetAttr { inode, set: SetAttr { size: Some(0), ..SetAttr::default() } },
+        Op::SetXattr { inode, name: b"user.a".into(), value: Some(g()), how: XattrMode::Any },
+        Op::Extend { inode, size: 9 },
+    ]
+}
+
+fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
+    let by_inode = [Query::GetAttr, Query::ReadLink, Query::Parent, Query::Compare, Query::Freshen];
+    let more = [Query::Closing, Query::Xattrs, Query::IsThrough, Query::Lend];
+    let mut all: Vec<Query> = by_inode.iter().chain(&more).map(|query| query(inode)).collect();
+    all.extend([
+        Query::Lookup { parent: dir, name: b"f".into() },
+        Query::ReadDir { inode: dir, after: Vec::new(), limit: 9 },
+        Query::ReadNames { inode: dir, after: Vec::new(), limit: 9 },
+        Query::Locked(inode, lock::end(LockMode::Exclusive)),
+    ]);
+    all
+}
+
+async fn names(fs: &FileSystem, path: &str) -> Vec<String> {
+    let dir = fs.resolve(path.as_bytes()).await.expect("there").inode;
+    let all = fs.list(dir).await.expect("listed");
+    all.into_iter().map(|entry| String::from_utf8(entry.name).expect("text")).collect()
+}
+
+fn errno<T>(result: Result<T, ClientError>) -> Option<i32> {
+    result.err().map(|e| e.errno())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_sees_the_way_to_their_volumes_and_nothing_else() {
+    for shards in [1, 3] {
+        let team = Team::start(shards).await;
+        let (bob, owner) = (team.fs("bob").await, Owner::default());
+        assert_eq!(names(&bob, "/").await, ["shared", "users"]);
+        assert_eq!(names(&bob, "/users").await, ["bob"]);
+        let own = bob.resolve(b"/users/bob").await.expect("there").inode;
+        let users = bob.parent(own).await.expect("made up").inode;
+        assert_eq!(bob.parent(users).await.expect("made up").inode, ROOT);
+        assert_eq!(bob.read_file(b"/shared/f").await.expect("shared"), &b"old"[..]);
+        for i in 0..200 {
+            let path = format!("/users/bob/{i}");
+            bob.write_file(path.as_bytes(), b"new", 0o600, owner).await.expect("his own");
+        }
+        assert_eq!(team.operator.read_file(b"/users/bob/199").await.expect("there"), &b"new"[..]);
+        assert_eq!(errno(bob.read_file(b"/users/ada/f").await), Some(libc::ENOENT));
+        for path in ["/shared/f", "/users/new", "/new"] {
+            let written = bob.write_file(path.as_bytes(), b"", 0o600, owner).await;
+            assert_eq!(errno(written), Some(libc::EACCES), "{path}");
+        }
+        assert_eq!(errno(bob.mkdir(users, b"bob", 0o777, owner).await), Some(libc::EEXIST));
+        // Jobs are volumes, too.
+        let ada = team.fs("ada").await;
+        let job = bob.cluster().begin_job("j", JobHints::default(), PATIENCE).await.expect("begun");
+        let file = format!("{}/f", job.path());
+        bob.write_file(file.as_bytes(), b"job", 0o666, owner).await.expect("his own");
+        assert_eq!(names(&bob, "/.ebb/jobs").await, [job.name()]);
+        assert_eq!(names(&ada, "/.ebb/jobs").await, [""; 0]);
+        assert_eq!(errno(ada.read_file(file.as_bytes()).await), Some(libc::ENOENT));
+        assert_eq!(errno(ada.cluster().end_job(job.number).await), Some(libc::ENOENT));
+        assert_eq!(errno(ada.cluster().hold_job(job.number, PATIENCE).await), Some(libc::ENOENT));
+        bob.cluster().end_job(job.number).await.expect("his own");
+        team.cluster.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn guessed_inodes_and_handles_reach_nothing_and_a_reader_changes_nothing() {
+    for shards in [1, 3] {
+        let team = Team::start(shards).await;
+        let bob = team.liar(team.token("bob").await).await;
+        let ada = team.liar(team.token("ada").await).await;
+        let own = team.inode("users/bob").await;
+        let (dir, file) = (team.inode("users/ada").await, team.inode("users/ada/f").await);
+        let handle = ada.open(file, WRITE).await.handle;
+        let future = InodeId(file.0 + 1_000);
+        let users = team.inode("users").await;
+        for (dir, file) in [(dir, file), (future, future), (ROOT, ROOT), (users, users)] {
+            for op in changes(dir, file, own, handle) {
+                let reply = bob.op(op.clone()).await;
+                assert!(
+                    matches!(reply, Err(FsError::Stale | FsError::CrossDevice)),
+                    "{op:?}: {reply:?}"
+                );
+            }
+            let lock = Op::Lock { inode: file, lock: lock::end(LockMode::Exclusive), wait: false };
+            for op in [Op::Open { inode: file, open: OpenMode::default() }, lock] {
+                assert_eq!(bob.op(op).await, Err(FsError::Stale));
+            }
+            for query in reads(dir, file) {
+                assert_eq!(bob.query(query.clone()).await, Err(FsError::Stale), "{query:?}");
+            }
+            for call in [
+                AdminCall::Flush { inode: dir, wait: true },
+                AdminCall::Store { inode: file },
+                AdminCall::Evict { inode: dir },
+                AdminCall::Warm { inode: dir },
+            ] {
+                assert_eq!(bob.admin(call).await, Err(FsError::Stale));
+            }
+        }
+        assert_eq!(bob.query(Query::Parent(own)).await, Err(FsError::Stale));
+        for path in ["users", "users/ada/f", "users/bob/../ada/f", ".ebb", "users/bob/f/x"] {
+            let whole = vec![path.as_bytes().to_vec()];
+            for path in [path.split('/').map(|name| name.as_bytes().to_vec()).collect(), whole] {
+                let reply = bob.query(Query::Resolve { path }).await;
+                assert!(
+                    matches!(reply, Err(FsError::NotFound | FsError::NotDirectory)),
+                    "{reply:?}"
+                );
+            }
+        }
+        let (dir, file) = (team.inode("shared").await, team.inode("shared/f").await);
+        let handle = bob.open(file, OpenMode::default()).await.handle;
+        for op in changes(dir, file, own, handle) {
+            let reply = bob.op(op.clone()).await;
+            assert!(
+                matches!(reply, Err(FsError::Denied(_) | FsError::CrossDevice)),
+                "{op:?}: {reply:?}"
+            );
+        }
+        for (dir, path) in [("users/ada", "users/ada/f"), ("shared", "shared/f")] {
+            assert_eq!(names(&team.operator, dir).await, ["f"]);
+            assert_eq!(team.operator.read_file(path.as_bytes()).await.expect("there"), &b"old"[..]);
+        }
+        team.cluster.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sequence_that_is_used_again_tells_nothing_of_another_directory() {
+    let team = Team::start(1).await;
+    let bob = team.liar(team.token("bob").await).await;
+    let create = |parent| {
+        let (name, mode, uid, gid) = (b"new".into(), 0o600, 0, 0);
+        Op::Create { parent, name, mode, uid, gid, exclusive: true, open: WRITE, delegate: false }
+    };
+    bob.op_as(bob.session, 7, create(team.inode("users/bob").await)).await.expect("his own");
+    let again = bob.op_as(bob.session, 7, create(team.inode("users/ada").await)).await;
+    assert!(matches!(&again, Ok(OpReply::Opened(o)) if o.parent.is_none()), "{again:?}");
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_operators_change_the_cluster_and_what_all_users_share() {
+    let team = Team::start(1).await;
+    let [ada, bob] =
+        [team.liar(team.token("ada").await).await, team.liar(team.token("bob").await).await];
+    let share = |path: &str, user: &str, right| {
+        AdminCall::Change(Change::Share { path: path.into(), user: user.into(), right })
+    };
+    let (name, is_admin) = ("bob".to_owned(), Some(true));
+    let promote = Change::AddUser { name, is_admin, logins: Vec::new(), job_limits: None };
+    for call in [
+        AdminCall::Status,
+        AdminCall::SetDesired { nodes: 0 },
+        AdminCall::Shutdown { abandon: true },
+        AdminCall::Dump(None),
+        AdminCall::Users,
+        AdminCall::Token("ada".into()),
+        AdminCall::Change(promote.clone()),
+        AdminCall::Change(Change::Limit { path: "users/bob".into(), bytes: None, names: None }),
+        share("shared", "bob", Some(Right::Write)),
+    ] {
+        assert!(matches!(bob.admin(call.clone()).await, Err(FsError::Denied(_))), "{call:?}");
+    }
+    let claims = team.token("ada").await.claims().text();
+    assert!(matches!(bob.query(Query::Rights(Some(claims))).await, Err(FsError::Denied(_))));
+    let inode = team.inode("users/bob").await;
+    for (name, value) in
+        [("trusted.a", "1"), ("user.ebb.replicas", "5"), ("user.ebb.outside", "open")]
+    {
+        let set = Op::SetXattr {
+            inode,
+            name: name.into(),
+            value: Some(value.into()),
+            how: XattrMode::Any,
+        };
+        assert!(matches!(bob.op(set).await, Err(FsError::Denied(_))), "{name}");
+    }
+    // An owner gives rights. Taking one would end the other's sessions.
+    ada.admin(share("shared", "bob", Some(Right::Write))).await.expect("her own");
+    assert!(matches!(ada.admin(share("shared", "bob", None)).await, Err(FsError::Denied(_))));
+    team.change(promote).await;
+    bob.admin(AdminCall::Status).await.expect("an admin");
+    let reader = team.liar(team.token("bob").await.narrow(Caveat::ReadOnly).expect("valid")).await;
+    assert!(matches!(reader.admin(AdminCall::Status).await, Err(FsError::Denied(_))));
+    reader.query(Query::GetAttr(ROOT)).await.expect("an admin reads all");
+    team.cluster.stop().await;
+}
+
+fn in_seconds(seconds: u64) -> Caveat {
+    Caveat::Until(SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_secs() + seconds)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_narrowed_token_gets_nothing_of_its_parents_session() {
+    let team = Team::start(1).await;
+    let token = team.token("ada").await;
+    let parent = team.liar(token.clone()).await;
+    let file = team.inode("shared/f").await;
+    let Opened { handle, grant, .. } = parent.open(file, WRITE).await;
+    for caveat in [Caveat::ReadOnly, Caveat::Volumes(vec!["shared".into()]), in_seconds(3_600)] {
+        let child = team.liar(token.clone().narrow(caveat).expect("valid")).await;
+        for session in [parent.session, team.operator.cluster().session()] {
+            let released = child.op_as(session, 99, Op::Release { handle, commit: None }).await;
+            assert_eq!(released, Err(FsError::SessionExpired));
+            let closed = child.call(Request::Session(SessionCall::Close(session))).await;
+            assert_eq!(closed, Response::Session(Err(FsError::SessionExpired)));
+            assert!(team.core(&Identity { session, ..child.identity(0) }).await.is_err());
+        }
+        // Not even with the parent's grant.
+        let core = team.core(&child.identity(0)).await.expect("its own pass");
+        let present = Header { inode: file, ..Header::request(Opcode::Present, 0) };
+        let reply = core.call(present, codec::encode(&grant).into(), Bytes::new(), PATIENCE).await;
+        assert_ne!(reply.expect("a reply").header.status, Status::Ok);
+    }
+    parent.op(Op::Regrant { handle, write: true, write_end: 0 }).await.expect("still open");
+    let inside = token.narrow(Caveat::Volumes(vec!["shared/f".into()])).expect("valid");
+    assert_eq!(errno(team.connect(inside).await), Some(libc::EACCES));
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forged_tokens_and_tokens_at_the_wrong_port_are_refused() {
+    let team = Team::start(1).await;
+    let token = team.token("bob").await;
+    let forged = Token::new(&ClusterKey::new([1; 32]), token.server(), "bob", token.claims().epoch);
+    let narrowed = token.clone().narrow(Caveat::ReadOnly).expect("valid").text();
+    // The claims of the whole token, with the secret of the narrowed one.
+    let secret = narrowed.rsplit_once('.').expect("parts").1;
+    let widened = format!("{}.{secret}", token.text().rsplit_once('.').expect("parts").0);
+    for token in [forged, Token::of_text(&widened).expect("its form is right")] {
+        assert_eq!(errno(team.connect(token).await), Some(libc::EACCES));
+    }
+    let bob = team.liar(token.clone()).await;
+    let identity = Identity::new(token, Role::Client);
+    assert!(team.core(&Identity { session: bob.session, ..identity.clone() }).await.is_err());
+    let meta =
+        async |identity| Connection::connect(&team.cluster.address, &identity, PATIENCE).await;
+    assert!(meta(bob.identity(0)).await.is_err());
+    for role in [Role::Meta, Role::Data, Role::Controller] {
+        assert!(meta(Identity { role, ..identity.clone() }).await.is_err());
+        assert!(team.core(&Identity { role, ..bob.identity(0) }).await.is_err());
+    }
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grants_end_with_a_revoke_and_with_the_loss_of_a_right() {
+    let team = Team::start(3).await;
+    let token = team.token("bob").await;
+    let ada = team.liar(team.token("ada").await).await;
+    let others = team.core(&ada.identity(0)).await.expect("a connection");
+    let honest = team.fs("bob").await;
+    for revoke in [false, true] {
+        let bob = team.liar(token.clone()).await;
+        let core = team.core(&bob.identity(0)).await.expect("a connection");
+        match revoke {
+            true => team.change(Change::Revoke("bob".into())).await,
+            false => team.share(None).await,
+        }
+        let began = Instant::now();
+        until("the node closes the connection", || async { core.is_closed().then_some(()) }).await;
+        println!("the data port was closed after {:?}", began.elapsed());
+        assert!(team.core(&bob.identity(0)).await.is_err(), "the pass is dead, too");
+        if !revoke {
+            assert_eq!(honest.read_file(b"/users/bob/f").await.expect("his own"), &b"old"[..]);
+            assert!(honest.read_file(b"/shared/f").await.is_err());
+        }
+    }
+    assert!(!others.is_closed());
+    assert_eq!(
+        errno(honest.write_file(b"/users/bob/g", b"", 0, Owner::default()).await),
+        Some(libc::EACCES)
+    );
+    let (name, logins) = ("bob".into(), Vec::new());
+    team.change(Change::AddUser { name, is_admin: None, logins, job_limits: None }).await;
+    assert_eq!(errno(team.connect(token).await), Some(libc::EACCES), "old tokens stay dead");
+    team.fs("bob").await.read_file(b"/users/bob/f").await.expect("with a new token");
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_outlives_its_token_only_if_the_file_gets_a_new_one() {
+    let team = Team::start(1).await;
+    let token = team.token("bob").await;
+    let short = token.clone().narrow(in_seconds(4)).expect("valid");
+    let file = team.cluster.path("token");
+    std::fs::write(&file, short.text()).expect("written");
+    let renewed =
+        team.connect(Credential::of_token_file(&file).expect("a token")).await.expect("valid");
+    let session = renewed.cluster().session();
+    let ending = team.connect(short).await.expect("valid");
+    std::fs::write(&file, token.narrow(in_seconds(3_600)).expect("valid").text()).expect("written");
+    let error = until("the token ends", || async { ending.statfs().await.err() }).await;
+    assert_eq!(error.errno(), libc::EACCES);
+    renewed.write_file(b"/users/bob/g", b"new", 0o600, Owner::default()).await.expect("renewed");
+    assert_eq!(renewed.cluster().session(), session);
+    team.cluster.stop().await;
+}

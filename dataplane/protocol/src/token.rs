@@ -1,0 +1,267 @@
+//! Tokens: what a user has in place of the cluster key (R115). No I/O.
+//!
+//! A token is a macaroon (Birgisson et al., NDSS 2014). Its *claims* are a user, that user's epoch,
+//! and caveats. Its *secret* is the end of a chain of HMACs: the cluster key signs user and epoch,
+//! and each MAC is the key for the next caveat. So a holder can add a caveat, and can't remove one.
+//! Servers store no token: they compute the secret from the claims.
+
+use crate::auth::{ClusterKey, MAC_BYTES};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use sha2::{Digest, Sha256};
+
+/// Limit of the text of a token's claims. It fits into a handshake, and into an HTTP header.
+pub const CLAIMS_BYTES_MAX: usize = 2048;
+/// Limit of a user's name, in bytes.
+pub const USER_BYTES_MAX: usize = 64;
+/// A token's text begins with its format.
+const PREFIX: &str = "ebb1.";
+/// The same for an access key of S3.
+const ACCESS_KEY_PREFIX: &str = "EBB1";
+
+/// Why a text is no token.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BadToken {
+    /// It hasn't the form of a token.
+    #[error("this is no token, or a part of it is missing: `ebb token create` prints one")]
+    Form,
+    /// A caveat that this program can't enforce.
+    #[error("the token has a caveat that this version of ebb doesn't know")]
+    UnknownCaveat,
+    /// More than [`CLAIMS_BYTES_MAX`].
+    #[error("a token's user and caveats have {CLAIMS_BYTES_MAX} bytes at most")]
+    TooLong,
+}
+
+/// Whether a user may have this name: letters, digits, `.`, `_`, `-` and `@`.
+pub fn is_user_name(name: &str) -> bool {
+    let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"._-@".contains(&b);
+    (1..=USER_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
+}
+
+/// Whether a volume may have this path. It has no slash at either end.
+pub fn is_volume_path(path: &str) -> bool {
+    let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.len() <= 255;
+    path.split('/').all(is_name) && !path.contains(char::is_control)
+}
+
+/// A restriction. All caveats of a token hold together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Caveat {
+    /// Only the volumes with these paths ([`is_volume_path`]).
+    Volumes(Vec<String>),
+    /// No changes.
+    ReadOnly,
+    /// Only before this time, in seconds since 1970.
+    Until(u64),
+}
+
+impl Caveat {
+    fn text(&self) -> String {
+        match self {
+            Self::Volumes(paths) => format!("volumes {}", paths.join("\t")),
+            Self::ReadOnly => "read-only".into(),
+            Self::Until(seconds) => format!("until {seconds}"),
+        }
+    }
+
+    fn of_text(text: &str) -> Result<Self, BadToken> {
+        match text.split_once(' ') {
+            None if text == "read-only" => Ok(Self::ReadOnly),
+            Some(("until", time)) => time.parse().map(Self::Until).map_err(|_| BadToken::Form),
+            Some(("volumes", paths)) if paths.split('\t').all(is_volume_path) => {
+                Ok(Self::Volumes(paths.split('\t').map(str::to_owned).collect()))
+            }
+            Some(("volumes", _)) => Err(BadToken::Form),
+            _ => Err(BadToken::UnknownCaveat),
+        }
+    }
+
+    fn sign(&self, before: [u8; MAC_BYTES]) -> [u8; MAC_BYTES] {
+        ClusterKey::new(before).sign(&[b"ebb-caveat", self.text().as_bytes()])
+    }
+}
+
+/// What a token says. It is no secret, and proves nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claims {
+    /// The user's name.
+    pub user: String,
+    /// The user's epoch when the token was made. A revoke begins another.
+    pub epoch: u64,
+    /// In the order in which they were added.
+    pub caveats: Vec<Caveat>,
+}
+
+impl Claims {
+    fn first_line(&self) -> String {
+        format!("{} {}", self.user, self.epoch)
+    }
+
+    /// One line for user and epoch, and one for each caveat.
+    pub fn text(&self) -> String {
+        self.caveats.iter().fold(self.first_line(), |text, c| text + "\n" + &c.text())
+    }
+
+    /// The reverse of [`Self::text`]. Claims have only one text.
+    pub fn of_text(text: &str) -> Result<Self, BadToken> {
+        if text.len() > CLAIMS_BYTES_MAX {
+            return Err(BadToken::TooLong);
+        }
+        let mut lines = text.split('\n');
+        let (user, epoch) = lines.next().and_then(|l| l.split_once(' ')).ok_or(BadToken::Form)?;
+        let epoch = epoch.parse().map_err(|_| BadToken::Form)?;
+        let caveats = lines.map(Caveat::of_text).collect::<Result<_, _>>()?;
+        let claims = Self { user: user.to_owned(), epoch, caveats };
+        (is_user_name(user) && claims.text() == text).then_some(claims).ok_or(BadToken::Form)
+    }
+
+    fn of_base64(text: &str) -> Result<Self, BadToken> {
+        let bytes = BASE64.decode(text).map_err(|_| BadToken::Form)?;
+        Self::of_text(str::from_utf8(&bytes).map_err(|_| BadToken::Form)?)
+    }
+
+    /// The claims as an access key of S3: letters, digits, `-` and `_`.
+    pub fn access_key(&self) -> String {
+        format!("{ACCESS_KEY_PREFIX}{}", BASE64.encode(self.text()))
+    }
+
+    /// The reverse of [`Self::access_key`].
+    pub fn of_access_key(access_key: &str) -> Result<Self, BadToken> {
+        Self::of_base64(access_key.strip_prefix(ACCESS_KEY_PREFIX).ok_or(BadToken::Form)?)
+    }
+
+    /// The secret that the holder of a token with these claims has.
+    pub fn secret(&self, key: &ClusterKey) -> [u8; MAC_BYTES] {
+        let first = key.sign(&[b"ebb-token", self.first_line().as_bytes()]);
+        self.caveats.iter().fold(first, |mac, caveat| caveat.sign(mac))
+    }
+
+    /// When the token ends, in seconds since 1970; `u64::MAX`: never.
+    pub fn until(&self) -> u64 {
+        let end = |c: &Caveat| if let Caveat::Until(end) = c { *end } else { u64::MAX };
+        self.caveats.iter().map(end).min().unwrap_or(u64::MAX)
+    }
+
+    /// A hash of all but the end. A token and the one that replaces it have the same (R117).
+    pub fn principal(&self) -> u128 {
+        let mut lasting = self.clone();
+        lasting.caveats.retain(|c| !matches!(c, Caveat::Until(_)));
+        let hash = Sha256::digest(lasting.text());
+        hash.into_iter().take(16).fold(0, |sum, byte| sum << 8 | u128::from(byte))
+    }
+}
+
+/// A user's credential.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token {
+    claims: Claims,
+    secret: [u8; MAC_BYTES],
+    server: [u8; 32],
+}
+
+impl std::fmt::Debug for Token {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Token").field("claims", &self.claims).finish_non_exhaustive()
+    }
+}
+
+impl Token {
+    /// A token without caveats. `server` is the public key that the cluster's servers show in TLS.
+    pub fn new(key: &ClusterKey, server: [u8; 32], user: &str, epoch: u64) -> Self {
+        let claims = Claims { user: user.to_owned(), epoch, caveats: Vec::new() };
+        Self { secret: claims.secret(key), claims, server }
+    }
+
+    /// Adds a caveat. Needs no server.
+    pub fn narrow(mut self, caveat: Caveat) -> Result<Self, BadToken> {
+        self.secret = caveat.sign(self.secret);
+        self.claims.caveats.push(caveat);
+        // A path with a line break would be read as other caveats.
+        (Claims::of_text(&self.claims.text())? == self.claims).then_some(self).ok_or(BadToken::Form)
+    }
+
+    /// Its claims.
+    pub fn claims(&self) -> &Claims {
+        &self.claims
+    }
+
+    /// Its secret. In hexadecimal digits this is the secret key of S3.
+    pub fn secret(&self) -> [u8; MAC_BYTES] {
+        self.secret
+    }
+
+    /// The servers' public key.
+    pub fn server(&self) -> [u8; 32] {
+        self.server
+    }
+
+    /// The text that users keep secret: one word of letters, digits, `.`, `-` and `_`.
+    pub fn text(&self) -> String {
+        let keys = BASE64.encode([self.secret, self.server].concat());
+        format!("{PREFIX}{}.{keys}", BASE64.encode(self.claims.text()))
+    }
+
+    /// The reverse of [`Self::text`]. Ignores white space around it.
+    pub fn of_text(text: &str) -> Result<Self, BadToken> {
+        let parts = text.trim().strip_prefix(PREFIX).and_then(|rest| rest.split_once('.'));
+        let (claims, keys) = parts.ok_or(BadToken::Form)?;
+        let keys = BASE64.decode(keys).map_err(|_| BadToken::Form)?;
+        let (&[secret, server], []) = keys.as_chunks() else { return Err(BadToken::Form) };
+        Ok(Self { claims: Claims::of_base64(claims)?, secret, server })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn narrowed(key: &ClusterKey) -> Token {
+        let volumes = Caveat::Volumes(vec!["teams/a b".into(), "ü".into()]);
+        let caveats = [volumes, Caveat::Until(9), Caveat::ReadOnly, Caveat::Until(12)];
+        let token = Token::new(key, [3; 32], "ada", 5);
+        caveats.into_iter().try_fold(token, Token::narrow).expect("valid caveats")
+    }
+
+    #[test]
+    fn a_holder_adds_caveats_and_removes_none() {
+        let key = ClusterKey::new([7; 32]);
+        let token = narrowed(&key);
+        assert_eq!(Token::of_text(&format!("{}\n", token.text())), Ok(token.clone()));
+        assert_eq!(Claims::of_access_key(&token.claims.access_key()).as_ref(), Ok(&token.claims));
+        assert_eq!((token.claims.secret(&key), token.claims.until()), (token.secret, 9));
+        assert_ne!(token.claims.secret(&ClusterKey::new([8; 32])), token.secret);
+        let changes: [fn(&mut Claims); 5] = [
+            |c| drop(c.caveats.pop()),
+            |c| drop(c.caveats.remove(0)),
+            |c| c.caveats[1] = Caveat::Until(10),
+            |c| c.epoch += 1,
+            |c| c.user.push('m'),
+        ];
+        for change in changes {
+            let mut claims = token.claims.clone();
+            change(&mut claims);
+            assert_ne!(claims.secret(&key), token.secret, "{claims:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_end_leaves_the_principal_as_it_is() {
+        let token = Token::new(&ClusterKey::new([7; 32]), [3; 32], "ada", 5);
+        let with = |caveat| token.clone().narrow(caveat).expect("valid").claims.principal();
+        assert_eq!(with(Caveat::Until(1)), token.claims.principal());
+        assert_ne!(with(Caveat::ReadOnly), token.claims.principal());
+    }
+
+    #[test]
+    fn claims_that_are_unknown_or_ambiguous_are_refused() {
+        assert_eq!(Claims::of_text("ada 5\nonly mondays"), Err(BadToken::UnknownCaveat));
+        for text in ["", "ada", "ada 05", "ada +5", "a/b 5", "ada 5\nvolumes a/../b", "ada 5\n"] {
+            assert!(Claims::of_text(text).is_err(), "{text:?}");
+        }
+        let token = Token::new(&ClusterKey::new([7; 32]), [3; 32], "ada", 5);
+        for path in ["a\nread-only", "a\tb", "/a", &"a/".repeat(2000)] {
+            assert!(token.clone().narrow(Caveat::Volumes(vec![path.into()])).is_err(), "{path:?}");
+        }
+    }
+}

@@ -1,0 +1,3 @@
+//! Tokens and access keys.
+#![no_main]
+libfuzzer_sys::fuzz_target!(|data: &[u8]| ebb_dataplane_protocol::hostile::token(data));

@@ -1,0 +1,93 @@
+//! Checks stamps and accounts against the roster and the jobs, and repairs them.
+
+use super::{Check, Found, finding};
+use crate::Reader;
+use crate::counters::Counter;
+use crate::inode::Inode;
+use crate::quota::{Usage, accounts_of};
+use crate::tables::*;
+use crate::volume::paths_of;
+use ebb_dataplane_protocol::VolumeId;
+use ebb_metaplane_protocol::FsResult;
+use ebb_metaplane_protocol::check::{Repair, Rule};
+use ebb_metaplane_protocol::roster::Limits;
+use std::collections::BTreeMap;
+
+impl Reader<'_> {
+    /// The accounts that must exist, with their limits.
+    fn accounts_due(&self) -> FsResult<BTreeMap<VolumeId, Limits>> {
+        let roster = self.roster()?;
+        let volumes = roster.volumes.iter().map(|v| (v.id, v.limits));
+        let users = roster.users.iter().map(|u| (VolumeId::of_jobs(u.id), u.job_limits));
+        let jobs = self.all_jobs()?.into_iter().map(|(_, job)| (job.volume, Limits::default()));
+        Ok(volumes.chain(users).chain(jobs).collect())
+    }
+
+    fn account_ids(&self) -> FsResult<Vec<VolumeId>> {
+        let all = self.scan_prefix(&[ACCOUNT], None, usize::MAX);
+        all.iter().map(|(k, _)| u64_at(k, 1).map(VolumeId)).collect()
+    }
+}
+
+/// Checks all records that follow from the roster.
+pub(super) fn roster(r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
+    let (roster, due) = (r.roster()?, r.accounts_due()?);
+    let paths = r.scan_prefix(&[VOLUME_PATH], None, usize::MAX);
+    let has_limits = |(id, limits): (&VolumeId, &Limits)| {
+        r.account(*id).is_ok_and(|account| account.is_some_and(|a| a.limits == *limits))
+    };
+    let is_right = paths.into_iter().eq(paths_of(&roster))
+        && r.roster_version()? == roster.version
+        && r.counter(Counter::Volumes)? == roster.volumes.len() as u64
+        && r.account_ids()?.len() == due.len()
+        && due.iter().all(has_limits);
+    if !is_right {
+        let what = "the records of volumes differ from the roster and the jobs";
+        found(finding(Rule::Volume, what, Repair::Volumes));
+    }
+    Ok(())
+}
+
+impl Check {
+    /// Checks an inode's stamp, and adds the inode to the sums.
+    pub(super) fn stamp(&mut self, r: Reader<'_>, n: &Inode, found: Found<'_>) -> FsResult<()> {
+        let by = n.charge().usage.since(Usage::default());
+        accounts_of(n.volume).for_each(|id| self.used.entry(id).or_default().add(by));
+        // A path that leads nowhere has its own finding.
+        if !r.is_stamping()?
+            && let Ok(right) = r.stamp_for(n)
+            && right != n.volume
+        {
+            let what = format!("inode {} is in volume {right}, but says {}", n.id, n.volume);
+            found(finding(Rule::Volume, what, Repair::Volumes));
+        }
+        Ok(())
+    }
+
+    pub(super) fn account(&mut self, r: Reader<'_>, k: &[u8], found: Found<'_>) -> FsResult<()> {
+        let volume = VolumeId(u64_at(k, 1)?);
+        let right = self.used.get(&volume).copied().unwrap_or_default();
+        if let Some(account) = r.account(volume)?.filter(|account| account.used != right) {
+            let text = |Usage { names, bytes, nameless_bytes }| {
+                format!("{names} names and {bytes} bytes ({nameless_bytes} without a name)")
+            };
+            let what = format!("volume {volume}: {}, but has {}", text(account.used), text(right));
+            let (by, repairs) = (right.since(account.used), r.counter(Counter::Repairs)?);
+            found(finding(Rule::Volume, what, Repair::Usage { volume, by, repairs }));
+        }
+        Ok(())
+    }
+}
+
+impl Ctx<'_> {
+    pub(super) fn mend_volumes(&mut self) -> FsResult<()> {
+        self.follow_roster()?;
+        let due = self.read().accounts_due()?;
+        for stray in self.read().account_ids()?.into_iter().filter(|id| !due.contains_key(id)) {
+            self.accounts().close(stray);
+        }
+        due.into_iter().for_each(|(volume, limits)| self.accounts().open(volume, limits));
+        self.begin_pass();
+        Ok(())
+    }
+}

@@ -1,0 +1,278 @@
+//! What a token allows, and what each request needs (R116, R120). No I/O.
+//!
+//! The leader and the gateway both ask [`Rights`]. No match here has a wildcard, so a new request
+//! can't be added without saying what it needs.
+
+use crate::admin::AdminCall;
+use crate::op::Op;
+use crate::query::Query;
+use crate::roster::{Change, Right, Roster, is_within};
+use crate::{FsError, FsResult, xattr};
+use ebb_dataplane_protocol::token::{Caveat, Claims};
+use ebb_dataplane_protocol::{HandleId, InodeId, UserId, VolumeId};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Stands for all jobs of a token's user in a caveat.
+pub const JOBS_PATH: &str = ".ebb/jobs";
+
+/// A volume that a token may use.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Allowed {
+    /// Its number.
+    pub id: VolumeId,
+    /// From the root, without a slash at either end.
+    pub path: String,
+    /// What the token may do there.
+    pub right: Right,
+}
+
+/// What a token allows: what the roster gives its user, less its caveats.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Rights {
+    /// The user's number.
+    pub user: UserId,
+    /// The version of the roster.
+    pub roster: u64,
+    /// What it may do in the whole tree. Only an admin has this.
+    pub everywhere: Option<Right>,
+    /// What it may do with its user's jobs.
+    pub jobs: Option<Right>,
+    /// In the order of their numbers.
+    pub volumes: Vec<Allowed>,
+}
+
+/// The error for a token that may read where it wants to write.
+pub fn read_only() -> FsError {
+    FsError::Denied("the token may only read here".into())
+}
+
+impl Roster {
+    /// The rights of a token whose secret was proved. The caller checks [`Claims::until`].
+    pub fn rights(&self, claims: &Claims) -> FsResult<Rights> {
+        let user = self.user(&claims.user).ok().filter(|u| u.epoch == claims.epoch);
+        let Some(user) = user.filter(|user| !user.is_revoked) else {
+            return Err(FsError::Denied("the token was revoked: ask for a new one".into()));
+        };
+        let is_read_only = claims.caveats.contains(&Caveat::ReadOnly);
+        let most = if is_read_only { Right::Read } else { Right::Write };
+        let lists = claims.caveats.iter().filter_map(|caveat| match caveat {
+            Caveat::Volumes(paths) => Some(paths),
+            Caveat::ReadOnly | Caveat::Until(_) => None,
+        });
+        let lists: Vec<&Vec<String>> = lists.collect();
+        let is_listed = |path: &str| lists.iter().all(|list| list.iter().any(|p| p == path));
+        let mut volumes = Vec::new();
+        for volume in &self.volumes {
+            let right = user.is_admin.then_some(Right::Write).or(volume.right_of(user.id));
+            let (Some(right), path) = (right, &volume.path) else { continue };
+            let mut listed = lists.iter().copied().flatten();
+            if let Some(inside) = listed.find(|p| *p != path && is_within(p, path)) {
+                return Err(FsError::Denied(format!(
+                    "the token names /{inside}, but tokens are for whole volumes, such as /{path}"
+                )));
+            }
+            if is_listed(path) {
+                volumes.push(Allowed { id: volume.id, path: path.clone(), right: right.min(most) });
+            }
+        }
+        volumes.sort_unstable_by_key(|volume| volume.id);
+        Ok(Rights {
+            user: user.id,
+            roster: self.version,
+            everywhere: (user.is_admin && lists.is_empty()).then_some(most),
+            jobs: is_listed(JOBS_PATH).then_some(most),
+            volumes,
+        })
+    }
+
+    /// Whether a token that is no operator's may make a change: an owner may give a right in its
+    /// volume. It may not take one, because that ends the other user's sessions (R118).
+    pub fn is_owners_to_make(&self, rights: &Rights, change: &Change) -> bool {
+        let Change::Share { path, user, right } = change else { return false };
+        let Ok(volume) = self.volume(path) else { return false };
+        let before = self.user(user).ok().and_then(|user| volume.right_of(user.id));
+        let may_write = rights.right_in(volume.id) == Some(Right::Write);
+        volume.owner == rights.user && may_write && *right >= before
+    }
+}
+
+impl Rights {
+    /// Whether the token may do all that a client with the cluster key may.
+    pub fn is_operator(&self) -> bool {
+        self.everywhere == Some(Right::Write)
+    }
+
+    /// What the token may do with an inode of this volume ([`Attr::volume`](crate::Attr::volume)).
+    pub fn right_in(&self, volume: VolumeId) -> Option<Right> {
+        let own = match volume.job_owner() {
+            Some(owner) => self.jobs.filter(|_| owner == self.user),
+            None => {
+                let at = self.volumes.binary_search_by_key(&volume, |allowed| allowed.id);
+                at.ok().map(|at| self.volumes[at].right)
+            }
+        };
+        own.max(self.everywhere)
+    }
+
+    /// Checks an access to an inode of this volume. `Stale` if the token may not even read it: that
+    /// is also the error for an inode that doesn't exist.
+    pub fn check(&self, volume: VolumeId, wanted: Right) -> FsResult<()> {
+        match self.right_in(volume) {
+            None => Err(FsError::Stale),
+            Some(right) if right < wanted => Err(read_only()),
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// The token's volume that has this path. Paths have no slash at either end.
+    pub fn volume_at(&self, path: &str) -> Option<&Allowed> {
+        self.volumes.iter().find(|volume| is_within(path, &volume.path))
+    }
+
+    /// The names in a directory outside of volumes that lead to the token's volumes, in order.
+    pub fn names_in(&self, dir: &str) -> Vec<&str> {
+        let below = self.volumes.iter().filter(|v| v.path != dir && is_within(&v.path, dir));
+        let rests = below.map(|volume| volume.path[dir.len()..].trim_start_matches('/'));
+        let mut names: Vec<&str> = rests.filter_map(|rest| rest.split('/').next()).collect();
+        names.sort_unstable();
+        names.dedup();
+        names
+    }
+}
+
+/// The token with which a session was opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Holder {
+    /// Its user.
+    pub user: UserId,
+    /// [`Claims::principal`].
+    pub principal: u128,
+    /// [`Claims::until`].
+    pub until: u64,
+    /// The version of the roster that allowed the session.
+    pub roster: u64,
+}
+
+/// Something that a request needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// A right in an inode's volume.
+    Inode(InodeId, Right),
+    /// The same for the inode of one of the session's handles.
+    Handle(HandleId, Right),
+    /// The right to change this job.
+    Job(u64),
+    /// The right to begin a job.
+    NewJob,
+    /// The rights of an operator, for this.
+    Operator(&'static str),
+}
+
+impl Op {
+    /// What a token needs for it. The first inode is the one that selects the metadata shard.
+    pub fn needs(&self) -> Vec<Need> {
+        let write = |inode: &InodeId| Need::Inode(*inode, Right::Write);
+        let right = |writes| if writes { Right::Write } else { Right::Read };
+        match self {
+            Self::Create { parent, .. }
+            | Self::Mkdir { parent, .. }
+            | Self::Symlink { parent, .. }
+            | Self::Mknod { parent, .. }
+            | Self::Unlink { parent, .. }
+            | Self::Rmdir { parent, .. }
+            | Self::Reserve { dir: parent, .. } => vec![write(parent)],
+            Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
+            Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
+            Self::Publish(p) => vec![write(&p.parent), write(&p.commit.inode)],
+            Self::Open { inode, open } => {
+                vec![Need::Inode(*inode, right(open.write || open.truncate))]
+            }
+            Self::Regrant { handle, write, .. } => vec![Need::Handle(*handle, right(*write))],
+            Self::Append { inode, handle } => {
+                let handle = handle.map(|handle| Need::Handle(handle, Right::Write));
+                handle.into_iter().chain([write(inode)]).collect()
+            }
+            Self::Commit(commit) | Self::Release { commit: Some(commit), .. } => {
+                vec![write(&commit.inode)]
+            }
+            Self::SetXattr { inode, name, .. } if xattr::is_for_operators(name) => {
+                vec![write(inode), Need::Operator("this attribute")]
+            }
+            Self::SetAttr { inode, .. }
+            | Self::SetXattr { inode, .. }
+            | Self::Extend { inode, .. } => vec![write(inode)],
+            Self::Lock { inode, .. } => vec![Need::Inode(*inode, Right::Read)],
+            Self::BeginJob { .. } => vec![Need::NewJob],
+            Self::HoldJob { job, .. } | Self::EndJob { job } => vec![Need::Job(*job)],
+            // These only give up what the session has.
+            Self::Release { commit: None, .. }
+            | Self::ReleaseMany { .. }
+            | Self::ReturnNames { .. } => Vec::new(),
+        }
+    }
+}
+
+impl Query {
+    /// What a token needs for it.
+    pub fn needs(&self) -> Option<Need> {
+        match self {
+            Self::Lookup { parent: inode, .. }
+            | Self::GetAttr(inode)
+            | Self::ReadDir { inode, .. }
+            | Self::ReadNames { inode, .. }
+            | Self::ReadLink(inode)
+            | Self::Parent(inode)
+            | Self::Compare(inode)
+            | Self::Freshen(inode)
+            | Self::Locked(inode, _)
+            | Self::Closing(inode)
+            | Self::Xattrs(inode)
+            | Self::IsThrough(inode)
+            | Self::Lend(inode) => Some(Need::Inode(*inode, Right::Read)),
+            Self::Rights(Some(_)) => Some(Need::Operator("the rights of another token")),
+            // The leader answers these with the token's part only.
+            Self::Resolve { .. } | Self::Jobs | Self::Rights(None) => None,
+            Self::Map { .. } | Self::StatFs => None,
+        }
+    }
+}
+
+impl AdminCall {
+    /// What a token needs for it.
+    pub fn needs(&self) -> Option<Need> {
+        match self {
+            Self::Store { inode } | Self::Warm { inode } => Some(Need::Inode(*inode, Right::Read)),
+            Self::Flush { inode, .. } | Self::Evict { inode } => {
+                Some(Need::Inode(*inode, Right::Write))
+            }
+            // The leader answers with the token's part only.
+            Self::Volumes => None,
+            Self::Change(_)
+            | Self::Users
+            | Self::Token(_)
+            | Self::Revert
+            | Self::Status
+            | Self::SetDesired { .. }
+            | Self::Size(_)
+            | Self::Resize { .. }
+            | Self::Warn(_)
+            | Self::SetNodeState { .. }
+            | Self::MovePg { .. }
+            | Self::Shutdown { .. }
+            | Self::ConfirmShutdown
+            | Self::Resume
+            | Self::Abandon { .. }
+            | Self::Forget { .. }
+            | Self::StoreLost { .. }
+            | Self::Check(_)
+            | Self::Repair(_)
+            | Self::Strays
+            | Self::Dump(_)
+            | Self::Load(..)
+            | Self::Voters
+            | Self::AddVoter { .. }
+            | Self::RemoveVoter { .. }
+            | Self::Shards => Some(Need::Operator("this command")),
+        }
+    }
+}

@@ -1,0 +1,425 @@
+//! The roster: all users and volumes of a cluster, and the changes that operators make (R113,
+//! R119).
+//!
+//! The first metadata shard decides each change. The other shards copy the whole roster, and so
+//! does the bucket.
+
+use crate::job::RESERVED;
+use crate::{FsError, FsResult};
+use ebb_dataplane_protocol::codec;
+use ebb_dataplane_protocol::token::{USER_BYTES_MAX, is_user_name, is_volume_path};
+use ebb_dataplane_protocol::{UserId, VolumeId};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Limit of the encoded roster, which is one log entry. About 3,000 users with a volume each fit.
+pub const ROSTER_BYTES_MAX: usize = 512 << 10;
+/// Limit of a volume's path, in bytes. It leaves half of a key of S3 for what is below.
+const PATH_BYTES_MAX: usize = 512;
+
+/// Limits of a volume; `u64::MAX`: none.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct Limits {
+    /// Bytes of files.
+    pub bytes: u64,
+    /// Names.
+    pub names: u64,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { bytes: u64::MAX, names: u64::MAX }
+    }
+}
+
+/// What may be done in a volume.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Right {
+    /// List, read and lock.
+    Read,
+    /// Also change everything, whatever its owner and mode are.
+    Write,
+}
+
+/// An identity at an OpenID Connect provider.
+#[derive(
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct Login {
+    /// The claim `iss` of its tokens.
+    pub issuer: String,
+    /// The claim `sub`.
+    pub subject: String,
+}
+
+/// A user. The roster keeps a revoked one, who may still own volumes.
+#[derive(
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct User {
+    /// Its number, from 1 on.
+    pub id: UserId,
+    /// Its name.
+    pub name: String,
+    /// Only tokens of this epoch are valid. It is a version of the roster.
+    pub epoch: u64,
+    /// The version of the roster that last took a right away. Older sessions end (R118).
+    pub lost_at: u64,
+    /// May do all that the cluster key allows a client.
+    pub is_admin: bool,
+    /// Gets no token.
+    pub is_revoked: bool,
+    /// Identities that get a token of this user.
+    pub logins: Vec<Login>,
+    /// Limits of all its jobs together.
+    pub job_limits: Limits,
+}
+
+/// A directory with its own rights and quota.
+#[derive(
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct Volume {
+    /// Its number, which no other volume ever gets.
+    pub id: VolumeId,
+    /// From the root, without a slash at either end.
+    pub path: String,
+    /// Who writes, and pays. [`UserId::OPERATOR`]: no user.
+    pub owner: UserId,
+    /// Other users.
+    pub shares: Vec<(UserId, Right)>,
+    /// Its quota.
+    pub limits: Limits,
+}
+
+impl Volume {
+    /// What a user may do here, apart from being an admin.
+    pub fn right_of(&self, user: UserId) -> Option<Right> {
+        let shared = || self.shares.iter().find(|(id, _)| *id == user).map(|(_, right)| *right);
+        (self.owner == user).then_some(Right::Write).or_else(shared)
+    }
+}
+
+/// Whether `path` is `dir`, or below it. Paths have no slash at either end; the root's is empty.
+pub fn is_within(path: &str, dir: &str) -> bool {
+    let rest = path.strip_prefix(dir);
+    dir.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// All users and volumes.
+#[derive(
+    Clone,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct Roster {
+    /// Grows with each change, to at least the time in ms. So a roster that is begun again repeats
+    /// no epoch. 0: there was no change yet.
+    pub version: u64,
+    /// The number of the newest volume.
+    pub last_volume: VolumeId,
+    /// In the order of their numbers, without a gap.
+    pub users: Vec<User>,
+    /// None is below another.
+    pub volumes: Vec<Volume>,
+}
+
+/// A change of the roster. Each may be repeated.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Change {
+    /// Adds a user, or changes one. A revoked user may get tokens again.
+    AddUser {
+        /// Its name.
+        name: String,
+        /// `None`: as before, or no admin.
+        is_admin: Option<bool>,
+        /// Further logins.
+        logins: Vec<Login>,
+        /// `None`: as before, or no limits.
+        job_limits: Option<Limits>,
+    },
+    /// Ends all tokens, logins and sessions of the user of this name. Its files stay.
+    Revoke(String),
+    /// Makes a directory a volume. The directory needn't exist yet.
+    CreateVolume {
+        /// Its path.
+        path: String,
+        /// The owner's name.
+        owner: Option<String>,
+        /// Its quota.
+        limits: Limits,
+    },
+    /// Makes the volume of this path an ordinary directory. Its files stay.
+    RemoveVolume(String),
+    /// Sets what a user may do in a volume.
+    Share {
+        /// The volume's path.
+        path: String,
+        /// The user's name.
+        user: String,
+        /// `None`: nothing.
+        right: Option<Right>,
+    },
+    /// Sets limits of a volume. `None` leaves one as it is.
+    Limit {
+        /// The volume's path.
+        path: String,
+        /// As in [`Limits`].
+        bytes: Option<u64>,
+        /// As in [`Limits`].
+        names: Option<u64>,
+    },
+}
+
+fn invalid<T>(why: String) -> FsResult<T> {
+    Err(FsError::Invalid(why))
+}
+
+impl Roster {
+    /// The user of a name.
+    pub fn user(&self, name: &str) -> FsResult<&User> {
+        let found = self.users.iter().find(|user| user.name == name);
+        found.ok_or_else(|| FsError::Invalid(format!("no user {name:?}: `ebb user add` adds one")))
+    }
+
+    /// The user of a number.
+    pub fn user_of(&self, id: UserId) -> Option<&User> {
+        self.users.get((id.0 as usize).checked_sub(1)?)
+    }
+
+    fn volume_index(&self, path: &str) -> FsResult<usize> {
+        let found = self.volumes.iter().position(|volume| volume.path == path);
+        found.ok_or_else(|| {
+            FsError::Invalid(format!("/{path} is no volume: `ebb volume list` shows them"))
+        })
+    }
+
+    /// The volume of a path.
+    pub fn volume(&self, path: &str) -> FsResult<&Volume> {
+        Ok(&self.volumes[self.volume_index(path)?])
+    }
+
+    /// The roster after a change at `now_ms`. It has the same version if nothing changes.
+    pub fn changed(&self, change: &Change, now_ms: u64) -> FsResult<Self> {
+        let mut next = self.clone();
+        let version = now_ms.max(self.version.saturating_add(1));
+        next.apply(change, version)?;
+        if next == *self {
+            return Ok(next);
+        }
+        next.version = version;
+        let bytes = |roster: &Self| codec::encode(roster).len();
+        if bytes(&next) > ROSTER_BYTES_MAX.max(bytes(self)) {
+            let most = ROSTER_BYTES_MAX >> 10;
+            return invalid(format!("users, volumes and shares take {most} KiB already"));
+        }
+        for user in &mut next.users {
+            let was_admin = self.user_of(user.id).is_some_and(|before| before.is_admin);
+            let after = |v: &Volume| next.volumes.iter().find(|n| n.id == v.id)?.right_of(user.id);
+            let loses = |v: &Volume| v.right_of(user.id).is_some_and(|r| Some(r) > after(v));
+            if was_admin && !user.is_admin || self.volumes.iter().any(loses) {
+                user.lost_at = version;
+            }
+        }
+        next.check().map(|()| next)
+    }
+
+    fn apply(&mut self, change: &Change, version: u64) -> FsResult<()> {
+        match change {
+            Change::AddUser { name, is_admin, logins, job_limits } => {
+                if self.user(name).is_err() {
+                    self.users.push(User {
+                        id: UserId(self.users.len() as u32 + 1),
+                        name: name.clone(),
+                        epoch: version,
+                        lost_at: 0,
+                        is_admin: false,
+                        is_revoked: false,
+                        logins: Vec::new(),
+                        job_limits: Limits::default(),
+                    });
+                }
+                let user = self.user_mut(name)?;
+                user.is_revoked = false;
+                user.is_admin = is_admin.unwrap_or(user.is_admin);
+                user.job_limits = job_limits.unwrap_or(user.job_limits);
+                user.logins.retain(|login| !logins.contains(login));
+                user.logins.extend(logins.iter().cloned());
+            }
+            Change::Revoke(name) => {
+                let user = self.user_mut(name)?;
+                if !user.is_revoked {
+                    (user.epoch, user.lost_at) = (version, version);
+                    (user.is_revoked, user.is_admin) = (true, false);
+                    user.logins.clear();
+                }
+            }
+            Change::CreateVolume { path, owner, limits } => {
+                let owner = owner.as_ref().map(|name| self.user(name)).transpose()?;
+                let owner = owner.map_or(UserId::OPERATOR, |user| user.id);
+                match self.volume(path) {
+                    Ok(there) if (there.owner, there.limits) == (owner, *limits) => {}
+                    Ok(_) => {
+                        return invalid(format!(
+                            "/{path} is a volume already, with another owner or quota"
+                        ));
+                    }
+                    Err(_) => {
+                        self.last_volume = VolumeId(self.last_volume.0 + 1);
+                        let (id, path, limits) = (self.last_volume, path.clone(), *limits);
+                        self.volumes.push(Volume { id, path, owner, shares: Vec::new(), limits });
+                    }
+                }
+            }
+            Change::RemoveVolume(path) => drop(self.volumes.remove(self.volume_index(path)?)),
+            Change::Share { path, user, right } => {
+                let (id, at) = (self.user(user)?.id, self.volume_index(path)?);
+                let volume = &mut self.volumes[at];
+                if volume.owner == id {
+                    return invalid(format!("{user} owns /{path}, and so may always write there"));
+                }
+                volume.shares.retain(|(other, _)| *other != id);
+                volume.shares.extend(right.map(|right| (id, right)));
+                volume.shares.sort_unstable();
+            }
+            Change::Limit { path, bytes, names } => {
+                let at = self.volume_index(path)?;
+                let limits = &mut self.volumes[at].limits;
+                limits.bytes = bytes.unwrap_or(limits.bytes);
+                limits.names = names.unwrap_or(limits.names);
+            }
+        }
+        Ok(())
+    }
+
+    fn user_mut(&mut self, name: &str) -> FsResult<&mut User> {
+        let at = self.user(name)?.id.0 as usize - 1;
+        Ok(&mut self.users[at])
+    }
+
+    /// Checks all that the other functions rely on. A roster from the bucket needs this.
+    pub fn check(&self) -> FsResult<()> {
+        let (mut names, mut logins) = (BTreeSet::new(), BTreeSet::new());
+        for (at, user) in self.users.iter().enumerate() {
+            if !is_user_name(&user.name) {
+                return invalid(format!(
+                    "a user's name has 1 to {USER_BYTES_MAX} letters, digits, '.', '_', '-' and '@'"
+                ));
+            }
+            if user.id.0 as usize != at + 1 || !names.insert(&user.name) {
+                return invalid(format!("user {} has a wrong number, or exists twice", user.name));
+            }
+            for Login { issuer, subject } in &user.logins {
+                if !logins.insert((issuer, subject)) {
+                    return invalid(format!("{subject} of {issuer} is the login of another user"));
+                }
+            }
+        }
+        let (mut ids, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
+        for Volume { id, path, .. } in &self.volumes {
+            let is_reserved = path.split('/').next().map(str::as_bytes) == Some(RESERVED);
+            if !is_volume_path(path) || is_reserved || path.len() > PATH_BYTES_MAX {
+                return invalid(format!(
+                    "{path:?} can't be a volume: that is a directory below the root and outside of \
+                     /.ebb, with a path of at most {PATH_BYTES_MAX} bytes"
+                ));
+            }
+            let is_given = (1..=self.last_volume.0).contains(&id.0) && id.job_owner().is_none();
+            if !is_given || !ids.insert(id) || !prefixes.insert(format!("{path}/")) {
+                return invalid(format!("/{path} has a wrong number, or is a volume twice"));
+            }
+        }
+        match prefixes.iter().zip(prefixes.iter().skip(1)).find(|(a, b)| b.starts_with(*a)) {
+            Some((a, b)) => invalid(format!("volumes don't nest: /{b} would be in /{a}")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// A volume with the names of its users, and how much of it is used.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+pub struct VolumeStatus {
+    /// From the root, without a slash at either end.
+    pub path: String,
+    /// The owner's name.
+    pub owner: Option<String>,
+    /// Other users. Only the owner and operators see more than their own share.
+    pub shares: Vec<(String, Right)>,
+    /// Its quota.
+    pub limits: Limits,
+    /// Bytes of its files.
+    pub bytes: u64,
+    /// Its names.
+    pub names: u64,
+    /// Whether these numbers are final; if not, the files are still being counted.
+    pub counted: bool,
+}
+
+/// What a metadata shard has of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct VolumeUse {
+    /// The volume.
+    pub id: VolumeId,
+    /// As in [`VolumeStatus`].
+    pub bytes: u64,
+    /// As in [`VolumeStatus`].
+    pub names: u64,
+    /// As in [`VolumeStatus`].
+    pub counted: bool,
+}

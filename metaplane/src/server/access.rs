@@ -1,0 +1,322 @@
+//! The requests of tokens: each is checked here once, before any look-up in S3, recall or wait
+//! (R116, R117, R120). A caller with the cluster key doesn't come here.
+//!
+//! An inode that the token may not read gets the error of one that doesn't exist. An inode that
+//! doesn't exist is refused, too: it may be made before the command is applied.
+
+use super::Call;
+use crate::base::fs_error;
+use crate::service::Service;
+use ebb_dataplane_protocol::token::Claims;
+use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
+use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_metaplane_protocol::op::Name;
+use ebb_metaplane_protocol::rights::{Holder, JOBS_PATH, Need, Rights, read_only};
+use ebb_metaplane_protocol::roster::{Right, Roster};
+use ebb_metaplane_protocol::{
+    AdminCall, AdminReply, FsError, FsResult, Query, QueryReply, Request, Response, SessionCall,
+};
+use ebb_namespace::Reader;
+use ebb_rpc::awake::Instant;
+use ebb_rpc::server::Peer;
+use ebb_voter::raft::clock;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// With the rights of more tokens in memory, all are forgotten.
+const RIGHTS_KEPT_MAX: usize = 4_096;
+/// Another metadata shard serves tokens for this long after it last asked the first one for the
+/// roster. So a revoked token is dead there even if the shards can't reach each other.
+const ROSTER_AGE_MAX: Duration = Duration::from_secs(3);
+
+/// Stands for no session.
+const NOBODY: SessionId = SessionId(0);
+
+/// The roster, and the rights that follow from it.
+#[derive(Default)]
+struct Known {
+    roster: Arc<Roster>,
+    /// By [`Claims::principal`].
+    rights: HashMap<u128, Arc<Rights>>,
+    /// When the question was sent that the first metadata shard has answered last.
+    followed: Option<Instant>,
+}
+
+/// What the leader remembers of the roster.
+#[derive(Default)]
+pub(crate) struct Access(Mutex<Known>);
+
+impl Access {
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that this shard has the roster that the first one had at this time.
+    pub(crate) fn followed(&self, at: Instant) {
+        self.known().followed = Some(at);
+    }
+}
+
+/// A token that is valid now.
+pub(crate) struct Caller {
+    pub(crate) holder: Holder,
+    pub(crate) rights: Arc<Rights>,
+}
+
+impl Caller {
+    /// Whether a session is this token's. One that ends sooner than the opener's may be a copy that
+    /// was narrowed for somebody else.
+    fn owns(&self, opener: &Holder) -> bool {
+        opener.principal == self.holder.principal && opener.until <= self.holder.until
+    }
+
+    fn check(&self, r: Reader<'_>, session: SessionId, need: Need) -> FsResult<()> {
+        let rights = &self.rights;
+        match need {
+            _ if rights.is_operator() => Ok(()),
+            Need::Inode(inode, right) => rights.check(r.volume_of_inode(inode)?, right),
+            Need::Handle(handle, right) => {
+                rights.check(r.volume_of_handle(session, handle)?, right)
+            }
+            Need::Job(job) => match rights.right_in(r.volume_of_job(job)?) {
+                Some(Right::Write) => Ok(()),
+                Some(Right::Read) => Err(read_only()),
+                None => Err(FsError::NoJob(job)),
+            },
+            Need::NewJob if rights.jobs == Some(Right::Write) => Ok(()),
+            Need::NewJob => Err(FsError::Denied(format!(
+                "a job needs a token that may write, for all volumes or for /{JOBS_PATH}"
+            ))),
+            Need::Operator(what) => Err(FsError::Denied(format!(
+                "{what} is for operators, who have the cluster key or an admin's token"
+            ))),
+        }
+    }
+}
+
+/// The session that a request acts in.
+fn session_of(request: &Request) -> Option<SessionId> {
+    match request {
+        Request::Mutate { session, .. }
+        | Request::Query { session, .. }
+        | Request::Session(
+            SessionCall::Renew(session)
+            | SessionCall::Close(session)
+            | SessionCall::Watch(session, _),
+        ) => Some(*session),
+        Request::Session(SessionCall::Open { .. }) => None,
+        Request::Node(_) | Request::Admin(_) | Request::Shard(_) => None,
+    }
+}
+
+/// The response that has this error.
+pub(super) fn failure(request: &Request, error: FsError) -> Response {
+    match request {
+        Request::Mutate { .. } => Response::Op(Err(error)),
+        Request::Query { .. } => Response::Query(Err(error)),
+        Request::Session(_) => Response::Session(Err(error)),
+        Request::Node(_) => Response::Node(Err(error)),
+        Request::Admin(_) => Response::Admin(Err(error)),
+        Request::Shard(_) => Response::Shard(Err(error)),
+    }
+}
+
+impl Service {
+    /// The present roster.
+    pub(crate) fn roster(&self) -> FsResult<Arc<Roster>> {
+        let look = self.voter.peek(|_, r| {
+            let mut known = self.access.known();
+            if known.roster.version != r.roster_version()? {
+                known.roster = Arc::new(r.roster()?);
+                known.rights.clear();
+            }
+            Ok(Arc::clone(&known.roster))
+        });
+        look.map_err(fs_error)?
+    }
+
+    /// What a token allows now. `Denied` if it was revoked, or has ended.
+    pub(super) fn caller(&self, claims: &Claims, principal: u128) -> FsResult<Caller> {
+        let until = claims.until();
+        if until <= (clock::day().0 / 1_000_000_000).unsigned_abs() {
+            return Err(FsError::Denied("the token has ended: get a new one".into()));
+        }
+        let roster = self.roster()?;
+        let mut known = self.access.known();
+        if !self.shard.is_first() && known.followed.is_none_or(|at| at.elapsed() > ROSTER_AGE_MAX) {
+            return Err(crate::base::again("this metadata shard may have an old roster"));
+        }
+        let rights = match known.rights.get(&principal).filter(|r| r.roster == roster.version) {
+            Some(rights) => Arc::clone(rights),
+            None => {
+                let rights = Arc::new(roster.rights(claims)?);
+                if known.rights.len() >= RIGHTS_KEPT_MAX {
+                    known.rights.clear();
+                }
+                known.rights.insert(principal, Arc::clone(&rights));
+                rights
+            }
+        };
+        Ok(Caller {
+            holder: Holder { user: rights.user, principal, until, roster: roster.version },
+            rights,
+        })
+    }
+
+    /// Whether a session exists, and is the caller's.
+    async fn is_callers(&self, caller: &Caller, session: SessionId) -> FsResult<bool> {
+        let opener = || self.voter.peek(|_, r| r.holder_of(session)).map_err(fs_error)?;
+        let opener = match opener()? {
+            None if session != NOBODY && Box::pin(self.admit(session)).await? => opener()?,
+            known => known,
+        };
+        match opener.filter(|opener| caller.owns(opener)) {
+            // The old roster may allow more, and no later change would end this session (R118).
+            Some(opener) if opener.roster > caller.holder.roster => {
+                Err(ebb_namespace::again("this metadata shard has an old roster"))
+            }
+            opener => Ok(opener.is_some()),
+        }
+    }
+
+    fn check_all(
+        &self,
+        caller: &Caller,
+        session: SessionId,
+        needs: impl IntoIterator<Item = Need>,
+    ) -> FsResult<()> {
+        let look = self.voter.peek(|_, r| {
+            needs.into_iter().enumerate().try_for_each(|(i, need)| {
+                match caller.check(r, session, need) {
+                    // The first inode is in a volume here, and a volume is in one shard.
+                    Err(FsError::Elsewhere { .. }) if i > 0 => Err(FsError::CrossDevice),
+                    checked => checked,
+                }
+            })
+        });
+        look.map_err(fs_error)?
+    }
+
+    /// Answers the request of a token.
+    pub(super) async fn respond_to_token(
+        self: &Arc<Self>,
+        peer: &Peer,
+        caller: &Caller,
+        mut request: Request,
+    ) -> Response {
+        if let Some(session) = session_of(&request) {
+            match (self.is_callers(caller, session).await, &mut request) {
+                (Ok(true), _) => {}
+                // A read needs no session.
+                (Ok(false), Request::Query { session, .. }) => *session = NOBODY,
+                (Ok(false), _) => return failure(&request, FsError::SessionExpired),
+                (Err(e), _) => return failure(&request, e),
+            }
+        }
+        match request {
+            Request::Query { session, query } => {
+                Response::Query(self.query_of(caller, session, query).await)
+            }
+            Request::Mutate { session, sequence, answered_below, ref op, .. } => {
+                let Err(e) = self.check_all(caller, session, op.needs()) else {
+                    return self.respond(peer, Some(caller), request).await;
+                };
+                let call = Call { session, sequence, answered_below };
+                Response::Op(Box::pin(self.deny(call, op, e)).await)
+            }
+            Request::Admin(call) => {
+                Response::Admin(Box::pin(self.admin_of(peer, caller, call)).await)
+            }
+            // `respond` refuses the last two to every client.
+            Request::Session(_) | Request::Node(_) | Request::Shard(_) => {
+                self.respond(peer, Some(caller), request).await
+            }
+        }
+    }
+
+    async fn query_of(
+        self: &Arc<Self>,
+        caller: &Caller,
+        session: SessionId,
+        query: Query,
+    ) -> FsResult<QueryReply> {
+        self.check_all(caller, session, query.needs())?;
+        let rights = &caller.rights;
+        let may_read = |volume: VolumeId| rights.right_in(volume).is_some();
+        match query {
+            Query::Rights(None) => Ok(QueryReply::Rights(Rights::clone(rights))),
+            Query::Resolve { path } if rights.everywhere.is_none() => {
+                let top = self.top_of(rights, &path)?;
+                let mut attr = self.resolve(NOBODY, InodeId::ROOT, &path[..top]).await?;
+                if path.len() > top {
+                    attr = self.resolve(session, attr.inode, &path[top..]).await?;
+                }
+                self.check_all(caller, session, [Need::Inode(attr.inode, Right::Read)])
+                    .map_err(|e| if e == FsError::Stale { FsError::NotFound } else { e })?;
+                Ok(QueryReply::Attr(attr))
+            }
+            Query::Parent(_) => match self.counted_query(session, query).await? {
+                QueryReply::Attr(parent) => {
+                    self.check_all(caller, session, [Need::Inode(parent.inode, Right::Read)])?;
+                    Ok(QueryReply::Attr(parent))
+                }
+                other => Ok(other),
+            },
+            query => match self.counted_query(session, query).await? {
+                QueryReply::Jobs(mut jobs) => {
+                    jobs.retain(|job| may_read(job.volume));
+                    Ok(QueryReply::Jobs(jobs))
+                }
+                other => Ok(other),
+            },
+        }
+    }
+
+    /// How many names of a path lead to one of the token's volumes or jobs. `NotFound` if none do.
+    fn top_of(&self, rights: &Rights, path: &[Name]) -> FsResult<usize> {
+        // Each name must be one name of the text.
+        let names = path.iter().map_while(|name| str::from_utf8(name).ok());
+        let text = names.take_while(|name| !name.contains('/')).collect::<Vec<_>>().join("/");
+        if let Some(volume) = rights.volume_at(&text) {
+            return Ok(volume.path.split('/').count());
+        }
+        let job = text.strip_prefix(JOBS_PATH).and_then(|rest| rest.strip_prefix('/'));
+        let number = job.and_then(|rest| rest.split('/').next()?.rsplit_once('-')?.1.parse().ok());
+        let number = number.ok_or(FsError::NotFound)?;
+        match self.voter.peek(|_, r| r.volume_of_job(number)).map_err(fs_error)? {
+            Ok(volume) if rights.right_in(volume).is_some() => Ok(3),
+            Ok(_) | Err(FsError::NoJob(_)) => Err(FsError::NotFound),
+            Err(e) => Err(e),
+        }
+    }
+
+    async fn admin_of(
+        self: &Arc<Self>,
+        peer: &Peer,
+        caller: &Caller,
+        call: AdminCall,
+    ) -> FsResult<AdminReply> {
+        let rights = &caller.rights;
+        match &call {
+            _ if rights.is_operator() => return self.admin(peer.hello.role, call).await,
+            AdminCall::Change(change) if self.roster()?.is_owners_to_make(rights, change) => {}
+            AdminCall::Volumes => return self.volumes(Some(rights)).await.map(AdminReply::Volumes),
+            _ => self.check_all(caller, NOBODY, call.needs())?,
+        }
+        match call {
+            // An operator's flush also waits for the deletes of others, and names those that fail.
+            AdminCall::Flush { inode, wait } => {
+                let (service, rights) = (Arc::clone(self), Arc::clone(rights));
+                let flush =
+                    tokio::spawn(async move { service.flush_in_volume(inode, &rights).await });
+                let report = match wait {
+                    true => flush.await.map_err(|e| FsError::Io(e.to_string()))??,
+                    false => FlushReport::default(),
+                };
+                Ok(AdminReply::Flushed(report))
+            }
+            call => self.admin(peer.hello.role, call).await,
+        }
+    }
+}

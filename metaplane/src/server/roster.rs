@@ -1,0 +1,178 @@
+//! Operators' calls about users and volumes, and the leader's work that follows from the roster
+//! (R114, R118, R119).
+
+use crate::base::{Stop, fs_error};
+use crate::service::Service;
+use ebb_dataplane_protocol::token::Token;
+use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
+use ebb_metaplane_protocol::rights::Rights;
+use ebb_metaplane_protocol::roster::{Change, Volume, VolumeStatus};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, of_key, unexpected};
+use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
+use ebb_voter::raft::clock;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Hard links that one step of a scan reads.
+const STEP: usize = 1_000;
+/// How often the leader looks for volumes that aren't listed, and for a roster that the bucket
+/// lacks.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+impl Service {
+    /// Returns when the change is in force, and in the bucket.
+    pub(super) async fn change_roster(self: &Arc<Self>, change: &Change) -> FsResult<()> {
+        if self.config.bucket.read_only || !self.shard.is_first() {
+            let why = "this cluster takes its users from the bucket, and doesn't write there";
+            return Err(FsError::NotPermitted(why.into()));
+        }
+        if let Change::CreateVolume { path, .. } = change {
+            match of_key(path, self.shard.count) {
+                0 => self.check_border(path).await?,
+                shard => drop(self.ask_shard(shard, ShardCall::CheckBorder(path.clone())).await?),
+            }
+        }
+        {
+            let _alone = self.roster_change.lock().await;
+            if self.voter.read(|_, r| r.counts()).await.map_err(fs_error)??.shutting_down {
+                return Err(FsError::ShuttingDown);
+            }
+            let before = self.roster()?;
+            let roster = before.changed(change, (clock::day().0 / 1_000_000).unsigned_abs())?;
+            if roster.version != before.version {
+                let (roster, after) = (Box::new(roster), Some(before.version));
+                self.submit_internal(Command::SetRoster { roster, after }).await?;
+                self.wakes.roster.notify_one();
+            }
+        }
+        self.end_sessions_that_lost_rights().await?;
+        self.objects.store_roster(false).await.map_err(|e| {
+            FsError::S3Unavailable(format!(
+                "the change holds, but the bucket doesn't have it yet; the cluster keeps trying: {e}"
+            ))
+        })
+    }
+
+    /// Refuses a volume at a path that is no directory, or with a hard link across its border.
+    pub(crate) async fn check_border(self: &Arc<Self>, path: &str) -> FsResult<()> {
+        match self.at_path(path).await {
+            Ok(attr) if attr.kind != FileKind::Directory => return Err(FsError::NotDirectory),
+            Ok(_) | Err(FsError::NotFound) => {}
+            Err(e) => return Err(e),
+        }
+        let mut from = None;
+        loop {
+            let found = self.voter.step(|_, r| r.link_across(path, &mut from, STEP)).await;
+            if let Some(link) = found.map_err(fs_error)?? {
+                return Err(FsError::Invalid(format!(
+                    "the file /{link} has names inside and outside of /{path}: replace one with a copy"
+                )));
+            }
+            if from.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn at_path(self: &Arc<Self>, path: &str) -> FsResult<ebb_metaplane_protocol::Attr> {
+        let names: Vec<_> = path.split('/').map(|name| name.as_bytes().to_vec()).collect();
+        self.resolve(SessionId(0), InodeId::ROOT, &names).await
+    }
+
+    /// Ends the sessions from before their user lost a right, and so their grants (R118).
+    pub(crate) async fn end_sessions_that_lost_rights(&self) -> FsResult<()> {
+        let roster = self.roster()?;
+        if roster.version == 0 {
+            return Ok(());
+        }
+        let mut all = self.voter.peek(|_, r| r.holders()).map_err(fs_error)??;
+        all.retain(|(_, h)| roster.user_of(h.user).is_none_or(|user| h.roster < user.lost_at));
+        match all.is_empty() {
+            true => Ok(()),
+            false => self.end_sessions(all.into_iter().map(|(session, _)| session).collect()).await,
+        }
+    }
+
+    /// The text of a user's token without caveats.
+    pub(super) async fn token_of(&self, name: &str) -> FsResult<String> {
+        let roster = self.voter.read(|_, r| r.roster()).await.map_err(fs_error)??;
+        let user = roster.user(name)?;
+        if user.is_revoked {
+            let why = format!("{name} was revoked: `ebb user add {name}` allows new tokens");
+            return Err(FsError::Invalid(why));
+        }
+        let server = ebb_rpc::tls::public_key(&self.key);
+        Ok(Token::new(&self.key, server, name, user.epoch).text())
+    }
+
+    /// The volumes that a token may use; without one, all.
+    pub(super) async fn volumes(&self, rights: Option<&Rights>) -> FsResult<Vec<VolumeStatus>> {
+        let mut uses = self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??;
+        for reply in self.ask_others(&ShardCall::Uses).await? {
+            let ShardReply::Uses(theirs) = reply else { return unexpected(&reply) };
+            uses.extend(theirs);
+        }
+        let uses: HashMap<_, _> = uses.into_iter().map(|used| (used.id, used)).collect();
+        let roster = self.roster()?;
+        let name = |id: UserId| roster.user_of(id).map(|user| user.name.clone());
+        let status = |volume: &Volume| {
+            let is_shown = |id| {
+                rights
+                    .is_none_or(|r| r.everywhere.is_some() || [volume.owner, id].contains(&r.user))
+            };
+            let shares = volume.shares.iter().filter(|(id, _)| is_shown(*id));
+            let used = uses.get(&volume.id);
+            VolumeStatus {
+                path: volume.path.clone(),
+                owner: name(volume.owner),
+                shares: shares.filter_map(|(id, right)| Some((name(*id)?, *right))).collect(),
+                limits: volume.limits,
+                bytes: used.map_or(0, |used| used.bytes),
+                names: used.map_or(0, |used| used.names),
+                counted: used.is_none_or(|used| used.counted),
+            }
+        };
+        let is_shown = |v: &&Volume| rights.is_none_or(|rights| rights.right_in(v.id).is_some());
+        let mut all: Vec<_> = roster.volumes.iter().filter(is_shown).map(status).collect();
+        all.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(all)
+    }
+
+    /// The leader's loop that lists each volume, because a quota only counts known inodes.
+    pub(crate) async fn run_volumes(self: &Arc<Self>, stop: Stop) {
+        loop {
+            if let Some(Err(e)) = stop.0.run_until_cancelled(self.list_volumes()).await {
+                tracing::debug!(error = %e, "listing a volume failed; retrying");
+            }
+            if stop.wait(&self.wakes.roster, LOOK_EVERY).await {
+                return;
+            }
+        }
+    }
+
+    async fn list_volumes(self: &Arc<Self>) -> FsResult<()> {
+        let roster = self.roster()?;
+        let uses = self.voter.peek(|_, r| r.volume_uses()).map_err(fs_error)??;
+        let uses: HashMap<_, _> = uses.into_iter().map(|used| (used.id, used.counted)).collect();
+        let mut result = Ok(());
+        for Volume { id, path, .. } in &roster.volumes {
+            if of_key(path, self.shard.count) == self.shard.own && uses.get(id) != Some(&true) {
+                result = result.and(match self.at_path(path).await {
+                    Ok(dir) => self.objects.list_below(dir.inode).await,
+                    Err(e) => Err(e),
+                });
+            }
+        }
+        result
+    }
+
+    /// The leader's loop that writes the roster to the bucket, if a change couldn't.
+    pub(crate) async fn run_roster_store(&self, stop: Stop) {
+        while !stop.sleep(LOOK_EVERY).await {
+            if let Err(e) = self.objects.store_roster(false).await {
+                tracing::debug!(error = %e, "storing the roster failed; retrying");
+            }
+        }
+    }
+}

@@ -1,0 +1,157 @@
+"""Users, volumes and tokens, with the commands and mounts that people use (docs/USERS.md)."""
+
+import errno
+import json
+import os
+import time
+
+from harness import check, cluster, wait_for
+from semantics import expect
+
+DENIED = 6
+
+
+class User:
+    """Has a token and the cluster's address, but neither its directory nor its key."""
+
+    def __init__(self, c, name, *caveats):
+        self.c, self.name = c, name
+        self.token = c.ebb("token", "create", "--user", name, *caveats).stdout.strip()
+        self.file = c.dir.parent / f"token-{name}-{len(caveats)}"
+        self.file.write_text(self.token)
+
+    def env(self):
+        meta = json.loads((self.c.dir / "run/endpoints.json").read_text())["meta"]
+        return ["env", f"EBB_DIR={self.c.dir.parent / 'nowhere'}", f"EBB_CLUSTER={','.join(meta)}"]
+
+    def ebb(self, *args, **kw):
+        return self.c.ebb(*args, inside=[*self.env(), f"EBB_TOKEN={self.token}"], **kw)
+
+    def mount(self):
+        return self.c.mount(f"mnt-{self.file.name}", "-o", f"token_file={self.file}", inside=self.env())
+
+
+def team(c):
+    """Ada and Bob, each with a volume."""
+    for name in ("ada", "bob"):
+        c.ebb("user", "add", name)
+        c.ebb("volume", "create", f"/users/{name}", "--owner", name)
+    return User(c, "ada"), User(c, "bob")
+
+
+def volumes(who):
+    return {v["path"]: v for v in json.loads(who.ebb("volume", "list", "--json").stdout)}
+
+
+def test_each_user_has_their_volumes_on_a_mount_and_in_commands():
+    with cluster(s3="any", nodes=1) as c:
+        c.s3.put("data/set/a", b"from the bucket")
+        c.s3.put("private/b", b"nobody's")
+        ada, bob = team(c)
+        c.ebb("volume", "create", "/data", "--owner", "ada")
+        check(volumes(c)["/data"]["bytes"] == 15, f"objects count: {volumes(c)}")
+        ada.ebb("volume", "share", "/data", "bob")
+        a, b = ada.mount(), bob.mount()
+        (a / "users/ada/secret").write_text("hers")
+        (b / "users/bob/dir").mkdir()
+        for i in range(50):
+            (b / f"users/bob/dir/{i}").write_text("his")
+        seen = sorted(os.path.relpath(d, b) for d, _, _ in os.walk(b))
+        check(seen == [".", "data", "data/set", "users", "users/bob", "users/bob/dir"], f"Bob sees {seen}")
+        check((b / "users/bob/../../data/set/a").read_text() == "from the bucket", "Bob reads what is shared")
+        expect(errno.ENOENT, (b / "users/ada/secret").read_text, "another user's file")
+        expect(errno.EACCES, lambda: (b / "data/set/a").write_text(""), "a reader writes")
+        expect(errno.EACCES, (b / "users/eve").mkdir, "a name above the volumes")
+        expect(errno.EXDEV, lambda: (a / "users/ada/secret").rename(a / "data/secret"), "a rename across a border")
+        expect(errno.EXDEV, lambda: os.link(a / "data/set/a", a / "users/ada/a"), "a link across a border")
+        check(sorted(volumes(bob)) == ["/data", "/users/bob"], f"{volumes(bob)}")
+        bob.ebb("mkdir", "-p", "/users/bob/x/y")
+        bob.ebb("cp", "-r", "ebb:/data/set", "ebb:/users/bob/x/y")
+        bob.ebb("flush", "--wait")
+        keys = c.bucket_sizes()
+        check("users/bob/dir/49" in keys and "users/ada/secret" not in keys, f"a flush is for one's own files: {keys}")
+        bob.ebb("evict", "/")
+        bob.ebb("warm", "/data")
+        job = bob.ebb("job", "run", "--", "sh", "-c", 'echo "$EBB_JOB" && echo result >"$EBB_JOB/out"').stdout
+        check(job.startswith(str(b)), f"the job's directory is below his mount: {job}")
+        for command in (["status"], ["scale", 0], ["user", "list"], ["token", "create", "--user", "ada"],
+                        ["volume", "quota", "/users/bob", "--bytes", "1TiB"], ["rm", "/data/set/a"]):
+            refused = bob.ebb(*command, ok=False)
+            check(refused.returncode == DENIED, f"ebb {command}: {refused.returncode} {refused.stderr}")
+        bob.token = bob.ebb("token", "narrow", "--volume", "/users/bob", "--read-only", "--for", "8h").stdout.strip()
+        check("reads /users/bob; for" in bob.ebb("token", "show").stdout, bob.ebb("token", "show").stdout)
+        check(bob.ebb("ls", "/").stdout.split() in (["users"], ["users/"]), bob.ebb("ls", "/").stdout)
+        check(bob.ebb("rm", "/users/bob/dir/0", ok=False).returncode == DENIED, "a narrowed token only reads")
+
+
+def test_wrong_users_volumes_and_tokens_are_told_in_words():
+    with cluster(nodes=1) as c:
+        ada, _ = team(c)
+        m = c.mount()
+        (m / "linked").mkdir()
+        (m / "file").write_text("")
+        os.link(m / "file", m / "linked/file")
+        for command, words in [
+            (["user", "add", "a b"], "letters"),
+            (["user", "revoke", "eve"], "ebb user add"),
+            (["volume", "create", "/"], "below the root"),
+            (["volume", "create", "/users"], "don't nest"),
+            (["volume", "create", "/file"], "not a directory"),
+            (["volume", "create", "/linked"], "names inside and outside"),
+            (["volume", "create", "/new", "--owner", "eve"], "no user"),
+            (["volume", "quota", "/users/ada"], "--bytes"),
+            (["volume", "share", "/none", "ada"], "no volume"),
+            (["token", "create"], "--user"),
+            (["token", "create", "--volume", "/users/ada/below"], "no volume"),
+            (["token", "create", "--volume", "/users/ada", "--user", "bob"], "ebb volume share"),
+            (["token", "create", "--user", "ada", "--for", "8"], "8h"),
+            (["token", "narrow"], "EBB_TOKEN"),
+            (["mv", "/users", "/people"], "keep their names"),
+        ]:
+            refused = c.ebb(*command, ok=False)
+            check(refused.returncode != 0 and words in refused.stderr, f"ebb {command}: {refused.stderr}")
+        check(sorted(volumes(c)) == ["/users/ada", "/users/bob"] and not (m / "new").exists(), "nothing has changed")
+        whole = ada.token
+        secret = whole.rindex(".") + 1
+        for ada.token, words in [(whole[:-9], "part of it is missing"), (whole[:secret] + "A" * 9 + whole[secret + 9:], "damaged")]:
+            refused = ada.ebb("ls", "/", ok=False)
+            check(words in refused.stderr, refused.stderr)
+
+
+def test_a_revoked_token_is_dead_at_once_and_in_the_next_cluster():
+    with cluster(s3="any", nodes=1) as c:
+        ada, bob = team(c)
+        m = bob.mount()
+        (m / "users/bob/file").write_bytes(os.urandom(8 << 20))
+        (m / "users/bob/small").write_text("his")
+        fd = os.open(m / "users/bob/file", os.O_RDONLY)
+
+        def is_dead(call):
+            try:
+                call()
+            except OSError as e:
+                return e.errno in (errno.EACCES, errno.ESTALE)
+
+        def read():
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+            os.pread(fd, 4096, 5 << 20)
+        c.ebb("user", "revoke", "bob")
+        began = time.monotonic()
+        check(b'"is_revoked": true' in c.s3.boto.get_object(Bucket="ebb", Key=".ebb/users")["Body"].read(), "the bucket knows")
+        check(bob.ebb("ls", "/", ok=False).returncode == DENIED, "commands are refused")
+        for call in ((m / "users/bob/small").read_text, read):
+            wait_for("the mount to be refused", lambda: is_dead(call), 30)
+        took = time.monotonic() - began
+        os.close(fd)
+        c.s3.boto.delete_object(Bucket="ebb", Key=".ebb/users")
+        key = (c.dir / "key").read_bytes()
+        c.down()
+        c.up()
+        check(key == (c.dir / "key").read_bytes(), "the new cluster has the same key")
+        refused = bob.ebb("ls", "/", ok=False)
+        check(refused.returncode == DENIED and "revoked" in refused.stderr, f"after a restart: {refused.stderr}")
+        ada.ebb("mkdir", "/users/ada/hers")
+        c.forget_all_but_the_bucket()
+        wait_for("the volume to be counted", lambda: volumes(c)["/users/bob"]["bytes"] == (8 << 20) + 3)
+        check(User(c, "ada").ebb("ls", "/users/ada").stdout.startswith("hers"), "a cluster with a new key has the users")
+        return f"dead on the mount after {took:.1f} s"
