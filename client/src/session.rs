@@ -5,7 +5,7 @@ use crate::Result;
 use crate::cluster::Shared;
 use crate::deadline::turn;
 use crate::error::unexpected;
-use ebb_dataplane_protocol::SessionId;
+use ebb_dataplane_protocol::{SessionId, UserId};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
@@ -25,7 +25,7 @@ struct State {
     id: SessionId,
     epoch: u64,
     ttl: Duration,
-    pass: [u8; 32],
+    pass: (UserId, [u8; 32]),
 }
 
 async fn open(meta: &MetaClient, label: &str, patience: Duration) -> Result<State> {
@@ -69,7 +69,7 @@ impl Session {
     }
 
     /// What data nodes ask of a client without the cluster key.
-    pub(crate) fn pass(&self) -> [u8; 32] {
+    pub(crate) fn pass(&self) -> (UserId, [u8; 32]) {
         self.state().pass
     }
 

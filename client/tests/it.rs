@@ -5,6 +5,7 @@ mod advice;
 mod append;
 mod common;
 mod handles;
+mod hogs;
 mod jobs;
 mod leases;
 mod lent;

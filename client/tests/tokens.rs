@@ -19,9 +19,9 @@ use ebb_rpc::{Connection, Identity, MetaClient, RpcError};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 const ROOT: InodeId = InodeId::ROOT;
-const WRITE: OpenMode = OpenMode { write: true, truncate: false };
+pub(crate) const WRITE: OpenMode = OpenMode { write: true, truncate: false };
 
 /// Ada and Bob, each with a volume that has the file `f`. Bob may read Ada's volume `shared`.
 pub(crate) struct Team {
@@ -145,7 +145,7 @@ impl Liar {
         }
     }
 
-    async fn query(&self, query: Query) -> FsResult<QueryReply> {
+    pub(crate) async fn query(&self, query: Query) -> FsResult<QueryReply> {
         match self.call(Request::Query { session: self.session, query }).await {
             Response::Query(reply) => reply,
             other => panic!("{other:?}"),

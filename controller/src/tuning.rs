@@ -45,6 +45,8 @@ pub struct Tuning {
     pub listing_is_enough: bool,
     /// Metadata in use is compared with the bucket when it is this many milliseconds old.
     pub outside_ms: u64,
+    /// Time between two looks at what the data nodes hold, for the bill.
+    pub census_ms: u64,
 }
 
 impl Default for Tuning {
@@ -65,6 +67,7 @@ impl Default for Tuning {
             lease_reads: false,
             listing_is_enough: false,
             outside_ms: 4_000,
+            census_ms: 60_000,
         }
     }
 }
@@ -100,6 +103,7 @@ impl Tuning {
         };
         let memory = nix::sys::sysinfo::sysinfo().map_or(1 << 40, |machine| machine.ram_total());
         within("min_in_sync", self.min_in_sync.into(), 1, 8)?;
+        within("census_ms", self.census_ms, 100, 3_600_000)?;
         within("outside_ms", self.outside_ms, 1_000, 365 * 24 * 3_600_000)?;
         within("cores_per_node", self.cores_per_node.into(), 1, 256)?;
         within("arena_bytes", self.arena_bytes, 48 << 20, memory)?;

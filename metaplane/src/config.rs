@@ -108,6 +108,8 @@ pub struct Timings {
     pub flush_after_max_ms: u64,
     /// Greatest age of the last comparison with the bucket, for metadata in use. Mounts add 1 s.
     pub outside_ms: u64,
+    /// Time between two censuses of the data nodes, for the bill.
+    pub census_ms: u64,
     /// A data node's lease, counted from when it sent the heartbeat.
     pub lease_ms: u64,
     /// Pause of the leader's loops when nothing wakes them.
@@ -128,6 +130,7 @@ impl Default for Timings {
             flush_after_ms: 5_000,
             flush_after_max_ms: 600_000,
             outside_ms: 4_000,
+            census_ms: 60_000,
             lease_ms: 3_000,
             tick_ms: 500,
             resolve_after_ms: 1_000,

@@ -31,6 +31,7 @@ pub(crate) struct Service {
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
     pub(crate) access: crate::server::access::Access,
+    pub(crate) users: crate::leader::users::Users,
     /// Locked during a change of the roster.
     pub(crate) roster_change: tokio::sync::Mutex<()>,
     pub(crate) port: Arc<ebb_rpc::server::Counters>,

@@ -136,6 +136,7 @@ impl Shared {
             flusher: Arc::new(flusher),
             port: Arc::clone(&self.port),
             access: Default::default(),
+            users: Default::default(),
             roster_change: Default::default(),
             lock_waits: Default::default(),
             sessions: Default::default(),

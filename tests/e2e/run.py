@@ -128,6 +128,7 @@ LONG_TESTS = {
     "replicas.test_a_lost_device_takes_nothing_acked_along",
     "through.test_an_unlink_that_is_sent_again_still_waits_for_its_delete",
     "through.test_write_through_outlasts_a_leader_a_short_outage_and_the_cluster",
+    "users.test_the_day_of_two_users_on_the_page_works_and_its_bill_is_right",
     "voters.test_kill9_and_pauses_of_the_leader_fail_no_call",
 }
 # If this many tests hang, all tests have the same problem.

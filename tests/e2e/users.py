@@ -3,8 +3,12 @@
 import errno
 import json
 import os
+import re
+import subprocess
 import time
+from pathlib import Path
 
+import harness
 from harness import check, cluster, wait_for
 from semantics import expect
 
@@ -155,3 +159,93 @@ def test_a_revoked_token_is_dead_at_once_and_in_the_next_cluster():
         wait_for("the volume to be counted", lambda: volumes(c)["/users/bob"]["bytes"] == (8 << 20) + 3)
         check(User(c, "ada").ebb("ls", "/users/ada").stdout.startswith("hers"), "a cluster with a new key has the users")
         return f"dead on the mount after {took:.1f} s"
+
+
+def usage(who, *args):
+    return {line["path"]: line["byte_seconds"] for line in json.loads(who.ebb("usage", "--json", *args).stdout)}
+
+
+def test_the_day_of_two_users_on_the_page_works_and_its_bill_is_right():
+    with cluster(nodes=1) as c:
+        script = Path(__file__).parents[2] / "docs/two-users.sh"
+        env = c.env() | {"PATH": f"{Path(harness.EBB).resolve().parent}:{os.environ['PATH']}", "WAIT_SECONDS": "60"}
+        day = subprocess.run([script], env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        check(day.returncode == 0, day.stdout)
+        billed, counted = map(int, re.search(r"stored (\d+) byte-seconds; the script has counted (\d+)", day.stdout).groups())
+        check(abs(billed - counted) < counted / 100, day.stdout)
+        for words in ("quota exceeded", "is for operators", "scratch-1 used", "was revoked", "/.ebb/jobs/scratch-1"):
+            check(words in day.stdout, f"no '{words}' in {day.stdout}")
+        return f"billed {billed}, counted {counted} byte-seconds"
+
+
+def test_the_bill_has_what_the_nodes_hold_and_outlives_the_cluster():
+    with cluster(s3="any", nodes=2, census_ms=200, meta_shards=3, outside_ms=3_600_000) as c:
+        ada, bob = team(c)
+        m = ada.mount()
+        (m / "users/ada/data").write_bytes(os.urandom(24 << 20))
+        bob.ebb("mkdir", "/users/bob/empty")
+
+        def cached():
+            """The bytes in the cache. The bill's own clock is the sum of what is stored."""
+            before = usage(ada)["/users/ada"]
+            wait_for("two seconds on the bill", lambda: usage(ada)["/users/ada"]["stored"] > before["stored"] + (48 << 20), pause=0.5)
+            after = usage(ada)["/users/ada"]
+            return (24 << 20) * (after["cached_device"] - before["cached_device"]) / (after["stored"] - before["stored"])
+        wait_for("the cached bytes on the bill", lambda: abs(cached() / (24 << 20) - 1) < 0.01, 30)
+        check(usage(bob) == {} and bob.ebb("usage", "--user", "ada", ok=False).returncode == DENIED, "a bill is private")
+        check(bob.ebb("cache", "clear", "--user", "ada", ok=False).returncode != 0, "so is a cache")
+        c.s3.put("users/ada/outside", b"")
+        c.ebb("cache", "clear", "--user", "ada")
+        check(c.bucket_sizes()["users/ada/data"] == 24 << 20, "a clear flushes")
+        check(ada.ebb("ls", "/users/ada").stdout.split() == ["data", "outside"], "a clear compares with the bucket")
+        wait_for("an empty cache on the bill", lambda: cached() == 0, 30)
+        before = usage(c)["/users/ada"]
+        c.forget_all_but_the_bucket()
+        after = usage(c, "--user", "ada")["/users/ada"]
+        check(after["stored"] > before["stored"] and after["cached_device"] == before["cached_device"], f"{before}, then {after}")
+        check(usage(c, "--since", "2999-01-01") == {}, "a later start leaves it out")
+        check(c.ebb("usage", "--csv").stdout.splitlines()[1].startswith("ada,/users/ada,"), "CSV has a line for each volume")
+
+
+def test_the_audit_trail_has_each_call_and_a_full_disk_fails_none():
+    with cluster(start=False, nodes=1) as c:
+        trail = c.dir.parent / "audit"
+        trail.mkdir()
+        if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", trail]).returncode != 0:
+            raise harness.Skipped("no right to mount a tmpfs")
+        try:
+            c.extra_env["EBB_AUDIT_DIR"] = str(trail)
+            c.up()
+
+            def lines(kind):
+                return [json.loads(line) for file in trail.glob(f"*.{kind}.jsonl") for line in file.read_text().splitlines()]
+
+            def has(kind, **fields):
+                wait_for(f"a line with {fields}", lambda: any(all(v in str(line.get(k)) for k, v in fields.items()) for line in lines(kind)), 10)
+            ada, bob = team(c)
+            m = ada.mount()
+            (m / 'users/ada/a"\n').write_text("hers")
+            (m / 'users/ada/a"\n').rename(m / "users/ada/b")
+            ada.ebb("cat", "/users/ada/b")
+            bob.ebb("scale", 0, ok=False)
+            has("audit", user="ada", action="session", detail="mount on")
+            has("audit", user="ada", action="create", path='/users/ada/a"\n', result="ok")
+            has("audit", user="ada", action="rename", detail="/users/ada/b")
+            has("audit", user="ada", action="open", path="/users/ada/b")
+            has("audit", user="bob", action="admin", result="permission denied")
+            has("admin", user="(key)", detail='Token("bob")')
+            check(not any(ada.token.split(".")[-1] in file.read_text() for file in trail.iterdir()), "no secret is in it")
+            with open(trail / "full", "wb", buffering=0) as full:
+                expect(errno.ENOSPC, lambda: [full.write(bytes(4096)) for _ in range(99)], "the disk is full")
+            for i in range(200):
+                (m / f"users/ada/{i}").mkdir()
+            wait_for("the warning", lambda: "audit trail loses lines" in c.logs())
+            (trail / "full").unlink()
+            c.ebb("user", "revoke", "bob")
+            bob.ebb("ls", "/", ok=False)
+            has("audit", user="bob", result="revoked")
+            made = sum(line.get("action") == "mkdir" for line in lines("audit"))
+            lost = sum(line.get("lost", 0) for line in lines("audit"))
+            check(lost > 0 and made + lost == 200, f"{made} lines, and {lost} lost ones")
+        finally:
+            subprocess.run(["umount", "--lazy", trail])

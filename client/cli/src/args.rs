@@ -78,6 +78,11 @@ pub(crate) enum Command {
     /// Make a token, with which a user reaches their volumes
     #[command(subcommand)]
     Token(crate::user_args::Token),
+    /// Show the bill: bytes times time, stored and cached, by user, volume and job
+    Usage(crate::user_args::Usage),
+    /// Clear a user's cache
+    #[command(subcommand)]
+    Cache(crate::user_args::Cache),
     /// Mount the file system
     Mount(Mount),
     /// Unmount the file system

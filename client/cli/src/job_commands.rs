@@ -8,6 +8,7 @@ use ebb_client::{FileKind, InodeId, JobHints, JobInfo};
 use ebb_controller::run::status;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
+use std::io::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Time limit of a request without a session.
@@ -61,11 +62,29 @@ async fn end(cli: &Cli, names: &[String]) -> Result<(), CliError> {
         let jobs = fs.cluster().jobs().await?;
         let asked: Result<Vec<_>, _> = names.iter().map(|name| named(&jobs, name)).collect();
         for job in asked? {
-            fs.cluster().end_job(job.number).await?;
+            end_and_tell(cli, fs, job.number).await?;
         }
         Ok(())
     })
     .await
+}
+
+/// Ends a job, and tells what it has used, on standard error: standard output is its command's.
+pub(crate) async fn end_and_tell(
+    cli: &Cli,
+    fs: &ebb_client::FileSystem,
+    number: u64,
+) -> Result<(), ebb_client::ClientError> {
+    let jobs = fs.cluster().jobs().await.unwrap_or_default();
+    fs.cluster().end_job(number).await?;
+    if let Some(job) = jobs.iter().find(|job| job.number == number && job.peak_bytes > 0) {
+        let text = match cli.json {
+            true => describe(job).to_string(),
+            false => format!("ebb: {}", crate::usage::of_job(job)),
+        };
+        let _ = writeln!(std::io::stderr(), "{text}");
+    }
+    Ok(())
 }
 
 async fn list(cli: &Cli) -> Result<(), CliError> {
@@ -199,6 +218,7 @@ fn state(job: &JobInfo) -> String {
 
 fn describe(job: &JobInfo) -> serde_json::Value {
     serde_json::json!({
+        "byte_seconds": crate::usage::used_json(job.used), "peak_bytes": job.peak_bytes,
         "number": job.number, "name": job.name(), "label": job.label, "path": job.path(),
         "inode": InodeId::number(job.dir), "holder": job.holder, "until_ns": job.until.0,
         "begun_ns": job.begun.0, "hints": job.hints, "has_ended": job.has_ended,

@@ -60,7 +60,7 @@ pub(crate) async fn run(cli: &Cli, args: &JobRun) -> Result<(), CliError> {
         ];
         let job = cluster.begin_job(&args.label, (&args.hints).into(), Duration::ZERO).await?;
         let code = execute(cli, fs, &args.command, &job, signals).await;
-        let ended = cluster.end_job(job.number).await;
+        let ended = crate::job_commands::end_and_tell(cli, fs, job.number).await;
         Ok((code?, ended))
     })
     .await?;

@@ -137,6 +137,7 @@ fn meta_config(
     meta.voters = config.tuning.meta_voters;
     meta.lease_reads = config.tuning.lease_reads;
     meta.listing_is_enough = config.tuning.listing_is_enough;
+    meta.timings.census_ms = config.tuning.census_ms;
     meta.timings.outside_ms = config.tuning.outside_ms;
     meta.replicas = config.replicas;
     meta.min_in_sync = config.tuning.min_in_sync;

@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Size of a log file at which a new one begins.
 const BYTES_MAX: u64 = 16 << 20;
@@ -25,6 +25,19 @@ pub(crate) fn format_of(asked: &str) -> (bool, String) {
     let words = || asked.split(',').map(str::trim);
     let filters: Vec<&str> = words().filter(|word| *word != "json").collect();
     (words().any(|word| word == "json"), filters.join(","))
+}
+
+/// Gives a full file the name NAME.1, and each older one the next number.
+pub(crate) fn rotate(path: &Path) -> io::Result<()> {
+    let old = |n: u32| {
+        let mut name = OsString::from(path);
+        name.push(format!(".{n}"));
+        PathBuf::from(name)
+    };
+    for n in (1..OLD_FILES).rev() {
+        let _ = std::fs::rename(old(n), old(n + 1));
+    }
+    std::fs::rename(path, old(1))
 }
 
 /// Standard error as a log.
@@ -50,6 +63,11 @@ impl Log {
         Self { path: None, ..Self::of_server() }
     }
 
+    /// Its file, if it has one.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        self.path.as_deref()
+    }
+
     fn up_to(bytes_max: u64) -> Self {
         let path = std::fs::read_link("/proc/self/fd/2").ok().filter(|p| p.is_file());
         // `written` begins at the limit, because an earlier process may have left a long file.
@@ -64,16 +82,8 @@ impl Log {
         if is_current && (own.st_size as u64) < self.bytes_max {
             return Ok(());
         }
-        let old = |n: u32| {
-            let mut name = OsString::from(path);
-            name.push(format!(".{n}"));
-            PathBuf::from(name)
-        };
         if is_current {
-            for n in (1..OLD_FILES).rev() {
-                let _ = std::fs::rename(old(n), old(n + 1));
-            }
-            std::fs::rename(path, old(1))?;
+            rotate(path)?;
         }
         let next = std::fs::OpenOptions::new().create(true).append(true).open(path)?;
         let both = fstat(io::stdout()).is_ok_and(|m| m.st_ino == own.st_ino);

@@ -2,6 +2,7 @@
 //! that says what to do, and an exit code ([`ebb_cli::exit`]).
 
 mod args;
+mod audit;
 mod bench;
 mod bucket_options;
 mod cluster_commands;
@@ -27,6 +28,7 @@ mod panics;
 mod private;
 mod serve;
 mod up;
+mod usage;
 mod user_args;
 mod user_commands;
 
@@ -70,6 +72,8 @@ fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
 
 fn init_logging(cli: &Cli) {
     use std::io::IsTerminal;
+    use tracing_subscriber::filter::{LevelFilter, filter_fn};
+    use tracing_subscriber::prelude::*;
     // Servers log to their log files; commands log errors only, unless EBB_LOG asks for more. s3s
     // logs every 404 and 412 as an error, but these are normal replies. openraft warns at each
     // heartbeat that a voter doesn't answer; `ebb meta list` shows such voters.
@@ -88,11 +92,17 @@ fn init_logging(cli: &Cli) {
         Command::Mount(mount) if mount.foreground => log::Log::of_server(),
         _ => log::Log::of_command(),
     };
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(Mutex::new(log));
-    match is_json {
-        true => lines.json().flatten_event(true).init(),
-        false => lines.with_ansi(std::io::stderr().is_terminal()).init(),
-    }
+    let trail = audit::Audit::beside(log.path(), &format!("ebb-{}", std::process::id()));
+    let is_audit = filter_fn(|event| audit::is_audit(event.target()));
+    let lines = tracing_subscriber::fmt::layer().with_writer(Mutex::new(log));
+    let lines = match is_json {
+        true => lines.json().flatten_event(true).boxed(),
+        false => lines.with_ansi(std::io::stderr().is_terminal()).boxed(),
+    };
+    let filter =
+        filter.add_directive(format!("{}=off", ebb_rpc::AUDIT).parse().unwrap_or_default());
+    let trail = trail.with_filter(is_audit.with_max_level_hint(LevelFilter::INFO));
+    tracing_subscriber::registry().with(lines.with_filter(filter)).with(trail).init();
 }
 
 async fn run(cli: &Cli) -> Result<(), CliError> {
@@ -107,6 +117,8 @@ async fn run(cli: &Cli) -> Result<(), CliError> {
         Command::User(a) => user_commands::user(cli, a).await,
         Command::Volume(a) => user_commands::volume(cli, a).await,
         Command::Token(a) => user_commands::token(cli, a).await,
+        Command::Usage(a) => usage::usage(cli, a).await,
+        Command::Cache(a) => usage::cache(cli, a).await,
         Command::Flush(a) => cluster_commands::flush(cli, a).await,
         Command::Revert => cluster_commands::revert(cli).await,
         Command::Evict(a) => cluster_commands::evict(cli, a).await,

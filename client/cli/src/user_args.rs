@@ -1,4 +1,4 @@
-//! The command line of `ebb user`, `ebb volume` and `ebb token`.
+//! The command line of `ebb user`, `ebb volume`, `ebb token`, `ebb usage` and `ebb cache`.
 
 use clap::{Args, Subcommand};
 use ebb_cli::target::{parse_bytes, parse_seconds};
@@ -119,6 +119,56 @@ pub(crate) enum Token {
     Narrow(Caveats),
     /// Show what your token says; needs no cluster
     Show,
+}
+
+/// `ebb usage`
+#[derive(Args, Debug)]
+pub(crate) struct Usage {
+    /// Only this user's; with a token, always its user's
+    #[arg(long, value_name = "USER")]
+    pub user: Option<String>,
+    /// From this time's hour on: 8h or 30d ago, or a day in UTC, such as 2026-12-01
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_since)]
+    pub since: Since,
+    /// Print CSV, in byte-seconds
+    #[arg(long, conflicts_with = "json")]
+    pub csv: bool,
+}
+
+/// A time in the past, in seconds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Since {
+    /// Before now.
+    Ago(u64),
+    /// After 1970.
+    At(u64),
+}
+
+impl Since {
+    pub(crate) fn seconds_at(self, now: u64) -> u64 {
+        match self {
+            Self::Ago(seconds) => now.saturating_sub(seconds),
+            Self::At(seconds) => seconds,
+        }
+    }
+}
+
+/// `ebb cache`
+#[derive(Subcommand, Debug)]
+pub(crate) enum Cache {
+    /// Flush a user's volumes, compare them with the bucket, and drop their data from the nodes
+    Clear {
+        /// Default: the token's user
+        #[arg(long, value_name = "USER")]
+        user: Option<String>,
+    },
+}
+
+fn parse_since(text: &str) -> Result<Since, String> {
+    match time::Date::parse(text, time::macros::format_description!("[year]-[month]-[day]")) {
+        Ok(day) => Ok(Since::At(day.midnight().assume_utc().unix_timestamp().max(0) as u64)),
+        Err(_) => parse_seconds(text).map(Since::Ago).map_err(|e| e + ", or a day: 2026-12-01"),
+    }
 }
 
 fn parse_volume(text: &str) -> Result<String, String> {

@@ -20,7 +20,16 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Sends an operator's call until the reply isn't `Again`.
 pub(crate) async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, CliError> {
-    let (request, deadline) = (Request::Admin(call), Instant::now() + PATIENCE);
+    admin_within(meta, call, PATIENCE).await
+}
+
+/// The same with another time limit.
+pub(crate) async fn admin_within(
+    meta: &MetaClient,
+    call: AdminCall,
+    patience: Duration,
+) -> Result<AdminReply, CliError> {
+    let (request, deadline) = (Request::Admin(call), Instant::now() + patience);
     loop {
         match meta.call(&request, deadline.left().max(PAUSE)).await? {
             Response::Admin(Err(FsError::Again { .. })) if Instant::now() < deadline => {
@@ -37,7 +46,7 @@ pub(crate) fn unexpected(reply: &impl std::fmt::Debug) -> CliError {
     CliError::new(format!("unexpected reply {reply:?}"))
 }
 
-async fn volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliError> {
+pub(crate) async fn volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliError> {
     match admin(meta, AdminCall::Volumes).await? {
         AdminReply::Volumes(all) => Ok(all),
         other => Err(unexpected(&other)),

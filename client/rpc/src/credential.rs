@@ -1,5 +1,6 @@
 //! What a caller proves itself with: the cluster key, a token, or a session's pass (R115, R117).
 
+use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::{ClusterKey, Proof};
 use ebb_dataplane_protocol::token::Token;
 use std::path::{Path, PathBuf};
@@ -18,6 +19,8 @@ pub enum Credential {
     },
     /// For a user's calls to data nodes.
     Pass {
+        /// The session's user.
+        user: UserId,
         /// The session's pass.
         pass: ClusterKey,
         /// The servers' public key.
@@ -70,9 +73,9 @@ impl Credential {
 
     /// The credential for data nodes, in a session with this pass.
     #[must_use]
-    pub fn for_data(&self, pass: [u8; 32]) -> Self {
+    pub fn for_data(&self, (user, pass): (UserId, [u8; 32])) -> Self {
         match self.token() {
-            Some(token) => Self::Pass { pass: ClusterKey::new(pass), server: token.server() },
+            Some(token) => Self::Pass { user, pass: ClusterKey::new(pass), server: token.server() },
             None => self.clone(),
         }
     }
@@ -92,7 +95,7 @@ impl Credential {
                 let secret = ClusterKey::new(token.secret());
                 Proof::Token(token.claims().text(), Proof::mac(&secret, binding))
             }
-            Self::Pass { pass, .. } => Proof::Pass(Proof::mac(pass, binding)),
+            Self::Pass { user, pass, .. } => Proof::Pass(*user, Proof::mac(pass, binding)),
         }
     }
 }

@@ -3,6 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::header::{BadHeader, HEADER_BYTES};
 use ebb_dataplane_protocol::{BLOCK_BYTES, Header, Opcode, Status, crc32c};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// Bytes that one read asks for. So a small frame costs one system call, not three, and many frames
@@ -10,6 +11,11 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 pub(crate) const READ_AHEAD_BYTES: usize = 64 << 10;
 /// The same for a server's port, which has many connections.
 pub(crate) const REQUESTS_READ_AHEAD_BYTES: usize = 16 << 10;
+
+/// Limit of the body of a token's request. The largest one returns 8,192 loans.
+const USERS_BODY_BYTES_MAX: u32 = 192 << 10;
+/// A token's connection is closed if one request or reply takes this long (R122).
+pub(crate) const USERS_FRAME_MAX: Duration = Duration::from_secs(5);
 
 /// Bytes of a payload that are read at a time if checksums are needed. These still fit into a
 /// core's own cache.
@@ -64,7 +70,30 @@ impl Frame {
             Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(None),
             Err(e) => return Err(e.into()),
         }
-        let header = Header::decode(&head, body_bytes_max)?;
+        Self::read_rest(from, Header::decode(&head, body_bytes_max)?).await.map(Some)
+    }
+
+    /// Reads a frame of a caller without the cluster key. It has a small body and no payload, and
+    /// must be complete soon after its header.
+    pub(crate) async fn read_of_user(
+        from: &mut (impl AsyncRead + Unpin),
+    ) -> Result<Option<Self>, ReadError> {
+        let mut head = [0u8; HEADER_BYTES];
+        if from.read_exact(&mut head).await.is_err() {
+            return Ok(None);
+        }
+        let header = Header::decode(&head, USERS_BODY_BYTES_MAX)?;
+        if header.payload_bytes > 0 {
+            return Err(std::io::Error::other("a payload").into());
+        }
+        let rest = crate::awake::timeout(USERS_FRAME_MAX, Self::read_rest(from, header)).await;
+        rest.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?.map(Some)
+    }
+
+    async fn read_rest(
+        from: &mut (impl AsyncRead + Unpin),
+        header: Header,
+    ) -> Result<Self, ReadError> {
         let body = read_exact(from, header.body_bytes as usize, None).await?;
         if crc32c(&body) != header.body_crc {
             return Err(ReadError::Body);
@@ -73,7 +102,7 @@ impl Frame {
         let summed = header.opcode == Opcode::Read && header.is_reply();
         let payload = header.payload_bytes as usize;
         let payload = read_exact(from, payload, summed.then_some(&mut sums)).await?;
-        Ok(Some(Self { header, body, payload, sums }))
+        Ok(Self { header, body, payload, sums })
     }
 
     /// The frame as two segments: header with body, and payload.

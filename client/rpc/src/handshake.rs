@@ -327,7 +327,7 @@ impl Answering {
         let (is_taken, why) = match hello.proof {
             Proof::Key(_) => (true, "wrong cluster key"),
             Proof::Token(..) => (self.port.takes_tokens, INVALID_TOKEN),
-            Proof::Pass(_) => (self.port.takes_passes, "wrong pass"),
+            Proof::Pass(..) => (self.port.takes_passes, "wrong pass"),
         };
         if !is_taken || !hello.is_proved(&self.port.key, &self.exchange.tls.binding()?) {
             self.refuse(why);

@@ -20,6 +20,7 @@ pub mod server;
 mod shards;
 mod socket;
 pub mod tls;
+mod users;
 mod writer;
 
 pub use connection::Connection;
@@ -30,3 +31,8 @@ pub use handshake::Identity;
 pub use meta::LeaderClient;
 pub use seldom::Seldom;
 pub use shards::MetaClient;
+
+/// The target of `tracing` events for the audit trail (docs/PROTOCOL.md, R125).
+pub const AUDIT: &str = "ebb::audit";
+/// The same for logins, and for operators' calls.
+pub const AUDIT_ADMIN: &str = "ebb::audit::admin";

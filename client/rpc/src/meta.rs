@@ -224,7 +224,9 @@ impl LeaderClient {
         let left = deadline.left().max(BACKOFF_MIN);
         let timeout = match request {
             // A second flush would only run beside the first, whose report would be lost.
-            Request::Admin(AdminCall::Flush { .. } | AdminCall::Store { .. }) => left,
+            Request::Admin(
+                AdminCall::Flush { .. } | AdminCall::Store { .. } | AdminCall::Clear { .. },
+            ) => left,
             _ => left.min(ATTEMPT_TIMEOUT),
         };
         let result = connection.meta_of(request, timeout).await;

@@ -6,10 +6,11 @@
 //! concurrently up to a limit. Above it the port stops reading from the connection, which slows the
 //! sender.
 
-use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES};
+use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USERS_FRAME_MAX};
 use crate::handshake::Port;
 use crate::seldom::Seldom;
 use crate::socket::Socket;
+use crate::users::{Users, room_for};
 use crate::writer::FrameWriter;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{ClusterKey, Hello, Proof};
@@ -70,6 +71,12 @@ type Strangers = Mutex<BTreeMap<u64, AbortHandle>>;
 pub trait Handler: Send + Sync + 'static {
     /// Handles one request. The reply's header must be `request.header.reply(status)`.
     fn handle(&self, peer: Peer, frame: Frame) -> impl Future<Output = Frame> + Send;
+
+    /// Whether a token is valid now. The connection of one that isn't lasts a few seconds, in which
+    /// the caller can learn why.
+    fn is_valid(&self, _claims: &Claims) -> bool {
+        false
+    }
 }
 
 /// Serves a port until `shutdown` is cancelled. Then all connections are closed.
@@ -85,6 +92,7 @@ pub async fn serve<H: Handler>(
     let port = Port::new(key, cluster).with_tokens();
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let strangers = Arc::new(Strangers::default());
+    let users = Arc::new(Users::default());
     let mut connection = 0u64;
     loop {
         let accepted = tokio::select! {
@@ -112,10 +120,12 @@ pub async fn serve<H: Handler>(
         connection += 1;
         let (port, handler, counters) = (port.clone(), Arc::clone(&handler), Arc::clone(&counters));
         let stop = shutdown.child_token();
-        let others = Arc::clone(&strangers);
+        let (others, users, slots) =
+            (Arc::clone(&strangers), Arc::clone(&users), Arc::clone(&slots));
         let serving = async move {
             let _slot = slot;
-            let serving = Serving { body_bytes_max, handler, counters, strangers: others };
+            let serving =
+                Serving { body_bytes_max, handler, counters, strangers: others, users, slots };
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = serving.connection(stream, address, connection, &port) => {}
@@ -132,6 +142,8 @@ struct Serving<H> {
     handler: Arc<H>,
     counters: Arc<Counters>,
     strangers: Arc<Strangers>,
+    users: Arc<Users>,
+    slots: Arc<Semaphore>,
 }
 
 impl<H: Handler> Serving<H> {
@@ -152,7 +164,8 @@ impl<H: Handler> Serving<H> {
         let _ = stream.set_nodelay(true);
         let proving = Socket::accept(stream, port);
         let proved = crate::awake::timeout(HANDSHAKE_TIMEOUT, proving).await;
-        self.strangers.lock().unwrap_or_else(PoisonError::into_inner).remove(&connection);
+        let strangers = || self.strangers.lock().unwrap_or_else(PoisonError::into_inner);
+        let stranger = strangers().remove(&connection);
         let (socket, hello) = match proved {
             Ok(Ok(proved)) => proved,
             Ok(Err(reason)) => return self.refused(address, &reason.to_string()),
@@ -165,9 +178,40 @@ impl<H: Handler> Serving<H> {
                 Some(Arc::new((claims, principal)))
             }
             // The handshake has refused these.
-            Proof::Token(..) | Proof::Pass(_) => return,
+            Proof::Token(..) | Proof::Pass(..) => return,
         };
+        let mut user = None;
+        if let Some((claims, _)) = token.as_deref() {
+            // Dead tokens share one part of the port, and give way as strangers do.
+            let is_valid = self.handler.is_valid(claims);
+            let used = CONNECTIONS_MAX - self.slots.available_permits();
+            user =
+                self.users.admit(if is_valid { &claims.user } else { "" }, CONNECTIONS_MAX, used);
+            if user.is_none() {
+                return self.refused(address, "its user has too many connections");
+            }
+            strangers().extend(stranger.filter(|_| !is_valid).map(|task| (connection, task)));
+        }
         let peer = Peer { hello: Arc::new(hello), token, address, connection };
+        let until_dead = async {
+            let Some((claims, _)) = peer.token.as_deref() else {
+                return std::future::pending().await;
+            };
+            while self.handler.is_valid(claims) {
+                tokio::time::sleep(USERS_FRAME_MAX).await;
+            }
+            tokio::time::sleep(USERS_FRAME_MAX).await;
+        };
+        tokio::select! {
+            biased;
+            () = self.requests(socket, &peer, user) => {}
+            () = until_dead => {}
+        }
+        strangers().remove(&connection);
+    }
+
+    async fn requests(&self, socket: Socket, peer: &Peer, user: Option<crate::users::User>) {
+        let address = peer.address;
         let (mut read, write) = socket.split(REQUESTS_READ_AHEAD_BYTES);
         // Handlers that still run when the connection ends don't keep it open.
         let ended = CancellationToken::new();
@@ -175,7 +219,12 @@ impl<H: Handler> Serving<H> {
         let writer = Arc::new(FrameWriter::new(write, ended.clone()));
         let permits = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
         loop {
-            let next = Frame::read(&mut read, self.body_bytes_max);
+            let next = async {
+                match user {
+                    Some(_) => Frame::read_of_user(&mut read).await,
+                    None => Frame::read(&mut read, self.body_bytes_max).await,
+                }
+            };
             let frame = match ended.run_until_cancelled(next).await {
                 Some(Ok(Some(frame))) if !frame.header.is_reply() => frame,
                 None | Some(Ok(None)) => break,
@@ -191,14 +240,25 @@ impl<H: Handler> Serving<H> {
             };
             self.counters.requests.fetch_add(1, Ordering::Relaxed);
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { break };
+            let room = match &user {
+                Some(user) => Some((room_for(user, frame.body.len()).await, ended.clone())),
+                None => None,
+            };
             let (handler, writer, peer) =
                 (Arc::clone(&self.handler), Arc::downgrade(&writer), peer.clone());
             let mut answering = Box::pin(async move {
                 let _permit = permit;
                 let reply = handler.handle(peer, frame).await;
                 // If the connection is gone, the caller repeats its request on another one.
-                if let Some(writer) = writer.upgrade() {
-                    drop(writer.send([reply], false).await);
+                let Some(writer) = writer.upgrade() else { return };
+                let sent = writer.send([reply], false);
+                match room {
+                    None => drop(sent.await),
+                    Some((_room, ended)) => {
+                        if crate::awake::timeout(USERS_FRAME_MAX, sent).await.is_err() {
+                            ended.cancel();
+                        }
+                    }
                 }
             });
             // A request that needs no waiting gets its reply here. The others continue as tasks,

@@ -83,12 +83,12 @@ impl TestCluster {
 
     /// The same, with another size of the nodes.
     pub async fn start_with(nodes: usize, capacity_bytes: u64) -> Self {
-        Self::start_as(nodes, capacity_bytes, None, 1).await
+        Self::start_as(nodes, capacity_bytes, None, (1, 60_000)).await
     }
 
-    /// One data node, and several metadata shards.
+    /// One data node, any number of metadata shards, and a frequent census.
     pub async fn start_with_shards(shards: u8) -> Self {
-        Self::start_as(1, 512 << 20, None, shards).await
+        Self::start_as(1, 512 << 20, None, (shards, 500)).await
     }
 
     /// The same, with a proxy before each node that can drop replies.
@@ -97,14 +97,14 @@ impl TestCluster {
         // same ports on the second.
         let [a, b, ..] = std::process::id().to_le_bytes();
         let address = |last: u8| format!("127.{}.{b}.{last}", a | 1);
-        Self::start_as(nodes, 512 << 20, Some((address(1), address(2))), 1).await
+        Self::start_as(nodes, 512 << 20, Some((address(1), address(2))), (1, 60_000)).await
     }
 
     async fn start_as(
         nodes: usize,
         capacity_bytes: u64,
         proxied: Option<(String, String)>,
-        shards: u8,
+        (shards, census_ms): (u8, u64),
     ) -> Self {
         let _ = tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
@@ -135,6 +135,7 @@ impl TestCluster {
             s3.bucket_config(BUCKET),
         );
         meta.shards = shards;
+        meta.timings.census_ms = census_ms;
         meta.ready_file = Some(ready.clone());
         let meta = tokio::spawn(async move {
             ebb_metaplane::run(meta, told(stopped)).await.expect("the metadata server runs");

@@ -3,7 +3,7 @@
 //! The caller sends [`Hello`], and the server replies with [`Welcome`]. No other request is served
 //! before that. TLS and the order of the steps are in ebb-rpc.
 
-use crate::ids::{ClusterId, NodeId, SessionId};
+use crate::ids::{ClusterId, NodeId, SessionId, UserId};
 use crate::map::CoreRef;
 use crate::token::Claims;
 use hmac::{Hmac, KeyInit, Mac};
@@ -62,8 +62,8 @@ impl ClusterKey {
     }
 
     /// The *pass* of a session: with it the session's opener reaches data nodes (R117).
-    pub fn pass(&self, session: SessionId) -> [u8; MAC_BYTES] {
-        self.sign(&[b"ebb-pass", &session.0.to_le_bytes()])
+    pub fn pass(&self, session: SessionId, user: UserId) -> [u8; MAC_BYTES] {
+        self.sign(&[b"ebb-pass", &session.0.to_le_bytes(), &user.0.to_le_bytes()])
     }
 
     fn hmac(&self, parts: &[&[u8]]) -> Hmac<Sha256> {
@@ -125,8 +125,8 @@ pub enum Proof {
     Key([u8; MAC_BYTES]),
     /// It is the secret of a token with these claims ([`Claims::text`]). For metadata servers.
     Token(String, [u8; MAC_BYTES]),
-    /// It is the pass of [`Hello::session`]. For data nodes.
-    Pass([u8; MAC_BYTES]),
+    /// It is the pass of [`Hello::session`] and this user. For data nodes.
+    Pass(UserId, [u8; MAC_BYTES]),
 }
 
 impl Proof {
@@ -204,7 +204,7 @@ impl Hello {
             _ if self.role != Role::Client => false,
             Proof::Token(claims, mac) => Claims::of_text(claims)
                 .is_ok_and(|claims| is_by(&ClusterKey::new(claims.secret(key)), mac)),
-            Proof::Pass(mac) => is_by(&ClusterKey::new(key.pass(self.session)), mac),
+            Proof::Pass(user, mac) => is_by(&ClusterKey::new(key.pass(self.session, *user)), mac),
         }
     }
 
@@ -243,7 +243,7 @@ mod tests {
         for proof in [
             Proof::Key(mac([7; 32])),
             Proof::Token(claims.text(), mac(claims.secret(&key))),
-            Proof::Pass(mac(key.pass(session))),
+            Proof::Pass(UserId(1), mac(key.pass(session, UserId(1)))),
         ] {
             let (cluster, role, node) = (ClusterId(0), Role::Client, NodeId(0));
             let (peer, ends) = (None, None);
@@ -254,7 +254,7 @@ mod tests {
             let server = Hello { role: Role::Meta, ..hello.clone() };
             assert_eq!(server.is_proved(&key, &[1; 32]), matches!(hello.proof, Proof::Key(_)));
             let next = Hello { session: SessionId(5), ..hello.clone() };
-            assert_eq!(next.is_proved(&key, &[1; 32]), !matches!(hello.proof, Proof::Pass(_)));
+            assert_eq!(next.is_proved(&key, &[1; 32]), !matches!(hello.proof, Proof::Pass(..)));
         }
     }
 

@@ -8,6 +8,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Inodes in one batch at most.
 pub const BATCH_MAX: usize = 1000;
+/// A census names all files of a core that has no more than this, else a sample of this size.
+pub const CENSUS_FILES: usize = 4_096;
 /// Writes of jobs wait above this [`CoreStats::pressure_permille`]. The rest of the core is for
 /// other files, also while S3 is away (R90).
 pub const JOBS_PERMILLE_MAX: u16 = 900;
@@ -70,6 +72,8 @@ pub enum Control {
     DiscardPg(PgId, PgEpoch, bool),
     /// Fetches chunks of a file into the cache. The grant has mode `Read`. Reply `Done`.
     Warm(SignedGrant, ByteRange),
+    /// A page of the files that the core holds. Reply [`ControlReply::Census`].
+    Census(CensusAt),
     /// Asks for the core's counters. Reply [`ControlReply::Stats`].
     Stats,
 }
@@ -334,6 +338,37 @@ pub enum ControlReply {
     Windows(Vec<WindowEntry>),
     /// Reply to `PgStatus`.
     Pg(PgHolding),
+    /// A page of a census.
+    Census(Census),
     /// Reply to `Stats`.
     Stats(CoreStats),
+}
+
+/// Where a census goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct CensusAt {
+    /// The first inode.
+    pub from: InodeId,
+    /// Selects the sample. It is random for the first page.
+    pub phase: u64,
+}
+
+/// A file that a core holds. In a sample it stands for other small files, too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Held {
+    /// The file.
+    pub inode: InodeId,
+    /// Bytes of its blocks.
+    pub bytes: u64,
+    /// The part that S3 doesn't have.
+    pub dirty_bytes: u64,
+}
+
+/// A page of the files that a core holds (docs/PROTOCOL.md, R124).
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Census {
+    /// The files.
+    pub files: Vec<Held>,
+    /// `None`: this is the last page.
+    pub next: Option<CensusAt>,
 }

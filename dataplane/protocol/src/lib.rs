@@ -24,6 +24,7 @@ pub mod map;
 pub mod replica;
 #[cfg(feature = "testing")]
 pub mod seeds;
+pub mod share;
 pub mod status;
 pub mod token;
 

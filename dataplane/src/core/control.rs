@@ -288,6 +288,10 @@ impl<B: Buffer> Core<B> {
                     }
                 }
             }
+            Control::Census(at) => {
+                let page = self.store.census(at);
+                self.control_reply(owed, &ControlReply::Census(page));
+            }
             Control::Stats => {
                 let stats = self.counters();
                 self.control_reply(owed, &ControlReply::Stats(stats));

@@ -62,7 +62,7 @@ use warm::{WarmId, WarmTask};
 use write::{WriteKey, WriteTask};
 
 /// Requests in progress in a core at most; further ones are answered `Busy`.
-const REQUESTS_MAX: usize = 8192;
+pub(crate) const REQUESTS_MAX: usize = 8192;
 /// How long a request waits for a buffer or for another request before it is answered `Busy`.
 const PATIENCE_MS: u64 = 1000;
 /// How many dropped inodes are remembered, so that a delayed write does not bring one back.

@@ -2,7 +2,7 @@
 
 use super::{ConnRef, Glue};
 use crate::core::PeerInfo;
-use ebb_dataplane_protocol::{CoreRef, Header, Opcode, SessionId};
+use ebb_dataplane_protocol::{CoreRef, Header, Opcode, SessionId, UserId};
 use ebb_ring::{Buf, Class, ConnId, Pool};
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -83,8 +83,10 @@ pub(super) struct Conn {
     pub(super) partial_ms: u64,
     /// The connection's key in the table of lanes.
     pub(super) lane: Option<Lane>,
-    /// The peer is a user, without the cluster key.
-    pub(super) has_pass: bool,
+    /// `None`: the peer has the cluster key.
+    pub(super) user: Option<UserId>,
+    /// What it adds to its user's counts.
+    pub(super) requests: super::users::Requests,
     pub(super) closing: bool,
 }
 
@@ -129,7 +131,8 @@ impl Glue {
             opened_ms: self.now_ms,
             partial_ms: self.now_ms,
             lane: None,
-            has_pass: false,
+            user: None,
+            requests: Default::default(),
             closing: false,
         };
         self.conns.insert(Self::conn_ref(id), conn);
@@ -186,6 +189,7 @@ impl Glue {
     /// A reply was sent, or never will be: one frame less is in progress.
     pub(super) fn sent(&mut self, id: ConnId) {
         let key = Self::conn_ref(id);
+        self.end_request(key);
         let Some(conn) = self.conns.get_mut(&key) else { return };
         conn.in_flight = conn.in_flight.saturating_sub(1);
         (conn.sending, conn.sending_ms) = (conn.sending.saturating_sub(1), self.now_ms);
@@ -211,6 +215,9 @@ impl Glue {
     pub(super) fn closed(&mut self, id: ConnId) {
         let key = Self::conn_ref(id);
         if let Some(conn) = self.conns.remove(&key) {
+            if let Some(user) = conn.user {
+                self.give_back(user, 1, conn.requests);
+            }
             if let Some(lane) = conn.lane
                 && self.lanes.get(&lane) == Some(&key)
             {
@@ -238,6 +245,7 @@ impl Glue {
                 let ready = matches!(c.stage, Stage::Ready(_));
                 let silent = !ready && now >= c.opened_ms + HANDSHAKE_MS;
                 let stuck = ready && c.partial.is_some() && now >= c.partial_ms + FRAME_MS;
+                let is_short = is_short || self.is_crowded(c.user);
                 (silent || stuck || is_short && c.is_stalled(now)).then_some((*key, ready))
             })
             .collect();

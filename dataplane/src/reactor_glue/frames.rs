@@ -117,11 +117,19 @@ impl Glue {
             if let Err(why) = expected(&header) {
                 return Parsed::Bad(why.into());
             }
-            unparsed.start += HEADER_BYTES;
+            if conn.user.is_some() && header.opcode == Opcode::Replicate {
+                return Parsed::Bad("a user's frame for another core".into());
+            }
+            if conn.user.is_some() && !self.begin_request(key, &header) {
+                return Parsed::Later;
+            }
+            let Some(conn) = self.conns.get_mut(&key) else { return Parsed::Later };
+            conn.unparsed.start += HEADER_BYTES;
             let body = Vec::with_capacity(header.body_bytes.min(RECEIVE_BYTES as u32) as usize);
-            *partial = Some(Partial { header, body, payload: Payload::None });
+            conn.partial = Some(Partial { header, body, payload: Payload::None });
             conn.partial_ms = now_ms;
         }
+        let Some(conn) = self.conns.get_mut(&key) else { return Parsed::Later };
         let Conn { buf: Some(buf), unparsed, partial: Some(frame), .. } = conn else {
             return Parsed::Later;
         };

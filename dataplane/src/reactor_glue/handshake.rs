@@ -18,11 +18,14 @@ use std::sync::Arc;
 impl Glue {
     pub(super) fn hello(&mut self, id: ConnId, hello: &Hello) {
         let key = Self::conn_ref(id);
-        let has_pass = matches!(hello.proof, Proof::Pass(_));
-        let caller = match has_pass && self.sessions.has_ended(hello.session) {
-            true => Err("the session has ended".into()),
-            false => self.other_core(hello),
-        };
+        let user = if let Proof::Pass(user, _) = hello.proof { Some(user) } else { None };
+        let caller = self.other_core(hello).and_then(|node| match user {
+            Some(_) if self.sessions.has_ended(hello.session) => {
+                Err("the session has ended".into())
+            }
+            Some(user) => self.admit_user(key, user).map(|()| node),
+            None => Ok(node),
+        });
         let node = match caller {
             Ok(node) => node,
             Err(why) => {
@@ -36,7 +39,6 @@ impl Glue {
             return self.hang_up(key);
         }
         conn.stage = Stage::Ready(PeerInfo { role: hello.role, session: hello.session, node });
-        conn.has_pass = has_pass;
         conn.buf = Some(Buf::unpooled(RECEIVE_BYTES));
         let lane = match node {
             Some(peer) => Some(Lane::Core(peer.from, hello.lane)),
@@ -58,7 +60,8 @@ impl Glue {
             return;
         }
         let has_ended = |conn: &Conn| {
-            conn.has_pass && matches!(conn.stage, Stage::Ready(p) if sessions.has_ended(p.session))
+            conn.user.is_some()
+                && matches!(conn.stage, Stage::Ready(p) if sessions.has_ended(p.session))
         };
         let ended: Vec<_> =
             self.conns.iter().filter(|(_, c)| has_ended(c)).map(|(k, _)| *k).collect();

@@ -16,6 +16,7 @@ mod net;
 mod peer_tests;
 mod peers;
 mod slots;
+mod users;
 
 use crate::clock;
 use crate::core::{ConnRef, Core, CoreLimits, Event as CoreEvent, JobDone, Report};
@@ -24,7 +25,7 @@ use crate::resolve::ResolveSender;
 use conn::{Conn, Lane};
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::{ClusterMap, CoreRef};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, UserId};
 use ebb_ring::{
     Arena, Buf, ConnId, DeviceFile, Event, FileId, ListenerId, MailSender, Mailbox, Reactor,
     SetupError, TurnError, mailbox,
@@ -158,6 +159,9 @@ pub(crate) struct Glue {
     conns: HashMap<ConnRef, Conn>,
     /// The current connection of each lane.
     lanes: HashMap<Lane, ConnRef>,
+    users: HashMap<UserId, users::User>,
+    /// Users whose waiting connections may go on.
+    with_room: Vec<UserId>,
     /// Connections that wait for a payload buffer, oldest first.
     slotless: VecDeque<ConnRef>,
     /// Commands for which the ring or the mover had no room.
@@ -231,6 +235,8 @@ impl Glue {
             listener: Some(listener),
             conns: HashMap::default(),
             lanes: HashMap::default(),
+            users: HashMap::default(),
+            with_room: Vec::new(),
             slotless: VecDeque::new(),
             deferred: VecDeque::new(),
             mail,
@@ -264,6 +270,7 @@ impl Glue {
             self.net.answer_callers(self.now_ms, self.now_ms < self.request_ms + BUSY_MS);
             self.take_events();
             self.feed_slotless();
+            self.resume_users();
             self.peers.expire(&mut self.net, self.now_ms);
             self.deliver_answers();
             self.core.end_turn(self.now_ms);

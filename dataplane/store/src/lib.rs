@@ -18,6 +18,7 @@ mod alloc;
 mod apply;
 mod cache;
 mod capture;
+mod census;
 mod checkpoint;
 mod codec;
 mod control;

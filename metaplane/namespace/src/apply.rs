@@ -160,6 +160,11 @@ impl Ctx<'_> {
             }
             Command::Borrow(session) => done(self.borrow(*session)),
             Command::Reap(inodes) => done(self.reap(inodes)),
+            Command::Census(census) => done(self.take_census(census)),
+            Command::ForgetHour(hour) => {
+                self.forget_hour(*hour);
+                CommandReply::Done
+            }
             Command::Stamp(limit) => done(self.stamp(*limit)),
             Command::SetRoster { roster, after } => done(self.set_roster(roster, *after)),
             Command::Repair(repairs) => done(Repairer { ctx: self }.repair_all(repairs)),

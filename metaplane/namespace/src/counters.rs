@@ -79,6 +79,8 @@ pub(crate) enum Counter {
     Roster = 43,
     /// Grows when a token's session ends.
     SessionsEnded = 44,
+    /// Lines of the bill.
+    Lines = 45,
 }
 
 impl Counter {

@@ -13,6 +13,7 @@ use crate::Reader;
 use crate::counters::Counter;
 use crate::inode::Inode;
 use crate::tables::*;
+use ebb_dataplane_protocol::share::has_room;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::{
@@ -21,6 +22,7 @@ use ebb_metaplane_protocol::job::{
 use ebb_metaplane_protocol::roster::Limits;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Names that are read at a time from a directory that is being removed.
 const PAGE: usize = 16;
@@ -41,6 +43,13 @@ pub(crate) struct Job {
     begun: Time,
     hints: JobHints,
     has_ended: bool,
+}
+
+impl Job {
+    /// As [`JobInfo::path`].
+    pub(crate) fn path(&self, number: u64) -> String {
+        format!("/.ebb/jobs/{}-{number}", self.label)
+    }
 }
 
 /// The error for a change of `.ebb` itself.
@@ -75,8 +84,11 @@ impl Reader<'_> {
         Ok(!job.has_ended && (job.until > now || self.session_exists(job.holder)?))
     }
 
-    fn job_info(&self, number: u64, job: Job) -> FsResult<JobInfo> {
+    fn job_info(&self, number: u64, job: Job, now: Time) -> FsResult<JobInfo> {
+        let account = self.account(job.volume)?.unwrap_or_default();
         Ok(JobInfo {
+            used: account.used_until(now.max(self.clock()?)),
+            peak_bytes: account.meter.peak_bytes,
             number,
             label: job.label,
             dir: job.dir,
@@ -91,8 +103,13 @@ impl Reader<'_> {
 
     /// All jobs, oldest first.
     pub fn jobs(&self) -> FsResult<Vec<JobInfo>> {
+        self.jobs_at(self.clock()?)
+    }
+
+    /// The same, with what they have used until `now`.
+    pub fn jobs_at(&self, now: Time) -> FsResult<Vec<JobInfo>> {
         self.check_here(InodeId::ROOT, RESERVED)?;
-        self.all_jobs()?.into_iter().map(|(number, job)| self.job_info(number, job)).collect()
+        self.all_jobs()?.into_iter().map(|(number, job)| self.job_info(number, job, now)).collect()
     }
 
     /// The volume of a job.
@@ -103,15 +120,21 @@ impl Reader<'_> {
 
     /// Sums over all jobs.
     pub(crate) fn job_totals(&self) -> FsResult<JobTotals> {
-        let mut sum = JobTotals::default();
+        let (mut sum, mut hinted) = (JobTotals::default(), BTreeMap::<_, u64>::new());
         for (_, job) in self.all_jobs()? {
             sum.jobs += 1;
-            if !job.has_ended {
+            if let (false, Some(owner)) = (job.has_ended, job.volume.job_owner()) {
                 let JobHints { capacity_bytes, peak_bytes_per_s, .. } = job.hints;
                 sum.latency_sensitive += u32::from(job.hints.latency_sensitive);
-                sum.capacity_bytes = sum.capacity_bytes.saturating_add(capacity_bytes);
                 sum.peak_bytes_per_s = sum.peak_bytes_per_s.saturating_add(peak_bytes_per_s);
+                let own = hinted.entry(owner).or_default();
+                *own = own.saturating_add(capacity_bytes);
             }
+        }
+        for (owner, bytes) in hinted {
+            // A user's hints bring no more nodes than its quota can fill (R123).
+            let limits = self.account(VolumeId::of_jobs(owner))?.unwrap_or_default().limits;
+            sum.capacity_bytes = sum.capacity_bytes.saturating_add(bytes.min(limits.bytes));
         }
         Ok(sum)
     }
@@ -186,9 +209,13 @@ impl Jobs<'_, '_> {
         check_label(label)?;
         let until = self.hold_end(hold_ms)?;
         self.ctx.read().refuse_in_shutdown()?;
-        if self.ctx.read().scan_prefix(&[JOB], None, JOBS_MAX).len() >= JOBS_MAX {
+        let user = self.ctx.read().holder_of(session)?.map_or(UserId::OPERATOR, |h| h.user);
+        let all = self.ctx.read().all_jobs()?;
+        let is_own = |job: &Job| user != UserId::OPERATOR && job.volume.job_owner() == Some(user);
+        let (jobs, own) = (all.len(), all.iter().filter(|(_, job)| is_own(job)).count());
+        if jobs >= JOBS_MAX || !has_room(JOBS_MAX, jobs, own) {
             return Err(FsError::NotPermitted(format!(
-                "there are {JOBS_MAX} jobs already: `ebb job end` ends one"
+                "there are {jobs} jobs already: `ebb job end` ends one"
             )));
         }
         let pool = self.ctx.maps().memory_pool_if(hints.latency_sensitive)?;
@@ -209,7 +236,6 @@ impl Jobs<'_, '_> {
         let inherited = self.ctx.read().inherited(jobs)?;
         self.ctx.put_xattrs(&mut n, &inherited);
         n.set_in_job(true);
-        let user = self.ctx.read().holder_of(session)?.map_or(UserId::OPERATOR, |h| h.user);
         let volume = VolumeId::of_job(user, number);
         n.volume = volume;
         self.ctx.accounts().open(volume, Limits::default());
@@ -219,7 +245,7 @@ impl Jobs<'_, '_> {
         let job =
             Job { label, dir, volume, holder: session, until, begun, hints, has_ended: false };
         self.put_job(number, &job);
-        Ok(OpOutcome::Job(self.ctx.read().job_info(number, job)?))
+        Ok(OpOutcome::Job(self.ctx.read().job_info(number, job, self.ctx.now)?))
     }
 
     pub(crate) fn hold_job(
@@ -231,7 +257,7 @@ impl Jobs<'_, '_> {
         let mut job = self.live_job(number)?;
         (job.holder, job.until) = (session, self.hold_end(hold_ms)?);
         self.put_job(number, &job);
-        Ok(OpOutcome::Job(self.ctx.read().job_info(number, job)?))
+        Ok(OpOutcome::Job(self.ctx.read().job_info(number, job, self.ctx.now)?))
     }
 
     pub(crate) fn extend_holds(&mut self, ms: u64) -> FsResult<()> {
@@ -272,7 +298,7 @@ impl Jobs<'_, '_> {
             if self.ctx.read().is_live(&job, self.ctx.now)? {
                 continue;
             }
-            let (dir, volume) = (job.dir, job.volume);
+            let (dir, volume, path) = (job.dir, job.volume, job.path(number));
             if !job.has_ended {
                 self.close_job(number, job)?;
             }
@@ -281,6 +307,8 @@ impl Jobs<'_, '_> {
                     self.ctx.remove_name(&n)?;
                 }
                 self.ctx.kv.delete(&key(JOB, &[&be(number)]));
+                let (roster, owner) = (self.ctx.read().roster()?, volume.job_owner());
+                self.ctx.bill(&roster, volume, owner.unwrap_or_default(), path)?;
                 self.ctx.accounts().close(volume);
             }
         }

@@ -22,6 +22,7 @@ mod lock;
 mod abandon;
 mod access;
 mod apply;
+mod bill;
 mod check;
 mod conflict;
 mod counters;

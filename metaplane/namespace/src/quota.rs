@@ -55,6 +55,7 @@ impl Usage {
 pub(crate) struct Account {
     pub(crate) limits: Limits,
     pub(crate) used: Usage,
+    pub(crate) meter: crate::bill::Meter,
 }
 
 /// The accounts in which an inode of this volume counts, if they exist.
@@ -91,7 +92,7 @@ impl Reader<'_> {
         let fits = |used: u64, more: u64, most: u64| more == 0 || used.saturating_add(more) <= most;
         let mut answer = Ok(());
         for account in self.accounts(volume) {
-            let Account { limits, used } = account?;
+            let Account { limits, used, .. } = account?;
             let staying = used.bytes.saturating_sub(used.nameless_bytes.saturating_sub(own));
             if !fits(used.names, names, limits.names) || !fits(staying, bytes, limits.bytes) {
                 return Err(FsError::QuotaExceeded);
@@ -107,6 +108,11 @@ impl Reader<'_> {
     /// full.
     pub fn is_tight(&self, volume: VolumeId) -> bool {
         self.check_room(volume, TIGHT.names, TIGHT.bytes, 0).is_err()
+    }
+
+    /// Whether an account's limit is below so many bytes.
+    pub fn is_over_quota(&self, account: VolumeId, bytes: u64) -> bool {
+        self.account(account).is_ok_and(|a| a.is_some_and(|a| bytes > a.limits.bytes))
     }
 
     /// Whether a volume has a limit of bytes.
@@ -137,7 +143,7 @@ impl Reader<'_> {
     /// quota. An honest client returned the delegation long before, when the volume became tight.
     pub(crate) fn check_quota_delegated(&self, dir: &Inode) -> FsResult<()> {
         for account in self.accounts(dir.volume) {
-            let Account { limits, used } = account?;
+            let Account { limits, used, .. } = account?;
             if used.names >= limits.names.saturating_add(TIGHT.names)
                 || used.bytes >= limits.bytes.saturating_add(4 * TIGHT.bytes)
             {
@@ -149,7 +155,7 @@ impl Reader<'_> {
 }
 
 impl Accounts<'_> {
-    fn put(&mut self, volume: VolumeId, account: &Account) {
+    pub(crate) fn put(&mut self, volume: VolumeId, account: &Account) {
         self.kv.put(&key(ACCOUNT, &[&be(volume.0)]), &codec::encode(account));
     }
 
@@ -168,7 +174,9 @@ impl Accounts<'_> {
     /// Adds to the sums of one account, if it exists.
     pub(crate) fn add(&mut self, volume: VolumeId, by: [i64; 3]) -> FsResult<()> {
         if let Some(mut account) = self.read().account(volume)? {
+            account.run_meter(self.now);
             account.used.add(by);
+            account.meter.peak_bytes = account.meter.peak_bytes.max(account.used.bytes);
             self.put(volume, &account);
         }
         Ok(())

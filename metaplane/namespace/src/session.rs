@@ -74,9 +74,15 @@ impl Reader<'_> {
         Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.label, s.expires)).collect())
     }
 
-    /// All sessions of tokens, in order.
-    pub fn holders(&self) -> FsResult<Vec<(SessionId, Holder)>> {
-        Ok(self.all_sessions()?.into_iter().filter_map(|(id, s)| Some((id, s.holder?))).collect())
+    /// Number of sessions.
+    pub fn session_count(&self) -> FsResult<u64> {
+        self.counter(Counter::Sessions)
+    }
+
+    /// All sessions of tokens in order, each with its number of handles.
+    pub fn holders(&self) -> FsResult<Vec<(SessionId, Holder, u32)>> {
+        let all = self.all_sessions()?.into_iter();
+        Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.handles))).collect())
     }
 
     /// The same for a data node, unless it has this version (R118).
@@ -87,7 +93,7 @@ impl Reader<'_> {
             return Ok(None);
         }
         let newest = SessionId(self.counter(Counter::NextSession)?);
-        let live = self.holders()?.into_iter().map(|(id, _)| id).collect();
+        let live = self.holders()?.into_iter().map(|(id, ..)| id).collect();
         Ok(Some(LiveSessions { version, newest, live }))
     }
 

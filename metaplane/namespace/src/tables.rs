@@ -35,6 +35,7 @@
 //! | `r` | – | the roster: users and volumes |
 //! | `v` | path, with a slash at its end | its volume: see [`crate::volume`] |
 //! | `Q` | volume | its quota, and how much is used: see [`crate::quota`] |
+//! | `b` | hour, volume | a line of the bill: see [`crate::bill`] |
 //! | `X` | store (u128) | number of its abandoned node |
 //! | `W` | group (u16), session, sequence | answered below, generation: see [`crate::windows`] |
 //!
@@ -89,6 +90,7 @@ pub(crate) const ABANDONED: u8 = b'X';
 pub(crate) const ROSTER: u8 = b'r';
 pub(crate) const VOLUME_PATH: u8 = b'v';
 pub(crate) const ACCOUNT: u8 = b'Q';
+pub(crate) const LINE: u8 = b'b';
 pub(crate) const JOB: u8 = b'j';
 pub(crate) const PREPARED: u8 = b'p';
 pub(crate) const COMMITTED: u8 = b'c';
@@ -192,7 +194,7 @@ impl Ctx<'_> {
         Maps { kv: self.kv }
     }
     pub(crate) fn accounts(&mut self) -> Accounts<'_> {
-        Accounts { kv: self.kv }
+        Accounts { kv: self.kv, now: self.now }
     }
 }
 
@@ -210,6 +212,7 @@ impl Maps<'_> {
 /// Changes the limits and sums of volumes. Has no method that changes an inode.
 pub(crate) struct Accounts<'a> {
     pub(crate) kv: &'a mut dyn Kv,
+    pub(crate) now: Time,
 }
 
 impl Accounts<'_> {

@@ -16,7 +16,7 @@ use crate::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, VolumeId, codec};
 use ebb_metaplane_protocol::roster::{Limits, Roster, VolumeUse, is_within};
 use ebb_metaplane_protocol::{FsError, FsResult};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The key of the volume at a path, or of those below it. `prefix` ends with a slash.
 fn path_key(prefix: &[u8]) -> Vec<u8> {
@@ -178,6 +178,11 @@ impl Ctx<'_> {
             return crate::map::refused("the users and volumes have just changed: try again");
         }
         if roster.version > version {
+            let before = self.read().roster()?;
+            let kept: BTreeSet<VolumeId> = roster.volumes.iter().map(|v| v.id).collect();
+            for gone in before.volumes.iter().filter(|v| !kept.contains(&v.id)) {
+                self.bill(&before, gone.id, gone.owner, format!("/{}", gone.path))?;
+            }
             self.kv.put(&[ROSTER], &codec::encode(roster));
             self.follow_roster()?;
         }

@@ -3,6 +3,8 @@
 
 use crate::common::{World, seeds};
 use ebb_dataplane_protocol::*;
+use ebb_metaplane_protocol::attr::SetAttr;
+use ebb_metaplane_protocol::bill::{Cached, Line, Used};
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::op::{Op, OpenMode, Replace};
@@ -264,5 +266,46 @@ fn sums_are_right_whatever_happens_meanwhile() {
         w.stamp_all();
         // Checks all tables, including the stamps and the sums.
         w.check_tables(1);
+    }
+}
+
+#[test]
+fn the_bill_is_the_sum_of_bytes_times_time() {
+    const HOUR: i64 = 3_600_000_000_000;
+    for seed in seeds(20) {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut w = World::new();
+        let s = w.session();
+        let d = w.mkdir(s, ROOT, "d").expect("made");
+        w.volume("d", ANY, ANY).expect("made");
+        let file = w.put_file(s, d, "f", &[]);
+        let ms = |w: &World| (w.read().clock().expect("readable").0 / 1_000_000) as u128;
+        let (mut right, mut in_bucket, mut held) = (Used::default(), Used::default(), [0, 0]);
+        let sum = |lines: &[Line]| lines.iter().fold(Used::default(), |sum, l| sum.plus(l.used));
+        for step in 0..=100 {
+            let (before, [stored, device]) = (ms(&w), held.map(u128::from));
+            w.deliver_all();
+            w.now += random.random_range(0..HOUR / 4);
+            let bytes = random.random_range(0..1 << 30);
+            if step == 100 {
+                w.change(&Change::RemoveVolume("d".into())).expect("removed");
+            } else if random.random_bool(0.5) {
+                let set = SetAttr { size: Some(bytes), ..SetAttr::default() };
+                w.op(s, Op::SetAttr { inode: file, set }).expect("set");
+                held[0] = bytes;
+            } else {
+                w.done(Command::Census(vec![(VolumeId(1), Cached { device: bytes, memory: 0 })]));
+                held[1] = bytes;
+            }
+            let time = ms(&w) - before;
+            right = right.plus(Used { stored: stored * time, device: device * time, memory: 0 });
+            let hours = w.read().hours(w.read().clock().expect("readable")).expect("readable");
+            let shown = hours.iter().fold(in_bucket, |all, (_, lines)| all.plus(sum(lines)));
+            assert_eq!(shown, right, "seed {seed}, step {step}");
+            if let Some(hour) = w.read().past_hour().expect("readable") {
+                in_bucket = in_bucket.plus(sum(&hours[0].1));
+                w.done(Command::ForgetHour(hour));
+            }
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! Requests of the controller and of operators.
 
+use crate::attr::Time;
+use crate::bill::Line;
 use crate::check::{CheckProgress, Repair, Strays};
 use crate::dump::{DumpPage, LoadStep, Record};
 use crate::job::JobTotals;
@@ -156,6 +158,33 @@ pub enum AdminCall {
     Volumes,
     /// A token without caveats for the user of this name. Reply [`AdminReply::Token`].
     Token(String),
+    /// The bill, by volume and job. A user gets only their own. Reply [`AdminReply::Usage`].
+    Usage {
+        /// From the beginning of this time's hour on.
+        since: Time,
+        /// Only that of the user of this name.
+        user: Option<String>,
+    },
+    /// Flushes a subtree, compares it with the bucket, and drops its data from the cache. Reply
+    /// `Done`.
+    Clear {
+        /// Root of the subtree.
+        inode: InodeId,
+    },
+}
+
+impl AdminCall {
+    /// The file or the subtree that it is about.
+    pub fn inode(&self) -> Option<InodeId> {
+        match self {
+            Self::Flush { inode, .. }
+            | Self::Store { inode }
+            | Self::Evict { inode }
+            | Self::Warm { inode }
+            | Self::Clear { inode } => Some(*inode),
+            _ => None,
+        }
+    }
 }
 
 /// Role of a voter in its group.
@@ -488,6 +517,8 @@ pub enum AdminReply {
     Users(Vec<User>),
     /// Volumes, in the order of their paths.
     Volumes(Vec<VolumeStatus>),
+    /// Lines, in the order of their users and paths.
+    Usage(Vec<Line>),
     /// The text of a token.
     Token(String),
     /// Metadata shards.

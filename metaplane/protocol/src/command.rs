@@ -272,6 +272,10 @@ pub enum Command {
     Reap(Vec<InodeId>),
     /// Looks at up to this many more inodes after a volume was made or removed.
     Stamp(u32),
+    /// The bytes of each volume that data nodes hold. Also brings the bill up to now.
+    Census(crate::bill::Census),
+    /// The bucket has the bill's lines of this hour.
+    ForgetHour(u64),
     /// Sets the users and volumes, unless the present roster is as new.
     SetRoster {
         /// The new roster.
@@ -416,7 +420,6 @@ pub struct IngestPage {
 }
 
 /// Outcome of an operation. The server signs the grant and makes an `OpReply` of it.
-#[expect(clippy::large_enum_variant, reason = "short-lived; the large variant is the common one")]
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum OpOutcome {
     /// Done.

@@ -147,8 +147,12 @@ fn requests() -> Vec<Vec<u8>> {
 }
 
 fn responses() -> Vec<Vec<u8>> {
-    let opened =
-        SessionReply::Opened { session: SessionId(1), ttl_ms: 9, shards: 2, pass: [1; 32] };
+    let opened = SessionReply::Opened {
+        session: SessionId(1),
+        ttl_ms: 9,
+        shards: 2,
+        pass: (Default::default(), [1; 32]),
+    };
     let recalled = vec![InodeId(4), InodeId(5)];
     let wanted = vec![(InodeId(8), 9)];
     let names = vec![InodeId(6)];

@@ -79,6 +79,10 @@ pub struct JobInfo {
     pub begun: Time,
     /// Its hints.
     pub hints: JobHints,
+    /// What it has used so far.
+    pub used: crate::bill::Used,
+    /// The most bytes that its files have had together.
+    pub peak_bytes: u64,
     /// The job has ended, and its files are being removed.
     pub has_ended: bool,
 }

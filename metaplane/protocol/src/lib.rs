@@ -9,6 +9,7 @@
 
 pub mod admin;
 pub mod attr;
+pub mod bill;
 pub mod check;
 pub mod command;
 pub mod dump;
@@ -39,7 +40,7 @@ pub use node::{NodeCall, NodeReply};
 pub use op::{Made, Op, OpReply, Opened};
 pub use query::{Query, QueryReply};
 
-use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
+use ebb_dataplane_protocol::{InodeId, Sequence, SessionId, UserId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A request on a metadata port.
@@ -99,6 +100,21 @@ pub enum Response {
     Shard(FsResult<shards::ShardReply>),
 }
 
+impl Response {
+    /// Its error, if it has one.
+    pub fn error(&self) -> Option<&FsError> {
+        match self {
+            Self::Op(r) => r.as_ref().err(),
+            Self::Leased(..) => None,
+            Self::Query(r) => r.as_ref().err(),
+            Self::Session(r) => r.as_ref().err(),
+            Self::Node(r) => r.as_ref().err(),
+            Self::Admin(r) => r.as_ref().err(),
+            Self::Shard(r) => r.as_ref().err(),
+        }
+    }
+}
+
 /// Session traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum SessionCall {
@@ -130,7 +146,7 @@ pub enum SessionReply {
         /// Number of metadata shards.
         shards: u8,
         /// What data nodes ask of a client without the cluster key (docs/PROTOCOL.md, R117).
-        pass: [u8; 32],
+        pass: (UserId, [u8; 32]),
     },
     /// Renewed or closed.
     Done,

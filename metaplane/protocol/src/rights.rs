@@ -210,6 +210,21 @@ impl Op {
             | Self::ReturnNames { .. } => Vec::new(),
         }
     }
+
+    /// Whether it may give its session a handle.
+    pub fn opens(&self) -> bool {
+        use Op::*;
+        matches!(self, Create { .. } | Open { .. } | Reserve { .. } | Append { handle: None, .. })
+    }
+
+    /// Whether its reply may have a grant to write.
+    pub fn grants_write(&self) -> bool {
+        match self {
+            Self::Create { open, .. } | Self::Open { open, .. } => open.write,
+            Self::Regrant { write, .. } => *write,
+            op => matches!(op, Self::Reserve { .. } | Self::Append { .. }),
+        }
+    }
 }
 
 impl Query {
@@ -242,11 +257,11 @@ impl AdminCall {
     pub fn needs(&self) -> Option<Need> {
         match self {
             Self::Store { inode } | Self::Warm { inode } => Some(Need::Inode(*inode, Right::Read)),
-            Self::Flush { inode, .. } | Self::Evict { inode } => {
+            Self::Flush { inode, .. } | Self::Evict { inode } | Self::Clear { inode } => {
                 Some(Need::Inode(*inode, Right::Write))
             }
             // The leader answers with the token's part only.
-            Self::Volumes => None,
+            Self::Volumes | Self::Usage { .. } => None,
             Self::Change(_)
             | Self::Users
             | Self::Token(_)

@@ -188,6 +188,10 @@ pub enum ShardCall {
     Follow(MapVersion, u64),
     /// How much it has of each volume. Reply `Uses`.
     Uses,
+    /// Its part of the bill that may not be in the bucket yet. Reply `Hours`.
+    Hours,
+    /// Puts that into the bucket. Reply `Done`.
+    StoreHours,
     /// Refuses if a file has names on both sides of this directory's border. Reply `Done`.
     CheckBorder(String),
     /// To the first shard: the client of a session. Reply `Session`.
@@ -364,6 +368,8 @@ pub enum ShardReply {
     Followed(Box<Followed>),
     /// A session's client, label and token; `None`: the session has ended.
     Session(Option<(u128, String, Option<Holder>)>),
+    /// A part of the bill.
+    Hours(crate::bill::Hours),
     /// Volumes.
     Uses(Vec<VolumeUse>),
     /// Sessions.

@@ -120,7 +120,7 @@ fn incarnation_of_reader() -> Incarnation {
 
 impl Objects {
     /// Up to `most` bytes of an object below `.ebb`, and its etag.
-    pub(super) async fn read_own(
+    pub(crate) async fn read_own(
         &self,
         key: &str,
         most: u64,
@@ -162,6 +162,13 @@ impl Objects {
             }
         };
         self.bucket.put(key, body, &Metadata::new(), &condition).await
+    }
+
+    /// Writes an object below `.ebb`. A request that S3 carries out late replaces no later one.
+    pub(crate) async fn replace_own(&self, key: &str, body: Vec<u8>) -> FsResult<()> {
+        let found = self.head(key).await.map_err(|e| super::fs_error(&e))?;
+        let swapped = self.swap_own(key, found.as_ref().map(|info| &info.etag), body).await;
+        swapped.map(drop).map_err(|e| super::fs_error(&e))
     }
 
     async fn read_owner(&self) -> Result<Option<(Owner, Etag)>, S3Error> {

@@ -18,6 +18,21 @@ const PAGES_MAX: usize = 1_000;
 const STEP: usize = 200;
 
 impl Objects {
+    /// Lists each directory of a subtree again, whatever its policy is.
+    pub(crate) async fn compare_below(&self, root: InodeId) -> FsResult<()> {
+        let (mut walk, mut inodes) = (ebb_namespace::Walk::below(root), vec![root]);
+        while !inodes.is_empty() || !walk.is_done() {
+            for dir in inodes {
+                if let Ok(Some(_)) = self.voter.peek(|_, r| r.listed(dir)).map_err(fs_error)? {
+                    self.relist(dir).await?;
+                }
+            }
+            let step = self.voter.step(|_, r| r.inodes_under(&mut walk, STEP));
+            inodes = step.await.map_err(fs_error)??;
+        }
+        Ok(())
+    }
+
     /// Lists a directory again and commits the changes.
     pub(super) async fn relist(&self, dir: InodeId) -> FsResult<()> {
         let begun = now();

@@ -4,11 +4,13 @@
 //! bounded part of it, and reports by commands. All lasting state is in the state machine. So a
 //! loop can be stopped at any await, and another leader can resume its work.
 
+mod bill;
 pub(crate) mod group_moves;
 pub(crate) mod lent;
 pub(crate) mod planner;
 pub(crate) mod sessions;
 pub(crate) mod shutdown;
+pub(crate) mod users;
 pub(crate) mod walks;
 
 use crate::base::Stop;
@@ -119,6 +121,8 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
     task!(run_moves);
     task!(run_waker);
     task!(run_volumes);
+    task!(run_users);
+    task!(run_census);
     task!(run_leases);
     task!(run_transfers);
     if service.shard.is_first() {

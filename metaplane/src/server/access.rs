@@ -7,14 +7,14 @@
 use super::Call;
 use crate::base::fs_error;
 use crate::service::Service;
-use ebb_dataplane_protocol::token::Claims;
+use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::rights::{Holder, JOBS_PATH, Need, Rights, read_only};
-use ebb_metaplane_protocol::roster::{Right, Roster};
+use ebb_metaplane_protocol::roster::{Right, Roster, is_within};
 use ebb_metaplane_protocol::{
-    AdminCall, AdminReply, FsError, FsResult, Query, QueryReply, Request, Response, SessionCall,
+    AdminCall, AdminReply, FsError, FsResult, Op, Query, QueryReply, Request, Response, SessionCall,
 };
 use ebb_namespace::Reader;
 use ebb_rpc::awake::Instant;
@@ -62,6 +62,8 @@ impl Access {
 pub(crate) struct Caller {
     pub(crate) holder: Holder,
     pub(crate) rights: Arc<Rights>,
+    /// The token is for some volumes only.
+    is_narrowed: bool,
 }
 
 impl Caller {
@@ -159,6 +161,7 @@ impl Service {
             }
         };
         Ok(Caller {
+            is_narrowed: claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))),
             holder: Holder { user: rights.user, principal, until, roster: roster.version },
             rights,
         })
@@ -198,6 +201,24 @@ impl Service {
         look.map_err(fs_error)?
     }
 
+    /// Checks an operation's rights, and that its user has room for what it takes (R122, R123).
+    fn check_op(&self, caller: &Caller, session: SessionId, op: &Op) -> FsResult<()> {
+        let needs = op.needs();
+        self.check_all(caller, session, needs.iter().copied())?;
+        if op.opens() {
+            self.users.check_handles(caller.rights.user)?;
+        }
+        if !op.grants_write() || !self.users.has_overfull() {
+            return Ok(());
+        }
+        let volume = self.voter.peek(|_, r| match needs.first() {
+            Some(Need::Inode(inode, _)) => r.volume_of_inode(*inode),
+            Some(Need::Handle(handle, _)) => r.volume_of_handle(session, *handle),
+            _ => Ok(VolumeId::NONE),
+        });
+        self.users.check_dirty(volume.map_err(fs_error)??)
+    }
+
     /// Answers the request of a token.
     pub(super) async fn respond_to_token(
         self: &Arc<Self>,
@@ -219,7 +240,7 @@ impl Service {
                 Response::Query(self.query_of(caller, session, query).await)
             }
             Request::Mutate { session, sequence, answered_below, ref op, .. } => {
-                let Err(e) = self.check_all(caller, session, op.needs()) else {
+                let Err(e) = self.check_op(caller, session, op) else {
                     return self.respond(peer, Some(caller), request).await;
                 };
                 let call = Call { session, sequence, answered_below };
@@ -304,17 +325,40 @@ impl Service {
             AdminCall::Volumes => return self.volumes(Some(rights)).await.map(AdminReply::Volumes),
             _ => self.check_all(caller, NOBODY, call.needs())?,
         }
+        if let AdminCall::Store { .. } = call {
+            // Each close in a write-through directory sends this.
+            return self.admin(peer.hello.role, call).await;
+        }
+        let errand = self.users.turns(rights.user).errand()?;
+        let (service, rights) = (Arc::clone(self), Arc::clone(rights));
         match call {
             // An operator's flush also waits for the deletes of others, and names those that fail.
-            AdminCall::Flush { inode, wait } => {
-                let (service, rights) = (Arc::clone(self), Arc::clone(rights));
-                let flush =
-                    tokio::spawn(async move { service.flush_in_volume(inode, &rights).await });
-                let report = match wait {
-                    true => flush.await.map_err(|e| FsError::Io(e.to_string()))??,
-                    false => FlushReport::default(),
-                };
-                Ok(AdminReply::Flushed(report))
+            AdminCall::Flush { inode, wait: true } => {
+                self.flush_in_volume(inode, &rights).await.map(AdminReply::Flushed)
+            }
+            AdminCall::Flush { inode, wait: false } => {
+                tokio::spawn(
+                    async move { (service.flush_in_volume(inode, &rights).await, errand).0 },
+                );
+                Ok(AdminReply::Flushed(FlushReport::default()))
+            }
+            AdminCall::Warm { inode } => {
+                tokio::spawn(async move { (service.warm(inode).await, errand).0 });
+                Ok(AdminReply::Done)
+            }
+            AdminCall::Usage { since, user } if rights.everywhere.is_none() => {
+                let own = self.roster()?.user_of(rights.user).map(|own| own.name.clone());
+                if user.is_some() && user != own {
+                    return Err(FsError::Denied("a user sees only their own bill".into()));
+                }
+                let mut lines = self.usage(since, Some(rights.user)).await?;
+                // A narrowed token sees the lines of its own volumes.
+                lines.retain(|line| match line.path.trim_start_matches('/') {
+                    _ if !caller.is_narrowed => true,
+                    path if is_within(path, JOBS_PATH) => rights.jobs.is_some(),
+                    path => rights.volume_at(path).is_some(),
+                });
+                Ok(AdminReply::Usage(lines))
             }
             call => self.admin(peer.hello.role, call).await,
         }

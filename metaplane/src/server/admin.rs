@@ -15,6 +15,7 @@ use ebb_metaplane_protocol::admin::{FlushReport, Sizing};
 use ebb_metaplane_protocol::check;
 use ebb_metaplane_protocol::dump::RECORDS_MAX;
 use ebb_metaplane_protocol::lease::LEASE;
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FileKind, FsError, FsResult};
 use ebb_namespace::FlushStage;
 use ebb_rpc::awake::Instant;
@@ -211,6 +212,10 @@ impl Service {
                 let roster = self.voter.read(|_, r| r.roster()).await.map_err(fs_error)??;
                 Ok(AdminReply::Users(roster.users))
             }
+            AdminCall::Usage { since, user } => {
+                self.usage(since, self.user_named(user.as_ref())?).await.map(AdminReply::Usage)
+            }
+            AdminCall::Clear { inode } => self.clear(inode).await.map(|()| AdminReply::Done),
             AdminCall::Volumes => self.volumes(None).await.map(AdminReply::Volumes),
             AdminCall::Token(user) => self.token_of(&user).await.map(AdminReply::Token),
             AdminCall::Strays => Ok(AdminReply::Strays(self.strays().await?)),
@@ -521,7 +526,7 @@ impl Service {
         Ok(())
     }
 
-    async fn evict(&self, root: InodeId) -> FsResult<()> {
+    pub(super) async fn evict(&self, root: InodeId) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
         let holders: HashSet<CoreRef> = map.pgs.iter().filter_map(|g| g.primary()).collect();
         let tell = |inodes: Vec<InodeId>| {
@@ -556,7 +561,7 @@ impl Service {
         Ok(())
     }
 
-    async fn warm(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+    pub(super) async fn warm(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         self.objects.list_below(root).await?;
         let (mut walk, _) = self.voter.peek(|_, r| r.dirty_walk(root)).map_err(fs_error)??;
         let mut inodes = vec![root];
@@ -650,6 +655,8 @@ impl Service {
             // asked.
             if left == 0 && was_done {
                 self.objects.store_roster(true).await?;
+                self.store_hours(None).await?;
+                self.ask_others(&ShardCall::StoreHours).await?;
                 self.objects.put_to_sleep().await?;
                 self.flusher.flushes.all.store(false, Ordering::Release);
                 break FlushReport::default();

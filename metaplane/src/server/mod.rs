@@ -7,6 +7,7 @@
 
 pub(crate) mod access;
 pub(crate) mod admin;
+mod audit;
 pub(crate) mod check;
 pub(crate) mod dump;
 pub(crate) mod lock_waits;
@@ -23,7 +24,9 @@ pub(crate) use self::mutate::Call;
 use crate::base::{count, fs_error};
 use crate::service::Service;
 use bytes::Bytes;
+use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::Role;
+use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{Opcode, RequestId, SessionId, Status, codec};
 use ebb_metaplane_protocol::lease::{DROPPED_MAX, RETURNED_MAX};
 use ebb_metaplane_protocol::{
@@ -57,6 +60,11 @@ impl Port {
 }
 
 impl Handler for Port {
+    fn is_valid(&self, claims: &Claims) -> bool {
+        // This server may have a voter in only one metadata shard.
+        self.shards.iter().any(|shard| shard.caller(claims, claims.principal()).is_ok())
+    }
+
     async fn handle(&self, peer: Peer, frame: Frame) -> Frame {
         let shard = usize::try_from(peer.hello.lane).ok().and_then(|lane| self.shards.get(lane));
         let Some(service) = shard else {
@@ -98,6 +106,7 @@ impl Port {
         };
         let caller = peer.token.as_deref().map(|(claims, id)| service.caller(claims, *id));
         if let Some(Err(FsError::Denied(why))) = &caller {
+            audit::dead_token(peer, why);
             return Frame::refusal(&frame.header, Status::Forbidden, why);
         }
         // Calls that wait long (flush, shutdown) only take a permit of their connection.
@@ -107,6 +116,14 @@ impl Port {
             Request::Admin(_) | Request::Shard(_) => true,
             _ => watches,
         };
+        let valid = caller.as_ref().and_then(|caller| caller.as_ref().ok());
+        let turns = valid.filter(|_| !waits).map(|caller| service.users.turns(caller.rights.user));
+        let _turn = match &turns {
+            Some(turns) => turns.working.acquire().await.ok(),
+            None => None,
+        };
+        let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
+        let event = service.event_of(peer, is_operator, &request);
         let _permit = if waits { None } else { self.permits.acquire().await.ok() };
         let _busy = (!watches).then(|| service.voter.busy());
         let response = match caller {
@@ -114,6 +131,9 @@ impl Port {
             Some(Ok(caller)) => Box::pin(service.respond_to_token(peer, &caller, request)).await,
             Some(Err(e)) => access::failure(&request, e),
         };
+        if let Some(event) = event {
+            service.audit(peer, event, &response);
+        }
         // This node may have lost the lead and won it again meanwhile. Then it neither knows the
         // leases of the leader in between, nor has it waited for their end: it must not reply.
         let tells = matches!(response, Response::Query(_) | Response::Op(_) | Response::Leased(..));
@@ -134,16 +154,7 @@ impl Port {
 
 /// The leader's address, if the response says that this node doesn't lead.
 fn not_leader(response: &Response) -> Option<&str> {
-    let error = match response {
-        Response::Op(r) => r.as_ref().err(),
-        Response::Leased(..) => None,
-        Response::Query(r) => r.as_ref().err(),
-        Response::Session(r) => r.as_ref().err(),
-        Response::Node(r) => r.as_ref().err(),
-        Response::Admin(r) => r.as_ref().err(),
-        Response::Shard(r) => r.as_ref().err(),
-    };
-    match error {
+    match response.error() {
         Some(FsError::NotLeader(hint)) => Some(hint.as_deref().unwrap_or_default()),
         _ => None,
     }
@@ -222,6 +233,13 @@ impl Service {
             SessionCall::Open { .. } if !self.shard.is_first() => Err(self.shard.elsewhere(0)),
             SessionCall::Open { client, label } => {
                 let holder = caller.map(|caller| caller.holder);
+                let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
+                let turns = holder.map(|_| self.users.turns(user));
+                let _alone = match &turns {
+                    Some(turns) => Some(turns.opening.lock().await),
+                    None => None,
+                };
+                holder.map_or(Ok(()), |_| self.check_sessions(user))?;
                 let reply = self.submit(Command::OpenSession { client, label, holder }).await?;
                 let CommandReply::Session(opened) = reply else { return Err(unexpected(&reply)) };
                 let session = opened?;
@@ -230,7 +248,7 @@ impl Service {
                     session,
                     ttl_ms: SESSION_TTL_MS,
                     shards: self.shard.count,
-                    pass: self.key.pass(session),
+                    pass: (user, self.key.pass(session, user)),
                 })
             }
             SessionCall::Renew(session) => {

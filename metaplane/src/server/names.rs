@@ -162,6 +162,7 @@ impl Service {
     }
 
     fn recall(&self, dir: InodeId, holder: SessionId) {
+        self.note_recall(dir);
         self.names.owners().recall(dir, holder);
         self.voter.leases().want_names(holder, dir);
     }

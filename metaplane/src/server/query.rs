@@ -79,7 +79,10 @@ impl Service {
                 self.lock_waits.closing(session, *inode);
                 Ok(QueryReply::Locked(None))
             }
-            Query::Jobs => self.plain(&query).await,
+            Query::Jobs => {
+                let jobs = self.voter.read(|_, r| r.jobs_at(ebb_voter::raft::clock::now())).await;
+                Ok(QueryReply::Jobs(jobs.map_err(fs_error)??))
+            }
             Query::Lend(inode) => Ok(QueryReply::Lent(self.lend_file(session, *inode).await?)),
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
                 let with_attrs = matches!(query, Query::ReadDir { .. });

@@ -87,11 +87,12 @@ impl Service {
             return Ok(());
         }
         let mut all = self.voter.peek(|_, r| r.holders()).map_err(fs_error)??;
-        all.retain(|(_, h)| roster.user_of(h.user).is_none_or(|user| h.roster < user.lost_at));
-        match all.is_empty() {
-            true => Ok(()),
-            false => self.end_sessions(all.into_iter().map(|(session, _)| session).collect()).await,
+        all.retain(|(_, h, _)| roster.user_of(h.user).is_none_or(|user| h.roster < user.lost_at));
+        // One entry of the log for each, because a session may have many handles.
+        for (session, ..) in all {
+            self.end_sessions(vec![session]).await?;
         }
+        Ok(())
     }
 
     /// The text of a user's token without caveats.
@@ -137,6 +138,19 @@ impl Service {
         let mut all: Vec<_> = roster.volumes.iter().filter(is_shown).map(status).collect();
         all.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(all)
+    }
+
+    /// `ebb cache clear`, for one subtree. It deletes nothing.
+    pub(super) async fn clear(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+        self.voter.read(|_, r| r.attr(root)).await.map_err(fs_error)??;
+        self.store_all(root).await?;
+        self.objects.compare_below(root).await?;
+        self.evict(root).await
+    }
+
+    /// The number of the user of a name, if one is given.
+    pub(super) fn user_named(&self, name: Option<&String>) -> FsResult<Option<UserId>> {
+        name.map(|name| Ok(self.roster()?.user(name)?.id)).transpose()
     }
 
     /// The leader's loop that lists each volume, because a quota only counts known inodes.

@@ -217,6 +217,13 @@ impl Service {
         Ok(report)
     }
 
+    /// Stores what is dirty in a subtree. Fails if something stays dirty.
+    pub(super) async fn store_all(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+        let mut report = FlushReport::default();
+        self.flush_tree(self.voter.leading_term(), root, &mut report).await?;
+        if report.remaining == 0 { Ok(()) } else { Err(FsError::S3Unavailable(not_stored(report))) }
+    }
+
     async fn delete_all(self: &Arc<Self>, keys: Keys) -> FsResult<()> {
         let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let failures = &self.flusher.flushes.key_failures;

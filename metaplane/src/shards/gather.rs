@@ -116,10 +116,7 @@ impl Service {
             }
         };
         let inode = match call {
-            AdminCall::Flush { inode, .. }
-            | AdminCall::Store { inode }
-            | AdminCall::Evict { inode }
-            | AdminCall::Warm { inode } => *inode,
+            _ if let Some(inode) = call.inode() => inode,
             AdminCall::Revert => InodeId::ROOT,
             AdminCall::AddVoter { .. } | AdminCall::RemoveVoter { .. } => {
                 return Box::pin(self.seat(call)).await.map(|()| Some(AdminReply::Done));

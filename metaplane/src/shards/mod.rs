@@ -33,6 +33,8 @@ impl Service {
             ShardCall::Follow(map, roster) => {
                 ShardReply::Followed(Box::new(self.followed(map, roster).await?))
             }
+            ShardCall::Hours => ShardReply::Hours(self.own_hours().await?),
+            ShardCall::StoreHours => self.store_hours(None).await.map(|()| ShardReply::Done)?,
             ShardCall::Uses => {
                 ShardReply::Uses(self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??)
             }

@@ -32,10 +32,19 @@ struct State {
     calls: HashMap<SessionId, Arc<Notify>>,
     /// No lease is given, because the log is about to record that there are none.
     closed: bool,
+    /// Sessions that get no lease and no loan, because their user has too many (R122).
+    withheld: HashSet<SessionId>,
     /// Directories whose delegated names are recalled, by their holder.
     names: HashMap<SessionId, HashSet<InodeId>>,
     /// The directory entries that clients keep cached, by the command that changes the directory.
     kept: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
+}
+
+impl State {
+    fn grant(&mut self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
+        let is_allowed = !self.withheld.contains(&session);
+        is_allowed.then(|| self.leases.grant(session, inodes, Instant::now())).flatten()
+    }
 }
 
 /// A request whose client keeps cached entries ([`SharedLeases::keeps`]). Dropping this ends it.
@@ -147,13 +156,13 @@ impl SharedLeases {
 
     /// Grants a lease. Must be called under the view from which the client gets the inodes.
     pub fn grant(&self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
-        self.with(|s| s.leases.grant(session, inodes, Instant::now()))
+        self.with(|s| s.grant(session, inodes))
     }
 
     /// Grants a lease on a file that has a name, and lends the file to the client.
     pub fn lend(&self, session: SessionId, inode: InodeId) -> Option<Lease> {
         self.with(|s| {
-            let lease = s.leases.grant(session, &[inode], Instant::now())?;
+            let lease = s.grant(session, &[inode])?;
             s.lent.lend(session, inode, lease.number).then_some(lease)
         })
     }
@@ -248,6 +257,15 @@ impl SharedLeases {
             }
             answer
         })
+    }
+
+    /// Decides which users get no more leases and loans. Takes the user of each token's session.
+    pub fn share_out(&self, sessions: &[(SessionId, ebb_dataplane_protocol::UserId)]) {
+        let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
+        sessions.iter().for_each(|(session, user)| users.entry(user).or_default().push(*session));
+        let mut s = self.state();
+        users.retain(|_, own| !s.leases.has_room_for(own) || !s.lent.has_room_for(own));
+        s.withheld = users.into_values().flatten().collect();
     }
 
     /// Recalls delegated names for which another session waits (R49). A client with a cache gets

@@ -28,7 +28,7 @@ const PAGE: usize = 1_000;
 const CUTS_REMEMBERED_MAX: usize = 1 << 20;
 
 /// Tables, in the order of the check.
-const TABLES: [u8; 43] = [
+const TABLES: [u8; 44] = [
     NOTICE,
     MAP,
     INODE,
@@ -62,6 +62,7 @@ const TABLES: [u8; 43] = [
     ROSTER,
     VOLUME_PATH,
     ACCOUNT,
+    LINE,
     JOB,
     PREPARED,
     COMMITTED,

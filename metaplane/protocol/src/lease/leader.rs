@@ -117,6 +117,12 @@ impl Leases {
         self.held
     }
 
+    /// Whether sessions of one user may get more leases (R122).
+    pub fn has_room_for(&self, sessions: &[SessionId]) -> bool {
+        let own = sessions.iter().filter_map(|s| self.clients.get(s)).map(|c| c.held.len()).sum();
+        ebb_dataplane_protocol::share::has_room(HELD_MAX, self.held, own)
+    }
+
     fn number(&mut self) -> u64 {
         self.last += 1;
         self.last

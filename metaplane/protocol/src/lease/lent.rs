@@ -71,6 +71,12 @@ impl Lent {
         true
     }
 
+    /// Whether sessions of one user may get more loans (R122).
+    pub fn has_room_for(&self, sessions: &[SessionId]) -> bool {
+        let own = sessions.iter().filter_map(|s| self.sessions.get(s)).map(|b| b.files.len()).sum();
+        ebb_dataplane_protocol::share::has_room(LENT_MAX, self.count, own)
+    }
+
     /// Ends loans up to the given numbers. `session` has closed the files, or has handles in the
     /// log for them.
     pub fn returned(&mut self, session: SessionId, files: &[(InodeId, u64)]) {

@@ -1,0 +1,18 @@
+//! The one rule for tables that users share (R122).
+
+/// Whether a user who has `own` entries may add one to a table with `used` of `size` entries. Who
+/// has a quarter of the table gets nothing of its last quarter. So one user alone gets three
+/// quarters, and leaves one to all others.
+pub const fn has_room(size: usize, used: usize, own: usize) -> bool {
+    let quarter = size.div_ceil(4);
+    own < quarter || used + quarter < size
+}
+
+#[test]
+fn one_user_leaves_a_quarter_to_the_others() {
+    for size in 2..100_usize {
+        let taken = (0..size).take_while(|n| has_room(size, *n, *n)).count();
+        assert_eq!(taken, (size - size.div_ceil(4)).max(1), "of {size}");
+        assert!(has_room(size, size - 1, 0));
+    }
+}

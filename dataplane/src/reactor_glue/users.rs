@@ -1,0 +1,106 @@
+//! What each user holds of a core: connections, requests and slots (R122).
+//!
+//! A user without room isn't refused. Its connections are not read until one of its replies is
+//! sent.
+
+use super::{ConnRef, Glue};
+use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::{Header, Opcode, UserId};
+use ebb_ring::{Class, Pool};
+use ebb_store::BLOCK;
+
+/// Requests in progress: those without a slot, and then by the class of their slot.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Requests([usize; 1 + Class::ALL.len()]);
+
+/// The index of a request in [`Requests`].
+fn kind_of(header: &Header) -> usize {
+    let bytes = (header.offset as usize % BLOCK + header.length as usize).next_multiple_of(BLOCK);
+    let class =
+        Class::for_len(bytes).filter(|_| matches!(header.opcode, Opcode::Read | Opcode::Write));
+    class.map_or(0, |class| 1 + class as usize)
+}
+
+/// One user's part of a core.
+#[derive(Debug, Default)]
+pub(super) struct User {
+    conns: usize,
+    requests: Requests,
+    /// Connections whose next request waits for room.
+    waiting: Vec<ConnRef>,
+}
+
+impl Glue {
+    /// Counts a new connection of a user, unless the user has too many.
+    pub(super) fn admit_user(&mut self, key: ConnRef, id: UserId) -> Result<(), String> {
+        let (used, own) = (self.conns.len(), self.users.get(&id).map_or(0, |user| user.conns));
+        if !has_room(used + self.net.ring.room_for_conns(), used, own) {
+            return Err("this user has too many connections to this data node".into());
+        }
+        if let Some(conn) = self.conns.get_mut(&key) {
+            conn.user = Some(id);
+            self.users.entry(id).or_default().conns += 1;
+        }
+        Ok(())
+    }
+
+    /// Counts a request of a connection. `false`: it has to wait, and is parsed again later.
+    pub(super) fn begin_request(&mut self, key: ConnRef, header: &Header) -> bool {
+        let Some(conn) = self.conns.get_mut(&key) else { return false };
+        let Some(user) = conn.user.and_then(|id| self.users.get_mut(&id)) else { return true };
+        let (kind, arena) = (kind_of(header), self.net.ring.arena());
+        let (own, all) = (user.requests.0[kind], user.requests.0.iter().sum());
+        let has_slot = kind.checked_sub(1).is_none_or(|class| {
+            let size = arena.capacity(Class::ALL[class], Pool::Clients);
+            let used = size - arena.available(Class::ALL[class], Pool::Clients);
+            // A read that waits for S3 has no slot yet.
+            has_room(size, used.max(own), own)
+        });
+        if !has_slot || !has_room(crate::core::REQUESTS_MAX, all, all) {
+            if !user.waiting.contains(&key) {
+                user.waiting.push(key);
+            }
+            return false;
+        }
+        user.requests.0[kind] += 1;
+        conn.requests.0[kind] += 1;
+        true
+    }
+
+    /// A reply was sent. The ring doesn't say which, so the smallest request is taken off.
+    pub(super) fn end_request(&mut self, key: ConnRef) {
+        let Some(conn) = self.conns.get_mut(&key) else { return };
+        let Some(id) = conn.user else { return };
+        let mut ended = Requests::default();
+        if let Some(kind) = conn.requests.0.iter().position(|n| *n > 0) {
+            conn.requests.0[kind] -= 1;
+            ended.0[kind] = 1;
+        }
+        self.give_back(id, 0, ended);
+    }
+
+    /// Takes connections and requests off a user's counts.
+    pub(super) fn give_back(&mut self, id: UserId, conns: usize, requests: Requests) {
+        let Some(user) = self.users.get_mut(&id) else { return };
+        user.conns -= conns;
+        user.requests.0.iter_mut().zip(requests.0).for_each(|(own, ended)| *own -= ended);
+        if user.conns == 0 {
+            self.users.remove(&id);
+        } else if !user.waiting.is_empty() && !self.with_room.contains(&id) {
+            self.with_room.push(id);
+        }
+    }
+
+    /// Goes on with the connections of users who may have room again.
+    pub(super) fn resume_users(&mut self) {
+        for id in std::mem::take(&mut self.with_room) {
+            let waiting = self.users.get_mut(&id).map(|user| std::mem::take(&mut user.waiting));
+            waiting.into_iter().flatten().for_each(|key| self.parse(key));
+        }
+    }
+
+    /// Whether a request of this user waits for room.
+    pub(super) fn is_crowded(&self, id: Option<UserId>) -> bool {
+        id.and_then(|id| self.users.get(&id)).is_some_and(|user| !user.waiting.is_empty())
+    }
+}

@@ -1,0 +1,65 @@
+//! Which files a store holds, for the bill (docs/PROTOCOL.md, R124).
+//!
+//! A store may have millions of files. So it names those with at least one *unit*, which is 1/4,096
+//! of its bytes. Of the others it names a systematic sample: they are laid end to end, and the file
+//! at each unit's end stands for that unit. The expected sum of any set of files is the true one.
+
+use crate::Store;
+use crate::types::BLOCK;
+use ebb_dataplane_protocol::control::{CENSUS_FILES, Census, CensusAt, Held};
+use ebb_dataplane_protocol::{ChunkIndex, InodeId};
+
+/// Chunks after which a page ends with the next file. A page takes about a millisecond.
+const PAGE_CHUNKS: usize = 16_384;
+
+/// Adds a file to a sample. `phase` is where the files before it have ended within a unit.
+fn sample(file: Held, unit: u64, phase: &mut u64) -> Option<Held> {
+    if file.bytes >= unit {
+        return Some(file);
+    }
+    *phase = *phase % unit + file.bytes;
+    let dirty_bytes = u128::from(unit) * u128::from(file.dirty_bytes) / u128::from(file.bytes);
+    (*phase >= unit).then_some(Held { bytes: unit, dirty_bytes: dirty_bytes as u64, ..file })
+}
+
+impl Store {
+    /// A page of the census.
+    pub fn census(&self, CensusAt { from, mut phase }: CensusAt) -> Census {
+        let index = &self.index;
+        let bytes = (index.counters.dirty_blocks + index.counters.clean_blocks) * BLOCK as u64;
+        let unit = if index.inodes.len() <= CENSUS_FILES { 0 } else { bytes / CENSUS_FILES as u64 };
+        phase %= unit.max(1);
+        let mut chunks = index.chunks.range((from, ChunkIndex(0))..).peekable();
+        let (mut files, mut seen) = (Vec::new(), 0);
+        let next = |key: &(InodeId, ChunkIndex)| key.0;
+        while let Some(inode) = chunks.peek().map(|(key, _)| next(key)) {
+            if seen >= PAGE_CHUNKS {
+                return Census { files, next: Some(CensusAt { from: inode, phase }) };
+            }
+            let mut file = Held { inode, bytes: 0, dirty_bytes: 0 };
+            while let Some((_, chunk)) = chunks.next_if(|(key, _)| next(key) == inode) {
+                seen += 1;
+                for extent in &chunk.extents.0 {
+                    let bytes = u64::from(extent.blocks()) * BLOCK as u64;
+                    file.bytes += bytes;
+                    file.dirty_bytes += if extent.origin.is_dirty() { bytes } else { 0 };
+                }
+            }
+            files.extend((file.bytes > 0).then(|| sample(file, unit, &mut phase)).flatten());
+        }
+        Census { files, next: None }
+    }
+}
+
+#[test]
+fn the_mean_of_all_samples_is_the_truth() {
+    let (unit, sizes) = (100, [7, 250, 31, 99, 1, 100, 64, 12]);
+    let mut sums = [0; 8];
+    for mut phase in 0..unit {
+        for (i, bytes) in sizes.into_iter().enumerate() {
+            let file = Held { inode: InodeId(i as u64), bytes, dirty_bytes: 0 };
+            sums[i] += sample(file, unit, &mut phase).map_or(0, |file| file.bytes);
+        }
+    }
+    assert_eq!(sums.map(|sum| sum / unit), sizes);
+}

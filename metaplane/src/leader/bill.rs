@@ -1,0 +1,215 @@
+//! The leader's part of the bill: the census of the data nodes, the lines in the bucket, and
+//! `ebb usage` (R124).
+//!
+//! Each metadata shard has an object for each hour: `.ebb/usage/HOUR-INCARNATION.SHARD`, in JSON.
+
+use crate::base::{Stop, fs_error};
+use crate::nodes::cores;
+use crate::service::Service;
+use ebb_dataplane_protocol::control::{CensusAt, Control, ControlReply, Held};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, UserId, VolumeId};
+use ebb_metaplane_protocol::bill::{Cached, Hours, LINES_MAX, Line, hour_of};
+use ebb_metaplane_protocol::rights::JOBS_PATH;
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
+use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
+use ebb_s3::ListRequest;
+use ebb_voter::raft::clock::now;
+use futures::StreamExt;
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
+
+const PREFIX: &str = ".ebb/usage/";
+/// Largest object of lines that is read.
+const BYTES_MAX: u64 = 32 << 20;
+/// Timeout of a page of a core's census.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Cores, or objects, that are read at a time.
+const AT_ONCE: usize = 16;
+/// The time between two censuses while a volume has more dirty data than its quota.
+const SOON: Duration = Duration::from_secs(2);
+
+/// The first part of an hour's keys. It sorts as the hours do.
+fn key_of_hour(hour: u64) -> String {
+    format!("{PREFIX}{hour:07}")
+}
+
+/// Sums lines up by owner and path.
+#[derive(Default)]
+struct Sums(BTreeMap<(String, String), Line>);
+
+impl Sums {
+    fn add(&mut self, line: Line) {
+        let key = (line.user.clone(), line.path.clone());
+        let before = self.0.get(&key).map(|sum| sum.used).unwrap_or_default();
+        self.0.insert(key, Line { used: line.used.plus(before), ..line });
+        if self.0.len() > 2 * LINES_MAX {
+            self.shorten();
+        }
+    }
+
+    /// Sums the smallest jobs up by user, until a reply has room for all lines.
+    fn shorten(&mut self) {
+        let is_job = |line: &&Line| line.path.starts_with(&format!("/{JOBS_PATH}/"));
+        let mut jobs: Vec<Line> = self.0.values().filter(is_job).cloned().collect();
+        jobs.sort_by_key(|job| job.used.stored);
+        jobs.truncate(self.0.len().saturating_sub(LINES_MAX));
+        for job in &jobs {
+            self.0.remove(&(job.user.clone(), job.path.clone()));
+        }
+        jobs.into_iter().for_each(|job| self.add(Line { path: format!("/{JOBS_PATH}"), ..job }));
+    }
+}
+
+impl Service {
+    /// The leader's loop.
+    pub(crate) async fn run_census(&self, stop: Stop) {
+        let every = Duration::from_millis(self.config.timings.census_ms);
+        while !stop.sleep(if self.users.has_overfull() { every.min(SOON) } else { every }).await {
+            if let Err(e) = self.census().await.and(self.store_past_hours().await) {
+                tracing::debug!(error = %e, "the census failed");
+            }
+        }
+    }
+
+    async fn census(&self) -> FsResult<()> {
+        let look = self.voter.peek(|_, r| -> FsResult<_> { Ok((r.map()?, r.counts()?.jobs.jobs)) });
+        let (map, jobs) = look.map_err(fs_error)??;
+        if jobs == 0 && self.roster()?.version == 0 {
+            return Ok(());
+        }
+        let cores = map.nodes.iter().flat_map(|node| {
+            (0..node.ports.len() as u16).map(|core| CoreRef { node: node.id, core: CoreId(core) })
+        });
+        let asked: Vec<_> = cores.map(|core| self.census_of(&map, core)).collect();
+        let mut answers = futures::stream::iter(asked).buffer_unordered(AT_ONCE);
+        let mut volumes: BTreeMap<VolumeId, (Cached, u64)> = BTreeMap::new();
+        while let Some((core, files)) = answers.next().await {
+            let step = self.voter.step(|_, r| {
+                // Another metadata shard counts a file that isn't here.
+                for (volume, file) in
+                    files.iter().filter_map(|f| Some((r.volume_of_inode(f.inode).ok()?, f)))
+                {
+                    let (cached, dirty) = volumes.entry(volume).or_default();
+                    let is_memory = map.is_in_memory(core.node);
+                    *(if is_memory { &mut cached.memory } else { &mut cached.device }) +=
+                        file.bytes;
+                    *dirty += file.dirty_bytes;
+                }
+            });
+            step.await.map_err(fs_error)?;
+        }
+        volumes.remove(&VolumeId::NONE);
+        let copies = map.pgs.iter().map(|pg| pg.members.len() as u64).max().unwrap_or(0).max(1);
+        self.note_dirty(volumes.iter().map(|(volume, (_, dirty))| (*volume, dirty / copies)))?;
+        let census = volumes.into_iter().map(|(volume, (cached, _))| (volume, cached)).collect();
+        self.submit_internal(Command::Census(census)).await.map(drop)
+    }
+
+    /// The files that a core holds. Nobody pays for a core that doesn't answer.
+    async fn census_of(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<Held>) {
+        let mut next = Some(CensusAt { from: InodeId(0), phase: ebb_voter::random() as u64 });
+        let mut files = Vec::new();
+        while let Some(at) = next.take() {
+            match self.nodes.cores.call(map, core, &Control::Census(at), TIMEOUT).await {
+                Ok(ControlReply::Census(page)) => {
+                    files.extend(page.files);
+                    next = page.next;
+                }
+                Ok(other) => tracing::warn!(error = %cores::unexpected(core, &other), "no census"),
+                Err(error) => tracing::debug!(%error, "no census"),
+            }
+        }
+        (core, files)
+    }
+
+    fn key_of_lines(&self, hour: u64, shard: u8) -> FsResult<String> {
+        let incarnation = self.voter.peek(|_, r| r.map()).map_err(fs_error)??.incarnation;
+        Ok(format!("{}-{incarnation}.{shard}", key_of_hour(hour)))
+    }
+
+    /// This shard's lines, up to now.
+    pub(crate) async fn own_hours(&self) -> FsResult<Hours> {
+        self.voter.read(|_, r| r.hours(now().max(r.clock()?))).await.map_err(fs_error)?
+    }
+
+    /// Puts this shard's lines of one hour into the bucket; `None`: all, because it shuts down.
+    pub(crate) async fn store_hours(&self, only: Option<u64>) -> FsResult<()> {
+        if self.config.bucket.read_only || self.roster()?.version == 0 {
+            return Ok(());
+        }
+        if !self.objects.owns_bucket() {
+            return Err(ebb_namespace::again("this leader doesn't own the bucket"));
+        }
+        for (hour, lines) in self.own_hours().await? {
+            if only.is_none_or(|only| only == hour) {
+                let body = serde_json::to_vec(&lines).map_err(|e| FsError::Io(e.to_string()))?;
+                self.objects.replace_own(&self.key_of_lines(hour, self.shard.own)?, body).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn store_past_hours(&self) -> FsResult<()> {
+        // A read-only cluster keeps its lines.
+        while !self.config.bucket.read_only
+            && let Some(hour) = self.voter.peek(|_, r| r.past_hour()).map_err(fs_error)??
+        {
+            self.store_hours(Some(hour)).await?;
+            self.submit_internal(Command::ForgetHour(hour)).await?;
+        }
+        Ok(())
+    }
+
+    /// The bill from the hour of `since` on: of one user, or of all.
+    pub(crate) async fn usage(&self, since: Time, of: Option<UserId>) -> FsResult<Vec<Line>> {
+        let (first, mut sums, mut known) = (hour_of(since), Sums::default(), HashSet::new());
+        let mut add = |lines: Vec<Line>| {
+            let is_asked = |line: &Line| of.is_none_or(|user| user == line.owner);
+            lines.into_iter().filter(is_asked).for_each(|line| sums.add(line));
+        };
+        // Before the bucket: an hour that moves there meanwhile is then in both, and counts once.
+        for shard in 0..self.shard.count {
+            let hours = match shard == self.shard.own {
+                true => self.own_hours().await?,
+                false => match self.ask_shard(shard, ShardCall::Hours).await? {
+                    ShardReply::Hours(hours) => hours,
+                    other => return unexpected(&other),
+                },
+            };
+            for (hour, lines) in hours.into_iter().filter(|(hour, _)| *hour >= first) {
+                known.insert(self.key_of_lines(hour, shard)?);
+                add(lines);
+            }
+        }
+        let start_after = Some(key_of_hour(first));
+        let mut request =
+            ListRequest { prefix: PREFIX.into(), start_after, ..ListRequest::default() };
+        loop {
+            let page = self.objects.bucket.list(&request).await;
+            let page = page.map_err(|e| crate::bucket::fs_error(&e))?;
+            let keys = page.objects.into_iter().map(|object| object.key);
+            let reads: Vec<_> =
+                keys.filter(|key| !known.contains(key)).map(|key| self.read_lines(key)).collect();
+            let mut reads = futures::stream::iter(reads).buffer_unordered(AT_ONCE);
+            while let Some(lines) = reads.next().await {
+                add(lines?);
+            }
+            let Some(next) = page.next else { break };
+            request.continuation = Some(next);
+        }
+        sums.shorten();
+        Ok(sums.0.into_values().collect())
+    }
+
+    async fn read_lines(&self, key: String) -> FsResult<Vec<Line>> {
+        let found = self.objects.read_own(&key, BYTES_MAX).await;
+        let Some((bytes, _)) = found.map_err(|e| crate::bucket::fs_error(&e))? else {
+            return Ok(Vec::new());
+        };
+        serde_json::from_slice(&bytes).map_err(|e| {
+            FsError::Io(format!(
+                "{key} in the bucket is unreadable ({e}): restore it, or remove it"
+            ))
+        })
+    }
+}

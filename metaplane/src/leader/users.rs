@@ -1,0 +1,178 @@
+//! What each user holds of the leader, and what it gets no more of (R122, R123).
+//!
+//! Tables that change with each request are counted once a second, not at each change. So a user
+//! can exceed such a limit by what it gets in one second.
+
+use crate::base::{Stop, fs_error};
+use crate::service::Service;
+use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
+use ebb_metaplane_protocol::{FsError, FsResult, Request, SessionCall};
+use ebb_namespace::limits::SESSIONS_MAX;
+use ebb_rpc::awake::Instant;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// A user's requests that the leader works on. That is a quarter of all.
+const WORKING_MAX: usize = 1_024;
+/// A user's flushes, evictions and bills that run at a time.
+const ERRANDS_MAX: usize = 8;
+/// Open handles of all sessions of a user, in one metadata shard.
+const HANDLES_PER_USER_MAX: u64 = 262_144;
+/// A token's session ends if it keeps a delegation for this long after the recall.
+const RECALLED_MAX: Duration = Duration::from_secs(30);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// One user's turns.
+pub(crate) struct Turns {
+    pub(crate) working: Semaphore,
+    errands: Arc<Semaphore>,
+    /// Locked while a session is opened, so that the count of the user's sessions stays right.
+    pub(crate) opening: tokio::sync::Mutex<()>,
+}
+
+impl Turns {
+    /// The right to run one more long piece of work.
+    pub(crate) fn errand(&self) -> FsResult<tokio::sync::OwnedSemaphorePermit> {
+        let why = format!("{ERRANDS_MAX} such commands of this user run already");
+        Arc::clone(&self.errands).try_acquire_owned().map_err(|_| crate::base::again(&why))
+    }
+}
+
+#[derive(Default)]
+struct State {
+    /// At most one entry for each user of the roster.
+    turns: HashMap<UserId, Arc<Turns>>,
+    too_many_handles: HashSet<UserId>,
+    /// Volumes with more dirty data than their quota, and users whose jobs have.
+    overfull: HashSet<VolumeId>,
+    /// Delegations of tokens, by directory: holder, stamp, and the time of the first recall.
+    recalled: HashMap<InodeId, ((SessionId, u64), Instant)>,
+}
+
+/// See the head of this file.
+#[derive(Default)]
+pub(crate) struct Users(Mutex<State>);
+
+impl Users {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn turns(&self, user: UserId) -> Arc<Turns> {
+        let new = || Turns {
+            working: Semaphore::new(WORKING_MAX),
+            errands: Arc::new(Semaphore::new(ERRANDS_MAX)),
+            opening: tokio::sync::Mutex::default(),
+        };
+        Arc::clone(self.state().turns.entry(user).or_insert_with(|| Arc::new(new())))
+    }
+
+    pub(crate) fn check_handles(&self, user: UserId) -> FsResult<()> {
+        match self.state().too_many_handles.contains(&user) {
+            true => Err(FsError::NotPermitted("this user has too many open files".into())),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn has_overfull(&self) -> bool {
+        !self.state().overfull.is_empty()
+    }
+
+    /// Refuses a grant to write in a volume whose dirty data is over its quota. Its clients don't
+    /// commit what they write, so the sizes of its files don't show it.
+    pub(crate) fn check_dirty(&self, volume: VolumeId) -> FsResult<()> {
+        match self.state().overfull.contains(&account_of(volume)) {
+            true => Err(FsError::QuotaExceeded),
+            false => Ok(()),
+        }
+    }
+}
+
+/// All jobs of a user share a quota.
+fn account_of(volume: VolumeId) -> VolumeId {
+    volume.job_owner().map_or(volume, VolumeId::of_jobs)
+}
+
+impl Service {
+    /// Takes the dirty bytes of each volume from a census.
+    pub(super) fn note_dirty(&self, dirty: impl Iterator<Item = (VolumeId, u64)>) -> FsResult<()> {
+        let mut sums: HashMap<VolumeId, u64> = HashMap::new();
+        dirty.for_each(|(volume, bytes)| *sums.entry(account_of(volume)).or_default() += bytes);
+        let is_over = self.voter.peek(|_, r| {
+            sums.into_iter()
+                .filter(|(id, bytes)| r.is_over_quota(*id, *bytes))
+                .map(|(id, _)| id)
+                .collect()
+        });
+        self.users.state().overfull = is_over.map_err(fs_error)?;
+        Ok(())
+    }
+
+    /// Refuses a session to a user who has too many. The caller has locked [`Turns::opening`].
+    pub(crate) fn check_sessions(&self, user: UserId) -> FsResult<()> {
+        let look = self.voter.peek(|_, r| -> FsResult<bool> {
+            let (size, used) = (SESSIONS_MAX as usize, r.session_count()? as usize);
+            let own = || r.holders().map(|all| all.iter().filter(|s| s.1.user == user).count());
+            Ok(has_room(size, used, used) || has_room(size, used, own()?))
+        });
+        match look.map_err(fs_error)?? {
+            true => Ok(()),
+            false => Err(FsError::NotPermitted("this user has too many sessions".into())),
+        }
+    }
+
+    /// Notes the recall of a delegation, if a token has it.
+    pub(crate) fn note_recall(&self, dir: InodeId) {
+        if let Ok(Ok(Some(held))) = self.voter.peek(|_, r| r.delegation_of_token(dir)) {
+            let recalled = &mut self.users.state().recalled;
+            if recalled.get(&dir).is_none_or(|(known, _)| *known != held) {
+                recalled.insert(dir, (held, Instant::now()));
+            }
+        }
+    }
+
+    /// The leader's loop.
+    pub(crate) async fn run_users(&self, stop: Stop) {
+        while !stop.sleep(LOOK_EVERY).await {
+            if let Err(e) = self.look_at_users().await {
+                tracing::debug!(error = %e, "counting what users hold failed");
+            }
+        }
+    }
+
+    async fn look_at_users(&self) -> FsResult<()> {
+        let roster = self.roster()?;
+        if roster.version == 0 {
+            return Ok(());
+        }
+        let sessions = self.voter.peek(|_, r| r.holders()).map_err(fs_error)??;
+        let mut handles: HashMap<UserId, u64> = HashMap::new();
+        for (_, holder, open) in &sessions {
+            *handles.entry(holder.user).or_default() += u64::from(*open);
+        }
+        handles.retain(|_, open| *open >= HANDLES_PER_USER_MAX);
+        self.users.state().too_many_handles = handles.into_keys().collect();
+        let users: Vec<_> = sessions.iter().map(|(id, holder, _)| (*id, holder.user)).collect();
+        self.voter.leases().share_out(&users);
+        for session in self.keep_recalled_names()? {
+            tracing::warn!(%session, "the session ends, because it doesn't return a delegation");
+            let close = Request::Session(SessionCall::Close(session));
+            self.request_shard(0, &close, LOOK_EVERY).await?;
+        }
+        Ok(())
+    }
+
+    /// The sessions that have kept a delegation for too long.
+    fn keep_recalled_names(&self) -> FsResult<HashSet<SessionId>> {
+        let look = self.voter.peek(|_, r| {
+            let recalled = &mut self.users.state().recalled;
+            recalled.retain(|dir, (held, _)| r.delegation_of_token(*dir) == Ok(Some(*held)));
+            let late = recalled.values().filter(|(_, since)| since.elapsed() >= RECALLED_MAX);
+            late.map(|((session, _), _)| *session).collect()
+        });
+        look.map_err(fs_error)
+    }
+}
