@@ -7,8 +7,10 @@ use ebb_client::{FileSystem, JobHints, Owner};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::*;
+use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::job::{JOBS_MAX, Purpose};
-use ebb_metaplane_protocol::op::OpenMode;
+use ebb_metaplane_protocol::lock::{self, LockMode};
+use ebb_metaplane_protocol::op::{CommitWrite, OpenMode};
 use ebb_metaplane_protocol::roster::{Change, Limits};
 use ebb_metaplane_protocol::*;
 use ebb_rpc::{Connection, Frame, Identity};
@@ -51,7 +53,10 @@ async fn one_user_gets_three_quarters_of_the_sessions_and_the_jobs() {
         1 << 20,
         "hints count up to the quota"
     );
-    let ada = ada_is_served(&team).await;
+    ada_is_served(&team).await;
+    team.change(Change::Revoke("bob".into())).await;
+    assert_eq!(team.cluster.status().await.jobs.capacity_bytes, 0, "not those of a revoked user");
+    let ada = team.fs("ada").await;
     ada.cluster().begin_job("hers", JobHints::default(), PATIENCE).await.expect("begun");
     team.cluster.stop().await;
 }
@@ -148,6 +153,24 @@ async fn replies_that_are_never_read_leave_a_core_slots_for_others() {
     team.cluster.stop().await;
 }
 
+/// Writes the start of a file. The numbers: the write's sequence, and the first without an answer.
+async fn write(
+    core: &Connection,
+    map: &ClusterMap,
+    file: &Opened,
+    (sequence, below): (u64, u64),
+    bytes: usize,
+) -> Status {
+    let (header, context) = request(map, file, Opcode::Write, bytes as u32);
+    let context =
+        DataContext { sequence: Sequence(sequence), answered_below: Sequence(below), ..context };
+    let data = Bytes::from(vec![1; bytes]);
+    let sums = data.chunks(BLOCK_BYTES as usize).flat_map(|block| crc32c(block).to_le_bytes());
+    let body: Bytes = context.encode().into_iter().chain(sums).collect();
+    let [reply] = core.call_all([Frame::new(header, body, data)]).await.expect("a reply");
+    reply.header.status
+}
+
 async fn reserve(liar: &Liar, dir: InodeId, files: u32) -> FsResult<Vec<Opened>> {
     match liar.op(Op::Reserve { files, purpose: Purpose::Bucket, shard: 0, dir }).await? {
         OpReply::Reserved(files) => Ok(files),
@@ -164,16 +187,9 @@ async fn bytes_that_are_never_committed_stop_the_grants() {
     let (core, map) =
         (team.core(&bob.identity(0)).await.expect("valid"), team.cluster.status().await.map);
     let files = reserve(&bob, dir, 4).await.expect("they are empty");
-    let data = Bytes::from(vec![1; 1 << 20]);
     for (sequence, file) in (1..).zip(&files) {
         present(&core, file).await;
-        let (header, context) = request(&map, file, Opcode::Write, data.len() as u32);
-        let context = DataContext { sequence: Sequence(sequence), ..context };
-        let sums = data.chunks(BLOCK_BYTES as usize).flat_map(|block| crc32c(block).to_le_bytes());
-        let body: Bytes = context.encode().into_iter().chain(sums).collect();
-        let [reply] =
-            core.call_all([Frame::new(header, body, data.clone())]).await.expect("a reply");
-        assert_eq!(reply.header.status, Status::Ok);
+        assert_eq!(write(&core, &map, file, (sequence, 0), 1 << 20).await, Status::Ok);
     }
     let is_refused = async || reserve(&bob, dir, 1).await.err() == Some(FsError::QuotaExceeded);
     until("the census sees them", || async { is_refused().await.then_some(()) }).await;
@@ -208,5 +224,127 @@ async fn a_session_that_keeps_a_recalled_delegation_ends() {
         bob.read_file(b"/shared/d/f").await.expect("after the session's end")
     };
     tokio::time::timeout(2 * PATIENCE, futures::future::join(renew, read)).await.expect("it ends");
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grants_that_were_collected_in_an_empty_volume_do_not_multiply_its_quota() {
+    let team = Team::start(1).await;
+    team.change(Change::Limit { path: "users/bob".into(), bytes: Some(1 << 30), names: None })
+        .await;
+    let (bob, dir) = (team.liar(team.token("bob").await).await, team.inode("users/bob").await);
+    let (mut commits, end) = (Vec::new(), 1_000 << 20);
+    for file in reserve(&bob, dir, 20).await.expect("empty") {
+        let reply = bob.op(Op::Regrant { handle: file.handle, write: true, write_end: end }).await;
+        let Ok(OpReply::Opened(file)) = reply else { panic!("{reply:?}") };
+        let ends = vec![(file.grant.peek().expect("a grant").generation, end)];
+        commits.push(CommitWrite {
+            inode: file.attr.inode,
+            ends,
+            mtime: None,
+            set: SetAttr::default(),
+        });
+    }
+    let replies =
+        futures::future::join_all(commits.into_iter().map(|c| bob.op(Op::Commit(c)))).await;
+    assert_eq!(replies.iter().filter(|reply| reply.is_ok()).count(), 2, "the quota, and 1 GiB");
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_stops_no_writer_and_puts_nothing_large_into_the_log() {
+    let team = Team::start(1).await;
+    let (bob, inode) = (team.liar(team.token("bob").await).await, team.inode("shared/f").await);
+    bob.open(inode, OpenMode::default()).await;
+    let claim = bob.op(Op::Lock { inode, lock: lock::end(LockMode::Exclusive), wait: false }).await;
+    assert!(matches!(claim, Err(FsError::Denied(_))), "{claim:?}");
+    let large = bob.op(Op::ReturnNames { dirs: vec![(inode, 7); 12_000] }).await;
+    assert!(matches!(large, Err(FsError::Invalid(_))), "{large:?}");
+    team.liar(team.token("ada").await).await.open(inode, WRITE).await;
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_stays_open_after_its_job_is_still_paid_for() {
+    let team = Team::start(1).await;
+    let (honest, bob) = (team.fs("bob").await, team.liar(team.token("bob").await).await);
+    let job = honest.cluster().begin_job("j", JobHints::default(), PATIENCE).await.expect("begun");
+    let path = format!("{}/f", job.path());
+    honest
+        .write_file(path.as_bytes(), &vec![9; 1 << 20], 0o600, Owner::default())
+        .await
+        .expect("written");
+    bob.open(team.inode(&path).await, OpenMode::default()).await;
+    honest.cluster().end_job(job.number).await.expect("ended");
+    let bill = async || {
+        let reply = bob.admin(AdminCall::Usage { since: Time(0), user: Some("bob".into()) }).await;
+        let Ok(AdminReply::Usage(lines)) = reply else { panic!("{reply:?}") };
+        lines
+            .iter()
+            .filter(|line| line.path != "/users/bob")
+            .map(|line| line.used.device)
+            .sum::<u128>()
+    };
+    let mut last = bill().await;
+    for _ in 0..3 {
+        last = until("the bill grows", || async { Some(bill().await).filter(|now| *now > last) })
+            .await;
+    }
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_with_many_handles_loses_its_right_before_it_has_ended() {
+    let team = Team::start(1).await;
+    let (bob, dir) = (team.liar(team.token("bob").await).await, team.inode("users/bob").await);
+    let mut files = 0;
+    while files < 1_100 {
+        files += reserve(&bob, dir, 64).await.expect("reserved").len();
+    }
+    // It has never said that it has the replies.
+    for _ in 0..32 {
+        reserve(&bob, dir, 1).await.expect("reserved");
+    }
+    assert_eq!(reserve(&bob, dir, 64).await.expect("reserved").len(), 1);
+    let core = team.core(&bob.identity(0)).await.expect("a connection");
+    team.share(None).await;
+    let renewed = bob.call(Request::Session(SessionCall::Renew(bob.session))).await;
+    assert!(renewed.error().is_some(), "{renewed:?}");
+    until("the node closes the connection", || async { core.is_closed().then_some(()) }).await;
+    let sessions = async || team.cluster.status().await.sessions.len();
+    until("only the operator has a session", || async { (sessions().await == 1).then_some(()) })
+        .await;
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bytes_that_an_old_grant_writes_to_a_deleted_file_are_dropped() {
+    let mut team = Team::start(1).await;
+    let (bob, dir) = (team.liar(team.token("bob").await).await, team.inode("users/bob").await);
+    let file = reserve(&bob, dir, 1).await.expect("reserved").remove(0);
+    let dirty = async |team: &Team| team.cluster.status().await.nodes[0].cores[0].dirty_bytes;
+    team.operator
+        .cluster()
+        .admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true }, PATIENCE)
+        .await
+        .expect("flushed");
+    let write_it = async |team: &Team, sequence, bytes| {
+        let (core, map) =
+            (team.core(&bob.identity(0)).await.ok()?, team.cluster.status().await.map);
+        present(&core, &file).await;
+        (write(&core, &map, &file, (sequence, sequence), bytes).await == Status::Ok).then_some(())
+    };
+    until("the first write", || write_it(&team, 1, 1 << 20)).await;
+    until("the leader sees it", || async { (dirty(&team).await >= 1 << 20).then_some(()) }).await;
+    bob.op(Op::ReleaseMany { handles: vec![file.handle] }).await.expect("deleted");
+    until("the drop", || async { (dirty(&team).await == 0).then_some(()) }).await;
+    // The core forgets which files were deleted.
+    team.cluster.restart_node(0, Duration::ZERO).await;
+    until("the second write", || write_it(&team, 2, 2 << 20)).await;
+    let has_gone = async || {
+        let core = team.cluster.status().await.nodes[0].cores.first().cloned()?;
+        (core.write_bytes >= 2 << 20 && core.dirty_bytes == 0).then_some(())
+    };
+    until("the census finds it", has_gone).await;
     team.cluster.stop().await;
 }

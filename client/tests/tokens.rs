@@ -55,7 +55,7 @@ impl Team {
         self.operator.cluster().admin(AdminCall::Change(change), PATIENCE).await.expect("changed");
     }
 
-    async fn share(&self, right: Option<Right>) {
+    pub(crate) async fn share(&self, right: Option<Right>) {
         self.change(Change::Share { path: "shared".into(), user: "bob".into(), right }).await;
     }
 
@@ -132,7 +132,12 @@ impl Liar {
         self.op_as(self.session, self.sequence.fetch_add(1, Ordering::Relaxed), op).await
     }
 
-    async fn op_as(&self, session: SessionId, sequence: u64, op: Op) -> FsResult<OpReply> {
+    pub(crate) async fn op_as(
+        &self,
+        session: SessionId,
+        sequence: u64,
+        op: Op,
+    ) -> FsResult<OpReply> {
         let (sequence, answered_below) = (Sequence(sequence), Sequence(0));
         let (dropped, kept) = (Vec::new(), Vec::new());
         match self
@@ -230,7 +235,7 @@ fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
         Query::Lookup { parent: dir, name: b"f".into() },
         Query::ReadDir { inode: dir, after: Vec::new(), limit: 9 },
         Query::ReadNames { inode: dir, after: Vec::new(), limit: 9 },
-        Query::Locked(inode, lock::end(LockMode::Exclusive)),
+        Query::Locked(inode, lock::Lock { owner: 1, ..lock::end(LockMode::Exclusive) }),
     ]);
     all
 }
@@ -301,7 +306,11 @@ async fn guessed_inodes_and_handles_reach_nothing_and_a_reader_changes_nothing()
                     "{op:?}: {reply:?}"
                 );
             }
-            let lock = Op::Lock { inode: file, lock: lock::end(LockMode::Exclusive), wait: false };
+            let lock = Op::Lock {
+                inode: file,
+                lock: lock::Lock { owner: 1, ..lock::end(LockMode::Exclusive) },
+                wait: false,
+            };
             for op in [Op::Open { inode: file, open: OpenMode::default() }, lock] {
                 assert_eq!(bob.op(op).await, Err(FsError::Stale));
             }
@@ -355,6 +364,9 @@ async fn a_sequence_that_is_used_again_tells_nothing_of_another_directory() {
     };
     bob.op_as(bob.session, 7, create(team.inode("users/bob").await)).await.expect("his own");
     let again = bob.op_as(bob.session, 7, create(team.inode("users/ada").await)).await;
+    assert!(matches!(&again, Ok(OpReply::Opened(o)) if o.parent.is_none()), "{again:?}");
+    let job = Op::BeginJob { label: "j".into(), hints: JobHints::default(), hold_ms: 0 };
+    let again = bob.op_as(bob.session, 7, job).await;
     assert!(matches!(&again, Ok(OpReply::Opened(o)) if o.parent.is_none()), "{again:?}");
     team.cluster.stop().await;
 }

@@ -97,6 +97,8 @@ pub(crate) struct Wakes {
     pub(crate) owner: Notify,
     /// The roster has changed.
     pub(crate) roster: Notify,
+    /// A user may have lost a right.
+    pub(crate) rights: Notify,
     /// A command was applied that may have left work for the loops.
     pub(crate) stirred: Notify,
     /// A lock ended. Wakes all tasks that wait for a lock.

@@ -139,18 +139,20 @@ impl Proof {
 /// The sessions of tokens that have not ended (R118).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LiveSessions {
-    /// Changes when one ends.
+    /// Changes when one ends, and with the roster.
     pub version: u64,
-    /// The last session that was opened by then. Nothing is known of later ones.
-    pub newest: SessionId,
+    /// The number of the last session that was opened by then. Nothing is known of later ones.
+    pub newest: u64,
     /// In order.
     pub live: Vec<SessionId>,
 }
 
 impl LiveSessions {
-    /// Whether a token's session is known to have ended.
+    /// Whether this is a token's session that is known to have ended.
     pub fn has_ended(&self, session: SessionId) -> bool {
-        session <= self.newest && self.live.binary_search(&session).is_err()
+        session.is_of_token()
+            && session.number() <= self.newest
+            && self.live.binary_search(&session).is_err()
     }
 }
 

@@ -109,6 +109,23 @@ impl std::fmt::Display for ClusterId {
     }
 }
 
+impl SessionId {
+    const OF_TOKEN: u64 = 1 << 52;
+
+    /// The id of a token's session with this number.
+    pub const fn of_token(number: u64) -> Self {
+        Self(number | Self::OF_TOKEN)
+    }
+    /// Whether a token has opened it, and not the cluster key.
+    pub const fn is_of_token(self) -> bool {
+        self.0 & Self::OF_TOKEN != 0
+    }
+    /// Counts up with each session of a cluster.
+    pub const fn number(self) -> u64 {
+        self.0 & !Self::OF_TOKEN
+    }
+}
+
 impl UserId {
     /// Stands for those who have the cluster key.
     pub const OPERATOR: Self = Self(0);
@@ -127,6 +144,10 @@ impl VolumeId {
     /// Stands for all jobs of a user together. No inode is in it.
     pub const fn of_jobs(owner: UserId) -> Self {
         Self::of_job(owner, 0)
+    }
+    /// Whether this is one job.
+    pub fn is_job(self) -> bool {
+        self.job_owner().is_some_and(|owner| self != Self::of_jobs(owner))
     }
     /// The job's owner; `None`: this is no job.
     pub fn job_owner(self) -> Option<UserId> {

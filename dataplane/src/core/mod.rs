@@ -454,6 +454,14 @@ impl<B: Buffer> Core<B> {
         }
     }
 
+    /// Drops what the store remembers of the writes of tokens' sessions that have ended.
+    pub(crate) fn forget_sessions(
+        &mut self,
+        sessions: &ebb_dataplane_protocol::auth::LiveSessions,
+    ) {
+        self.store.forget_sessions(|id| sessions.has_ended(id));
+    }
+
     // --- requests -------------------------------------------------------------------------------
 
     fn request(&mut self, r: Request<B>) {

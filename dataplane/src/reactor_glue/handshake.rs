@@ -66,6 +66,7 @@ impl Glue {
         let ended: Vec<_> =
             self.conns.iter().filter(|(_, c)| has_ended(c)).map(|(k, _)| *k).collect();
         ended.into_iter().for_each(|key| self.hang_up(key));
+        self.core.forget_sessions(&sessions);
         self.sessions = sessions;
     }
 

@@ -435,7 +435,7 @@ impl Index {
         self.counters.encoded = self.counters.encoded + EACH * after - EACH * before;
         self.counters.applied = self.counters.applied + after - before;
     }
-    fn remove_session(&mut self, id: SessionId) {
+    pub(crate) fn remove_session(&mut self, id: SessionId) {
         if self.sessions.contains_key(&id) {
             self.session_mut(id, |w| w.applied = Vec::new());
             self.sessions.remove(&id);

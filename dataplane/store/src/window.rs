@@ -141,6 +141,14 @@ impl Index {
 }
 
 impl Store {
+    /// Drops the windows of sessions that can send no more. The journal isn't told: after a restart
+    /// the caller says it again.
+    pub fn forget_sessions(&mut self, has_ended: impl Fn(SessionId) -> bool) {
+        let ended: Vec<_> =
+            self.index.sessions.keys().copied().filter(|id| has_ended(*id)).collect();
+        ended.into_iter().for_each(|id| self.index.remove_session(id));
+    }
+
     /// The durable state of a write. Check it before floors and views: an applied write is answered
     /// as done, whatever happened after it (R19).
     pub fn seen(&self, session: SessionId, sequence: Sequence) -> Seen {

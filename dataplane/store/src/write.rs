@@ -21,6 +21,9 @@ struct Reserved {
     journal_pages: u32,
 }
 
+/// The window of a token's session while all windows together take much of the index.
+const CROWDED_WINDOW_MAX: usize = 8;
+
 impl Store {
     /// Plans a write. Floor, freeze, window, overlap and space are checked against everything
     /// appended so far, durable or not. Edges come from durable state; the overlap rule makes sure
@@ -156,7 +159,17 @@ impl Store {
         let from = (op.session, Sequence(0));
         let to = (op.session, Sequence(u64::MAX));
         let in_flight = self.sequences.range(from..=to).count();
-        if applied + in_flight >= WINDOW_MAX { Err(WriteError::WindowFull) } else { Ok(()) }
+        // Tokens have many sessions, and may never say that they have the answers (R122).
+        let bytes = self.index.counters.applied * crate::capture::APPLIED_BYTES as u64;
+        let is_crowded = op.session.is_of_token()
+            && bytes > self.index_bytes_max().min(self.memory_bytes_max) / 16;
+        let most = if is_crowded { CROWDED_WINDOW_MAX } else { WINDOW_MAX };
+        // The oldest write without an answer is taken: the window empties only after it.
+        if applied + in_flight >= most + usize::from(op.sequence == op.answered_below) {
+            Err(WriteError::WindowFull)
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether index and RAM may grow. Half of the checkpoint area is reserved for pins.

@@ -160,6 +160,7 @@ impl Ctx<'_> {
             }
             Command::Borrow(session) => done(self.borrow(*session)),
             Command::Reap(inodes) => done(self.reap(inodes)),
+            Command::EndGrants(files) => done(self.end_grants(files)),
             Command::Census(census) => done(self.take_census(census)),
             Command::ForgetHour(hour) => {
                 self.forget_hour(*hour);

@@ -56,9 +56,12 @@ impl Reader<'_> {
     /// All volumes and jobs, each with its owner and path.
     fn metered(&self, roster: &Roster) -> FsResult<Vec<(VolumeId, UserId, String)>> {
         let volumes = roster.volumes.iter().map(|v| (v.id, v.owner, format!("/{}", v.path)));
-        let jobs = self.all_jobs()?.into_iter();
-        let jobs =
-            jobs.filter_map(|(n, job)| Some((job.volume, job.volume.job_owner()?, job.path(n))));
+        let paths: BTreeMap<_, _> =
+            self.all_jobs()?.into_iter().map(|(n, job)| (job.volume, job.path(n))).collect();
+        // The account of a job that has ended stays while some of its files are open.
+        let jobs = self.account_ids()?.into_iter().filter(|id| id.is_job()).filter_map(|id| {
+            Some((id, id.job_owner()?, paths.get(&id).cloned().unwrap_or(format!("/{JOBS_PATH}"))))
+        });
         Ok(volumes.chain(jobs).collect())
     }
 
@@ -121,17 +124,36 @@ impl Ctx<'_> {
         }
         account.meter.billed = account.meter.sums;
         self.accounts().put(volume, &account);
-        if volume.job_owner().is_some() && !self.has_room_for_lines()? {
+        if volume.is_job() && (path[1..] == *JOBS_PATH || !self.has_room_for_lines()?) {
             let all_jobs = line(roster, owner, format!("/{JOBS_PATH}"), used);
             return self.add_line(VolumeId::of_jobs(owner), all_jobs);
         }
         self.add_line(volume, line(roster, owner, path, used))
     }
 
+    /// Closes the account of a job that has ended, unless its owner still pays for open files.
+    pub(crate) fn close_account(
+        &mut self,
+        roster: &Roster,
+        job: VolumeId,
+        path: String,
+    ) -> FsResult<bool> {
+        self.bill(roster, job, job.job_owner().unwrap_or_default(), path)?;
+        let is_in_use = |a: Account| roster.version > 0 && a.used.nameless_files > 0;
+        let is_closed = !self.read().account(job)?.is_some_and(is_in_use);
+        if is_closed {
+            self.accounts().close(job);
+        }
+        Ok(is_closed)
+    }
+
     /// Takes the result of a census. A volume that it doesn't name has nothing in the cache.
     pub(crate) fn take_census(&mut self, census: &Census) -> FsResult<()> {
         let (roster, census) = (self.read().roster()?, BTreeMap::from_iter(census.iter().copied()));
         for (volume, owner, path) in self.read().metered(&roster)? {
+            if path[1..] == *JOBS_PATH && self.close_account(&roster, volume, path.clone())? {
+                continue;
+            }
             // While the bucket takes no lines, the meters keep the sums.
             if self.has_room_for_lines()? {
                 self.bill(&roster, volume, owner, path)?;

@@ -21,6 +21,9 @@ use ebb_metaplane_protocol::op::{
 };
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
 
+/// A token's session with so many remembered replies reserves one file at a time (R122).
+const UNANSWERED_MAX: u64 = 32;
+
 impl Reader<'_> {
     /// The session that has the delegation of a directory, if it isn't `session`.
     pub fn delegated_to_another(
@@ -167,6 +170,8 @@ impl Ctx<'_> {
         if s.handles.saturating_add(files) > HANDLES_PER_SESSION_MAX {
             return Err(FsError::NotPermitted("too many open files in this session".into()));
         }
+        // The reply is large, and stays in the state until the client says that it has it.
+        let files = if s.holder.is_some() && s.replies >= UNANSWERED_MAX { 1 } else { files };
         let dir = self.read().dir_inode(dir)?;
         self.read().check_quota(&dir, 0, 1)?;
         let volume = self.read().volume_of(&dir)?;
@@ -218,7 +223,7 @@ impl Ctx<'_> {
         (n.atime, n.mtime) = (self.now, self.now);
         n.merge_commit(&p.commit, self.now)?;
         let replaced = match p.how {
-            Naming::Delegated => self.read().check_quota_delegated(&dir).map(|()| None)?,
+            Naming::Delegated => self.read().check_quota_delegated(&n, &dir).map(|()| None)?,
             Naming::Added { replace, .. } => self.read().check_added(&dir, p, &n, replace)?,
         };
         // The last check; from here on the state changes.

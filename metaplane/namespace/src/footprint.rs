@@ -43,3 +43,8 @@ pub fn is_shown_alike(key: &[u8], before: &[u8], after: &[u8]) -> bool {
     };
     shown(&before) == shown(&after) && holder(&before) == holder(&after)
 }
+
+/// Whether a record is the inode of a directory.
+pub fn is_directory(key: &[u8], value: &[u8]) -> bool {
+    key.first() == Some(&INODE) && codec::decode::<Inode>(value).is_ok_and(|n| n.is_dir())
+}

@@ -22,7 +22,7 @@ use ebb_metaplane_protocol::job::{
 use ebb_metaplane_protocol::roster::Limits;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Names that are read at a time from a directory that is being removed.
 const PAGE: usize = 16;
@@ -121,9 +121,15 @@ impl Reader<'_> {
     /// Sums over all jobs.
     pub(crate) fn job_totals(&self) -> FsResult<JobTotals> {
         let (mut sum, mut hinted) = (JobTotals::default(), BTreeMap::<_, u64>::new());
-        for (_, job) in self.all_jobs()? {
+        let (jobs, mut revoked) = (self.all_jobs()?, BTreeSet::new());
+        if !jobs.is_empty() {
+            revoked.extend(self.roster()?.users.iter().filter(|u| u.is_revoked).map(|u| u.id));
+        }
+        for (_, job) in jobs {
             sum.jobs += 1;
-            if let (false, Some(owner)) = (job.has_ended, job.volume.job_owner()) {
+            // A revoked user's job keeps its files, and asks for no nodes.
+            let owner = job.volume.job_owner().filter(|owner| !revoked.contains(owner));
+            if let (false, Some(owner)) = (job.has_ended, owner) {
                 let JobHints { capacity_bytes, peak_bytes_per_s, .. } = job.hints;
                 sum.latency_sensitive += u32::from(job.hints.latency_sensitive);
                 sum.peak_bytes_per_s = sum.peak_bytes_per_s.saturating_add(peak_bytes_per_s);
@@ -307,9 +313,8 @@ impl Jobs<'_, '_> {
                     self.ctx.remove_name(&n)?;
                 }
                 self.ctx.kv.delete(&key(JOB, &[&be(number)]));
-                let (roster, owner) = (self.ctx.read().roster()?, volume.job_owner());
-                self.ctx.bill(&roster, volume, owner.unwrap_or_default(), path)?;
-                self.ctx.accounts().close(volume);
+                let roster = self.ctx.read().roster()?;
+                self.ctx.close_account(&roster, volume, path)?;
             }
         }
         Ok(())

@@ -71,6 +71,7 @@ pub use check::Check;
 pub use directory::{LookupState, Origin};
 pub use kv::{Kv, KvRead, MemKv};
 pub use query::again;
+pub use quota::FAR_BYTES;
 pub use reader::{DirPage, DirtyInode, FlushStage, Left, MachineCounts, Reader, Revalidation};
 pub use revert::Change;
 pub use transfer::Prepared;

@@ -324,7 +324,7 @@ impl Ctx<'_> {
             n.grant_write(0, self.now)?;
         }
         let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
-        let grant = self.read().make_grant(&n, session, mode)?;
+        let grant = self.read().grant_up_to(&n, session, mode, 0)?;
         let lineage = n.view.lineage;
         let attr = n.attr();
         self.save(n)?;
@@ -363,7 +363,7 @@ impl Ctx<'_> {
             }
         }
         let mode = if write { GrantMode::Write } else { GrantMode::Read };
-        let grant = self.read().make_grant(&n, session, mode)?;
+        let grant = self.read().grant_up_to(&n, session, mode, write_end)?;
         let attr = n.attr();
         self.save(n)?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: false, delegation: None })
@@ -412,8 +412,13 @@ impl Ctx<'_> {
         if !self.read().session_has_open(session, c.inode) {
             return Err(FsError::Stale);
         }
+        let before = n.size;
         if n.merge_commit(c, self.now)? {
             n.changed_at(c.mtime.unwrap_or(self.now), self.now);
+        }
+        // Each of many grants may have had room by itself (R123).
+        if n.size > before && self.read().is_far_over(n.volume, n.size - before) {
+            return Err(FsError::QuotaExceeded);
         }
         let attr = n.attr();
         self.save(n)?;

@@ -10,13 +10,16 @@
 use crate::Reader;
 use crate::inode::{Inode, Loaded};
 use crate::tables::*;
-use ebb_dataplane_protocol::{VolumeId, codec};
+use ebb_dataplane_protocol::{Grant, GrantMode, SessionId, VolumeId, codec};
 use ebb_metaplane_protocol::roster::Limits;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A volume with less room than this is *tight*: each new name needs the leader's consent.
 const TIGHT: Limits = Limits { bytes: 256 << 20, names: 4_096 };
+
+/// A volume with so many bytes more than its quota is *far over* it: its grants end.
+pub const FAR_BYTES: u64 = 1 << 30;
 
 /// What an inode adds to the account of its volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,21 +35,22 @@ pub(crate) struct Usage {
     pub(crate) bytes: u64,
     /// The part of `bytes` that files without a name have.
     pub(crate) nameless_bytes: u64,
+    pub(crate) nameless_files: u64,
 }
 
 impl Usage {
-    pub(crate) fn parts(self) -> [u64; 3] {
-        [self.names, self.bytes, self.nameless_bytes]
+    pub(crate) fn parts(self) -> [u64; 4] {
+        [self.names, self.bytes, self.nameless_bytes, self.nameless_files]
     }
 
     /// What has to be added to `before` to get this.
-    pub(crate) fn since(self, before: Self) -> [i64; 3] {
+    pub(crate) fn since(self, before: Self) -> [i64; 4] {
         std::array::from_fn(|i| self.parts()[i].wrapping_sub(before.parts()[i]) as i64)
     }
 
-    pub(crate) fn add(&mut self, by: [i64; 3]) {
+    pub(crate) fn add(&mut self, by: [i64; 4]) {
         let sums = std::array::from_fn(|i| self.parts()[i].saturating_add_signed(by[i]));
-        [self.names, self.bytes, self.nameless_bytes] = sums;
+        [self.names, self.bytes, self.nameless_bytes, self.nameless_files] = sums;
     }
 }
 
@@ -70,7 +74,12 @@ impl Inode {
         let nameless_bytes = if is_named { 0 } else { bytes };
         Charge {
             volume: self.volume,
-            usage: Usage { names: is_named.into(), bytes, nameless_bytes },
+            usage: Usage {
+                names: is_named.into(),
+                bytes,
+                nameless_bytes,
+                nameless_files: (!is_named).into(),
+            },
         }
     }
 }
@@ -139,18 +148,40 @@ impl Reader<'_> {
         self.check_room(dir.volume, 0, n.size.saturating_sub(counted), counted)
     }
 
-    /// Refuses a name that a client has added under a delegation, if the volume is far over its
-    /// quota. An honest client returned the delegation long before, when the volume became tight.
-    pub(crate) fn check_quota_delegated(&self, dir: &Inode) -> FsResult<()> {
-        for account in self.accounts(dir.volume) {
-            let Account { limits, used, .. } = account?;
-            if used.names >= limits.names.saturating_add(TIGHT.names)
-                || used.bytes >= limits.bytes.saturating_add(4 * TIGHT.bytes)
-            {
-                return Err(FsError::QuotaExceeded);
-            }
+    /// Whether a volume would be far over its quota with more bytes. Honest clients stop before:
+    /// they return their delegations when it becomes tight, and commit what they write each second.
+    pub fn is_far_over(&self, volume: VolumeId, bytes: u64) -> bool {
+        self.accounts(volume).flatten().any(|Account { limits, used, .. }| {
+            used.bytes.saturating_add(bytes) > limits.bytes.saturating_add(FAR_BYTES)
+        })
+    }
+
+    /// Refuses a file that a client has added under a delegation, if the volume is far over its
+    /// quota.
+    pub(crate) fn check_quota_delegated(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
+        let has_too_many = |a: Account| a.used.names >= a.limits.names.saturating_add(TIGHT.names);
+        match self.accounts(dir.volume).flatten().any(has_too_many)
+            || self.is_far_over(dir.volume, n.size)
+        {
+            true => Err(FsError::QuotaExceeded),
+            false => Ok(()),
         }
-        Ok(())
+    }
+
+    /// A grant for a file. Under a quota it allows no more than was checked, although the file may
+    /// have been longer before.
+    pub(crate) fn grant_up_to(
+        &self,
+        n: &Inode,
+        session: SessionId,
+        mode: GrantMode,
+        end: u64,
+    ) -> FsResult<Grant> {
+        let mut grant = self.make_grant(n, session, mode)?;
+        if mode == GrantMode::Write && self.limits_bytes(n.volume) {
+            grant.alloc_limit = grant.alloc_limit.min(crate::cut::whole_runs(n.size.max(end)));
+        }
+        Ok(grant)
     }
 }
 
@@ -172,7 +203,7 @@ impl Accounts<'_> {
     }
 
     /// Adds to the sums of one account, if it exists.
-    pub(crate) fn add(&mut self, volume: VolumeId, by: [i64; 3]) -> FsResult<()> {
+    pub(crate) fn add(&mut self, volume: VolumeId, by: [i64; 4]) -> FsResult<()> {
         if let Some(mut account) = self.read().account(volume)? {
             account.run_meter(self.now);
             account.used.add(by);
@@ -198,6 +229,8 @@ impl Accounts<'_> {
 
 impl Charge {
     /// The charge of an inode that doesn't exist.
-    pub(crate) const NONE: Self =
-        Self { volume: VolumeId::NONE, usage: Usage { names: 0, bytes: 0, nameless_bytes: 0 } };
+    pub(crate) const NONE: Self = Self {
+        volume: VolumeId::NONE,
+        usage: Usage { names: 0, bytes: 0, nameless_bytes: 0, nameless_files: 0 },
+    };
 }

@@ -18,6 +18,9 @@ use std::collections::BTreeSet;
 /// Up to this many sequences are looked up one by one.
 const FORGET_SINGLY_MAX: u64 = 8;
 
+/// Handles that are closed at a time.
+const END_STEP: usize = 1_024;
+
 /// A client's lease.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Session {
@@ -74,6 +77,11 @@ impl Reader<'_> {
         Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.label, s.expires)).collect())
     }
 
+    /// Number of a session's handles.
+    pub fn handle_count(&self, id: SessionId) -> FsResult<Option<u32>> {
+        Ok(self.session(id)?.map(|s| s.handles))
+    }
+
     /// Number of sessions.
     pub fn session_count(&self) -> FsResult<u64> {
         self.counter(Counter::Sessions)
@@ -85,15 +93,18 @@ impl Reader<'_> {
         Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.handles))).collect())
     }
 
-    /// The same for a data node, unless it has this version (R118).
+    /// Those that a data node may serve, unless it has this version. One whose user has lost a right
+    /// is left out at once: its end may take a while (R118).
     pub fn live_sessions(&self, have: Option<u64>) -> FsResult<Option<LiveSessions>> {
-        let version =
-            self.counter(Counter::Incarnation)? << 48 | self.counter(Counter::SessionsEnded)?;
+        let changes = self.counter(Counter::SessionsEnded)? + self.roster_version()?;
+        let version = self.counter(Counter::Incarnation)? << 48 ^ changes;
         if have == Some(version) {
             return Ok(None);
         }
-        let newest = SessionId(self.counter(Counter::NextSession)?);
-        let live = self.holders()?.into_iter().map(|(id, ..)| id).collect();
+        let (roster, newest) = (self.roster()?, self.counter(Counter::NextSession)?);
+        let all = self.holders()?.into_iter();
+        let live =
+            all.filter(|(_, holder, _)| !roster.has_lost(holder)).map(|(id, ..)| id).collect();
         Ok(Some(LiveSessions { version, newest, live }))
     }
 
@@ -175,7 +186,8 @@ impl Ctx<'_> {
         if self.read().counter(Counter::Sessions)? >= SESSIONS_MAX {
             return Err(FsError::NotPermitted("too many sessions".into()));
         }
-        let id = SessionId(self.kv.next(Counter::NextSession)?);
+        let number = self.kv.next(Counter::NextSession)?;
+        let id = if holder.is_some() { SessionId::of_token(number) } else { SessionId(number) };
         self.begin_session(id, client, label, holder)?;
         Ok(id)
     }
@@ -294,9 +306,11 @@ impl Ctx<'_> {
                 // The leader repeats the command.
                 continue;
             }
+            // A token's session with more handles ends in steps, between which others are served.
+            let is_step = s.holder.is_some() && s.handles as usize > END_STEP;
             let mut written = BTreeSet::new();
             loop {
-                let page = self.read().scan_prefix(&prefix, None, 1024);
+                let page = self.read().scan_prefix(&prefix, None, END_STEP);
                 if page.is_empty() {
                     break;
                 }
@@ -310,9 +324,15 @@ impl Ctx<'_> {
                     let h = Handle { session: id, inode, lineage: Default::default(), write };
                     self.close_handle(handle, &h)?;
                 }
+                if is_step {
+                    break;
+                }
             }
             for inode in written {
                 self.fence(inode)?;
+            }
+            if is_step {
+                continue;
             }
             let replies = key(REPLY, &[&be(id.0)]);
             loop {

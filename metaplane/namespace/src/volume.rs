@@ -13,7 +13,10 @@ use crate::counters::Counter;
 use crate::directory::Directory;
 use crate::inode::{Inode, Loaded};
 use crate::tables::*;
-use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, VolumeId, codec};
+use ebb_dataplane_protocol::{
+    FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId, codec,
+};
+use ebb_metaplane_protocol::flush::Notice;
 use ebb_metaplane_protocol::roster::{Limits, Roster, VolumeUse, is_within};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,6 +97,36 @@ impl Reader<'_> {
     pub fn volume_of_handle(&self, session: SessionId, handle: HandleId) -> FsResult<VolumeId> {
         self.check_handle_here(session, handle)?;
         self.volume_of_inode(self.handle(session, handle)?.ok_or(FsError::Stale)?.inode)
+    }
+
+    /// The file of a handle that has had no grant to write yet.
+    pub fn read_by(&self, session: SessionId, handle: HandleId) -> FsResult<Option<InodeId>> {
+        Ok(self.handle(session, handle)?.filter(|h| !h.write).map(|h| h.inode))
+    }
+
+    /// Looks at up to `limit` more handles, from `from` on. Returns the files that they may write,
+    /// each with its volume. `from` is `None` at the end.
+    pub fn written_files(
+        &self,
+        from: &mut Option<Vec<u8>>,
+        limit: usize,
+    ) -> FsResult<Vec<(InodeId, VolumeId)>> {
+        let page = self.scan_prefix(&[SESSION_HANDLE], from.as_deref(), limit);
+        *from = page.last().map(|(k, _)| after(k));
+        let mut files = Vec::new();
+        for (k, _) in page.iter().filter(|(_, write)| write.first() == Some(&1)) {
+            files.extend(self.find_inode(InodeId(u64_at(k, 9)?))?.map(|n| (n.id, n.volume)));
+        }
+        Ok(files)
+    }
+
+    /// Whether this metadata shard has made an inode in this incarnation, and deleted it since.
+    pub fn has_deleted(&self, inode: InodeId) -> FsResult<bool> {
+        let incarnation = Incarnation(self.counter(Counter::Incarnation)? as u16);
+        let number = inode.0 & ((1 << InodeId::COUNTER_BITS) - 1);
+        Ok(inode == InodeId::new(inode.origin(), incarnation, number)
+            && number <= self.counter(Counter::NextInode)?
+            && self.inode(inode).err() == Some(FsError::Stale))
     }
 
     /// Refuses to remove, move or replace the directory at this name if it is a volume's, or above
@@ -226,6 +259,18 @@ impl Ctx<'_> {
                 self.save(dir)?;
             } else {
                 self.begin_pass();
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the grants to write these files. Data nodes drop what they have of a deleted one again.
+    pub(crate) fn end_grants(&mut self, files: &[InodeId]) -> FsResult<()> {
+        for &inode in files {
+            if self.read().has_deleted(inode)? {
+                self.notify(Notice::Drop { inode, alloc_limit: FILE_BYTES_MAX })?;
+            } else if self.read().inode(inode).is_ok() {
+                self.fence(inode)?;
             }
         }
         Ok(())

@@ -282,8 +282,9 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
         let ms = |w: &World| (w.read().clock().expect("readable").0 / 1_000_000) as u128;
         let (mut right, mut in_bucket, mut held) = (Used::default(), Used::default(), [0, 0]);
         let sum = |lines: &[Line]| lines.iter().fold(Used::default(), |sum, l| sum.plus(l.used));
+        let mut before = ms(&w);
         for step in 0..=100 {
-            let (before, [stored, device]) = (ms(&w), held.map(u128::from));
+            let [stored, device] = held.map(u128::from);
             w.deliver_all();
             w.now += random.random_range(0..HOUR / 4);
             let bytes = random.random_range(0..1 << 30);
@@ -298,6 +299,7 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
                 held[1] = bytes;
             }
             let time = ms(&w) - before;
+            before += time;
             right = right.plus(Used { stored: stored * time, device: device * time, memory: 0 });
             let hours = w.read().hours(w.read().clock().expect("readable")).expect("readable");
             let shown = hours.iter().fold(in_bucket, |all, (_, lines)| all.plus(sum(lines)));

@@ -149,8 +149,7 @@ pub enum AdminCall {
     /// Number of metadata shards. Checks, repairs, dumps and loads concern only the shard that gets
     /// the call. Reply [`AdminReply::Shards`].
     Shards,
-    /// Changes users or volumes. The reply comes when the bucket has the change, and the sessions
-    /// that have lost a right have ended. Reply `Done`.
+    /// Changes users or volumes. The reply comes when the bucket has the change. Reply `Done`.
     Change(Change),
     /// All users. Reply [`AdminReply::Users`].
     Users,

@@ -136,8 +136,8 @@ pub enum Repair {
     Usage {
         /// The volume.
         volume: VolumeId,
-        /// Right minus found: names, bytes, and bytes without a name.
-        by: [i64; 3],
+        /// Right minus found: names, bytes, bytes without a name, and files without one.
+        by: [i64; 4],
         /// As in `Count`.
         repairs: u64,
     },

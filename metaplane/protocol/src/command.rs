@@ -274,6 +274,8 @@ pub enum Command {
     Stamp(u32),
     /// The bytes of each volume that data nodes hold. Also brings the bill up to now.
     Census(crate::bill::Census),
+    /// Ends the grants to write these files, which may be deleted already (PROTOCOL R123).
+    EndGrants(Vec<InodeId>),
     /// The bucket has the bill's lines of this hour.
     ForgetHour(u64),
     /// Sets the users and volumes, unless the present roster is as new.

@@ -4,6 +4,7 @@
 //! can't be added without saying what it needs.
 
 use crate::admin::AdminCall;
+use crate::lock::{END_OWNER, LockMode, end};
 use crate::op::Op;
 use crate::query::Query;
 use crate::roster::{Change, Right, Roster, is_within};
@@ -83,6 +84,11 @@ impl Roster {
             jobs: is_listed(JOBS_PATH).then_some(most),
             volumes,
         })
+    }
+
+    /// Whether a session's user has lost a right since it was opened. Then it ends (R118).
+    pub fn has_lost(&self, opener: &Holder) -> bool {
+        self.user_of(opener.user).is_none_or(|user| opener.roster < user.lost_at)
     }
 
     /// Whether a token that is no operator's may make a change: an owner may give a right in its
@@ -201,6 +207,12 @@ impl Op {
             Self::SetAttr { inode, .. }
             | Self::SetXattr { inode, .. }
             | Self::Extend { inode, .. } => vec![write(inode)],
+            // That claim stops all writers, and `Append` makes it.
+            Self::Lock { lock, .. }
+                if lock.owner == END_OWNER && *lock != end(LockMode::Unlock) =>
+            {
+                vec![Need::Operator("this owner of a lock")]
+            }
             Self::Lock { inode, .. } => vec![Need::Inode(*inode, Right::Read)],
             Self::BeginJob { .. } => vec![Need::NewJob],
             Self::HoldJob { job, .. } | Self::EndJob { job } => vec![Need::Job(*job)],

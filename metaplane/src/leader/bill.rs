@@ -74,7 +74,8 @@ impl Service {
     async fn census(&self) -> FsResult<()> {
         let look = self.voter.peek(|_, r| -> FsResult<_> { Ok((r.map()?, r.counts()?.jobs.jobs)) });
         let (map, jobs) = look.map_err(fs_error)??;
-        if jobs == 0 && self.roster()?.version == 0 {
+        let has_users = self.roster()?.version > 0;
+        if jobs == 0 && !has_users {
             return Ok(());
         }
         let cores = map.nodes.iter().flat_map(|node| {
@@ -97,10 +98,20 @@ impl Service {
                 }
             });
             step.await.map_err(fs_error)?;
+            // A core forgets in the end that a file was deleted, and then takes its old grant.
+            let look = self.voter.peek(|_, r| {
+                let dirty = files.iter().filter(|file| has_users && file.dirty_bytes > 0);
+                dirty
+                    .map(|file| file.inode)
+                    .filter(|inode| r.has_deleted(*inode) == Ok(true))
+                    .collect()
+            });
+            self.end_grants(look.map_err(fs_error)?).await?;
         }
         volumes.remove(&VolumeId::NONE);
         let copies = map.pgs.iter().map(|pg| pg.members.len() as u64).max().unwrap_or(0).max(1);
-        self.note_dirty(volumes.iter().map(|(volume, (_, dirty))| (*volume, dirty / copies)))?;
+        self.note_dirty(volumes.iter().map(|(id, (_, dirty))| (*id, dirty / copies)).collect())
+            .await?;
         let census = volumes.into_iter().map(|(volume, (cached, _))| (volume, cached)).collect();
         self.submit_internal(Command::Census(census)).await.map(drop)
     }

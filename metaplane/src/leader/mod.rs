@@ -130,6 +130,7 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
         task!(run_balance);
         task!(run_sessions);
         task!(run_roster_store);
+        task!(run_lost_rights);
         task!(run_shutdown_lease);
         task!(objects.run_owner);
         task!(run_groups);

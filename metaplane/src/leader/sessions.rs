@@ -11,6 +11,7 @@ use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock::now;
+use futures::StreamExt;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -19,6 +20,10 @@ use std::time::Duration;
 const COMMIT_EVERY: Duration = Duration::from_millis(SESSION_TTL_MS / 4);
 /// How often to check for expired sessions.
 const LOOK_EVERY: Duration = Duration::from_millis(1_000);
+
+/// Sessions of tokens that are ended at a time, and the handles of one that needs no turn.
+const ENDS_AT_ONCE: usize = 256;
+const FEW_HANDLES: u32 = 128;
 
 /// When no client has had a cache lease for this long, the log records that.
 const NO_LEASES_FOR: Duration = Duration::from_secs(60);
@@ -29,9 +34,9 @@ struct Renewed {
     committed: bool,
 }
 
-/// The last renewal of each session.
+/// The last renewal of each session, and the turn of those that end with many handles.
 #[derive(Debug, Default)]
-pub(crate) struct SessionClock(Mutex<HashMap<SessionId, Renewed>>);
+pub(crate) struct SessionClock(Mutex<HashMap<SessionId, Renewed>>, tokio::sync::Mutex<()>);
 
 impl SessionClock {
     fn all(&self) -> MutexGuard<'_, HashMap<SessionId, Renewed>> {
@@ -91,7 +96,7 @@ impl Service {
                 }
                 self.sessions.forget_old(ttl * 2);
             }
-            if let Err(e) = self.end_sessions_that_lost_rights().await.and(self.expire(ttl).await) {
+            if let Err(e) = self.expire(ttl).await {
                 tracing::debug!(error = %e, "ending expired sessions failed");
             }
         }
@@ -149,9 +154,38 @@ impl Service {
         self.end_sessions(gone).await
     }
 
+    async fn end_in_steps(&self, session: SessionId) -> FsResult<()> {
+        let handles = || self.voter.peek(|_, r| r.handle_count(session)).map_err(fs_error)?;
+        loop {
+            let before = handles()?;
+            // One large step at a time, so that other commands get their turn.
+            let _alone = match before > Some(FEW_HANDLES) {
+                true => Some(self.sessions.1.lock().await),
+                false => None,
+            };
+            self.submit(Command::EndSessions(vec![session])).await?;
+            // A session whose file is moving to another shard stays for now.
+            if handles()?.is_none_or(|left| Some(left) >= before) {
+                return Ok(());
+            }
+        }
+    }
+
     /// Ends sessions, and forgets their leases.
     pub(crate) async fn end_sessions(&self, ended: Vec<SessionId>) -> FsResult<()> {
-        self.submit(Command::EndSessions(ended.clone())).await?;
+        // Each token's session has commands of its own. They run together, because each may wait
+        // for leases.
+        let (tokens, keys): (Vec<_>, Vec<_>) = ended.iter().partition(|id| id.is_of_token());
+        let ends = tokens.into_iter().map(|session| self.end_in_steps(session));
+        let (mut ends, mut result) =
+            (futures::stream::iter(Vec::from_iter(ends)).buffer_unordered(ENDS_AT_ONCE), Ok(()));
+        if !keys.is_empty() {
+            self.submit(Command::EndSessions(keys)).await?;
+        }
+        while let Some(end) = ends.next().await {
+            result = result.and(end);
+        }
+        result?;
         for session in ended {
             self.voter.leases().forget(session);
             self.sessions.forget(session);

@@ -7,7 +7,8 @@ use crate::base::{Stop, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::share::has_room;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
-use ebb_metaplane_protocol::{FsError, FsResult, Request, SessionCall};
+use ebb_metaplane_protocol::{Command, FsError, FsResult, Request, SessionCall};
+use ebb_namespace::FAR_BYTES;
 use ebb_namespace::limits::SESSIONS_MAX;
 use ebb_rpc::awake::Instant;
 use std::collections::{HashMap, HashSet};
@@ -17,17 +18,22 @@ use tokio::sync::Semaphore;
 
 /// A user's requests that the leader works on. That is a quarter of all.
 const WORKING_MAX: usize = 1_024;
+/// A user's requests that wait for a lock. Each takes its turn for a second.
+const WAITING_MAX: usize = 256;
 /// A user's flushes, evictions and bills that run at a time.
 const ERRANDS_MAX: usize = 8;
 /// Open handles of all sessions of a user, in one metadata shard.
 const HANDLES_PER_USER_MAX: u64 = 262_144;
 /// A token's session ends if it keeps a delegation for this long after the recall.
 const RECALLED_MAX: Duration = Duration::from_secs(30);
+/// Handles that one step of a scan reads.
+const STEP: usize = 1_000;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// One user's turns.
 pub(crate) struct Turns {
     pub(crate) working: Semaphore,
+    pub(crate) waiting: Semaphore,
     errands: Arc<Semaphore>,
     /// Locked while a session is opened, so that the count of the user's sessions stays right.
     pub(crate) opening: tokio::sync::Mutex<()>,
@@ -46,8 +52,8 @@ struct State {
     /// At most one entry for each user of the roster.
     turns: HashMap<UserId, Arc<Turns>>,
     too_many_handles: HashSet<UserId>,
-    /// Volumes with more dirty data than their quota, and users whose jobs have.
-    overfull: HashSet<VolumeId>,
+    /// Volumes with more dirty data than their quota, and users whose jobs have. `true`: far more.
+    overfull: HashMap<VolumeId, bool>,
     /// Delegations of tokens, by directory: holder, stamp, and the time of the first recall.
     recalled: HashMap<InodeId, ((SessionId, u64), Instant)>,
 }
@@ -64,6 +70,7 @@ impl Users {
     pub(crate) fn turns(&self, user: UserId) -> Arc<Turns> {
         let new = || Turns {
             working: Semaphore::new(WORKING_MAX),
+            waiting: Semaphore::new(WAITING_MAX),
             errands: Arc::new(Semaphore::new(ERRANDS_MAX)),
             opening: tokio::sync::Mutex::default(),
         };
@@ -84,7 +91,7 @@ impl Users {
     /// Refuses a grant to write in a volume whose dirty data is over its quota. Its clients don't
     /// commit what they write, so the sizes of its files don't show it.
     pub(crate) fn check_dirty(&self, volume: VolumeId) -> FsResult<()> {
-        match self.state().overfull.contains(&account_of(volume)) {
+        match self.state().overfull.contains_key(&account_of(volume)) {
             true => Err(FsError::QuotaExceeded),
             false => Ok(()),
         }
@@ -97,17 +104,42 @@ fn account_of(volume: VolumeId) -> VolumeId {
 }
 
 impl Service {
-    /// Takes the dirty bytes of each volume from a census.
-    pub(super) fn note_dirty(&self, dirty: impl Iterator<Item = (VolumeId, u64)>) -> FsResult<()> {
+    /// Takes the dirty bytes of each volume from a census. Ends the grants in a volume that has just
+    /// gone far over its quota: its clients may have collected them while it was empty.
+    pub(super) async fn note_dirty(&self, dirty: Vec<(VolumeId, u64)>) -> FsResult<()> {
         let mut sums: HashMap<VolumeId, u64> = HashMap::new();
-        dirty.for_each(|(volume, bytes)| *sums.entry(account_of(volume)).or_default() += bytes);
-        let is_over = self.voter.peek(|_, r| {
-            sums.into_iter()
-                .filter(|(id, bytes)| r.is_over_quota(*id, *bytes))
-                .map(|(id, _)| id)
-                .collect()
+        for (volume, bytes) in dirty.into_iter().filter(|(_, bytes)| *bytes > 0) {
+            *sums.entry(account_of(volume)).or_default() += bytes;
+        }
+        let look = self.voter.peek(|_, r| {
+            let over = sums.into_iter().filter_map(|(id, bytes)| {
+                let is_far =
+                    r.is_far_over(id, 0) || r.is_over_quota(id, bytes.saturating_sub(FAR_BYTES));
+                (is_far || r.is_over_quota(id, bytes)).then_some((id, is_far))
+            });
+            over.collect::<HashMap<_, _>>()
         });
-        self.users.state().overfull = is_over.map_err(fs_error)?;
+        let mut over = look.map_err(fs_error)?;
+        let before = std::mem::replace(&mut self.users.state().overfull, over.clone());
+        over.retain(|id, is_far| *is_far && before.get(id) != Some(&true));
+        let mut from = None;
+        while !over.is_empty() {
+            let step = self.voter.step(|_, r| r.written_files(&mut from, STEP)).await;
+            let files = step.map_err(fs_error)??.into_iter();
+            let files = files.filter(|(_, volume)| over.contains_key(&account_of(*volume)));
+            self.end_grants(files.map(|(file, _)| file).collect()).await?;
+            if from.is_none() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn end_grants(&self, files: Vec<InodeId>) -> FsResult<()> {
+        for files in files.chunks(STEP) {
+            self.submit_internal(Command::EndGrants(files.to_vec())).await?;
+            self.wakes.notices.notify_one();
+        }
         Ok(())
     }
 
@@ -160,7 +192,10 @@ impl Service {
         for session in self.keep_recalled_names()? {
             tracing::warn!(%session, "the session ends, because it doesn't return a delegation");
             let close = Request::Session(SessionCall::Close(session));
-            self.request_shard(0, &close, LOOK_EVERY).await?;
+            match self.shard.is_first() {
+                true => self.end_sessions(vec![session]).await?,
+                false => drop(self.request_shard(0, &close, LOOK_EVERY).await?),
+            }
         }
         Ok(())
     }

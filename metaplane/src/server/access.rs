@@ -62,15 +62,17 @@ impl Access {
 pub(crate) struct Caller {
     pub(crate) holder: Holder,
     pub(crate) rights: Arc<Rights>,
+    roster: Arc<Roster>,
     /// The token is for some volumes only.
     is_narrowed: bool,
 }
 
 impl Caller {
-    /// Whether a session is this token's. One that ends sooner than the opener's may be a copy that
+    /// Whether a session is this token's, and may go on. One that ends sooner than the opener's may be a copy that
     /// was narrowed for somebody else.
     fn owns(&self, opener: &Holder) -> bool {
-        opener.principal == self.holder.principal && opener.until <= self.holder.until
+        let is_its = opener.principal == self.holder.principal && opener.until <= self.holder.until;
+        is_its && !self.roster.has_lost(opener)
     }
 
     fn check(&self, r: Reader<'_>, session: SessionId, need: Need) -> FsResult<()> {
@@ -164,6 +166,7 @@ impl Service {
             is_narrowed: claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))),
             holder: Holder { user: rights.user, principal, until, roster: roster.version },
             rights,
+            roster,
         })
     }
 
@@ -219,12 +222,14 @@ impl Service {
         self.users.check_dirty(volume.map_err(fs_error)??)
     }
 
-    /// Answers the request of a token.
+    /// Answers the request of a token. Sets `refusal` if its operation isn't allowed, whatever reply
+    /// the log remembers for its sequence.
     pub(super) async fn respond_to_token(
         self: &Arc<Self>,
         peer: &Peer,
         caller: &Caller,
         mut request: Request,
+        refusal: &mut Option<FsError>,
     ) -> Response {
         if let Some(session) = session_of(&request) {
             match (self.is_callers(caller, session).await, &mut request) {
@@ -243,6 +248,7 @@ impl Service {
                 let Err(e) = self.check_op(caller, session, op) else {
                     return self.respond(peer, Some(caller), request).await;
                 };
+                *refusal = Some(e.clone());
                 let call = Call { session, sequence, answered_below };
                 Response::Op(Box::pin(self.deny(call, op, e)).await)
             }

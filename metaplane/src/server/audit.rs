@@ -5,7 +5,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::rights::Need;
 use ebb_metaplane_protocol::touches::Place;
-use ebb_metaplane_protocol::{AdminCall, FsError, Op, Query, Request, Response, SessionCall};
+use ebb_metaplane_protocol::{AdminCall, FsError, Op, Query, Request, SessionCall};
 use ebb_rpc::server::Peer;
 use ebb_rpc::{AUDIT, AUDIT_ADMIN};
 
@@ -20,6 +20,8 @@ pub(super) struct Event {
     /// Only a refusal is worth a line.
     is_quiet: bool,
     is_admin: bool,
+    /// The log has a reply for its sequence, so it does nothing.
+    is_repeated: bool,
 }
 
 fn name_of(op: &Op) -> (&'static str, bool) {
@@ -83,6 +85,7 @@ impl Service {
             detail: None,
             is_quiet,
             is_admin: false,
+            is_repeated: false,
         };
         let is_token = peer.token.is_some();
         Some(match request {
@@ -107,7 +110,12 @@ impl Service {
                 }
             }
             _ if !is_token => return None,
-            Request::Mutate { op, .. } => {
+            Request::Mutate { session, sequence, op, .. } => {
+                let is_repeated = matches!(
+                    self.voter.peek(|_, r| r.remembered(*session, *sequence)),
+                    Ok(Ok(Some(_)))
+                );
+                let event = |action, is_quiet| Event { is_repeated, ..event(action, is_quiet) };
                 let ((action, is_quiet), touches) = (name_of(op), op.touches());
                 let mut paths = touches.names().map(|place| self.place_text(place));
                 match op {
@@ -116,6 +124,12 @@ impl Service {
                     }
                     Op::EndJob { job } => {
                         Event { detail: Some(job.to_string()), ..event(action, false) }
+                    }
+                    Op::Regrant { handle, write: true, .. }
+                        if let Ok(Ok(Some(file))) =
+                            self.voter.peek(|_, r| r.read_by(*session, *handle)) =>
+                    {
+                        Event { path: Some(self.path_text(file)), ..event("open-write", false) }
                     }
                     _ if is_quiet => Event { inode: touches.inode, ..event(action, true) },
                     Op::Link { inode, .. } => Event {
@@ -145,17 +159,17 @@ impl Service {
     }
 
     /// Reports an event with its result.
-    pub(super) fn audit(&self, peer: &Peer, mut event: Event, response: &Response) {
-        let error = response.error();
-        let is_repeated = matches!(
+    pub(super) fn audit(&self, peer: &Peer, mut event: Event, error: Option<&FsError>) {
+        let comes_again = matches!(
             error,
             Some(FsError::Again { .. } | FsError::NotLeader(_) | FsError::Elsewhere { .. })
         );
-        if is_repeated || event.is_quiet && !error.is_some_and(is_refusal) {
+        if comes_again || event.is_quiet && !error.is_some_and(is_refusal) {
             return;
         }
         event.path = event.path.or_else(|| event.inode.map(|inode| self.path_text(inode)));
-        report(peer, &event, &error.map_or("ok".to_owned(), FsError::to_string));
+        let done = if event.is_repeated { "repeated" } else { "ok" };
+        report(peer, &event, &error.map_or(done.to_owned(), FsError::to_string));
     }
 }
 
@@ -168,6 +182,7 @@ pub(super) fn dead_token(peer: &Peer, why: &str) {
         detail: None,
         is_quiet: false,
         is_admin: false,
+        is_repeated: false,
     };
     report(peer, &event, why);
 }

@@ -14,6 +14,11 @@ const CLOSE_MAX: Duration = Duration::from_millis(500);
 /// Most closes remembered.
 const CLOSING_MAX: usize = 10_000;
 
+/// Most waits that one search for a deadlock follows. Linux follows 10.
+const SEARCH_MAX: usize = 16;
+/// Most owners of one lock that it looks at.
+const OWNERS_MAX: usize = 64;
+
 /// An owner of locks, among all clients.
 pub(crate) type Locker = (SessionId, u64);
 
@@ -24,6 +29,8 @@ struct Table {
     waits: BTreeMap<(Locker, u64), (InodeId, Lock)>,
     /// Until when a session's locks on a file may be about to end.
     closing: BTreeMap<(InodeId, SessionId), Instant>,
+    /// When old closes were last removed.
+    swept: Option<Instant>,
 }
 
 /// All requests that wait for a lock on this leader.
@@ -47,8 +54,11 @@ impl LockWaits {
     /// Records that a session closed a descriptor of a file on which it has locks.
     pub(crate) fn closing(&self, session: SessionId, inode: InodeId) {
         let now = Instant::now();
-        let closing = &mut self.table().closing;
-        closing.retain(|_, until| now < *until);
+        let Table { closing, swept, .. } = &mut *self.table();
+        if swept.is_none_or(|at| at + CLOSE_MAX / 10 < now) {
+            closing.retain(|_, until| now < *until);
+            *swept = Some(now);
+        }
         if closing.len() < CLOSING_MAX {
             closing.insert((inode, session), now + CLOSE_MAX);
         }
@@ -71,7 +81,8 @@ impl LockWaits {
         // Locked throughout: if two requests complete a cycle at once, exactly one is refused.
         let mut table = self.table();
         let mut next = in_the_way(session, inode, &lock)?;
-        let mut seen = BTreeSet::new();
+        next.truncate(OWNERS_MAX);
+        let (mut seen, mut left) = (BTreeSet::new(), SEARCH_MAX);
         while let Some(who) = next.pop() {
             if who == (session, lock.owner) {
                 return Err(FsError::Deadlock);
@@ -79,8 +90,9 @@ impl LockWaits {
             if !seen.insert(who) {
                 continue;
             }
-            for (inode, lock) in table.waits.range((who, 0)..=(who, u64::MAX)).map(|(_, w)| w) {
-                next.extend(in_the_way(who.0, *inode, lock)?);
+            for (_, (inode, lock)) in table.waits.range((who, 0)..=(who, u64::MAX)).take(left) {
+                left -= 1;
+                next.extend(in_the_way(who.0, *inode, lock)?.into_iter().take(OWNERS_MAX));
             }
         }
         table.last += 1;
@@ -130,5 +142,20 @@ mod tests {
         let _five = waits.begin(wants(5, 1), held).expect("nobody waits for 5");
         drop(two);
         let _four = waits.begin(wants(4, 1), held).expect("2 waits no more");
+    }
+
+    #[test]
+    fn the_search_for_a_deadlock_is_bounded() {
+        let (waits, reads) = (LockWaits::default(), std::cell::Cell::new(0));
+        // 1,000 owners share file 1, and wait for file 2.
+        let held = |_: SessionId, file: InodeId, _: &Lock| {
+            reads.set(reads.get() + 1);
+            let owners = if file.0 == 1 { 0..1_000 } else { 1_000..2_000 };
+            Ok(owners.map(|owner| (SessionId(1), owner)).collect())
+        };
+        let _all: Vec<_> = (0..1_000).map(|owner| waits.begin(wants(owner, 2), held)).collect();
+        reads.set(0);
+        waits.begin(wants(5_000, 1), held).expect("no deadlock");
+        assert_eq!(reads.get(), 1 + SEARCH_MAX);
     }
 }

@@ -30,8 +30,8 @@ use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{Opcode, RequestId, SessionId, Status, codec};
 use ebb_metaplane_protocol::lease::{DROPPED_MAX, RETURNED_MAX};
 use ebb_metaplane_protocol::{
-    Command, CommandReply, FsError, FsResult, Query, QueryReply, Request, Response, SessionCall,
-    SessionReply,
+    Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
+    SessionCall, SessionReply,
 };
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::Frame;
@@ -43,6 +43,9 @@ use tracing::Instrument;
 
 /// Most requests in progress, of all connections together.
 const REQUESTS_MAX: usize = 4096;
+
+/// Limit of a token's request that goes into the log. The largest one returns 256 delegations.
+const LOGGED_BYTES_MAX: usize = 16 << 10;
 
 /// The port's handler.
 pub(crate) struct Port {
@@ -117,22 +120,30 @@ impl Port {
             _ => watches,
         };
         let valid = caller.as_ref().and_then(|caller| caller.as_ref().ok());
-        let turns = valid.filter(|_| !waits).map(|caller| service.users.turns(caller.rights.user));
-        let _turn = match &turns {
-            Some(turns) => turns.working.acquire().await.ok(),
-            None => None,
+        let turns = valid.map(|caller| service.users.turns(caller.rights.user));
+        let _turn = match (&turns, &request) {
+            (Some(turns), Request::Mutate { op: Op::Lock { wait: true, .. }, .. }) => {
+                turns.waiting.acquire().await.ok()
+            }
+            (Some(turns), Request::Mutate { .. }) => turns.working.acquire().await.ok(),
+            (Some(turns), _) if !waits => turns.working.acquire().await.ok(),
+            _ => None,
         };
         let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
         let event = service.event_of(peer, is_operator, &request);
         let _permit = if waits { None } else { self.permits.acquire().await.ok() };
         let _busy = (!watches).then(|| service.voter.busy());
+        let mut refusal = None;
         let response = match caller {
             None => service.respond(peer, None, request).await,
-            Some(Ok(caller)) => Box::pin(service.respond_to_token(peer, &caller, request)).await,
+            Some(Ok(_)) if let Some(e) = too_large(&request, frame) => access::failure(&request, e),
+            Some(Ok(caller)) => {
+                Box::pin(service.respond_to_token(peer, &caller, request, &mut refusal)).await
+            }
             Some(Err(e)) => access::failure(&request, e),
         };
         if let Some(event) = event {
-            service.audit(peer, event, &response);
+            service.audit(peer, event, refusal.as_ref().or(response.error()));
         }
         // This node may have lost the lead and won it again meanwhile. Then it neither knows the
         // leases of the leader in between, nor has it waited for their end: it must not reply.
@@ -149,6 +160,17 @@ impl Port {
         let body = Bytes::from(codec::encode(&response));
         let header = frame.header.reply(Status::Ok).with_membership(service.voter.membership());
         Frame::new(header, body, Bytes::new())
+    }
+}
+
+/// The error for a token's request that is too large for the log.
+fn too_large(request: &Request, frame: &Frame) -> Option<FsError> {
+    match request {
+        _ if frame.body.len() <= LOGGED_BYTES_MAX => None,
+        // As for any value that doesn't fit into an object's metadata.
+        Request::Mutate { op: Op::SetXattr { .. }, .. } => Some(FsError::NoSpace),
+        Request::Session(SessionCall::Watch(..)) | Request::Query { .. } => None,
+        _ => Some(FsError::Invalid(format!("a request of more than {LOGGED_BYTES_MAX} bytes"))),
     }
 }
 

@@ -294,17 +294,19 @@ impl Service {
     fn sign(&self, session: SessionId, op: &Op, outcome: OpOutcome) -> OpReply {
         match outcome {
             OpOutcome::Done => OpReply::Done,
-            OpOutcome::Attr(attr) => match op.touches().makes() {
-                Some(place) => {
-                    let names_ms = self.names_lent(session, place.dir);
-                    let own_names_ms = self.own_names_lent(session, &attr);
-                    OpReply::Made(Box::new(Made { attr, names_ms, own_names_ms }))
+            OpOutcome::Attr(attr) => {
+                match op.touches().makes().filter(|_| !matches!(op, Op::BeginJob { .. })) {
+                    Some(place) => {
+                        let names_ms = self.names_lent(session, place.dir);
+                        let own_names_ms = self.own_names_lent(session, &attr);
+                        OpReply::Made(Box::new(Made { attr, names_ms, own_names_ms }))
+                    }
+                    None if matches!(op, Op::Commit(_)) && self.is_through(attr.inode) => {
+                        OpReply::Through(attr)
+                    }
+                    None => OpReply::Attr(attr),
                 }
-                None if matches!(op, Op::Commit(_)) && self.is_through(attr.inode) => {
-                    OpReply::Through(attr)
-                }
-                None => OpReply::Attr(attr),
-            },
+            }
             OpOutcome::Published(attr, delegation) => {
                 let Op::Publish(Publish { parent, .. }) = op else { return OpReply::Attr(attr) };
                 // This recalls the delegation in a volume that is nearly full.
@@ -338,12 +340,14 @@ impl Service {
                 let changes = created || grant.mode != GrantMode::Read;
                 let is_through = changes && self.is_through(attr.inode);
                 let grant = SignedGrant::sign(&grant, &self.key);
-                let (parent, names_ms) = match op.touches().makes() {
-                    Some(Place { dir, .. }) => {
-                        (self.known_attr(dir), self.names_lent(session, dir))
-                    }
-                    None => (None, 0),
-                };
+                // The reply to a sequence that is used again may be for another operation.
+                let (parent, names_ms) =
+                    match op.touches().makes().filter(|_| matches!(op, Op::Create { .. })) {
+                        Some(Place { dir, .. }) => {
+                            (self.known_attr(dir), self.names_lent(session, dir))
+                        }
+                        None => (None, 0),
+                    };
                 let has_other_writers =
                     matches!(op, Op::Append { .. }) && self.has_other_writers(session, attr.inode);
                 OpReply::Opened(Box::new(Opened {

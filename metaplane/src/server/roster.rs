@@ -46,7 +46,8 @@ impl Service {
                 self.wakes.roster.notify_one();
             }
         }
-        self.end_sessions_that_lost_rights().await?;
+        // No server serves these sessions any more. Their end frees locks and delegations.
+        self.wakes.rights.notify_one();
         self.objects.store_roster(false).await.map_err(|e| {
             FsError::S3Unavailable(format!(
                 "the change holds, but the bucket doesn't have it yet; the cluster keeps trying: {e}"
@@ -80,19 +81,15 @@ impl Service {
         self.resolve(SessionId(0), InodeId::ROOT, &names).await
     }
 
-    /// Ends the sessions from before their user lost a right, and so their grants (R118).
-    pub(crate) async fn end_sessions_that_lost_rights(&self) -> FsResult<()> {
+    /// Ends the sessions from before their user lost a right (R118).
+    async fn end_sessions_that_lost_rights(&self) -> FsResult<()> {
         let roster = self.roster()?;
         if roster.version == 0 {
             return Ok(());
         }
         let mut all = self.voter.peek(|_, r| r.holders()).map_err(fs_error)??;
-        all.retain(|(_, h, _)| roster.user_of(h.user).is_none_or(|user| h.roster < user.lost_at));
-        // One entry of the log for each, because a session may have many handles.
-        for (session, ..) in all {
-            self.end_sessions(vec![session]).await?;
-        }
-        Ok(())
+        all.retain(|(_, holder, _)| roster.has_lost(holder));
+        self.end_sessions(all.into_iter().map(|(session, ..)| session).collect()).await
     }
 
     /// The text of a user's token without caveats.
@@ -179,6 +176,15 @@ impl Service {
             }
         }
         result
+    }
+
+    /// The leader's loop that ends the sessions of users who have lost a right.
+    pub(crate) async fn run_lost_rights(&self, stop: Stop) {
+        while !stop.wait(&self.wakes.rights, LOOK_EVERY).await {
+            if let Err(e) = self.end_sessions_that_lost_rights().await {
+                tracing::debug!(error = %e, "ending sessions failed; retrying");
+            }
+        }
     }
 
     /// The leader's loop that writes the roster to the bucket, if a change couldn't.

@@ -421,3 +421,15 @@ async fn a_majority_goes_on_and_who_was_away_catches_up() {
         meta.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_burst_of_large_commands_is_replicated() {
+    let world = World::new().await;
+    let configs = configs(&world);
+    let _metas = start_all(&world, &configs).await;
+    let c = client_of_all(&configs).await;
+    // 19 MB together, and a frame between voters has 4 MiB.
+    let burst = (0..100).map(|_| c.op(Op::ReturnNames { dirs: vec![(InodeId(7), 7); 12_000] }));
+    futures::future::join_all(burst).await;
+    c.mkdir(ROOT, "after").await.expect("the log goes on");
+}

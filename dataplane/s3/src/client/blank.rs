@@ -17,7 +17,22 @@ const MARK_IN_PATH: &str = "%F4%8E%AE%B0";
 
 /// The key in the form for the SDK.
 pub(super) fn mark(key: String) -> String {
-    if key.trim().is_empty() { format!("{MARK}{key}") } else { key }
+    // A name that looks marked gets a mark, too, so that it keeps its own.
+    let (before, name) = key.split_at(key.rfind('/').map_or(0, |slash| slash + 1));
+    if key.trim().is_empty() || is_marked(name) { format!("{before}{MARK}{name}") } else { key }
+}
+
+/// Whether the last part of a key is marks and then only white space.
+fn is_marked(name: &str) -> bool {
+    name.starts_with(MARK) && name.trim_start_matches(MARK).trim().is_empty()
+}
+
+/// The URI of a request without the mark. `None`: it has none.
+fn unmark(uri: &str) -> Option<String> {
+    let path = uri.split('?').next()?;
+    let at = path.rfind('/')? + 1;
+    let after = uri[at..].strip_prefix(MARK_IN_PATH)?;
+    is_marked(&crate::client::decode(&path[at..], true)).then(|| format!("{}{after}", &uri[..at]))
 }
 
 /// Removes the mark from a request's path.
@@ -37,11 +52,7 @@ impl Intercept for BlankKeys {
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
         let request = context.request_mut();
-        let Some((before, after)) = request.uri().split_once(MARK_IN_PATH) else { return Ok(()) };
-        // A real key may contain the mark, but then not only white space follows it.
-        let key = after.split('?').next().unwrap_or_default();
-        if before.ends_with('/') && crate::client::decode(key, true).trim().is_empty() {
-            let uri = format!("{before}{after}");
+        if let Some(uri) = unmark(request.uri()) {
             request.set_uri(uri)?;
         }
         Ok(())
@@ -58,5 +69,17 @@ mod tests {
         assert_eq!(encoded, MARK_IN_PATH);
         assert_eq!(mark("a ".to_owned()), "a ");
         assert_eq!(mark(" \u{3000}".to_owned()), format!("{MARK} \u{3000}"));
+    }
+
+    #[test]
+    fn each_key_reaches_the_bucket_as_it_is() {
+        let uri = |key: &str| {
+            format!("http://s3/b/{}?x=/", key.replace(MARK, MARK_IN_PATH).replace(' ', "%20"))
+        };
+        for key in [" ", "a/ ", "M", "M ", "MM ", "a/M", "a/M ", "M/a", "a/Mb", "M /M", "a/M/"] {
+            let key = key.replace('M', &MARK.to_string());
+            let sent = uri(&mark(key.clone()));
+            assert_eq!(unmark(&sent).unwrap_or(sent), uri(&key));
+        }
     }
 }

@@ -52,7 +52,7 @@ impl Check {
         self.counted(k);
         let id = SessionId(u64_at(k, 1)?);
         if r.shard()?.is_first() {
-            self.given(Counter::NextSession, id.0);
+            self.given(Counter::NextSession, id.number());
         }
         let s: Session = codec::decode(v).map_err(|_| corrupt("session"))?;
         let (replies, handles) = r.session_counts(id);

@@ -23,7 +23,7 @@ impl Reader<'_> {
         Ok(volumes.chain(users).chain(jobs).collect())
     }
 
-    fn account_ids(&self) -> FsResult<Vec<VolumeId>> {
+    pub(crate) fn account_ids(&self) -> FsResult<Vec<VolumeId>> {
         let all = self.scan_prefix(&[ACCOUNT], None, usize::MAX);
         all.iter().map(|(k, _)| u64_at(k, 1).map(VolumeId)).collect()
     }
@@ -39,7 +39,7 @@ pub(super) fn roster(r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
     let is_right = paths.into_iter().eq(paths_of(&roster))
         && r.roster_version()? == roster.version
         && r.counter(Counter::Volumes)? == roster.volumes.len() as u64
-        && r.account_ids()?.len() == due.len()
+        && r.account_ids()?.iter().all(|id| id.is_job() || due.contains_key(id))
         && due.iter().all(has_limits);
     if !is_right {
         let what = "the records of volumes differ from the roster and the jobs";
@@ -68,8 +68,10 @@ impl Check {
         let volume = VolumeId(u64_at(k, 1)?);
         let right = self.used.get(&volume).copied().unwrap_or_default();
         if let Some(account) = r.account(volume)?.filter(|account| account.used != right) {
-            let text = |Usage { names, bytes, nameless_bytes }| {
-                format!("{names} names and {bytes} bytes ({nameless_bytes} without a name)")
+            let text = |Usage { names, bytes, nameless_bytes, nameless_files }| {
+                format!(
+                    "{names} names and {bytes} bytes ({nameless_bytes} in {nameless_files} files without a name)"
+                )
             };
             let what = format!("volume {volume}: {}, but has {}", text(account.used), text(right));
             let (by, repairs) = (right.since(account.used), r.counter(Counter::Repairs)?);
@@ -83,7 +85,9 @@ impl Ctx<'_> {
     pub(super) fn mend_volumes(&mut self) -> FsResult<()> {
         self.follow_roster()?;
         let due = self.read().accounts_due()?;
-        for stray in self.read().account_ids()?.into_iter().filter(|id| !due.contains_key(id)) {
+        // The next census closes that of a job that has ended.
+        let is_stray = |id: &VolumeId| !id.is_job() && !due.contains_key(id);
+        for stray in self.read().account_ids()?.into_iter().filter(is_stray) {
             self.accounts().close(stray);
         }
         due.into_iter().for_each(|(volume, limits)| self.accounts().open(volume, limits));

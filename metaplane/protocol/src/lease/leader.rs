@@ -17,6 +17,7 @@ struct Recall {
     number: u64,
     inode: InodeId,
     change: u64,
+    since: Instant,
 }
 
 struct Client {
@@ -164,8 +165,10 @@ impl Leases {
             done.push(recall.change);
         }
         // The lease isn't extended while the client has unconfirmed recalls from an earlier reply.
-        // Otherwise others could wait for this client without limit.
-        let lease = if forgotten >= client.told { LEASE } else { Duration::ZERO };
+        // Otherwise others could wait for this client without limit. The same if it has confirmed
+        // those, but is slow to fetch the next ones.
+        let is_slow = client.recalls.front().is_some_and(|r| r.since + LEASE < now);
+        let lease = if forgotten >= client.told && !is_slow { LEASE } else { Duration::ZERO };
         client.until = client.until.max(now + lease);
         let epoch = client.epoch;
         for change in done {
@@ -276,7 +279,12 @@ impl Leases {
                     continue;
                 }
                 if now < client.until {
-                    client.recalls.push_back(Recall { number: client.next, inode, change: number });
+                    client.recalls.push_back(Recall {
+                        number: client.next,
+                        inode,
+                        change: number,
+                        since: now,
+                    });
                     client.next += 1;
                     recalls += 1;
                 }

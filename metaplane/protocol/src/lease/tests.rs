@@ -728,3 +728,21 @@ fn every_part_of_the_rules_is_needed() {
         assert!(found.is_some(), "{without:?}: no seed fails without this part");
     }
 }
+
+#[test]
+fn a_client_that_confirms_recalls_slowly_loses_its_lease() {
+    let (mut leader, mut now, session) = (Leases::default(), Instant::now(), SessionId(1));
+    leader.lead(0, 1);
+    let mut watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
+    watch.epoch = leader.watch(session, &watch, now).epoch;
+    let inodes: Vec<InodeId> = (1..20_000).map(InodeId).collect();
+    leader.grant(session, &inodes, now).expect("leased");
+    let (changes, began) = (leader.applied(&[], &inodes, None, now), now);
+    while leader.is_pending(&changes) {
+        watch.call += 1;
+        watch.forgotten = leader.watch(session, &watch, now).through;
+        now += LEASE / 2;
+        leader.expire(now);
+    }
+    assert!(now - began <= 2 * LEASE, "{:?}", now - began);
+}

@@ -167,14 +167,16 @@ impl KvRead for Writer<'_> {
 
 impl Writer<'_> {
     /// Records that a row is about to be set.
-    fn writes(&mut self, key: &[u8], value: &[u8]) {
+    fn writes(&mut self, key: &[u8], value: &[u8], is_new: bool) {
         let Some(footprint) = &mut self.footprint else { return };
         let Some(inode) = footprint::inode_of(key) else { return };
-        // The old value is read only where that may save a recall.
-        let before = match self.leases.is_held(inode) {
-            true => self.error.ok(self.layers.get(key)),
-            false => None,
-        };
+        // The old value is read only where that may save a recall, or a wait. Each new depth is
+        // noted in all directories up to the root, which all users read.
+        let before =
+            match !is_new && (self.leases.is_held(inode) || footprint::is_directory(key, value)) {
+                true => self.error.ok(self.layers.get(key)),
+                false => None,
+            };
         if before.is_none_or(|before| !footprint::is_shown_alike(key, &before, value)) {
             footprint.written.push(inode);
         }
@@ -183,11 +185,11 @@ impl Writer<'_> {
 
 impl Kv for Writer<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.writes(key, value);
+        self.writes(key, value, false);
         self.layers.put(key, value);
     }
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
-        self.writes(key, value);
+        self.writes(key, value, true);
         self.layers.put_new(key, value);
     }
     fn delete(&mut self, key: &[u8]) {

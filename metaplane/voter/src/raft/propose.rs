@@ -23,6 +23,9 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 /// Most commands of one entry.
 const BATCH_COMMANDS_MAX: usize = 256;
+/// Most bytes of an entry with several commands. No other voter would take a frame with an entry
+/// of more than 4 MiB, and the log would end there.
+const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Most commands that wait. More callers wait for room (I9).
 const QUEUE_MAX: usize = 8192;
 /// Most entries in flight.
@@ -107,14 +110,22 @@ impl Way {
     }
 
     async fn propose(self, mut waiting: mpsc::Receiver<(Command, Answer)>) {
-        while let Some(first) = waiting.recv().await {
+        let mut left = None;
+        loop {
+            let first = if left.is_some() { left.take() } else { waiting.recv().await };
+            let Some(first) = first else { return };
             // While this waits, more commands gather for the entry.
             let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else { return };
             let turn = self.turn.take().await;
             let mut commands = Vec::with_capacity(1);
             let mut answers = Vec::with_capacity(1);
-            let mut next = Some(first);
+            let (mut next, mut bytes) = (Some(first), 0);
             while let Some((command, answer)) = next.take() {
+                bytes += ebb_dataplane_protocol::codec::encode(&command).len();
+                if bytes > BATCH_BYTES_MAX && !commands.is_empty() {
+                    left = Some((command, answer));
+                    break;
+                }
                 commands.push(command);
                 answers.push(answer);
                 if commands.len() < BATCH_COMMANDS_MAX {

@@ -111,10 +111,12 @@ pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> (Vec<u8>, Op
     let mut bytes = Vec::new();
     let mut sent = 0;
     for entry in &request.entries {
-        if sent > 0 && bytes.len() >= ENTRIES_BYTES_MAX {
+        let before = bytes.len();
+        encode_entry(entry, &mut bytes);
+        if sent > 0 && bytes.len() > ENTRIES_BYTES_MAX {
+            bytes.truncate(before);
             break;
         }
-        encode_entry(entry, &mut bytes);
         sent += 1;
     }
     let message = Message::Append {
