@@ -31,6 +31,8 @@ pub enum Advice {
     /// This handle reads at random offsets. The client and the nodes fetch only the requested data
     /// (the nodes in pieces of 256 KiB).
     Random,
+    /// This handle reads the range, with several calls at a time. The client doesn't read ahead.
+    Exactly,
     /// The range will be read soon. The nodes fetch missing data from S3. The call doesn't wait,
     /// and only the later read reports errors.
     WillNeed,
@@ -55,6 +57,10 @@ impl FileSystem {
             Advice::Normal => reads(Pattern::Unknown),
             Advice::Sequential => reads(Pattern::Sequential),
             Advice::Random => reads(Pattern::Random),
+            Advice::Exactly => {
+                let is_whole = range.start == 0 && range.end >= file.inode.state().size();
+                reads(Pattern::Own(is_whole));
+            }
             Advice::WillNeed => will_need(&file.inode, range),
             Advice::DontNeed => {
                 let freed = file.inode.state().blocks.invalidate(range.start, range.end);

@@ -51,6 +51,7 @@ impl OpenInode {
                     uid: attr.uid,
                     gid: attr.gid,
                     commit: commit.clone(),
+                    object: place.object.clone(),
                 })
             }
         }

@@ -478,12 +478,12 @@ impl Shared {
     }
 
     /// Records that a name was removed or replaced, or may have been.
-    fn names_went(&self) {
+    pub(crate) fn names_went(&self) {
         *lock(&self.names_went) = Some(Instant::now());
     }
 
     /// Sends a Mkdir, Symlink or Mknod.
-    async fn made(&self, op: Op, parent: InodeId, name: &[u8]) -> Result<(Made, u64)> {
+    pub(crate) async fn made(&self, op: Op, parent: InodeId, name: &[u8]) -> Result<(Made, u64)> {
         let sent = self.cluster.names.adds(parent, name);
         let _ = self.publish_pending(Which::Name(parent, name)).await;
         match self.cluster.mutate(op, None).await? {
@@ -495,7 +495,7 @@ impl Shared {
         }
     }
 
-    async fn op(&self, op: Op) -> Result<()> {
+    pub(crate) async fn op(&self, op: Op) -> Result<()> {
         self.cluster.mutate(op, None).await.map(|_| ())
     }
 

@@ -38,6 +38,7 @@ mod lent;
 mod locks;
 mod map;
 mod names;
+mod object;
 pub mod path;
 mod pool;
 mod readahead;
@@ -62,6 +63,7 @@ pub use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange
 pub use ebb_metaplane_protocol::job::{JobHints, JobInfo};
 pub use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
 pub use ebb_metaplane_protocol::lock::{Lock, LockMode, Locked};
+pub use ebb_metaplane_protocol::object::HEADERS;
 pub use ebb_metaplane_protocol::op::Replace;
 pub use ebb_metaplane_protocol::query::{DirEntry, KnownPart, StatFs};
 pub use ebb_metaplane_protocol::xattr::{XattrMode, Xattrs};

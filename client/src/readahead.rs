@@ -20,6 +20,8 @@ pub(crate) enum Pattern {
     Unknown,
     Sequential,
     Random,
+    /// The reader itself reads ahead. `true`: up to the end of the file.
+    Own(bool),
 }
 
 /// Tracks one reader of one file.
@@ -43,9 +45,9 @@ impl Detector {
     pub(crate) fn hint(&self) -> u16 {
         match self.pattern {
             Pattern::Random => FLAG_RANDOM,
-            Pattern::Sequential => FLAG_SEQUENTIAL,
+            Pattern::Sequential | Pattern::Own(true) => FLAG_SEQUENTIAL,
             Pattern::Unknown if self.window > 0 => FLAG_SEQUENTIAL,
-            Pattern::Unknown => 0,
+            Pattern::Unknown | Pattern::Own(false) => 0,
         }
     }
 
@@ -54,7 +56,7 @@ impl Detector {
         match self.pattern {
             Pattern::Unknown => {}
             Pattern::Sequential => return window_max.max(block),
-            Pattern::Random => return 0,
+            Pattern::Random | Pattern::Own(_) => return 0,
         }
         let near = offset <= self.expected.saturating_add(SLACK_BYTES)
             && offset.saturating_add(SLACK_BYTES) >= self.expected;

@@ -26,6 +26,7 @@ pub(crate) struct Need {
     shard: u8,
     shards: u8,
     volume: VolumeId,
+    in_pool: bool,
 }
 
 impl Need {
@@ -34,12 +35,23 @@ impl Need {
     pub(crate) fn new(attr: Option<&Attr>, (dir, name): (InodeId, &[u8]), shards: u8) -> Self {
         let purpose = attr.map_or(Purpose::Bucket, Purpose::of);
         let volume = attr.map_or(VolumeId::NONE, |attr| attr.volume);
-        Self { purpose, dir, shard: of_place(dir, name, shards), shards, volume }
+        Self { purpose, dir, shard: of_place(dir, name, shards), shards, volume, in_pool: false }
+    }
+
+    /// For a file with the directory's number of copies. The reserve has none of these.
+    pub(crate) fn in_pool(self) -> Self {
+        Self { in_pool: true, ..self }
     }
 
     /// The operation that makes such files.
     pub(crate) fn op(self, files: u32) -> Op {
-        Op::Reserve { files, purpose: self.purpose, shard: self.shard, dir: self.dir }
+        Op::Reserve {
+            files,
+            purpose: self.purpose,
+            shard: self.shard,
+            dir: self.dir,
+            in_pool: self.in_pool,
+        }
     }
 }
 

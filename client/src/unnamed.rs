@@ -19,6 +19,7 @@ use crate::inode::{OpenInode, Remote};
 use crate::reserve::{Need, Reserve};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
+use ebb_metaplane_protocol::object::NewObject;
 use ebb_metaplane_protocol::op::{Delegation, Naming, Opened, RESERVED_MAX, RETURNS_MAX, Replace};
 use ebb_metaplane_protocol::shards::{of_inode, of_place};
 use ebb_metaplane_protocol::xattr::copies_of;
@@ -43,6 +44,7 @@ pub(crate) struct Place {
     pub(crate) parent: InodeId,
     pub(crate) name: Vec<u8>,
     pub(crate) how: Naming,
+    pub(crate) object: Option<Box<NewObject>>,
 }
 
 /// Selects files that only this client knows of.
@@ -276,7 +278,12 @@ impl FileSystem {
             if let Some(open) = self.shared.inode(inode) {
                 {
                     let mut s = open.state();
-                    s.place = Some(Place { parent, name: name.to_vec(), how: Naming::Delegated });
+                    s.place = Some(Place {
+                        parent,
+                        name: name.to_vec(),
+                        how: Naming::Delegated,
+                        object: None,
+                    });
                     s.set = SetAttr { atime: Some(TimeChange::At(now)), ..SetAttr::default() };
                     s.note_write(now);
                     file.attr = s.effective();
@@ -327,7 +334,19 @@ impl FileSystem {
         owner: (u32, Owner),
         how: (Replace, bool),
     ) -> Result<Attr> {
-        let mut named = self.publish(handle, place, owner, how).await;
+        self.name_as(handle, place, owner, how, None).await
+    }
+
+    /// The same, also for a PUT of S3.
+    pub(crate) async fn name_as(
+        &self,
+        handle: FileHandle,
+        place: (InodeId, &[u8]),
+        owner: (u32, Owner),
+        how: (Replace, bool),
+        object: Option<&NewObject>,
+    ) -> Result<Attr> {
+        let mut named = self.publish(handle, place, owner, how, object).await;
         let shard = |file| of_inode(file, self.shared.cluster.meta.shards());
         let mut refused = self.inode_of(handle)?;
         // If the directory has moved to another metadata shard, a copy made there gets the name.
@@ -338,7 +357,7 @@ impl FileSystem {
             refused = copy.attr.inode;
             if has_moved {
                 named = match Box::pin(self.copy_content(handle, copy.handle)).await {
-                    Ok(_) => self.publish(copy.handle, place, owner, how).await,
+                    Ok(_) => self.publish(copy.handle, place, owner, how, object).await,
                     Err(e) => Err(e),
                 };
             }
@@ -357,6 +376,7 @@ impl FileSystem {
         (parent, name): (InodeId, &[u8]),
         (mode, owner): (u32, Owner),
         (replace, wait): (Replace, bool),
+        object: Option<&NewObject>,
     ) -> Result<Attr> {
         let file = self.file_to_write(handle)?;
         let inode = &file.inode;
@@ -368,14 +388,15 @@ impl FileSystem {
             let mut state = self.shared.unnamed.state();
             let few = state.files.len() < UNPUBLISHED_MAX;
             // A name that surely doesn't exist has no version.
-            let free = !matches!(replace, Replace::Version(..));
+            let free = !matches!(replace, Replace::Version(..)) && object.is_none();
             let shards = self.shared.cluster.meta.shards();
             let is_beside = of_inode(inode.id, shards) == of_place(parent, name, shards);
             let held = state.of(epoch).filter(|_| free && is_beside);
             let claimed = held.and_then(|u| self.claim(u, parent, name, now));
             if let Some(directory) = &claimed {
                 let (mode, gid) = owned_in(directory.as_ref(), mode, owner);
-                let place = Place { parent, name: name.to_vec(), how: Naming::Delegated };
+                let place =
+                    Place { parent, name: name.to_vec(), how: Naming::Delegated, object: None };
                 inode.state().gets_name(place, (mode, Owner { gid, ..owner }), now);
                 state.files.insert((parent, name.to_vec()), Arc::clone(inode));
             }
@@ -387,11 +408,17 @@ impl FileSystem {
         if claimed.is_none() {
             let _ = self.publish_pending(Which::Name(parent, name)).await;
             self.shared.cluster.names.adds(parent, name);
-            let how = Naming::Added { replace, delegate: true };
-            let place = Place { parent, name: name.to_vec(), how };
+            let how = Naming::Added { replace, delegate: object.is_none() };
+            let object = object.cloned().map(Box::new);
+            let place = Place { parent, name: name.to_vec(), how, object };
+            // Under the lock: else a commit in the background could get the refusal.
+            let deadline = self.shared.cluster.deadline();
+            let _one = crate::deadline::turn(&inode.committing, deadline).await?;
             inode.state().gets_name(place, (mode, owner), now);
+            inode.commit_locked(deadline).await?;
+        } else {
+            inode.commit().await?;
         }
-        inode.commit().await?;
         inode.store_through().await?;
         Ok(inode.state().effective())
     }
@@ -410,7 +437,7 @@ impl FileSystem {
         self.release(handle).await
     }
 
-    async fn reserve_one(&self, need: Need) -> Result<OpenedFile> {
+    pub(crate) async fn reserve_one(&self, need: Need) -> Result<OpenedFile> {
         let (reply, epoch) = self.shared.cluster.mutate(need.op(1), None).await?;
         let made = match reply {
             OpReply::Reserved(mut files) => files.pop(),
@@ -493,7 +520,7 @@ impl Shared {
         }
     }
 
-    fn need(&self, dir: Option<&Attr>, place: (InodeId, &[u8])) -> Need {
+    pub(crate) fn need(&self, dir: Option<&Attr>, place: (InodeId, &[u8])) -> Need {
         Need::new(dir, place, self.cluster.meta.shards())
     }
 
@@ -713,6 +740,8 @@ pub(crate) mod tests {
             atime: Time(0),
             mtime: Time(0),
             ctime: Time(0),
+            etag: Default::default(),
+            is_implied: false,
             generation: Generation(0),
             content: ContentId(0),
             lineage: Lineage(1),

@@ -203,7 +203,7 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::Rename { parent, name: f(), new_parent: own, new_name: g(), flags: 0 },
         Op::Rename { parent: own, name: f(), new_parent: dir, new_name: f(), flags: 0 },
         Op::Link { inode, parent: own, name: g() },
-        Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir },
+        Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir, in_pool: false },
         Op::Publish(Publish {
             how,
             handle,

@@ -148,6 +148,8 @@ pub(crate) mod tests {
             atime: Time(0),
             mtime: Time(1),
             ctime: Time(1),
+            etag: Default::default(),
+            is_implied: false,
             generation: Generation(1),
             content: ContentId(1),
             lineage: Lineage(1),

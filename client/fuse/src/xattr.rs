@@ -5,6 +5,7 @@
 use crate::answer::empty;
 use crate::convert::errno;
 use crate::filesystem::Shim;
+use ebb_client::HEADERS;
 use ebb_client::{InodeId, Result, XattrMode};
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
 use std::ffi::OsStr;
@@ -72,7 +73,9 @@ impl Shim {
     pub(crate) fn list_xattrs(&self, inode: InodeId, is_root: bool, size: u32, reply: ReplyXattr) {
         self.start(async move |s| {
             let names = s.fs.xattrs(inode).await.map(|xattrs| {
-                let shown = |name: &[u8]| is_root || !name.starts_with(b"trusted.");
+                // The headers of an object are no attribute that `cp -a` should copy.
+                let shown =
+                    |name: &[u8]| name != HEADERS && (is_root || !name.starts_with(b"trusted."));
                 let names = xattrs.into_iter().map(|(name, _)| name).filter(|name| shown(name));
                 names.flat_map(|name| [name, vec![0]].concat()).collect()
             });

@@ -55,6 +55,7 @@ impl Inode {
         }
         let notice = dirty_data || (size < self.size && self.alloc_limit > 0);
         self.size = size;
+        self.renew_etag();
         self.mark_dirty(now);
         self.reserve(size)?;
         if !notice {
@@ -104,7 +105,11 @@ impl Inode {
 
     /// Merges an end from a writer's or a seal's report.
     pub(crate) fn merge_end(&mut self, generation: Generation, end: u64) {
-        self.size = self.size.max(self.clip(generation, end));
+        let end = self.clip(generation, end);
+        if end > self.size {
+            self.size = end;
+            self.renew_etag();
+        }
     }
 }
 

@@ -16,9 +16,11 @@ use crate::tables::Ctx;
 use ebb_dataplane_protocol::{GrantMode, InodeId, NAME_BYTES_MAX, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::object::HEADERS;
 use ebb_metaplane_protocol::op::{
     Delegation, Name, Naming, Publish, RESERVED_MAX, RETURNS_MAX, Replace,
 };
+use ebb_metaplane_protocol::xattr::{self, XattrMode};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
 
 /// A token's session with so many remembered replies reserves one file at a time (R122).
@@ -79,8 +81,8 @@ impl Reader<'_> {
         file: &Loaded,
         replace: Replace,
     ) -> FsResult<Option<Loaded>> {
-        // Reserved files belong to no directory's pool.
-        if self.policy(dir)?.is_some() {
+        // A reserved file is in a directory's pool only if it was made for that directory.
+        if self.policy(dir)?.is_some_and(|copies| copies.pool() != Some(file.id.pool())) {
             return Err(FsError::CrossDevice);
         }
         self.refuse_in_shutdown()?;
@@ -92,9 +94,11 @@ impl Reader<'_> {
             return self.check_free_name(dir, &p.name, false).map(|()| None);
         };
         let n = self.inode(old)?;
+        // A further name of a file has an inode of its own, which no client sees.
+        let shown = || self.existing(dir.id, &p.name).map(|file| (file.id, file.ctime));
         match replace {
             Replace::Any => {}
-            Replace::Version(inode, ctime) if (n.id, n.ctime) == (inode, ctime) => {}
+            Replace::Version(inode, ctime) if shown()? == (inode, ctime) => {}
             Replace::Nothing | Replace::Version(..) => return Err(FsError::Exists),
         }
         self.check_replaced(false, &n)?;
@@ -160,7 +164,7 @@ impl Ctx<'_> {
         session: SessionId,
         files: u32,
         purpose: Purpose,
-        dir: InodeId,
+        (dir, in_pool): (InodeId, bool),
     ) -> FsResult<OpOutcome> {
         self.read().refuse_in_shutdown()?;
         if files == 0 || files > RESERVED_MAX {
@@ -175,7 +179,10 @@ impl Ctx<'_> {
         let dir = self.read().dir_inode(dir)?;
         self.read().check_quota(&dir, 0, 1)?;
         let volume = self.read().volume_of(&dir)?;
-        let pool = self.maps().memory_pool_if(purpose == Purpose::JobInMemory)?;
+        let pool = match in_pool {
+            true => self.pool_for(dir.id, FileKind::File)?,
+            false => self.maps().memory_pool_if(purpose == Purpose::JobInMemory)?,
+        };
         let mut reserved = Vec::new();
         for _ in 0..files {
             let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;
@@ -197,7 +204,11 @@ impl Ctx<'_> {
     pub(crate) fn publish(&mut self, session: SessionId, p: &Publish) -> FsResult<OpOutcome> {
         let h = self.read().handle(session, p.handle)?.ok_or(FsError::Stale)?;
         let mut n = self.read().file_inode(h.inode)?;
-        let dir = self.read().dir_inode(p.parent)?;
+        let dir = match self.read().dir_inode(p.parent) {
+            // The file is still good, and the gateway makes the directory again (R127).
+            Err(FsError::Stale) if p.object.is_some() => return Err(FsError::NotFound),
+            dir => dir?,
+        };
         let held = dir.dir.as_ref().and_then(|d| d.delegation);
         let is_held = held.is_some_and(|(holder, _)| holder == session);
         if p.commit.inode != h.inode || (p.how == Naming::Delegated && !is_held) {
@@ -222,6 +233,10 @@ impl Ctx<'_> {
         (n.uid, n.gid) = (uid, gid);
         (n.atime, n.mtime) = (self.now, self.now);
         n.merge_commit(&p.commit, self.now)?;
+        let mut xattrs = Vec::new();
+        if let Some(headers) = p.object.as_ref().and_then(|object| object.headers.as_deref()) {
+            xattr::change(&mut xattrs, HEADERS, Some(headers), XattrMode::Any)?;
+        }
         let replaced = match p.how {
             Naming::Delegated => self.read().check_quota_delegated(&n, &dir).map(|()| None)?,
             Naming::Added { replace, .. } => self.read().check_added(&dir, p, &n, replace)?,
@@ -241,7 +256,11 @@ impl Ctx<'_> {
             Some(old) => self.read().target_key(old)?,
             None => None,
         };
-        let attr = self.name_file(n, p.parent, name, at)?;
+        if let Some(object) = &p.object {
+            n.etag = object.etag;
+            self.put_xattrs(&mut n, &xattrs);
+        }
+        let attr = self.name_file(n, (p.parent, name), at, p.object.is_some())?;
         if let Some(old) = replaced {
             self.drop_name(old.id, s3_key.as_deref())?;
         }
@@ -253,13 +272,13 @@ impl Ctx<'_> {
     }
 
     /// Gives its first name to a file; the client made the change `at` that time. The caller has
-    /// checked both.
+    /// checked both. `is_object`: the directory doesn't become dirty.
     pub(crate) fn name_file(
         &mut self,
         mut n: Loaded,
-        parent: InodeId,
-        name: Name,
+        (parent, name): (InodeId, Name),
         at: Time,
+        is_object: bool,
     ) -> FsResult<Attr> {
         (n.parent, n.name, n.nlink) = (parent, name.clone(), 1);
         n.volume = self.read().stamp_for(&n)?;
@@ -270,7 +289,10 @@ impl Ctx<'_> {
         let (id, attr, backed) = (n.id, n.attr(), n.view.backing.is_some());
         self.save(n)?;
         self.put_entry(parent, &name, id);
-        self.touch_dir(parent, 0)?;
+        match is_object {
+            true => self.touch_dir_only(parent, 0)?,
+            false => self.touch_dir(parent, 0)?,
+        }
         self.note_depth(parent, name.len())?;
         if backed {
             // The file was stored already, when its node was drained: the object moves to the

@@ -40,18 +40,34 @@ pub(crate) struct Directory {
     /// The session that has the delegation of the names here, and the delegation's stamp
     /// ([`crate::delegation`]).
     pub(crate) delegation: Option<(SessionId, u64)>,
+    /// While the directory is implied, a former marker at its key is deleted ([`crate::object`]).
+    pub(crate) wants_no_marker: bool,
 }
 
 impl Directory {
     pub(crate) fn complete(now: Time) -> Self {
-        Self { origin: Origin::Complete, listed: now, incomplete: 0, deepest: 0, delegation: None }
+        Self {
+            origin: Origin::Complete,
+            listed: now,
+            incomplete: 0,
+            deepest: 0,
+            delegation: None,
+            wants_no_marker: false,
+        }
     }
     pub(crate) fn is_complete(&self) -> bool {
         matches!(self.origin, Origin::Complete)
     }
     pub(crate) fn listing() -> Self {
         let origin = Origin::Listing { continuation: String::new() };
-        Self { origin, listed: Time(0), incomplete: 1, deepest: 0, delegation: None }
+        Self {
+            origin,
+            listed: Time(0),
+            incomplete: 1,
+            deepest: 0,
+            delegation: None,
+            wants_no_marker: false,
+        }
     }
 }
 

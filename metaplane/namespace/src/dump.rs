@@ -328,6 +328,9 @@ impl Loader<'_, '_> {
             n.view.backing =
                 Some(Backing { key: o.key.clone(), etag: o.etag.clone(), length: o.length, limit });
             n.view.content = ContentId(1);
+            if limit == o.length && n.size == o.length {
+                n.etag = ebb_metaplane_protocol::object::Etag::of_object(&o.etag);
+            }
         }
         let file = n.is_file();
         let kept = object.is_some();

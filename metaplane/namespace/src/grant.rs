@@ -24,6 +24,10 @@ impl Inode {
         self.check_grant_write(write_end)?;
         self.reserve(self.size.max(write_end))?;
         self.step_above_floor();
+        // Readers may get the new bytes before a commit reports them (R128).
+        if self.etag.is_md5() {
+            self.renew_etag();
+        }
         self.mark_dirty(now);
         Ok(())
     }

@@ -14,6 +14,7 @@ use crate::tables::*;
 use ebb_dataplane_protocol::{Backing, ContentId, Generation, InodeId, Lineage, ViewVersion};
 use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::flush::{Adopt, ForeignObject, IngestAttrs, IngestEntry, IngestObject};
+use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 /// Maximum number of remembered deletes that are read for one directory of a listing. If there are
@@ -94,7 +95,7 @@ impl Ctx<'_> {
             }
             // Other programs deleted everything below the directory, and made a file of its name.
             self.delete_entry(dir, &e.name);
-            self.left_outside(dir, 1)?;
+            self.touch_dir_only(dir, -1)?;
             self.drop_name(existing, None)?;
         }
         if self.is_ours(&s3_key, is_dir, listed_at)? {
@@ -181,6 +182,7 @@ impl Ctx<'_> {
                 limit: o.size,
             });
             n.view.content = ContentId(1);
+            n.etag = Etag::of_object(&o.etag);
             n.size = if is_dir { 0 } else { o.size };
         }
         self.set_attrs(&mut n, attrs);
@@ -293,6 +295,7 @@ impl Ctx<'_> {
                     length: o.size,
                     limit: o.size,
                 });
+                n.etag = Etag::of_object(&o.etag);
                 // Late reports from writers of the old lineage don't apply to the new object, and
                 // all their grants end.
                 n.clip_all_at(o.size);
@@ -339,7 +342,7 @@ impl Ctx<'_> {
                 self.save(n)?;
                 self.disown(&backing.key, a.inode)?;
                 self.delete_entry(parent, &name);
-                self.left_outside(parent, 0)?;
+                self.touch_dir_only(parent, 0)?;
                 self.drop_name(a.inode, named.as_deref())?;
             }
         }
@@ -364,20 +367,9 @@ impl Ctx<'_> {
         self.save(link)?;
         self.disown(&backing.key, id)?;
         self.delete_entry(parent, &name);
-        self.left_outside(parent, 0)?;
+        self.touch_dir_only(parent, 0)?;
         self.drop_name(id, named.as_deref())?;
         object.map_or(Ok(()), |o| self.adopt_at_key(&backing.key, o))
-    }
-
-    /// Updates a directory from which other programs removed a name. The directory doesn't become
-    /// dirty.
-    fn left_outside(&mut self, dir: InodeId, subdirs: u32) -> FsResult<()> {
-        let now = self.now;
-        self.update(dir, |d| {
-            d.nlink = d.nlink.saturating_sub(subdirs);
-            d.mtime = now;
-            d.touch(now);
-        })
     }
 
     /// A directory without a marker exists only because of the objects below it. It inherits its

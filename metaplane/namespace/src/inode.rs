@@ -13,6 +13,7 @@ use crate::quota::Charge;
 use crate::tables::*;
 use ebb_dataplane_protocol::{codec, *};
 use ebb_metaplane_protocol::attr::made_in;
+use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -44,6 +45,7 @@ pub(crate) struct Inode {
     pub(crate) atime: Time,
     pub(crate) mtime: Time,
     pub(crate) ctime: Time,
+    pub(crate) etag: Etag,
     /// The directory of its name (of its last name, once unlinked).
     pub(crate) parent: InodeId,
     pub(crate) name: Name,
@@ -101,6 +103,7 @@ impl Inode {
             atime: now,
             mtime: now,
             ctime: now,
+            etag: Etag::default().next(id, now),
             parent,
             name: name.to_vec(),
             attrs_complete: true,
@@ -211,6 +214,8 @@ impl Inode {
             atime: self.atime,
             mtime: self.mtime,
             ctime: self.ctime,
+            etag: self.etag,
+            is_implied: self.is_implied(),
             generation: self.generation,
             content: self.view.content,
             lineage: self.view.lineage,

@@ -274,7 +274,7 @@ impl Ctx<'_> {
         }
         state.delete = matches!(state.expected, Expected::Etag(_))
             && self.read().owner_of(s3_key)?.is_none()
-            && self.read().inode_at_key(s3_key)?.is_none();
+            && !self.read().is_key_wanted(s3_key)?;
         self.put_key(s3_key, &state)
     }
 

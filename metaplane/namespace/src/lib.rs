@@ -48,6 +48,7 @@ mod lost_base;
 mod map;
 mod members;
 mod notice;
+mod object;
 mod ops;
 mod pool;
 mod query;

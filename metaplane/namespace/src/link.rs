@@ -159,7 +159,9 @@ impl Ctx<'_> {
                 return Err(FsError::NotFound);
             }
             self.read().check_quota_naming(&n, &dir)?;
-            return self.name_file(n, parent, name.to_vec(), self.now).map(OpOutcome::Attr);
+            return self
+                .name_file(n, (parent, name.to_vec()), self.now, false)
+                .map(OpOutcome::Attr);
         }
         if n.is_in_job() {
             return Err(FsError::NotPermitted("a file in a job has one name".into()));

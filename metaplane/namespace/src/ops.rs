@@ -124,8 +124,8 @@ impl Ctx<'_> {
                 Ok(OpOutcome::Done)
             }
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
-            Op::Reserve { files, purpose, dir, .. } => {
-                self.reserve_files(session, *files, *purpose, *dir)
+            Op::Reserve { files, purpose, dir, in_pool, .. } => {
+                self.reserve_files(session, *files, *purpose, (*dir, *in_pool))
             }
             Op::Publish(p) => self.publish(session, p),
             Op::ReturnNames { dirs } => self.return_names(session, dirs),
@@ -149,6 +149,10 @@ impl Ctx<'_> {
                 let n = self.make(*parent, name, kind, (*mode, *uid, *gid), &[])?;
                 Ok(OpOutcome::Attr(n.attr()))
             }
+            Op::Imply { parent, name, mode, uid, gid } => {
+                self.imply(*parent, name, (*mode, *uid, *gid))
+            }
+            Op::Delete { parent, name, what } => self.delete(*parent, name, *what),
             Op::Symlink { parent, name, target, uid, gid } => {
                 self.read().check_new_name(*parent, name, false)?;
                 if target.is_empty() || target.contains(&0) {
@@ -218,7 +222,7 @@ impl Ctx<'_> {
     }
 
     /// A dirty inode that a client makes. It isn't saved yet.
-    fn new_inode(
+    pub(crate) fn new_inode(
         &mut self,
         parent: InodeId,
         name: &[u8],
@@ -486,6 +490,7 @@ impl Ctx<'_> {
             n.refuse_if_lost()?;
             n.grant_write(size, self.now)?;
             (n.size, n.mtime) = (size, self.now);
+            n.renew_etag();
             n.changed(self.now);
         }
         let attr = n.attr();
@@ -515,6 +520,9 @@ impl Inode {
         let before = self.size;
         for &(generation, end) in &c.ends {
             self.merge_end(generation, end);
+        }
+        if !c.ends.is_empty() {
+            self.renew_etag();
         }
         if let Some(t) = c.mtime {
             self.mtime = t;

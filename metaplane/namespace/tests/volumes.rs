@@ -77,7 +77,13 @@ fn what_is_more_than_a_quota_is_refused_and_changes_nothing() {
     w.close(f).expect("closed");
     assert_eq!(used(&w), [(4, MIB + 21 + 1000)]);
     full(w.create(s, d, "new").map(drop));
-    full(w.op(s, Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir: d }).map(drop));
+    full(
+        w.op(
+            s,
+            Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir: d, in_pool: false },
+        )
+        .map(drop),
+    );
     w.mkdir(s, d, "a directory has no bytes").expect("made");
     let raise = Change::Limit { path: "d".into(), bytes: Some(2 * MIB), names: Some(ANY) };
     w.change(&raise).expect("raised");
@@ -129,7 +135,8 @@ fn nothing_crosses_a_border_not_even_before_the_pass_has_ended() {
         for (file, to) in [(in_a, b), (in_a, ROOT), (outside, a)] {
             crosses(w.link(s, file, to, "g").map(drop));
         }
-        let reserve = Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir: a };
+        let reserve =
+            Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir: a, in_pool: false };
         let Ok(OpOutcome::Reserved(made)) = w.op(s, reserve) else { panic!("not reserved") };
         let (attr, handle, grant) = made[0].clone();
         let inode = attr.inode;

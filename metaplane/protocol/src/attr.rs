@@ -1,5 +1,6 @@
 //! Attributes of an inode.
 
+use crate::object::Etag;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -135,6 +136,10 @@ pub struct Attr {
     pub mtime: Time,
     /// Last change of the inode.
     pub ctime: Time,
+    /// Identifies the bytes, for S3 clients.
+    pub etag: Etag,
+    /// Whether it is a directory without a marker, which exists only for the keys below it.
+    pub is_implied: bool,
     /// Current generation.
     pub generation: Generation,
     /// Identifies the clean content.

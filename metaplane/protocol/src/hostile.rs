@@ -48,6 +48,7 @@ fn publish() -> Op {
         mode: 0o644,
         uid: 1,
         gid: 2,
+        object: None,
         commit: op::CommitWrite {
             inode: InodeId(2),
             ends: vec![(Generation(1), 4096)],
@@ -118,6 +119,7 @@ fn requests() -> Vec<Vec<u8>> {
             purpose: crate::job::Purpose::Job,
             shard: 1,
             dir: InodeId(2),
+            in_pool: false,
         }),
         mutate(Op::ReturnNames { dirs: vec![(InodeId(1), 2)] }),
         mutate(Op::Lock {

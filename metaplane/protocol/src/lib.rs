@@ -21,6 +21,7 @@ pub mod job;
 pub mod lease;
 pub mod lock;
 pub mod node;
+pub mod object;
 pub mod op;
 pub mod own;
 pub mod placement;

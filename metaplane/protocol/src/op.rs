@@ -3,6 +3,7 @@
 use crate::attr::{Attr, FileKind, SetAttr, Time};
 use crate::job::{JobHints, JobInfo, Purpose};
 use crate::lock::Lock;
+use crate::object::{Deleted, NewObject};
 use crate::xattr::XattrMode;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Lineage, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -159,6 +160,8 @@ pub enum Op {
         /// A directory that the files are for: they are in its volume. If it has moved, its new
         /// metadata shard makes them.
         dir: InodeId,
+        /// The files get the copies that this directory asks for, and a name only in such a one.
+        in_pool: bool,
     },
     /// Names a reserved file, and commits what was written. Reply [`OpReply::Published`].
     Publish(Publish),
@@ -260,6 +263,28 @@ pub enum Op {
         /// Its least size, in bytes.
         size: u64,
     },
+    /// Like [`Op::Mkdir`], for a directory that gets no marker (docs/PROTOCOL-GATEWAY.md, R127).
+    Imply {
+        /// Directory.
+        parent: InodeId,
+        /// Name.
+        name: Name,
+        /// Permission bits.
+        mode: u32,
+        /// Owner.
+        uid: u32,
+        /// Group.
+        gid: u32,
+    },
+    /// Removes a name as S3's DELETE does: its directory gets no marker. Reply [`OpReply::Done`].
+    Delete {
+        /// Directory.
+        parent: InodeId,
+        /// Name.
+        name: Name,
+        /// What the name must be.
+        what: Deleted,
+    },
 }
 
 /// Files of one [`Op::Reserve`] at most.
@@ -321,6 +346,8 @@ pub struct Publish {
     pub gid: u32,
     /// Ends and times of what was written so far.
     pub commit: CommitWrite,
+    /// For a PUT of S3. The directory then gets no marker, and its names are not lent.
+    pub object: Option<Box<NewObject>>,
 }
 
 /// Handles of one [`Op::ReleaseMany`] at most.

@@ -186,9 +186,15 @@ impl Op {
             | Self::Mknod { parent, .. }
             | Self::Unlink { parent, .. }
             | Self::Rmdir { parent, .. }
+            | Self::Imply { parent, .. }
+            | Self::Delete { parent, .. }
             | Self::Reserve { dir: parent, .. } => vec![write(parent)],
             Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
+            // A token could forge an MD5 or a checksum with it.
+            Self::Publish(p) if p.object.is_some() => {
+                vec![write(&p.parent), Need::Operator("the PUT of a gateway")]
+            }
             Self::Publish(p) => vec![write(&p.parent), write(&p.commit.inode)],
             Self::Open { inode, open } => {
                 vec![Need::Inode(*inode, right(open.write || open.truncate))]

@@ -139,6 +139,7 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::Open { .. } | Op::Append { .. } | Op::Regrant { .. } | Op::Release { .. } => None,
         Op::Commit(_) | Op::Publish(_) | Op::Reserve { .. } | Op::Lock { .. } => None,
         Op::SetAttr { .. } | Op::SetXattr { .. } | Op::Extend { .. } => None,
+        Op::Imply { .. } | Op::Delete { .. } => None,
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
     }
 }

@@ -87,6 +87,7 @@ impl Op {
                 ..none
             },
             Self::Mkdir { parent, name, .. }
+            | Self::Imply { parent, name, .. }
             | Self::Symlink { parent, name, .. }
             | Self::Mknod { parent, name, .. } => {
                 Touches { adds: place(*parent, name), grows: true, ..none }
@@ -99,7 +100,9 @@ impl Op {
                 grows: true,
                 ..none
             },
-            Self::Unlink { parent, name } | Self::Rmdir { parent, name } => {
+            Self::Unlink { parent, name }
+            | Self::Rmdir { parent, name }
+            | Self::Delete { parent, name, .. } => {
                 Touches { removes: place(*parent, name), ..none }
             }
             Self::Rename { parent, name, new_parent, new_name, flags } => Touches {

@@ -1,9 +1,10 @@
 //! Converts between object metadata and the state machine's attributes.
 
-use super::link_mark;
+use super::{headers, link_mark};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, InodeId};
 use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, More, StorePlan};
+use ebb_metaplane_protocol::object::OF_BYTES;
 use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
 use ebb_s3::attributes::{AGENT, EBB_LINK, OURS, XATTRS};
@@ -14,8 +15,6 @@ use ebb_s3::{
 
 /// Longest target of a symbolic link.
 const TARGET_BYTES_MAX: u64 = 4095;
-/// Entries of other tools about an object's bytes or their modification. Not valid for other bytes.
-const OF_BYTES: [&str; 3] = ["md5chksum", "mtime", "s3cmd-attrs"];
 const CONTENT_TYPE: &str = ":content-type";
 
 fn kind(kind: ebb_s3::FileKind) -> FileKind {
@@ -64,7 +63,11 @@ pub(crate) async fn of_object(
     let found = Attributes::from_metadata(key, &info.metadata, &fallback);
     let mut attrs = of(&found, true);
     attrs.foreign = is_foreign(key, &info.metadata);
-    let xattrs = xattrs_of(&info.metadata);
+    let mut xattrs = xattrs_of(&info.metadata);
+    if attrs.kind == FileKind::File {
+        let unusual = theirs(&info.metadata).filter(|entry| !is_usual(key, *entry));
+        headers::take(unusual, info.etag.as_str(), &mut xattrs);
+    }
     let mark = info.metadata.get(EBB_LINK);
     let link = mark.and_then(|mark| link_mark::check(mark, key, info.size, &found));
     let text = match info.size {
@@ -128,18 +131,22 @@ fn theirs(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
     metadata.iter().filter(move |(name, _)| !is_ours(name))
 }
 
-/// Whether an object differs from what Ebbtide would write. Then its metadata is read again before
-/// the object is stored anew.
-fn is_foreign(key: &str, metadata: &Metadata) -> bool {
-    let usual = |(name, value): (&String, &String)| match name.as_str() {
+/// Whether an entry of an object's metadata says nothing that its key doesn't.
+fn is_usual(key: &str, (name, value): (&String, &String)) -> bool {
+    match name.as_str() {
         CONTENT_TYPE => {
             value.ends_with("/octet-stream") || Some(value.as_str()) == content_type(key)
         }
         // Every object has this.
         ":x-amz-server-side-encryption" => value == "AES256",
         _ => false,
-    };
-    EbbTag::from_metadata(metadata).is_none() || !theirs(metadata).all(usual)
+    }
+}
+
+/// Whether an object differs from what Ebbtide would write. Then its metadata is read again before
+/// the object is stored anew.
+fn is_foreign(key: &str, metadata: &Metadata) -> bool {
+    EbbTag::from_metadata(metadata).is_none() || !theirs(metadata).all(|e| is_usual(key, e))
 }
 
 /// The metadata of a plan's object that replaces one with metadata of other programs: their entries
@@ -178,15 +185,12 @@ pub(crate) fn metadata_of(cluster: ClusterId, secret: &ClusterKey, plan: &StoreP
         nonce: plan.nonce,
     };
     tag.write_to(&mut metadata);
-    if !plan.xattrs.is_empty() {
-        metadata.insert(XATTRS.to_owned(), xattr::text(&plan.xattrs));
-    }
     if let Some(version) = plan.link {
         // The mark needs the room of the program's name, which nothing reads.
         metadata.remove(AGENT);
         metadata.insert(EBB_LINK.to_owned(), link_mark::sign(secret, version, &plan.key));
     }
-    metadata
+    headers::with_xattrs(metadata, plan)
 }
 
 /// The time at which S3 wrote an object, in whole seconds, as in a HEAD.
@@ -234,6 +238,8 @@ mod tests {
             atime: Time(i64::MIN),
             mtime: Time(i64::MIN),
             ctime: Time(i64::MIN),
+            etag: Default::default(),
+            is_implied: false,
             generation: Generation(u64::MAX),
             content: ContentId(u64::MAX),
             lineage: Lineage(u64::MAX),

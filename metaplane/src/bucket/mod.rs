@@ -2,7 +2,8 @@
 //! whether an object changed. The results enter the state machine as commands (PROTOCOL §9).
 
 pub(crate) mod attributes;
-pub(crate) mod hydrate;
+pub(crate) mod headers;
+mod hydrate;
 pub(crate) mod link_mark;
 mod list;
 pub(crate) mod look;

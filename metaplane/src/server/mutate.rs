@@ -296,6 +296,9 @@ impl Service {
             OpOutcome::Done => OpReply::Done,
             OpOutcome::Attr(attr) => {
                 match op.touches().makes().filter(|_| !matches!(op, Op::BeginJob { .. })) {
+                    Some(_) if matches!(op, Op::Imply { .. }) => {
+                        OpReply::Made(Box::new(Made { attr, names_ms: 0, own_names_ms: 0 }))
+                    }
                     Some(place) => {
                         let names_ms = self.names_lent(session, place.dir);
                         let own_names_ms = self.own_names_lent(session, &attr);
@@ -308,10 +311,12 @@ impl Service {
                 }
             }
             OpOutcome::Published(attr, delegation) => {
-                let Op::Publish(Publish { parent, .. }) = op else { return OpReply::Attr(attr) };
+                let Op::Publish(Publish { parent, object, .. }) = op else {
+                    return OpReply::Attr(attr);
+                };
                 // This recalls the delegation in a volume that is nearly full.
                 let names_ms = match self.voter.peek(|_, r| r.is_tight(attr.volume)) {
-                    Ok(false) => self.names_lent(session, *parent),
+                    Ok(false) if object.is_none() => self.names_lent(session, *parent),
                     _ => 0,
                 };
                 let parent = self.known_attr(*parent);

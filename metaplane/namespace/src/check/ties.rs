@@ -38,7 +38,7 @@ impl Reader<'_> {
             && !moving
             && matches!(k.expected, Expected::Etag(_))
             && self.owner_of(s3_key)?.is_none()
-            && self.inode_at_key(s3_key)?.is_none())
+            && !self.is_key_wanted(s3_key)?)
     }
 }
 

@@ -44,7 +44,9 @@ impl World {
         files: u32,
         purpose: Purpose,
     ) -> FsResult<Vec<OpenFile>> {
-        match self.op(s, Op::Reserve { files, purpose, shard: 0, dir: InodeId::ROOT })? {
+        match self
+            .op(s, Op::Reserve { files, purpose, shard: 0, dir: InodeId::ROOT, in_pool: false })?
+        {
             OpOutcome::Reserved(made) => Ok(made
                 .into_iter()
                 .map(|(attr, handle, grant)| {
@@ -84,6 +86,7 @@ impl World {
             mode: 0o640,
             uid: 3,
             gid: 4,
+            object: None,
             commit: CommitWrite {
                 inode: f.inode,
                 ends: f.ends.clone(),

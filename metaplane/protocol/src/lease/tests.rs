@@ -31,6 +31,8 @@ fn attr(inode: usize, version: u64) -> Attr {
         atime: Time(0),
         mtime: Time(0),
         ctime: Time(0),
+        etag: Default::default(),
+        is_implied: false,
         generation: Generation(0),
         content: ContentId(0),
         lineage: Lineage(0),

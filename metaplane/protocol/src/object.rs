@@ -1,0 +1,161 @@
+//! What S3 clients see of a file besides its bytes: its etag and its headers
+//! (docs/PROTOCOL-GATEWAY.md, R128).
+//!
+//! The headers are one extended attribute, [`HEADERS`]. Its value is names and values in turn, with
+//! `|` between them; within them `~0` stands for `~`, and `~1` for `|`.
+
+use crate::attr::Time;
+use crate::xattr::Xattrs;
+use ebb_dataplane_protocol::InodeId;
+use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The extended attribute with a file's [`Headers`]. Mounts don't list it.
+pub const HEADERS: &[u8] = b"trusted.ebb.s3";
+/// Header with the etag for which [`OF_BYTES`] hold.
+const OF: &str = "ebb-of";
+/// Header with the checksum that a client sent.
+pub const CHECKSUM: &str = "ebb-sum";
+/// Header with the sizes and checksums of an upload's parts.
+pub const PARTS: &str = "ebb-parts";
+/// Headers about an object's bytes or their modification, ours and those of other tools. They are
+/// not valid for other bytes.
+pub const OF_BYTES: [&str; 5] = [CHECKSUM, PARTS, "md5chksum", "mtime", "s3cmd-attrs"];
+/// The headers of HTTP that an object keeps. In [`Headers`] a colon precedes their names.
+pub const KEPT: [&str; 6] = [
+    "cache-control",
+    "content-disposition",
+    "content-encoding",
+    "content-language",
+    "content-type",
+    "expires",
+];
+
+/// Identifies the bytes of a file. A flush doesn't change it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
+pub struct Etag {
+    /// Without parts, the MD5 of the bytes.
+    pub hash: [u8; 16],
+    /// Number of parts of the upload; 0: none. An etag that is made up has 1, so that no client
+    /// takes it for an MD5.
+    pub parts: u16,
+}
+
+impl Etag {
+    /// An etag for bytes whose MD5 is unknown: FNV-1a of the seeds.
+    fn made_up(seeds: &[&[u8]]) -> Self {
+        let step = |hash: u128, byte: &u8| {
+            (hash ^ u128::from(*byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b)
+        };
+        let hash = seeds.iter().copied().flatten();
+        let hash = hash.fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, step);
+        Self { hash: hash.to_be_bytes(), parts: 1 }
+    }
+
+    /// The etag of an inode after a change of its bytes.
+    #[must_use]
+    pub fn next(self, inode: InodeId, at: Time) -> Self {
+        Self::made_up(&[&self.hash, &inode.0.to_le_bytes(), &at.0.to_le_bytes()])
+    }
+
+    /// The etag of an object in the bucket. One of an unusual form is replaced by its hash.
+    pub fn of_object(text: &str) -> Self {
+        let (hash, parts) = text.split_once('-').unwrap_or((text, "0"));
+        let parsed = u128::from_str_radix(hash, 16).ok().zip(parts.parse().ok());
+        let parsed = parsed.map(|(hash, parts)| Self { hash: hash.to_be_bytes(), parts });
+        let same = parsed.filter(|etag| etag.to_string() == text);
+        same.unwrap_or_else(|| Self::made_up(&[text.as_bytes()]))
+    }
+
+    /// Whether clients take it for the MD5 of the bytes.
+    pub fn is_md5(self) -> bool {
+        self.parts == 0
+    }
+}
+
+impl std::fmt::Display for Etag {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.hash))?;
+        if self.is_md5() { Ok(()) } else { write!(f, "-{}", self.parts) }
+    }
+}
+
+/// The headers of an object. User metadata has its name without `x-amz-meta-`. Names that begin
+/// with `ebb-` are the gateway's own.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Headers(pub BTreeMap<String, String>);
+
+impl Headers {
+    /// The headers in a file's attributes that are valid for the bytes with this etag.
+    pub fn of(xattrs: &Xattrs, etag: Etag) -> Self {
+        let record = xattrs.iter().find(|(name, _)| name == HEADERS);
+        let text = record.and_then(|(_, value)| str::from_utf8(value).ok()).unwrap_or_default();
+        let mut fields = text.split('|').map(|field| field.replace("~1", "|").replace("~0", "~"));
+        let mut headers = BTreeMap::new();
+        while let (Some(name), Some(value)) = (fields.next(), fields.next()) {
+            headers.insert(name, value);
+        }
+        if headers.remove(OF).is_none_or(|of| of != etag.to_string()) {
+            headers.retain(|name, _| !OF_BYTES.contains(&name.as_str()));
+        }
+        Self(headers)
+    }
+
+    /// The value of [`HEADERS`] for the bytes with this etag. `None`: there are no headers.
+    pub fn record(&self, etag: Etag) -> Option<Vec<u8>> {
+        let of = OF_BYTES.iter().any(|name| self.0.contains_key(*name)).then(|| etag.to_string());
+        let fields = self.0.iter().flat_map(|(name, value)| [name.as_str(), value]);
+        let fields = fields.chain(of.iter().flat_map(|of| [OF, of]));
+        let fields: Vec<_> = fields.map(|f| f.replace('~', "~0").replace('|', "~1")).collect();
+        (!fields.is_empty()).then(|| fields.join("|").into_bytes())
+    }
+}
+
+/// What a PUT gives a file besides its bytes.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct NewObject {
+    /// Its etag.
+    pub etag: Etag,
+    /// See [`Headers::record`].
+    pub headers: Option<Vec<u8>>,
+}
+
+/// What [`Op::Delete`](crate::Op::Delete) removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Deleted {
+    /// Anything but a directory. With an etag: `Exists` if the file has another one.
+    File(Option<Etag>),
+    /// The marker of a directory. The directory stays while it has entries.
+    Marker,
+    /// A directory that has neither entries nor a marker; else `NotEmpty`.
+    Implied,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_etag_of_the_bucket_is_shown_as_it_is_or_never_taken_for_an_md5() {
+        let md5 = "0123456789abcdef0123456789abcdef";
+        for same in [md5.to_owned(), format!("{md5}-1"), format!("{md5}-10000")] {
+            assert_eq!(Etag::of_object(&same).to_string(), same);
+        }
+        let odd = ["", "1", "0x8DB", &md5.to_uppercase(), &format!("{md5}-0"), &format!("{md5}-x")];
+        let made: std::collections::BTreeSet<_> =
+            odd.iter().map(|text| Etag::of_object(text).to_string()).collect();
+        assert!(made.len() == odd.len() && made.iter().all(|etag| etag.ends_with("-1")));
+    }
+
+    #[test]
+    fn headers_survive_their_record_and_those_about_bytes_end_with_the_bytes() {
+        let pairs = [("a|", "~1|~"), ("empty", ""), ("mtime", "5"), (":expires", "0")];
+        let mut headers = Headers(pairs.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
+        let etag = Etag::default();
+        let xattrs = vec![(HEADERS.to_vec(), headers.record(etag).expect("not empty"))];
+        assert_eq!(Headers::of(&xattrs, etag), headers);
+        headers.0.remove("mtime");
+        assert_eq!(Headers::of(&xattrs, etag.next(InodeId(2), Time(0))), headers);
+        assert_eq!(Headers::default().record(etag), None);
+    }
+}

@@ -1,0 +1,76 @@
+//! Converts between a file's [`Headers`] and those of its object (R128).
+
+use ebb_metaplane_protocol::flush::StorePlan;
+use ebb_metaplane_protocol::object::{Etag, HEADERS, Headers, KEPT};
+use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
+use ebb_s3::attributes::{OURS, XATTRS};
+use ebb_s3::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
+
+/// Whether an object may have this header. Whoever writes a file chooses its headers, and must set
+/// neither Ebbtide's own entries nor an ACL or a storage class.
+fn may_be_sent(name: &str, value: &str) -> bool {
+    let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
+    let is_allowed = match name.strip_prefix(':') {
+        Some(header) => KEPT.contains(&header),
+        None => name.bytes().all(is_plain) && !OURS.contains(&name) && !name.starts_with("ebb-"),
+    };
+    let is_text = value.bytes().all(|b| b == b' ' || b.is_ascii_graphic()) && value == value.trim();
+    is_allowed && is_text && !name.is_empty() && !value.is_empty()
+}
+
+fn set(xattrs: &mut Xattrs, headers: &Headers, etag: Etag) -> bool {
+    let record = headers.record(etag);
+    xattr::change(xattrs, HEADERS, record.as_deref(), XattrMode::Any).is_ok()
+}
+
+/// Adds an object's headers to the attributes that it had, as far as there is room.
+pub(super) fn take<'a>(
+    found: impl Iterator<Item = (&'a String, &'a String)>,
+    etag: &str,
+    xattrs: &mut Xattrs,
+) {
+    let etag = Etag::of_object(etag);
+    let mut headers = Headers::of(xattrs, etag);
+    for (name, value) in found.filter(|(name, value)| may_be_sent(name, value)) {
+        let mut more = headers.clone();
+        more.0.insert(name.clone(), value.clone());
+        if set(xattrs, &more, etag) {
+            headers = more;
+        }
+    }
+}
+
+/// Adds a plan's extended attributes to `ours`. Its headers become those of the object, except for
+/// those that S3 would not take: they stay among the attributes.
+pub(super) fn with_xattrs(ours: Metadata, plan: &StorePlan) -> Metadata {
+    let with = |mut metadata: Metadata, xattrs: &Xattrs| {
+        if !xattrs.is_empty() {
+            metadata.insert(XATTRS.to_owned(), xattr::text(xattrs));
+        }
+        metadata
+    };
+    let headers = Headers::of(&plan.xattrs, plan.attr.etag).0.into_iter();
+    let (sent, kept): (Metadata, Metadata) = headers.partition(|(n, v)| may_be_sent(n, v));
+    let mut xattrs = plan.xattrs.clone();
+    set(&mut xattrs, &Headers(kept), plan.attr.etag);
+    let metadata = with(ours.clone().into_iter().chain(sent).collect(), &xattrs);
+    // Each header has a prefix, so many short ones need more room than their record.
+    match metadata_bytes(&metadata) <= METADATA_BYTES_MAX {
+        true => metadata,
+        false => with(ours, &plan.xattrs),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_writer_of_a_file_sets_rights_or_entries_of_ebbtide() {
+        for name in OURS.into_iter().chain([":x-amz-acl", ":x-amz-storage-class", ":host", "A"]) {
+            assert!(!may_be_sent(name, "x"), "{name}");
+        }
+        assert!(!may_be_sent("a", "x\r\nx-amz-acl: public-read"));
+        assert!(may_be_sent("a", "b c") && may_be_sent(":content-type", "text/plain"));
+    }
+}
