@@ -147,6 +147,8 @@ impl Shared {
             dirty: false,
             xattrs: false,
             in_job: false,
+            etag: Default::default(),
+            is_implied: false,
             volume: Default::default(),
         }
     }

@@ -53,6 +53,9 @@ pub struct ClusterConfig {
     pub meta_port: u16,
     /// Port of the embedded S3 server; 0 until it is known.
     pub s3_port: u16,
+    /// Port of the gateway, unless its setting names one; 0 until it is known.
+    #[serde(default)]
+    pub gateway_port: u16,
     /// Copies of dirty data.
     #[serde(default = "one_copy")]
     pub replicas: u8,
@@ -351,6 +354,7 @@ mod tests {
             host: "127.0.0.1".into(),
             meta_port: 0,
             s3_port: 0,
+            gateway_port: 0,
             replicas: 1,
             steal_bucket: false,
             read_only: false,

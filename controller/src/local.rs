@@ -21,6 +21,8 @@ pub enum Role {
     Meta(u64),
     /// A data node, by its process's name.
     Data(String),
+    /// The S3 gateway.
+    Gateway,
 }
 
 impl Role {
@@ -30,6 +32,7 @@ impl Role {
             Self::S3 => "s3".into(),
             Self::Meta(id) => process_name(*id).into(),
             Self::Data(name) => name.into(),
+            Self::Gateway => "gateway".into(),
         }
     }
 }
@@ -59,6 +62,7 @@ pub struct LocalCluster<L> {
     pub config: ClusterConfig,
     launch: L,
     s3: Option<Process>,
+    gateway: Process,
     voters: BTreeMap<u64, Process>,
     nodes: BTreeMap<String, Process>,
     demand: memory::Demand,
@@ -78,7 +82,8 @@ impl<L: Launch> LocalCluster<L> {
             }
         }
         let (voters, demand) = Default::default();
-        let mut cluster = Self { layout, config, launch, s3, voters, nodes, demand };
+        let gateway = Process::adopt(&layout, &Role::Gateway.name());
+        let mut cluster = Self { layout, config, launch, s3, gateway, voters, nodes, demand };
         cluster.find_voters();
         cluster.find_former_voters()?;
         Ok(cluster)
@@ -122,6 +127,15 @@ impl<L: Launch> LocalCluster<L> {
         if self.voters.values().all(|p| p.ready(&self.layout).is_some()) {
             // All voters serve, so the bucket is this cluster's: later starts needn't steal it.
             self.config.steal_bucket = false;
+        }
+        if !self.config.tuning.gateway.is_empty() && !self.config.meta_addresses().is_empty() {
+            if !self.gateway.check() {
+                let spec = self.launch.command(&Role::Gateway, &self.layout, &self.config)?;
+                self.gateway.ensure(&self.layout, &spec)?;
+            }
+            if let Some(port) = port_of(&self.gateway, &self.layout) {
+                self.config.gateway_port = port;
+            }
         }
         if self.config != known {
             self.layout.save(&self.config)?;
@@ -272,6 +286,7 @@ impl<L: Launch> LocalCluster<L> {
 
     /// Stops all processes: data nodes first, then the metadata servers, then S3.
     pub async fn stop_all(&mut self) {
+        self.gateway.stop(&self.layout, STOP_GRACE).await;
         for process in self.nodes.values_mut() {
             process.stop(&self.layout, STOP_GRACE).await;
         }

@@ -3,6 +3,7 @@
 
 use crate::error::ControllerError as Error;
 use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Least bytes of each core of a memory node.
@@ -47,6 +48,8 @@ pub struct Tuning {
     pub outside_ms: u64,
     /// Time between two looks at what the data nodes hold, for the bill.
     pub census_ms: u64,
+    /// Address of the S3 gateway, with or without a port. Empty: no gateway.
+    pub gateway: String,
 }
 
 impl Default for Tuning {
@@ -68,6 +71,7 @@ impl Default for Tuning {
             listing_is_enough: false,
             outside_ms: 4_000,
             census_ms: 60_000,
+            gateway: "127.0.0.1".into(),
         }
     }
 }
@@ -94,6 +98,12 @@ impl Tuning {
         buffers + self.index_bytes + self.dram_bytes + NODE_OTHER_BYTES
     }
 
+    /// Where the gateway listens; at `port` if the setting names none.
+    pub fn gateway_address(&self, port: u16) -> Option<SocketAddr> {
+        let bare = || Some(SocketAddr::new(self.gateway.parse().ok()?, port));
+        self.gateway.parse().ok().or_else(bare)
+    }
+
     fn check(&self) -> Result<(), String> {
         let within = |key: &str, value: u64, least: u64, most: u64| {
             if (least..=most).contains(&value) {
@@ -116,6 +126,12 @@ impl Tuning {
         if self.exec != Path::new("") && !(self.exec.is_absolute() && self.exec.is_file()) {
             let exec = self.exec.display();
             return Err(format!("exec = {exec:?}: give the absolute path of a program"));
+        }
+        if !self.gateway.is_empty() && self.gateway_address(0).is_none() {
+            return Err(format!(
+                "gateway = {:?}: give IP or IP:PORT, or \"\" for none",
+                self.gateway
+            ));
         }
         match self.meta_voters {
             0 | 1 | 3 | 5 | 7 => Ok(()),

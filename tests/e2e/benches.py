@@ -115,7 +115,7 @@ def test_a_meta_bench_compares_and_leaves_nothing():
 def test_a_sort_bench_checks_its_numbers_and_leaves_nothing():
     """The same workers sort through a job, through S3, and through Redis where it is installed."""
     with cluster(nodes=1) as c:
-        c.extra_env |= json.loads(c.ebb("env", "--json").stdout)
+        c.extra_env |= json.loads(c.ebb("env", "--bucket", "--json").stdout)
         p = c.ebb("--json", "bench", "sort", "--workers", 3, "--size", "1MiB", "--runs", 1, "--baseline", "--bucket", "s3://ebb")
         sides = [by for by, _ in json.loads(p.stdout)["sort"]["rows"]]
         check(sides == ["ours", *(["redis"] if shutil.which("redis-server") else []), "s3"], p.stdout)

@@ -197,7 +197,7 @@ class Cluster:
     # -- the bucket, by a foreign tool --------------------------------------
     def s3_env(self):
         env = dict(os.environ)
-        env.update(json.loads(self.ebb("env", "--json").stdout))
+        env.update(json.loads(self.ebb("env", "--bucket", "--json").stdout))
         env.update(self.s3.env if self.s3 else {})
         return env
 

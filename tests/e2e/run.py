@@ -39,6 +39,9 @@ MODULES = [
     "costs",
     "guest",
     "through",
+    "gateway",
+    "gateway_input",
+    "gateway_tools",
     "kills",
     "voters",
     "shards",
@@ -82,7 +85,7 @@ ON_REAL_S3 = [
 ALONE = ["benches", "histories"]
 # Not in the short form: modules that repeat other tests in another way or for longer, and tests
 # that take half a minute or more.
-LONG = ["shards", "histories", "benches", "suites"]
+LONG = ["shards", "histories", "benches", "suites", "gateway_tools"]
 LONG_TESTS = {
     "attacks.test_files_without_a_name_count_in_their_quota",
     "attacks.test_no_port_keeps_what_a_stranger_sends",
@@ -93,6 +96,9 @@ LONG_TESTS = {
     "cycle.test_down_goes_on_as_long_as_files_get_into_the_bucket",
     "cycle.test_tree_survives_flush_zero_and_wake",
     "disaster.test_a_dump_brings_names_back_when_all_servers_are_lost",
+    "gateway.test_a_new_certificate_is_used_without_a_restart",
+    "gateway_input.test_200_uploads_of_1_gib_and_readers_that_stall_need_less_than_512_mib",
+    "gateway_input.test_mutated_requests_end_no_gateway",
     "guest.test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused",
     "guest.test_a_silent_s3_is_named_by_commands_and_by_the_status",
     "guest.test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing",

@@ -120,7 +120,7 @@ pub(crate) struct Sort {
     /// Also sort through redis-server, in turns
     #[arg(long)]
     pub baseline: bool,
-    /// Also sort through this bucket, below .ebb/, with the AWS_* environment (`ebb env`)
+    /// Also sort through this bucket, below .ebb/, with the AWS_* environment (`ebb env --bucket`)
     #[arg(long, value_name = "s3://BUCKET[/PREFIX]")]
     pub bucket: Option<String>,
 }

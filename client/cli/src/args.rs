@@ -118,8 +118,12 @@ pub(crate) enum Command {
         structure and every block's checksum. It changes nothing."
     )]
     Fsck(Fsck),
-    /// Print the variables by which other tools find the embedded S3 server (`eval "$(ebb env)"`)
-    Env,
+    /// Print the variables by which S3 tools find the gateway (`eval "$(ebb env)"`)
+    Env {
+        /// Those of the bucket itself, which has a change only after its flush
+        #[arg(long)]
+        bucket: bool,
+    },
     /// Run a benchmark (starts `ebb-bench`)
     #[command(disable_help_flag = true)]
     Bench(Bench),
@@ -587,6 +591,8 @@ pub(crate) enum ServeWhat {
     Meta(ConfigFile),
     /// A data node
     Data(ConfigFile),
+    /// An S3 gateway
+    Gateway(ConfigFile),
     /// The controller of a local cluster
     Controller {
         /// The cluster's directory

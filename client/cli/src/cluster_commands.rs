@@ -519,32 +519,3 @@ async fn for_subtrees(
     }
     Ok(())
 }
-
-/// `ebb env`
-pub(crate) fn env(cli: &Cli) -> Result<(), CliError> {
-    let layout = find::layout(cli)?;
-    let config = layout.load()?;
-    let mut vars: Vec<(&str, String)> = Vec::new();
-    if config.embedded_s3 {
-        let url = layout.load_endpoints().ok().and_then(|e| e.s3).ok_or_else(|| {
-            CliError::no_cluster("the embedded S3 server is not running: `ebb up`")
-        })?;
-        vars.push(("AWS_ENDPOINT_URL", url.clone()));
-        vars.push(("S3_ENDPOINT_URL", url));
-        vars.push(("AWS_ACCESS_KEY_ID", config.embedded_access_key));
-        vars.push(("AWS_SECRET_ACCESS_KEY", config.embedded_secret_key));
-        vars.push(("AWS_REGION", "us-east-1".into()));
-    } else if let Some(endpoint) = config.endpoint {
-        vars.push(("AWS_ENDPOINT_URL", endpoint.clone()));
-        vars.push(("S3_ENDPOINT_URL", endpoint));
-    }
-    if cli.json {
-        let map: serde_json::Map<String, serde_json::Value> =
-            vars.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
-        return output::json(&map);
-    }
-    for (name, value) in vars {
-        output::line(&format!("export {name}={value}"))?;
-    }
-    Ok(())
-}

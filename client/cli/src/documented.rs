@@ -1,16 +1,20 @@
-//! docs/OPERATIONS.md and docs/CONFIG.md name every key of each configuration, with its default.
+//! The pages name every key of each configuration, with its default.
 
 use crate::launch::S3Config;
 use ebb_controller::tuning::Tuning;
 use ebb_dataplane::NodeConfig;
+use ebb_gateway::GatewayConfig;
 use ebb_metaplane::{MetaConfig, Timings};
 use ebb_s3::server::ServerConfig;
 use ebb_s3::{BucketConfig, StaticCredentials, Timeouts};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-const PAGES: [&str; 2] =
-    [include_str!("../../../docs/OPERATIONS.md"), include_str!("../../../docs/CONFIG.md")];
+const PAGES: [&str; 3] = [
+    include_str!("../../../docs/OPERATIONS.md"),
+    include_str!("../../../docs/CONFIG.md"),
+    include_str!("../../../docs/GATEWAY.md"),
+];
 
 /// The TOML block below a heading.
 fn block(heading: &str) -> &'static str {
@@ -76,6 +80,11 @@ fn check<T: DeserializeOwned + Serialize>(heading: &str, tables: &[(&str, Vec<St
 #[test]
 fn the_configuration_page_has_every_key_and_its_default() {
     check::<Tuning>("tuning.toml", &[("", keys::<Tuning>())]);
+}
+
+#[test]
+fn the_gateway_page_has_every_key_and_its_default() {
+    check::<GatewayConfig>("gateway.toml", &[("", keys::<GatewayConfig>())]);
 }
 
 #[test]

@@ -8,6 +8,7 @@ use ebb_controller::local::Record;
 use ebb_controller::process::CommandSpec;
 use ebb_controller::{ControllerError, Launch, Role};
 use ebb_dataplane_protocol::Medium;
+use ebb_gateway::GatewayConfig;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -80,6 +81,7 @@ impl Launch for LocalLaunch {
             Role::S3 => ("s3", s3_config(layout, config, ready).map_err(bad)?),
             Role::Meta(id) => ("meta", meta_config(*id, layout, config, ready).map_err(bad)?),
             Role::Data(name) => ("data", data_config(name, layout, config, ready).map_err(bad)?),
+            Role::Gateway => ("gateway", gateway_config(layout, config, ready).map_err(bad)?),
         };
         write_atomically(&file, text.as_bytes())?;
         Ok(CommandSpec {
@@ -102,6 +104,18 @@ fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<
         admin: None,
     };
     toml::to_string(&S3Config { ready_file: Some(ready), server }).map_err(|e| e.to_string())
+}
+
+fn gateway_config(
+    layout: &Layout,
+    config: &ClusterConfig,
+    ready: PathBuf,
+) -> Result<String, String> {
+    let listen = config.tuning.gateway_address(config.gateway_port);
+    let listen = listen.ok_or_else(|| format!("gateway = {:?}", config.tuning.gateway))?;
+    let plain =
+        GatewayConfig::new(listen, config.meta_addresses(), layout.key(), config.bucket.clone());
+    toml::to_string(&GatewayConfig { ready_file: Some(ready), ..plain }).map_err(|e| e.to_string())
 }
 
 /// The embedded S3 server may carry out a request whose reply was lost until this time has passed.

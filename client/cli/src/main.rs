@@ -10,6 +10,7 @@ mod copy;
 #[cfg(test)]
 mod documented;
 mod dump;
+mod env;
 mod file_commands;
 mod fsck;
 mod fsck_namespace;
@@ -124,7 +125,7 @@ async fn run(cli: &Cli) -> Result<(), CliError> {
         Command::Evict(a) => cluster_commands::evict(cli, a).await,
         Command::Warm(a) => cluster_commands::warm(cli, a).await,
         Command::Fsck(a) => fsck::fsck(cli, a).await,
-        Command::Env => cluster_commands::env(cli),
+        Command::Env { bucket } => env::env(cli, *bucket),
         Command::Mount(a) => mount_commands::mount(cli, a).await,
         Command::Umount(a) => mount_commands::umount(a).await,
         Command::Cp(a) => file_commands::cp(cli, a).await,

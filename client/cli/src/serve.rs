@@ -45,6 +45,11 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
             }
             record_failure(ready, result.map_err(|e| CliError::new(e.to_string())))
         }
+        ServeWhat::Gateway(file) => {
+            let config: ebb_gateway::GatewayConfig = read(file)?;
+            private::check_secret(&config.key_file)?;
+            record_failure(config.ready_file.clone(), gateway(config).await)
+        }
         ServeWhat::Controller { directory } => {
             private::close(directory)?;
             let layout = Layout::new(directory);
@@ -116,6 +121,19 @@ async fn s3(config: S3Config) -> Result<(), CliError> {
         write_ready(path, &serde_json::json!({ "address": server.local_addr().to_string() }))?;
     }
     tracing::info!(address = %server.local_addr(), "serving S3");
+    stopped.await;
+    server.shutdown().await;
+    Ok(())
+}
+
+async fn gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
+    let (stopped, ready) = (stop()?, config.ready_file.clone());
+    let server =
+        ebb_gateway::Server::start(config).await.map_err(|e| CliError::new(e.to_string()))?;
+    if let Some(path) = &ready {
+        write_ready(path, &serde_json::json!({ "address": server.address().to_string() }))?;
+    }
+    tracing::info!(address = %server.address(), "serving the files as objects");
     stopped.await;
     server.shutdown().await;
     Ok(())

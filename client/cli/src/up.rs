@@ -58,6 +58,7 @@ pub(crate) async fn up(cli: &Cli, args: &Up) -> Result<(), CliError> {
         crate::mount_commands::prepare(dir)?;
     }
     let layout = find::layout(cli)?;
+    crate::env::check_not_the_gateways(args, &layout)?;
     let (config, fresh) = configure(args, &layout)?;
     let spinner = output::spinner("starting", cli.json);
     let mut started = start_controller(&layout)?;
@@ -241,7 +242,8 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         getrandom::fill(&mut bytes).map_err(|e| CliError::new(format!("no randomness: {e}")))?;
         Ok(bytes)
     };
-    let mut ports = free_ports(&host, voters + 1)?;
+    let mut ports = free_ports(&host, voters + 2)?;
+    let gateway_port = ports.pop().unwrap_or(0);
     let s3_port = ports.pop().filter(|_| args.bucket.is_none()).unwrap_or(0);
     if let Some(first) = ports.first_mut().filter(|_| meta_port != 0) {
         *first = meta_port;
@@ -264,6 +266,7 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         host,
         meta_port: ports.first().copied().unwrap_or(meta_port),
         s3_port,
+        gateway_port,
         replicas,
         steal_bucket: args.steal_bucket,
         read_only: false,
@@ -386,6 +389,7 @@ async fn wait_until_serving(
 ) -> Result<ClusterStatus, CliError> {
     let key = layout.load_key()?;
     let voters: Vec<String> = layout.load()?.voters().iter().map(|v| process_name(v.id)).collect();
+    let has_gateway = !layout.load()?.tuning.gateway.is_empty();
     let begun = Instant::now();
     let mut last = String::from("the controller did not start");
     let mut silent_since = Instant::now();
@@ -402,7 +406,9 @@ async fn wait_until_serving(
                     let asleep = wish == 0 && s.wake_nodes > 0;
                     // The shutdown of a killed `ebb down` ends by itself.
                     let may_resume = s.shutting_down && begun.elapsed() < 2 * SHUTDOWN_LEASE;
-                    if ((wish > 0 && (all || nodes_elsewhere)) || asleep) && !may_resume {
+                    let waits = may_resume
+                        || (*started && has_gateway && !layout.run("gateway.ready").exists());
+                    if ((wish > 0 && (all || nodes_elsewhere)) || asleep) && !waits {
                         return Ok(s.only(Medium::Device));
                     }
                     last = format!("{held} of {groups} placement groups have a node");

@@ -53,7 +53,7 @@ pub fn public_key(key: &ClusterKey) -> [u8; 32] {
 }
 
 /// The configuration of a server's port.
-pub(crate) fn server_config(key: &ClusterKey) -> Arc<ServerConfig> {
+pub fn server_config(key: &ClusterKey) -> Arc<ServerConfig> {
     let (private, public) = server_key(key);
     let raw = Arc::new(CertifiedKey::new(vec![public], private));
     let mut config = ServerConfig::builder_with_provider(provider())
@@ -119,6 +119,22 @@ impl ServerCertVerifier for Pinned {
     }
 }
 
+/// The configuration of a caller, who accepts only servers with this public key.
+pub fn client_config(server: [u8; 32]) -> Result<Arc<ClientConfig>, TlsError> {
+    let provider = provider();
+    let algorithms = provider.signature_verification_algorithms;
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Pinned {
+            public: [SPKI_PREFIX, &server].concat().into(),
+            algorithms,
+        }))
+        .with_no_client_auth();
+    config.resumption = Resumption::disabled();
+    Ok(Arc::new(config))
+}
+
 /// TLS failed. The connection can't be used any more.
 #[derive(Debug, thiserror::Error)]
 #[error("TLS: {0}")]
@@ -150,20 +166,9 @@ impl Tls {
 
     /// The end of a caller, who accepts only servers with this public key.
     pub(crate) fn caller(server: [u8; 32]) -> Result<Self, TlsError> {
-        let provider = provider();
-        let algorithms = provider.signature_verification_algorithms;
-        let mut config = ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Pinned {
-                public: [SPKI_PREFIX, &server].concat().into(),
-                algorithms,
-            }))
-            .with_no_client_auth();
-        config.resumption = Resumption::disabled();
         // rustls needs a name. An address is not sent.
         let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
-        Ok(Self::new(ClientConnection::new(Arc::new(config), name)?.into()))
+        Ok(Self::new(ClientConnection::new(client_config(server)?, name)?.into()))
     }
 
     /// The end of a server.

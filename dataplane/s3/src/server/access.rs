@@ -18,9 +18,9 @@ use s3s::{
 
 /// An extension of a request. It is called when the request has proved that it is signed.
 #[derive(Clone)]
-pub(super) struct OnProof(pub(super) Arc<dyn Fn() + Send + Sync>);
+pub struct OnProof(pub Arc<dyn Fn() + Send + Sync>);
 
-pub(super) struct Signed;
+pub struct Signed;
 
 #[async_trait::async_trait]
 impl S3Access for Signed {
@@ -57,7 +57,7 @@ fn unsigned_header<'h>(query: &str, headers: &'h HeaderMap) -> Option<&'h str> {
 
 /// Whether a request is an upload by an HTML form. s3s would read its whole file into memory, even
 /// if it has no signature.
-pub(super) fn is_form(method: &Method, headers: &HeaderMap) -> bool {
+pub fn is_form(method: &Method, headers: &HeaderMap) -> bool {
     let names_form = |text: &[u8]| text.to_ascii_lowercase().starts_with(b"multipart/form-data");
     let mut types = headers.get_all(CONTENT_TYPE).into_iter();
     method == Method::POST && types.any(|value| names_form(value.as_bytes().trim_ascii()))

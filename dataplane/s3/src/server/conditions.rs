@@ -18,7 +18,7 @@ fn matches(condition: &ETagCondition, etag: &str) -> bool {
 }
 
 /// For PUT, Complete, DELETE and the destination of a Copy. `current` is the object's etag.
-pub(super) fn check_write(
+pub fn check_write(
     current: Option<&str>,
     if_match: Option<&ETagCondition>,
     if_none_match: Option<&ETagCondition>,
@@ -40,17 +40,17 @@ pub(super) fn check_write(
 
 /// The four conditions of a read, or of a copy's source.
 #[derive(Default)]
-pub(super) struct ReadConditions<'a> {
-    pub(super) if_match: Option<&'a ETagCondition>,
-    pub(super) if_none_match: Option<&'a ETagCondition>,
-    pub(super) if_modified_since: Option<&'a Timestamp>,
-    pub(super) if_unmodified_since: Option<&'a Timestamp>,
+pub struct ReadConditions<'a> {
+    pub if_match: Option<&'a ETagCondition>,
+    pub if_none_match: Option<&'a ETagCondition>,
+    pub if_modified_since: Option<&'a Timestamp>,
+    pub if_unmodified_since: Option<&'a Timestamp>,
 }
 
 impl ReadConditions<'_> {
     /// `stale` is the error for a failed If-None-Match or If-Modified-Since: 304 for a read, 412
     /// for a copy. The order of precedence is that of RFC 9110.
-    pub(super) fn check(&self, etag: &str, modified_ns: i64, stale: S3ErrorCode) -> S3Result<()> {
+    pub fn check(&self, etag: &str, modified_ns: i64, stale: S3ErrorCode) -> S3Result<()> {
         // HTTP dates have whole seconds.
         let modified = modified_ns.div_euclid(1_000_000_000);
         let seconds = |t: &Timestamp| OffsetDateTime::from(t.clone()).unix_timestamp();

@@ -1,159 +1,29 @@
-//! The network side: connections, requests, and the faults around the S3 service.
-//!
-//! At most `CONNECTIONS_MAX` connections are open. For a further one, the oldest connection without
-//! a correctly signed request is closed (R83). If there is none, the further one waits.
-//! Without a fault switch, requests go directly to the service.
+//! The faults around the S3 service. Without a fault switch, requests go directly to the service.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
-use aws_smithy_types::{DateTime, date_time::Format};
 use http_body_util::BodyExt;
 use hyper::{
     Method, StatusCode,
     body::Incoming,
-    header::{DATE, ETAG, HeaderMap, HeaderValue},
-    service::service_fn,
+    header::{ETAG, HeaderMap, HeaderValue},
 };
-use hyper_util::rt::{TokioIo, TokioTimer};
 use s3s::{Body, HttpError, HttpResponse, service::S3Service};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
-    task::{AbortHandle, JoinSet},
-};
 
-use super::access::{OnProof, is_form};
+use super::{access::is_form, port::Port};
 use crate::{
     fault::{FaultKind, Faults},
     operation::Operation,
 };
 
 const CONNECTIONS_MAX: usize = 512;
-/// Size of one read from a connection, and so of the largest piece of a received body.
-const READ_BYTES_MAX: usize = 128 * 1024;
-/// Limit of a request's line and headers, which are read before any proof. S3 allows 8 KiB of
-/// headers.
-const HEAD_BYTES_MAX: usize = 16 * 1024;
-/// An idle connection is closed after this time. Clients close theirs earlier (the AWS SDK after 90
-/// s), so a request seldom meets a connection that is being closed.
-const IDLE: Duration = Duration::from_secs(300);
-/// How long a shutdown waits for requests in progress.
-const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(10);
-/// The pause after a failed accept, for example without file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The state that all connections share.
-struct Port {
-    service: S3Service,
-    faults: Faults,
-    /// Connections without a correctly signed request, by number, oldest first.
-    strangers: Mutex<BTreeMap<u64, AbortHandle>>,
-}
-
-impl Port {
-    fn strangers(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, AbortHandle>> {
-        self.strangers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Serves until `stop` is true, and then finishes the requests in progress.
-pub(super) async fn serve(
-    listener: TcpListener,
-    service: S3Service,
-    faults: Faults,
-    mut stop: watch::Receiver<bool>,
-) {
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let port = Arc::new(Port { service, faults, strangers: Mutex::default() });
-    let mut connections = JoinSet::new();
-    let mut number = 0u64;
-    loop {
-        while connections.try_join_next().is_some() {}
-        let next = async {
-            let stream = listener.accept().await?.0;
-            if permits.available_permits() == 0
-                && let Some((_, oldest)) = port.strangers().pop_first()
-            {
-                oldest.abort();
-            }
-            let permit = Arc::clone(&permits).acquire_owned().await.map_err(io::Error::other)?;
-            Ok::<_, io::Error>((stream, permit))
-        };
-        tokio::select! {
-            () = super::stopped(&mut stop) => break,
-            accepted = next => match accepted {
-                Ok((stream, permit)) => {
-                    number += 1;
-                    let serving =
-                        connection(stream, permit, number, Arc::clone(&port), stop.clone());
-                    // Holds the lock, so that the connection is in the table before its first
-                    // request removes it.
-                    let mut strangers = port.strangers();
-                    strangers.insert(number, connections.spawn(serving));
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            },
-        }
-    }
-    drop(listener);
-    let ended = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(SHUTDOWN_PATIENCE, ended).await.is_err() {
-        tracing::warn!("connections that are busy at the shutdown are closed");
-    }
-    connections.shutdown().await;
-}
-
-async fn connection(
-    stream: TcpStream,
-    _permit: OwnedSemaphorePermit,
-    number: u64,
-    port: Arc<Port>,
-    mut stop: watch::Receiver<bool>,
-) {
-    let _ = stream.set_nodelay(true);
-    let of_proof = Arc::clone(&port);
-    let proved = OnProof(Arc::new(move || drop(of_proof.strangers().remove(&number))));
-    let handler = service_fn(|mut request: hyper::Request<Incoming>| {
-        request.extensions_mut().insert(proved.clone());
-        let answered = answer(request, &port.service, &port.faults);
-        async move { answered.await.map(dated) }
+pub(super) fn port(service: S3Service, faults: Faults) -> Port {
+    let answer = Box::new(move |request| {
+        let (service, faults) = (service.clone(), faults.clone());
+        Box::pin(async move { answer(request, &service, &faults).await }) as _
     });
-    let connection = hyper::server::conn::http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(IDLE)
-        .max_header_size(HEAD_BYTES_MAX)
-        .max_buf_size(READ_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), handler);
-    tokio::pin!(connection);
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
-        () = super::stopped(&mut stop) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
-    };
-    port.strangers().remove(&number);
-    if let Err(error) = ended {
-        tracing::debug!(%error, "connection ended");
-    }
-}
-
-/// Sets the date of a reply. hyper's own date header stops when the clock goes back. Clients would
-/// use that time in their signatures, and be refused.
-fn dated(mut reply: HttpResponse) -> HttpResponse {
-    let now = DateTime::from(std::time::SystemTime::now()).fmt(Format::HttpDate);
-    if let Some(now) = now.ok().and_then(|text| HeaderValue::from_str(&text).ok()) {
-        reply.headers_mut().insert(DATE, now);
-    }
-    reply
+    Port { answer, connections_max: CONNECTIONS_MAX, tls: None }
 }
 
 /// This error makes hyper close the connection without a reply.

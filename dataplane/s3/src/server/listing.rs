@@ -134,7 +134,7 @@ pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) ->
 }
 
 /// Percent-encodes for `encoding-type=url`: everything except unreserved characters and `/`.
-pub(super) fn url_encode(text: &str) -> String {
+pub fn url_encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {

@@ -5,20 +5,22 @@
 //! damaged header is reported and not served (I3, I4, I10). The server is one process on one disk:
 //! no replication, no versions, one access key. See docs/adr/0006-embedded-s3-server.md.
 //!
-//! The way of a request: `http` (connections, faults) → s3s (signatures, XML) → `access` →
-//! `service` → `objects`, `multipart` → `bucket`, `uploads` (locks, index, files).
+//! The way of a request: `port` (connections) → `http` (faults) → s3s (signatures, XML) →
+//! `access` → `service` → `objects`, `multipart` → `bucket`, `uploads` (locks, index, files). The
+//! gateway uses the public modules, too.
 
-mod access;
+pub mod access;
 mod admin;
 mod body;
 mod bucket;
-mod conditions;
+pub mod conditions;
 mod durable;
 mod format;
 mod http;
-mod listing;
+pub mod listing;
 mod multipart;
 mod objects;
+pub mod port;
 mod service;
 mod stage;
 mod store;
@@ -137,7 +139,8 @@ impl EmbeddedServer {
             config.secret_key.clone(),
         ));
         builder.set_access(access::Signed);
-        let serving = http::serve(listener, builder.build(), faults.clone(), stopped.clone());
+        let serving =
+            port::serve(listener, http::port(builder.build(), faults.clone()), stopped.clone());
         let mut tasks = vec![tokio::spawn(serving)];
         let mut admin = None;
         if let Some(address) = config.admin {

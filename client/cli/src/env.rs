@@ -1,0 +1,103 @@
+//! `ebb env`: the variables by which S3 tools find the gateway, or the bucket itself.
+
+use crate::args::{Cli, Up};
+use ebb_cli::exit::CliError;
+use ebb_cli::{find, output};
+use ebb_controller::{Layout, process};
+use ebb_gateway::{S3Key, is_gateway_key};
+use std::net::SocketAddr;
+
+type Variables = Vec<(&'static str, String)>;
+
+/// `ebb env`
+pub(crate) fn env(cli: &Cli, of_bucket: bool) -> Result<(), CliError> {
+    let layout = find::layout(cli)?;
+    let vars = if of_bucket { bucket(&layout)? } else { gateway(&layout)? };
+    if cli.json {
+        let map: serde_json::Map<String, serde_json::Value> =
+            vars.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
+        return output::json(&map);
+    }
+    for (name, value) in vars {
+        output::line(&format!("export {name}={value}"))?;
+    }
+    Ok(())
+}
+
+fn endpoint(url: String) -> Variables {
+    // s5cmd reads the second one.
+    vec![("AWS_ENDPOINT_URL", url.clone()), ("S3_ENDPOINT_URL", url)]
+}
+
+fn credentials(key: S3Key) -> Variables {
+    let region = ("AWS_REGION", "us-east-1".into());
+    vec![("AWS_ACCESS_KEY_ID", key.access), ("AWS_SECRET_ACCESS_KEY", key.secret), region]
+}
+
+fn bucket(layout: &Layout) -> Result<Variables, CliError> {
+    let config = layout.load()?;
+    if !config.embedded_s3 {
+        return Ok(config.endpoint.map(endpoint).unwrap_or_default());
+    }
+    let url = layout.load_endpoints().ok().and_then(|e| e.s3);
+    let url =
+        url.ok_or_else(|| CliError::no_cluster("the embedded S3 server is not running: `ebb up`"))?;
+    let key = S3Key { access: config.embedded_access_key, secret: config.embedded_secret_key };
+    Ok([endpoint(url), credentials(key)].concat())
+}
+
+/// The address of the gateway of a local cluster, for a client on this machine.
+fn local_gateway(layout: &Layout) -> Result<SocketAddr, CliError> {
+    let config = layout.load()?;
+    let Some(mut address) = config.tuning.gateway_address(config.gateway_port) else {
+        return Err(CliError::usage(
+            "this cluster's settings say gateway = \"\": `ebb env --bucket` is for the bucket itself",
+        ));
+    };
+    if process::living(layout, "controller").is_none() || address.port() == 0 {
+        return Err(CliError::no_cluster("the gateway is not running: `ebb up`"));
+    }
+    if address.ip().is_unspecified() {
+        address.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
+    }
+    Ok(address)
+}
+
+fn gateway(layout: &Layout) -> Result<Variables, CliError> {
+    let address = local_gateway(layout)?;
+    let url = format!("http://{address}");
+    // DuckDB puts the bucket in front of the host's name, and no variable changes that.
+    let named = match address.ip() == std::net::Ipv4Addr::LOCALHOST {
+        true => format!("localhost:{}", address.port()),
+        false => address.to_string(),
+    };
+    let of_tools = [
+        ("AWS_DEFAULT_REGION", "us-east-1"),
+        // For the crate object_store, and so for polars and obstore.
+        ("AWS_ALLOW_HTTP", "true"),
+        ("DUCKDB_S3_ENDPOINT", &named),
+        ("DUCKDB_S3_USE_SSL", "false"),
+        // The remote `ebb:` of rclone.
+        ("RCLONE_CONFIG_EBB_TYPE", "s3"),
+        ("RCLONE_CONFIG_EBB_PROVIDER", "Other"),
+        ("RCLONE_CONFIG_EBB_ENV_AUTH", "true"),
+        ("RCLONE_CONFIG_EBB_ENDPOINT", &url),
+    ];
+    let of_tools = of_tools.map(|(name, value)| (name, value.to_owned())).to_vec();
+    let key = S3Key::of_operator(&layout.load_key()?);
+    Ok([endpoint(url), credentials(key), of_tools].concat())
+}
+
+/// Refuses to start servers that would take the variables of `ebb env` for those of their bucket.
+pub(crate) fn check_not_the_gateways(args: &Up, layout: &Layout) -> Result<(), CliError> {
+    let is_elsewhere = args.bucket.is_some() || layout.load().is_ok_and(|c| !c.embedded_s3);
+    if is_elsewhere
+        && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_key(&key))
+        && process::living(layout, "controller").is_none()
+    {
+        return Err(CliError::usage(
+            "the AWS_ variables are those of `ebb env`, but the servers need those of the bucket: run `ebb up` in another shell",
+        ));
+    }
+    Ok(())
+}

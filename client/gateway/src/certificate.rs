@@ -1,0 +1,67 @@
+//! The certificate of the gateway's port, which is read again when its files change.
+
+use crate::lock;
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// A new connection has the files read again if that was longer ago than this.
+const AGE_MAX: Duration = Duration::from_secs(1);
+
+pub(crate) struct Certificate {
+    files: [PathBuf; 2],
+    state: Mutex<State>,
+}
+
+struct State {
+    read_at: Instant,
+    /// The contents of the files, also if they are not valid.
+    texts: Result<[Vec<u8>; 2], String>,
+    config: Arc<ServerConfig>,
+}
+
+fn read(files: &[PathBuf; 2]) -> Result<[Vec<u8>; 2], String> {
+    let one = |file: &PathBuf| std::fs::read(file).map_err(|e| format!("{}: {e}", file.display()));
+    Ok([one(&files[0])?, one(&files[1])?])
+}
+
+fn parse(texts: &Result<[Vec<u8>; 2], String>) -> Result<Arc<ServerConfig>, String> {
+    let [chain, key] = texts.as_ref()?;
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
+    let chain = chain.map_err(|e| format!("certificate_file: {e}"))?;
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|e| format!("private_key_file: {e}"))?;
+    ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+        .map(Arc::new)
+        .map_err(|e| format!("certificate_file and private_key_file: {e}"))
+}
+
+impl Certificate {
+    pub(crate) fn load(certificate: PathBuf, private_key: PathBuf) -> Result<Self, String> {
+        let files = [certificate, private_key];
+        let texts = read(&files);
+        let state = State { read_at: Instant::now(), config: parse(&texts)?, texts };
+        Ok(Self { files, state: Mutex::new(state) })
+    }
+
+    /// The configuration of the last files that were valid and belonged together. A renewal
+    /// replaces one file after the other.
+    pub(crate) fn config(&self) -> Arc<ServerConfig> {
+        let mut state = lock(&self.state);
+        if state.read_at.elapsed() >= AGE_MAX {
+            let texts = read(&self.files);
+            if texts != state.texts {
+                match parse(&texts) {
+                    Ok(config) => state.config = config,
+                    Err(error) => tracing::warn!(error, "the former certificate stays in use"),
+                }
+            }
+            (state.read_at, state.texts) = (Instant::now(), texts);
+        }
+        Arc::clone(&state.config)
+    }
+}

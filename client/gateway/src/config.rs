@@ -1,0 +1,63 @@
+//! The configuration of a gateway. docs/GATEWAY.md explains each key.
+
+use serde::{Deserialize, Serialize};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+/// The configuration of `ebb serve gateway`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GatewayConfig {
+    /// The address for S3 clients; with port 0 the system chooses one.
+    pub listen: SocketAddr,
+    /// The metadata servers, `host:port`.
+    pub meta: Vec<String>,
+    /// The file with the cluster's key.
+    pub key_file: PathBuf,
+    /// The cluster's bucket, `s3://BUCKET[/PREFIX]`. Its name stands for the whole tree.
+    pub bucket: String,
+    /// PEM file with the certificate and its chain. Without it, the gateway speaks plain HTTP.
+    #[serde(default)]
+    pub certificate_file: Option<PathBuf>,
+    /// PEM file with the certificate's private key.
+    #[serde(default)]
+    pub private_key_file: Option<PathBuf>,
+    /// In a host name `BUCKET.DOMAIN`, the first part names the bucket.
+    #[serde(default = "localhost")]
+    pub domain: String,
+    /// The address at which other gateways reach this one. The default is that of `listen`, or, if
+    /// that is any address, the one that leads to the metadata servers.
+    #[serde(default)]
+    pub advertise: Option<IpAddr>,
+    /// The port for other gateways; 0: any.
+    #[serde(default)]
+    pub peer_port: u16,
+    /// The gateway writes this file when it serves: `{"address": "host:port"}`.
+    #[serde(default)]
+    pub ready_file: Option<PathBuf>,
+}
+
+fn localhost() -> String {
+    "localhost".into()
+}
+
+impl GatewayConfig {
+    /// A gateway with plain HTTP.
+    pub fn new(listen: SocketAddr, meta: Vec<String>, key_file: PathBuf, bucket: String) -> Self {
+        let (certificate_file, private_key_file, advertise, peer_port, ready_file) =
+            Default::default();
+        let domain = localhost();
+        Self {
+            listen,
+            meta,
+            key_file,
+            bucket,
+            certificate_file,
+            private_key_file,
+            domain,
+            advertise,
+            peer_port,
+            ready_file,
+        }
+    }
+}

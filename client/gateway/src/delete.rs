@@ -1,0 +1,119 @@
+//! Deletes objects and buckets. The last DELETE below a folder without a marker removes it (R127).
+
+use crate::access::Right;
+use crate::error::{contended, is_gone, of_client};
+use crate::get::check_version;
+use crate::headers::{etag_of, signed, timestamp};
+use crate::keys::Path;
+use crate::read::size_of;
+use crate::tree::{ATTEMPTS, Tree, pause};
+use ebb_client::{ClientError, InodeId};
+use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::object::Deleted;
+use ebb_s3::server::conditions::check_write;
+use futures::StreamExt;
+use s3s::dto::*;
+use s3s::{S3Result, s3_error};
+
+/// The most keys in one DeleteObjects.
+const KEYS_MAX: usize = 1_000;
+/// Keys of one request that are deleted at a time. They share entries of the log.
+const AT_ONCE: usize = 32;
+
+/// What must be true of an object that is deleted: its etag, size and time.
+type Wanted = (Option<ETagCondition>, Option<i64>, Option<Timestamp>);
+
+impl Tree {
+    /// As in S3, it is no error if the object doesn't exist.
+    async fn remove(&self, path: &Path, (etag, size, time): &Wanted) -> S3Result<()> {
+        let has_conditions = etag.is_some() || size.is_some() || time.is_some();
+        for attempt in 0..ATTEMPTS {
+            pause(attempt).await;
+            let (folders, found) = self.find(path, Right::Write).await?;
+            let Some(attr) = found else { return Ok(()) };
+            check_write(Some(&etag_of(&attr).to_string()), etag.as_ref(), None)?;
+            if size.is_some_and(|size| size != signed(size_of(&attr)))
+                || time.as_ref().is_some_and(|time| *time != timestamp(attr.mtime))
+            {
+                return Err(s3_error!(PreconditionFailed, "the object has another size or time"));
+            }
+            let (dir, what) = match (path.is_marker, folders.above.last()) {
+                (true, Some(parent)) => {
+                    // The folder itself may go, which changes the one above it.
+                    self.folders((path.split().0, 0), Right::Write).await?;
+                    (*parent, Deleted::Marker)
+                }
+                _ => (folders.dir.inode, Deleted::File(has_conditions.then_some(attr.etag))),
+            };
+            match self.fs.delete(dir, path.split().1, what).await {
+                // Another request has changed the name.
+                Err(ClientError::Fs(
+                    FsError::Exists | FsError::IsDirectory | FsError::NotEmpty,
+                )) => {}
+                Err(e) if !is_gone(&e) => return Err(of_client(e)),
+                _ => {
+                    self.prune(path).await;
+                    return Ok(());
+                }
+            }
+        }
+        Err(contended())
+    }
+
+    pub(crate) async fn delete(self, input: DeleteObjectInput) -> S3Result<DeleteObjectOutput> {
+        check_version(input.version_id.as_deref())?;
+        let path = self.path(&input.bucket, &input.key)?;
+        let wanted = (input.if_match, input.if_match_size, input.if_match_last_modified_time);
+        self.remove(&path, &wanted).await.map(|()| DeleteObjectOutput::default())
+    }
+
+    pub(crate) async fn delete_many(
+        self,
+        input: DeleteObjectsInput,
+    ) -> S3Result<DeleteObjectsOutput> {
+        if input.delete.objects.len() > KEYS_MAX {
+            return Err(s3_error!(MalformedXML, "at most {KEYS_MAX} keys"));
+        }
+        self.check_bucket(&input.bucket).await?;
+        let (tree, bucket) = (&self, &input.bucket);
+        let each = input.delete.objects.into_iter().map(|object| async move {
+            let ObjectIdentifier { e_tag, key, last_modified_time, size, version_id } = object;
+            let removed = async {
+                check_version(version_id.as_deref())?;
+                let wanted = (e_tag.map(ETagCondition::ETag), size, last_modified_time);
+                tree.remove(&tree.path(bucket, &key)?, &wanted).await
+            };
+            (removed.await, Some(key), version_id)
+        });
+        let results: Vec<_> = futures::stream::iter(each).buffered(AT_ONCE).collect().await;
+        let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+        for (result, key, version_id) in results {
+            match result {
+                Ok(()) if input.delete.quiet == Some(true) => {}
+                Ok(()) => deleted.push(DeletedObject { key, version_id, ..Default::default() }),
+                Err(e) => {
+                    let (code, message) = (e.code().as_str().into(), e.message().map(Into::into));
+                    errors.push(Error { code: Some(code), key, message, version_id });
+                }
+            }
+        }
+        Ok(DeleteObjectsOutput {
+            deleted: Some(deleted),
+            errors: Some(errors),
+            ..Default::default()
+        })
+    }
+
+    pub(crate) async fn delete_bucket(&self, bucket: &str) -> S3Result<()> {
+        if bucket == self.gateway.buckets.own {
+            return Err(s3_error!(AccessDenied, "the cluster's own bucket can't be deleted here"));
+        }
+        self.folders((&[], 0), Right::Write).await?;
+        self.folders((&[bucket.to_owned()], 1), Right::Write).await?;
+        match self.fs.rmdir(InodeId::ROOT, bucket.as_bytes()).await {
+            Err(ClientError::Fs(FsError::NotEmpty)) => Err(s3_error!(BucketNotEmpty)),
+            Err(e) if is_gone(&e) => Err(s3_error!(NoSuchBucket)),
+            removed => removed.map_err(of_client),
+        }
+    }
+}

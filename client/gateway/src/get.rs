@@ -1,0 +1,204 @@
+//! GET and HEAD of an object, with ranges, parts and conditions.
+
+use crate::error::of_client;
+use crate::headers::{etag_of, for_reply, part_of, signed, sum_of, tag, timestamp};
+use crate::read::{Object, Pieces};
+use crate::sums::{Sum, with_sum};
+use crate::tree::Tree;
+use ebb_s3::server::conditions::ReadConditions;
+use futures::StreamExt;
+use hyper::header::{CONTENT_RANGE, ETAG, HeaderValue, IF_RANGE};
+use hyper::{HeaderMap, StatusCode};
+use s3s::dto::*;
+use s3s::{S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
+use std::sync::Mutex;
+
+/// Each object has one version, which S3 calls this in a bucket without versions.
+pub(crate) const VERSION: &str = "null";
+
+pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
+    match version {
+        None | Some(VERSION) => Ok(()),
+        Some(_) => Err(s3_error!(NoSuchVersion, "objects have no versions here")),
+    }
+}
+
+/// What a GET or HEAD asks for.
+struct Asked<'a> {
+    conditions: ReadConditions<'a>,
+    range: Option<Range>,
+    part: Option<i32>,
+    wants_sum: bool,
+    headers: &'a HeaderMap,
+}
+
+/// The same from the input of either.
+macro_rules! asked {
+    ($request:expr) => {{
+        let input = &$request.input;
+        check_version(input.version_id.as_deref())?;
+        let conditions = ReadConditions {
+            if_match: input.if_match.as_ref(),
+            if_none_match: input.if_none_match.as_ref(),
+            if_modified_since: input.if_modified_since.as_ref(),
+            if_unmodified_since: input.if_unmodified_since.as_ref(),
+        };
+        let (range, part, wants_sum) =
+            (input.range, input.part_number, input.checksum_mode.is_some());
+        Asked { conditions, range, part, wants_sum, headers: &$request.headers }
+    }};
+}
+
+fn put(headers: &mut HeaderMap, name: &'static str, value: impl ToString) {
+    if let Ok(value) = HeaderValue::try_from(value.to_string()) {
+        headers.insert(name, value);
+    }
+}
+
+/// The bytes of the reply, and its headers.
+fn plan(
+    object: &Object,
+    key: &str,
+    asked: &Asked<'_>,
+) -> S3Result<(std::ops::Range<u64>, HeaderMap)> {
+    let (etag, size) = (etag_of(&object.attr), object.size);
+    let mut headers = for_reply(&object.headers, key);
+    put(&mut headers, "etag", format_args!("\"{etag}\""));
+    let stale = S3ErrorCode::NotModified;
+    asked.conditions.check(&etag.to_string(), object.attr.mtime.0, stale).map_err(|mut e| {
+        e.set_headers(headers.get(ETAG).map(|etag| (ETAG, etag.clone())).into_iter().collect());
+        e
+    })?;
+    // A client that continues a download must not get the rest of another object.
+    let is_same = asked.headers.get(IF_RANGE).is_none_or(|etag| Some(etag) == headers.get(ETAG));
+    let sum = sum_of(&object.headers).filter(|_| asked.wants_sum);
+    let kind = sum.as_ref().map(Sum::kind);
+    let (range, sum) = match (asked.range.filter(|_| is_same), asked.part) {
+        (None, None) => (None, sum),
+        (Some(range), None) => {
+            let range = range.check(size).ok().filter(|range| !range.is_empty());
+            let why = || s3_error!(InvalidRange, "the object has {size} bytes");
+            (Some(range.ok_or_else(why)?), None)
+        }
+        (None, Some(number)) if part_of(&object.headers, 1).is_some() => {
+            let part = part_of(&object.headers, u64::try_from(number).unwrap_or(0));
+            let part = part.filter(|(range, _)| range.end <= size);
+            let (range, text) = part.ok_or_else(|| s3_error!(InvalidPart))?;
+            put(&mut headers, "x-amz-mp-parts-count", etag.parts);
+            let sum = sum.zip(text).map(|(sum, text)| Sum { text: text.to_owned(), ..sum });
+            (Some(range), sum)
+        }
+        (None, Some(1)) => (Some(0..size), sum),
+        (None, Some(_)) => return Err(s3_error!(InvalidPart, "the object is one part")),
+        (Some(_), Some(_)) => return Err(s3_error!(InvalidRequest, "give a range or a part")),
+    };
+    if let Some((sum, kind)) = sum.zip(kind) {
+        put(&mut headers, sum.algorithm.header(), sum.text);
+        put(&mut headers, "x-amz-checksum-type", kind);
+    }
+    if let Some(range) = range.as_ref().filter(|range| !range.is_empty()) {
+        let (first, last) = (range.start, range.end - 1);
+        put(&mut headers, "content-range", format_args!("bytes {first}-{last}/{size}"));
+    }
+    headers.insert("accept-ranges", HeaderValue::from_static("bytes"));
+    Ok((range.unwrap_or(0..size), headers))
+}
+
+/// The body of a GET. If a read fails, the connection is closed: the client gets a short body.
+fn body(pieces: Pieces) -> StreamingBlob {
+    // s3s wants a stream that is `Sync`.
+    let pieces = Mutex::new(pieces);
+    StreamingBlob::wrap(futures::stream::poll_fn(move |cx| {
+        crate::lock(&pieces).poll_next_unpin(cx).map_err(|error| {
+            tracing::warn!(%error, "reading an object failed midway");
+            error
+        })
+    }))
+}
+
+impl Tree {
+    pub(crate) async fn get(
+        &self,
+        request: S3Request<GetObjectInput>,
+    ) -> S3Result<S3Response<GetObjectOutput>> {
+        let (input, asked) = (&request.input, asked!(request));
+        let path = self.path(&input.bucket, &input.key)?;
+        let mut is_repeated = false;
+        let (object, range, mut headers, pieces) = loop {
+            let object = self.object(&path, true).await?;
+            let (range, headers) = plan(&object, &input.key, &asked)?;
+            // The first piece comes before the status, which can then still be an error.
+            let mut pieces = self.pieces(&object, range.clone());
+            match pieces.next().await.transpose() {
+                // Another program has replaced the object in the bucket.
+                Err(ebb_client::ClientError::Stale) if !is_repeated => is_repeated = true,
+                first => {
+                    pieces.ready = first.map_err(of_client)?;
+                    break (object, range, headers, pieces);
+                }
+            }
+        };
+        // s3s has put those into the reply that the request overrides.
+        let query = request.uri.query().unwrap_or_default().as_bytes();
+        for (name, _) in form_urlencoded::parse(query) {
+            name.strip_prefix("response-").map(|header| headers.remove(header));
+        }
+        let range_text = headers.remove(CONTENT_RANGE);
+        let output = GetObjectOutput {
+            body: Some(body(pieces)),
+            content_length: Some(signed(range.end - range.start)),
+            content_range: range_text.and_then(|text| Some(text.to_str().ok()?.to_owned())),
+            last_modified: Some(timestamp(object.attr.mtime)),
+            ..Default::default()
+        };
+        Ok(S3Response::with_headers(output, headers))
+    }
+
+    pub(crate) async fn head(
+        &self,
+        request: S3Request<HeadObjectInput>,
+    ) -> S3Result<S3Response<HeadObjectOutput>> {
+        let (input, asked) = (&request.input, asked!(request));
+        let object = self.object(&self.path(&input.bucket, &input.key)?, false).await?;
+        let (range, headers) = plan(&object, &input.key, &asked)?;
+        let output = HeadObjectOutput {
+            content_length: Some(signed(range.end - range.start)),
+            last_modified: Some(timestamp(object.attr.mtime)),
+            ..Default::default()
+        };
+        let status = headers.contains_key(CONTENT_RANGE).then_some(StatusCode::PARTIAL_CONTENT);
+        let mut reply = S3Response::with_headers(output, headers);
+        // s3s ignores the status that a handler sets.
+        status.map(|status| reply.extensions.insert(status));
+        Ok(reply)
+    }
+
+    pub(crate) async fn attributes(
+        &self,
+        input: GetObjectAttributesInput,
+    ) -> S3Result<GetObjectAttributesOutput> {
+        check_version(input.version_id.as_deref())?;
+        let object = self.object(&self.path(&input.bucket, &input.key)?, false).await?;
+        let names = input.object_attributes.iter().flat_map(|names| names.as_str().split(','));
+        let names: Vec<_> = names.map(str::trim).collect();
+        let checksum = sum_of(&object.headers).map(|sum| {
+            let checksum_type = Some(ChecksumType::from_static(sum.kind()));
+            with_sum!(Checksum { checksum_type, ..Default::default() }, Some(&sum))
+        });
+        let etag = etag_of(&object.attr);
+        let parts = part_of(&object.headers, 1).map(|_| GetObjectAttributesParts {
+            total_parts_count: Some(etag.parts.into()),
+            ..Default::default()
+        });
+        let class = StorageClass::from_static(StorageClass::STANDARD);
+        Ok(GetObjectAttributesOutput {
+            checksum: checksum.filter(|_| names.contains(&"Checksum")),
+            e_tag: names.contains(&"ETag").then(|| tag(etag)),
+            object_parts: parts.filter(|_| names.contains(&"ObjectParts")),
+            object_size: names.contains(&"ObjectSize").then(|| signed(object.size)),
+            storage_class: names.contains(&"StorageClass").then_some(class),
+            last_modified: Some(timestamp(object.attr.mtime)),
+            ..Default::default()
+        })
+    }
+}

@@ -1,0 +1,181 @@
+//! The headers of objects: from a request into a file's record, and from there into a reply (R128).
+
+use crate::lock;
+use crate::sums::Sum;
+use crate::tree::Tree;
+use ebb_client::{Attr, FileKind, InodeId, Time};
+use ebb_metaplane_protocol::object::{CHECKSUM, Etag, HEADERS, Headers, KEPT, NewObject, PARTS};
+use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, text_bytes};
+use hyper::HeaderMap;
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use s3s::dto::{ETag, Timestamp};
+use s3s::{S3Result, s3_error};
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
+/// Room in a record for what the gateway adds: a checksum, and the etag for which it holds.
+const OWN_BYTES: usize = 160;
+/// Files whose headers are remembered.
+const KNOWN_MAX: usize = 16_384;
+const USER: &str = "x-amz-meta-";
+
+pub(crate) fn tag(etag: Etag) -> ETag {
+    ETag::Strong(etag.to_string())
+}
+
+/// The etag of an object. That of a marker is the MD5 of no bytes.
+pub(crate) fn etag_of(attr: &Attr) -> Etag {
+    match attr.kind {
+        FileKind::Directory => Etag::of_object("d41d8cd98f00b204e9800998ecf8427e"),
+        _ => attr.etag,
+    }
+}
+
+/// A time in whole seconds, so that a listing and a HEAD agree.
+pub(crate) fn timestamp(time: Time) -> Timestamp {
+    let at = time::OffsetDateTime::from_unix_timestamp(time.0.div_euclid(1_000_000_000).max(0));
+    at.unwrap_or(time::OffsetDateTime::UNIX_EPOCH).into()
+}
+
+pub(crate) fn signed(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+fn bytes_of(headers: &Headers, etag: Etag) -> usize {
+    text_bytes(&Vec::from_iter(headers.record(etag).map(|record| (HEADERS.to_vec(), record))))
+}
+
+/// The headers of a request that its object keeps. Refuses what would promise more than is done.
+pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
+    let mut headers = Headers::default();
+    for (name, value) in request {
+        let name = name.as_str();
+        let unkept = ["x-amz-server-side-encryption-", "x-amz-object-lock-", "x-amz-write-offset-"];
+        if unkept.iter().any(|begin| name.starts_with(begin)) {
+            return Err(s3_error!(NotImplemented, "the gateway has no {name}: leave it out"));
+        }
+        let kept = match name.strip_prefix(USER) {
+            Some(user) if user.is_empty() || user.starts_with("ebb-") => continue,
+            Some(user) => user.to_owned(),
+            None if KEPT.contains(&name) => format!(":{name}"),
+            None => continue,
+        };
+        let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
+        if name == "content-encoding" {
+            // That one says how the request was sent.
+            let codings = value.split(',').filter(|coding| coding.trim() != "aws-chunked");
+            value = codings.collect::<Vec<_>>().join(",").trim().to_owned();
+        }
+        if !value.is_empty() || name.starts_with(USER) {
+            headers.0.insert(kept, value);
+        }
+    }
+    if bytes_of(&headers, Etag::default()) + OWN_BYTES > XATTRS_TEXT_BYTES_MAX {
+        return Err(s3_error!(MetadataTooLarge, "headers and metadata may have about 1,300 bytes"));
+    }
+    Ok(headers)
+}
+
+/// The record of a new object. What it says of the parts is shortened until it fits.
+pub(crate) fn new_object(
+    mut headers: Headers,
+    etag: Etag,
+    sum: Option<&Sum>,
+    parts: &[(u64, Option<&Sum>)],
+) -> NewObject {
+    headers.0.retain(|name, _| !name.starts_with("ebb-"));
+    let with_sums = parts.iter().map(|(size, sum)| Some(format!("{size}x1x{}", (*sum)?.text)));
+    let with_sums: Option<Vec<_>> = with_sums.collect();
+    let runs = parts.chunk_by(|a, b| a.0 == b.0).map(|run| format!("{}x{}", run[0].0, run.len()));
+    let texts = [Some(runs.collect()), with_sums].into_iter().flatten();
+    let texts = texts.filter(|_| !parts.is_empty()).map(|runs| (PARTS, runs.join(";")));
+    for (name, text) in sum.map(|sum| (CHECKSUM, sum.record())).into_iter().chain(texts) {
+        let mut more = headers.clone();
+        more.0.insert(name.to_owned(), text);
+        // Half of the room stays for the attributes that a mount may set.
+        let room = XATTRS_TEXT_BYTES_MAX / if name == PARTS { 2 } else { 1 };
+        if bytes_of(&more, etag) <= room {
+            headers = more;
+        }
+    }
+    NewObject { etag, headers: headers.record(etag) }
+}
+
+pub(crate) fn sum_of(headers: &Headers) -> Option<Sum> {
+    Sum::of_record(headers.0.get(CHECKSUM)?)
+}
+
+/// The bytes of a part, counted from 1, and its checksum if that is known.
+pub(crate) fn part_of(headers: &Headers, number: u64) -> Option<(Range<u64>, Option<&str>)> {
+    let (mut start, mut before) = (0u64, number.checked_sub(1)?);
+    for run in headers.0.get(PARTS)?.split(';') {
+        let mut fields = run.splitn(3, 'x');
+        let mut number = || fields.next()?.parse::<u64>().ok();
+        let (size, count) = (number()?, number()?);
+        start = start.checked_add(size.checked_mul(before.min(count))?)?;
+        if before < count {
+            return Some((start..start.checked_add(size)?, fields.next()));
+        }
+        before -= count;
+    }
+    None
+}
+
+/// The headers of a reply about the object at `key`.
+pub(crate) fn for_reply(headers: &Headers, key: &str) -> HeaderMap {
+    let mut reply = HeaderMap::new();
+    let usual = ebb_s3::content_type(key).unwrap_or("binary/octet-stream");
+    reply.insert(CONTENT_TYPE, HeaderValue::from_static(usual));
+    for (name, value) in headers.0.iter().filter(|(name, _)| !name.starts_with("ebb-")) {
+        let name = match name.strip_prefix(':') {
+            Some(header) if KEPT.contains(&header) => HeaderName::try_from(header),
+            _ => HeaderName::try_from(format!("{USER}{name}")),
+        };
+        if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(value.as_bytes())) {
+            reply.insert(name, value);
+        }
+    }
+    reply
+}
+
+/// The headers of files that were read lately. The client caches no extended attributes, and each
+/// change of them raises the ctime.
+#[derive(Default)]
+pub(crate) struct KnownHeaders(Mutex<HashMap<(InodeId, Time, Etag), Arc<Headers>>>);
+
+impl Tree {
+    pub(crate) async fn headers(&self, attr: &Attr) -> ebb_client::Result<Arc<Headers>> {
+        if !attr.xattrs {
+            return Ok(Arc::default());
+        }
+        let (known, version) = (&self.gateway.headers.0, (attr.inode, attr.ctime, attr.etag));
+        if let Some(headers) = lock(known).get(&version) {
+            return Ok(Arc::clone(headers));
+        }
+        let xattrs = self.fs.xattrs(attr.inode).await?;
+        let headers = Arc::new(Headers::of(&xattrs, attr.etag));
+        let mut known = lock(known);
+        if known.len() >= KNOWN_MAX {
+            known.clear();
+        }
+        known.insert(version, Arc::clone(&headers));
+        Ok(headers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_part_is_found_where_it_is() {
+        let sizes = [7, 7, 7, 5, 7, 1];
+        let object =
+            new_object(Headers::default(), Etag::default(), None, &sizes.map(|n| (n, None)));
+        let xattrs = vec![(HEADERS.to_vec(), object.headers.expect("a record"))];
+        let headers = Headers::of(&xattrs, object.etag);
+        let found: Vec<_> = (0..8).filter_map(|n| Some(part_of(&headers, n)?.0)).collect();
+        assert_eq!(found, [0..7, 7..14, 14..21, 21..26, 26..33, 33..34]);
+    }
+}

@@ -1,0 +1,92 @@
+//! Buckets and keys as paths (R127). No I/O.
+//!
+//! A key that no path shows is refused. It is never normalised: `a/../b` would name the object `b`.
+
+use ebb_dataplane_protocol::NAME_BYTES_MAX;
+use ebb_metaplane_protocol::job::RESERVED;
+use s3s::{S3Result, s3_error};
+
+/// The cluster's own bucket. Every other name of a bucket is that of a top-level folder.
+pub(crate) struct Buckets {
+    pub(crate) own: String,
+    /// The prefix of the tree's keys in that bucket: empty, or with `/` at its end.
+    prefix: String,
+}
+
+/// The place of an object in the tree.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Path {
+    /// The names from the root. There is at least one.
+    pub(crate) names: Vec<String>,
+    /// How many of them are the bucket: 0 or 1.
+    pub(crate) of_bucket: usize,
+    /// The key ends in `/`.
+    pub(crate) is_marker: bool,
+}
+
+impl Path {
+    /// The names of its folders, and its own.
+    pub(crate) fn split(&self) -> (&[String], &[u8]) {
+        self.names.split_last().map_or((&[], b""), |(name, dirs)| (dirs, name.as_bytes()))
+    }
+}
+
+pub(crate) fn is_name(name: &str) -> bool {
+    !matches!(name, "" | "." | "..") && name.len() <= NAME_BYTES_MAX && !name.contains('\0')
+}
+
+impl Buckets {
+    pub(crate) fn of_url(url: &str) -> Option<Self> {
+        let config = ebb_s3::BucketConfig::from_url(url)?;
+        let prefix = config.prefix.trim_matches('/');
+        let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+        Some(Self { own: config.bucket, prefix })
+    }
+
+    /// The names of a bucket's folder, and what precedes the paths below it in their keys.
+    pub(crate) fn top(&self, bucket: &str) -> (Vec<String>, &str) {
+        if bucket == self.own { (Vec::new(), &self.prefix) } else { (vec![bucket.into()], "") }
+    }
+
+    pub(crate) fn path(&self, bucket: &str, key: &str) -> S3Result<Path> {
+        let (mut names, prefix) = self.top(bucket);
+        let Some(below) = key.strip_prefix(prefix) else {
+            return Err(s3_error!(AccessDenied, "the cluster has only the keys below {prefix}"));
+        };
+        let of_bucket = names.len();
+        names.extend(below.strip_suffix('/').unwrap_or(below).split('/').map(str::to_owned));
+        if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
+            return Err(s3_error!(KeyTooLongError, "a key may have 255 bytes between two slashes"));
+        }
+        if !names.iter().all(|name| is_name(name) && !name.contains('/')) {
+            return Err(s3_error!(
+                InvalidArgument,
+                "a key must be a path: without NUL, and no part of it empty, '.' or '..'"
+            ));
+        }
+        if names[0].as_bytes() == RESERVED {
+            return Err(s3_error!(AccessDenied, "the keys below .ebb/ are the cluster's own"));
+        }
+        Ok(Path { names, of_bucket, is_marker: below.ends_with('/') })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_exactly_one_path_or_is_refused() {
+        let buckets = Buckets::of_url("s3://own/pre").expect("a URL");
+        let names = |bucket, key: &str| buckets.path(bucket, key).ok().map(|path| path.names);
+        assert_eq!(names("own", "pre/a/b").expect("a path"), ["a", "b"]);
+        assert_eq!(names("top", ".ebb/ ../").expect("a path"), ["top", ".ebb", " .."]);
+        for bad in ["a/../b", "..", "./a", "/a", "a//b", "a//", "/", "", "a\0", &"x".repeat(256)] {
+            assert_eq!(names("top", bad), None, "{bad}");
+        }
+        for bad in ["a", "prefix/a", "pre/", "pre/.ebb/owner", "pre/../a"] {
+            assert_eq!(names("own", bad), None, "{bad}");
+        }
+        assert_eq!([names("..", "a"), names("a/b", "c"), names(".ebb", "c")], [None, None, None]);
+    }
+}

@@ -1,0 +1,212 @@
+//! One page of keys in the order of S3, from directories in the order of their names (R127).
+//!
+//! The two orders differ: the keys of a folder `a` come after a file `a-b`, because `-` sorts
+//! before `/`. So a folder is held back until a name after `a/` comes. A page that begins at `a-b`
+//! looks for each folder that an earlier page was holding back. No state stays between pages.
+
+use ebb_client::{Attr, FileKind, InodeId};
+use s3s::S3Result;
+use std::collections::VecDeque;
+
+/// Most entries that one request to the leader asks for.
+const NAMES_MAX: usize = 1_000;
+/// Folders below this depth don't keep their unread entries while a folder in them is listed.
+const KEEPING_DEPTH: usize = 8;
+/// Sorts after each byte of UTF-8.
+const LAST: u8 = 0xff;
+
+/// Some entries of a folder, and the name after which more may follow.
+pub(crate) type Entries = (Vec<(String, Attr)>, Option<Vec<u8>>);
+
+/// Where the entries come from.
+pub(crate) trait Folders {
+    /// The entries after a name that the caller may see.
+    fn entries(
+        &self,
+        dir: InodeId,
+        after: &[u8],
+        limit: usize,
+    ) -> impl Future<Output = S3Result<Entries>> + Send;
+
+    /// The attributes of a folder whose first entries were read, if it has a marker.
+    fn marker(&self, dir: &Attr) -> impl Future<Output = S3Result<Option<Attr>>> + Send;
+}
+
+pub(crate) struct Query<'a> {
+    pub(crate) prefix: &'a str,
+    /// Empty: none.
+    pub(crate) delimiter: &'a str,
+    /// Only keys above this count.
+    pub(crate) floor: Vec<u8>,
+    pub(crate) max: usize,
+}
+
+impl Query<'_> {
+    /// The common prefix that stands for a key, and for all keys that begin with it.
+    pub(crate) fn group_of<'k>(&self, key: &'k str) -> Option<&'k str> {
+        let rest = key.strip_prefix(self.prefix).filter(|_| !self.delimiter.is_empty())?;
+        key.get(..self.prefix.len() + rest.find(self.delimiter)? + self.delimiter.len())
+    }
+
+    /// The floor after an entry of an earlier page: a key or a common prefix.
+    pub(crate) fn floor_after(&self, entry: &str) -> Vec<u8> {
+        let is_group = self.group_of(entry) == Some(entry);
+        entry.bytes().chain(is_group.then_some(LAST)).collect()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Page {
+    pub(crate) objects: Vec<(String, Attr)>,
+    pub(crate) groups: Vec<String>,
+    /// The last entry, if more follow.
+    pub(crate) more_after: Option<String>,
+}
+
+/// A folder that is being listed.
+struct Level {
+    inode: InodeId,
+    key: String,
+    /// The last name that was taken from `entries`.
+    taken: Vec<u8>,
+    entries: VecDeque<(String, Attr)>,
+    /// The name after which more entries may follow.
+    next: Option<Vec<u8>>,
+    /// Folders that wait, with their slashes. The last one is the least.
+    held: Vec<(String, Attr)>,
+}
+
+/// Bytes that sort before `name`, and after each name before it.
+fn before(name: &[u8]) -> Vec<u8> {
+    match name.split_last() {
+        Some((0, rest)) => rest.to_vec(),
+        Some((last, rest)) => [rest, &[last - 1, LAST]].concat(),
+        None => Vec::new(),
+    }
+}
+
+struct Walk<'a, F> {
+    folders: &'a F,
+    query: Query<'a>,
+    levels: Vec<Level>,
+    page: Page,
+    last: String,
+}
+
+impl<F: Folders + Sync> Walk<'_, F> {
+    /// Adds a key, or its group. Returns whether the page goes on.
+    fn add(&mut self, key: String, attr: Attr) -> bool {
+        if key.as_bytes() <= self.query.floor.as_slice() || !key.starts_with(self.query.prefix) {
+            return true;
+        }
+        if self.page.objects.len() + self.page.groups.len() >= self.query.max {
+            self.page.more_after = Some(std::mem::take(&mut self.last));
+            return false;
+        }
+        self.last = self.query.group_of(&key).unwrap_or(&key).to_owned();
+        self.query.floor = self.query.floor_after(&self.last);
+        if self.query.group_of(&key).is_some() {
+            self.page.groups.push(self.last.clone());
+            self.levels.retain(|level| !level.key.starts_with(&self.last));
+        } else {
+            self.page.objects.push((key, attr));
+        }
+        true
+    }
+
+    fn names_wanted(&self) -> usize {
+        // One more shows whether the page is the last, and another that no folder must wait.
+        (self.query.max + 2 - self.page.objects.len() - self.page.groups.len()).min(NAMES_MAX)
+    }
+
+    /// Begins a folder. Returns whether the page goes on.
+    async fn enter(&mut self, key: String, dir: Attr, is_bucket: bool) -> S3Result<bool> {
+        let Query { prefix, floor, .. } = &self.query;
+        let is_above = key.as_bytes() > floor.as_slice();
+        let within = floor.strip_prefix(key.as_bytes());
+        let is_passed = !is_above && within.is_none_or(|rest| rest == [LAST]);
+        if is_passed || !(key.starts_with(prefix) || prefix.starts_with(&key)) {
+            return Ok(true);
+        }
+        if is_above && self.query.group_of(&key).is_some() {
+            return Ok(self.add(key, dir));
+        }
+        let least = prefix.as_bytes().strip_prefix(key.as_bytes()).unwrap_or_default();
+        let from = within.unwrap_or_default().max(least);
+        let first = from.split(|byte| *byte == b'/').next().unwrap_or_default();
+        let mut held = Vec::new();
+        for end in (least.len().max(1)..first.len()).filter(|end| first[*end] < b'/') {
+            let (found, _) = self.folders.entries(dir.inode, &before(&first[..end]), 1).await?;
+            let is_it = |(name, attr): &(String, Attr)| {
+                name.as_bytes() == &first[..end] && attr.kind == FileKind::Directory
+            };
+            held.extend(found.into_iter().find(is_it).map(|(name, attr)| (name + "/", attr)));
+        }
+        let taken = before(first);
+        let (entries, next) = self.folders.entries(dir.inode, &taken, self.names_wanted()).await?;
+        let shows_marker = !is_bucket && is_above && key.starts_with(prefix);
+        let marker = if shows_marker { self.folders.marker(&dir).await? } else { None };
+        let is_deep = self.levels.len() >= KEEPING_DEPTH;
+        if let Some(above) = self.levels.last_mut().filter(|_| is_deep) {
+            (above.entries, above.next) = (VecDeque::new(), Some(above.taken.clone()));
+        }
+        let (inode, entries) = (dir.inode, entries.into());
+        self.levels.push(Level { inode, key: key.clone(), taken, entries, next, held });
+        Ok(marker.is_none_or(|marker| self.add(key, marker)))
+    }
+
+    /// Takes one step. Returns whether the page goes on.
+    async fn step(&mut self) -> S3Result<bool> {
+        let wanted = self.names_wanted();
+        let Some(level) = self.levels.last_mut() else { return Ok(false) };
+        if level.entries.is_empty()
+            && let Some(after) = level.next.take()
+        {
+            let (entries, next) = self.folders.entries(level.inode, &after, wanted).await?;
+            (level.entries, level.next) = (entries.into(), next);
+            return Ok(true);
+        }
+        let least = self.query.prefix.strip_prefix(&level.key).unwrap_or_default();
+        if level.entries.front().is_some_and(|(name, _)| !name.starts_with(least)) {
+            (level.entries, level.next) = (VecDeque::new(), None);
+        }
+        let coming = level.entries.front().map(|(name, _)| name);
+        if let Some((name, dir)) = level.held.pop_if(|(held, _)| coming.is_none_or(|c| *held < *c))
+        {
+            let key = format!("{}{name}", level.key);
+            return self.enter(key, dir, false).await;
+        }
+        let Some((name, attr)) = level.entries.pop_front() else {
+            self.levels.pop();
+            return Ok(true);
+        };
+        level.taken = name.clone().into_bytes();
+        if attr.kind == FileKind::Directory {
+            level.held.push((name + "/", attr));
+            return Ok(true);
+        }
+        let key = format!("{}{name}", level.key);
+        Ok(self.add(key, attr))
+    }
+}
+
+/// A page of the keys below a folder, whose own key is `key`. If the prefix is longer than that, it
+/// has no further slash. `is_bucket`: the folder's marker is no object.
+pub(crate) async fn page(
+    folders: &(impl Folders + Sync),
+    (key, dir, is_bucket): (String, Attr, bool),
+    query: Query<'_>,
+) -> S3Result<Page> {
+    let (levels, page, last) = Default::default();
+    let mut walk = Walk { folders, query, levels, page, last };
+    // As in S3, a page of no keys doesn't say that there are more.
+    let mut goes_on = walk.query.max > 0 && walk.enter(key, dir, is_bucket).await?;
+    while goes_on {
+        goes_on = walk.step().await?;
+    }
+    Ok(walk.page)
+}
+
+#[cfg(test)]
+#[path = "list_tests.rs"]
+mod tests;

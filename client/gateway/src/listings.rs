@@ -1,0 +1,244 @@
+//! The requests that list: objects in three versions of the API, and buckets.
+
+use crate::access::Right;
+use crate::error::{is_gone, of_client};
+use crate::get::VERSION;
+use crate::headers::{etag_of, signed, tag, timestamp};
+use crate::keys::is_name;
+use crate::list::{self, Entries, Folders, Page, Query};
+use crate::read::size_of;
+use crate::tree::Tree;
+use ebb_client::{Attr, FileKind, InodeId};
+use ebb_metaplane_protocol::job::RESERVED;
+use ebb_s3::server::listing::url_encode;
+use s3s::dto::*;
+use s3s::{S3Result, s3_error};
+
+/// The most entries in a page of a listing.
+const PAGE_MAX: i32 = 1_000;
+/// The most buckets in a page.
+const BUCKETS_MAX: i32 = 10_000;
+
+pub(crate) fn page_size(asked: Option<i32>) -> S3Result<usize> {
+    usize::try_from(asked.unwrap_or(PAGE_MAX).min(PAGE_MAX))
+        .map_err(|_| s3_error!(InvalidArgument, "the page size is negative"))
+}
+
+/// Encodes the texts of a listing, if the client asked for that.
+#[derive(Clone, Copy)]
+pub(crate) struct Texts(bool);
+
+impl Texts {
+    pub(crate) fn new(encoding: Option<&EncodingType>) -> Self {
+        Self(encoding.is_some_and(|e| e.as_str() == EncodingType::URL))
+    }
+
+    pub(crate) fn of(self, text: Option<&str>) -> Option<String> {
+        text.map(|text| if self.0 { url_encode(text) } else { text.to_owned() })
+    }
+
+    pub(crate) fn prefixes(self, groups: &[String]) -> Option<Vec<CommonPrefix>> {
+        Some(groups.iter().map(|group| CommonPrefix { prefix: self.of(Some(group)) }).collect())
+    }
+
+    fn objects(self, page: &Page, owner: Option<Owner>) -> impl Iterator<Item = Object> {
+        page.objects.iter().map(move |(key, attr)| Object {
+            key: self.of(Some(key)),
+            e_tag: Some(tag(etag_of(attr))),
+            size: Some(signed(size_of(attr))),
+            last_modified: Some(timestamp(attr.mtime)),
+            storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
+            owner: owner.clone(),
+            ..Object::default()
+        })
+    }
+}
+
+/// The query in the input of any of the three requests.
+macro_rules! query {
+    ($input:expr) => {
+        Query {
+            prefix: $input.prefix.as_deref().unwrap_or_default(),
+            delimiter: $input.delimiter.as_deref().unwrap_or_default(),
+            floor: Vec::new(),
+            max: page_size($input.max_keys)?,
+        }
+    };
+}
+
+impl Folders for Tree {
+    async fn entries(&self, dir: InodeId, after: &[u8], limit: usize) -> S3Result<Entries> {
+        let (entries, end) = match self.fs.read_names(dir, after, limit as u32).await {
+            Err(e) if is_gone(&e) => Default::default(),
+            page => page.map_err(of_client)?,
+        };
+        let next = entries.last().filter(|_| !end).map(|entry| entry.name.clone());
+        let seen = entries.into_iter().filter(|e| self.caller.may(&e.attr, Right::Read).is_ok());
+        let named = seen.filter_map(|e| Some((String::from_utf8(e.name).ok()?, e.attr)));
+        Ok((named.collect(), next))
+    }
+
+    async fn marker(&self, dir: &Attr) -> S3Result<Option<Attr>> {
+        if !dir.is_implied {
+            return Ok(Some(dir.clone()));
+        }
+        // The first listing of a folder in the bucket may have found its marker.
+        match self.fs.getattr(dir.inode).await {
+            Err(e) if is_gone(&e) => Ok(None),
+            dir => Ok(Some(dir.map_err(of_client)?).filter(|dir| !dir.is_implied)),
+        }
+    }
+}
+
+impl Tree {
+    pub(crate) fn owner(&self) -> Owner {
+        Owner { display_name: Some(self.caller.name.clone()), id: Some(self.caller.name.clone()) }
+    }
+
+    pub(crate) async fn check_bucket(&self, bucket: &str) -> S3Result<()> {
+        let (names, _) = self.gateway.buckets.top(bucket);
+        self.folders((&names, names.len()), Right::Read).await.map(drop)
+    }
+
+    async fn page(&self, bucket: &str, query: Query<'_>) -> S3Result<Page> {
+        let (mut names, top) = self.gateway.buckets.top(bucket);
+        let of_bucket = names.len();
+        let below = query.prefix.strip_prefix(top).unwrap_or_default();
+        let dirs = &below[..below.rfind('/').map_or(0, |slash| slash + 1)];
+        names.extend(dirs.split_terminator('/').map(str::to_owned));
+        if !names.iter().all(|name| is_name(name))
+            || names.first().is_some_and(|first| first.as_bytes() == RESERVED)
+        {
+            return self.check_bucket(bucket).await.map(|()| Page::default());
+        }
+        let folders = self.folders((&names, of_bucket), Right::Read).await?;
+        if folders.above.len() < names.len() {
+            return Ok(Page::default());
+        }
+        list::page(self, (format!("{top}{dirs}"), folders.dir, dirs.is_empty()), query).await
+    }
+
+    pub(crate) async fn list_v2(&self, input: ListObjectsV2Input) -> S3Result<ListObjectsV2Output> {
+        let mut query = query!(input);
+        query.floor = match input.continuation_token.as_deref().filter(|token| !token.is_empty()) {
+            Some(token) => {
+                let last = hex::decode(token).ok().and_then(|last| String::from_utf8(last).ok());
+                let why = || s3_error!(InvalidArgument, "not a continuation token of a gateway");
+                query.floor_after(&last.ok_or_else(why)?)
+            }
+            None => input.start_after.clone().unwrap_or_default().into_bytes(),
+        };
+        let (max, texts) = (query.max as i32, Texts::new(input.encoding_type.as_ref()));
+        let page = self.page(&input.bucket, query).await?;
+        let owner = (input.fetch_owner == Some(true)).then(|| self.owner());
+        Ok(ListObjectsV2Output {
+            key_count: Some((page.objects.len() + page.groups.len()) as i32),
+            contents: Some(texts.objects(&page, owner).collect()),
+            common_prefixes: texts.prefixes(&page.groups),
+            is_truncated: Some(page.more_after.is_some()),
+            next_continuation_token: page.more_after.map(hex::encode),
+            max_keys: Some(max),
+            prefix: texts.of(input.prefix.as_deref().or(Some(""))),
+            delimiter: texts.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
+            start_after: texts.of(input.start_after.as_deref()),
+            name: Some(input.bucket),
+            continuation_token: input.continuation_token,
+            encoding_type: input.encoding_type,
+            ..Default::default()
+        })
+    }
+
+    pub(crate) async fn list_v1(&self, input: ListObjectsInput) -> S3Result<ListObjectsOutput> {
+        let (mut query, marker) = (query!(input), input.marker.as_deref().unwrap_or_default());
+        query.floor = query.floor_after(marker);
+        let (max, texts) = (query.max as i32, Texts::new(input.encoding_type.as_ref()));
+        let page = self.page(&input.bucket, query).await?;
+        Ok(ListObjectsOutput {
+            contents: Some(texts.objects(&page, Some(self.owner())).collect()),
+            common_prefixes: texts.prefixes(&page.groups),
+            is_truncated: Some(page.more_after.is_some()),
+            next_marker: texts.of(page.more_after.as_deref()),
+            max_keys: Some(max),
+            prefix: texts.of(input.prefix.as_deref().or(Some(""))),
+            delimiter: texts.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
+            marker: texts.of(Some(marker)),
+            name: Some(input.bucket),
+            encoding_type: input.encoding_type,
+            ..Default::default()
+        })
+    }
+
+    /// Lists each object as its only version, for tools that empty a bucket that way.
+    pub(crate) async fn list_versions(
+        &self,
+        input: ListObjectVersionsInput,
+    ) -> S3Result<ListObjectVersionsOutput> {
+        let (mut query, marker) = (query!(input), input.key_marker.as_deref().unwrap_or_default());
+        query.floor = query.floor_after(marker);
+        let (max, texts) = (query.max as i32, Texts::new(input.encoding_type.as_ref()));
+        let page = self.page(&input.bucket, query).await?;
+        let versions = texts.objects(&page, Some(self.owner())).map(|object| {
+            let Object { key, e_tag, size, last_modified, owner, .. } = object;
+            let (is_latest, version_id) = (Some(true), Some(VERSION.into()));
+            ObjectVersion {
+                key,
+                e_tag,
+                size,
+                last_modified,
+                owner,
+                is_latest,
+                version_id,
+                ..Default::default()
+            }
+        });
+        Ok(ListObjectVersionsOutput {
+            versions: Some(versions.collect()),
+            common_prefixes: texts.prefixes(&page.groups),
+            is_truncated: Some(page.more_after.is_some()),
+            next_key_marker: texts.of(page.more_after.as_deref()),
+            next_version_id_marker: page.more_after.map(|_| VERSION.into()),
+            max_keys: Some(max),
+            prefix: texts.of(input.prefix.as_deref().or(Some(""))),
+            delimiter: texts.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
+            key_marker: texts.of(Some(marker)),
+            version_id_marker: input.version_id_marker,
+            name: Some(input.bucket),
+            encoding_type: input.encoding_type,
+            ..Default::default()
+        })
+    }
+
+    /// The cluster's own bucket, and the top-level folders whose names are those of buckets.
+    pub(crate) async fn list_buckets(
+        &self,
+        input: ListBucketsInput,
+    ) -> S3Result<ListBucketsOutput> {
+        let max = input.max_buckets.unwrap_or(BUCKETS_MAX).clamp(1, BUCKETS_MAX) as usize;
+        let after = input.continuation_token.unwrap_or_default();
+        let (own, prefix) =
+            (&self.gateway.buckets.own, input.prefix.as_deref().unwrap_or_default());
+        let is_asked = |name: &String| *name > after && name.starts_with(prefix);
+        let root = self.fs.getattr(InodeId::ROOT).await.map_err(of_client)?;
+        let mut found = Vec::from_iter(is_asked(own).then(|| (own.clone(), root)));
+        let mut next = Some(after.clone().into_bytes());
+        while let Some(from) = next.take().filter(|_| found.len() <= max + 1) {
+            let entries;
+            (entries, next) = self.entries(InodeId::ROOT, &from, PAGE_MAX as usize).await?;
+            found.extend(entries.into_iter().filter(|(name, attr)| {
+                let is_bucket =
+                    attr.kind == FileKind::Directory && s3s::path::check_bucket_name(name);
+                is_bucket && name != own && is_asked(name)
+            }));
+        }
+        found.sort_by(|a, b| a.0.cmp(&b.0));
+        let continuation_token = (found.len() > max).then(|| found[max - 1].0.clone());
+        let buckets = found.into_iter().take(max).map(|(name, attr)| Bucket {
+            name: Some(name),
+            // No read changes the atime, so it stays the time of the mkdir.
+            creation_date: Some(timestamp(attr.atime)),
+            ..Default::default()
+        });
+        let (buckets, owner) = (Some(buckets.collect()), Some(self.owner()));
+        Ok(ListBucketsOutput { buckets, continuation_token, owner, prefix: input.prefix })
+    }
+}

@@ -1,0 +1,299 @@
+//! The requests of a multipart upload, but for Complete (R129).
+
+use crate::access::Right;
+use crate::error::of_client;
+use crate::headers::{self, signed, tag, timestamp};
+use crate::listings::{Texts, page_size};
+use crate::put::Conditions;
+use crate::receive::{Received, Source, source_conditions};
+use crate::sums::{Algorithm, with_sum};
+use crate::tree::{Open, Tree};
+use crate::uploads::{Part, Target, Upload, no_such_upload};
+use crate::{lock, peers};
+use ebb_metaplane_protocol::object::Etag;
+use ebb_s3::{PART_BYTES_MIN, PART_NUMBER_MAX};
+use s3s::dto::{self, *};
+use s3s::{S3Request, S3Result, s3_error};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+/// How long a part waits for the length of part 1, which clients send at the same time.
+const FIRST_PATIENCE: Duration = Duration::from_millis(250);
+
+pub(crate) fn part_tag(part: &Received) -> ETag {
+    tag(Etag { hash: part.md5, parts: 0 })
+}
+
+/// The range `bytes=FIRST-LAST` of a source with `size` bytes.
+fn copied_range(text: Option<&str>, size: u64) -> S3Result<std::ops::Range<u64>> {
+    match text.map(Range::parse) {
+        None => Ok(0..size),
+        Some(Ok(Range::Int { first, last: Some(last) })) if last < size => Ok(first..last + 1),
+        Some(Ok(Range::Int { last: Some(_), .. })) => {
+            Err(s3_error!(InvalidRange, "the source has {size} bytes"))
+        }
+        Some(_) => Err(s3_error!(InvalidArgument, "the range of a copy is bytes=FIRST-LAST")),
+    }
+}
+
+impl Upload {
+    /// Does something to a file of the upload, unless Complete or Abort has begun. The client
+    /// reports a failed write to only one caller, so a failure spoils the whole upload.
+    async fn while_open(
+        &self,
+        write: impl Future<Output = ebb_client::Result<()>>,
+    ) -> S3Result<()> {
+        let is_open = self.is_open.read().await;
+        if !*is_open || lock(&self.state).is_broken {
+            return Err(no_such_upload());
+        }
+        write.await.map_err(|e| {
+            lock(&self.state).is_broken = true;
+            of_client(e)
+        })
+    }
+
+    /// The distance between two parts. If part 1 is late, another part that is no last one says it.
+    async fn stride_for(&self, number: u16, length: u64) -> Option<u64> {
+        if number > 1 {
+            let mut stride = self.stride.subscribe();
+            let _ = tokio::time::timeout(FIRST_PATIENCE, stride.wait_for(Option::is_some)).await;
+        }
+        if number == 1 || length >= PART_BYTES_MIN {
+            self.stride.send_modify(|stride| *stride = stride.or(Some(length)));
+        }
+        *self.stride.borrow()
+    }
+}
+
+impl Tree {
+    pub(crate) fn target(&self, bucket: &str, key: &str) -> Target {
+        Target { user: self.caller.name.clone(), bucket: bucket.into(), key: key.into() }
+    }
+
+    /// An upload of the caller, who must still be allowed to write its object.
+    pub(crate) async fn upload(&self, id: &str, bucket: &str, key: &str) -> S3Result<Arc<Upload>> {
+        let path = self.path(bucket, key)?;
+        self.folders((path.split().0, path.of_bucket), Right::Write).await?;
+        self.gateway.uploads.get(id, &self.target(bucket, key))
+    }
+
+    pub(crate) async fn create_upload(
+        &self,
+        request: S3Request<CreateMultipartUploadInput>,
+    ) -> S3Result<CreateMultipartUploadOutput> {
+        let (headers, input) = (headers::of_request(&request.headers)?, request.input);
+        let path = self.path(&input.bucket, &input.key)?;
+        if path.is_marker {
+            return Err(s3_error!(InvalidRequest, "a key that ends in / can have no bytes"));
+        }
+        let algorithm = input.checksum_algorithm.as_ref().map(|a| Algorithm::of_name(a.as_str()));
+        let algorithm = algorithm.transpose()?;
+        let is_of_bytes = match &input.checksum_type {
+            Some(kind) => kind.as_str() == ChecksumType::FULL_OBJECT,
+            None => algorithm == Some(Algorithm::Crc64Nvme),
+        };
+        if is_of_bytes && algorithm.and_then(Algorithm::crc).is_none() {
+            return Err(s3_error!(InvalidRequest, "FULL_OBJECT needs a CRC"));
+        }
+        let upload = Upload {
+            target: self.target(&input.bucket, &input.key),
+            file: self.begin(&path, &Conditions::default()).await?,
+            path,
+            headers,
+            algorithm: algorithm.map(|algorithm| (algorithm, is_of_bytes)),
+            begun: SystemTime::now(),
+            aside: Default::default(),
+            stride: Default::default(),
+            is_open: true.into(),
+            state: Default::default(),
+            whole: Default::default(),
+        };
+        let id = peers::upload_id(&self.gateway.key, self.gateway.uploads.owner)?;
+        self.gateway.uploads.add(id.clone(), upload)?;
+        let kind = if is_of_bytes { ChecksumType::FULL_OBJECT } else { ChecksumType::COMPOSITE };
+        Ok(CreateMultipartUploadOutput {
+            bucket: Some(input.bucket),
+            key: Some(input.key),
+            upload_id: Some(id),
+            checksum_algorithm: input.checksum_algorithm,
+            checksum_type: algorithm.map(|_| ChecksumType::from_static(kind)),
+            ..Default::default()
+        })
+    }
+
+    /// Writes a part. Of two requests for one number, the one that ends last counts.
+    async fn write_part(
+        &self,
+        (id, upload): (&str, &Upload),
+        number: i32,
+        mut source: Source,
+    ) -> S3Result<Received> {
+        let number = u16::try_from(number).ok();
+        let number = number.filter(|number| (1..=PART_NUMBER_MAX).contains(&u32::from(*number)));
+        let number = number.ok_or_else(|| s3_error!(InvalidArgument, "parts are 1 to 10,000"))?;
+        let length = source.length.ok_or_else(|| s3_error!(MissingContentLength))?;
+        if let Some((algorithm, _)) = upload.algorithm
+            && *source.algorithm.get_or_insert(algorithm) != algorithm
+        {
+            return Err(s3_error!(InvalidRequest, "the upload's checksum is {}", algorithm.name()));
+        }
+        self.gateway.uploads.count_part(id, &self.caller.name)?;
+        let stride = upload.stride_for(number, length).await;
+        let place = lock(&upload.state).layout.place(number, length, stride);
+        let file: &Open = match place.is_aside {
+            true => {
+                let any = Conditions::default();
+                upload.aside.get_or_try_init(|| self.begin(&upload.path, &any)).await?
+            }
+            false => &upload.file,
+        };
+        while let Some((at, piece)) = source.next().await? {
+            upload.while_open(self.fs.write(file.handle, place.at + at, &piece)).await?;
+        }
+        let received = source.finish()?;
+        let durable = async {
+            self.fs.sync_data(file.handle).await?;
+            let part = Part { place, received: received.clone(), time: SystemTime::now() };
+            lock(&upload.state).parts.insert(number, part);
+            Ok(())
+        };
+        upload.while_open(durable).await.map(|()| received)
+    }
+
+    pub(crate) async fn put_part(
+        &self,
+        mut request: S3Request<UploadPartInput>,
+    ) -> S3Result<UploadPartOutput> {
+        let body = request.input.body.take();
+        let (source, input) = (Source::of_body(&request, body)?, request.input);
+        let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
+        let part = self.write_part((&input.upload_id, &upload), input.part_number, source).await?;
+        let output = UploadPartOutput { e_tag: Some(part_tag(&part)), ..Default::default() };
+        Ok(with_sum!(output, part.sum))
+    }
+
+    pub(crate) async fn copy_part(
+        &self,
+        request: S3Request<UploadPartCopyInput>,
+    ) -> S3Result<UploadPartCopyOutput> {
+        let input = &request.input;
+        let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
+        let (_, object) = self.copied(&request.headers, source_conditions!(input)).await?;
+        let range = copied_range(input.copy_source_range.as_deref(), object.size)?;
+        let source = Source::of_copy(self.pieces(&object, range.clone()), range.end - range.start)?;
+        let part = self.write_part((&input.upload_id, &upload), input.part_number, source).await?;
+        let result = CopyPartResult {
+            e_tag: Some(part_tag(&part)),
+            last_modified: Some(timestamp(object.attr.mtime)),
+            ..Default::default()
+        };
+        let copy_part_result = Some(with_sum!(result, part.sum));
+        Ok(UploadPartCopyOutput { copy_part_result, ..Default::default() })
+    }
+
+    pub(crate) async fn abort(&self, input: AbortMultipartUploadInput) -> S3Result<()> {
+        let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
+        // A Complete that runs decides first.
+        let _whole = upload.whole.lock().await;
+        self.gateway.uploads.get(&input.upload_id, &upload.target)?;
+        *upload.is_open.write().await = false;
+        self.gateway.uploads.end(&input.upload_id, None);
+        Ok(())
+    }
+
+    pub(crate) async fn list_parts(&self, input: ListPartsInput) -> S3Result<ListPartsOutput> {
+        let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
+        let (max, after) = (page_size(input.max_parts)?, input.part_number_marker.unwrap_or(0));
+        let state = lock(&upload.state);
+        let mut rest = state.parts.iter().filter(|(number, _)| i32::from(**number) > after);
+        let parts = rest.by_ref().take(max).map(|(number, part)| {
+            let listed = dto::Part {
+                part_number: Some((*number).into()),
+                e_tag: Some(part_tag(&part.received)),
+                size: Some(signed(part.received.size)),
+                last_modified: Some(part.time.into()),
+                ..Default::default()
+            };
+            with_sum!(listed, part.received.sum.as_ref().filter(|_| upload.algorithm.is_some()))
+        });
+        let parts: Vec<_> = parts.collect();
+        Ok(ListPartsOutput {
+            is_truncated: Some(rest.next().is_some()),
+            next_part_number_marker: parts.last().and_then(|part| part.part_number),
+            parts: Some(parts),
+            max_parts: Some(max as i32),
+            part_number_marker: Some(after),
+            owner: Some(self.owner()),
+            bucket: Some(input.bucket),
+            key: Some(input.key),
+            upload_id: Some(input.upload_id),
+            ..Default::default()
+        })
+    }
+
+    /// Lists the caller's uploads at this gateway.
+    pub(crate) async fn list_uploads(
+        &self,
+        input: ListMultipartUploadsInput,
+    ) -> S3Result<ListMultipartUploadsOutput> {
+        self.check_bucket(&input.bucket).await?;
+        let (max, texts) =
+            (page_size(input.max_uploads)?, Texts::new(input.encoding_type.as_ref()));
+        let query = crate::list::Query {
+            prefix: input.prefix.as_deref().unwrap_or_default(),
+            delimiter: input.delimiter.as_deref().unwrap_or_default(),
+            floor: Vec::new(),
+            max,
+        };
+        let marker = input.key_marker.as_deref().unwrap_or_default();
+        let (mut uploads, mut groups, mut last) = (Vec::new(), Vec::new(), None);
+        let mut is_truncated = false;
+        for (key, id, begun) in self.gateway.uploads.list(&self.caller.name, &input.bucket) {
+            let group = query.group_of(&key).map(str::to_owned);
+            let is_later = input.upload_id_marker.as_ref().is_some_and(|after| id > *after);
+            let is_new = match &group {
+                Some(group) => group.as_str() > marker && groups.last() != Some(group),
+                None => key.as_str() > marker || (key == marker && is_later),
+            };
+            let is_allowed = async {
+                let path = self.path(&input.bucket, &key)?;
+                self.folders((path.split().0, path.of_bucket), Right::Read).await
+            };
+            if !is_new || !key.starts_with(query.prefix) || is_allowed.await.is_err() {
+                continue;
+            }
+            is_truncated = uploads.len() + groups.len() >= max;
+            if is_truncated {
+                break;
+            }
+            last = Some((group.clone().unwrap_or_else(|| key.clone()), id.clone()));
+            match group {
+                Some(group) => groups.push(group),
+                None => uploads.push(MultipartUpload {
+                    key: texts.of(Some(&key)),
+                    upload_id: Some(id),
+                    initiated: Some(begun.into()),
+                    owner: Some(self.owner()),
+                    ..Default::default()
+                }),
+            }
+        }
+        let (next_key, next_upload_id_marker) = last.filter(|_| is_truncated).unzip();
+        Ok(ListMultipartUploadsOutput {
+            uploads: Some(uploads),
+            common_prefixes: texts.prefixes(&groups),
+            is_truncated: Some(is_truncated),
+            next_key_marker: texts.of(next_key.as_deref()),
+            next_upload_id_marker,
+            max_uploads: Some(max as i32),
+            prefix: texts.of(input.prefix.as_deref()),
+            delimiter: texts.of(input.delimiter.as_deref()),
+            key_marker: texts.of(Some(marker)),
+            upload_id_marker: input.upload_id_marker,
+            bucket: Some(input.bucket),
+            encoding_type: input.encoding_type,
+            ..Default::default()
+        })
+    }
+}

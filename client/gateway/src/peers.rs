@@ -1,0 +1,99 @@
+//! Passes the requests of a multipart upload on to the gateway that began it (R129).
+//!
+//! The upload's id names that gateway, under a MAC: else a client could have a gateway call any
+//! address. The request goes on unchanged, within the cluster's TLS, and the owner checks it.
+
+use crate::server::Gateway;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_rpc::tls::{client_config, public_key};
+use hyper::body::Incoming;
+use hyper::header::EXPECT;
+use hyper_util::rt::TokioIo;
+use s3s::{Body, HttpResponse, S3Result, s3_error};
+use std::io::{Error, ErrorKind};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+use tokio::net::TcpStream;
+
+/// Time to reach another gateway.
+const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+const PURPOSE: &[u8] = b"ebb-gateway-upload";
+
+/// A new id for an upload of the gateway at `owner`. It begins with a letter, so that no program
+/// takes it for an option.
+pub(crate) fn upload_id(key: &ClusterKey, owner: SocketAddr) -> S3Result<String> {
+    let mut random = [0; 12];
+    getrandom::fill(&mut random).map_err(|e| s3_error!(InternalError, "no random bytes: {e}"))?;
+    let signed = [b"1", &random[..], owner.to_string().as_bytes()].concat();
+    Ok(BASE64.encode([&signed[..], &key.sign(&[PURPOSE, &signed])].concat()))
+}
+
+fn owner_of(key: &ClusterKey, id: &str) -> Option<SocketAddr> {
+    let bytes = BASE64.decode(id).ok()?;
+    let (signed, mac) = bytes.split_last_chunk()?;
+    key.verify(&[PURPOSE, signed], mac).then_some(())?;
+    str::from_utf8(signed.get(13..)?).ok()?.parse().ok()
+}
+
+/// The other gateway that has the upload of a request.
+pub(crate) fn owner(gateway: &Gateway, uri: &hyper::Uri) -> Option<SocketAddr> {
+    let mut query = form_urlencoded::parse(uri.query()?.as_bytes());
+    let (_, id) = query.find(|(name, _)| name == "uploadId")?;
+    owner_of(&gateway.key, &id).filter(|owner| *owner != gateway.uploads.owner)
+}
+
+pub(crate) async fn pass_on(
+    key: &ClusterKey,
+    owner: SocketAddr,
+    mut request: hyper::Request<Incoming>,
+) -> S3Result<HttpResponse> {
+    // This gateway asks the client for the body. The header stays if it is signed.
+    let signed = request.headers().get(hyper::header::AUTHORIZATION);
+    if !signed.and_then(|value| value.to_str().ok()).is_some_and(|text| text.contains("expect")) {
+        request.headers_mut().remove(EXPECT);
+    }
+    let connect = async {
+        let stream = TcpStream::connect(owner).await?;
+        stream.set_nodelay(true)?;
+        let tls = tokio_rustls::TlsConnector::from(client_config(public_key(key))?);
+        // rustls needs a name. An address is not sent.
+        tls.connect(Ipv4Addr::UNSPECIFIED.into(), stream).await
+    };
+    let reply = async {
+        let stream = TokioIo::new(tokio::time::timeout(CONNECT_PATIENCE, connect).await??);
+        let mut builder = hyper::client::conn::http1::Builder::new();
+        let begun = builder.max_buf_size(128 << 10).handshake(stream).await;
+        let (mut sender, connection) = begun.map_err(Error::other)?;
+        tokio::spawn(connection);
+        sender.send_request(request).await.map_err(Error::other)
+    };
+    match reply.await {
+        Ok(reply) => Ok(reply.map(Body::from)),
+        Err(e) if e.kind() == ErrorKind::ConnectionRefused => {
+            Err(s3_error!(NoSuchUpload, "the upload has ended with its gateway: begin it again"))
+        }
+        Err(e) => Err(s3_error!(ServiceUnavailable, "the upload's gateway doesn't answer: {e}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_id_of_this_cluster_names_a_gateway() {
+        let (key, owner) = (ClusterKey::new([1; 32]), "[::1]:9000".parse().expect("an address"));
+        let id = upload_id(&key, owner).expect("an id");
+        assert_eq!(owner_of(&key, &id), Some(owner));
+        assert_eq!(owner_of(&ClusterKey::new([2; 32]), &id), None);
+        let bytes = BASE64.decode(&id).expect("base64");
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1;
+            assert_eq!(owner_of(&key, &BASE64.encode(changed)), None, "{at}");
+            assert_eq!(owner_of(&key, &BASE64.encode(&bytes[..at])), None, "{at}");
+        }
+    }
+}

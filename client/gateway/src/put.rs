@@ -1,0 +1,230 @@
+//! PUT and copy: the bytes go into a file without a name, which gets its name when they are checked
+//! and durable (R128). So no client sees a part of an object, and a failed request changes nothing.
+
+use crate::access::Right;
+use crate::error::{clash, contended, is_gone, of_client};
+use crate::headers::{self, etag_of, new_object, signed, sum_of, tag, timestamp};
+use crate::keys::Path;
+use crate::receive::{Source, source_conditions};
+use crate::sums::{Algorithm, Sum, with_sum};
+use crate::tree::{ATTEMPTS, Open, Tree, owner_in, pause};
+use ebb_client::{Attr, ClientError, FileKind, Replace, SetAttr, TimeChange};
+use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::object::{Deleted, Etag, Headers, NewObject};
+use ebb_s3::server::conditions::check_write;
+use s3s::dto::*;
+use s3s::{S3Error, S3Request, S3Result, s3_error};
+use std::sync::Arc;
+
+/// What must be true of the object that a new one replaces.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Conditions {
+    pub(crate) if_match: Option<ETagCondition>,
+    pub(crate) if_none_match: Option<ETagCondition>,
+}
+
+impl Conditions {
+    /// Checks them. Returns what the log must find, so that they still hold then.
+    pub(crate) fn check(&self, found: Option<&Attr>) -> S3Result<Replace> {
+        if self.if_match.is_none() && self.if_none_match.is_none() {
+            return Ok(Replace::Any);
+        }
+        let etag = found.map(|attr| etag_of(attr).to_string());
+        check_write(etag.as_deref(), self.if_match.as_ref(), self.if_none_match.as_ref())?;
+        Ok(found.map_or(Replace::Nothing, |attr| Replace::Version(attr.inode, attr.ctime)))
+    }
+}
+
+/// Runs a change to its end, also if the request's client leaves.
+pub(crate) async fn to_the_end<T: Send + 'static>(
+    change: impl Future<Output = S3Result<T>> + Send + 'static,
+) -> S3Result<T> {
+    tokio::spawn(change).await.map_err(S3Error::internal_error)?
+}
+
+impl Tree {
+    /// Checks that an object may be put, and makes its file. Its folders need not exist yet.
+    pub(crate) async fn begin(&self, path: &Path, conditions: &Conditions) -> S3Result<Arc<Open>> {
+        for attempt in 0..ATTEMPTS {
+            pause(attempt).await;
+            let (folders, found) = self.find(path, Right::Write).await?;
+            conditions.check(found.as_ref())?;
+            if folders.is_blocked {
+                return Err(clash());
+            }
+            let name = path.names.get(folders.above.len()).cloned().unwrap_or_default();
+            let fs = self.fs.clone();
+            let making = async move { fs.begin_object(&folders.dir, name.as_bytes()).await };
+            match Open::by(&self.fs, making).await {
+                Err(e) if is_gone(&e) => {}
+                made => return made.map(|(file, _)| file).map_err(of_client),
+            }
+        }
+        Err(contended())
+    }
+
+    /// Gives a file its name. In a write-through folder this waits for the bucket (R109).
+    pub(crate) async fn publish(
+        &self,
+        (file, object): (&Open, &NewObject),
+        path: &Path,
+        conditions: &Conditions,
+    ) -> S3Result<Attr> {
+        let published = self.name(file, object, path, conditions).await;
+        if published.is_err() {
+            self.prune(path).await;
+        }
+        published
+    }
+
+    async fn name(
+        &self,
+        file: &Open,
+        object: &NewObject,
+        path: &Path,
+        conditions: &Conditions,
+    ) -> S3Result<Attr> {
+        let (_, name) = path.split();
+        for attempt in 0..ATTEMPTS {
+            pause(attempt).await;
+            let (folders, found) = self.find(path, Right::Write).await?;
+            let replace = conditions.check(found.as_ref())?;
+            let dir = match folders.above.len() + 1 == path.names.len() {
+                true => folders.dir,
+                false => self.make_folders((path.split().0, path.of_bucket)).await?,
+            };
+            let (place, owner) = ((dir.inode, name), owner_in(&dir, FileKind::File));
+            match self.fs.name_object(file.handle, place, owner, (replace, object)).await {
+                // Another request has changed the object, or removed the folder.
+                Err(ClientError::Fs(FsError::Exists | FsError::NotFound)) => {}
+                // A folder that was left without keys is in no one's way.
+                Err(ClientError::Fs(FsError::IsDirectory)) => {
+                    match self.fs.delete(dir.inode, name, Deleted::Implied).await {
+                        Err(e) if !is_gone(&e) => return Err(clash()),
+                        _ => {}
+                    }
+                }
+                named => return named.map_err(of_client),
+            }
+        }
+        Err(contended())
+    }
+
+    /// Makes a folder with a marker, or gives one its marker.
+    pub(crate) async fn put_marker(&self, path: &Path, conditions: &Conditions) -> S3Result<Attr> {
+        for attempt in 0..ATTEMPTS {
+            pause(attempt).await;
+            let (folders, found) = self.find(path, Right::Write).await?;
+            conditions.check(found.as_ref())?;
+            if folders.is_blocked {
+                return Err(clash());
+            }
+            if let Some(marker) = found {
+                return Ok(marker);
+            }
+            // A mkdir would give the folder above a marker, too.
+            let dir = self.make_folders((&path.names, path.of_bucket)).await?;
+            let set = SetAttr { mtime: Some(TimeChange::Now), ..SetAttr::default() };
+            let made = self.fs.setattr(dir.inode, set).await;
+            match made {
+                Err(e) if is_gone(&e) => {}
+                made => return made.map_err(of_client),
+            }
+        }
+        Err(contended())
+    }
+
+    async fn store(
+        self,
+        path: Path,
+        (mut source, headers): (Source, Headers),
+        conditions: Conditions,
+    ) -> S3Result<(Attr, Etag, Option<Sum>)> {
+        if path.is_marker {
+            while let Some((_, piece)) = source.next().await? {
+                if !piece.is_empty() {
+                    return Err(s3_error!(
+                        InvalidRequest,
+                        "a key that ends in / can have no bytes"
+                    ));
+                }
+            }
+            let sum = source.finish()?.sum;
+            let marker = self.put_marker(&path, &conditions).await?;
+            return Ok((marker.clone(), etag_of(&marker), sum));
+        }
+        let file = self.begin(&path, &conditions).await?;
+        while let Some((at, piece)) = source.next().await? {
+            self.fs.write(file.handle, at, &piece).await.map_err(of_client)?;
+        }
+        let received = source.finish()?;
+        let etag = Etag { hash: received.md5, parts: 0 };
+        let object = new_object(headers, etag, received.sum.as_ref(), &[]);
+        let naming = async move { self.publish((&file, &object), &path, &conditions).await };
+        Ok((to_the_end(naming).await?, etag, received.sum))
+    }
+
+    pub(crate) async fn put(
+        self,
+        mut request: S3Request<PutObjectInput>,
+    ) -> S3Result<PutObjectOutput> {
+        let body = request.input.body.take();
+        let content = (Source::of_body(&request, body)?, headers::of_request(&request.headers)?);
+        let PutObjectInput { bucket, key, if_match, if_none_match, .. } = request.input;
+        let (path, conditions) =
+            (self.path(&bucket, &key)?, Conditions { if_match, if_none_match });
+        let (attr, etag, sum) = self.store(path, content, conditions).await?;
+        let output = PutObjectOutput {
+            e_tag: Some(tag(etag)),
+            size: Some(signed(crate::read::size_of(&attr))),
+            checksum_type: sum.as_ref().map(|sum| ChecksumType::from_static(sum.kind())),
+            ..Default::default()
+        };
+        Ok(with_sum!(output, sum))
+    }
+
+    pub(crate) async fn copy(
+        self,
+        request: S3Request<CopyObjectInput>,
+    ) -> S3Result<CopyObjectOutput> {
+        let input = &request.input;
+        let path = self.path(&input.bucket, &input.key)?;
+        let (from, object) = self.copied(&request.headers, source_conditions!(input)).await?;
+        let asked = headers::of_request(&request.headers)?;
+        let headers = match input.metadata_directive.as_ref().map(MetadataDirective::as_str) {
+            Some(MetadataDirective::REPLACE) => asked,
+            _ if from.names == path.names => {
+                return Err(s3_error!(
+                    InvalidRequest,
+                    "a copy to itself must replace the metadata"
+                ));
+            }
+            _ => Headers::clone(&object.headers),
+        };
+        let mut source = Source::of_copy(self.pieces(&object, 0..object.size), object.size)?;
+        source.algorithm = match &input.checksum_algorithm {
+            Some(name) => Some(Algorithm::of_name(name.as_str())?),
+            None => sum_of(&object.headers).map(|sum| sum.algorithm),
+        };
+        // The input of s3s lacks these two.
+        let condition = |name: &str| {
+            let value = request.headers.get(name).map(|value| value.as_bytes());
+            let parsed = value.map(ETagCondition::parse_http_header).transpose();
+            parsed.map_err(|_| s3_error!(InvalidArgument, "{name} is an etag or *"))
+        };
+        let conditions = Conditions {
+            if_match: condition("if-match")?,
+            if_none_match: condition("if-none-match")?,
+        };
+        let (attr, etag, sum) = self.store(path, (source, headers), conditions).await?;
+        let result = CopyObjectResult {
+            e_tag: Some(tag(etag)),
+            last_modified: Some(timestamp(attr.mtime)),
+            ..Default::default()
+        };
+        Ok(CopyObjectOutput {
+            copy_object_result: Some(with_sum!(result, sum)),
+            ..Default::default()
+        })
+    }
+}

@@ -1,0 +1,183 @@
+//! Takes the bytes of a request, or of a copy's source, and checks what the client says of them
+//! (R128). Nothing is held here: each piece goes into the client's buffer, which has a limit.
+
+use crate::error::of_client;
+use crate::front::Intake;
+use crate::get::check_version;
+use crate::headers::etag_of;
+use crate::read::{Object, Pieces};
+use crate::sums::{Algorithm, Hasher, Sum};
+use crate::tree::Tree;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use ebb_s3::server::conditions::ReadConditions;
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
+use md5::{Digest, Md5};
+use s3s::dto::{CopySource, StreamingBlob};
+use s3s::{S3ErrorCode, S3Request, S3Result, TrailingHeaders, s3_error};
+
+/// S3's own limit for one PUT, part or copy.
+const BODY_BYTES_MAX: u64 = 5 << 30;
+
+/// Bytes that are about to be written, and what must be true of them.
+pub(crate) struct Source {
+    pieces: BoxStream<'static, S3Result<Bytes>>,
+    pub(crate) length: Option<u64>,
+    /// The checksum to compute.
+    pub(crate) algorithm: Option<Algorithm>,
+    md5: Option<Vec<u8>>,
+    /// The checksum in a header.
+    sum: Option<String>,
+    /// There if the client has announced a trailer.
+    trailers: Option<Option<TrailingHeaders>>,
+    intake: Option<Intake>,
+    /// The state of the checks.
+    size: u64,
+    digest: Md5,
+    hasher: Option<Hasher>,
+}
+
+/// The bytes have arrived, and are as the client said.
+#[derive(Clone, Debug)]
+pub(crate) struct Received {
+    pub(crate) size: u64,
+    pub(crate) md5: [u8; 16],
+    pub(crate) sum: Option<Sum>,
+}
+
+fn too_large() -> s3s::S3Error {
+    s3_error!(EntityTooLarge, "one request may have 5 GiB: use a multipart upload")
+}
+
+impl Source {
+    fn new(pieces: BoxStream<'static, S3Result<Bytes>>, length: Option<u64>) -> S3Result<Self> {
+        if length.is_some_and(|length| length > BODY_BYTES_MAX) {
+            return Err(too_large());
+        }
+        let (algorithm, md5, sum, trailers, intake, size, digest, hasher) = Default::default();
+        Ok(Self { pieces, length, algorithm, md5, sum, trailers, intake, size, digest, hasher })
+    }
+
+    pub(crate) fn of_copy(pieces: Pieces, length: u64) -> S3Result<Self> {
+        Self::new(pieces.map_err(of_client).boxed(), Some(length))
+    }
+
+    pub(crate) fn of_body<T>(
+        request: &S3Request<T>,
+        body: Option<StreamingBlob>,
+    ) -> S3Result<Self> {
+        let headers = &request.headers;
+        let text = |name: &str| headers.get(name).map(|v| v.to_str().unwrap_or("?").to_owned());
+        let is_chunked = request.trailing_headers.is_some();
+        if !is_chunked && headers.contains_key("x-amz-decoded-content-length") {
+            return Err(s3_error!(InvalidRequest, "this kind of signature allows no aws-chunked"));
+        }
+        let length =
+            text(if is_chunked { "x-amz-decoded-content-length" } else { "content-length" });
+        let length = length.map(|text| text.parse().map_err(|_| s3_error!(InvalidArgument)));
+        let pieces = futures::stream::iter(body).flatten();
+        let pieces = pieces.map_err(|e| match e.to_string() {
+            why if why.contains("Sha256Mismatch") => crate::error::own(
+                hyper::StatusCode::BAD_REQUEST,
+                "XAmzContentSHA256Mismatch",
+                "the body does not match its x-amz-content-sha256".into(),
+            ),
+            why if why.contains("SignatureMismatch") => s3_error!(SignatureDoesNotMatch),
+            why => s3_error!(IncompleteBody, "the body is not complete: {why}"),
+        });
+        let md5 = text("content-md5").map(|text| {
+            let md5 = BASE64.decode(text).ok().filter(|md5| md5.len() == 16);
+            md5.ok_or_else(|| s3_error!(InvalidDigest, "Content-MD5 is 16 bytes in base64"))
+        });
+        let algorithm = Algorithm::of_request(headers)?;
+        let has_trailer = headers.contains_key("x-amz-trailer") && algorithm.is_some();
+        Ok(Self {
+            algorithm,
+            md5: md5.transpose()?,
+            sum: algorithm.and_then(|algorithm| text(algorithm.header())),
+            trailers: has_trailer.then(|| request.trailing_headers.clone()),
+            intake: request.extensions.get().cloned(),
+            ..Self::new(pieces.boxed(), length.transpose()?)?
+        })
+    }
+
+    /// The next piece and its offset. No piece reaches beyond the declared length.
+    pub(crate) async fn next(&mut self) -> S3Result<Option<(u64, Bytes)>> {
+        let Some(piece) = self.pieces.try_next().await? else { return Ok(None) };
+        let at = self.size;
+        self.size += piece.len() as u64;
+        match self.length {
+            Some(length) if self.size > length => {
+                return Err(s3_error!(IncompleteBody, "the body is longer than declared"));
+            }
+            None if self.size > BODY_BYTES_MAX => return Err(too_large()),
+            _ => {}
+        }
+        self.intake.iter().for_each(|intake| intake.taken(piece.len()));
+        self.digest.update(&piece);
+        if let Some(algorithm) = self.algorithm {
+            self.hasher.get_or_insert_with(|| Hasher::new(algorithm)).update(&piece);
+        }
+        Ok(Some((at, piece)))
+    }
+
+    /// Checks the bytes, after the last piece.
+    pub(crate) fn finish(self) -> S3Result<Received> {
+        let (size, md5): (_, [u8; 16]) = (self.size, self.digest.finalize().into());
+        if let Some(length) = self.length.filter(|length| *length != size) {
+            return Err(s3_error!(IncompleteBody, "the body has {size} bytes, not {length}"));
+        }
+        if self.md5.is_some_and(|claimed| claimed != md5) {
+            return Err(s3_error!(BadDigest, "the body does not match its Content-MD5"));
+        }
+        let sum = self.hasher.or(self.algorithm.map(Hasher::new)).map(Hasher::finish);
+        if let Some(Sum { algorithm, text }) = &sum {
+            let name = algorithm.header();
+            // A trailer that was announced and is missing matches nothing.
+            let in_trailer = self.trailers.map(|trailers| {
+                let trailers = trailers.and_then(|trailers| trailers.take()).unwrap_or_default();
+                trailers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default().to_owned()
+            });
+            if [self.sum, in_trailer].iter().flatten().any(|claimed| claimed != text) {
+                return Err(s3_error!(BadDigest, "the body does not match its {name}"));
+            }
+        }
+        Ok(Received { size, md5, sum })
+    }
+}
+
+/// The conditions on the source, from the input of a copy or of a part's copy.
+macro_rules! source_conditions {
+    ($input:expr) => {
+        ebb_s3::server::conditions::ReadConditions {
+            if_match: $input.copy_source_if_match.as_ref(),
+            if_none_match: $input.copy_source_if_none_match.as_ref(),
+            if_modified_since: $input.copy_source_if_modified_since.as_ref(),
+            if_unmodified_since: $input.copy_source_if_unmodified_since.as_ref(),
+        }
+    };
+}
+pub(crate) use source_conditions;
+
+impl Tree {
+    /// Opens the source of a copy. The caller must be allowed to read it (R126).
+    pub(crate) async fn copied(
+        &self,
+        request: &hyper::HeaderMap,
+        conditions: ReadConditions<'_>,
+    ) -> S3Result<(crate::keys::Path, Object)> {
+        // As in S3, and unlike in s3s, a plus stands for a space. s5cmd relies on it.
+        let text = request.get("x-amz-copy-source").and_then(|value| value.to_str().ok());
+        let source = CopySource::parse(&text.unwrap_or_default().replace('+', "%20"));
+        let Ok(CopySource::Bucket { bucket, key, version_id }) = &source else {
+            return Err(s3_error!(NotImplemented, "the source of a copy is BUCKET/KEY"));
+        };
+        check_version(version_id.as_deref())?;
+        let path = self.path(bucket, key)?;
+        let object = self.object(&path, true).await?;
+        let etag = etag_of(&object.attr).to_string();
+        conditions.check(&etag, object.attr.mtime.0, S3ErrorCode::PreconditionFailed)?;
+        Ok((path, object))
+    }
+}

@@ -1,0 +1,199 @@
+//! Starts and stops a gateway, and has the state that its requests share.
+
+use crate::access::Access;
+use crate::certificate::Certificate;
+use crate::config::GatewayConfig;
+use crate::error::of_client;
+use crate::front::Front;
+use crate::headers::KnownHeaders;
+use crate::keys::Buckets;
+use crate::uploads::Uploads;
+use ebb_client::{Cluster, FileSystem};
+use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_s3::server::port::{self, Port};
+use s3s::S3Result;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::sync::{OnceCell, Semaphore, watch};
+use tokio::task::JoinSet;
+
+/// Connections of S3 clients.
+const CONNECTIONS_MAX: usize = 1_024;
+/// Connections of other gateways.
+const PEER_CONNECTIONS_MAX: usize = 256;
+/// Connections that wait to be accepted.
+const BACKLOG: u32 = 4_096;
+/// Bytes that all GETs and copies together read ahead.
+const AHEAD_BYTES_MAX: usize = 64 << 20;
+/// Bytes that are received, and not acknowledged by a node yet.
+const WRITTEN_BYTES_MAX: usize = 32 << 20;
+/// Time for the end of the session, at a stop. After `ebb down` no server may answer.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
+/// Pause between two looks for uploads that nobody continues.
+const SWEEP: Duration = Duration::from_secs(60);
+
+/// Why a gateway does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A key of the configuration has a bad value.
+    #[error("{0}")]
+    Config(String),
+    /// A port can't be used.
+    #[error(
+        "cannot listen on {address}: {source}; choose an address of this machine, and a free port (0 for any)"
+    )]
+    Listen {
+        /// The wanted address.
+        address: SocketAddr,
+        /// What the system said.
+        source: std::io::Error,
+    },
+}
+
+/// The state that all requests share.
+pub(crate) struct Gateway {
+    pub(crate) key: ClusterKey,
+    meta: Vec<String>,
+    label: String,
+    fs: OnceCell<FileSystem>,
+    pub(crate) access: Access,
+    pub(crate) buckets: Buckets,
+    pub(crate) headers: KnownHeaders,
+    pub(crate) uploads: Uploads,
+    /// One permit for each byte that may be read ahead.
+    pub(crate) ahead: Arc<Semaphore>,
+}
+
+impl Gateway {
+    /// The session begins with the first request, so that an unused gateway costs the cluster
+    /// nothing, and starts while the cluster doesn't answer.
+    pub(crate) async fn fs(&self) -> S3Result<&FileSystem> {
+        let connect = || async {
+            let config = ebb_client::Config {
+                lease_metadata: true,
+                write_buffer_bytes: WRITTEN_BYTES_MAX,
+                ..Default::default()
+            };
+            let cluster =
+                Cluster::connect(self.meta.clone(), self.key.clone(), &self.label, config);
+            Ok(FileSystem::new(&cluster.await?))
+        };
+        match self.fs.get() {
+            Some(fs) => Ok(fs),
+            None => Box::pin(self.fs.get_or_try_init(connect)).await.map_err(of_client),
+        }
+    }
+}
+
+/// A running gateway. Dropping it closes its connections.
+pub struct Server {
+    gateway: Arc<Gateway>,
+    address: SocketAddr,
+    stop: watch::Sender<bool>,
+    tasks: JoinSet<()>,
+}
+
+fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
+    let bind = || {
+        let socket = match address {
+            SocketAddr::V4(_) => tokio::net::TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => tokio::net::TcpSocket::new_v6()?,
+        };
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        let local = socket.local_addr()?;
+        Ok((socket.listen(BACKLOG)?, local))
+    };
+    bind().map_err(|source| StartError::Listen { address, source })
+}
+
+/// The address at which other gateways reach this one.
+async fn advertised(config: &GatewayConfig) -> std::io::Result<IpAddr> {
+    let own = config.advertise.unwrap_or(config.listen.ip());
+    let Some(meta) = config.meta.first().filter(|_| own.is_unspecified()) else { return Ok(own) };
+    // This sends nothing: it only chooses a route.
+    let socket = UdpSocket::bind((own, 0)).await?;
+    socket.connect(meta).await?;
+    Ok(socket.local_addr()?.ip().to_canonical())
+}
+
+impl Server {
+    /// Starts to serve on the current tokio runtime.
+    pub async fn start(config: GatewayConfig) -> Result<Self, StartError> {
+        let bad = StartError::Config;
+        let file = config.key_file.display();
+        let key = std::fs::read_to_string(&config.key_file).map_err(|e| e.to_string());
+        let key = key.and_then(|text| ClusterKey::from_hex(&text).map_err(|e| e.to_string()));
+        let key = key.map_err(|e| bad(format!("key_file {file}: {e}")))?;
+        let buckets = Buckets::of_url(&config.bucket).ok_or_else(|| {
+            bad(format!("bucket {:?} is not s3://BUCKET[/PREFIX]", config.bucket))
+        })?;
+        if config.meta.is_empty() {
+            return Err(bad("meta is empty: give the metadata servers, host:port".into()));
+        }
+        let certificate = match (config.certificate_file.clone(), config.private_key_file.clone()) {
+            (Some(chain), Some(private)) => Some(Certificate::load(chain, private).map_err(bad)?),
+            (None, None) => None,
+            _ => {
+                return Err(bad("give both certificate_file and private_key_file, or none".into()));
+            }
+        };
+        let own = advertised(&config).await;
+        let own = own.map_err(|e| bad(format!("no route to the metadata servers: {e}")))?;
+        let (clients, address) = listen(config.listen)?;
+        let within = if config.advertise.is_some() { config.listen.ip() } else { own };
+        let within = if within.is_loopback() { own } else { within };
+        let (peers, peer_address) = listen((within, config.peer_port).into())?;
+        let gateway = Arc::new(Gateway {
+            meta: config.meta,
+            label: format!("gateway at {address}"),
+            fs: OnceCell::new(),
+            access: Access::new(&key),
+            buckets,
+            headers: KnownHeaders::default(),
+            uploads: Uploads::new((own, peer_address.port()).into()),
+            ahead: Arc::new(Semaphore::new(AHEAD_BYTES_MAX)),
+            key,
+        });
+        let front = Front::new(Arc::clone(&gateway), config.domain);
+        let of_cluster = ebb_rpc::tls::server_config(&gateway.key);
+        let mut for_clients =
+            Port { answer: front.answer(true), connections_max: CONNECTIONS_MAX, tls: None };
+        if let Some(certificate) = certificate {
+            for_clients.tls = Some(Box::new(move || certificate.config()));
+        }
+        let for_peers = Port {
+            answer: front.answer(false),
+            connections_max: PEER_CONNECTIONS_MAX,
+            tls: Some(Box::new(move || Arc::clone(&of_cluster))),
+        };
+        let (stop, mut stopped) = watch::channel(false);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(port::serve(clients, for_clients, stopped.clone()));
+        tasks.spawn(port::serve(peers, for_peers, stopped.clone()));
+        let swept = Arc::clone(&gateway);
+        tasks.spawn(async move {
+            while tokio::time::timeout(SWEEP, stopped.changed()).await.is_err() {
+                swept.uploads.sweep();
+            }
+        });
+        Ok(Self { gateway, address, stop, tasks })
+    }
+
+    /// The address for S3 clients.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Finishes the requests in progress, and ends the session with its unfinished uploads.
+    pub async fn shutdown(mut self) {
+        let _ = self.stop.send(true);
+        while self.tasks.join_next().await.is_some() {}
+        if let Some(fs) = self.gateway.fs.get() {
+            // Each PUT that was answered is durable, and a session that stays expires.
+            let _ = tokio::time::timeout(CLOSE_PATIENCE, fs.cluster().close()).await;
+        }
+    }
+}

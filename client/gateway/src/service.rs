@@ -1,0 +1,199 @@
+//! The operations of S3 that the gateway has. All others return NotImplemented, the default of s3s.
+//!
+//! Each one begins with [`Tree::of`], which finds its caller.
+
+use crate::keys::Path;
+use crate::put::Conditions;
+use crate::server::Gateway;
+use crate::tree::Tree;
+use s3s::dto::*;
+use s3s::{S3, S3Request, S3Response, S3Result};
+use std::sync::Arc;
+
+pub(crate) struct Service(pub(crate) Arc<Gateway>);
+
+type Reply<T> = S3Result<S3Response<T>>;
+
+fn empty<T: Default>((): ()) -> S3Response<T> {
+    S3Response::new(T::default())
+}
+
+#[async_trait::async_trait]
+impl S3 for Service {
+    async fn list_buckets(&self, request: S3Request<ListBucketsInput>) -> Reply<ListBucketsOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.list_buckets(request.input).await.map(S3Response::new)
+    }
+
+    async fn create_bucket(
+        &self,
+        request: S3Request<CreateBucketInput>,
+    ) -> Reply<CreateBucketOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        let bucket = request.input.bucket;
+        let location = Some(format!("/{bucket}"));
+        // As in S3's first region, it is no error if the caller has the bucket already.
+        if tree.check_bucket(&bucket).await.is_err() {
+            if bucket.contains(".-") || bucket.contains("-.") {
+                return Err(s3s::s3_error!(InvalidBucketName, "a hyphen can't be beside a period"));
+            }
+            let path = Path { names: vec![bucket], of_bucket: 0, is_marker: true };
+            tree.put_marker(&path, &Conditions::default()).await?;
+        }
+        Ok(S3Response::new(CreateBucketOutput { location }))
+    }
+
+    async fn head_bucket(&self, request: S3Request<HeadBucketInput>) -> Reply<HeadBucketOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.check_bucket(&request.input.bucket).await.map(empty)
+    }
+
+    async fn get_bucket_location(
+        &self,
+        request: S3Request<GetBucketLocationInput>,
+    ) -> Reply<GetBucketLocationOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.check_bucket(&request.input.bucket).await.map(empty)
+    }
+
+    async fn get_bucket_versioning(
+        &self,
+        request: S3Request<GetBucketVersioningInput>,
+    ) -> Reply<GetBucketVersioningOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.check_bucket(&request.input.bucket).await.map(empty)
+    }
+
+    async fn delete_bucket(
+        &self,
+        request: S3Request<DeleteBucketInput>,
+    ) -> Reply<DeleteBucketOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.delete_bucket(&request.input.bucket).await.map(empty)
+    }
+
+    async fn list_objects(&self, request: S3Request<ListObjectsInput>) -> Reply<ListObjectsOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.list_v1(request.input).await.map(S3Response::new)
+    }
+
+    async fn list_objects_v2(
+        &self,
+        request: S3Request<ListObjectsV2Input>,
+    ) -> Reply<ListObjectsV2Output> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.list_v2(request.input).await.map(S3Response::new)
+    }
+
+    async fn list_object_versions(
+        &self,
+        request: S3Request<ListObjectVersionsInput>,
+    ) -> Reply<ListObjectVersionsOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.list_versions(request.input).await.map(S3Response::new)
+    }
+
+    async fn get_object(&self, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.get(request).await
+    }
+
+    async fn head_object(&self, request: S3Request<HeadObjectInput>) -> Reply<HeadObjectOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.head(request).await
+    }
+
+    async fn get_object_attributes(
+        &self,
+        request: S3Request<GetObjectAttributesInput>,
+    ) -> Reply<GetObjectAttributesOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.attributes(request.input).await.map(S3Response::new)
+    }
+
+    async fn get_object_tagging(
+        &self,
+        request: S3Request<GetObjectTaggingInput>,
+    ) -> Reply<GetObjectTaggingOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        // The AWS CLI asks before it copies a large object.
+        tree.object(&tree.path(&request.input.bucket, &request.input.key)?, false).await?;
+        Ok(empty(()))
+    }
+
+    async fn put_object(&self, request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.put(request).await.map(S3Response::new)
+    }
+
+    async fn copy_object(&self, request: S3Request<CopyObjectInput>) -> Reply<CopyObjectOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.copy(request).await.map(S3Response::new)
+    }
+
+    async fn delete_object(
+        &self,
+        request: S3Request<DeleteObjectInput>,
+    ) -> Reply<DeleteObjectOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.delete(request.input).await.map(S3Response::new)
+    }
+
+    async fn delete_objects(
+        &self,
+        request: S3Request<DeleteObjectsInput>,
+    ) -> Reply<DeleteObjectsOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.delete_many(request.input).await.map(S3Response::new)
+    }
+
+    async fn create_multipart_upload(
+        &self,
+        request: S3Request<CreateMultipartUploadInput>,
+    ) -> Reply<CreateMultipartUploadOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.create_upload(request).await.map(S3Response::new)
+    }
+
+    async fn upload_part(&self, request: S3Request<UploadPartInput>) -> Reply<UploadPartOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.put_part(request).await.map(S3Response::new)
+    }
+
+    async fn upload_part_copy(
+        &self,
+        request: S3Request<UploadPartCopyInput>,
+    ) -> Reply<UploadPartCopyOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.copy_part(request).await.map(S3Response::new)
+    }
+
+    async fn complete_multipart_upload(
+        &self,
+        request: S3Request<CompleteMultipartUploadInput>,
+    ) -> Reply<CompleteMultipartUploadOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.complete(request).await.map(S3Response::new)
+    }
+
+    async fn abort_multipart_upload(
+        &self,
+        request: S3Request<AbortMultipartUploadInput>,
+    ) -> Reply<AbortMultipartUploadOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.abort(request.input).await.map(empty)
+    }
+
+    async fn list_parts(&self, request: S3Request<ListPartsInput>) -> Reply<ListPartsOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.list_parts(request.input).await.map(S3Response::new)
+    }
+
+    async fn list_multipart_uploads(
+        &self,
+        request: S3Request<ListMultipartUploadsInput>,
+    ) -> Reply<ListMultipartUploadsOutput> {
+        let tree = Tree::of(&self.0, &request).await?;
+        tree.list_uploads(request.input).await.map(S3Response::new)
+    }
+}

@@ -1,0 +1,197 @@
+//! The checksums of S3: of one body, and of an object that is made of parts. No I/O.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use crc_fast::CrcAlgorithm;
+use hyper::HeaderMap;
+use s3s::crypto::{Checksum as _, Sha1, Sha256};
+use s3s::{S3Result, s3_error};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Algorithm {
+    Crc32,
+    Crc32c,
+    Crc64Nvme,
+    Sha1,
+    Sha256,
+}
+
+impl Algorithm {
+    const ALL: [Self; 5] = [Self::Crc32, Self::Crc32c, Self::Crc64Nvme, Self::Sha1, Self::Sha256];
+
+    pub(crate) fn header(self) -> &'static str {
+        match self {
+            Self::Crc32 => "x-amz-checksum-crc32",
+            Self::Crc32c => "x-amz-checksum-crc32c",
+            Self::Crc64Nvme => "x-amz-checksum-crc64nvme",
+            Self::Sha1 => "x-amz-checksum-sha1",
+            Self::Sha256 => "x-amz-checksum-sha256",
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        self.header().trim_start_matches("x-amz-checksum-")
+    }
+
+    pub(crate) fn of_name(name: &str) -> S3Result<Self> {
+        let found = Self::ALL.into_iter().find(|one| one.name().eq_ignore_ascii_case(name));
+        found.ok_or_else(|| {
+            s3_error!(InvalidRequest, "checksums are CRC32, CRC32C, CRC64NVME, SHA1 or SHA256")
+        })
+    }
+
+    /// The algorithm of the checksum that a request has in a header, or announces as a trailer.
+    pub(crate) fn of_request(headers: &HeaderMap) -> S3Result<Option<Self>> {
+        let trailers = headers.get_all("x-amz-trailer").iter();
+        let trailers = trailers.map(|name| name.to_str().unwrap_or("x-amz-checksum-?"));
+        let mut found = None;
+        for name in headers.keys().map(|name| name.as_str()).chain(trailers) {
+            let name = name.to_ascii_lowercase();
+            let Some(name) = name.strip_prefix("x-amz-checksum-") else { continue };
+            if matches!(name, "algorithm" | "mode" | "type") {
+                continue;
+            }
+            let algorithm = Self::of_name(name)?;
+            if found.replace(algorithm).is_some_and(|other| other != algorithm) {
+                return Err(s3_error!(InvalidRequest, "a request may have one checksum"));
+            }
+        }
+        Ok(found)
+    }
+
+    /// The CRC, and its length in bytes. Only CRCs of parts give that of the whole.
+    pub(crate) fn crc(self) -> Option<(CrcAlgorithm, usize)> {
+        match self {
+            Self::Crc32 => Some((CrcAlgorithm::Crc32IsoHdlc, 4)),
+            Self::Crc32c => Some((CrcAlgorithm::Crc32Iscsi, 4)),
+            Self::Crc64Nvme => Some((CrcAlgorithm::Crc64Nvme, 8)),
+            Self::Sha1 | Self::Sha256 => None,
+        }
+    }
+}
+
+pub(crate) struct Hasher(Algorithm, State);
+
+enum State {
+    Crc(Box<crc_fast::Digest>, usize),
+    Sha1(Box<Sha1>),
+    Sha256(Box<Sha256>),
+}
+
+impl Hasher {
+    pub(crate) fn new(algorithm: Algorithm) -> Self {
+        let state = match algorithm.crc() {
+            Some((crc, bytes)) => State::Crc(Box::new(crc_fast::Digest::new(crc)), bytes),
+            None if algorithm == Algorithm::Sha1 => State::Sha1(Box::default()),
+            None => State::Sha256(Box::default()),
+        };
+        Self(algorithm, state)
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        match &mut self.1 {
+            State::Crc(crc, _) => crc.update(bytes),
+            State::Sha1(sha) => sha.update(bytes),
+            State::Sha256(sha) => sha.update(bytes),
+        }
+    }
+
+    pub(crate) fn finish(self) -> Sum {
+        let bytes = match self.1 {
+            State::Crc(crc, bytes) => crc.finalize().to_be_bytes()[8 - bytes..].to_vec(),
+            State::Sha1(sha) => sha.finalize().to_vec(),
+            State::Sha256(sha) => sha.finalize().to_vec(),
+        };
+        Sum { algorithm: self.0, text: BASE64.encode(bytes) }
+    }
+}
+
+/// A checksum in base64. One of the parts' checksums ends in `-` and their number.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Sum {
+    pub(crate) algorithm: Algorithm,
+    pub(crate) text: String,
+}
+
+impl Sum {
+    /// The checksum of an object, from the checksums and sizes of its parts. `is_of_bytes`: that of
+    /// its bytes, if the algorithm allows it; else that of the checksums.
+    pub(crate) fn of_parts(algorithm: Algorithm, is_of_bytes: bool, parts: &[(&Sum, u64)]) -> Self {
+        let parts = parts.iter().map(|(sum, size)| (BASE64.decode(&sum.text), *size));
+        let parts: Vec<_> = parts.map(|(bytes, size)| (bytes.unwrap_or_default(), size)).collect();
+        if let Some((crc, bytes)) = algorithm.crc().filter(|_| is_of_bytes) {
+            let whole = parts.iter().fold(0, |whole, (part, size)| {
+                let part = part.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
+                crc_fast::checksum_combine(crc, whole, part, *size)
+            });
+            return Self { algorithm, text: BASE64.encode(&whole.to_be_bytes()[8 - bytes..]) };
+        }
+        let mut hasher = Hasher::new(algorithm);
+        parts.iter().for_each(|(bytes, _)| hasher.update(bytes));
+        Self { algorithm, text: format!("{}-{}", hasher.finish().text, parts.len()) }
+    }
+
+    /// S3's name for the way in which it was computed.
+    pub(crate) fn kind(&self) -> &'static str {
+        if self.text.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" }
+    }
+
+    /// Its form among a file's headers.
+    pub(crate) fn record(&self) -> String {
+        format!("{}.{}", self.algorithm.name(), self.text)
+    }
+
+    pub(crate) fn of_record(record: &str) -> Option<Self> {
+        let (name, text) = record.split_once('.')?;
+        Some(Self { algorithm: Algorithm::of_name(name).ok()?, text: text.to_owned() })
+    }
+}
+
+/// The field for an algorithm, in one of the many types of s3s that have a field for each.
+macro_rules! field {
+    ($of:expr, $algorithm:expr) => {
+        match $algorithm {
+            $crate::sums::Algorithm::Crc32 => &mut $of.checksum_crc32,
+            $crate::sums::Algorithm::Crc32c => &mut $of.checksum_crc32c,
+            $crate::sums::Algorithm::Crc64Nvme => &mut $of.checksum_crc64nvme,
+            $crate::sums::Algorithm::Sha1 => &mut $of.checksum_sha1,
+            $crate::sums::Algorithm::Sha256 => &mut $of.checksum_sha256,
+        }
+    };
+}
+
+/// A value of such a type, with a checksum if there is one.
+macro_rules! with_sum {
+    ($value:expr, $sum:expr) => {{
+        let mut value = $value;
+        if let Some(sum) = $sum {
+            *$crate::sums::field!(value, sum.algorithm) = Some(sum.text.clone());
+        }
+        value
+    }};
+}
+
+pub(crate) use {field, with_sum};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sum(algorithm: Algorithm, bytes: &[u8]) -> Sum {
+        let mut hasher = Hasher::new(algorithm);
+        hasher.update(bytes);
+        hasher.finish()
+    }
+
+    #[test]
+    fn the_crcs_of_parts_give_that_of_their_bytes() {
+        // The check values of the catalogue of CRCs.
+        let crcs = ["cbf43926", "e3069283", "ae8b14860a799888"];
+        for (algorithm, check) in Algorithm::ALL.into_iter().zip(crcs) {
+            let whole = sum(algorithm, b"123456789");
+            assert_eq!(hex::encode(BASE64.decode(&whole.text).expect("base64")), check);
+            let [a, b, none] = [&b"12"[..], b"3456789", b""].map(|part| sum(algorithm, part));
+            assert_eq!(Sum::of_parts(algorithm, true, &[(&a, 2), (&b, 7), (&none, 0)]), whole);
+        }
+    }
+}
