@@ -11,6 +11,7 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lock::{self, LockMode};
+use ebb_metaplane_protocol::object::Deleted;
 use ebb_metaplane_protocol::op::{CommitWrite, Naming, OpenMode, Publish, Replace};
 use ebb_metaplane_protocol::roster::{Change, Limits, Right};
 use ebb_metaplane_protocol::xattr::XattrMode;
@@ -200,11 +201,14 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::Mknod { parent, name: g(), kind: FileKind::Fifo, device: 0, mode, uid, gid },
         Op::Unlink { parent, name: f() },
         Op::Rmdir { parent, name: f() },
+        Op::Imply { parent, name: g(), mode, uid, gid },
+        Op::Delete { parent, name: f(), what: Deleted::File(None) },
         Op::Rename { parent, name: f(), new_parent: own, new_name: g(), flags: 0 },
         Op::Rename { parent: own, name: f(), new_parent: dir, new_name: f(), flags: 0 },
         Op::Link { inode, parent: own, name: g() },
         Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir, in_pool: false },
         Op::Publish(Publish {
+            object: None,
             how,
             handle,
             parent,

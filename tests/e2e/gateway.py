@@ -33,12 +33,12 @@ def client(c, url=None, verify=None, **config):
 
 
 @contextlib.contextmanager
-def another_gateway(c, **more):
+def another_gateway(c, toml="", **more):
     """Starts `ebb serve gateway` as an operator does. Yields its address and its process."""
     file = c.dir.parent / f"gateway-{random.getrandbits(32)}.toml"
     ready, meta = file.with_suffix(".ready"), json.loads((c.dir / "run/endpoints.json").read_text())["meta"]
     keys = {"listen": "127.0.0.1:0", "meta": meta, "key_file": c.dir / "key", "bucket": "s3://ebb", "ready_file": ready} | more
-    file.write_text("".join(f"{name} = {json.dumps(value, default=str)}\n" for name, value in keys.items()))
+    file.write_text("".join(f"{name} = {json.dumps(value, default=str)}\n" for name, value in keys.items()) + toml)
     file.chmod(0o600)
     with open(c.dir / "log" / f"{file.stem}.log", "w") as log:
         process = subprocess.Popen([harness.EBB, "serve", "gateway", "--config", file], env=c.env(), stdout=log, stderr=log)

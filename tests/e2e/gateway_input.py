@@ -25,8 +25,8 @@ CHUNKED = {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "x-amz-
 class Signer:
     """Makes requests by hand, so that they can be wrong."""
 
-    def __init__(self, c):
-        v = variables(c)
+    def __init__(self, c, key=None):
+        v = key or variables(c)
         self.access, self.secret = v["AWS_ACCESS_KEY_ID"], v["AWS_SECRET_ACCESS_KEY"]
         self.host = v["AWS_ENDPOINT_URL"].removeprefix("http://")
 
@@ -177,7 +177,7 @@ def test_ten_thousand_idle_connections_lock_nobody_out():
         for n in range(10_000):
             connection = idle.enter_context(signer.connect())
             # The first ones are more than the gateway keeps, and have had a signed request.
-            if n < 1_100:
+            if n < 1_600:
                 connection.sendall(signer.head("GET", "/ebb/f"))
                 check(code_in(connection) == 200, f"connection {n}")
             elif n % 2:

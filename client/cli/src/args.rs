@@ -123,6 +123,18 @@ pub(crate) enum Command {
         /// Those of the bucket itself, which has a change only after its flush
         #[arg(long)]
         bucket: bool,
+        /// The gateway, if it isn't that of the local cluster
+        #[arg(long, env = "EBB_GATEWAY", value_name = "URL")]
+        gateway: Option<String>,
+    },
+    /// Exchange the JWT of an OIDC provider for a token, and write that to --token-file
+    Login {
+        /// A gateway that trusts the provider
+        #[arg(long, env = "EBB_GATEWAY", value_name = "URL")]
+        gateway: String,
+        /// File with the JWT
+        #[arg(long, env = "AWS_WEB_IDENTITY_TOKEN_FILE", value_name = "FILE")]
+        jwt_file: PathBuf,
     },
     /// Run a benchmark (starts `ebb-bench`)
     #[command(disable_help_flag = true)]

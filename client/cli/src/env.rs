@@ -1,18 +1,22 @@
-//! `ebb env`: the variables by which S3 tools find the gateway, or the bucket itself.
+//! `ebb env`: the variables by which S3 tools find the gateway, or the bucket itself. And
+//! `ebb login`, which gets a token from a gateway.
 
 use crate::args::{Cli, Up};
 use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
+use ebb_controller::layout::write_atomically;
 use ebb_controller::{Layout, process};
 use ebb_gateway::{S3Key, is_gateway_key};
+use ebb_rpc::Credential;
 use std::net::SocketAddr;
+use std::path::Path;
 
 type Variables = Vec<(&'static str, String)>;
 
 /// `ebb env`
-pub(crate) fn env(cli: &Cli, of_bucket: bool) -> Result<(), CliError> {
+pub(crate) fn env(cli: &Cli, of_bucket: bool, url: Option<&str>) -> Result<(), CliError> {
     let layout = find::layout(cli)?;
-    let vars = if of_bucket { bucket(&layout)? } else { gateway(&layout)? };
+    let vars = if of_bucket { bucket(&layout)? } else { gateway(cli, &layout, url)? };
     if cli.json {
         let map: serde_json::Map<String, serde_json::Value> =
             vars.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
@@ -63,20 +67,44 @@ fn local_gateway(layout: &Layout) -> Result<SocketAddr, CliError> {
     Ok(address)
 }
 
-fn gateway(layout: &Layout) -> Result<Variables, CliError> {
-    let address = local_gateway(layout)?;
-    let url = format!("http://{address}");
-    // DuckDB puts the bucket in front of the host's name, and no variable changes that.
-    let named = match address.ip() == std::net::Ipv4Addr::LOCALHOST {
-        true => format!("localhost:{}", address.port()),
-        false => address.to_string(),
+/// The token's key; without a token, the operator's.
+fn key(cli: &Cli, layout: &Layout) -> Result<S3Key, CliError> {
+    let credential = match find::token(cli)? {
+        Some(token) => token,
+        None if cli.cluster.is_some() => find::cluster(cli)?.1,
+        None => layout.load_key()?.into(),
     };
+    match &credential {
+        Credential::Key(key) => Ok(S3Key::of_operator(key)),
+        other => other.token().map(S3Key::of_token).ok_or_else(|| CliError::usage("give a token")),
+    }
+}
+
+fn gateway(cli: &Cli, layout: &Layout, url: Option<&str>) -> Result<Variables, CliError> {
+    let url = match url {
+        Some(url) => url.trim_end_matches('/').to_owned(),
+        None if cli.cluster.is_none() => format!("http://{}", local_gateway(layout)?),
+        None => {
+            return Err(CliError::usage("give the gateway's URL with --gateway or EBB_GATEWAY"));
+        }
+    };
+    // The URL goes into a shell.
+    let is_plain =
+        |host: &str| host.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_:[]".contains(&b));
+    let Some((scheme @ ("http" | "https"), host)) =
+        url.split_once("://").filter(|(_, h)| is_plain(h))
+    else {
+        return Err(CliError::usage("--gateway is http://HOST:PORT or https://HOST:PORT"));
+    };
+    // DuckDB puts the bucket in front of the host's name, and no variable changes that.
+    let named =
+        host.strip_prefix("127.0.0.1:").map_or(host.into(), |port| format!("localhost:{port}"));
     let of_tools = [
         ("AWS_DEFAULT_REGION", "us-east-1"),
         // For the crate object_store, and so for polars and obstore.
         ("AWS_ALLOW_HTTP", "true"),
         ("DUCKDB_S3_ENDPOINT", &named),
-        ("DUCKDB_S3_USE_SSL", "false"),
+        ("DUCKDB_S3_USE_SSL", if scheme == "http" { "false" } else { "true" }),
         // The remote `ebb:` of rclone.
         ("RCLONE_CONFIG_EBB_TYPE", "s3"),
         ("RCLONE_CONFIG_EBB_PROVIDER", "Other"),
@@ -84,8 +112,25 @@ fn gateway(layout: &Layout) -> Result<Variables, CliError> {
         ("RCLONE_CONFIG_EBB_ENDPOINT", &url),
     ];
     let of_tools = of_tools.map(|(name, value)| (name, value.to_owned())).to_vec();
-    let key = S3Key::of_operator(&layout.load_key()?);
-    Ok([endpoint(url), credentials(key), of_tools].concat())
+    Ok([endpoint(url), credentials(key(cli, layout)?), of_tools].concat())
+}
+
+/// `ebb login`
+pub(crate) async fn login(cli: &Cli, url: &str, jwt_file: &Path) -> Result<(), CliError> {
+    let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
+    let file = file.ok_or_else(|| {
+        CliError::usage("say where the token goes: --token-file, or EBB_TOKEN_FILE")
+    })?;
+    let jwt = std::fs::read_to_string(jwt_file);
+    let jwt = jwt.map_err(|e| CliError::usage(format!("{}: {e}", jwt_file.display())))?;
+    let token = ebb_gateway::log_in(url, &jwt).await;
+    let token = token.map_err(|why| CliError::new(format!("{url}: {why}")))?;
+    write_atomically(&file, format!("{}\n", token.text()).as_bytes())?;
+    let (user, until) = (&token.claims().user, token.claims().until());
+    if cli.json {
+        return output::json(&serde_json::json!({ "user": user, "until": until }));
+    }
+    output::line(&format!("the token of {user} is in {}", file.display()))
 }
 
 /// Refuses to start servers that would take the variables of `ebb env` for those of their bucket.

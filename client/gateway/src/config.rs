@@ -35,6 +35,21 @@ pub struct GatewayConfig {
     /// The gateway writes this file when it serves: `{"address": "host:port"}`.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
+    /// The OIDC providers whose JWTs are exchanged for tokens.
+    #[serde(default)]
+    pub issuers: Vec<Issuer>,
+}
+
+/// An OIDC provider.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Issuer {
+    /// The claim `iss` of its JWTs.
+    pub issuer: String,
+    /// What their claim `aud` must have.
+    pub audience: String,
+    /// File with its public keys, as a JSON Web Key Set. It is read again when it changes.
+    pub keys_file: PathBuf,
 }
 
 fn localhost() -> String {
@@ -58,6 +73,7 @@ impl GatewayConfig {
             advertise,
             peer_port,
             ready_file,
+            issuers: Vec::new(),
         }
     }
 }

@@ -75,7 +75,7 @@ impl Tree {
             return Err(s3_error!(MalformedXML, "at most {KEYS_MAX} keys"));
         }
         self.check_bucket(&input.bucket).await?;
-        let (tree, bucket) = (&self, &input.bucket);
+        let (tree, bucket) = (&self.renewed().await?, &input.bucket);
         let each = input.delete.objects.into_iter().map(|object| async move {
             let ObjectIdentifier { e_tag, key, last_modified_time, size, version_id } = object;
             let removed = async {
@@ -83,7 +83,10 @@ impl Tree {
                 let wanted = (e_tag.map(ETagCondition::ETag), size, last_modified_time);
                 tree.remove(&tree.path(bucket, &key)?, &wanted).await
             };
-            (removed.await, Some(key), version_id)
+            let removed = removed.await;
+            let result = removed.as_ref().map_or_else(|e| e.code().as_str(), |()| "ok");
+            tree.intake.audit(Some(&format!("{bucket}/{key}")), None, result);
+            (removed, Some(key), version_id)
         });
         let results: Vec<_> = futures::stream::iter(each).buffered(AT_ONCE).collect().await;
         let (mut deleted, mut errors) = (Vec::new(), Vec::new());

@@ -39,7 +39,7 @@ pub(crate) fn of_client(e: ClientError) -> S3Error {
         libc::ENOSPC => return own(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", text),
         libc::EDQUOT => return own(StatusCode::FORBIDDEN, "QuotaExceeded", text),
         libc::EISDIR | libc::ENOTDIR => return clash(),
-        libc::EPERM | libc::EACCES | libc::EROFS => S3ErrorCode::AccessDenied,
+        libc::EBUSY | libc::EPERM | libc::EACCES | libc::EROFS => S3ErrorCode::AccessDenied,
         libc::ENAMETOOLONG => S3ErrorCode::KeyTooLongError,
         libc::EFBIG => S3ErrorCode::EntityTooLarge,
         libc::EINVAL => S3ErrorCode::InvalidArgument,

@@ -6,7 +6,8 @@
 use crate::access::Gate;
 use crate::server::Gateway;
 use crate::service::Service;
-use crate::{lock, peers};
+use crate::shares::Share;
+use crate::{lock, peers, sts};
 use bytes::Bytes;
 use ebb_s3::server::access::{OnProof, is_form};
 use ebb_s3::server::port::Answer;
@@ -17,18 +18,16 @@ use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::host::{S3Host, VirtualHost};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{Body, HttpError, HttpResponse, S3Error, S3Result, StdError, s3_error};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 
 /// Bytes of one request that s3s may always hold.
 const HELD_BYTES: usize = 128 << 10;
-/// Further bytes that it may hold, of all requests together.
-const HELD_BYTES_MAX: usize = 192 << 20;
 /// Limit of an XML body. A list of 10,000 parts with checksums has about 2 MiB.
 const XML_BYTES_MAX: usize = 4 << 20;
 /// The timeout for the next piece of a body.
@@ -37,43 +36,69 @@ const BODY_IDLE: Duration = Duration::from_secs(60);
 /// place of the refusal.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// What is known of a request's body while it is read. An extension of the request.
+/// What is known of a request, and what it has of the gateway. An extension of the request.
 #[derive(Clone, Default)]
 pub(crate) struct Intake(Arc<Mutex<IntakeState>>);
 
 #[derive(Default)]
 struct IntakeState {
+    from: Option<SocketAddr>,
+    /// Who has signed it.
+    user: Option<Arc<str>>,
+    /// For the audit: its action and path.
+    told: Option<(String, String)>,
+    seat: Option<Share>,
     was_asked: bool,
     held: usize,
-    beyond: Option<OwnedSemaphorePermit>,
+    beyond: Option<Share>,
     failure: Option<S3Error>,
 }
 
+fn too_many() -> S3Error {
+    s3_error!(SlowDown, "too many requests at a time")
+}
+
 impl Intake {
+    /// Notes who has signed the request, and what the audit says of it. `None`: nothing.
+    pub(crate) fn names(&self, user: Arc<str>, told: Option<(String, String)>) {
+        let mut state = lock(&self.0);
+        (state.user, state.told) = (Some(user), told);
+    }
+
+    /// Counts the request among those of its user.
+    pub(crate) fn admit(&self, gateway: &Gateway, user: &Arc<str>) -> S3Result<()> {
+        let seat = gateway.requests.take(user, 1).ok_or_else(too_many)?;
+        let mut state = lock(&self.0);
+        (state.seat, state.beyond) = (Some(seat), Some(gateway.held.share(user)));
+        Ok(())
+    }
+
+    /// Writes a line of the audit, unless the operator has signed the request. `path`: in place of
+    /// the request's own.
+    pub(crate) fn audit(&self, path: Option<&str>, source: Option<&str>, result: &str) {
+        let state = lock(&self.0);
+        if state.user.is_none() || state.told.is_some() {
+            let (user, from) = (state.user.as_deref(), state.from.map(|from| from.to_string()));
+            let (action, own) = state.told.as_ref().map_or(("request", ""), |(a, p)| (a, p));
+            let (user, path) = (user.unwrap_or_default(), path.unwrap_or(own));
+            tracing::info!(target: "ebb::audit", user, action, path, source, result, from);
+        }
+    }
+
     /// Notes that s3s has handed out so many bytes.
     pub(crate) fn taken(&self, bytes: usize) {
         let mut state = lock(&self.0);
         // A chunk also has some hundred bytes around its data, which s3s drops.
         state.held = state.held.saturating_sub(bytes + 1_024);
-        let needed = state.held.saturating_sub(HELD_BYTES);
-        if let Some(beyond) = &mut state.beyond {
-            drop(beyond.split(beyond.num_permits().saturating_sub(needed)));
-        }
+        state.fits();
     }
 
-    fn hold(&self, bytes: usize, pool: &Arc<Semaphore>) -> S3Result<()> {
+    fn hold(&self, bytes: usize) -> S3Result<()> {
         let mut state = lock(&self.0);
         state.held += bytes;
-        let has = state.beyond.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let lacks = state.held.saturating_sub(HELD_BYTES + has);
-        if lacks > 0 {
-            let mut more = Arc::clone(pool).try_acquire_many_owned(lacks as u32).map_err(|_| {
-                s3_error!(SlowDown, "no memory for this body now: send smaller chunks or parts")
-            })?;
-            state.beyond.take().into_iter().for_each(|before| more.merge(before));
-            state.beyond = Some(more);
-        }
-        Ok(())
+        let why =
+            || s3_error!(SlowDown, "no memory for this body now: send smaller chunks or parts");
+        state.fits().then_some(()).ok_or_else(why)
     }
 
     /// Keeps the reason, which s3s would turn into another one.
@@ -83,11 +108,18 @@ impl Intake {
     }
 }
 
+impl IntakeState {
+    /// Makes the share as large as what is held. `false`: there is no room.
+    fn fits(&mut self) -> bool {
+        let beyond = self.held.saturating_sub(HELD_BYTES);
+        self.beyond.as_mut().map_or(beyond == 0, |share| share.set(beyond))
+    }
+}
+
 /// The body of a request, within the limits of time and memory.
 struct Limited {
     body: Option<Incoming>,
     intake: Intake,
-    pool: Arc<Semaphore>,
     idle: Pin<Box<Sleep>>,
     is_waiting: bool,
     /// The client sends the body only when it is asked to.
@@ -121,7 +153,7 @@ impl hyper::body::Body for Limited {
         };
         let frame = frame.map_err(|e| s3_error!(IncompleteBody, "the body ended early: {e}"));
         let frame = frame.and_then(|frame| {
-            this.intake.hold(frame.data_ref().map_or(0, Bytes::len), &this.pool).map(|()| frame)
+            this.intake.hold(frame.data_ref().map_or(0, Bytes::len)).map(|()| frame)
         });
         Poll::Ready(Some(frame.map_err(|e| this.intake.fail(e))))
     }
@@ -157,8 +189,6 @@ impl S3Host for Domain {
 pub(crate) struct Front {
     gateway: Arc<Gateway>,
     service: S3Service,
-    /// One permit for each byte of [`HELD_BYTES_MAX`].
-    pool: Arc<Semaphore>,
     next_id: AtomicU64,
 }
 
@@ -172,9 +202,8 @@ impl Front {
         builder.set_host(Domain(domain));
         builder.set_auth(Gate(Arc::clone(&gateway)));
         builder.set_access(Gate(Arc::clone(&gateway)));
-        let pool = Arc::new(Semaphore::new(HELD_BYTES_MAX));
         let next_id = AtomicU64::new(getrandom::u64().unwrap_or_default());
-        Arc::new(Self { gateway, service: builder.build(), pool, next_id })
+        Arc::new(Self { gateway, service: builder.build(), next_id })
     }
 
     /// What a port does with its requests. `passes_on`: they come from clients, not from gateways.
@@ -189,13 +218,24 @@ impl Front {
         passes_on: bool,
     ) -> Result<HttpResponse, HttpError> {
         let (intake, expects) = (Intake::default(), request.headers().contains_key(EXPECT));
+        let from = request.extensions().get().copied();
+        if sts::is_login(&request) {
+            return Ok(Box::pin(sts::answer(&self.gateway, request, from)).await);
+        }
+        lock(&intake.0).from = from;
+        let source = request.headers().get("x-amz-copy-source").cloned();
         let owner = passes_on.then(|| peers::owner(&self.gateway, request.uri())).flatten();
         let mut reply = if is_form(request.method(), request.headers()) {
             refusal(s3_error!(NotImplemented, "forms can't upload: use a presigned PUT"))?
         } else if let Some(owner) = owner {
             // Only a signed request gets the id of an upload.
             request.extensions().get().into_iter().for_each(|OnProof(proved)| proved());
-            match Box::pin(peers::pass_on(&self.gateway.key, owner, request)).await {
+            let passing = async {
+                // Only the owner finds the caller, so all its uploads count as one user here.
+                intake.admit(&self.gateway, &owner.to_string().into())?;
+                peers::pass_on(&self.gateway.key, owner, request).await
+            };
+            match Box::pin(passing).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => refusal(error)?,
             }
@@ -206,7 +246,6 @@ impl Front {
                 false => Body::http_body(Limited {
                     body: Some(body),
                     intake: intake.clone(),
-                    pool: Arc::clone(&self.pool),
                     idle: Box::pin(tokio::time::sleep(BODY_IDLE)),
                     is_waiting: false,
                     expects,
@@ -228,6 +267,13 @@ impl Front {
             // The client got no "100 Continue". boto3 then takes this reply for the next one, too.
             reply.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
+        let text =
+            reply.body().bytes().filter(|_| !reply.status().is_success()).unwrap_or_default();
+        let code = str::from_utf8(&text)
+            .ok()
+            .and_then(|text| text.split_once("<Code>")?.1.split_once('<'));
+        let source = source.as_ref().and_then(|source| source.to_str().ok());
+        intake.audit(None, source, code.map_or("ok", |(code, _)| code));
         Ok(with_id(reply, self.next_id.fetch_add(1, Ordering::Relaxed)))
     }
 }

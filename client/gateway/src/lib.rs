@@ -16,9 +16,11 @@ mod error;
 mod front;
 mod get;
 mod headers;
+mod jwt;
 mod keys;
 mod list;
 mod listings;
+mod login;
 mod multipart;
 mod peers;
 mod put;
@@ -26,12 +28,15 @@ mod read;
 mod receive;
 mod server;
 mod service;
+mod shares;
+mod sts;
 mod sums;
 mod tree;
 mod uploads;
 
 pub use access::{S3Key, is_gateway_key};
-pub use config::GatewayConfig;
+pub use config::{GatewayConfig, Issuer};
+pub use login::log_in;
 pub use server::{Server, StartError};
 
 /// Locks a table that each change leaves whole, so that a panic elsewhere doesn't spoil it.

@@ -20,10 +20,10 @@ pub(crate) type Entries = (Vec<(String, Attr)>, Option<Vec<u8>>);
 
 /// Where the entries come from.
 pub(crate) trait Folders {
-    /// The entries after a name that the caller may see.
+    /// The entries after a name that the caller may see, in the folder with this key and inode.
     fn entries(
         &self,
-        dir: InodeId,
+        dir: (&str, InodeId),
         after: &[u8],
         limit: usize,
     ) -> impl Future<Output = S3Result<Entries>> + Send;
@@ -136,14 +136,16 @@ impl<F: Folders + Sync> Walk<'_, F> {
         let first = from.split(|byte| *byte == b'/').next().unwrap_or_default();
         let mut held = Vec::new();
         for end in (least.len().max(1)..first.len()).filter(|end| first[*end] < b'/') {
-            let (found, _) = self.folders.entries(dir.inode, &before(&first[..end]), 1).await?;
+            let (found, _) =
+                self.folders.entries((&key, dir.inode), &before(&first[..end]), 1).await?;
             let is_it = |(name, attr): &(String, Attr)| {
                 name.as_bytes() == &first[..end] && attr.kind == FileKind::Directory
             };
             held.extend(found.into_iter().find(is_it).map(|(name, attr)| (name + "/", attr)));
         }
         let taken = before(first);
-        let (entries, next) = self.folders.entries(dir.inode, &taken, self.names_wanted()).await?;
+        let (entries, next) =
+            self.folders.entries((&key, dir.inode), &taken, self.names_wanted()).await?;
         let shows_marker = !is_bucket && is_above && key.starts_with(prefix);
         let marker = if shows_marker { self.folders.marker(&dir).await? } else { None };
         let is_deep = self.levels.len() >= KEEPING_DEPTH;
@@ -162,7 +164,8 @@ impl<F: Folders + Sync> Walk<'_, F> {
         if level.entries.is_empty()
             && let Some(after) = level.next.take()
         {
-            let (entries, next) = self.folders.entries(level.inode, &after, wanted).await?;
+            let (entries, next) =
+                self.folders.entries((&level.key, level.inode), &after, wanted).await?;
             (level.entries, level.next) = (entries.into(), next);
             return Ok(true);
         }

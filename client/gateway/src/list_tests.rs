@@ -9,7 +9,7 @@ struct Model(BTreeMap<u64, BTreeMap<String, Attr>>);
 
 fn attr(inode: u64, kind: FileKind, is_implied: bool) -> Attr {
     let (mode, uid, gid, nlink, size, atime, mtime, ctime, etag) = Default::default();
-    let (generation, content, lineage, dirty, xattrs, in_job) = Default::default();
+    let (generation, content, lineage, dirty, xattrs, in_job, volume) = Default::default();
     let inode = InodeId(inode);
     Attr {
         inode,
@@ -30,11 +30,17 @@ fn attr(inode: u64, kind: FileKind, is_implied: bool) -> Attr {
         dirty,
         xattrs,
         in_job,
+        volume,
     }
 }
 
 impl Folders for Model {
-    async fn entries(&self, dir: InodeId, after: &[u8], limit: usize) -> S3Result<Entries> {
+    async fn entries(
+        &self,
+        (_, dir): (&str, InodeId),
+        after: &[u8],
+        limit: usize,
+    ) -> S3Result<Entries> {
         let mut rest = self.0[&dir.0].iter().filter(|(name, _)| name.as_bytes() > after);
         let page =
             rest.by_ref().take(limit.min(3)).map(|(name, attr)| (name.clone(), attr.clone()));

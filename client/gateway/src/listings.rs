@@ -66,8 +66,64 @@ macro_rules! query {
     };
 }
 
-impl Folders for Tree {
-    async fn entries(&self, dir: InodeId, after: &[u8], limit: usize) -> S3Result<Entries> {
+/// The folders of a bucket, as a caller sees them.
+struct Seen<'a>(&'a Tree, &'a str);
+
+impl Folders for Seen<'_> {
+    async fn entries(
+        &self,
+        (key, dir): (&str, InodeId),
+        after: &[u8],
+        limit: usize,
+    ) -> S3Result<Entries> {
+        let (mut names, top) = self.0.gateway.buckets.top(self.1);
+        let below = key.strip_prefix(top).unwrap_or_default();
+        names.extend(below.split_terminator('/').map(str::to_owned));
+        self.0.entries((&names, dir), after, limit).await
+    }
+
+    async fn marker(&self, dir: &Attr) -> S3Result<Option<Attr>> {
+        let Self(tree, _) = self;
+        if tree.caller.may(dir, Right::Read).is_err() {
+            return Ok(None);
+        }
+        if !dir.is_implied {
+            return Ok(Some(dir.clone()));
+        }
+        // The first listing of a folder in the bucket may have found its marker.
+        match tree.fs.getattr(dir.inode).await {
+            Err(e) if is_gone(&e) => Ok(None),
+            dir => Ok(Some(dir.map_err(of_client)?).filter(|dir| !dir.is_implied)),
+        }
+    }
+}
+
+impl Tree {
+    pub(crate) fn owner(&self) -> Owner {
+        Owner {
+            display_name: Some(self.caller.name.to_string()),
+            id: Some(self.caller.name.to_string()),
+        }
+    }
+
+    /// The entries after a name, in the folder with this path and inode. Above the caller's volumes
+    /// these are the ways to them.
+    async fn entries(
+        &self,
+        (names, dir): (&[String], InodeId),
+        after: &[u8],
+        limit: usize,
+    ) -> S3Result<Entries> {
+        if let Some(ways) = self.caller.ways_in(names) {
+            let mut rest = ways.into_iter().filter(|name| name.as_bytes() > after);
+            let (mut entries, mut last) = (Vec::new(), None);
+            for name in rest.by_ref().take(limit) {
+                let found = self.lookup(dir, name.as_bytes()).await?;
+                entries.extend(found.map(|attr| (name.to_owned(), attr)));
+                last = Some(name.as_bytes().to_vec());
+            }
+            return Ok((entries, rest.next().and(last)));
+        }
         let (entries, end) = match self.fs.read_names(dir, after, limit as u32).await {
             Err(e) if is_gone(&e) => Default::default(),
             page => page.map_err(of_client)?,
@@ -78,26 +134,18 @@ impl Folders for Tree {
         Ok((named.collect(), next))
     }
 
-    async fn marker(&self, dir: &Attr) -> S3Result<Option<Attr>> {
-        if !dir.is_implied {
-            return Ok(Some(dir.clone()));
+    /// The folder at a path that the caller may list: in a volume, or on the way to one.
+    async fn listed(&self, names: &[String], of_bucket: usize) -> S3Result<Option<Attr>> {
+        if self.caller.ways_in(names).is_none_or(|ways| ways.is_empty() && !names.is_empty()) {
+            let folders = self.folders((names, of_bucket), Right::Read).await?;
+            return Ok((folders.above.len() == names.len()).then_some(folders.dir));
         }
-        // The first listing of a folder in the bucket may have found its marker.
-        match self.fs.getattr(dir.inode).await {
-            Err(e) if is_gone(&e) => Ok(None),
-            dir => Ok(Some(dir.map_err(of_client)?).filter(|dir| !dir.is_implied)),
-        }
-    }
-}
-
-impl Tree {
-    pub(crate) fn owner(&self) -> Owner {
-        Owner { display_name: Some(self.caller.name.clone()), id: Some(self.caller.name.clone()) }
+        self.fs.resolve(names.join("/").as_bytes()).await.map(Some).map_err(of_client)
     }
 
     pub(crate) async fn check_bucket(&self, bucket: &str) -> S3Result<()> {
         let (names, _) = self.gateway.buckets.top(bucket);
-        self.folders((&names, names.len()), Right::Read).await.map(drop)
+        self.listed(&names, names.len()).await.map(drop)
     }
 
     async fn page(&self, bucket: &str, query: Query<'_>) -> S3Result<Page> {
@@ -111,11 +159,8 @@ impl Tree {
         {
             return self.check_bucket(bucket).await.map(|()| Page::default());
         }
-        let folders = self.folders((&names, of_bucket), Right::Read).await?;
-        if folders.above.len() < names.len() {
-            return Ok(Page::default());
-        }
-        list::page(self, (format!("{top}{dirs}"), folders.dir, dirs.is_empty()), query).await
+        let Some(dir) = self.listed(&names, of_bucket).await? else { return Ok(Page::default()) };
+        list::page(&Seen(self, bucket), (format!("{top}{dirs}"), dir, dirs.is_empty()), query).await
     }
 
     pub(crate) async fn list_v2(&self, input: ListObjectsV2Input) -> S3Result<ListObjectsV2Output> {
@@ -223,7 +268,7 @@ impl Tree {
         let mut next = Some(after.clone().into_bytes());
         while let Some(from) = next.take().filter(|_| found.len() <= max + 1) {
             let entries;
-            (entries, next) = self.entries(InodeId::ROOT, &from, PAGE_MAX as usize).await?;
+            (entries, next) = self.entries((&[], InodeId::ROOT), &from, PAGE_MAX as usize).await?;
             found.extend(entries.into_iter().filter(|(name, attr)| {
                 let is_bucket =
                     attr.kind == FileKind::Directory && s3s::path::check_bucket_name(name);

@@ -138,7 +138,7 @@ impl Tree {
         {
             return Err(s3_error!(InvalidRequest, "the upload's checksum is {}", algorithm.name()));
         }
-        self.gateway.uploads.count_part(id, &self.caller.name)?;
+        self.gateway.uploads.count_part(id)?;
         let stride = upload.stride_for(number, length).await;
         let place = lock(&upload.state).layout.place(number, length, stride);
         let file: &Open = match place.is_aside {
@@ -152,6 +152,7 @@ impl Tree {
             upload.while_open(self.fs.write(file.handle, place.at + at, &piece)).await?;
         }
         let received = source.finish()?;
+        self.renewed().await?.upload(id, &upload.target.bucket, &upload.target.key).await?;
         let durable = async {
             self.fs.sync_data(file.handle).await?;
             let part = Part { place, received: received.clone(), time: SystemTime::now() };

@@ -70,7 +70,7 @@ impl Tree {
         path: &Path,
         conditions: &Conditions,
     ) -> S3Result<Attr> {
-        let published = self.name(file, object, path, conditions).await;
+        let published = self.renewed().await?.name(file, object, path, conditions).await;
         if published.is_err() {
             self.prune(path).await;
         }
@@ -150,7 +150,7 @@ impl Tree {
                 }
             }
             let sum = source.finish()?.sum;
-            let marker = self.put_marker(&path, &conditions).await?;
+            let marker = self.renewed().await?.put_marker(&path, &conditions).await?;
             return Ok((marker.clone(), etag_of(&marker), sum));
         }
         let file = self.begin(&path, &conditions).await?;

@@ -1,12 +1,13 @@
 //! Reads an object as a stream of pieces, for a GET and for a copy.
 //!
-//! Large pieces, and all that are read ahead, need permits of the gateway, which they keep until
-//! their bytes are sent. Without permits a stream goes on with one small piece at a time. So slow
+//! Large pieces, and all that are read ahead, need a share of the gateway's memory until their
+//! bytes are sent. Without one a stream goes on with one small piece at a time. So slow
 //! clients make others slower, but never make them wait.
 
 use crate::access::Right;
 use crate::error::{contended, is_gone, of_client};
 use crate::keys::Path;
+use crate::shares::{Share, Shares};
 use crate::tree::{ATTEMPTS, Open, Tree, pause};
 use bytes::Bytes;
 use ebb_client::{Advice, Attr, ClientError, FileKind, OpenFlags};
@@ -19,10 +20,9 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const PIECE_BYTES: u64 = 1 << 20;
-/// A piece that needs no permits.
+/// A piece that needs no share.
 const SMALL_PIECE_BYTES: u64 = 64 << 10;
 /// Pieces of one stream in flight.
 const PIECES_MAX: usize = 8;
@@ -87,7 +87,10 @@ impl Tree {
             None => {
                 let within = |at: u64| (at as usize).min(object.inline.len());
                 let ready = Some(object.inline.slice(within(range.start)..within(range.end)));
-                let (ahead, reads) = (Arc::clone(&self.gateway.ahead), FuturesOrdered::new());
+                let (ahead, reads) = (
+                    (self.gateway.ahead.clone(), Arc::clone(&self.caller.name)),
+                    FuturesOrdered::new(),
+                );
                 Pieces { ready, file: None, rest: 0..0, ahead, reads }
             }
         }
@@ -96,7 +99,8 @@ impl Tree {
     pub(crate) fn pieces_of(&self, file: &Arc<Open>, range: Range<u64>) -> Pieces {
         // The reads report a bad handle.
         let _ = self.fs.advise(file.handle, range.clone(), Advice::Exactly);
-        let (ahead, reads) = (Arc::clone(&self.gateway.ahead), FuturesOrdered::new());
+        let (ahead, reads) =
+            ((self.gateway.ahead.clone(), Arc::clone(&self.caller.name)), FuturesOrdered::new());
         Pieces { ready: None, file: Some(Arc::clone(file)), rest: range, ahead, reads }
     }
 }
@@ -107,13 +111,13 @@ pub(crate) struct Pieces {
     file: Option<Arc<Open>>,
     /// The bytes that are not asked for yet.
     rest: Range<u64>,
-    ahead: Arc<Semaphore>,
+    ahead: (Shares, Arc<str>),
     reads: FuturesOrdered<BoxFuture<'static, Result<Bytes, ClientError>>>,
 }
 
 struct Counted {
     bytes: Bytes,
-    _permit: OwnedSemaphorePermit,
+    _share: Share,
 }
 
 impl AsRef<[u8]> for Counted {
@@ -128,21 +132,21 @@ impl Pieces {
         while !self.rest.is_empty() && self.reads.len() < PIECES_MAX {
             let Range { start, end } = self.rest;
             let piece = |most: u64| (most - start % most).min(end - start);
-            let permit = Arc::clone(&self.ahead).try_acquire_many_owned(piece(PIECE_BYTES) as u32);
-            let length = match &permit {
-                Ok(_) => piece(PIECE_BYTES),
-                Err(_) if self.reads.is_empty() => piece(SMALL_PIECE_BYTES),
-                Err(_) => return,
+            let share = self.ahead.0.take(&self.ahead.1, piece(PIECE_BYTES) as usize);
+            let length = match &share {
+                Some(_) => piece(PIECE_BYTES),
+                None if self.reads.is_empty() => piece(SMALL_PIECE_BYTES),
+                None => return,
             };
             self.rest.start += length;
             let file = Arc::clone(file);
             self.reads.push_back(Box::pin(async move {
                 let bytes = file.fs.read(file.handle, start, length).await?;
-                match permit {
+                match share {
                     // A mount has cut the file.
                     _ if bytes.len() as u64 != length => Err(ClientError::Stale),
-                    Ok(_permit) => Ok(Bytes::from_owner(Counted { bytes, _permit })),
-                    Err(_) => Ok(bytes),
+                    Some(_share) => Ok(Bytes::from_owner(Counted { bytes, _share })),
+                    None => Ok(bytes),
                 }
             }));
         }

@@ -7,6 +7,8 @@ use crate::error::of_client;
 use crate::front::Front;
 use crate::headers::KnownHeaders;
 use crate::keys::Buckets;
+use crate::shares::Shares;
+use crate::sts::Issuers;
 use crate::uploads::Uploads;
 use ebb_client::{Cluster, FileSystem};
 use ebb_dataplane_protocol::auth::ClusterKey;
@@ -16,13 +18,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::{OnceCell, Semaphore, watch};
+use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 
-/// Connections of S3 clients.
-const CONNECTIONS_MAX: usize = 1_024;
-/// Connections of other gateways.
-const PEER_CONNECTIONS_MAX: usize = 256;
+/// Connections of S3 clients, and also of other gateways. As many requests may be in progress.
+const CONNECTIONS_MAX: usize = 1_536;
+/// Bytes that s3s holds of all requests together, beyond what each one may always have.
+const HELD_BYTES_MAX: usize = 192 << 20;
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 4_096;
 /// Bytes that all GETs and copies together read ahead.
@@ -62,8 +64,11 @@ pub(crate) struct Gateway {
     pub(crate) buckets: Buckets,
     pub(crate) headers: KnownHeaders,
     pub(crate) uploads: Uploads,
-    /// One permit for each byte that may be read ahead.
-    pub(crate) ahead: Arc<Semaphore>,
+    pub(crate) issuers: Issuers,
+    /// Requests in progress, bytes that s3s holds, and bytes that are read ahead.
+    pub(crate) requests: Shares,
+    pub(crate) held: Shares,
+    pub(crate) ahead: Shares,
 }
 
 impl Gateway {
@@ -154,7 +159,10 @@ impl Server {
             buckets,
             headers: KnownHeaders::default(),
             uploads: Uploads::new((own, peer_address.port()).into()),
-            ahead: Arc::new(Semaphore::new(AHEAD_BYTES_MAX)),
+            issuers: Issuers::load(config.issuers).map_err(bad)?,
+            requests: Shares::new(CONNECTIONS_MAX),
+            held: Shares::new(HELD_BYTES_MAX),
+            ahead: Shares::new(AHEAD_BYTES_MAX),
             key,
         });
         let front = Front::new(Arc::clone(&gateway), config.domain);
@@ -166,7 +174,7 @@ impl Server {
         }
         let for_peers = Port {
             answer: front.answer(false),
-            connections_max: PEER_CONNECTIONS_MAX,
+            connections_max: CONNECTIONS_MAX,
             tls: Some(Box::new(move || Arc::clone(&of_cluster))),
         };
         let (stop, mut stopped) = watch::channel(false);

@@ -3,6 +3,7 @@
 
 use crate::access::{Caller, Right};
 use crate::error::{clash, contended, is_gone, of_client};
+use crate::front::Intake;
 use crate::keys::Path;
 use crate::server::Gateway;
 use ebb_client::{Attr, ClientError, FileHandle, FileKind, FileSystem, InodeId, OpenedFile, Owner};
@@ -78,6 +79,8 @@ pub(crate) struct Tree {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) fs: FileSystem,
     pub(crate) caller: Caller,
+    /// The request counts for its user as long as its work goes on.
+    pub(crate) intake: Intake,
 }
 
 impl Tree {
@@ -85,8 +88,15 @@ impl Tree {
         gateway: &Arc<Gateway>,
         request: &S3Request<T>,
     ) -> S3Result<Self> {
-        let caller = gateway.caller(request.credentials.as_ref()).await?;
-        Ok(Self { gateway: Arc::clone(gateway), fs: gateway.fs().await?.clone(), caller })
+        let known = request.extensions.get().cloned().zip(request.extensions.get().cloned());
+        let (caller, intake) = known.ok_or_else(|| s3_error!(AccessDenied))?;
+        Ok(Self { gateway: Arc::clone(gateway), fs: gateway.fs().await?.clone(), caller, intake })
+    }
+
+    /// The same view with rights that are not old.
+    pub(crate) async fn renewed(&self) -> S3Result<Self> {
+        let mut tree = self.clone();
+        self.gateway.renew(&mut tree.caller).await.map(|()| tree)
     }
 
     pub(crate) fn path(&self, bucket: &str, key: &str) -> S3Result<Path> {
@@ -100,13 +110,14 @@ impl Tree {
         }
     }
 
-    /// Follows `names` from the root. The caller needs `right` in the last folder that exists, so
-    /// that no answer tells of names elsewhere. The first `of_bucket` names must exist.
+    /// Follows `names` from the root. The caller needs `right` at that path, and in its last folder
+    /// that exists. The first `of_bucket` names must exist.
     pub(crate) async fn folders(
         &self,
         (names, of_bucket): (&[String], usize),
         right: Right,
     ) -> S3Result<Folders> {
+        self.caller.may_at(names, right)?;
         let (mut at, mut above, mut is_blocked) = (None::<Attr>, Vec::new(), false);
         for name in names {
             let parent = at.as_ref().map_or(InodeId::ROOT, |dir| dir.inode);

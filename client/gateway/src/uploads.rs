@@ -7,6 +7,7 @@
 use crate::keys::Path;
 use crate::lock;
 use crate::receive::Received;
+use crate::shares::{Share, Shares};
 use crate::sums::{Algorithm, Sum};
 use crate::tree::Open;
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;
@@ -18,10 +19,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{OnceCell, RwLock, watch};
 
-/// Unfinished uploads of one gateway. One user gets nothing of the last quarter once they have a
-/// quarter.
+/// Unfinished uploads of one gateway.
 const UPLOADS_MAX: usize = 4_096;
-/// Parts of all these uploads, shared in the same way.
+/// Parts of all these uploads.
 const PARTS_MAX: usize = 400_000;
 /// An upload without a request for this time is aborted.
 const IDLE_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -88,7 +88,7 @@ pub(crate) struct State {
 /// What identifies an upload besides its id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
-    pub(crate) user: String,
+    pub(crate) user: Arc<str>,
     pub(crate) bucket: String,
     pub(crate) key: String,
 }
@@ -114,44 +114,27 @@ pub(crate) struct Upload {
 struct Entry {
     upload: Arc<Upload>,
     used: Instant,
-    parts: usize,
+    _counted: Share,
+    parts: Share,
 }
 
 #[derive(Default)]
 struct Table {
     open: HashMap<String, Entry>,
-    /// Uploads and parts of each user.
-    shares: HashMap<String, [usize; 2]>,
     /// The newer ones, and those before them.
     finished: [HashMap<String, (Target, Outcome)>; 2],
 }
 
-impl Table {
-    /// Counts an upload (0) or a part (1).
-    fn count(&mut self, user: &str, what: usize) -> S3Result<()> {
-        let max = [UPLOADS_MAX, PARTS_MAX][what];
-        let all: usize = self.shares.values().map(|share| share[what]).sum();
-        let own = self.shares.get(user).map_or(0, |share| share[what]);
-        if all >= max || (own >= max / 4 && all >= max - max / 4) {
-            return Err(s3_error!(SlowDown, "too many unfinished uploads: complete or abort some"));
-        }
-        self.shares.entry(user.to_owned()).or_default()[what] += 1;
-        Ok(())
-    }
-
-    fn remove(&mut self, id: &str) {
-        let Some(Entry { upload, parts, .. }) = self.open.remove(id) else { return };
-        if let Some(share) = self.shares.get_mut(&upload.target.user) {
-            *share = [share[0] - 1, share[1] - parts];
-        }
-        self.shares.retain(|_, share| share[0] > 0);
-    }
+fn too_many() -> s3s::S3Error {
+    s3_error!(SlowDown, "too many unfinished uploads: complete or abort some")
 }
 
 pub(crate) struct Uploads {
     /// The address at which other gateways reach this one.
     pub(crate) owner: SocketAddr,
     table: Mutex<Table>,
+    uploads: Shares,
+    parts: Shares,
 }
 
 pub(crate) fn no_such_upload() -> s3s::S3Error {
@@ -160,13 +143,20 @@ pub(crate) fn no_such_upload() -> s3s::S3Error {
 
 impl Uploads {
     pub(crate) fn new(owner: SocketAddr) -> Self {
-        Self { owner, table: Mutex::default() }
+        Self {
+            owner,
+            table: Mutex::default(),
+            uploads: Shares::new(UPLOADS_MAX),
+            parts: Shares::new(PARTS_MAX),
+        }
     }
 
     pub(crate) fn add(&self, id: String, upload: Upload) -> S3Result<()> {
-        let mut table = lock(&self.table);
-        table.count(&upload.target.user, 0)?;
-        table.open.insert(id, Entry { upload: Arc::new(upload), used: Instant::now(), parts: 0 });
+        let _counted = self.uploads.take(&upload.target.user, 1).ok_or_else(too_many)?;
+        let (parts, used) = (self.parts.share(&upload.target.user), Instant::now());
+        lock(&self.table)
+            .open
+            .insert(id, Entry { upload: Arc::new(upload), used, _counted, parts });
         Ok(())
     }
 
@@ -179,18 +169,16 @@ impl Uploads {
     }
 
     /// Counts an attempt to write a part.
-    pub(crate) fn count_part(&self, id: &str, user: &str) -> S3Result<()> {
+    pub(crate) fn count_part(&self, id: &str) -> S3Result<()> {
         let mut table = lock(&self.table);
-        table.open.get(id).ok_or_else(no_such_upload)?;
-        table.count(user, 1)?;
-        table.open.get_mut(id).into_iter().for_each(|entry| entry.parts += 1);
-        Ok(())
+        let entry = table.open.get_mut(id).ok_or_else(no_such_upload)?;
+        entry.parts.add_one().then_some(()).ok_or_else(too_many)
     }
 
     /// Forgets an upload, and remembers its outcome if it has one.
     pub(crate) fn end(&self, id: &str, outcome: Option<(Target, Outcome)>) {
         let mut table = lock(&self.table);
-        table.remove(id);
+        table.open.remove(id);
         if table.finished[0].len() >= FINISHED_MAX / 2 {
             table.finished[1] = std::mem::take(&mut table.finished[0]);
         }
@@ -207,7 +195,7 @@ impl Uploads {
     pub(crate) fn list(&self, user: &str, bucket: &str) -> Vec<(String, String, SystemTime)> {
         let table = lock(&self.table);
         let all = table.open.iter().map(|(id, entry)| (id, &entry.upload));
-        let own = all.filter(|(_, u)| u.target.user == user && u.target.bucket == bucket);
+        let own = all.filter(|(_, u)| *u.target.user == *user && u.target.bucket == bucket);
         let mut found: Vec<_> =
             own.map(|(id, u)| (u.target.key.clone(), id.clone(), u.begun)).collect();
         found.sort();
@@ -216,11 +204,7 @@ impl Uploads {
 
     /// Aborts the uploads that nobody continues.
     pub(crate) fn sweep(&self) {
-        let mut table = lock(&self.table);
-        let idle = table.open.iter().filter(|(_, entry)| entry.used.elapsed() >= IDLE_MAX);
-        for id in idle.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            table.remove(&id);
-        }
+        lock(&self.table).open.retain(|_, entry| entry.used.elapsed() < IDLE_MAX);
     }
 }
 
@@ -241,12 +225,5 @@ mod tests {
             given.push((place, length));
         }
         assert_eq!(given.iter().filter(|(place, _)| !place.is_aside).count(), 23);
-    }
-
-    #[test]
-    fn one_user_leaves_a_quarter_of_the_uploads_to_others() {
-        let mut table = Table::default();
-        let mut taken = |user| (0..).take_while(|_| table.count(user, 0).is_ok()).count();
-        assert_eq!([taken("a"), taken("b"), taken("c")], [UPLOADS_MAX / 4 * 3, UPLOADS_MAX / 4, 0]);
     }
 }

@@ -173,6 +173,11 @@ impl Token {
         Self { secret: claims.secret(key), claims, server }
     }
 
+    /// The token whose parts a gateway has sent.
+    pub fn of_parts(claims: Claims, secret: [u8; MAC_BYTES], server: [u8; 32]) -> Self {
+        Self { claims, secret, server }
+    }
+
     /// Adds a caveat. Needs no server.
     pub fn narrow(mut self, caveat: Caveat) -> Result<Self, BadToken> {
         self.secret = caveat.sign(self.secret);

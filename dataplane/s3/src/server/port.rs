@@ -59,7 +59,7 @@ pub type Answer = Box<
 
 /// What a port does.
 pub struct Port {
-    /// Each request has the extension [`OnProof`].
+    /// Each request has the extensions [`OnProof`] and `SocketAddr`, its client's.
     pub answer: Answer,
     pub connections_max: usize,
     /// Gives the configuration for a new connection. `None`: plain HTTP.
@@ -199,7 +199,8 @@ async fn connection(
     stream.set_nodelay(true)?;
     // Linux also applies this to a peer that keeps its window closed.
     setsockopt(&stream, TcpUserTimeout, &(STALL.as_millis() as u32))?;
-    let Some(tls) = &port.tls else { return requests(stream, seat, &port, stop).await };
+    let from = stream.peer_addr()?;
+    let Some(tls) = &port.tls else { return requests((stream, from), seat, &port, stop).await };
     let handshake =
         tokio::time::timeout(IDLE, tokio_rustls::TlsAcceptor::from(tls()).accept(stream));
     let stream = tokio::select! {
@@ -207,11 +208,11 @@ async fn connection(
         () = seat.leave.notified() => return Ok(()),
         () = super::stopped(&mut stop) => return Ok(()),
     };
-    Box::pin(requests(stream, seat, &port, stop)).await
+    Box::pin(requests((stream, from), seat, &port, stop)).await
 }
 
 async fn requests(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    (stream, from): (impl AsyncRead + AsyncWrite + Unpin, std::net::SocketAddr),
     seat: Arc<Seat>,
     port: &Port,
     mut stop: watch::Receiver<bool>,
@@ -220,6 +221,7 @@ async fn requests(
     let proved = OnProof(Arc::new(move || of_proof.proves()));
     let handler = service_fn(|mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(proved.clone());
+        request.extensions_mut().insert(from);
         let (answered, seat) = ((port.answer)(request), Arc::clone(&seat));
         async move { answered.await.map(|reply| dated(reply).map(|body| Reply(body, seat))) }
     });

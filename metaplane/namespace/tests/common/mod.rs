@@ -744,9 +744,13 @@ impl World {
 
     /// Checks that the bucket has one object per name, with the right content and attributes.
     pub fn check_bucket(&self) {
+        self.check_bucket_but(|_| false);
+    }
+    /// The same, where some names must have no object.
+    pub fn check_bucket_but(&self, has_none: impl Fn(&Attr) -> bool) {
         self.check_tables(8);
         let mut left = self.bucket.objects.clone();
-        for (id, key) in self.tree() {
+        for (id, key) in self.tree().into_iter().filter(|(id, _)| !has_none(&self.attr(*id))) {
             let attr = self.attr(id);
             let o = left.remove(&key).unwrap_or_else(|| panic!("{key} is not in the bucket"));
             assert_eq!(o.mode, attr.mode, "mode of {key}");

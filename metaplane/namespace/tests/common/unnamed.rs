@@ -5,6 +5,7 @@ use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::object::NewObject;
 use ebb_metaplane_protocol::op::{CommitWrite, Delegation, Naming, Op, Publish, Replace};
 use ebb_metaplane_protocol::{Attr, FsResult};
 
@@ -59,7 +60,7 @@ impl World {
     }
     /// Names a reserved file in a delegated directory, and commits its writes.
     pub fn publish(&mut self, f: &mut OpenFile, parent: InodeId, name: &str) -> FsResult<Attr> {
-        self.name(f, parent, name, Naming::Delegated).map(|(attr, _)| attr)
+        self.name(f, parent, name, Naming::Delegated, None).map(|(attr, _)| attr)
     }
     /// The same in any directory, and over an existing file if `replace` allows it.
     pub fn add(
@@ -69,7 +70,18 @@ impl World {
         name: &str,
         replace: Replace,
     ) -> FsResult<(Attr, Option<Delegation>)> {
-        self.name(f, parent, name, Naming::Added { replace, delegate: true })
+        self.name(f, parent, name, Naming::Added { replace, delegate: true }, None)
+    }
+    /// The same for a PUT of the gateway.
+    pub fn put_object(
+        &mut self,
+        f: &mut OpenFile,
+        parent: InodeId,
+        name: &str,
+        object: NewObject,
+    ) -> FsResult<Attr> {
+        let how = Naming::Added { replace: Replace::Any, delegate: false };
+        self.name(f, parent, name, how, Some(Box::new(object))).map(|(attr, _)| attr)
     }
     fn name(
         &mut self,
@@ -77,6 +89,7 @@ impl World {
         parent: InodeId,
         name: &str,
         how: Naming,
+        object: Option<Box<NewObject>>,
     ) -> FsResult<(Attr, Option<Delegation>)> {
         let publish = Publish {
             how,
@@ -86,7 +99,7 @@ impl World {
             mode: 0o640,
             uid: 3,
             gid: 4,
-            object: None,
+            object,
             commit: CommitWrite {
                 inode: f.inode,
                 ends: f.ends.clone(),

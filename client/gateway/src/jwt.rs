@@ -1,0 +1,107 @@
+//! Checks a JSON Web Token (RFC 7519) that is signed with RS256 or ES256. No I/O.
+//!
+//! The keys come from the operator, never from the token: its `jku`, `jwk` and `x5c` mean nothing.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use ring::signature::{
+    ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
+};
+use serde_json::Value;
+
+/// How far the issuer's clock may be ahead, in seconds.
+const SKEW_S: u64 = 60;
+
+enum Key {
+    Rsa(RsaPublicKeyComponents<Vec<u8>>),
+    /// An uncompressed point.
+    P256(Vec<u8>),
+}
+
+/// The keys with which an issuer signs.
+#[derive(Default)]
+pub(crate) struct Keys(Vec<Key>);
+
+impl Keys {
+    /// Reads a key set (RFC 7517). Keys of other kinds are left out.
+    pub(crate) fn of_json(text: &[u8]) -> Result<Self, String> {
+        let set: Value = serde_json::from_slice(text).map_err(|e| e.to_string())?;
+        let for_signing = |key: &&Value| key["use"].as_str().is_none_or(|to| to == "sig");
+        let keys = set["keys"].as_array().into_iter().flatten().filter(for_signing);
+        let keys = keys.filter_map(|key| {
+            let bytes = |name: &str| BASE64.decode(key[name].as_str()?).ok();
+            match (key["kty"].as_str()?, key["crv"].as_str()) {
+                ("RSA", _) => {
+                    Some(Key::Rsa(RsaPublicKeyComponents { n: bytes("n")?, e: bytes("e")? }))
+                }
+                ("EC", Some("P-256")) => {
+                    Some(Key::P256([vec![4], bytes("x")?, bytes("y")?].concat()))
+                }
+                _ => None,
+            }
+        });
+        let keys = Some(keys.collect::<Vec<_>>()).filter(|keys| !keys.is_empty());
+        keys.map(Self).ok_or_else(|| "it is no JSON Web Key Set with a key of RSA or P-256".into())
+    }
+}
+
+/// A token that nobody has checked yet.
+pub(crate) struct Jwt<'a> {
+    signed: &'a str,
+    signature: Vec<u8>,
+    header: Value,
+    claims: Value,
+}
+
+impl<'a> Jwt<'a> {
+    pub(crate) fn parse(text: &'a str) -> Result<Self, &'static str> {
+        let json = |part: &str| serde_json::from_slice(&BASE64.decode(part).ok()?).ok();
+        let parsed = text.rsplit_once('.').and_then(|(signed, signature)| {
+            let ((header, claims), signature) =
+                (signed.split_once('.')?, BASE64.decode(signature).ok()?);
+            Some(Self { signed, signature, header: json(header)?, claims: json(claims)? })
+        });
+        parsed.ok_or("this is no JSON Web Token")
+    }
+
+    /// Only good for finding the keys.
+    pub(crate) fn issuer(&self) -> &str {
+        self.claims["iss"].as_str().unwrap_or_default()
+    }
+
+    /// The subject, and the token's end in seconds since 1970.
+    pub(crate) fn verify(
+        &self,
+        keys: &Keys,
+        audience: &str,
+        now_s: u64,
+    ) -> Result<(String, u64), &'static str> {
+        let (signed, signature) = (self.signed.as_bytes(), &self.signature);
+        let has_signed = |key: &Key| match (self.header["alg"].as_str(), key) {
+            (Some("RS256"), Key::Rsa(key)) => {
+                key.verify(&RSA_PKCS1_2048_8192_SHA256, signed, signature).is_ok()
+            }
+            (Some("ES256"), Key::P256(point)) => {
+                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point)
+                    .verify(signed, signature)
+                    .is_ok()
+            }
+            _ => false,
+        };
+        if !self.header["crit"].is_null() || !keys.0.iter().any(has_signed) {
+            return Err("no key of the issuer has signed it with RS256 or ES256");
+        }
+        let named = &self.claims["aud"];
+        if named != audience
+            && !named.as_array().is_some_and(|all| all.iter().any(|one| one == audience))
+        {
+            return Err("it is for another audience");
+        }
+        let time = |name: &str| self.claims[name].as_f64().map(|seconds| seconds as u64);
+        if time("nbf").is_some_and(|begin| begin > now_s + SKEW_S) {
+            return Err("it is not valid yet");
+        }
+        let end = time("exp").filter(|end| *end > now_s).ok_or("it has ended, or has no end")?;
+        Ok((self.claims["sub"].as_str().ok_or("it has no subject")?.to_owned(), end))
+    }
+}

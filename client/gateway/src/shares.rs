@@ -1,0 +1,90 @@
+//! A limit that users share (R126). Who has a quarter of it gets nothing of its last quarter, so
+//! one user can't take it from all others. No call waits.
+
+use crate::access::OPERATOR;
+use crate::lock;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+
+#[derive(Clone)]
+pub(crate) struct Shares {
+    max: usize,
+    taken: Arc<Mutex<Taken>>,
+}
+
+#[derive(Default)]
+struct Taken {
+    all: usize,
+    by_user: HashMap<Arc<str>, usize>,
+}
+
+/// What one holder has of a limit. It is given back when this is dropped.
+pub(crate) struct Share {
+    of: Shares,
+    user: Arc<str>,
+    amount: usize,
+}
+
+impl Shares {
+    pub(crate) fn new(max: usize) -> Self {
+        Self { max, taken: Arc::default() }
+    }
+
+    /// A share of nothing yet.
+    pub(crate) fn share(&self, user: &Arc<str>) -> Share {
+        Share { of: self.clone(), user: Arc::clone(user), amount: 0 }
+    }
+
+    pub(crate) fn take(&self, user: &Arc<str>, amount: usize) -> Option<Share> {
+        let mut share = self.share(user);
+        share.set(amount).then_some(share)
+    }
+}
+
+impl Share {
+    /// Takes or gives back, so that the holder has `amount`. `false`: nothing has changed.
+    pub(crate) fn set(&mut self, amount: usize) -> bool {
+        if amount == self.amount {
+            return true;
+        }
+        let (max, mut taken) = (self.of.max, lock(&self.of.taken));
+        let all = taken.all - self.amount + amount;
+        let own = taken.by_user.get(&self.user).unwrap_or(&0) - self.amount + amount;
+        let is_greedy = own > max / 4 && all > max - max / 4 && *self.user != *OPERATOR;
+        if amount > self.amount && (all > max || is_greedy) {
+            return false;
+        }
+        match own {
+            0 => taken.by_user.remove(&self.user),
+            own => taken.by_user.insert(Arc::clone(&self.user), own),
+        };
+        (taken.all, self.amount) = (all, amount);
+        true
+    }
+
+    pub(crate) fn add_one(&mut self) -> bool {
+        self.set(self.amount + 1)
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_user_leaves_a_quarter_to_others() {
+        let shares = Shares::new(100);
+        let all_of = |user: &str| Vec::from_iter((0..).map_while(|_| shares.take(&user.into(), 1)));
+        let taken = ["a", "b", "c"].map(all_of);
+        assert_eq!(taken.each_ref().map(Vec::len), [75, 25, 0]);
+        drop(taken);
+        assert_eq!(all_of(OPERATOR).len(), 100);
+        assert!(lock(&shares.taken).by_user.is_empty());
+    }
+}

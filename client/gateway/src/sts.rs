@@ -1,0 +1,178 @@
+//! `AssumeRoleWithWebIdentity`: exchanges the JWT of an OIDC provider for a token (R126).
+//!
+//! The token is that of the user who has the JWT's issuer and subject as a login, and ends with the
+//! JWT. The role in the request means nothing.
+
+use crate::access::{S3Key, now_s};
+use crate::config::Issuer;
+use crate::error::{of_client, own};
+use crate::jwt::{Jwt, Keys};
+use crate::server::Gateway;
+use ebb_dataplane_protocol::token::{Caveat, Token};
+use ebb_metaplane_protocol::roster::Login;
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use http_body_util::{BodyExt, Limited};
+use hyper::StatusCode;
+use hyper::body::Incoming;
+use s3s::{Body, HttpResponse, S3Error, S3Result, s3_error};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use time::format_description::well_known::Rfc3339;
+
+/// Limit of the request's body, which is read before any proof.
+const BODY_BYTES_MAX: usize = 32 << 10;
+/// Time for that body, and for each call to the leader.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The file with an issuer's keys is read again after this time.
+const KEYS_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// An issuer's keys, and when they were read.
+type Known = Mutex<(Arc<Keys>, Instant)>;
+
+/// The issuers of the configuration.
+pub(crate) struct Issuers(Vec<(Issuer, Known)>);
+
+fn read(issuer: &Issuer) -> Result<Arc<Keys>, String> {
+    let text = std::fs::read(&issuer.keys_file).map_err(|e| e.to_string());
+    let keys = text.and_then(|text| Keys::of_json(&text)).map(Arc::new);
+    keys.map_err(|e| format!("keys_file {}: {e}", issuer.keys_file.display()))
+}
+
+impl Issuers {
+    pub(crate) fn load(issuers: Vec<Issuer>) -> Result<Self, String> {
+        let one = |issuer: Issuer| match issuer.audience.is_empty() {
+            true => Err(format!("the issuer {} needs an audience", issuer.issuer)),
+            false => read(&issuer).map(|keys| (issuer, Mutex::new((keys, Instant::now())))),
+        };
+        issuers.into_iter().map(one).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// The login that a JWT proves, and its end.
+    fn check(&self, text: &str) -> Result<(Login, u64), String> {
+        let jwt = Jwt::parse(text)?;
+        let found = self.0.iter().find(|(issuer, _)| issuer.issuer == jwt.issuer());
+        let (issuer, known) = found.ok_or("the gateway's configuration lacks this issuer")?;
+        let keys = {
+            let mut known = crate::lock(known);
+            if known.1.elapsed() >= KEYS_AGE_MAX {
+                // A key that was taken out of the file must not stay in use.
+                *known = (
+                    read(issuer).inspect_err(|error| tracing::warn!(error)).unwrap_or_default(),
+                    Instant::now(),
+                );
+            }
+            Arc::clone(&known.0)
+        };
+        let (subject, end) = jwt.verify(&keys, &issuer.audience, now_s())?;
+        Ok((Login { issuer: issuer.issuer.clone(), subject }, end))
+    }
+}
+
+/// Whether a request is for STS. No request of S3 is a POST without a bucket or a query.
+pub(crate) fn is_login(request: &hyper::Request<Incoming>) -> bool {
+    let uri = request.uri();
+    let is_action = uri.query().is_none_or(|query| query.contains("Action="));
+    request.method() == hyper::Method::POST && uri.path() == "/" && is_action
+}
+
+fn invalid(why: impl Into<String>) -> S3Error {
+    own(StatusCode::BAD_REQUEST, "InvalidIdentityToken", why.into())
+}
+
+async fn token_for(gateway: &Gateway, login: &Login, end: u64) -> S3Result<Token> {
+    let cluster = gateway.fs().await?.cluster();
+    let reply = cluster.admin(AdminCall::Users, PATIENCE).await.map_err(of_client)?;
+    let users = if let AdminReply::Users(users) = reply { users } else { Vec::new() };
+    let user = users.into_iter().find(|user| user.logins.contains(login));
+    let why = || s3_error!(AccessDenied, "no user has this login: `ebb user add NAME --login`");
+    let user = user.ok_or_else(why)?;
+    let reply = cluster.admin(AdminCall::Token(user.name), PATIENCE).await.map_err(of_client)?;
+    let text = if let AdminReply::Token(text) = reply { text } else { String::new() };
+    let token = Token::of_text(&text).and_then(|token| token.narrow(Caveat::Until(end)));
+    // The user may have been revoked, and added again with other logins, between the two calls.
+    let token = token.map_err(S3Error::internal_error)?;
+    (token.claims().epoch == user.epoch).then_some(token).ok_or_else(why)
+}
+
+async fn credentials(
+    gateway: &Gateway,
+    request: hyper::Request<Incoming>,
+    proved: &mut Option<Login>,
+) -> S3Result<(Token, String)> {
+    let (head, body) = request.into_parts();
+    let body = tokio::time::timeout(PATIENCE, Limited::new(body, BODY_BYTES_MAX).collect()).await;
+    let body = body.ok().and_then(Result::ok).ok_or_else(|| s3_error!(IncompleteBody))?.to_bytes();
+    let query = head.uri.query().unwrap_or_default().as_bytes();
+    let field = |wanted: &str| {
+        let mut fields = form_urlencoded::parse(&body).chain(form_urlencoded::parse(query));
+        fields.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned())
+    };
+    if field("Action").as_deref() != Some("AssumeRoleWithWebIdentity") {
+        return Err(s3_error!(NotImplemented, "the only action is AssumeRoleWithWebIdentity"));
+    }
+    if field("Policy").or_else(|| field("PolicyArns.member.1.arn")).is_some() {
+        return Err(s3_error!(
+            NotImplemented,
+            "no policy narrows a token: `ebb token narrow` does"
+        ));
+    }
+    let jwt = field("WebIdentityToken").unwrap_or_default();
+    let (login, end) = gateway.issuers.check(jwt.trim()).map_err(invalid)?;
+    let wanted = field("DurationSeconds").and_then(|text| text.parse().ok()).unwrap_or(u64::MAX);
+    let end = end.min(now_s().saturating_add(wanted));
+    let time =
+        i64::try_from(end).ok().and_then(|s| time::OffsetDateTime::from_unix_timestamp(s).ok());
+    let time = time.and_then(|time| time.format(&Rfc3339).ok());
+    let time = time.ok_or_else(|| invalid("its end is no time"))?;
+    Ok((token_for(gateway, proved.insert(login), end).await?, time))
+}
+
+pub(crate) async fn answer(
+    gateway: &Gateway,
+    request: hyper::Request<Incoming>,
+    from: Option<SocketAddr>,
+) -> HttpResponse {
+    let mut login = None;
+    let made = credentials(gateway, request, &mut login).await;
+    let user = made.as_ref().map_or("", |(token, _)| &token.claims().user);
+    let result = made.as_ref().map_or_else(|e| e.code().as_str(), |_| "ok");
+    let from = from.map(|from| from.to_string());
+    match login {
+        Some(Login { issuer, subject }) => {
+            tracing::info!(target: "ebb::audit::admin", user, action = "login", issuer, subject, result, from);
+        }
+        // Strangers must not be able to rotate the logins away.
+        None => tracing::info!(target: "ebb::audit", user, action = "login", result, from),
+    }
+    let (status, text) = match made {
+        Ok((token, end)) => {
+            let S3Key { access, secret } = S3Key::of_token(&token);
+            // Clients send a session token with each request, so it has no secret: it is the rest
+            // of the token, the servers' public key.
+            let (session, user) = (hex::encode(token.server()), &token.claims().user);
+            let text = format!(
+                "<AssumeRoleWithWebIdentityResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\">\
+                 <AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>{access}</AccessKeyId>\
+                 <SecretAccessKey>{secret}</SecretAccessKey><SessionToken>{session}</SessionToken>\
+                 <Expiration>{end}</Expiration></Credentials><AssumedRoleUser>\
+                 <Arn>arn:aws:sts::0:assumed-role/ebb/{user}</Arn><AssumedRoleId>{user}</AssumedRoleId>\
+                 </AssumedRoleUser></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"
+            );
+            (StatusCode::OK, text)
+        }
+        Err(e) => {
+            let (code, why) = (e.code().as_str(), e.message().unwrap_or_default());
+            let why = why.replace('&', "&amp;").replace('<', "&lt;");
+            let text = format!(
+                "<ErrorResponse><Error><Type>Sender</Type><Code>{code}</Code>\
+                 <Message>{why}</Message></Error></ErrorResponse>"
+            );
+            (e.status_code().unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), text)
+        }
+    };
+    let mut reply = HttpResponse::new(Body::from(text));
+    *reply.status_mut() = status;
+    reply.headers_mut().insert("content-type", hyper::header::HeaderValue::from_static("text/xml"));
+    reply
+}
