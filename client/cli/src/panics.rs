@@ -16,6 +16,9 @@ pub(crate) enum Then {
     End,
     /// The same process runs the program from its start.
     BeginAnew,
+    /// Like `End`. But a panic in s3s, which parses what any stranger sends, ends only its
+    /// connection: a gateway would lose all its uploads.
+    EndUnlessInS3s,
 }
 
 /// Sets the hook for panics in any thread.
@@ -24,6 +27,11 @@ pub(crate) fn end_the_process(then: Then) {
     let say = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         say(panic);
+        if then == Then::EndUnlessInS3s
+            && panic.location().is_some_and(|at| at.file().contains("/s3s"))
+        {
+            return;
+        }
         if let (Then::BeginAnew, Ok(program)) = (then, &program) {
             std::thread::sleep(PAUSE);
             let mut command = std::process::Command::new(program);

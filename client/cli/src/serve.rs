@@ -13,8 +13,11 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Runs a server until SIGTERM or SIGINT.
 pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
-    let is_controller = matches!(args.what, ServeWhat::Controller { .. });
-    panics::end_the_process(if is_controller { Then::BeginAnew } else { Then::End });
+    panics::end_the_process(match args.what {
+        ServeWhat::Controller { .. } => Then::BeginAnew,
+        ServeWhat::Gateway(_) => Then::EndUnlessInS3s,
+        _ => Then::End,
+    });
     allow_connections();
     match &args.what {
         ServeWhat::S3(file) => {

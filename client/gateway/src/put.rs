@@ -141,6 +141,7 @@ impl Tree {
         conditions: Conditions,
     ) -> S3Result<(Attr, Etag, Option<Sum>)> {
         if path.is_marker {
+            self.find(&path, Right::Write).await?;
             while let Some((_, piece)) = source.next().await? {
                 if !piece.is_empty() {
                     return Err(s3_error!(
