@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # A day of two users, in half a minute: what each sees, is refused, and pays (USERS.md).
-# Run it as the operator of a running cluster that has no users yet. It needs `ebb` on the PATH.
+# Run it as the operator of a running cluster that has no users yet. It needs `ebb` and `s5cmd`.
 set -euo pipefail
 work=$(mktemp -d)
 trap 'ebb umount "$work/bob" 2>/dev/null; rm -rf --one-file-system "$work"' EXIT
@@ -30,6 +30,11 @@ mkdir "$work/bob"
 bob mount "$work/bob"
 sha256sum "$work/bob/users/ada/data" >"$work/bob/users/bob/result"
 refused rm -f "$work/bob/users/ada/data"
+
+say "His tools that speak S3 have the same rights"
+s3() { (eval "$(bob env)" && s5cmd "$@"); }
+s3 cat s3://users/ada/data | cmp - "$work/data"
+refused s3 rm s3://users/ada/data
 
 say "His volume has a quota, and the cluster isn't his"
 refused dd if=/dev/zero of="$work/bob/users/bob/large" bs=1M count=200 conv=fsync status=none

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 import time
 
 from gateway import MIB, Upload, another_gateway, client, code_of, get, keys, put, variables
@@ -20,8 +21,7 @@ def key_of(c, user):
 
 
 def audit(c):
-    lines = "".join(log.read_text() for log in (c.dir / "log").glob("*") if "gateway" in log.name or "audit" in log.name)
-    return [line for line in lines.splitlines() if "action" in line]
+    return (c.dir / "log/gateway.audit.jsonl").read_text().splitlines()
 
 
 def test_a_token_reaches_only_its_volumes():
@@ -71,7 +71,9 @@ def test_a_token_reaches_only_its_volumes():
         widened = client(c, key=narrow | {"AWS_ACCESS_KEY_ID": key_of(c, bob)["AWS_ACCESS_KEY_ID"]})
         check(code_of(widened.put_object, Key="users/bob/g") == "SignatureDoesNotMatch", "no caveat can be removed")
         c.ebb("volume", "quota", "/users/bob", "--bytes", "64MiB")
-        check(code_of(his.put_object, Key="users/bob/large", Body=bytes(70 * MIB)) == "QuotaExceeded", "a quota holds")
+        parts = (code_of(his.upload_part, **Upload(his, "users/bob/u").names, PartNumber=1, Body=bytes(30 * MIB)) for _ in range(3))
+        codes = [*parts, code_of(his.put_object, Key="users/bob/large", Body=bytes(70 * MIB))]
+        check(codes[0] is None and codes[2:] == ["QuotaExceeded"] * 2, f"a quota holds, also for unfinished uploads: {codes}")
         wait_for("a line of the audit", lambda: any(all(w in line for w in ("bob", "CopyObject", "ada/secret", "AccessDenied")) for line in audit(c)))
 
 
@@ -108,6 +110,23 @@ def test_one_user_never_has_all_connections():
             replies.append(connection.recv(1024).split()[1])
         check(set(replies) == {b"100", b"503"}, f"he is told to slow down: {set(replies)}")
         check(hers.ask("PUT", "/ebb/users/ada/f", b"text") == 200, "she is served")
+
+
+def test_one_user_whose_calls_wait_at_the_leader_holds_up_no_other():
+    with cluster(s3="any", nodes=1) as c, contextlib.ExitStack() as held:
+        hers, his = (Signer(c, key_of(c, user)) for user in team(c))
+        m, over = c.mount(), threading.Event()
+        os.setxattr(m / "users/bob", "user.ebb.durability", b"through")
+        check(hers.ask("PUT", "/ebb/users/ada/f", b"text") == 200, "a first PUT")
+        held.callback(over.set)
+        c.s3.front.rule = lambda r: (r.op == "PUT" and r.key.startswith("users/bob/") and over.wait(40) and None) or None
+        for n in range(400):
+            held.enter_context(his.connect()).sendall(his.head("PUT", f"/ebb/users/bob/{n}"))
+        wait_for("his PUTs to wait for the bucket", lambda: len(os.listdir(m / "users/bob")) >= 128)
+        for n in range(20):
+            begun = time.monotonic()
+            check(hers.ask("PUT", f"/ebb/users/ada/{n}", b"text") == 200 and time.monotonic() - begun < 5, "she is served")
+        check(len(os.listdir(m / "users/bob")) == 128, "his other PUTs wait in the gateway")
 
 
 def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():

@@ -101,6 +101,7 @@ LONG_TESTS = {
     "gateway_input.test_200_uploads_of_1_gib_and_readers_that_stall_need_less_than_512_mib",
     "gateway_input.test_mutated_requests_end_no_gateway",
     "gateway_users.test_one_user_never_has_all_connections",
+    "gateway_users.test_one_user_whose_calls_wait_at_the_leader_holds_up_no_other",
     "guest.test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused",
     "guest.test_a_silent_s3_is_named_by_commands_and_by_the_status",
     "guest.test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing",

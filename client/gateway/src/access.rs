@@ -21,6 +21,7 @@ use s3s::{S3Result, s3_error};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::Semaphore;
 
 /// The name of who has the operator's key. No user can have it.
 pub(crate) const OPERATOR: &str = "ebb:operator";
@@ -28,6 +29,8 @@ pub(crate) const OPERATOR: &str = "ebb:operator";
 const OPERATORS_KEY: &str = "EBBGW";
 /// How long the leader's word on a token counts.
 const RIGHTS_AGE_MAX: Duration = Duration::from_secs(2);
+/// Calls of one user at the leader: half of what the gateway's connection may have in progress.
+const CALLS_MAX: usize = 128;
 /// Tokens whose rights are remembered.
 const KNOWN_MAX: usize = 4_096;
 
@@ -70,6 +73,7 @@ pub(crate) struct Caller {
     pub(crate) name: Arc<str>,
     /// `None`: the operator.
     token: Option<(Arc<Claims>, Known)>,
+    calls: Arc<Semaphore>,
 }
 
 /// The rights of a token, and when the leader was asked for them.
@@ -78,6 +82,13 @@ type Known = (Arc<Rights>, Instant);
 impl Caller {
     fn rights(&self) -> Option<&Rights> {
         self.token.as_ref().map(|(_, (rights, _))| &**rights)
+    }
+
+    /// Makes a call that may wait long at the leader. A user can make calls wait, for example by
+    /// keeping a delegation, and all users share one connection.
+    pub(crate) async fn in_turn<T>(&self, call: impl Future<Output = T>) -> T {
+        let _turn = self.calls.acquire().await;
+        call.await
     }
 
     fn refusal(has: Option<Right>, wanted: Right) -> S3Result<()> {
@@ -115,11 +126,19 @@ pub(crate) struct Access {
     operator: S3Key,
     /// By the text of the claims without their end.
     known: Mutex<HashMap<String, Known>>,
+    /// For each user of the roster who has called.
+    calls: Mutex<HashMap<String, Arc<Semaphore>>>,
 }
 
 impl Access {
     pub(crate) fn new(key: &ClusterKey) -> Self {
-        Self { operator: S3Key::of_operator(key), known: Mutex::default() }
+        Self { operator: S3Key::of_operator(key), known: Mutex::default(), calls: Mutex::default() }
+    }
+
+    fn caller(&self, name: &str, token: Option<(Arc<Claims>, Known)>) -> Caller {
+        let mut calls = lock(&self.calls);
+        let calls = calls.entry(name.into()).or_insert_with(|| Semaphore::new(CALLS_MAX).into());
+        Caller { name: name.into(), token, calls: Arc::clone(calls) }
     }
 }
 
@@ -153,7 +172,7 @@ impl Gateway {
                 (rights, asked)
             }
         };
-        Ok(Caller { name: claims.user.as_str().into(), token: Some((claims, known)) })
+        Ok(self.access.caller(&lasting.user, Some((claims, known))))
     }
 
     /// Asks for a caller's rights again if they are old. A request can last for hours.
@@ -198,7 +217,7 @@ impl S3Access for Gate {
         let access_key = cx.credentials().map_or("", |key| &key.access_key);
         let caller = if access_key == self.0.access.operator.access {
             intake.names(OPERATOR.into(), None);
-            Caller { name: OPERATOR.into(), token: None }
+            self.0.access.caller(OPERATOR, None)
         } else {
             let claims = Claims::of_access_key(access_key).map_err(|_| s3_error!(AccessDenied))?;
             let path = match cx.s3_path() {

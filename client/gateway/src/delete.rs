@@ -45,7 +45,7 @@ impl Tree {
                 }
                 _ => (folders.dir.inode, Deleted::File(has_conditions.then_some(attr.etag))),
             };
-            match self.fs.delete(dir, path.split().1, what).await {
+            match self.caller.in_turn(self.fs.delete(dir, path.split().1, what)).await {
                 // Another request has changed the name.
                 Err(ClientError::Fs(
                     FsError::Exists | FsError::IsDirectory | FsError::NotEmpty,
@@ -113,7 +113,7 @@ impl Tree {
         }
         self.folders((&[], 0), Right::Write).await?;
         self.folders((&[bucket.to_owned()], 1), Right::Write).await?;
-        match self.fs.rmdir(InodeId::ROOT, bucket.as_bytes()).await {
+        match self.caller.in_turn(self.fs.rmdir(InodeId::ROOT, bucket.as_bytes())).await {
             Err(ClientError::Fs(FsError::NotEmpty)) => Err(s3_error!(BucketNotEmpty)),
             Err(e) if is_gone(&e) => Err(s3_error!(NoSuchBucket)),
             removed => removed.map_err(of_client),

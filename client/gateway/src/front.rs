@@ -81,7 +81,7 @@ impl Intake {
             let (user, from) = (state.user.as_deref(), state.from.map(|from| from.to_string()));
             let (action, own) = state.told.as_ref().map_or(("request", ""), |(a, p)| (a, p));
             let (user, path) = (user.unwrap_or_default(), path.unwrap_or(own));
-            tracing::info!(target: "ebb::audit", user, action, path, source, result, from);
+            tracing::info!(target: ebb_rpc::AUDIT, user, action, path, source, result, from);
         }
     }
 

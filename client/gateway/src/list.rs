@@ -128,7 +128,7 @@ impl<F: Folders + Sync> Walk<'_, F> {
         if is_passed || !(key.starts_with(prefix) || prefix.starts_with(&key)) {
             return Ok(true);
         }
-        if is_above && self.query.group_of(&key).is_some() {
+        if is_above && !is_bucket && self.query.group_of(&key).is_some() {
             return Ok(self.add(key, dir));
         }
         let least = prefix.as_bytes().strip_prefix(key.as_bytes()).unwrap_or_default();

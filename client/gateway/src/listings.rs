@@ -124,10 +124,11 @@ impl Tree {
             }
             return Ok((entries, rest.next().and(last)));
         }
-        let (entries, end) = match self.fs.read_names(dir, after, limit as u32).await {
-            Err(e) if is_gone(&e) => Default::default(),
-            page => page.map_err(of_client)?,
-        };
+        let (entries, end) =
+            match self.caller.in_turn(self.fs.read_names(dir, after, limit as u32)).await {
+                Err(e) if is_gone(&e) => Default::default(),
+                page => page.map_err(of_client)?,
+            };
         let next = entries.last().filter(|_| !end).map(|entry| entry.name.clone());
         let seen = entries.into_iter().filter(|e| self.caller.may(&e.attr, Right::Read).is_ok());
         let named = seen.filter_map(|e| Some((String::from_utf8(e.name).ok()?, e.attr)));

@@ -154,7 +154,8 @@ impl Tree {
         let received = source.finish()?;
         self.renewed().await?.upload(id, &upload.target.bucket, &upload.target.key).await?;
         let durable = async {
-            self.fs.sync_data(file.handle).await?;
+            // With a commit, so that the part counts in its volume's quota.
+            self.fs.fsync(file.handle).await?;
             let part = Part { place, received: received.clone(), time: SystemTime::now() };
             lock(&upload.state).parts.insert(number, part);
             Ok(())

@@ -55,7 +55,7 @@ impl Tree {
             let name = path.names.get(folders.above.len()).cloned().unwrap_or_default();
             let fs = self.fs.clone();
             let making = async move { fs.begin_object(&folders.dir, name.as_bytes()).await };
-            match Open::by(&self.fs, making).await {
+            match self.caller.in_turn(Open::by(&self.fs, making)).await {
                 Err(e) if is_gone(&e) => {}
                 made => return made.map(|(file, _)| file).map_err(of_client),
             }
@@ -94,12 +94,20 @@ impl Tree {
                 false => self.make_folders((path.split().0, path.of_bucket)).await?,
             };
             let (place, owner) = ((dir.inode, name), owner_in(&dir, FileKind::File));
-            match self.fs.name_object(file.handle, place, owner, (replace, object)).await {
+            match self
+                .caller
+                .in_turn(self.fs.name_object(file.handle, place, owner, (replace, object)))
+                .await
+            {
                 // Another request has changed the object, or removed the folder.
                 Err(ClientError::Fs(FsError::Exists | FsError::NotFound)) => {}
                 // A folder that was left without keys is in no one's way.
                 Err(ClientError::Fs(FsError::IsDirectory)) => {
-                    match self.fs.delete(dir.inode, name, Deleted::Implied).await {
+                    match self
+                        .caller
+                        .in_turn(self.fs.delete(dir.inode, name, Deleted::Implied))
+                        .await
+                    {
                         Err(e) if !is_gone(&e) => return Err(clash()),
                         _ => {}
                     }
@@ -125,7 +133,7 @@ impl Tree {
             // A mkdir would give the folder above a marker, too.
             let dir = self.make_folders((&path.names, path.of_bucket)).await?;
             let set = SetAttr { mtime: Some(TimeChange::Now), ..SetAttr::default() };
-            let made = self.fs.setattr(dir.inode, set).await;
+            let made = self.caller.in_turn(self.fs.setattr(dir.inode, set)).await;
             match made {
                 Err(e) if is_gone(&e) => {}
                 made => return made.map_err(of_client),

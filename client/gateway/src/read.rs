@@ -57,7 +57,7 @@ impl Tree {
             let opened = match attr.kind {
                 FileKind::File if opens => {
                     let opening = async move { fs.open(inode, OpenFlags::default()).await };
-                    let opened = Open::by(&self.fs, opening).await;
+                    let opened = self.caller.in_turn(Open::by(&self.fs, opening)).await;
                     opened.map(|(file, attr)| (attr, Some(file), Vec::new()))
                 }
                 FileKind::Symlink => fs.readlink(inode).await.map(|target| (attr, None, target)),

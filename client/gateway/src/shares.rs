@@ -1,8 +1,9 @@
-//! A limit that users share (R126). Who has a quarter of it gets nothing of its last quarter, so
+//! A limit that users share (R122). Who has a quarter of it gets nothing of its last quarter, so
 //! one user can't take it from all others. No call waits.
 
 use crate::access::OPERATOR;
 use crate::lock;
+use ebb_dataplane_protocol::share::has_room;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
@@ -50,8 +51,8 @@ impl Share {
         let (max, mut taken) = (self.of.max, lock(&self.of.taken));
         let all = taken.all - self.amount + amount;
         let own = taken.by_user.get(&self.user).unwrap_or(&0) - self.amount + amount;
-        let is_greedy = own > max / 4 && all > max - max / 4 && *self.user != *OPERATOR;
-        if amount > self.amount && (all > max || is_greedy) {
+        let is_fair = || has_room(max, all - 1, own - 1) || *self.user == *OPERATOR;
+        if amount > self.amount && (all > max || !is_fair()) {
             return false;
         }
         match own {

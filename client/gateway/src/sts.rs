@@ -1,4 +1,4 @@
-//! `AssumeRoleWithWebIdentity`: exchanges the JWT of an OIDC provider for a token (R126).
+//! `AssumeRoleWithWebIdentity`: exchanges the JWT of an OIDC provider for a token (R121).
 //!
 //! The token is that of the user who has the JWT's issuer and subject as a login, and ends with the
 //! JWT. The role in the request means nothing.
@@ -140,10 +140,10 @@ pub(crate) async fn answer(
     let from = from.map(|from| from.to_string());
     match login {
         Some(Login { issuer, subject }) => {
-            tracing::info!(target: "ebb::audit::admin", user, action = "login", issuer, subject, result, from);
+            tracing::info!(target: ebb_rpc::AUDIT_ADMIN, user, action = "login", issuer, subject, result, from);
         }
         // Strangers must not be able to rotate the logins away.
-        None => tracing::info!(target: "ebb::audit", user, action = "login", result, from),
+        None => tracing::info!(target: ebb_rpc::AUDIT, user, action = "login", result, from),
     }
     let (status, text) = match made {
         Ok((token, end)) => {

@@ -104,7 +104,7 @@ impl Tree {
     }
 
     pub(crate) async fn lookup(&self, dir: InodeId, name: &[u8]) -> S3Result<Option<Attr>> {
-        match self.fs.lookup(dir, name).await {
+        match self.caller.in_turn(self.fs.lookup(dir, name)).await {
             Err(e) if is_gone(&e) => Ok(None),
             found => found.map(Some).map_err(of_client),
         }
@@ -175,7 +175,11 @@ impl Tree {
             }
             for name in &dirs[above.len()..] {
                 let owner = owner_in(&dir, FileKind::Directory);
-                dir = match self.fs.imply(dir.inode, name.as_bytes(), owner).await {
+                dir = match self
+                    .caller
+                    .in_turn(self.fs.imply(dir.inode, name.as_bytes(), owner))
+                    .await
+                {
                     Ok(made) => made,
                     Err(ClientError::Fs(FsError::Exists)) => continue 'again,
                     Err(e) if is_gone(&e) => continue 'again,
@@ -201,10 +205,14 @@ impl Tree {
                 return;
             }
             // This look saves a log entry for each but the last DELETE in a folder.
-            let first = self.fs.read_names(inode, b"", 1).await;
+            let first = self.caller.in_turn(self.fs.read_names(inode, b"", 1)).await;
             let name = dirs[above.len()].as_bytes();
             if !first.is_ok_and(|(entries, _)| entries.is_empty())
-                || self.fs.delete(parent, name, Deleted::Implied).await.is_err()
+                || self
+                    .caller
+                    .in_turn(self.fs.delete(parent, name, Deleted::Implied))
+                    .await
+                    .is_err()
             {
                 return;
             }
