@@ -66,7 +66,16 @@ pub(crate) async fn user(cli: &Cli, what: &args::User) -> Result<(), CliError> {
         args::User::Revoke { name } => Change::Revoke(name.clone()),
         args::User::List => return list_users(cli, &meta).await,
     };
-    admin(&meta, AdminCall::Change(change)).await.map(drop)
+    admin(&meta, AdminCall::Change(change)).await?;
+    let args::User::Revoke { name } = what else { return Ok(()) };
+    // A token that has leaked may have shared them.
+    for volume in volumes(&meta).await? {
+        if volume.owner.as_ref() == Some(name) && !volume.shares.is_empty() {
+            let users = Vec::from_iter(volume.shares.iter().map(|(user, _)| user.as_str()));
+            eprintln!("/{} stays shared with {}", volume.path, users.join(", "));
+        }
+    }
+    Ok(())
 }
 
 async fn list_users(cli: &Cli, meta: &MetaClient) -> Result<(), CliError> {

@@ -173,6 +173,7 @@ impl Ctx<'_> {
             return Err(crate::again(crate::why::ATTRIBUTES));
         }
         n.refuse_if_lost()?;
+        self.read().check_quota(&dir, 0, n.used())?;
         let id = self.new_inode_id(parent, FileKind::HardLink)?;
         let mut link = Inode::new(id, FileKind::HardLink, (parent, name), (0, 0, 0), self.now);
         link.target = be(inode.0).to_vec();

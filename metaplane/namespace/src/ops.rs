@@ -421,7 +421,7 @@ impl Ctx<'_> {
             n.changed_at(c.mtime.unwrap_or(self.now), self.now);
         }
         // Each of many grants may have had room by itself (R123).
-        if n.size > before && self.read().is_far_over(n.volume, n.size - before) {
+        if n.size > before && self.read().is_far_over(n.volume, (n.size - before) * n.copies()) {
             return Err(FsError::QuotaExceeded);
         }
         let attr = n.attr();

@@ -69,8 +69,13 @@ pub(crate) fn accounts_of(volume: VolumeId) -> impl Iterator<Item = VolumeId> {
 }
 
 impl Inode {
+    /// Number of its objects: each name of a file is a whole copy in the bucket.
+    pub(crate) fn copies(&self) -> u64 {
+        u64::from(self.nlink.max(1))
+    }
+
     pub(crate) fn charge(&self) -> Charge {
-        let (bytes, is_named) = (self.used(), self.nlink > 0);
+        let (bytes, is_named) = (self.used() * self.copies(), self.nlink > 0);
         let nameless_bytes = if is_named { 0 } else { bytes };
         Charge {
             volume: self.volume,
@@ -138,7 +143,7 @@ impl Reader<'_> {
     pub(crate) fn check_quota_of(&self, n: &Inode, end: u64) -> FsResult<()> {
         // An opened empty file may be written without another check: some bytes must be left.
         let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
-        self.check_room(n.volume, 0, more, if n.nlink == 0 { n.size } else { 0 })
+        self.check_room(n.volume, 0, more.saturating_mul(n.copies()), if n.nlink == 0 { n.size } else { 0 })
     }
 
     /// The same for the bytes of a file that gets its first name, in `dir`.

@@ -206,7 +206,8 @@ impl Ctx<'_> {
         }
         let session = Session {
             client,
-            label: label[..end].to_owned(),
+            // Operators read it in a terminal.
+            label: label[..end].replace(char::is_control, "?"),
             holder,
             expires,
             answered_below: Sequence(0),

@@ -97,6 +97,22 @@ fn what_is_more_than_a_quota_is_refused_and_changes_nothing() {
 }
 
 #[test]
+fn each_name_of_a_file_counts_with_its_bytes() {
+    let mut w = World::new();
+    let s = w.session();
+    let d = w.mkdir(s, ROOT, "d").expect("made");
+    w.volume("d", 2_500, ANY).expect("made");
+    w.put_file(s, d, "a", &[1; 1000]);
+    let a = w.lookup(d, "a").expect("there").inode;
+    w.link(s, a, d, "b").expect("there is room");
+    assert_eq!(w.link(s, a, d, "c").map(drop), Err(FsError::QuotaExceeded));
+    assert_eq!(w.truncate(s, a, 1_300), Err(FsError::QuotaExceeded));
+    assert_eq!(used(&w), [(3, 2000)]);
+    w.unlink(s, d, "a").expect("removed");
+    assert_eq!(used(&w), [(2, 1000)]);
+}
+
+#[test]
 fn an_unlinked_file_counts_until_its_last_close() {
     let mut w = World::new();
     let s = w.session();

@@ -12,7 +12,7 @@ use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::rights::{Holder, JOBS_PATH, Need, Rights, read_only};
-use ebb_metaplane_protocol::roster::{Right, Roster, is_within};
+use ebb_metaplane_protocol::roster::{Change, Right, Roster, is_within};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Op, Query, QueryReply, Request, Response, SessionCall,
 };
@@ -327,7 +327,12 @@ impl Service {
         let rights = &caller.rights;
         match &call {
             _ if rights.is_operator() => return self.admin(peer.hello.role, call).await,
-            AdminCall::Change(change) if self.roster()?.is_owners_to_make(rights, change) => {}
+            // A token for some volumes is made to be handed on, and a right would outlive it.
+            AdminCall::Change(change) if !caller.is_narrowed && caller.roster.is_owners_to_make(rights, change) => {}
+            AdminCall::Change(Change::Share { .. }) => {
+                let why = "only operators take a right away. The owner gives one, with a token that has no --volume and no --read-only";
+                return Err(FsError::Denied(why.into()));
+            }
             AdminCall::Volumes => return self.volumes(Some(rights)).await.map(AdminReply::Volumes),
             _ => self.check_all(caller, NOBODY, call.needs())?,
         }

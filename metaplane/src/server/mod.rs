@@ -30,7 +30,7 @@ use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{Opcode, RequestId, SessionId, Status, codec};
 use ebb_metaplane_protocol::lease::{DROPPED_MAX, RETURNED_MAX};
 use ebb_metaplane_protocol::{
-    Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
+    AdminCall, Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
     SessionCall, SessionReply,
 };
 use ebb_namespace::limits::SESSION_TTL_MS;
@@ -125,8 +125,9 @@ impl Port {
             (Some(turns), Request::Mutate { op: Op::Lock { wait: true, .. }, .. }) => {
                 turns.waiting.acquire().await.ok()
             }
-            (Some(turns), Request::Mutate { .. }) => turns.working.acquire().await.ok(),
-            (Some(turns), _) if !waits => turns.working.acquire().await.ok(),
+            (Some(turns), _) if !waits || matches!(request, Request::Mutate { .. }) => {
+                turns.working.acquire_many(weight(&request)).await.ok()
+            }
             _ => None,
         };
         let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
@@ -160,6 +161,17 @@ impl Port {
         let body = Bytes::from(codec::encode(&response));
         let header = frame.header.reply(Status::Ok).with_membership(service.voter.membership());
         Frame::new(header, body, Bytes::new())
+    }
+}
+
+/// How many of its user's turns a request takes. Some read a whole table, or ask S3.
+fn weight(request: &Request) -> u32 {
+    match request {
+        Request::Query { query: Query::Jobs | Query::Compare(_), .. }
+        | Request::Mutate { op: Op::BeginJob { .. }, .. }
+        | Request::Admin(AdminCall::Volumes) => 128,
+        Request::Mutate { op: Op::Reserve { .. } | Op::ReleaseMany { .. } | Op::Lock { .. }, .. } => 32,
+        _ => 1,
     }
 }
 
