@@ -207,10 +207,12 @@ async fn calls(
 }
 
 /// Latencies in ns.
-type Latencies = hdrhistogram::Histogram<u64>;
+pub(crate) type Latencies = hdrhistogram::Histogram<u64>;
 
 /// Runs tasks, and returns their common figures, and the number of each one's calls.
-async fn together<F>(tasks: impl Iterator<Item = F>) -> Result<(Sample, Vec<u64>), BenchError>
+pub(crate) async fn together<F>(
+    tasks: impl Iterator<Item = F>,
+) -> Result<(Sample, Vec<u64>), BenchError>
 where
     F: Future<Output = Result<Latencies, BenchError>> + Send + 'static,
 {

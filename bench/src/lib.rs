@@ -10,6 +10,7 @@ pub mod chunk;
 pub mod engines;
 pub mod files;
 mod fill;
+pub mod gateway;
 pub mod history;
 pub mod index;
 pub mod journal;
@@ -20,6 +21,7 @@ pub mod recovery;
 pub mod report;
 pub mod sort;
 mod tar;
+pub mod token;
 
 use ebb_cli::exit::CliError;
 use ebb_client::ClientError;

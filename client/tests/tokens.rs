@@ -413,7 +413,8 @@ async fn only_operators_change_the_cluster_and_what_all_users_share() {
         assert!(matches!(bob.op(set).await, Err(FsError::Denied(_))), "{name}");
     }
     // An owner gives rights. Taking one would end the other's sessions.
-    let lent = team.token("ada").await.narrow(Caveat::Volumes(vec!["shared".into()])).expect("valid");
+    let lent =
+        team.token("ada").await.narrow(Caveat::Volumes(vec!["shared".into()])).expect("valid");
     let kept = team.liar(lent).await.admin(share("shared", "bob", Some(Right::Write))).await;
     assert!(matches!(kept, Err(FsError::Denied(_))), "the right would outlive the token");
     ada.admin(share("shared", "bob", Some(Right::Write))).await.expect("her own");

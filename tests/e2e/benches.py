@@ -120,3 +120,21 @@ def test_a_sort_bench_checks_its_numbers_and_leaves_nothing():
         sides = [by for by, _ in json.loads(p.stdout)["sort"]["rows"]]
         check(sides == ["ours", *(["redis"] if shutil.which("redis-server") else []), "s3"], p.stdout)
         check("bench" not in c.s5cmd("ls", "s3://ebb/*").stdout, "the parts in the bucket are removed")
+
+
+def test_the_gateway_and_a_token_are_measured_beside_a_baseline_and_leave_nothing():
+    with cluster(s3="any", nodes=1) as c:
+        beside = ["--beside", c.s3.front.url, "--bucket", "s3://ebb/other"]
+        p = c.ebb("--json", "bench", "gateway", "--job", "1MiB:2", "--seconds", 1, "--runs", 1, *beside)
+        rows = json.loads(p.stdout)["gateway"]
+        check([r["by"] for r in rows] == ["gateway", c.s3.front.url], p.stdout)
+        check(all(r["per_s"] > 0 for r in rows) and rows[1]["bar"]["limit"] == 1.2, p.stdout)
+        c.ebb("user", "add", "ada")
+        c.ebb("volume", "create", "/ada", "--owner", "ada")
+        token = c.dir.parent / "token"
+        token.write_text(c.ebb("token", "create", "--user", "ada").stdout)
+        p = c.ebb("--json", "--token-file", token, "bench", "token", "/ada", "--seconds", 0)
+        rows = json.loads(p.stdout)["token"]
+        check(len(rows) == 6 and all(min(r["per_s"]) > 0 for r in rows), p.stdout)
+        c.ebb("flush", "/", "--wait")
+        check(not [key for key in c.s3.keys() if "bench" in key], "the objects are removed")

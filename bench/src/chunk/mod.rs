@@ -77,6 +77,13 @@ pub struct Plan {
     pub key: Credential,
 }
 
+impl Plan {
+    /// The most requests in flight.
+    pub fn deepest(&self) -> usize {
+        self.depths.iter().copied().max().unwrap_or(0) as usize
+    }
+}
+
 /// The operation that a worker repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {

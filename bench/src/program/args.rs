@@ -29,6 +29,10 @@ pub(crate) enum What {
     Meta(Meta),
     /// Whole files through the client library
     Files(Files),
+    /// GETs of warm objects from the gateway, and from other S3 servers
+    Gateway(Gateway),
+    /// Small calls with a token, and with the key
+    Token(Token),
     /// A sort by worker processes, which exchange their data in a job
     Sort(Sort),
     /// Resident memory of servers and mounts, and of the index of a large cache
@@ -167,6 +171,37 @@ pub(crate) struct Files {
     /// Also measure a Redis server, in turns
     #[arg(long)]
     pub baseline: bool,
+}
+
+/// `ebb bench gateway`
+#[derive(Args, Debug)]
+pub(crate) struct Gateway {
+    /// Bytes of each object, and connections
+    #[arg(long, value_name = "BYTES:N", value_delimiter = ',', default_values = ["4KiB:1", "4KiB:32", "1MiB:32", "64MiB:8"], value_parser = parse_job)]
+    pub job: Vec<Job>,
+    /// Also measure these S3 servers, in turns, with the AWS_* environment
+    #[arg(long, value_name = "http://HOST:PORT", value_delimiter = ',', requires = "bucket")]
+    pub beside: Vec<String>,
+    /// Their bucket
+    #[arg(long, value_name = "s3://BUCKET[/PREFIX]")]
+    pub bucket: Option<String>,
+    /// Seconds of each measurement
+    #[arg(long, value_name = "S", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
+    pub seconds: u64,
+    /// Number of runs; figures are their medians
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub runs: u32,
+}
+
+/// `ebb bench token`
+#[derive(Args, Debug)]
+pub(crate) struct Token {
+    /// A directory in which the token of --token-file may write; the key is that of --dir
+    #[arg(value_name = "PATH")]
+    pub path: String,
+    /// Seconds of each row
+    #[arg(long, value_name = "S", default_value_t = 10)]
+    pub seconds: u64,
 }
 
 /// `ebb bench engines`

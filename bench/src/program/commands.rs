@@ -1,9 +1,11 @@
 //! Turns the arguments into plans, and prints the results. The library has the measurements.
 
-use crate::args::{Chunk, Cli, Files, Memory, Meta, Mount, Recovery, Sort, What};
+use crate::args::{Chunk, Cli, Files, Gateway, Memory, Meta, Mount, Recovery, Sort, Token, What};
 use crate::{engines as engines_command, history};
 use ebb_bench::memory::{Kind, Subject};
-use ebb_bench::{BenchError, chunk, engines, files, index, memory, meta, mount, recovery, sort};
+use ebb_bench::{
+    BenchError, chunk, engines, files, gateway, index, memory, meta, mount, recovery, sort, token,
+};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
@@ -13,6 +15,7 @@ use ebb_dataplane_protocol::auth::Role;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
 use ebb_rpc::Credential;
 use ebb_rpc::{Identity, MetaClient};
+use ebb_s3::BucketConfig;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -49,6 +52,16 @@ pub(crate) async fn bench(cli: &Cli) -> Result<(), CliError> {
             let outcome = run_files(target, a).await?;
             let document = serde_json::json!({ "machine": machine, "files": outcome });
             print(target, &document, || format!("{machine}\n\n{}", files::table(&outcome)))
+        }
+        What::Gateway(a) => {
+            let (machine, rows) = (machine(), run_gateway(target, a).await?);
+            let document = serde_json::json!({ "machine": machine, "gateway": rows });
+            print(target, &document, || format!("{machine}\n\n{}", gateway::table(&rows)))
+        }
+        What::Token(a) => {
+            let (machine, rows) = (machine(), run_token(target, a).await?);
+            let document = serde_json::json!({ "machine": machine, "token": rows });
+            print(target, &document, || format!("{machine}\n\n{}", token::table(&rows)))
         }
         What::Sort(a) => run_sort(target, a).await,
         What::Memory(a) => {
@@ -114,7 +127,7 @@ fn plan(target: &Target, args: &Chunk) -> Result<chunk::Plan, CliError> {
 }
 
 async fn run_chunk(target: &Target, plan: chunk::Plan) -> Result<chunk::Outcome, CliError> {
-    let fs = connect(find::cluster(target)?, &plan).await?;
+    let fs = connect(find::cluster(target)?, plan.deepest()).await?;
     let result = chunk::run(&fs, &plan, say(target)).await;
     let closed = fs.close().await;
     let outcome = result?;
@@ -127,7 +140,7 @@ async fn run_beside(target: &Target, args: &Chunk) -> Result<chunk::Beside, CliE
     let plan = plan(target, args)?;
     let side = async |found: (Vec<String>, Credential)| {
         let key = found.1.clone();
-        let fs = connect(found, &plan).await?;
+        let fs = connect(found, plan.deepest()).await?;
         let replicas = match fs.cluster().admin(AdminCall::Status, STATUS_PATIENCE).await? {
             AdminReply::Status(status) => status.replicas,
             other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
@@ -150,13 +163,12 @@ async fn run_beside(target: &Target, args: &Chunk) -> Result<chunk::Beside, CliE
 
 async fn connect(
     (addresses, key): (Vec<String>, Credential),
-    plan: &chunk::Plan,
+    deepest: usize,
 ) -> Result<FileSystem, CliError> {
     let label = format!("ebb bench, pid {}", std::process::id());
     // Without readahead each read is a request to a data node.
     let patience = Duration::from_secs(30);
     // The client must not limit the requests in flight to less than the depth.
-    let deepest = plan.depths.iter().copied().max().unwrap_or(0) as usize;
     let write_window = Config::default().write_window.max(deepest);
     let config = Config { patience, read_cache_bytes: 0, write_window, ..Config::default() };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
@@ -228,6 +240,40 @@ async fn run_files(target: &Target, args: &Files) -> Result<files::Outcome, CliE
         redis,
     };
     Ok(files::run(&plan, say(target)).await?)
+}
+
+fn bucket_of(url: &str) -> Result<BucketConfig, CliError> {
+    BucketConfig::from_url(url)
+        .ok_or_else(|| CliError::usage("--bucket must be s3://BUCKET[/PREFIX]"))
+}
+
+async fn run_gateway(target: &Target, args: &Gateway) -> Result<Vec<gateway::Row>, CliError> {
+    let layout = Layout::new(own_directory(target, "this measures the gateway of `ebb up`")?);
+    let (address, key) = (find::gateway(&layout)?, find::s3_key(target, &layout)?);
+    let own = BucketConfig::new(bucket_of(&layout.load()?.bucket)?.bucket);
+    let mut sides = vec![
+        own.with_endpoint(format!("http://{address}")).with_credentials(key.access, key.secret),
+    ];
+    let variable = |name| std::env::var(name).map_err(|_| CliError::usage(format!("set {name}")));
+    for url in &args.beside {
+        let (access, secret) = (variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?);
+        let bucket = bucket_of(args.bucket.as_deref().unwrap_or_default())?;
+        sides.push(bucket.with_endpoint(url).with_credentials(access, secret));
+    }
+    let jobs = args.job.iter().map(|job| (job.size.into(), job.depth.max(1))).collect();
+    let plan = gateway::Plan { sides, jobs, seconds: args.seconds, runs: args.runs };
+    let meta = find::meta(target)?;
+    Ok(gateway::run(&plan, async || flush(&meta).await, say(target)).await?)
+}
+
+async fn run_token(target: &Target, args: &Token) -> Result<Vec<token::Row>, CliError> {
+    let token = find::token(target)?.ok_or_else(|| CliError::usage("give --token-file"))?;
+    let (addresses, key) = find::cluster_in(&own_directory(target, "this needs the key")?)?;
+    let token = connect((addresses.clone(), token), 1).await?;
+    let key = connect((addresses, key), 1).await?;
+    let rows = token::run([&token, &key], &args.path, args.seconds, say(target)).await;
+    token.close().await.and(key.close().await)?;
+    Ok(rows?)
 }
 
 async fn run_meta(target: &Target, args: &Meta) -> Result<meta::Outcome, CliError> {
@@ -460,10 +506,7 @@ async fn run_sort(target: &Target, args: &Sort) -> Result<(), CliError> {
     if args.size < 1 << 20 {
         return Err(CliError::usage("--size must be 1MiB or more"));
     }
-    let bucket = args.bucket.as_deref().map(|url| {
-        ebb_s3::BucketConfig::from_url(url)
-            .ok_or_else(|| CliError::usage("--bucket must be s3://BUCKET[/PREFIX]"))
-    });
+    let bucket = args.bucket.as_deref().map(bucket_of);
     let Sort { workers, size: bytes, runs, baseline: redis, .. } = *args;
     let plan = sort::Plan { cluster, workers, bytes, runs, redis, bucket: bucket.transpose()? };
     let (machine, outcome) = (machine(), sort::run(&plan, say(target)).await?);

@@ -7,8 +7,6 @@ use ebb_cli::{find, output};
 use ebb_controller::layout::write_atomically;
 use ebb_controller::{Layout, process};
 use ebb_gateway::{S3Key, is_gateway_key};
-use ebb_rpc::Credential;
-use std::net::SocketAddr;
 use std::path::Path;
 
 type Variables = Vec<(&'static str, String)>;
@@ -50,40 +48,10 @@ fn bucket(layout: &Layout) -> Result<Variables, CliError> {
     Ok([endpoint(url), credentials(key)].concat())
 }
 
-/// The address of the gateway of a local cluster, for a client on this machine.
-fn local_gateway(layout: &Layout) -> Result<SocketAddr, CliError> {
-    let config = layout.load()?;
-    let Some(mut address) = config.tuning.gateway_address(config.gateway_port) else {
-        return Err(CliError::usage(
-            "this cluster's settings say gateway = \"\": `ebb env --bucket` is for the bucket itself",
-        ));
-    };
-    if process::living(layout, "controller").is_none() || address.port() == 0 {
-        return Err(CliError::no_cluster("the gateway is not running: `ebb up`"));
-    }
-    if address.ip().is_unspecified() {
-        address.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
-    }
-    Ok(address)
-}
-
-/// The token's key; without a token, the operator's.
-fn key(cli: &Cli, layout: &Layout) -> Result<S3Key, CliError> {
-    let credential = match find::token(cli)? {
-        Some(token) => token,
-        None if cli.cluster.is_some() => find::cluster(cli)?.1,
-        None => layout.load_key()?.into(),
-    };
-    match &credential {
-        Credential::Key(key) => Ok(S3Key::of_operator(key)),
-        other => other.token().map(S3Key::of_token).ok_or_else(|| CliError::usage("give a token")),
-    }
-}
-
 fn gateway(cli: &Cli, layout: &Layout, url: Option<&str>) -> Result<Variables, CliError> {
     let url = match url {
         Some(url) => url.trim_end_matches('/').to_owned(),
-        None if cli.cluster.is_none() => format!("http://{}", local_gateway(layout)?),
+        None if cli.cluster.is_none() => format!("http://{}", find::gateway(layout)?),
         None => {
             return Err(CliError::usage("give the gateway's URL with --gateway or EBB_GATEWAY"));
         }
@@ -112,7 +80,7 @@ fn gateway(cli: &Cli, layout: &Layout, url: Option<&str>) -> Result<Variables, C
         ("RCLONE_CONFIG_EBB_ENDPOINT", &url),
     ];
     let of_tools = of_tools.map(|(name, value)| (name, value.to_owned())).to_vec();
-    Ok([endpoint(url), credentials(key(cli, layout)?), of_tools].concat())
+    Ok([endpoint(url), credentials(find::s3_key(cli, layout)?), of_tools].concat())
 }
 
 /// `ebb login`

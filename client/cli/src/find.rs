@@ -3,10 +3,12 @@
 
 use crate::exit::CliError;
 use crate::target::Target;
-use ebb_controller::{ControllerError, Layout};
+use ebb_controller::{ControllerError, Layout, process};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::token::Token;
+use ebb_gateway::S3Key;
 use ebb_rpc::{Credential, Identity, MetaClient};
+use std::net::SocketAddr;
 use std::path::Path;
 
 /// Directory of the local cluster.
@@ -119,4 +121,34 @@ fn not_allowed(e: &ControllerError) -> Option<CliError> {
 pub fn meta(target: &Target) -> Result<MetaClient, CliError> {
     let (addresses, key) = cluster(target)?;
     Ok(MetaClient::new(addresses, Identity::new(key, Role::Controller)))
+}
+
+/// The address of the gateway of a local cluster, for a client on this machine.
+pub fn gateway(layout: &Layout) -> Result<SocketAddr, CliError> {
+    let config = layout.load()?;
+    let Some(mut address) = config.tuning.gateway_address(config.gateway_port) else {
+        return Err(CliError::usage(
+            "this cluster's settings say gateway = \"\": `ebb env --bucket` is for the bucket itself",
+        ));
+    };
+    if process::living(layout, "controller").is_none() || address.port() == 0 {
+        return Err(CliError::no_cluster("the gateway is not running: `ebb up`"));
+    }
+    if address.ip().is_unspecified() {
+        address.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
+    }
+    Ok(address)
+}
+
+/// The token's key for the gateway; without a token, the operator's.
+pub fn s3_key(target: &Target, layout: &Layout) -> Result<S3Key, CliError> {
+    let credential = match token(target)? {
+        Some(token) => token,
+        None if target.cluster.is_some() => cluster(target)?.1,
+        None => layout.load_key()?.into(),
+    };
+    match &credential {
+        Credential::Key(key) => Ok(S3Key::of_operator(key)),
+        other => other.token().map(S3Key::of_token).ok_or_else(|| CliError::usage("give a token")),
+    }
 }

@@ -143,7 +143,12 @@ impl Reader<'_> {
     pub(crate) fn check_quota_of(&self, n: &Inode, end: u64) -> FsResult<()> {
         // An opened empty file may be written without another check: some bytes must be left.
         let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
-        self.check_room(n.volume, 0, more.saturating_mul(n.copies()), if n.nlink == 0 { n.size } else { 0 })
+        self.check_room(
+            n.volume,
+            0,
+            more.saturating_mul(n.copies()),
+            if n.nlink == 0 { n.size } else { 0 },
+        )
     }
 
     /// The same for the bytes of a file that gets its first name, in `dir`.

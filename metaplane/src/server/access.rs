@@ -328,7 +328,8 @@ impl Service {
         match &call {
             _ if rights.is_operator() => return self.admin(peer.hello.role, call).await,
             // A token for some volumes is made to be handed on, and a right would outlive it.
-            AdminCall::Change(change) if !caller.is_narrowed && caller.roster.is_owners_to_make(rights, change) => {}
+            AdminCall::Change(change)
+                if !caller.is_narrowed && caller.roster.is_owners_to_make(rights, change) => {}
             AdminCall::Change(Change::Share { .. }) => {
                 let why = "only operators take a right away. The owner gives one, with a token that has no --volume and no --read-only";
                 return Err(FsError::Denied(why.into()));

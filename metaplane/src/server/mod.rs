@@ -170,7 +170,10 @@ fn weight(request: &Request) -> u32 {
         Request::Query { query: Query::Jobs | Query::Compare(_), .. }
         | Request::Mutate { op: Op::BeginJob { .. }, .. }
         | Request::Admin(AdminCall::Volumes) => 128,
-        Request::Mutate { op: Op::Reserve { .. } | Op::ReleaseMany { .. } | Op::Lock { .. }, .. } => 32,
+        Request::Mutate {
+            op: Op::Reserve { .. } | Op::ReleaseMany { .. } | Op::Lock { .. },
+            ..
+        } => 32,
         _ => 1,
     }
 }
