@@ -28,6 +28,7 @@ mod service;
 mod shards;
 mod start;
 
+pub use bucket::lacks_of_bucket;
 pub use config::{MetaConfig, Planner, Timings};
 pub use error::MetaError;
 pub use start::run;

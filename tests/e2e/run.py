@@ -74,6 +74,8 @@ MODULES = [
     "operators",
     "access",
     "clocks",
+    "doctor",
+    "packages",
     "foreign_s3",
     "benches",
 ]
@@ -86,10 +88,11 @@ ON_REAL_S3 = [
 ALONE = ["benches", "histories"]
 # Not in the short form: modules that repeat other tests in another way or for longer, and tests
 # that take half a minute or more.
-LONG = ["shards", "histories", "benches", "suites", "gateway_tools"]
+LONG = ["shards", "histories", "benches", "suites", "gateway_tools", "packages"]
 LONG_TESTS = {
     "attacks.test_files_without_a_name_count_in_their_quota",
     "attacks.test_no_port_keeps_what_a_stranger_sends",
+    "doctor.test_a_full_disk_and_a_disk_that_stands_still_are_named",
     "endings.test_after_a_flush_no_removed_file_has_its_key",
     "bad_input.test_a_node_takes_more_files_than_its_index_has_entries",
     "costs.test_a_log_is_stored_less_and_less_often_and_within_the_limit",

@@ -118,6 +118,19 @@ pub(crate) enum Command {
         structure and every block's checksum. It changes nothing."
     )]
     Fsck(Fsck),
+    /// Check this machine, the bucket and the cluster, and say what to do
+    Doctor(crate::doctor::Doctor),
+    /// Print the script with which a shell completes commands
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages
+    #[command(hide = true)]
+    ManPages {
+        /// An existing directory for them
+        directory: PathBuf,
+    },
     /// Print the variables by which S3 tools find the gateway (`eval "$(ebb env)"`)
     Env {
         /// Those of the bucket itself, which has a change only after its flush

@@ -57,7 +57,7 @@ pub(crate) async fn status(cli: &Cli) -> Result<(), CliError> {
 }
 
 /// A warning if the controller of this machine's cluster doesn't run.
-fn dead_controller(cli: &Cli) -> Option<String> {
+pub(crate) fn dead_controller(cli: &Cli) -> Option<String> {
     let layout = find::layout(cli).ok()?;
     let is_dead = cli.cluster.is_none() && process::living(&layout, "controller").is_none();
     is_dead.then(|| {

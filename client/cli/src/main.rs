@@ -7,6 +7,7 @@ mod bench;
 mod bucket_options;
 mod cluster_commands;
 mod copy;
+mod doctor;
 #[cfg(test)]
 mod documented;
 mod dump;
@@ -20,6 +21,7 @@ mod job_run;
 mod launch;
 mod local_tree;
 mod log;
+mod manual;
 mod meta_commands;
 mod mount_commands;
 mod mount_helper;
@@ -136,6 +138,9 @@ async fn run(cli: &Cli) -> Result<(), CliError> {
         Command::Mkdir(a) => file_commands::mkdir(cli, a).await,
         Command::Mv(a) => file_commands::mv(cli, a).await,
         Command::Rm(a) => file_commands::rm(cli, a).await,
+        Command::Doctor(a) => doctor::doctor(cli, a).await,
+        Command::Completions { shell } => manual::completions(*shell),
+        Command::ManPages { directory } => manual::man_pages(directory),
         Command::Bench(a) => bench::run(cli, a),
         Command::Serve(a) => serve::serve(a).await,
     }

@@ -12,7 +12,7 @@ const NAMES: [&str; 2] = ["mount.ebb", "mount.fuse.ebb"];
 
 #[derive(Parser, Debug)]
 #[command(name = "mount.ebb", version, about = "The helper of mount(8) for `mount -t ebb`")]
-struct Helper {
+pub(crate) struct Helper {
     /// HOST:PORT[,…] of metadata servers, or the directory of a cluster on this machine
     source: String,
     /// Mount point

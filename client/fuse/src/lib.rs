@@ -22,5 +22,6 @@ mod stale;
 mod xattr;
 
 pub use mount::{
-    MountConfig, MountError, is_mounted, mount, mounts, prepare, remount, stop_signal, unmount,
+    MountConfig, MountError, check_device, is_mounted, mount, mounts, prepare, remount,
+    stop_signal, unmount,
 };

@@ -254,13 +254,18 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
     if !std::fs::metadata(&path).map_err(look)?.is_dir() {
         return Err(MountError::NotDirectory(path));
     }
+    check_device().map(|()| path)
+}
+
+/// Checks that this user can open /dev/fuse.
+pub fn check_device() -> Result<(), MountError> {
     match std::fs::metadata("/dev/fuse") {
         Ok(m) if m.file_type().is_char_device() => {}
         _ => return Err(MountError::NoFuse),
     }
     match std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") {
         Err(e) if e.raw_os_error() == Some(nix::libc::EACCES) => Err(MountError::FuseDenied),
-        _ => Ok(path),
+        _ => Ok(()),
     }
 }
 

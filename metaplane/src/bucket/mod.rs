@@ -103,38 +103,7 @@ impl Objects {
         if self.config.bucket.read_only {
             return Vec::new();
         }
-        let found = self.conditions();
-        let mut lacks = Vec::new();
-        if !found.missing().is_empty() {
-            lacks.push(format!(
-                "the S3 server lacks the conditions {}: a change that another program makes at the \
-                 same moment may be overwritten",
-                found.missing().join(", ")
-            ));
-        }
-        if found.bare_markers {
-            let why = "the S3 server lacks metadata for folders: after `ebb down`, a directory has \
-                       lost its mode, owner, times and extended attributes. If it is \
-                       SeaweedFS, it may delete a file that gets the name of a directory which was \
-                       removed in the minutes before";
-            lacks.push(why.into());
-        }
-        if found.delete_denied {
-            lacks.push(format!("{NO_DELETE}. The cluster tests this right when it starts"));
-        }
-        if found.tags_denied {
-            let why = "the credentials lack s3:GetObjectTagging: an object may lose its tags when \
-                       its file changes";
-            lacks.push(why.into());
-        }
-        if found.abort_denied {
-            lacks.push(
-                "the credentials lack s3:AbortMultipartUpload: the parts of an upload that fails \
-                 stay in the bucket, and are billed, until a lifecycle rule removes them"
-                    .into(),
-            );
-        }
-        lacks
+        lacks(&self.conditions())
     }
 
     pub(crate) fn owns_bucket(&self) -> bool {
@@ -157,4 +126,46 @@ pub(crate) fn fs_error(e: &S3Error) -> FsError {
         _ if e.is_lasting() => FsError::S3Refused(e.to_string()),
         _ => FsError::S3Unavailable(e.to_string()),
     }
+}
+
+/// What a server or its credentials lack, as warnings.
+fn lacks(found: &Conditions) -> Vec<String> {
+    let mut lacks = Vec::new();
+    if !found.missing().is_empty() {
+        lacks.push(format!(
+            "the S3 server lacks the conditions {}: a change that another program makes at the \
+                 same moment may be overwritten",
+            found.missing().join(", ")
+        ));
+    }
+    if found.bare_markers {
+        let why = "the S3 server lacks metadata for folders: after `ebb down`, a directory has \
+                       lost its mode, owner, times and extended attributes. If it is \
+                       SeaweedFS, it may delete a file that gets the name of a directory which was \
+                       removed in the minutes before";
+        lacks.push(why.into());
+    }
+    if found.delete_denied {
+        lacks.push(format!("{NO_DELETE}. The cluster tests this right when it starts"));
+    }
+    if found.tags_denied {
+        let why = "the credentials lack s3:GetObjectTagging: an object may lose its tags when \
+                       its file changes";
+        lacks.push(why.into());
+    }
+    if found.abort_denied {
+        lacks.push(
+            "the credentials lack s3:AbortMultipartUpload: the parts of an upload that fails \
+                 stay in the bucket, and are billed, until a lifecycle rule removes them"
+                .into(),
+        );
+    }
+    lacks
+}
+
+/// Probes a bucket as a metadata server does at its start, and returns the warnings that it would
+/// show. The test objects are deleted afterwards.
+pub async fn lacks_of_bucket(bucket: &ebb_s3::Bucket) -> Result<Vec<String>, crate::MetaError> {
+    let found = ebb_s3::probe::probe(bucket, "doctor").await;
+    found.map(|found| lacks(&found)).map_err(|e| crate::MetaError::of_probe(&e, bucket.config()))
 }

@@ -1,0 +1,150 @@
+//! `ebb doctor --bundle`: an archive for a bug report, without secrets.
+//!
+//! Only findings, status, settings and the ends of logs go in: no key file, and no audit trail.
+//! Each text loses the secrets that this machine knows, and all words that look like one.
+
+use super::Subject;
+use crate::args::Cli;
+use ebb_cli::exit::CliError;
+use ebb_cli::find;
+use ebb_metaplane_protocol::ClusterStatus;
+use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// Bytes from the end of each log.
+const LOG_BYTES_MAX: u64 = 2 << 20;
+/// Logs in a bundle; the newest ones.
+const LOGS_MAX: usize = 64;
+const REMOVED: &str = "[removed]";
+/// Parts of the names of settings and variables with secrets.
+const SECRET_NAMES: [&str; 4] = ["secret", "token", "password", "access_key"];
+/// What follows these, up to the end of the word, is a secret: tokens, and the parts of signatures.
+const BEFORE_SECRETS: [&str; 6] = ["ebb1.", "EBB1", "eyJ", "Signature=", "Credential=", "Token="];
+
+fn is_secret(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    SECRET_NAMES.iter().any(|part| name.contains(part)) && !name.ends_with("file")
+}
+
+/// Removes the secrets from settings, and adds them to `secrets`.
+fn take_secrets(table: &mut toml::Table, secrets: &mut Vec<String>) {
+    for (name, value) in table {
+        match value {
+            toml::Value::Table(inner) => take_secrets(inner, secrets),
+            toml::Value::String(text) if is_secret(name) => {
+                secrets.push(std::mem::replace(text, REMOVED.into()));
+            }
+            _ => {}
+        }
+    }
+}
+
+fn without_secrets(text: &str, secrets: &[String]) -> String {
+    let known = secrets.iter().filter(|secret| secret.len() >= 4);
+    let text = known.fold(text.to_owned(), |text, secret| text.replace(secret, REMOVED));
+    let ends_word = |c: char| c.is_whitespace() || "\"'&,".contains(c);
+    let mut clean = String::with_capacity(text.len());
+    for part in text.split_inclusive(ends_word) {
+        let mut word = part.trim_end_matches(ends_word);
+        let end = &part[word.len()..];
+        // A URL may have a password before its host.
+        if let Some((scheme, rest)) = word.split_once("://")
+            && let Some(at) = rest.split('/').next().and_then(|host| host.rfind('@'))
+        {
+            clean.extend([scheme, "://", REMOVED]);
+            word = &rest[at..];
+        }
+        match BEFORE_SECRETS.iter().filter_map(|s| Some(word.find(s)? + s.len())).min() {
+            Some(start) => clean.extend([&word[..start], REMOVED, end]),
+            None => clean.extend([word, end]),
+        }
+    }
+    clean
+}
+
+/// The whole lines at the end of a log.
+fn end_of(log: &Path) -> std::io::Result<String> {
+    let mut file = std::fs::File::open(log)?;
+    let skipped =
+        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES_MAX)))?;
+    let mut bytes = Vec::new();
+    file.take(LOG_BYTES_MAX).read_to_end(&mut bytes)?;
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(text.split_once('\n').filter(|_| skipped > 0).map_or(&*text, |(_, rest)| rest).to_owned())
+}
+
+/// Writes the bundle, as a .tar.gz that only its owner can read. It replaces no file.
+pub(super) fn write(
+    file: &Path,
+    cli: &Cli,
+    subject: &Subject,
+    findings: &str,
+    status: Option<&ClusterStatus>,
+) -> Result<(), CliError> {
+    let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
+    let mut secrets = Vec::from_iter(variables.map(|(_, v)| v.to_string_lossy().into_owned()));
+    let keys = subject.key_files.iter().filter_map(|file| std::fs::read_to_string(file).ok());
+    secrets.extend(keys.map(|key| key.trim().to_owned()));
+    let version = ebb_cli::target::version();
+    let mut texts = vec![("doctor.txt".to_owned(), format!("ebb {version}\n\n{findings}\n"))];
+    let status = status.and_then(|status| serde_json::to_string_pretty(status).ok());
+    texts.extend(status.map(|text| ("status.json".into(), text)));
+    let name_of = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    for path in &subject.settings {
+        // A file that can't be parsed stays out: its secrets can't be found.
+        let table = std::fs::read_to_string(path).ok().and_then(|text| text.parse().ok());
+        let Some(mut table): Option<toml::Table> = table else { continue };
+        take_secrets(&mut table, &mut secrets);
+        texts.push((name_of(path), table.to_string()));
+    }
+    let logs = std::fs::read_dir(find::layout(cli)?.dir().join("log")).into_iter().flatten();
+    let logs = logs.flatten().map(|entry| entry.path());
+    let mut logs = Vec::from_iter(logs.filter(|path| path.extension().is_some_and(|e| e == "log")));
+    logs.sort_by_cached_key(|log| log.metadata().map_or(0, |m| -m.mtime()));
+    for log in logs.iter().take(LOGS_MAX) {
+        let text = end_of(log).unwrap_or_else(|e| format!("can't be read: {e}\n"));
+        texts.push((format!("log/{}", name_of(log)), text));
+    }
+    if !subject.meta.is_empty() {
+        let units = ["--no-pager", "--quiet", "--lines=10000", "--unit=ebb*"];
+        let said = std::process::Command::new("journalctl").args(units).output().ok();
+        texts.extend(
+            said.map(|s| ("journal.log".into(), String::from_utf8_lossy(&s.stdout).into())),
+        );
+    }
+    let pack = || {
+        let out = std::fs::File::create_new(file)?;
+        let mut archive = tar::Builder::new(flate2::write::GzEncoder::new(out, Default::default()));
+        for (name, text) in &texts {
+            let (text, mut header) = (without_secrets(text, &secrets), tar::Header::new_gnu());
+            header.set_size(text.len() as u64);
+            header.set_mode(0o600);
+            header.set_mtime(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+            archive.append_data(&mut header, format!("ebb-bundle/{name}"), text.as_bytes())?;
+        }
+        archive.into_inner()?.finish()?.sync_all()
+    };
+    pack()
+        .map_err(|e| CliError::new(format!("{}: {e}; give --bundle another file", file.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn known_secrets_and_words_that_look_like_secrets_are_removed() {
+        let mut table =
+            "key_file = 'k'\n[b]\ncredentials = { secret_key = 'hunter2' }".parse().unwrap();
+        let mut secrets = Vec::new();
+        take_secrets(&mut table, &mut secrets);
+        let log = "é hunter2, #ebb1.hunter3 \"http://u:hunter4@s3/b?X-Amz-Signature=hunter5&a=b\"";
+        let clean = without_secrets(&format!("{table} {log} http://u:hunter6@s3/b"), &secrets);
+        assert!(!clean.contains("hunter"), "{clean}");
+        assert!(
+            ["key_file = \"k\"", "@s3/b", "&a=b"].iter().all(|kept| clean.contains(kept)),
+            "{clean}"
+        );
+    }
+}

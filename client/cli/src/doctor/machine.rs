@@ -1,0 +1,198 @@
+//! The doctor's checks of this machine: kernel, io_uring, FUSE, limits, disks and ports.
+
+use super::{Findings, Subject};
+use ebb_cli::output::bytes;
+use ebb_dataplane_protocol::disk::reserve_bytes;
+use ebb_ring::{DeviceFile, OpenMode};
+use nix::sys::resource::{Resource, getrlimit};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Open files that a server needs for all its connections.
+const FILES_WANTED: u64 = 16_384;
+/// A sync that takes longer is slow: a hard disk takes about 10 ms, and NVMe under 1 ms.
+const SYNC_SLOW: Duration = Duration::from_millis(50);
+/// Syncs are timed so often, but only for [`SYNCS_FOR`].
+const SYNCS: usize = 21;
+const SYNCS_FOR: Duration = Duration::from_secs(2);
+/// A disk that hasn't finished the test by then stands still.
+const DISK_PATIENCE: Duration = Duration::from_secs(20);
+
+/// Runs all checks but that of the ports. Blocks.
+pub(super) fn check(dirs: &[PathBuf]) -> Findings {
+    let mut findings = Findings::default();
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    kernel(release.trim(), &mut findings);
+    limits(&mut findings);
+    fuse(&mut findings);
+    let mut devices = Vec::new();
+    for dir in dirs {
+        let there = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+        let device = there.metadata().map(|m| m.dev()).ok();
+        if !devices.contains(&device) {
+            devices.push(device);
+            disk(there, &mut findings);
+        }
+    }
+    findings
+}
+
+fn kernel(release: &str, findings: &mut Findings) {
+    let mut numbers = release.split(['.', '-']).map(|n| n.parse::<u32>().unwrap_or(0));
+    let (found, advice) = (format!("Linux {release}"), "use Linux 6.1 or newer for data nodes");
+    match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
+        version if version < (5, 19) => findings.error("kernel", found, advice),
+        version if version < (6, 1) => findings.warning("kernel", found, advice),
+        _ => findings.ok("kernel", found),
+    }
+}
+
+fn limits(findings: &mut Findings) {
+    match ebb_ring::check_setup(&ebb_ring::Config::default()) {
+        Ok(()) => findings.ok("io_uring", "a ring can be set up"),
+        Err(e) => findings.error("io_uring", e, "allow it as above; a mount alone doesn't need it"),
+    }
+    // Servers raise their soft limits by themselves.
+    let most = |resource| getrlimit(resource).map_or(0, |(_, hard)| hard);
+    let (files, locked) = (most(Resource::RLIMIT_NOFILE), most(Resource::RLIMIT_MEMLOCK));
+    match files < FILES_WANTED {
+        true => findings.warning(
+            "limits",
+            format!("at most {files} open files: servers will refuse connections early"),
+            "raise `ulimit -Hn` to 65536, or set LimitNOFILE=65536 in the unit",
+        ),
+        false => findings.ok("limits", format!("{files} open files")),
+    }
+    let wanted = ebb_controller::tuning::Tuning::default().arena_bytes;
+    if locked < wanted && !nix::unistd::geteuid().is_root() {
+        findings.warning(
+            "limits",
+            format!(
+                "{} of memory may be locked: data nodes use more processor time",
+                bytes(locked)
+            ),
+            "raise `ulimit -l` to unlimited, or set LimitMEMLOCK=infinity in the unit",
+        );
+    }
+}
+
+fn fuse(findings: &mut Findings) {
+    let has_helper = || {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        std::env::split_paths(&path).any(|dir| dir.join("fusermount3").exists())
+    };
+    match ebb_fuse::check_device() {
+        Err(e) => findings.warning("fuse", e, "do that for mounts; all else works without it"),
+        Ok(()) if nix::unistd::geteuid().is_root() || has_helper() => {
+            findings.ok("fuse", "/dev/fuse can be opened");
+        }
+        Ok(()) => findings.warning(
+            "fuse",
+            "fusermount3 is missing, so only root can mount",
+            "install the package fuse3",
+        ),
+    }
+}
+
+fn disk(dir: &Path, findings: &mut Findings) {
+    let name = dir.display();
+    if let Ok(fs) = nix::sys::statvfs::statvfs(dir) {
+        let (free, total) =
+            (fs.blocks_available() * fs.fragment_size(), fs.blocks() * fs.fragment_size());
+        let found = format!("{name}: {} of {} are free", bytes(free), bytes(total));
+        match free < reserve_bytes(total) {
+            true => findings.error(
+                "disk",
+                format!("the disk is full. {found}"),
+                &format!(
+                    "free {} or more, or use another disk",
+                    bytes(reserve_bytes(total) - free)
+                ),
+            ),
+            false => findings.ok("disk", found),
+        }
+    }
+    if statfs(dir).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC) {
+        let found = format!("{name} is in memory: a reboot loses all that is not in S3 yet");
+        findings.warning("disk", found, "use a directory on a disk");
+    }
+    // On a thread of its own, because a sync may never return.
+    let (own, (send, receive)) = (dir.to_owned(), std::sync::mpsc::channel());
+    std::thread::spawn(move || send.send(time_syncs(&own)));
+    let advice = "each write waits for a sync: use an SSD, or find what keeps this disk busy";
+    match receive.recv_timeout(DISK_PATIENCE) {
+        Ok(Ok(time)) => {
+            let found = format!("{name}: a write and its sync take {time:.1?}");
+            match time > SYNC_SLOW {
+                true => findings.warning("disk", format!("the disk is slow. {found}"), advice),
+                false => findings.ok("disk", found),
+            }
+        }
+        Ok(Err(e)) => findings.error(
+            "disk",
+            e,
+            "use a directory that this user may write, on ext4 or XFS, with room",
+        ),
+        Err(_) => {
+            let found = format!("the disk is slow. {name}: no sync within {DISK_PATIENCE:?}");
+            findings.error("disk", found, advice);
+        }
+    }
+}
+
+/// The median time to write a block and sync it. The file has no name while that runs.
+fn time_syncs(dir: &Path) -> Result<Duration, ebb_ring::FileError> {
+    let path = dir.join(format!(".ebb-doctor-{}", std::process::id()));
+    let file = DeviceFile::open(&path, OpenMode::CreateNew);
+    let _ = std::fs::remove_file(&path);
+    let (file, begun, mut times) = (file?, Instant::now(), Vec::new());
+    let zeros = file.zero_filler();
+    while times.len() < 3 || times.len() < SYNCS && begun.elapsed() < SYNCS_FOR {
+        let at = Instant::now();
+        zeros.fill(0..ebb_ring::BLOCK as u64)?;
+        file.sync_data()?;
+        times.push(at.elapsed());
+    }
+    times.sort();
+    Ok(times[times.len() / 2])
+}
+
+/// Checks that the servers of a cluster that doesn't answer can listen.
+pub(super) fn check_ports(subject: &Subject, findings: &mut Findings) {
+    for address in subject.ports.iter().filter(|address| !address.ends_with(":0")) {
+        match std::net::TcpListener::bind(address) {
+            Ok(_) => findings.ok("ports", format!("{address} is free")),
+            Err(e) if e.kind() == ErrorKind::AddrInUse => findings.add(
+                if subject.is_running { super::Level::Warning } else { super::Level::Error },
+                "ports",
+                format!("{address} is taken"),
+                "`ss -ltnp` shows by which program: stop it, unless it is this cluster's server",
+            ),
+            Err(e) => findings.error(
+                "ports",
+                format!("{address}: {e}"),
+                "use an address of this machine, and a port above 1023",
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Level;
+    use super::*;
+
+    #[test]
+    fn a_kernel_is_judged_by_its_numbers_and_not_by_their_text() {
+        let mut findings = Findings::default();
+        for release in ["5.4.0-1-aws", "5.19-rc1", "6.0.9", "6.1.0", "6.18.44", "10.0"] {
+            kernel(release, &mut findings);
+        }
+        let levels = Vec::from_iter(findings.0.iter().map(|finding| finding.level));
+        assert_eq!(levels[..3], [Level::Error, Level::Warning, Level::Warning]);
+        assert_eq!(levels[3..], [Level::Ok; 3]);
+    }
+}

@@ -1,0 +1,24 @@
+//! Shell completions and man pages, from the definition of the command line.
+
+use crate::args::Cli;
+use clap::CommandFactory;
+use ebb_cli::exit::CliError;
+use std::io::Write;
+use std::path::Path;
+
+/// `ebb completions`
+pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), CliError> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "ebb", &mut script);
+    std::io::stdout().write_all(&script).map_err(|e| CliError::of_printing(&e))
+}
+
+/// Writes a man page for each command into `dir`, for `scripts/package`.
+pub(crate) fn man_pages(dir: &Path) -> Result<(), CliError> {
+    let write = || {
+        clap_mangen::generate_to(Cli::command(), dir)?;
+        let helper = clap_mangen::Man::new(crate::mount_helper::Helper::command());
+        helper.section("8").generate_to(dir).map(drop)
+    };
+    write().map_err(|e| CliError::new(format!("{}: {e}", dir.display())))
+}
