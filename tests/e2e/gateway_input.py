@@ -194,6 +194,23 @@ def test_ten_thousand_idle_connections_lock_nobody_out():
         return f"{peak_mib(c.pid('gateway'))} MiB"
 
 
+def test_listings_that_nobody_reads_need_less_than_512_mib():
+    with cluster(nodes=1) as c, contextlib.ExitStack() as connections:
+        # XML has six bytes for each of these.
+        signer, folder = Signer(c), c.mount().joinpath(*['"' * 250] * 3)
+        folder.mkdir(parents=True)
+        for n in range(1000):
+            (folder / str(n).ljust(250, '"')).touch()
+        statuses = set()
+        for _ in range(100):
+            connection = connections.enter_context(signer.connect())
+            connection.sendall(signer.head("GET", "/ebb"))
+            statuses.add(connection.recv(12).split()[1])
+        peak = peak_mib(c.pid("gateway"))
+        check(statuses == {b"200", b"503"} and peak < 512, f"{statuses}, {peak} MiB")
+        return f"{peak} MiB"
+
+
 def test_200_uploads_of_1_gib_and_readers_that_stall_need_less_than_512_mib():
     with cluster(nodes=1, size="2GiB") as c, contextlib.ExitStack() as connections:
         signer, s3, piece = Signer(c), client(c), bytes(MIB)

@@ -70,11 +70,16 @@ def test_a_token_reaches_only_its_volumes():
         check(code_of(reader.put_object, Key="users/bob/g") == code_of(reader.get_object, Key="data/set/a") == "AccessDenied", "and no more")
         widened = client(c, key=narrow | {"AWS_ACCESS_KEY_ID": key_of(c, bob)["AWS_ACCESS_KEY_ID"]})
         check(code_of(widened.put_object, Key="users/bob/g") == "SignatureDoesNotMatch", "no caveat can be removed")
+        wait_for("a line of the audit", lambda: any(all(w in line for w in ("bob", "CopyObject", "ada/secret", "AccessDenied")) for line in audit(c)))
+
+
+def test_a_quota_holds_also_for_unfinished_uploads():
+    with cluster(nodes=1) as c:
+        his = client(c, key=key_of(c, team(c)[1]))
         c.ebb("volume", "quota", "/users/bob", "--bytes", "64MiB")
         parts = (code_of(his.upload_part, **Upload(his, "users/bob/u").names, PartNumber=1, Body=bytes(30 * MIB)) for _ in range(3))
         codes = [*parts, code_of(his.put_object, Key="users/bob/large", Body=bytes(70 * MIB))]
         check(codes[0] is None and codes[2:] == ["QuotaExceeded"] * 2, f"a quota holds, also for unfinished uploads: {codes}")
-        wait_for("a line of the audit", lambda: any(all(w in line for w in ("bob", "CopyObject", "ada/secret", "AccessDenied")) for line in audit(c)))
 
 
 def test_a_token_that_is_revoked_or_has_ended_is_dead_also_in_a_running_request():

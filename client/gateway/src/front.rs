@@ -227,12 +227,11 @@ impl Front {
         let owner = passes_on.then(|| peers::owner(&self.gateway, request.uri())).flatten();
         let mut reply = if is_form(request.method(), request.headers()) {
             refusal(s3_error!(NotImplemented, "forms can't upload: use a presigned PUT"))?
-        } else if let Some(owner) = owner {
+        } else if let Some((owner, user)) = owner {
             // Only a signed request gets the id of an upload.
             request.extensions().get().into_iter().for_each(|OnProof(proved)| proved());
             let passing = async {
-                // Only the owner finds the caller, so all its uploads count as one user here.
-                intake.admit(&self.gateway, &owner.to_string().into())?;
+                intake.admit(&self.gateway, &user)?;
                 peers::pass_on(&self.gateway.key, owner, request).await
             };
             match Box::pin(passing).await {
@@ -259,6 +258,14 @@ impl Front {
         };
         if let Some(failure) = failure.filter(|_| !reply.status().is_success()) {
             reply = refusal(failure)?;
+        }
+        if let Some(bytes) = reply.body().bytes().filter(|bytes| bytes.len() > HELD_BYTES) {
+            // A listing can have 6 MB, which stay in memory until the client reads them.
+            let user = lock(&intake.0).user.clone().unwrap_or_default();
+            match self.gateway.held.take(&user, bytes.len()) {
+                Some(share) => *reply.body_mut() = Body::from(share.until_sent(bytes)),
+                None => reply = refusal(s3_error!(SlowDown, "no memory for this reply now"))?,
+            }
         }
         if let Some(status) = reply.extensions_mut().remove() {
             *reply.status_mut() = status;

@@ -109,7 +109,8 @@ impl Tree {
             state: Default::default(),
             whole: Default::default(),
         };
-        let id = peers::upload_id(&self.gateway.key, self.gateway.uploads.owner)?;
+        let id =
+            peers::upload_id(&self.gateway.key, self.gateway.uploads.owner, &self.caller.name)?;
         self.gateway.uploads.add(id.clone(), upload)?;
         let kind = if is_of_bytes { ChecksumType::FULL_OBJECT } else { ChecksumType::COMPOSITE };
         Ok(CreateMultipartUploadOutput {

@@ -14,6 +14,7 @@ use hyper_util::rt::TokioIo;
 use s3s::{Body, HttpResponse, S3Result, s3_error};
 use std::io::{Error, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 
@@ -21,27 +22,28 @@ use tokio::net::TcpStream;
 const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
 const PURPOSE: &[u8] = b"ebb-gateway-upload";
 
-/// A new id for an upload of the gateway at `owner`. It begins with a letter, so that no program
+/// A new id for a user's upload at the gateway `owner`. It begins with a letter, so that no program
 /// takes it for an option.
-pub(crate) fn upload_id(key: &ClusterKey, owner: SocketAddr) -> S3Result<String> {
+pub(crate) fn upload_id(key: &ClusterKey, owner: SocketAddr, user: &str) -> S3Result<String> {
     let mut random = [0; 12];
     getrandom::fill(&mut random).map_err(|e| s3_error!(InternalError, "no random bytes: {e}"))?;
-    let signed = [b"1", &random[..], owner.to_string().as_bytes()].concat();
+    let signed = [b"1", &random[..], format!("{owner} {user}").as_bytes()].concat();
     Ok(BASE64.encode([&signed[..], &key.sign(&[PURPOSE, &signed])].concat()))
 }
 
-fn owner_of(key: &ClusterKey, id: &str) -> Option<SocketAddr> {
+fn owner_of(key: &ClusterKey, id: &str) -> Option<(SocketAddr, Arc<str>)> {
     let bytes = BASE64.decode(id).ok()?;
     let (signed, mac) = bytes.split_last_chunk()?;
     key.verify(&[PURPOSE, signed], mac).then_some(())?;
-    str::from_utf8(signed.get(13..)?).ok()?.parse().ok()
+    let (owner, user) = str::from_utf8(signed.get(13..)?).ok()?.split_once(' ')?;
+    Some((owner.parse().ok()?, user.into()))
 }
 
-/// The other gateway that has the upload of a request.
-pub(crate) fn owner(gateway: &Gateway, uri: &hyper::Uri) -> Option<SocketAddr> {
+/// The other gateway that has the upload of a request, and the user for whom the request counts.
+pub(crate) fn owner(gateway: &Gateway, uri: &hyper::Uri) -> Option<(SocketAddr, Arc<str>)> {
     let mut query = form_urlencoded::parse(uri.query()?.as_bytes());
     let (_, id) = query.find(|(name, _)| name == "uploadId")?;
-    owner_of(&gateway.key, &id).filter(|owner| *owner != gateway.uploads.owner)
+    owner_of(&gateway.key, &id).filter(|(owner, _)| *owner != gateway.uploads.owner)
 }
 
 pub(crate) async fn pass_on(
@@ -85,8 +87,8 @@ mod tests {
     #[test]
     fn only_an_id_of_this_cluster_names_a_gateway() {
         let (key, owner) = (ClusterKey::new([1; 32]), "[::1]:9000".parse().expect("an address"));
-        let id = upload_id(&key, owner).expect("an id");
-        assert_eq!(owner_of(&key, &id), Some(owner));
+        let id = upload_id(&key, owner, "ada").expect("an id");
+        assert_eq!(owner_of(&key, &id), Some((owner, "ada".into())));
         assert_eq!(owner_of(&ClusterKey::new([2; 32]), &id), None);
         let bytes = BASE64.decode(&id).expect("base64");
         for at in 0..bytes.len() {

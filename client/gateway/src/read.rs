@@ -7,7 +7,7 @@
 use crate::access::Right;
 use crate::error::{contended, is_gone, of_client};
 use crate::keys::Path;
-use crate::shares::{Share, Shares};
+use crate::shares::Shares;
 use crate::tree::{ATTEMPTS, Open, Tree, pause};
 use bytes::Bytes;
 use ebb_client::{Advice, Attr, ClientError, FileKind, OpenFlags};
@@ -115,17 +115,6 @@ pub(crate) struct Pieces {
     reads: FuturesOrdered<BoxFuture<'static, Result<Bytes, ClientError>>>,
 }
 
-struct Counted {
-    bytes: Bytes,
-    _share: Share,
-}
-
-impl AsRef<[u8]> for Counted {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 impl Pieces {
     fn ask(&mut self) {
         let Some(file) = &self.file else { return };
@@ -145,7 +134,7 @@ impl Pieces {
                 match share {
                     // A mount has cut the file.
                     _ if bytes.len() as u64 != length => Err(ClientError::Stale),
-                    Some(_share) => Ok(Bytes::from_owner(Counted { bytes, _share })),
+                    Some(share) => Ok(share.until_sent(bytes)),
                     None => Ok(bytes),
                 }
             }));

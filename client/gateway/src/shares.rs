@@ -3,6 +3,7 @@
 
 use crate::access::OPERATOR;
 use crate::lock;
+use bytes::Bytes;
 use ebb_dataplane_protocol::share::has_room;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -65,6 +66,22 @@ impl Share {
 
     pub(crate) fn add_one(&mut self) -> bool {
         self.set(self.amount + 1)
+    }
+
+    /// The same bytes, which keep this share until they are dropped.
+    pub(crate) fn until_sent(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(Counted { bytes, _share: self })
+    }
+}
+
+struct Counted {
+    bytes: Bytes,
+    _share: Share,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
