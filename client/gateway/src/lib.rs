@@ -16,6 +16,8 @@ mod error;
 mod front;
 mod get;
 mod headers;
+#[cfg(feature = "testing")]
+pub mod hostile;
 mod jwt;
 mod keys;
 mod list;

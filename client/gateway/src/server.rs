@@ -59,6 +59,8 @@ pub(crate) struct Gateway {
     pub(crate) key: ClusterKey,
     meta: Vec<String>,
     label: String,
+    /// How long a request waits for the cluster.
+    pub(crate) patience: Duration,
     fs: OnceCell<FileSystem>,
     pub(crate) access: Access,
     pub(crate) buckets: Buckets,
@@ -72,12 +74,37 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
+    /// The addresses are those for clients, and for other gateways.
+    pub(crate) fn new(
+        config: &GatewayConfig,
+        key: ClusterKey,
+        [address, for_peers]: [SocketAddr; 2],
+    ) -> Result<Self, String> {
+        let no_bucket = || format!("bucket {:?} is not s3://BUCKET[/PREFIX]", config.bucket);
+        Ok(Self {
+            meta: config.meta.clone(),
+            label: format!("gateway at {address}"),
+            patience: ebb_client::Config::default().patience,
+            fs: OnceCell::new(),
+            access: Access::new(&key),
+            buckets: Buckets::of_url(&config.bucket).ok_or_else(no_bucket)?,
+            headers: KnownHeaders::default(),
+            uploads: Uploads::new(for_peers),
+            issuers: Issuers::load(config.issuers.clone())?,
+            requests: Shares::new(CONNECTIONS_MAX),
+            held: Shares::new(HELD_BYTES_MAX),
+            ahead: Shares::new(AHEAD_BYTES_MAX),
+            key,
+        })
+    }
+
     /// The session begins with the first request, so that an unused gateway costs the cluster
     /// nothing, and starts while the cluster doesn't answer.
     pub(crate) async fn fs(&self) -> S3Result<&FileSystem> {
         let connect = || async {
             let config = ebb_client::Config {
                 lease_metadata: true,
+                patience: self.patience,
                 write_buffer_bytes: WRITTEN_BYTES_MAX,
                 ..Default::default()
             };
@@ -132,9 +159,6 @@ impl Server {
         let key = std::fs::read_to_string(&config.key_file).map_err(|e| e.to_string());
         let key = key.and_then(|text| ClusterKey::from_hex(&text).map_err(|e| e.to_string()));
         let key = key.map_err(|e| bad(format!("key_file {file}: {e}")))?;
-        let buckets = Buckets::of_url(&config.bucket).ok_or_else(|| {
-            bad(format!("bucket {:?} is not s3://BUCKET[/PREFIX]", config.bucket))
-        })?;
         if config.meta.is_empty() {
             return Err(bad("meta is empty: give the metadata servers, host:port".into()));
         }
@@ -151,20 +175,8 @@ impl Server {
         let within = if config.advertise.is_some() { config.listen.ip() } else { own };
         let within = if within.is_loopback() { own } else { within };
         let (peers, peer_address) = listen((within, config.peer_port).into())?;
-        let gateway = Arc::new(Gateway {
-            meta: config.meta,
-            label: format!("gateway at {address}"),
-            fs: OnceCell::new(),
-            access: Access::new(&key),
-            buckets,
-            headers: KnownHeaders::default(),
-            uploads: Uploads::new((own, peer_address.port()).into()),
-            issuers: Issuers::load(config.issuers).map_err(bad)?,
-            requests: Shares::new(CONNECTIONS_MAX),
-            held: Shares::new(HELD_BYTES_MAX),
-            ahead: Shares::new(AHEAD_BYTES_MAX),
-            key,
-        });
+        let for_peers = (own, peer_address.port()).into();
+        let gateway = Arc::new(Gateway::new(&config, key, [address, for_peers]).map_err(bad)?);
         let front = Front::new(Arc::clone(&gateway), config.domain);
         let of_cluster = ebb_rpc::tls::server_config(&gateway.key);
         let mut for_clients =

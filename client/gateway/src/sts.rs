@@ -87,12 +87,10 @@ async fn token_for(gateway: &Gateway, login: &Login, end: u64) -> S3Result<Token
     let user = users.into_iter().find(|user| user.logins.contains(login));
     let why = || s3_error!(AccessDenied, "no user has this login: `ebb user add NAME --login`");
     let user = user.ok_or_else(why)?;
-    let reply = cluster.admin(AdminCall::Token(user.name), PATIENCE).await.map_err(of_client)?;
-    let text = if let AdminReply::Token(text) = reply { text } else { String::new() };
-    let token = Token::of_text(&text).and_then(|token| token.narrow(Caveat::Until(end)));
-    // The user may have been revoked, and added again with other logins, between the two calls.
-    let token = token.map_err(S3Error::internal_error)?;
-    (token.claims().epoch == user.epoch).then_some(token).ok_or_else(why)
+    // Not by `AdminCall::Token`: a flood of logins would rotate the leader's trail of operators.
+    let server = ebb_rpc::tls::public_key(&gateway.key);
+    let token = Token::new(&gateway.key, server, &user.name, user.epoch);
+    token.narrow(Caveat::Until(end)).map_err(S3Error::internal_error)
 }
 
 async fn credentials(

@@ -93,8 +93,8 @@ impl Reader<'_> {
         Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.handles))).collect())
     }
 
-    /// Those that a data node may serve, unless it has this version. One whose user has lost a right
-    /// is left out at once: its end may take a while (R118).
+    /// Those that a data node may serve, unless it has this version. One whose user has lost a
+    /// right is left out at once: its end may take a while (R118).
     pub fn live_sessions(&self, have: Option<u64>) -> FsResult<Option<LiveSessions>> {
         let changes = self.counter(Counter::SessionsEnded)? + self.roster_version()?;
         let version = self.counter(Counter::Incarnation)? << 48 ^ changes;

@@ -104,8 +104,8 @@ fn account_of(volume: VolumeId) -> VolumeId {
 }
 
 impl Service {
-    /// Takes the dirty bytes of each volume from a census. Ends the grants in a volume that has just
-    /// gone far over its quota: its clients may have collected them while it was empty.
+    /// Takes the dirty bytes of each volume from a census. Ends the grants in a volume that has
+    /// just gone far over its quota: its clients may have collected them while it was empty.
     pub(super) async fn note_dirty(&self, dirty: Vec<(VolumeId, u64)>) -> FsResult<()> {
         let mut sums: HashMap<VolumeId, u64> = HashMap::new();
         for (volume, bytes) in dirty.into_iter().filter(|(_, bytes)| *bytes > 0) {

@@ -68,8 +68,8 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Whether a session is this token's, and may go on. One that ends sooner than the opener's may be a copy that
-    /// was narrowed for somebody else.
+    /// Whether a session is this token's, and may go on. One that ends sooner than the opener's may
+    /// be a copy that was narrowed for somebody else.
     fn owns(&self, opener: &Holder) -> bool {
         let is_its = opener.principal == self.holder.principal && opener.until <= self.holder.until;
         is_its && !self.roster.has_lost(opener)
@@ -222,8 +222,8 @@ impl Service {
         self.users.check_dirty(volume.map_err(fs_error)??)
     }
 
-    /// Answers the request of a token. Sets `refusal` if its operation isn't allowed, whatever reply
-    /// the log remembers for its sequence.
+    /// Answers the request of a token. Sets `refusal` if its operation isn't allowed, whatever
+    /// reply the log remembers for its sequence.
     pub(super) async fn respond_to_token(
         self: &Arc<Self>,
         peer: &Peer,
