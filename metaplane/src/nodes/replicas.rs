@@ -1,4 +1,4 @@
-//! Manages the members of placement groups (PROTOCOL section 14): executes the steps that `members`
+//! Manages the members of placement groups (docs/REPLICATION.md): executes the steps that `members`
 //! plans. Each step is one command, valid only for the epoch it was planned for (R43).
 //!
 //! A take-over waits for lease + drift of the old primary, and bars it from a lease until the
