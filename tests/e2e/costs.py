@@ -4,11 +4,13 @@ import contextlib
 import errno
 import os
 import random
+import re
 import subprocess
 import time
 
 from front import refuse
 from harness import check, cluster, wait_for
+from pages import ROOT
 
 MIB = 1 << 20
 
@@ -196,3 +198,48 @@ def test_one_forbidden_object_fails_only_its_own_file():
                 check(e.errno == errno.EACCES, f"the forbidden file: {e}")
         c.s3.front.rule = None
         check((mnt / "set/secret").read_bytes() == b"text", "the file stays forbidden")
+
+
+def test_each_action_sends_the_requests_that_the_page_counts():
+    page = (ROOT / "docs/COSTS.md").read_text()
+    rows = re.findall(r"^\| (.*?) \| ([\d,]+) \| ([\d,]+) \|", page, re.M)
+    on_page = {action: tuple(int(n.replace(",", "")) for n in both) for action, *both in rows}
+    # Each action, and whether the caches are empty before it.
+    actions = {
+        "write a file of up to 16 MiB": ("head -c 16M /dev/urandom > medium", False),
+        "write a file of 64 MiB": ("head -c 64M /dev/urandom > large", False),
+        "write a file, and rename it within 5 s": ("echo text > a && mv a small", False),
+        "write a file, and remove it within 5 s": ("echo text > a && rm a", False),
+        "read a file that the nodes have": ("dd if=large iflag=direct bs=1M", False),
+        "read a small file that they lack": ("cat small", True),
+        "read 64 MiB that they lack": ("cat large", True),
+        "change one byte of a file of 64 MiB": ("printf x | dd of=large conv=notrunc", False),
+        "`chmod` a small file": ("chmod 600 small", False),
+        "rename a small file": ("mv small moved", False),
+        "remove a file": ("rm moved", False),
+        "`mkdir`": ("mkdir new", False),
+        "`ls` of 1,000 objects, the first time": ("ls ../set", False),
+        "`ls -l` of them after that": ("ls -l ../set", False),
+    }
+    with cluster(s3="minio", nodes=1, outside_ms=3_600_000) as c:
+        c.s3.front.make_up({f"set/{n:03}": 5000 for n in range(1000)})
+        mnt, sent = c.mount(), {}
+        os.listdir(mnt)
+        (mnt / "d").mkdir()
+        (mnt / "set").stat()
+        for action, (command, is_cold) in actions.items():
+            c.ebb("flush", "--wait")
+            if is_cold:
+                c.ebb("scale", 0, "--wait")
+                c.umount(mnt)
+                c.mount()
+            c.s3.front.forget()
+            subprocess.run(command, shell=True, cwd=mnt / "d", check=True, capture_output=True)
+            c.ebb("flush", "--wait")
+            # The page names the directory's marker and the cluster's own objects apart.
+            seen = c.s3.front.seen() + c.s3.front.seen(under=".ebb/sums/")
+            ops = [r.op for r in seen if r.key != "d/" and r.op != "DELETE"]
+            cheap = ops.count("GET") + ops.count("HEAD")
+            sent[action] = (len(ops) - cheap, cheap)
+    differ = {a: (on_page.get(a), n) for a, n in sent.items() if on_page.get(a) != n}
+    check(sent == on_page, f"on the page, and sent: {differ}")

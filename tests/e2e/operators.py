@@ -12,12 +12,12 @@ import socket
 import stat
 import subprocess
 import tempfile
-import textwrap
 import threading
 import time
 from pathlib import Path
 
 import harness
+import pages
 from harness import check, cluster, free_port, standing_still, wait_for
 from network import HERE, ip, network
 from partitions import in_namespaces
@@ -194,9 +194,7 @@ systemctl() {
 
 def commands(heading):
     """The shell blocks of a section of the page."""
-    page = (ROOT / "docs/OPERATIONS.md").read_text()
-    section = re.split(r"^## ", page.split(f"\n## {heading}\n", 1)[1], maxsplit=1, flags=re.M)[0]
-    return [textwrap.dedent(block) for block in re.findall(r"^ *```sh\n(.*?)^ *```", section, re.M | re.S)]
+    return pages.blocks("docs/OPERATIONS.md", "sh", heading)
 
 
 class Page:

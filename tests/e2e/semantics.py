@@ -331,3 +331,39 @@ def test_files_from_the_future_can_be_changed():
         (m / "new").write_bytes(b"new")
         os.rename(m / "new", m / "replaced")
         check((m / "replaced").read_bytes() == b"new" and os.stat(m / "old").st_size == 4, "the whole content")
+
+
+def test_differences_from_posix_are_as_documented():
+    with cluster(nodes=1) as c:
+        m, size = c.mount(), 8 << 20
+        with open(m / "sparse", "wb") as file:
+            file.truncate(size)
+            check(os.lseek(file.fileno(), 0, os.SEEK_HOLE) == size, "a hole is shown")
+            check(os.lseek(file.fileno(), 5, os.SEEK_DATA) == 5, "a hole is skipped")
+        os.utime(m / "sparse", (1000, 2000))
+        (m / "sparse").read_bytes()
+        seen, system = (m / "sparse").stat(), os.statvfs(m)
+        check((seen.st_atime, seen.st_blocks) == (1000, size // 512), seen)
+        check(system.f_bavail * system.f_frsize == 1 << 50, system)
+        check(system.f_flag & os.ST_NOSUID and system.f_flag & os.ST_NODEV, system)
+        expect(errno.EINVAL, lambda: os.mkdir(bytes(m) + b"/\xff"), "a name that isn't UTF-8")
+
+
+def test_a_reader_sees_the_writes_to_a_file_that_stays_open():
+    with cluster(nodes=1) as c:
+        one, two = c.mount("one"), c.mount("two")
+        with open(one / "f", "wb", buffering=0) as writer, open(two / "f", "rb") as reader:
+            for text in b"first", b"second":
+                os.pwrite(writer.fileno(), text, 0)
+                wait_for("the write", lambda text=text: os.pread(reader.fileno(), 9, 0) == text)
+
+
+def test_a_file_that_replaces_another_keeps_its_own_headers():
+    with cluster(s3="any", nodes=1) as c:
+        for key in "new", "old":
+            c.s3.put(key, ContentType=f"text/x-{key}")
+        m = c.mount()
+        (m / "new").rename(m / "old")
+        c.ebb("flush", "--wait")
+        kind = c.s3.boto.head_object(Bucket="ebb", Key="old")["ContentType"]
+        check(kind == "text/x-new", kind)

@@ -204,3 +204,23 @@ def test_write_through_outlasts_a_leader_a_short_outage_and_the_cluster():
         m = c.mount()
         (m / "out/again").write_text("new")
         check(c.s3.get("out/again") == b"new", "a new cluster has the setting")
+
+
+def test_a_chmod_and_the_files_of_a_job_wait_for_no_store():
+    with cluster(s3="any", nodes=1) as c:
+        m = c.mount()
+        d = make_through(m / "out")
+        (d / "f").write_text("stored")
+        job = m / c.ebb("job", "begin").stdout.strip().lstrip("/")
+        (job / "d").mkdir()
+        errno_of(lambda: make_through(job / "d"))
+        # A call that waits for its store fails now.
+        c.s3.front.rule = lambda r: (refuse(403, "AccessDenied")
+                                     if r.changes and r.key != ".ebb/owner" else None)
+        (d / "f").chmod(0o600)
+        os.utime(d / "f", (1000, 2000))
+        os.truncate(d / "f", 2)
+        (job / "d/f").write_text("not stored")
+        c.s3.front.rule = None
+        c.ebb("flush", "--wait")
+        check(objects(c) == {"out/f": b"st"}, objects(c))

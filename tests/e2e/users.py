@@ -6,9 +6,9 @@ import os
 import re
 import subprocess
 import time
-from pathlib import Path
 
 import harness
+import pages
 from harness import check, cluster, wait_for
 from semantics import expect
 
@@ -167,14 +167,12 @@ def usage(who, *args):
 
 def test_the_day_of_two_users_on_the_page_works_and_its_bill_is_right():
     with cluster(nodes=1) as c:
-        script = Path(__file__).parents[2] / "docs/two-users.sh"
-        env = c.env() | {"PATH": f"{Path(harness.EBB).resolve().parent}:{os.environ['PATH']}", "WAIT_SECONDS": "60"}
-        day = subprocess.run([script], env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-        check(day.returncode == 0, day.stdout)
-        billed, counted = map(int, re.search(r"stored (\d+) byte-seconds; the script has counted (\d+)", day.stdout).groups())
-        check(abs(billed - counted) < counted / 100, day.stdout)
+        code, day = pages.shell(c, pages.ROOT / "docs/two-users.sh", WAIT_SECONDS="60")
+        check(code == 0, day)
+        billed, counted = map(int, re.search(r"stored (\d+) byte-seconds; the script has counted (\d+)", day).groups())
+        check(abs(billed - counted) < counted / 100, day)
         for words in ("quota exceeded", "is for operators", "scratch-1 used", "was revoked", "/.ebb/jobs/scratch-1"):
-            check(words in day.stdout, f"no '{words}' in {day.stdout}")
+            check(words in day, f"no '{words}' in {day}")
         return f"billed {billed}, counted {counted} byte-seconds"
 
 

@@ -1,0 +1,250 @@
+"""The commands in the pages for users work.
+
+A page's `console` blocks run as one script, in their order, in an empty home directory. The lines
+below a command must be in its output, where `…` is any text. A `python` block that begins with
+`# NAME.py` is a file for them. `s3://my-bucket` is on a real S3 server.
+
+Commands that can't run here are only compared with `--help`, like each `ebb …` in the text.
+"""
+
+import functools
+import importlib.util
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import harness
+from harness import Skipped, check, cluster, free_port
+
+ROOT = Path(__file__).resolve().parents[2]
+
+# Commands with one of these texts don't run.
+NOT_RUN = {
+    "scripts/": "it builds, or runs until Ctrl-C",
+    "cargo ": "it builds",
+    "ebb bench": "benches.py runs it",
+    "kubectl": "it needs Kubernetes",
+    "export AWS_": "the test has its own key",
+    "INTELLIGENT_TIERING": "only AWS has that class",
+    "--address 10.0.0.1": "it needs other machines: sizing.py has them",
+    "4294967297-42": "no call has failed",
+}
+# These pages have tests of their own.
+ELSEWHERE = {"docs/INSTALL.md", "docs/METRICS.md", "docs/WATCH.md"}
+
+STARTED = "mkdir -p ~/tide; ebb up --mount ~/tide --detach"
+# Each `ebb up` of a page with this is an example of its own.
+EACH_UP_ANEW = """
+ebb() {
+  if [ "$1" = up ] && [ -e ~/.ebb ]; then
+    for m in ~/tide ~/images; do ! mountpoint -q $m || command ebb umount $m; done
+    command ebb down && rm -r ~/.ebb
+  fi
+  command ebb "$@"
+}
+"""
+# In place of a download, so that the test doesn't depend on the network.
+MODEL_HUB = """
+hf() {
+  mkdir minilm
+  python3 -c 'import numpy, safetensors.numpy as s
+s.save_file({"w": numpy.ones(5 << 20, "f4")}, "minilm/model.safetensors")'
+}
+"""
+# DuckDB's program would download its extension for S3. This makes the table, too.
+DUCKDB = """
+duckdb() {
+  python3 -c 'import duckdb, importlib.util, pathlib, sys
+package = pathlib.Path(importlib.util.find_spec("duckdb_extension_httpfs").origin).parent
+duckdb.load_extension(str(next(package.rglob("httpfs.duckdb_extension"))))
+duckdb.sql("SELECT 1").write_parquet("s3://ebb/table/1.parquet")
+print(duckdb.sql(sys.argv[2]))' "$@"
+}
+"""
+
+
+def users_pages():
+    """The pages that docs/README.md lists for users, as paths from the root."""
+    listed = (ROOT / "docs/README.md").read_text().partition("## For makers")[0]
+    return [os.path.normpath(f"docs/{link}") for link in re.findall(r"\]\((.*?)\)", listed)]
+
+
+def blocks(page, language, heading=None):
+    """The fenced blocks of a page, or of one of its sections."""
+    text = (ROOT / page).read_text()
+    if heading:
+        text = text.split(f"\n## {heading}\n", 1)[1].partition("\n## ")[0]
+    found = re.findall(rf"^ *```{language}\n(.*?)^ *```", text, re.M | re.S)
+    return [textwrap.dedent(block) for block in found]
+
+
+def commands(page):
+    """Each command of the `console` blocks, with the lines of output that the page shows."""
+    for block in blocks(page, "console"):
+        for entry in re.split(r"^\$ ", block, flags=re.M)[1:]:
+            command, *shown = entry.splitlines()
+            if command.endswith(" '"):
+                # The other lines are a quoted script.
+                command, shown = entry.rstrip(), []
+            yield command, shown
+
+
+def shell(c, *arguments, **more):
+    """Runs bash with this `ebb` and this Python, and returns the exit code and the output."""
+    path = [Path(harness.EBB).parent, Path(sys.executable).parent, os.environ["PATH"]]
+    env = c.env() | {"PATH": ":".join(map(str, path))} | more
+    # A file, not a pipe: servers that the script starts may keep it open.
+    with open(c.dir.parent / "output", "w+") as output:
+        code = subprocess.call(
+            ["bash", *arguments],
+            env=env,
+            cwd=c.dir.parent,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+        )
+        output.seek(0)
+        return code, output.read()
+
+
+def run(page, before="", instead=None, s3=None, needs=(), compare=True):
+    """Runs `before`, then the page. `instead` has texts of the page, and those for this machine."""
+    if missing := [n for n in needs if not (shutil.which(n) or importlib.util.find_spec(n))]:
+        raise Skipped(f"{missing[0]} is not installed")
+    with cluster(start=False) as c:
+        home = c.dir.parent
+        c.dir, c.whole = home / ".ebb", False
+        c.mounts += [home / "tide", home / "images", home / "server"]
+        instead = dict(instead or {})
+        if s3:
+            c.extra_env["MINIO_KMS_SECRET_KEY"] = f"KEY:{'A' * 43}="
+            c.use_s3(s3)
+            c.extra_env["AWS_ENDPOINT_URL"] = c.s3.url
+            instead["http://minio.example.com:9000"] = c.s3.url
+            for bucket in "my-bucket", "open-data":
+                c.s3.boto.create_bucket(Bucket=bucket)
+        for block in blocks(page, "python"):
+            if name := re.match(r"# (\w+\.py)\n", block):
+                (home / name[1]).write_text(block)
+        steps = [s for s in commands(page) if not any(text in s[0] for text in NOT_RUN)]
+        script = f"set -e -o pipefail\n{before}\n"
+        for command, _ in steps:
+            here = functools.reduce(lambda c, pair: c.replace(*pair), instead.items(), command)
+            # `set -e` alone lets the first command of `a && b` fail.
+            script += f"echo {shlex.quote('$ ' + command)}\n{here}\n[ $? = 0 ]\n"
+        code, said = shell(c, "-c", script, HOME=str(home))
+        check(code == 0, f"{page}: exit {code}:\n{said[-3000:]}")
+        for (command, shown), output in zip(steps, re.split(r"^\$ ", said, flags=re.M)[1:]):
+            for line in shown if compare else ():
+                pattern = ".*".join(map(re.escape, line.split("…")))
+                check(re.search(f"^{pattern}$", output, re.M), f"{page}: no '{line}' in $ {output}")
+    return f"{len(steps)} commands"
+
+
+def test_the_readme():
+    before = "mkdir -p some/folder && echo text > some/folder/file"
+    return run("README.md", before, s3="any", needs=["s5cmd"])
+
+
+def test_serve_a_model():
+    return run("docs/SERVE-A-MODEL.md", MODEL_HUB, needs=["safetensors", "numpy"])
+
+
+def test_train_with_checkpoints():
+    return run("docs/TRAIN.md", s3="any")
+
+
+def test_a_pipeline_with_jobs():
+    return run("docs/PIPELINE.md")
+
+
+def test_the_guide():
+    before = f"{EACH_UP_ANEW}\necho 1,2 > scores.csv"
+    then = f"{STARTED} --bucket s3://my-bucket && mkdir ~/tide/results ~/tide/images &&"
+    first = "setfattr -n user.ebb.durability"
+    return run("docs/GUIDE.md", before, {first: f"{then} {first}"}, s3="any")
+
+
+def test_the_page_of_buckets():
+    return run("docs/BUCKETS.md", EACH_UP_ANEW, s3="minio")
+
+
+def test_the_page_of_users():
+    port = free_port()
+    before = f"ebb up --address 127.0.0.1:{port} --detach; mkdir tide results"
+    return run("docs/USERS.md", before, {"10.0.0.1:7400": f"127.0.0.1:{port}"}, compare=False)
+
+
+def test_the_page_of_the_gateway():
+    needs = ["aws", "s5cmd", "rclone", "duckdb_extension_httpfs"]
+    return run("docs/GATEWAY.md", f"{DUCKDB}\necho weights > model.bin", needs=needs)
+
+
+def test_the_pages_to_look_things_up():
+    run("docs/JOBS.md", f"{STARTED}; seq 1000 > ~/tide/input; ebb umount ~/tide")
+    run("docs/SEMANTICS.md", f"{STARTED}; mkdir ~/tide/output")
+    run("docs/CONFIG.md", f"echo {shlex.quote(blocks('docs/CONFIG.md', 'toml')[0])} > tuning.toml")
+    run("docs/SIZING.md", "ebb up --detach")
+    run("docs/OPERATIONS.md", "mkdir tide")
+    run("docs/PERFORMANCE.md")
+
+
+def test_each_page_with_commands_is_run():
+    source = Path(__file__).read_text()
+    left = [p for p in users_pages() if p not in ELSEWHERE and f'run("{p}"' not in source]
+    left = [page for page in left if any(commands(page))]
+    check(not left, f"no test runs the commands of {left}")
+
+
+@functools.cache
+def usage(*command):
+    """The subcommands and the options of a command."""
+    said = subprocess.run([harness.EBB, *command, "--help"], capture_output=True, text=True).stdout
+    listed = said.partition("\nCommands:\n")[2].partition("\n\n")[0]
+    options = re.findall(r"(?<= )--?[a-z][\w-]*", said.replace(listed, "") if listed else said)
+    return re.findall(r"^  (\S+)", listed, re.M), set(options)
+
+
+def unknown_words(use):
+    """The subcommands and options that `ebb` doesn't have, in a command line or a synopsis."""
+    command, value_follows = [], False
+    for word in re.findall(r"[^\s\[\]]+", use.partition(" -- ")[0]):
+        subcommands, options = usage(*command)
+        if re.match(r"--?[a-z]", word):
+            if word.partition("=")[0] not in options:
+                yield word
+            value_follows = bool(subcommands) and word != "--json"
+        elif value_follows:
+            value_follows = False
+        elif subcommands and word.islower():
+            word = word.partition("\\")[0]
+            if word not in subcommands:
+                yield word
+                return
+            command.append(word)
+
+
+def test_each_command_and_option_in_the_pages_exists():
+    check(list(unknown_words("--dir d job run --no -- x -y")) == ["--no"], "a wrong option")
+    check(list(unknown_words("job walk")) == ["walk"], "a wrong command")
+    wrong, uses = [], 0
+    for page in users_pages():
+        text = (ROOT / page).read_text()
+        lines = [command for command, _ in commands(page)]
+        lines += [line for block in blocks(page, "sh") for line in block.splitlines()]
+        prose = re.sub(r"^ *```.*?^ *```", "", text, flags=re.M | re.S)
+        lines += [" ".join(span.split()) for span in prose.split("`")[1::2]]
+        for line in lines:
+            for use in re.findall(r"(?:^|[(;&=] ?|\) )ebb ((?:\\\||[^|;&>#)])+)", line):
+                # `ebb bench` is a program of its own.
+                if "bench" not in use.split()[:3]:
+                    wrong += [f"{page}: ebb {use}: {word}" for word in unknown_words(use)]
+                    uses += 1
+    check(not wrong, "\n".join(wrong))
+    check(uses > 200, f"only {uses} uses of `ebb` were found")
+    return f"{uses} uses of `ebb`"
