@@ -34,7 +34,7 @@ NOT_RUN = {
     "--address 10.0.0.1": "it needs other machines: sizing.py has them",
     "4294967297-42": "no call has failed",
 }
-# These pages have tests of their own.
+# The commands of these pages are run by the tests of their topics.
 ELSEWHERE = {"docs/INSTALL.md", "docs/METRICS.md", "docs/WATCH.md"}
 
 STARTED = "mkdir -p ~/tide; ebb up --mount ~/tide --detach"

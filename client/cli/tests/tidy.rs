@@ -33,7 +33,14 @@ const FOLDERS: &[&str] = &[
 ];
 /// The page with the table of bounds.
 const BOUNDS: &str = "docs/BOUNDS.md";
-/// In a row of that page, this stands in place of a constant. The reason follows it.
+/// The page that lists all pages: those for users, then those for makers.
+const PAGES: &str = "docs/README.md";
+/// The page with the promises to programs, and the page with their tests.
+const PROMISES: &str = "docs/SEMANTICS.md";
+const PROOFS: &str = "docs/INVARIANTS.md";
+/// The page whose table of contents leads to each rule.
+const RULES: &str = "docs/PROTOCOL.md";
+/// In a row of bounds, this stands in place of a constant. The reason follows it.
 const NO_CONSTANT: &str = "no constant:";
 /// The sections of every decision record, in this order.
 const ADR_HEADINGS: &[&str] =
@@ -424,26 +431,41 @@ fn the_folders_are_where_the_architecture_says() {
     none("folders of ARCHITECTURE.md's layout", &missing);
 }
 
+/// The targets of the links in a text.
+fn links(text: &str) -> impl Iterator<Item = &str> {
+    text.split("](").skip(1).filter_map(|link| link.split(')').next())
+}
+
+/// The name by which a link finds a heading.
+fn anchor(heading: &str) -> String {
+    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    title.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
+}
+
 #[test]
 fn links_between_pages_lead_somewhere() {
-    let root = root();
+    let (root, sources) = (root(), sources());
+    let has_heading = |path: &Path, wanted: &str| {
+        let page = sources.iter().filter(|s| Path::new(&s.path) == path);
+        page.flat_map(|s| s.text.lines()).any(|l| l.starts_with('#') && anchor(l) == wanted)
+    };
     let mut offenders = Vec::new();
-    for s in sources().iter().filter(|s| s.is_markdown()) {
+    for s in sources.iter().filter(|s| s.is_markdown()) {
         let folder = Path::new(&s.path).parent().expect("a file has a folder");
         for (n, line) in s.text.lines().enumerate() {
-            for link in line.split("](").skip(1).filter_map(|l| l.split(')').next()) {
-                let file = link.split('#').next().unwrap_or_default();
-                if file.is_empty() || file.contains("://") || file.starts_with("mailto:") {
-                    continue;
-                }
-                let there = normal(&folder.join(file)).is_some_and(|p| root.join(p).exists());
+            for link in links(line).filter(|l| !l.contains("://") && !l.starts_with("mailto:")) {
+                let (file, heading) = link.split_once('#').unwrap_or((link, ""));
+                let path = if file.is_empty() { s.path.clone().into() } else { folder.join(file) };
+                let there = normal(&path).is_some_and(|p| {
+                    root.join(&p).exists() && (heading.is_empty() || has_heading(&p, heading))
+                });
                 if !there {
                     offenders.push(format!("{}:{}: {link}", s.path, n + 1));
                 }
             }
         }
     }
-    none("links lead to files that exist", &offenders);
+    none("links lead to files and headings that exist", &offenders);
 }
 
 #[test]
@@ -469,6 +491,157 @@ fn tests_that_the_pages_name_exist() {
     none("tests that the pages name exist", &offenders);
 }
 
+/// The text of a page.
+fn page<'a>(sources: &'a [Source], path: &str) -> &'a str {
+    &sources.iter().find(|s| s.path == path).unwrap_or_else(|| panic!("no {path}")).text
+}
+
+/// The parts of a text that could be names in code.
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| !word.is_empty())
+}
+
+/// The name of each test in Rust and Python, with its file.
+fn tests(sources: &[Source]) -> Vec<(&str, &str)> {
+    let mut found = Vec::new();
+    for s in sources.iter().filter(|s| s.is_rust() || s.path.ends_with(".py")) {
+        let mut is_marked = false;
+        for line in s.text.lines().map(str::trim_start) {
+            is_marked |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
+            let function = line.trim_start_matches("async ");
+            if is_marked && function.starts_with("fn ") || line.starts_with("def test_") {
+                found.extend(words(function).nth(1).map(|name| (name, s.path.as_str())));
+                is_marked = false;
+            }
+        }
+    }
+    found
+}
+
+/// The number of a rule, from a word such as `R14`.
+fn rule_number(word: &str) -> Option<u32> {
+    word.strip_prefix('R')?.parse().ok()
+}
+
+#[test]
+fn pages_for_users_name_no_tests_and_no_rules() {
+    let sources = sources();
+    let all = page(&sources, PAGES);
+    let (for_users, _) = all.split_once("## For makers").expect("a heading");
+    let tests: BTreeSet<_> = tests(&sources).into_iter().map(|(name, _)| name).collect();
+    let is_test =
+        |w: &str| w.starts_with("test_") || w.matches('_').count() > 1 && tests.contains(w);
+    let is_invariant = |w: &str| w.strip_prefix('I').is_some_and(|n| n.parse::<u8>().is_ok());
+    let hit = |l: &str| words(l).any(|w| is_test(w) || rule_number(w).is_some() || is_invariant(w));
+    let mut offenders = Vec::new();
+    for path in links(for_users).filter_map(|link| normal(&Path::new("docs").join(link))) {
+        for s in sources.iter().filter(|s| Path::new(&s.path) == path) {
+            offenders.extend(lines(&s.path, &s.text, hit));
+        }
+    }
+    for s in sources.iter().filter(|s| s.is_markdown() && s.path != PAGES) {
+        let name = s.path.strip_prefix("docs/").filter(|name| !name.contains('/'));
+        if name.is_some_and(|name| links(all).all(|link| link != name)) {
+            offenders.push(format!("{PAGES} doesn't say whether {} is for users", s.path));
+        }
+    }
+    none(&format!("tests and rules are named in {PROOFS}, not in pages for users"), &offenders);
+}
+
+/// Each paragraph, list item and table row below the first section's heading, as plain words.
+fn promises(page: &str) -> Vec<String> {
+    let mut found: Vec<String> = Vec::new();
+    let (mut in_fence, mut is_open) = (false, false);
+    for line in page.lines().map(str::trim).skip_while(|line| !line.starts_with("## ")) {
+        in_fence ^= line.starts_with("```");
+        if line.starts_with("|---") {
+            // The row before was the head of a table.
+            found.pop();
+        } else if in_fence || line.is_empty() || line.starts_with('#') || line.starts_with("```") {
+            is_open = false;
+        } else if is_open && !line.starts_with("- ") && !line.starts_with('|') {
+            found.last_mut().expect("an open one").push_str(&format!(" {line}"));
+        } else {
+            found.push(line.to_owned());
+            is_open = true;
+        }
+    }
+    found.iter().map(|text| plain(text)).collect()
+}
+
+/// The words of a text, without its markup and the targets of its links.
+fn plain(text: &str) -> String {
+    let shown = links(text).fold(text.to_owned(), |t, link| t.replace(&format!("]({link})"), ""));
+    words(&shown).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn each_promise_has_a_row_with_tests_that_exist() {
+    let sources = sources();
+    let tests: BTreeSet<_> = tests(&sources).into_iter().map(|(name, _)| name).collect();
+    let (_, table) =
+        page(&sources, PROOFS).split_once("| promise | checked by |").expect("a table");
+    let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));
+    let mut promises = promises(page(&sources, PROMISES));
+    assert!(promises.len() > 100, "{PROMISES}: only {} promises were found", promises.len());
+    let mut offenders = Vec::new();
+    for row in rows.filter(|row| !row.starts_with("| **")) {
+        let (start, checks) = row.split_once(" | ").expect("two cells");
+        match promises.iter().position(|promise| promise.starts_with(&plain(start))) {
+            Some(at) => drop(promises.remove(at)),
+            None => offenders.push(format!("{PROMISES} has no such promise: {start}")),
+        }
+        let exist = words(checks).count() > 0 && words(checks).all(|name| tests.contains(name));
+        if !exist && checks != "no test |" {
+            offenders.push(format!("name tests that exist, or say `no test`: {row}"));
+        }
+    }
+    offenders.extend(promises.iter().map(|promise| format!("no row: {promise:.80}")));
+    none(&format!("{PROOFS} has the tests of each promise of {PROMISES}"), &offenders);
+}
+
+#[test]
+fn each_rule_is_stated_once_and_the_contents_lead_to_it() {
+    let sources = sources();
+    let mut listed = Vec::new();
+    let (contents, _) = page(&sources, RULES).split_once("\n## ").expect("a section");
+    for row in contents.lines().filter(|line| line.starts_with("| [")) {
+        let file = links(row).next().and_then(|link| link.split('#').next()).unwrap_or_default();
+        let path = if file.is_empty() { RULES.to_owned() } else { format!("docs/{file}") };
+        for range in row.split([' ', ',']) {
+            let ends: Vec<_> = range.split('–').filter_map(rule_number).collect();
+            if let (Some(first), Some(last)) = (ends.first(), ends.last()) {
+                listed.extend((*first..=*last).map(|number| (number, path.clone())));
+            }
+        }
+    }
+    let mut offenders = Vec::new();
+    for s in sources.iter().filter(|s| s.is_markdown()) {
+        let items = s.text.lines().filter_map(|line| line.strip_prefix("- **"));
+        for number in items.filter_map(|item| rule_number(words(item).next()?)) {
+            match listed.iter().position(|(n, path)| *n == number && *path == s.path) {
+                Some(at) => drop(listed.remove(at)),
+                None => offenders.push(format!("{}: R{number} is not listed there", s.path)),
+            }
+        }
+    }
+    offenders.extend(listed.iter().map(|(number, path)| format!("{path} has no R{number}")));
+    none(&format!("the contents of {RULES} lead to each rule"), &offenders);
+}
+
+#[test]
+fn messages_that_the_pages_quote_are_in_the_code() {
+    let sources = sources();
+    // A message may go on in the next line, after a backslash.
+    let one_line = |s: &Source| s.text.split("\\\n").map(str::trim_start).collect::<String>();
+    let code: Vec<_> = sources.iter().filter(|s| s.is_rust()).map(one_line).collect();
+    let quotes = page(&sources, "docs/TROUBLESHOOTING.md").split(['“', '”']).skip(1).step_by(2);
+    let is_in = |quote: &str, code: &str| quote.split('…').all(|part| code.contains(part));
+    let offenders: Vec<_> =
+        quotes.filter(|quote| !code.iter().any(|c| is_in(quote, c))).map(str::to_owned).collect();
+    none("docs/TROUBLESHOOTING.md quotes messages as they are", &offenders);
+}
+
 /// The value of `const NAME: … = VALUE;` in Rust source, without white space.
 fn constant(text: &str, name: &str) -> Option<String> {
     let (_, definition) = text.split_once(&format!("const {name}:"))?;
@@ -480,12 +653,11 @@ fn constant(text: &str, name: &str) -> Option<String> {
 #[test]
 fn bounds_on_the_page_are_those_of_the_code() {
     let sources = sources();
-    let page = sources.iter().find(|s| s.path == BOUNDS).expect("the page of bounds");
     let mut offenders = Vec::new();
     let mut compared = 0;
     let is_head = |line: &str| line.starts_with("| what |") || line.starts_with("|---");
     let is_row = |line: &str| line.starts_with('|') && !is_head(line);
-    for (n, row) in page.text.lines().enumerate().filter(|(_, line)| is_row(line)) {
+    for (n, row) in page(&sources, BOUNDS).lines().enumerate().filter(|(_, line)| is_row(line)) {
         // The last two cells of a row: | `VALUE` | `path/to/file.rs` `CONSTANT` |
         let mut cells = row.trim_end_matches('|').rsplit('|');
         let source = cells.next().unwrap_or_default();
