@@ -243,3 +243,31 @@ def test_each_action_sends_the_requests_that_the_page_counts():
             sent[action] = (len(ops) - cheap, cheap)
     differ = {a: (on_page.get(a), n) for a, n in sent.items() if on_page.get(a) != n}
     check(sent == on_page, f"on the page, and sent: {differ}")
+
+
+def test_listings_end_a_minute_after_the_last_use_and_begin_again_with_the_next():
+    with cluster(s3="any", nodes=1, outside_ms=1000) as c:
+        for key in "fixed/f", "watched/f":
+            c.s3.put(key, b"old")
+        mnt = c.mount()
+        os.setxattr(mnt / "fixed", "user.ebb.outside", b"never")
+        c.ebb("flush", "--wait")
+        check((mnt / "watched/f").read_bytes() == b"old", "the bytes differ")
+        c.s3.front.forget()
+        wait_for("a listing in the background", lambda: c.s3.front.seen("LIST"))
+
+        def is_quiet():
+            # A file that is never compared keeps no listing going.
+            (mnt / "fixed/f").read_bytes()
+            return time.monotonic() - c.s3.front.seen("LIST")[-1].at > 10
+
+        wait_for("the last listing", is_quiet, 150, pause=0.5)
+
+        def shows(text):
+            with contextlib.suppress(OSError):
+                return (mnt / "watched/f").read_bytes() == text
+
+        # The mount keeps the first reply for 30 s, unless a listing finds the second change.
+        for text in b"newer", b"the newest":
+            c.s3.put("watched/f", text)
+            wait_for("the outside change", lambda text=text: shows(text), 20)

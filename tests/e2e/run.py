@@ -98,6 +98,7 @@ LONG_TESTS = {
     "bad_input.test_a_node_takes_more_files_than_its_index_has_entries",
     "costs.test_a_log_is_stored_less_and_less_often_and_within_the_limit",
     "costs.test_each_action_sends_the_requests_that_the_page_counts",
+    "costs.test_listings_end_a_minute_after_the_last_use_and_begin_again_with_the_next",
     "costs.test_epochs_over_a_data_set_larger_than_the_cache_hit_most_of_the_cache",
     "cycle.test_down_goes_on_as_long_as_files_get_into_the_bucket",
     "cycle.test_tree_survives_flush_zero_and_wake",

@@ -136,12 +136,13 @@ impl Objects {
             return Ok(false);
         };
         let age_max = match policy {
+            Some(NEVER) => return Ok(false),
             Some(0) if is_open => Duration::ZERO,
             policy => self.age_max(policy),
         };
         let seen = self.comparisons.since(&known.key, Some(&after(&known.key)));
         let at = seen.max(instant(known.validated));
-        if policy == Some(NEVER) || at.is_some_and(|at| at.elapsed() < age_max) {
+        if at.is_some_and(|at| at.elapsed() < age_max) {
             if let Some(at) = at.filter(|_| policy.is_none()) {
                 self.comparisons.remember(inode, at);
                 if seen.is_none() {
@@ -191,13 +192,16 @@ impl Objects {
         let Ok((Some(listed), prefix, policy)) = known.map_err(fs_error)? else {
             return Ok(false);
         };
+        if policy == Some(NEVER) {
+            return Ok(false);
+        }
         let (from, end) = below(&prefix);
         let mut since = self.comparisons.since(from, end.as_deref()).max(instant(listed));
         let mut age_max = self.age_max(policy);
         if let Some((at, took)) = self.comparisons.state().listed.get(&dir) {
             (since, age_max) = (since.max(Some(*at)), age_max.max(*took * REST));
         }
-        if policy == Some(NEVER) || since.is_some_and(|at| at.elapsed() < age_max) {
+        if since.is_some_and(|at| at.elapsed() < age_max) {
             if let Some(at) = since.filter(|_| policy.is_none()) {
                 self.comparisons.remember(dir, at);
             }
@@ -291,13 +295,23 @@ impl Objects {
         });
     }
 
+    /// Runs [`Self::list_from`] for a client. Its keys are then in use, so the loop looks at them again.
+    async fn look_from(&self, from: &str) -> FsResult<()> {
+        self.list_from(from).await?;
+        self.comparisons.since(from, Some(&after(from)));
+        Ok(())
+    }
+
     /// Lists a thousand keys, beginning at `from`, and commits what other programs changed there. A
     /// caller that finds the same look running waits for it, and then starts a new one.
-    async fn look_from(&self, from: &str) -> FsResult<()> {
+    ///
+    /// A look is no use of its keys: else the loop would go on for ever.
+    async fn list_from(&self, from: &str) -> FsResult<()> {
         let asked = Instant::now();
         let lock = self.looks.lock(from.to_owned());
         let _look = lock.lock().await;
-        if self.comparisons.since(from, Some(&after(from))).is_some_and(|at| at >= asked) {
+        let seen = self.comparisons.state().seen.at(from);
+        if seen.is_some_and(|at| at >= asked) {
             return Ok(());
         }
         let listed_at = self.voter.peek(|_, r| r.sequence()).map_err(fs_error)??;
@@ -457,7 +471,7 @@ impl Objects {
                 {
                     continue;
                 }
-                if let Err(e) = self.look_from(&from).await {
+                if let Err(e) = self.list_from(&from).await {
                     tracing::debug!(from, error = %e, "looking for changes in the bucket");
                 }
             }
