@@ -2,12 +2,16 @@
 //! turns with our own measurements. If a tool isn't installed, a note names its package.
 
 use crate::BenchError;
+use crate::chunk::histogram;
+use crate::files::together;
+use bytes::Bytes;
 use serde_json::Value;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufStream};
+use tokio::net::TcpStream;
 use tokio::process::Command;
 
 /// One measurement of a tool.
@@ -252,8 +256,7 @@ const REDIS_REQUESTS_PER_S: u64 = 150_000;
 /// Number of synced writes by many connections: a few seconds.
 const REDIS_SYNCED_WRITES: u64 = 100_000;
 
-/// The same in bytes, and the bytes of all values of a server.
-const REDIS_BYTES_PER_S: u64 = 500_000_000;
+/// Bytes of all values of a server.
 const REDIS_VALUES_BYTES: u64 = 512 << 20;
 
 /// A Redis server that was started for the measurement.
@@ -349,38 +352,82 @@ pub async fn redis_hash(dir: &Path, connections: u32) -> Result<(Sample, Sample)
 }
 
 /// SETs and GETs of values of `size` bytes by a Redis server that doesn't wait for its log in
-/// `dir`. Each connection has one request in flight.
-pub async fn redis_values(
+/// `dir`. Each connection has one request in flight. They are timed as our own calls are, to the
+/// last byte of the reply: `redis-benchmark` stops its clock at the first.
+pub(crate) async fn redis_values(
     dir: &Path,
     size: u64,
     connections: u32,
     seconds: u64,
-) -> Result<[Sample; 2], BenchError> {
+) -> Result<[crate::meta::Sample; 2], BenchError> {
     let log = dir.join(format!(".ebb-bench-redis-{}", std::process::id()));
     std::fs::create_dir(&log).map_err(BenchError::file("create", &log))?;
     let result = async {
         let place = log.to_string_lossy();
         let redis =
             Redis::start(&["--appendonly", "yes", "--appendfsync", "no", "--dir", &place]).await?;
-        // About as many requests as take this long, and few values that are large.
-        let requests = seconds * (REDIS_REQUESTS_PER_S / 3).min(REDIS_BYTES_PER_S / size.max(1));
-        let keys = (REDIS_VALUES_BYTES / size.max(1)).clamp(1, REDIS_KEYS).to_string();
-        let (requests, bytes) = (requests.max(u64::from(connections)), size.to_string());
-        let benchmark =
-            |test| redis.benchmark(requests, connections, &["-t", test, "-d", &bytes, "-r", &keys]);
-        Ok([
-            redis_sample(benchmark("set"), size).await?,
-            redis_sample(benchmark("get"), size).await?,
-        ])
+        let keys =
+            ((REDIS_VALUES_BYTES / size.max(1)).min(REDIS_KEYS) / u64::from(connections)).max(1);
+        let calls = |own: u32, keys: u64, value: Option<Vec<u8>>| {
+            let port = redis.port.clone();
+            async move {
+                let (mut stream, mut latencies) = (redis_connect(&port).await?, histogram());
+                let begun = Instant::now();
+                while latencies.is_empty() || begun.elapsed().as_secs() < seconds {
+                    let (key, at) = (format!("{own}/{}", latencies.len() % keys), Instant::now());
+                    let reply = match &value {
+                        Some(value) => ask(&mut stream, &[b"SET", key.as_bytes(), value]).await,
+                        None => ask(&mut stream, &[b"GET", key.as_bytes()]).await,
+                    };
+                    reply.map_err(redis_failed)?;
+                    latencies.saturating_record(at.elapsed().as_nanos() as u64);
+                }
+                Ok(latencies)
+            }
+        };
+        let sets = (0..connections).map(|own| calls(own, keys, Some(vec![0x5a; size as usize])));
+        let (set, counts) = together(sets).await?;
+        let gets = (0..).zip(counts).map(|(own, count)| calls(own, keys.min(count), None));
+        Ok([set, together(gets).await?.0])
     }
     .await;
     let _ = std::fs::remove_dir_all(&log);
     result
 }
 
+pub(crate) async fn redis_connect(port: &str) -> Result<BufStream<TcpStream>, BenchError> {
+    let stream = TcpStream::connect(format!("127.0.0.1:{port}")).await.map_err(redis_failed)?;
+    stream.set_nodelay(true).map_err(redis_failed)?;
+    Ok(BufStream::new(stream))
+}
+
+/// Sends a command to Redis (RESP2), and returns the string of the reply.
+pub(crate) async fn ask(
+    stream: &mut BufStream<TcpStream>,
+    words: &[&[u8]],
+) -> std::io::Result<Bytes> {
+    stream.write_all(format!("*{}\r\n", words.len()).as_bytes()).await?;
+    for word in words {
+        for piece in [format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"] {
+            stream.write_all(piece).await?;
+        }
+    }
+    stream.flush().await?;
+    let mut line = String::new();
+    stream.read_line(&mut line).await?;
+    if line.starts_with('+') {
+        return Ok(Bytes::new());
+    }
+    let length = line.strip_prefix('$').and_then(|length| length.trim().parse().ok());
+    let length: usize = length.ok_or_else(|| std::io::Error::other(line))?;
+    let mut bytes = vec![0; length + 2];
+    stream.read_exact(&mut bytes).await?;
+    Ok(Bytes::from(bytes).slice(..length))
+}
+
 async fn redis_answers(port: &str) -> bool {
     let ask = async {
-        let mut stream = tokio::net::TcpStream::connect(format!("127.0.0.1:{port}")).await?;
+        let mut stream = TcpStream::connect(format!("127.0.0.1:{port}")).await?;
         stream.write_all(b"PING\r\n").await?;
         let mut answer = [0; 5];
         stream.read_exact(&mut answer).await?;

@@ -105,8 +105,7 @@ pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError>
             }
             let Some(dir) = redis else { continue };
             let [set, get] = baseline::redis_values(dir, size, clients, plan.seconds).await?;
-            for (call, s) in [("put", set), ("get", get)] {
-                let sample = Sample { per_s: s.iops, p50_us: s.p50_us, p99_us: s.p99_us };
+            for (call, sample) in [("put", set), ("get", get)] {
                 all.push(((size, clients, call, "redis"), sample));
             }
         }

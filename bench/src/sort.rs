@@ -6,7 +6,7 @@
 //! time includes the start of the processes and their connections, as in a serverless job.
 
 use crate::BenchError;
-use crate::baseline::{Redis, has_redis, redis_failed};
+use crate::baseline::{Redis, ask, has_redis, redis_connect, redis_failed};
 use crate::report::{columns, median};
 use bytes::Bytes;
 use ebb_s3::{Bucket, BucketConfig, Condition, Metadata};
@@ -14,7 +14,7 @@ use ebbtide::{Client, Config};
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use std::time::Instant;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufStream};
+use tokio::io::BufStream;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
@@ -166,12 +166,7 @@ impl Store {
     async fn connect(place: Place, cluster: Config) -> Result<Self, BenchError> {
         Ok(match place {
             Place::Job(dir) => Self::Job(Client::connect(cluster).await?, dir),
-            Place::Redis(port) => {
-                let stream = TcpStream::connect(format!("127.0.0.1:{port}")).await;
-                let stream = stream.map_err(redis_failed)?;
-                stream.set_nodelay(true).map_err(redis_failed)?;
-                Self::Redis(BufStream::new(stream))
-            }
+            Place::Redis(port) => Self::Redis(redis_connect(&port).await?),
             Place::S3(config) => Self::S3(Bucket::connect(*config).await),
         })
     }
@@ -198,27 +193,6 @@ impl Store {
             Self::S3(bucket) => Ok(bucket.get_bytes(name, None, 0..1 << 40).await?),
         }
     }
-}
-
-/// Sends a command to Redis (RESP2), and returns the string of the reply.
-async fn ask(stream: &mut BufStream<TcpStream>, words: &[&[u8]]) -> std::io::Result<Bytes> {
-    stream.write_all(format!("*{}\r\n", words.len()).as_bytes()).await?;
-    for word in words {
-        for piece in [format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"] {
-            stream.write_all(piece).await?;
-        }
-    }
-    stream.flush().await?;
-    let mut line = String::new();
-    stream.read_line(&mut line).await?;
-    if line.starts_with('+') {
-        return Ok(Bytes::new());
-    }
-    let length = line.strip_prefix('$').and_then(|length| length.trim().parse().ok());
-    let length: usize = length.ok_or_else(|| std::io::Error::other(line))?;
-    let mut bytes = vec![0; length + 2];
-    stream.read_exact(&mut bytes).await?;
-    Ok(Bytes::from(bytes).slice(..length))
 }
 
 /// The table of all rows.

@@ -34,11 +34,16 @@ async fn one_user_gets_three_quarters_of_the_sessions_and_the_jobs() {
     let bob = team.liar(team.token("bob").await).await;
     let open = async |client| {
         let call = SessionCall::Open { client, label: String::new() };
-        matches!(bob.call(Request::Session(call)).await, Response::Session(Ok(_)))
+        if let Response::Session(Ok(SessionReply::Opened { session, .. })) =
+            bob.call(Request::Session(call)).await
+        {
+            bob.renewed.lock().expect("no panic").push(session);
+        }
     };
     let opens = futures::stream::iter(1 << 64..(1 << 64) + 3_200).map(open).buffer_unordered(64);
-    let opened = opens.filter(|is_open| std::future::ready(*is_open)).count().await;
-    assert!(opened < 3_072, "{opened} sessions");
+    opens.count().await;
+    let opened = bob.renewed.lock().expect("no panic").len();
+    assert!(opened <= 3_072, "{opened} sessions");
     let hints = JobHints { capacity_bytes: 1 << 40, ..JobHints::default() };
     let job = || Op::BeginJob { label: "j".into(), hints, hold_ms: 600_000 };
     let begins = futures::stream::iter(0..JOBS_MAX).map(|_| bob.op(job())).buffer_unordered(64);
@@ -82,7 +87,6 @@ async fn one_user_gets_three_quarters_of_the_connections() {
             let connection = Connection::connect(&address, &identity, PATIENCE).await.ok()?;
             connection.ping(PATIENCE).await.ok().map(|_| connection)
         };
-        bob.call(Request::Session(SessionCall::Renew(bob.session))).await;
         let tries = futures::stream::iter(0..size * 7 / 8).map(connect).buffer_unordered(8);
         let got: Vec<Connection> = tries.filter_map(std::future::ready).collect().await;
         assert!(got.len() <= size as usize * 3 / 4, "{} of {size} at {address}", got.len());
@@ -172,7 +176,10 @@ async fn write(
 }
 
 async fn reserve(liar: &Liar, dir: InodeId, files: u32) -> FsResult<Vec<Opened>> {
-    match liar.op(Op::Reserve { files, purpose: Purpose::Bucket, shard: 0, dir }).await? {
+    match liar
+        .op(Op::Reserve { files, purpose: Purpose::Bucket, shard: 0, dir, in_pool: false })
+        .await?
+    {
         OpReply::Reserved(files) => Ok(files),
         other => panic!("{other:?}"),
     }

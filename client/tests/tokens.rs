@@ -18,6 +18,7 @@ use ebb_metaplane_protocol::xattr::XattrMode;
 use ebb_metaplane_protocol::*;
 use ebb_rpc::{Connection, Identity, MetaClient, RpcError};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
@@ -96,7 +97,9 @@ impl Team {
             Response::Session(Ok(SessionReply::Opened { session, pass, shards, .. })) => {
                 meta.set_shard_count(shards);
                 let pass = Credential::from(token).for_data(pass);
-                Ok(Liar { meta, session, pass, sequence: AtomicU64::new(1) })
+                let renewed = Arc::new(Mutex::new(vec![session]));
+                tokio::spawn(renew(meta.clone(), Arc::downgrade(&renewed)));
+                Ok(Liar { meta, session, pass, renewed, sequence: AtomicU64::new(1) })
             }
             Response::Session(Err(e)) => Err(e),
             other => panic!("{other:?}"),
@@ -110,7 +113,19 @@ impl Team {
     }
 }
 
+/// Keeps sessions alive, however slow the machine is.
+async fn renew(meta: MetaClient, sessions: Weak<Mutex<Vec<SessionId>>>) {
+    let mut tick = tokio::time::interval(Duration::from_secs(8));
+    while let Some(all) = sessions.upgrade().map(|all| all.lock().expect("no panic").clone()) {
+        let one =
+            async |id| drop(meta.call(&Request::Session(SessionCall::Renew(id)), PATIENCE).await);
+        futures::future::join_all(all.into_iter().map(one)).await;
+        tick.tick().await;
+    }
+}
+
 pub(crate) struct Liar {
+    pub(crate) renewed: Arc<Mutex<Vec<SessionId>>>,
     pub(crate) meta: MetaClient,
     pub(crate) session: SessionId,
     pub(crate) pass: Credential,

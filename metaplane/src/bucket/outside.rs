@@ -295,7 +295,7 @@ impl Objects {
         });
     }
 
-    /// Runs [`Self::list_from`] for a client. Its keys are then in use, so the loop looks at them again.
+    /// Runs [`Self::list_from`] for a client. Its keys are then in use, so the loop looks again.
     async fn look_from(&self, from: &str) -> FsResult<()> {
         self.list_from(from).await?;
         self.comparisons.since(from, Some(&after(from)));

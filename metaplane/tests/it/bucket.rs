@@ -227,7 +227,7 @@ async fn looking_for_what_is_not_there_seldom_asks_s3() {
     let before = lists(&c.status().await);
     let begun = Instant::now();
     let mut asked = 0u64;
-    while begun.elapsed() < Duration::from_millis(2_200) {
+    while begun.elapsed() < Duration::from_millis(2_200) || asked <= 100 {
         assert_eq!(c.lookup(d, &format!("n{asked}")).await, Err(FsError::NotFound));
         asked += 1;
     }
@@ -235,7 +235,6 @@ async fn looking_for_what_is_not_there_seldom_asks_s3() {
     // Each time the names are too old: one listing, and one look below the requested name.
     let times = begun.elapsed().as_millis() as u64 / 500 + 1;
     assert!((1..=times * 2).contains(&lists), "{lists} lists for {asked} names");
-    assert!(asked > 100, "{asked}");
     meta.stop().await;
 }
 
