@@ -186,6 +186,7 @@ impl Heartbeat {
         }
         wishes.in_sync.truncate(WISHES_MAX);
         wishes.unreachable.truncate(WISHES_MAX);
+        let bucket = self.bucket.borrow();
         NodeCall::Heartbeat {
             node: self.node,
             boot: self.who.boot,
@@ -194,7 +195,9 @@ impl Heartbeat {
             dirty_groups: groups.into_iter().collect(),
             wishes,
             s3_error: self.trouble.last(),
-            upload_steps: self.bucket.borrow().as_ref().map_or(0, ebb_s3::Bucket::upload_steps),
+            s3_requests: bucket.as_ref().map(ebb_s3::Bucket::requests).unwrap_or_default(),
+            s3_failing: bucket.as_ref().is_some_and(ebb_s3::Bucket::is_failing),
+            upload_steps: bucket.as_ref().map_or(0, ebb_s3::Bucket::upload_steps),
             day: clock::day(),
             sessions: self.sessions.as_ref().map(|sessions| sessions.version),
         }

@@ -266,6 +266,12 @@ pub struct CoreStats {
     pub journal_batches: u64,
     /// Mutations in these batches, also those of the metadata plane and of the cache.
     pub journal_records: u64,
+    /// Syncs of the device that were timed.
+    pub syncs: u64,
+    /// Their time, summed, in ms.
+    pub sync_ms: u64,
+    /// The time of a sync lately, in ms ([`crate::figures::SyncTimes::recent_ms`]).
+    pub recent_sync_ms: u64,
     /// Reads that found the blocks on the device.
     pub hits: u64,
     /// Reads that were answered only from copies in memory.

@@ -43,6 +43,8 @@ pub const FLAG_RANDOM: u16 = 4;
 pub const FLAG_PREFETCH: u16 = 8;
 /// Flag of a write: the file belongs to a job, and may not take the last of the device (R90).
 pub const FLAG_JOB: u16 = 16;
+/// Flag of a read's reply: the node's cache lacked some of the data. Only for statistics.
+pub const FLAG_MISSED: u16 = 32;
 /// The kind of request. A reply carries the opcode of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]

@@ -4,7 +4,7 @@ use super::assembly::{Assembled, For, Wanted};
 use super::placement::{Claim, Refusal};
 use super::{Buffer, Core, Owed, PeerInfo, Purpose, Reply, Waiter};
 use ebb_dataplane_protocol::data::{DataContext, encode_checksums};
-use ebb_dataplane_protocol::header::{FLAG_PREFETCH, FLAG_RANDOM, FLAG_SEQUENTIAL};
+use ebb_dataplane_protocol::header::{FLAG_MISSED, FLAG_PREFETCH, FLAG_RANDOM, FLAG_SEQUENTIAL};
 use ebb_dataplane_protocol::{ByteRange, RequestId, Status};
 use ebb_store::BLOCK;
 use std::ops::Range;
@@ -102,9 +102,11 @@ impl<B: Buffer> Core<B> {
             self.stats.hits += 1;
         }
         let body = encode_checksums(&done.crcs);
+        let missed = if done.missed { FLAG_MISSED } else { 0 };
         let payload = done.into_pieces(bytes);
         let mut header =
             task.owed.header.reply(Status::Ok).with_body(&body).with_payload(bytes as u32);
+        header.flags |= missed;
         header.offset = task.blocks.start * BLOCK as u32;
         header.length = bytes as u32;
         self.io.send(Reply { conn: task.owed.conn, header, body, payload });

@@ -23,6 +23,12 @@ impl Glue {
     }
 
     fn command(&mut self, command: Command<Buf>) {
+        if let Command::Sync { token } | Command::WriteMeta { token, durable: true, .. } = command
+            && self.timed_sync.is_none()
+        {
+            self.timed_sync = Some(token);
+            self.syncs.begin(self.now_ms);
+        }
         match command {
             Command::Read { token, offset, buf, range } => {
                 let done =

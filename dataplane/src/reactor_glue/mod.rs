@@ -24,6 +24,7 @@ use crate::mover::JobSender;
 use crate::resolve::ResolveSender;
 use conn::{Conn, Lane};
 use ebb_dataplane_protocol::auth::LiveSessions;
+use ebb_dataplane_protocol::figures::SyncTimes;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, UserId};
 use ebb_ring::{
@@ -182,6 +183,9 @@ pub(crate) struct Glue {
     /// When the report was last published.
     published_ms: u64,
     load: load::Load,
+    syncs: SyncTimes,
+    /// The sync or durable write that `syncs` follows.
+    timed_sync: Option<crate::core::Token>,
     draining_since_ms: Option<u64>,
     stop: bool,
     failure: Option<&'static str>,
@@ -251,6 +255,8 @@ impl Glue {
             request_ms: 0,
             published_ms: 0,
             load: load::Load::default(),
+            syncs: SyncTimes::default(),
+            timed_sync: None,
             draining_since_ms: None,
             stop: false,
             failure: None,
@@ -399,6 +405,9 @@ impl Glue {
             tracing::error!(core = self.index, error, "device write failed");
         }
         let token = crate::core::Token(token);
+        if self.timed_sync.take_if(|timed| *timed == token).is_some() {
+            self.syncs.end(self.now_ms);
+        }
         let ok = result.is_ok();
         if ok && self.core.batch_written(token) {
             self.carry_out();
@@ -457,6 +466,8 @@ impl Glue {
             let load = load::Load::now(self.now_ms, turns, stats.reads + stats.writes);
             stats.wait_ms += load.waited_ms(self.load);
             stats.device_ms = self.net.ring.stats().disk_full.as_millis() as u64;
+            (stats.syncs, stats.sync_ms) = (self.syncs.count, self.syncs.total_ms);
+            stats.recent_sync_ms = self.syncs.recent_ms(self.now_ms);
             self.load = load;
         }
         self.publish();

@@ -8,6 +8,7 @@ use crate::job::JobTotals;
 use crate::placement::{members_of, spread};
 use crate::roster::{Change, User, VolumeStatus};
 use ebb_dataplane_protocol::control::CoreStats;
+use ebb_dataplane_protocol::figures::S3Requests;
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, InodeId, Medium, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };
@@ -391,6 +392,33 @@ impl ClusterStatus {
         self.map.groups().filter(|g| is_held(g.1)).filter(away).count()
     }
 
+    /// The groups of a node that lack a complete copy. These are groups that the node has, and
+    /// groups with several copies that it should have.
+    pub fn unsynced_groups(&self, node: NodeId) -> usize {
+        let active: Vec<&NodeInfo> =
+            self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
+        // A backup that has restarted stays a member while it catches up. Only its primary knows.
+        let is_copying = |primary: CoreRef| {
+            let report = self.nodes.iter().find(|n| n.node == primary.node);
+            let core = report.and_then(|n| n.cores.get(usize::from(primary.core.0)));
+            core.is_none_or(|core| core.members_syncing > 0)
+        };
+        let is_silent = |member: &CoreRef| self.cut_off.iter().any(|c| c.node == member.node);
+        let is_unsynced = |(pg, entry): &(PgId, &PgEntry)| {
+            let Some(primary) = entry.primary() else { return false };
+            let copies = usize::from(self.map.replicas(*pg, self.replicas));
+            let wanted = if copies > 1 { members_of(*pg, &active, copies) } else { Vec::new() };
+            let is_own =
+                entry.holders().any(|m| m.node == node) || wanted.iter().any(|m| m.node == node);
+            is_own
+                && (!entry.syncing.is_empty()
+                    || entry.members.len() < wanted.len()
+                    || entry.members.iter().any(is_silent)
+                    || entry.members.len() > 1 && is_copying(primary))
+        };
+        self.map.groups().filter(is_unsynced).count()
+    }
+
     /// The status with only the nodes of one medium. All groups stay as they are.
     #[must_use]
     pub fn only(&self, medium: Medium) -> Self {
@@ -452,6 +480,12 @@ pub struct ClusterStatus {
     pub unstored: Unstored,
     /// Last S3 error and its age in ms.
     pub s3_error: Option<(String, u64)>,
+    /// The last S3 request of the leader or of a node failed, a short time ago.
+    pub s3_failing: bool,
+    /// The time of a sync of the leader's log lately, in ms; of the slowest metadata shard.
+    pub meta_sync_ms: u64,
+    /// Requests of the whole cluster.
+    pub totals: Totals,
     /// Sums over all jobs.
     pub jobs: JobTotals,
     /// Whether the cluster is shutting down.
@@ -462,6 +496,57 @@ pub struct ClusterStatus {
     pub is_down: bool,
     /// Counters of the leader.
     pub counters: Vec<(String, u64)>,
+}
+
+/// Requests of the whole cluster since its leader began to lead. Nodes that have left still count.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
+)]
+pub struct Totals {
+    /// Reads that data nodes answered.
+    pub reads: u64,
+    /// Writes that data nodes answered.
+    pub writes: u64,
+    /// Bytes of those reads.
+    pub read_bytes: u64,
+    /// Bytes of those writes.
+    pub write_bytes: u64,
+    /// Reads that were answered from the cache.
+    pub hits: u64,
+    /// Reads that had to wait for S3, or for another node.
+    pub misses: u64,
+    /// Requests of data nodes and metadata servers to S3.
+    pub s3: S3Requests,
+}
+
+impl Totals {
+    /// The totals of one process.
+    pub fn of(cores: &[CoreStats], s3: S3Requests) -> Self {
+        let sum = |of: fn(&CoreStats) -> u64| cores.iter().map(of).fold(0, u64::saturating_add);
+        Self {
+            reads: sum(|c| c.reads),
+            writes: sum(|c| c.writes),
+            read_bytes: sum(|c| c.read_bytes),
+            write_bytes: sum(|c| c.write_bytes),
+            hits: sum(|c| c.hits),
+            misses: sum(|c| c.misses),
+            s3,
+        }
+    }
+
+    /// Combines each figure with the same one of `other`.
+    #[must_use]
+    pub fn zip(self, other: Self, with: fn(u64, u64) -> u64) -> Self {
+        Self {
+            reads: with(self.reads, other.reads),
+            writes: with(self.writes, other.writes),
+            read_bytes: with(self.read_bytes, other.read_bytes),
+            write_bytes: with(self.write_bytes, other.write_bytes),
+            hits: with(self.hits, other.hits),
+            misses: with(self.misses, other.misses),
+            s3: self.s3.zip(other.s3, with),
+        }
+    }
 }
 
 /// Changes that didn't get into the bucket as they should.

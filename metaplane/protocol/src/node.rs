@@ -3,6 +3,7 @@
 use crate::attr::Time;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::control::CoreStats;
+use ebb_dataplane_protocol::figures::S3Requests;
 use ebb_dataplane_protocol::replica::Wishes;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, NodeId, PgId};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -41,6 +42,10 @@ pub enum NodeCall {
         wishes: Wishes,
         /// The last S3 request that failed or got no reply: what, and how many ms ago.
         s3_error: Option<(String, u64)>,
+        /// The requests of this process to S3.
+        s3_requests: S3Requests,
+        /// The last of them failed.
+        s3_failing: bool,
         /// Grows while the node's uploads make progress.
         upload_steps: u64,
         /// The node's time of day.

@@ -350,6 +350,12 @@ pub struct ShardCounts {
     pub renames: u64,
     /// Counters of its leader.
     pub counters: Vec<(String, u64)>,
+    /// The voter's number and the process id of its leader.
+    pub leader: (u64, u32),
+    /// The requests of that process to S3, for all of its shards.
+    pub s3_requests: ebb_dataplane_protocol::figures::S3Requests,
+    /// The time of a sync of the leader's log lately, in ms.
+    pub recent_sync_ms: u64,
     /// Sums over its jobs.
     pub jobs: JobTotals,
     /// A flush of this shard needs data nodes, and there are none.

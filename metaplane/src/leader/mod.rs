@@ -64,6 +64,7 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
             // its proposals may still be applied (a stand-in, R23), and no other voter led
             // meanwhile.
             service.nodes.liveness.clear();
+            service.nodes.tally.clear();
             service.voter.leases().lead(service.shard.own, term);
             service.flusher.flushes.begin_lead();
             if let Ok(Ok(stamped)) = service.voter.peek(|_, r| r.clock()) {

@@ -37,6 +37,8 @@ pub(crate) struct Heard {
     pub(crate) wishes: Wishes,
     /// The last S3 error, with its age in ms when the heartbeat was sent.
     pub(crate) s3_error: Option<(String, u64)>,
+    /// The node's last S3 request failed.
+    pub(crate) s3_failing: bool,
     pub(crate) upload_steps: u64,
     pub(crate) clock_ahead_ms: i64,
 }
@@ -308,6 +310,11 @@ impl Liveness {
     /// Dirty bytes of all nodes.
     pub(crate) fn dirty_bytes(&self) -> u64 {
         self.table().heard.values().flat_map(|h| &h.stats).map(|c| c.dirty_bytes).sum()
+    }
+
+    /// Whether a node's last S3 request failed.
+    pub(crate) fn is_s3_failing(&self, node: NodeId) -> bool {
+        self.table().heard.get(&node).is_some_and(|h| h.s3_failing)
     }
 
     /// A node's state, for `ebb status`.

@@ -10,6 +10,7 @@ pub(crate) mod notices;
 pub(crate) mod replicas;
 pub(crate) mod seal;
 pub(crate) mod stand_in;
+pub(crate) mod tally;
 pub(crate) mod windows;
 
 use crate::base::{Base, again};
@@ -31,6 +32,7 @@ pub(crate) struct Nodes {
     base: Arc<Base>,
     pub(crate) cores: Cores,
     pub(crate) liveness: Liveness,
+    pub(crate) tally: tally::Tally,
     /// A client asked for data that no node holds.
     pub(crate) wake_wanted: AtomicBool,
     pub(crate) group_moves: move_queue::MoveQueue,
@@ -47,8 +49,9 @@ impl std::ops::Deref for Nodes {
 
 impl Nodes {
     pub(crate) fn new(base: Arc<Base>, identity: Identity) -> Self {
-        let (liveness, wake_wanted, group_moves, hand_overs) = Default::default();
-        Self { base, cores: Cores::new(identity), liveness, wake_wanted, group_moves, hand_overs }
+        let (liveness, tally, wake_wanted, group_moves, hand_overs) = Default::default();
+        let cores = Cores::new(identity);
+        Self { base, cores, liveness, tally, wake_wanted, group_moves, hand_overs }
     }
 
     /// Whether nodes must be started. The wish ends when each group has a member.

@@ -3,8 +3,10 @@
 
 use crate::base::fs_error;
 use crate::nodes::liveness::Heard;
+use crate::nodes::tally::Source;
 use crate::service::Service;
 use ebb_dataplane_protocol::replica::Wishes;
+use ebb_metaplane_protocol::admin::Totals;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
 use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock;
@@ -19,6 +21,7 @@ impl Service {
                 };
                 let node = node?;
                 self.nodes.liveness.registered(node, boot);
+                self.nodes.tally.report(Source::Node(boot), Totals::default());
                 self.wakes.groups.notify_one();
                 let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
                 tracing::info!(%node, "a data node registered");
@@ -33,6 +36,8 @@ impl Service {
                 dirty_groups,
                 wishes,
                 s3_error,
+                s3_requests,
+                s3_failing,
                 upload_steps,
                 day,
                 sessions,
@@ -51,6 +56,7 @@ impl Service {
                     .map_err(fs_error)??;
                 let stop = known != Some(boot);
                 if !stop {
+                    self.nodes.tally.report(Source::Node(boot), Totals::of(&stats, s3_requests));
                     let asks = wishes != Wishes::default();
                     let at = Instant::now();
                     let heard = Heard {
@@ -62,6 +68,7 @@ impl Service {
                         dirty_groups,
                         wishes,
                         s3_error,
+                        s3_failing,
                         upload_steps,
                         clock_ahead_ms,
                     };

@@ -1,8 +1,11 @@
 //! The cluster's state, for `ebb status` and the controller.
 
 use crate::base::fs_error;
+use crate::nodes::tally::Source;
 use crate::service::Service;
-use ebb_metaplane_protocol::admin::{CutOff, GroupStates, NodeStatus};
+use ebb_dataplane_protocol::figures::SLOW_SYNC_MS;
+use ebb_metaplane_protocol::admin::{CutOff, GroupStates, NodeStatus, Totals};
+use ebb_metaplane_protocol::shards::ShardCounts;
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};
 use ebb_voter::raft::clock::{day, now};
 use std::sync::PoisonError;
@@ -17,6 +20,20 @@ const FULL_PERMILLE: u16 = 950;
 
 /// Clocks that differ by more cause a warning. A heartbeat may take a second or two.
 const CLOCKS_DIFFER_MS: i64 = 5_000;
+
+/// A failed S3 request causes a warning for this time, unless a later request succeeds. A flush is
+/// tried again sooner.
+const S3_FAILS_FOR_MS: u64 = 35_000;
+
+/// The warning for a disk whose syncs take long.
+fn slow_disk_text(whose: &str, sync_ms: u64, effect: &str) -> Option<String> {
+    (sync_ms >= SLOW_SYNC_MS).then(|| {
+        format!(
+            "the disk of {whose} is slow: a sync takes {sync_ms} ms, and {effect} waits for one. \
+             Look for other load on that disk (`iostat -x 1`), or use a faster one"
+        )
+    })
+}
 
 /// The warning for a clock that differs from the leader's.
 fn clock_text(whose: &str, ahead_ms: i64) -> Option<String> {
@@ -48,6 +65,32 @@ fn cut_off_text(c: &CutOff, groups: usize) -> String {
 }
 
 impl Service {
+    /// The voter's number and the id of this process.
+    pub(crate) fn process(&self) -> (u64, u32) {
+        (self.config.node_id, std::process::id())
+    }
+
+    /// The requests of the whole cluster. `others`: the counts of the other metadata shards.
+    fn totals(&self, others: &[ShardCounts]) -> Totals {
+        for shard in others.iter().filter(|shard| shard.leader != self.process()) {
+            let source = Source::Server(shard.leader.0, shard.leader.1);
+            self.nodes.tally.report(source, Totals::of(&[], shard.s3_requests));
+        }
+        self.nodes.tally.sum(Totals::of(&[], self.objects.bucket.requests()))
+    }
+
+    /// The warning with the latest error, if the last S3 request of some server has failed.
+    fn s3_warning(&self, nodes: &[NodeStatus]) -> Option<String> {
+        let health = &self.objects.health;
+        let is_failing = self.objects.bucket.is_failing() || !health.may_wait();
+        let own = health.last_error().filter(|_| is_failing).map(|error| (error, None));
+        let failing = nodes.iter().filter(|n| self.nodes.liveness.is_s3_failing(n.node));
+        let errors = failing.filter_map(|n| Some((n.s3_error.clone()?, Some(n.node)))).chain(own);
+        let ((error, age_ms), node) = errors.min_by_key(|((_, age_ms), _)| *age_ms)?;
+        let who = node.map_or("the metadata server".into(), |node| format!("node {node}"));
+        (age_ms < S3_FAILS_FOR_MS).then(|| format!("S3 fails for {who}: {error}"))
+    }
+
     pub(crate) async fn status(&self) -> FsResult<ClusterStatus> {
         let (map, mut counts, sessions, (replicas, min_in_sync)) = self
             .voter
@@ -107,7 +150,16 @@ impl Service {
                 jumped_ms / 1000
             ));
         }
+        let s3_warning = self.s3_warning(&nodes);
+        let s3_failing = s3_warning.is_some();
+        warnings.extend(s3_warning);
+        let of_others = others.iter().map(|shard| shard.recent_sync_ms);
+        let meta_sync_ms = of_others.fold(self.voter.log.recent_sync_ms(), u64::max);
+        let whose = "the leading metadata server";
+        warnings.extend(slow_disk_text(whose, meta_sync_ms, "each create, rename and close"));
         for n in &nodes {
+            let sync_ms = n.cores.iter().map(|c| c.recent_sync_ms).max().unwrap_or(0);
+            warnings.extend(slow_disk_text(&format!("node {}", n.node), sync_ms, "each write"));
             warnings.extend(clock_text(&format!("node {}", n.node), n.clock_ahead_ms));
             if n.cores.iter().any(|c| c.pressure_permille >= FULL_PERMILLE) {
                 warnings.push(format!(
@@ -125,6 +177,7 @@ impl Service {
                 ));
             }
         }
+        let totals = self.totals(&others);
         let mut counters = self.counts.named();
         for other in others {
             // All metadata shards have the same counters in the same order.
@@ -182,6 +235,9 @@ impl Service {
             controller_warnings,
             unstored,
             s3_error: self.objects.health.last_error(),
+            s3_failing,
+            meta_sync_ms,
+            totals,
             jobs: counts.jobs,
             shutting_down: counts.shutting_down,
             read_only: bucket.read_only,

@@ -95,6 +95,8 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
             dirty_groups: Vec::new(),
             wishes: Default::default(),
             s3_error: None,
+            s3_requests: Default::default(),
+            s3_failing: false,
             upload_steps: 0,
             day: Time(0),
         };

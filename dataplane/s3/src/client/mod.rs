@@ -14,6 +14,7 @@ mod body;
 mod brief;
 mod classify;
 mod connect;
+mod counts;
 mod credentials;
 mod foreign_xml;
 mod headers;
@@ -36,6 +37,7 @@ use std::{
 use aws_sdk_s3::{Client, error::SdkError, primitives::ByteStream};
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
+use ebb_dataplane_protocol::figures::S3Requests;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub use body::{GetBody, UploadBody};
@@ -79,6 +81,7 @@ struct Shared {
     throttle: throttle::Throttle,
     link: link::Link,
     clock: brief::ServerClock,
+    counts: counts::Counts,
 }
 
 /// Requests in flight at most through `Inner::beside`.
@@ -115,6 +118,16 @@ impl Bucket {
     /// A number that grows while uploads send bytes, unless the last upload has failed.
     pub fn upload_steps(&self) -> u64 {
         self.inner.shared.link.steps()
+    }
+
+    /// The requests that were sent so far.
+    pub fn requests(&self) -> S3Requests {
+        self.inner.shared.counts.state().requests
+    }
+
+    /// Whether the last request failed.
+    pub fn is_failing(&self) -> bool {
+        self.inner.shared.counts.state().is_failing
     }
 
     pub fn config(&self) -> &BucketConfig {
@@ -253,11 +266,14 @@ impl Bucket {
             if op == Operation::Put && self.is_late() {
                 return Err(S3Error::new(ErrorKind::Late, op, key, "it waited for other requests"));
             }
+            let (counts, sent) = (&self.inner.shared.counts, Instant::now());
+            counts.sent(op);
             let result =
                 match tokio::time::timeout(config.timeouts.request() + longer, call()).await {
                     Ok(result) => result.map_err(|e| classify::classify(op, key, e)),
                     Err(_) => Err(classify::silent(op, key)),
                 };
+            counts.ended(sent.elapsed(), result.as_ref().err());
             let throttled = result.as_ref().is_err_and(|e| e.kind == ErrorKind::Throttled);
             throttle.answered(turn, throttled);
             let error = match result {

@@ -30,7 +30,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
-use writer::{Job, Writer};
+use writer::{Job, Syncs, Writer};
 
 /// Encodes an entry as in the log, and appends its bytes.
 pub(super) fn encode_entry(entry: &Entry, into: &mut Vec<u8>) {
@@ -115,6 +115,7 @@ pub struct LogStore {
     outstanding: Arc<AtomicUsize>,
     load: Option<Arc<AtomicUsize>>,
     turn: Turn,
+    syncs: Arc<Syncs>,
 }
 
 impl LogStore {
@@ -138,7 +139,9 @@ impl LogStore {
         let vote = vote::load(&**disk, dir)?;
         let index = Arc::new(Mutex::new(index));
         let turn = Turn::default();
+        let syncs = Arc::new(Syncs::new());
         let writer = Writer {
+            syncs: Arc::clone(&syncs),
             disk: Arc::clone(disk),
             dir: dir.to_owned(),
             turn: turn.clone(),
@@ -165,7 +168,17 @@ impl LogStore {
         let vote = Arc::new(Mutex::new(vote));
         let dir = dir.to_owned();
         let (disk, load) = (Arc::clone(disk), options.load);
-        Ok(Self { disk, dir, index, vote, jobs, writer, outstanding, load, turn })
+        Ok(Self { disk, dir, index, vote, jobs, writer, outstanding, load, turn, syncs })
+    }
+
+    /// The number of the log's syncs, and their summed time in ms.
+    pub fn syncs(&self) -> (u64, u64) {
+        self.syncs.with(|times, _| (times.count, times.total_ms))
+    }
+
+    /// The time of a sync lately, in ms.
+    pub fn recent_sync_ms(&self) -> u64 {
+        self.syncs.with(|times, now_ms| times.recent_ms(now_ms))
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {

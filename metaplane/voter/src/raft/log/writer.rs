@@ -11,6 +11,7 @@ use super::frame::{self, FRAME_HEADER_BYTES, Op, OpSpan, SEGMENT_HEADER_BYTES, S
 use super::index::{Index, Location};
 use super::recovery::Tail;
 use super::{segment, vote};
+use ebb_dataplane_protocol::figures::SyncTimes;
 use openraft::storage::IOFlushed;
 use std::io;
 use std::ops::ControlFlow;
@@ -48,7 +49,28 @@ enum Waiter {
     Done(oneshot::Sender<io::Result<()>>),
 }
 
+/// The times of the log's syncs. They have a lock of their own, because the writer's is held during
+/// a sync.
+#[derive(Debug)]
+pub(super) struct Syncs {
+    since: Instant,
+    times: Mutex<SyncTimes>,
+}
+
+impl Syncs {
+    pub(super) fn new() -> Self {
+        Self { since: Instant::now(), times: Mutex::default() }
+    }
+
+    /// Calls `f` with the times, and the present time in ms.
+    pub(super) fn with<T>(&self, f: impl FnOnce(&mut SyncTimes, u64) -> T) -> T {
+        let mut times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
+        f(&mut times, self.since.elapsed().as_millis() as u64)
+    }
+}
+
 pub(super) struct Writer {
+    pub(super) syncs: Arc<Syncs>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
     pub(super) turn: Turn,
@@ -222,7 +244,9 @@ impl Writer {
         let encoded =
             frame::encode_frame(self.tail.number, self.tail.sequence, batch.ops, &batch.payload);
         let base = self.tail.file.at() + FRAME_HEADER_BYTES as u64;
+        self.syncs.with(SyncTimes::begin);
         self.tail.file.append(&encoded)?;
+        self.syncs.with(SyncTimes::end);
         self.tail.sequence += 1;
         {
             let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,0 +1,141 @@
+//! Figures that data nodes and metadata servers both report: requests to S3, and syncs of a disk.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// A disk is slow if its syncs take this long. A sync of an NVMe device takes about 1 ms.
+pub const SLOW_SYNC_MS: u64 = 100;
+/// The number of the last syncs whose median counts.
+const SYNCS_KEPT: usize = 9;
+/// Fewer syncs than this say nothing about a disk.
+const SYNCS_MIN: usize = 3;
+/// Older syncs don't count.
+const SYNC_AGE_MAX_MS: u64 = 30_000;
+/// A sync that has not ended after this time counts alone.
+const STUCK_SYNC_MS: u64 = 5_000;
+
+/// Requests to S3, by the kinds that S3 bills. Each attempt counts.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
+)]
+pub struct S3Requests {
+    /// Reads of objects.
+    pub get: u64,
+    /// Look-ups of objects.
+    pub head: u64,
+    /// Pages of listings.
+    pub list: u64,
+    /// Uploads of objects and parts.
+    pub put: u64,
+    /// Copies of objects and parts.
+    pub copy: u64,
+    /// Begins and ends of multipart uploads.
+    pub post: u64,
+    /// Deletes, and aborts of multipart uploads.
+    pub delete: u64,
+    /// Requests that failed. A missing key or a failed condition is an answer, not an error.
+    pub errors: u64,
+    /// The time until S3's reply, summed over all requests, in ms.
+    pub wait_ms: u64,
+}
+
+impl S3Requests {
+    /// The name of each kind, with its number of requests.
+    pub fn by_kind(&self) -> [(&'static str, u64); 7] {
+        [
+            ("get", self.get),
+            ("head", self.head),
+            ("list", self.list),
+            ("put", self.put),
+            ("copy", self.copy),
+            ("post", self.post),
+            ("delete", self.delete),
+        ]
+    }
+
+    /// Combines each figure with the same one of `other`.
+    #[must_use]
+    pub fn zip(self, other: Self, with: fn(u64, u64) -> u64) -> Self {
+        Self {
+            get: with(self.get, other.get),
+            head: with(self.head, other.head),
+            list: with(self.list, other.list),
+            put: with(self.put, other.put),
+            copy: with(self.copy, other.copy),
+            post: with(self.post, other.post),
+            delete: with(self.delete, other.delete),
+            errors: with(self.errors, other.errors),
+            wait_ms: with(self.wait_ms, other.wait_ms),
+        }
+    }
+}
+
+/// How long the syncs of one disk take. It follows one sync at a time.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SyncTimes {
+    /// Syncs that have ended.
+    pub count: u64,
+    /// Their time, summed, in ms.
+    pub total_ms: u64,
+    /// The begin of the sync in progress.
+    begun_ms: Option<u64>,
+    /// The end and the duration of the last syncs.
+    last: [Option<(u64, u64)>; SYNCS_KEPT],
+}
+
+impl SyncTimes {
+    /// A sync begins.
+    pub fn begin(&mut self, now_ms: u64) {
+        self.begun_ms = Some(now_ms);
+    }
+
+    /// The sync in progress has ended.
+    pub fn end(&mut self, now_ms: u64) {
+        let Some(begun_ms) = self.begun_ms.take() else { return };
+        let took_ms = now_ms.saturating_sub(begun_ms);
+        self.last[self.count as usize % SYNCS_KEPT] = Some((now_ms, took_ms));
+        self.count += 1;
+        self.total_ms += took_ms;
+    }
+
+    /// The median of the last syncs, or the time of one that is stuck. 0 if there were too few
+    /// lately. So one slow sync doesn't make a disk slow, and a disk that is idle is not slow.
+    pub fn recent_ms(&self, now_ms: u64) -> u64 {
+        let is_recent = |(end_ms, _): &&(u64, u64)| now_ms < end_ms + SYNC_AGE_MAX_MS;
+        let mut times: Vec<u64> =
+            self.last.iter().flatten().filter(is_recent).map(|s| s.1).collect();
+        times.sort_unstable();
+        let median = if times.len() < SYNCS_MIN { 0 } else { times[(times.len() - 1) / 2] };
+        let running_ms = self.begun_ms.map(|begun_ms| now_ms.saturating_sub(begun_ms));
+        median.max(running_ms.filter(|ms| *ms >= STUCK_SYNC_MS).unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_slow_only_while_most_of_its_syncs_are() {
+        let (mut times, mut now_ms) = (SyncTimes::default(), 0);
+        let mut after = |syncs: &[u64]| {
+            for took_ms in syncs {
+                times.begin(now_ms);
+                now_ms += took_ms;
+                times.end(now_ms);
+            }
+            (times.recent_ms(now_ms), times.recent_ms(now_ms + SYNC_AGE_MAX_MS))
+        };
+        assert_eq!(after(&[900]), (0, 0), "one sync says nothing");
+        assert_eq!(after(&[1; 8]), (1, 0));
+        assert_eq!(after(&[300; 5]), (300, 0), "an idle disk is not slow");
+        assert_eq!(after(&[2; 5]), (2, 0));
+        assert_eq!((times.count, times.total_ms), (19, 2_418));
+    }
+
+    #[test]
+    fn a_sync_that_never_ends_counts() {
+        let mut times = SyncTimes::default();
+        times.begin(10);
+        assert_eq!([times.recent_ms(1_010), times.recent_ms(60_010)], [0, 60_000]);
+    }
+}

@@ -1,0 +1,56 @@
+//! Counts the requests of a process to S3, for `ebb status` and the metrics.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use ebb_dataplane_protocol::figures::S3Requests;
+
+use crate::{
+    error::{ErrorKind, S3Error},
+    operation::Operation,
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Counts(Mutex<State>);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct State {
+    pub(super) requests: S3Requests,
+    /// The last request failed.
+    pub(super) is_failing: bool,
+    waited: Duration,
+}
+
+impl Counts {
+    pub(super) fn state(&self) -> State {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts an attempt when it begins: S3 also bills one whose reply nobody waits for.
+    pub(super) fn sent(&self, op: Operation) {
+        use Operation::*;
+        let requests = &mut self.0.lock().unwrap_or_else(PoisonError::into_inner).requests;
+        *match op {
+            Get => &mut requests.get,
+            Head | HeadBucket => &mut requests.head,
+            List | ListParts | ListMultipartUploads | ListBuckets => &mut requests.list,
+            Put | UploadPart | CreateBucket => &mut requests.put,
+            Copy | UploadPartCopy => &mut requests.copy,
+            CreateMultipart | CompleteMultipart => &mut requests.post,
+            Delete | DeleteMany | AbortMultipart => &mut requests.delete,
+        } += 1;
+    }
+
+    /// Records how an attempt ended.
+    pub(super) fn ended(&self, took: Duration, error: Option<&S3Error>) {
+        use ErrorKind::{Conflict, NotFound, PreconditionFailed};
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.is_failing =
+            error.is_some_and(|e| !matches!(e.kind, NotFound | PreconditionFailed | Conflict));
+        state.requests.errors += u64::from(state.is_failing);
+        state.waited += took;
+        state.requests.wait_ms = state.waited.as_millis() as u64;
+    }
+}

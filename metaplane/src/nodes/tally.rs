@@ -1,0 +1,90 @@
+//! Sums the counters of all processes of the cluster. The sum doesn't fall when a process ends.
+//!
+//! The sum is in memory, and begins at zero with each leadership. The first report of a process
+//! that is older than the leadership is only the base of its later reports.
+
+use ebb_metaplane_protocol::admin::Totals;
+use ebb_rpc::awake::Instant;
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// A process is forgotten after it has reported nothing for this time.
+const KEPT_FOR: Duration = Duration::from_secs(3_600);
+
+/// A process that reports counters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Source {
+    /// A data node, by the random number of its start.
+    Node(u128),
+    /// Another metadata server, by its voter's number and its process id.
+    Server(u64, u32),
+}
+
+#[derive(Debug, Default)]
+struct State {
+    sum: Totals,
+    /// The part of this process's own counters that a sum has had.
+    own: Totals,
+    counted: HashMap<Source, (Totals, Instant)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Tally(Mutex<State>);
+
+/// Adds to `sum` how far `now` is above `counted`. A late report adds nothing.
+fn add(sum: &mut Totals, counted: &mut Totals, now: Totals) {
+    *sum = sum.zip(now.zip(*counted, u64::saturating_sub), u64::saturating_add);
+    *counted = counted.zip(now, u64::max);
+}
+
+impl Tally {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins another leadership.
+    pub(crate) fn clear(&self) {
+        let mut state = self.state();
+        state.sum = Totals::default();
+        state.counted.clear();
+    }
+
+    /// Adds a process's report. A process that has just started reports zeros.
+    pub(crate) fn report(&self, source: Source, now: Totals) {
+        let State { sum, counted, .. } = &mut *self.state();
+        if !counted.contains_key(&source) {
+            counted.retain(|_, (_, at)| at.elapsed() < KEPT_FOR);
+        }
+        let (counted, at) = counted.entry(source).or_insert((now, Instant::now()));
+        *at = Instant::now();
+        add(sum, counted, now);
+    }
+
+    /// The sum, with the present counters of this process.
+    pub(crate) fn sum(&self, own_now: Totals) -> Totals {
+        let State { sum, own, .. } = &mut *self.state();
+        add(sum, own, own_now);
+        *sum
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_request_counts_once_through_restarts_late_reports_and_a_new_leadership() {
+        let tally = Tally::default();
+        let hits = |hits| Totals { hits, ..Totals::default() };
+        let after = |boot, reports: &[u64], own| {
+            reports.iter().for_each(|n| tally.report(Source::Node(boot), hits(*n)));
+            tally.sum(hits(own)).hits
+        };
+        assert_eq!(after(1, &[0, 7], 100), 107);
+        assert_eq!(after(1, &[9, 8, 9], 100), 109, "a late report");
+        assert_eq!(after(2, &[0, 1], 100), 110, "the node has restarted");
+        tally.clear();
+        assert_eq!(after(2, &[50, 52], 101), 3, "the last leader has counted the rest");
+    }
+}
