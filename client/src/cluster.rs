@@ -4,6 +4,7 @@ use crate::Result;
 use crate::above::Above;
 use crate::config::Config;
 use crate::error::{ClientError, unexpected};
+use crate::figures::Counters;
 use crate::leased::{self, Leased};
 use crate::map::MapCache;
 use crate::names::Names;
@@ -46,6 +47,7 @@ pub(crate) struct Shared {
     pub(crate) names: Names,
     /// Attributes and names that are cached under leases.
     pub(crate) leased: Leased,
+    pub(crate) counters: Counters,
     /// Tasks that renew the session, and watch for recalled leases.
     tasks: std::sync::Mutex<Vec<JoinHandle<()>>>,
 }
@@ -123,6 +125,7 @@ impl Cluster {
             data_sequences: Sequencer::default(),
             names: Names::default(),
             leased,
+            counters: Counters::default(),
             tasks: std::sync::Mutex::default(),
         });
         let mut tasks = vec![tokio::spawn(session::renew(Arc::downgrade(&shared)))];
@@ -259,7 +262,10 @@ impl Shared {
         let id = RequestId::of_read(session);
         tracing::debug!(target: RequestId::LOG, request = %id, ?query, "asking");
         let request = Request::Query { session, query: query.clone() };
-        let reply = match self.meta.call(&request, deadline.left()).await {
+        let sent = std::time::Instant::now();
+        let called = self.meta.call(&request, deadline.left()).await;
+        self.counters.leader_queries.add(sent, 0);
+        let reply = match called {
             Ok(Response::Query(Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_))))) => {
                 wait_again(deadline, e).await.map(|()| None)
             }
@@ -320,7 +326,9 @@ impl Shared {
             let id = RequestId(session, ticket.sequence());
             let span = tracing::debug_span!(target: RequestId::LOG, "mutate", request = %id);
             tracing::debug!(target: RequestId::LOG, parent: &span, ?op, "sent");
+            let sent = std::time::Instant::now();
             let called = self.meta.call_in_doubt(&request, deadline.left()).instrument(span).await;
+            self.counters.leader_changes.add(sent, 0);
             let (response, doubt) = called.map_err(|e| ClientError::from(e).of_request(id))?;
             let reply = match response {
                 Response::Op(reply) => reply,

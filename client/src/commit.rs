@@ -259,7 +259,10 @@ impl OpenInode {
         };
         let store = async {
             loop {
-                match cluster.meta.call(&request, STORE_PATIENCE).await? {
+                let sent = std::time::Instant::now();
+                let called = cluster.meta.call(&request, STORE_PATIENCE).await;
+                cluster.counters.s3_stores.add(sent, 0);
+                match called? {
                     Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
                         tokio::time::sleep(STORE_PAUSE).await;
                     }

@@ -305,11 +305,13 @@ impl<'a> Transfer<'a> {
                 }
             };
             self.sent_in = entry.epoch;
+            let sent = std::time::Instant::now();
             let answer = tokio::select! {
                 biased;
                 answer = self.exchange(&link, &grant, &map, pg, entry) => answer,
                 e = self.silence(&link, &map, pg, primary) => Err(e),
             };
+            self.count(sent, answer.as_ref().ok().map(|(_, frame, _)| &frame.header));
             match answer {
                 Ok((status, frame, retry)) => {
                     self.unknown_under = None;
@@ -328,6 +330,19 @@ impl<'a> Transfer<'a> {
                     self.map_newer_than(&map, false).await?;
                 }
             }
+        }
+    }
+
+    /// Counts an attempt that has ended.
+    fn count(&self, sent: std::time::Instant, reply: Option<&Header>) {
+        let (counters, done) = (&self.shared.counters, reply.filter(|r| r.status == Status::Ok));
+        if self.outgoing.is_some() {
+            return counters.node_writes.add(sent, done.map_or(0, |_| self.end - self.start));
+        }
+        let bytes = done.map_or(0, |reply| reply.payload_bytes.into());
+        counters.node_reads.add(sent, bytes);
+        if done.is_some_and(|reply| reply.has(ebb_dataplane_protocol::header::FLAG_MISSED)) {
+            counters.s3_reads.add(sent, bytes);
         }
     }
 

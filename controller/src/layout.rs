@@ -56,6 +56,9 @@ pub struct ClusterConfig {
     /// Port of the gateway, unless its setting names one; 0 until it is known.
     #[serde(default)]
     pub gateway_port: u16,
+    /// The controller's port for metrics, unless its setting names one.
+    #[serde(default)]
+    pub metrics_port: u16,
     /// Copies of dirty data.
     #[serde(default = "one_copy")]
     pub replicas: u8,
@@ -110,6 +113,15 @@ impl ClusterConfig {
             return vec![Voter { id: 1, port: self.meta_port, join: false }];
         }
         self.voters.clone()
+    }
+
+    /// Where the controller serves the metrics of the whole cluster.
+    pub fn metrics_address(&self) -> Option<std::net::SocketAddr> {
+        let mut address = crate::tuning::address_of(&self.tuning.metrics, 0)?;
+        if address.port() == 0 {
+            address.set_port(self.metrics_port);
+        }
+        Some(address)
     }
 
     /// host:port of each voter whose port is known.
@@ -355,6 +367,7 @@ mod tests {
             meta_port: 0,
             s3_port: 0,
             gateway_port: 0,
+            metrics_port: 0,
             replicas: 1,
             steal_bucket: false,
             read_only: false,

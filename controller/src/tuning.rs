@@ -50,6 +50,8 @@ pub struct Tuning {
     pub census_ms: u64,
     /// Address of the S3 gateway, with or without a port. Empty: no gateway.
     pub gateway: String,
+    /// Address for metrics and health checks. A port is for the controller. Empty: none.
+    pub metrics: String,
 }
 
 impl Default for Tuning {
@@ -72,8 +74,15 @@ impl Default for Tuning {
             outside_ms: 4_000,
             census_ms: 60_000,
             gateway: "127.0.0.1".into(),
+            metrics: "127.0.0.1".into(),
         }
     }
+}
+
+/// The address in a setting; with `port` if the setting names none.
+pub(crate) fn address_of(setting: &str, port: u16) -> Option<SocketAddr> {
+    let bare = || Some(SocketAddr::new(setting.parse().ok()?, port));
+    setting.parse().ok().or_else(bare)
 }
 
 impl Tuning {
@@ -100,8 +109,7 @@ impl Tuning {
 
     /// Where the gateway listens; at `port` if the setting names none.
     pub fn gateway_address(&self, port: u16) -> Option<SocketAddr> {
-        let bare = || Some(SocketAddr::new(self.gateway.parse().ok()?, port));
-        self.gateway.parse().ok().or_else(bare)
+        address_of(&self.gateway, port)
     }
 
     fn check(&self) -> Result<(), String> {
@@ -127,11 +135,10 @@ impl Tuning {
             let exec = self.exec.display();
             return Err(format!("exec = {exec:?}: give the absolute path of a program"));
         }
-        if !self.gateway.is_empty() && self.gateway_address(0).is_none() {
-            return Err(format!(
-                "gateway = {:?}: give IP or IP:PORT, or \"\" for none",
-                self.gateway
-            ));
+        for (key, setting) in [("gateway", &self.gateway), ("metrics", &self.metrics)] {
+            if !setting.is_empty() && address_of(setting, 0).is_none() {
+                return Err(format!("{key} = {setting:?}: give IP or IP:PORT, or \"\" for none"));
+            }
         }
         match self.meta_voters {
             0 | 1 | 3 | 5 | 7 => Ok(()),
@@ -164,6 +171,7 @@ mod tests {
             ("cores_per_node = 0", "1 to 256"),
             ("arena_bytes = \"much\"", "arena_bytes"),
             ("dram_bytes = 99999999999999", "dram_bytes"),
+            ("metrics = \"9100\"", "IP:PORT"),
             ("exec = \"start-nodes\"", "absolute path"),
         ] {
             let error = read(text).expect_err("it is refused");

@@ -82,7 +82,10 @@ pub struct NodeConfig {
     /// Seconds between two scrubs of a device.
     #[serde(default = "scrub_rest_default")]
     pub scrub_rest_s: u64,
-    /// File to write when the node serves: JSON with node, host, ports, pid.
+    /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
+    #[serde(default)]
+    pub metrics: Option<std::net::SocketAddr>,
+    /// File to write when the node serves: JSON with node, host, ports, metrics, pid.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
 }

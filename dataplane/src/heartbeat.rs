@@ -15,6 +15,7 @@ use ebb_metaplane_protocol::{FsError, NodeCall, NodeReply, Request, Response};
 use ebb_ring::SendRefused;
 use ebb_rpc::{MetaClient, RpcError};
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -112,6 +113,8 @@ pub(crate) struct Heartbeat {
     pub(crate) sessions: Option<Arc<LiveSessions>>,
     pub(crate) reports: Vec<Arc<Mutex<Report>>>,
     pub(crate) mailboxes: Mailboxes,
+    /// The end of the last lease, for `/readyz`.
+    pub(crate) lease_until_ms: Arc<AtomicU64>,
     pub(crate) refresh: Arc<Notify>,
     pub(crate) trouble: Arc<Trouble>,
     pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_s3::Bucket>>,
@@ -204,6 +207,7 @@ impl Heartbeat {
     }
 
     fn tell_cores(&self, lease_until_ms: u64) {
+        self.lease_until_ms.store(lease_until_ms, Ordering::Relaxed);
         for (core, mailbox) in self.mailboxes.get().into_iter().flatten().enumerate() {
             let me = CoreRef { node: self.node, core: CoreId(core as u16) };
             let (map, sessions) = (Arc::clone(&self.map), self.sessions.clone());

@@ -15,6 +15,7 @@ mod mover;
 pub mod node;
 mod reactor_glue;
 mod resolve;
+mod watched;
 
 pub use config::{ConfigError, NodeConfig};
 pub use device_files::{BlockingDevice, DeviceFileError, check};

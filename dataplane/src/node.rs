@@ -13,8 +13,10 @@ use crate::heartbeat::{self, Heartbeat, HeartbeatError, Registration};
 use crate::mover;
 use crate::reactor_glue::{Caller, CoreError, CoreSetup, Glue, Mail};
 use crate::resolve;
+use crate::watched::WatchedNode;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{CoreId, CoreRef, Medium, NodeId};
+use ebb_metrics::Monitor;
 use ebb_ring::MailSender;
 use ebb_rpc::{Identity, MetaClient};
 use ebb_s3::{Bucket, BucketConfig};
@@ -56,6 +58,9 @@ pub enum NodeError {
         /// The system's error.
         source: std::io::Error,
     },
+    /// The port for metrics cannot be bound.
+    #[error(transparent)]
+    Metrics(#[from] ebb_metrics::ListenError),
     /// The metadata plane refused the node.
     #[error(transparent)]
     Heartbeat(#[from] HeartbeatError),
@@ -95,6 +100,8 @@ pub struct Ready {
     pub host: String,
     /// The ports, one per core.
     pub ports: Vec<u16>,
+    /// The port for metrics.
+    pub metrics: Option<std::net::SocketAddr>,
     /// The process id.
     pub pid: u32,
 }
@@ -131,6 +138,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     let dir = config.dir.clone();
     // The directory lock is held as long as the node runs.
     let _lock = blocking(0, move || DirectoryLock::take(&dir)).await??;
+    let monitor = Monitor::open("data", config.metrics).await?;
     let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Data) };
     let meta = MetaClient::new(config.meta.clone(), identity);
     let mut shutdown = std::pin::pin!(shutdown);
@@ -238,7 +246,15 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     let mover = tokio::spawn(moving);
     let resolver = tokio::spawn(resolve::run(resolve_queue, Arc::clone(&mailboxes)));
     let _ = bucket_tx.send(Some(Bucket::connect(bucket_config).await));
+    let lease_until_ms = Arc::default();
+    monitor.watch(WatchedNode {
+        node,
+        leader: meta.shard(0),
+        reports: reports.clone(),
+        lease_until_ms: Arc::clone(&lease_until_ms),
+    });
     let beat = Heartbeat {
+        lease_until_ms,
         sessions: None,
         meta,
         who,
@@ -252,8 +268,8 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     };
     let beat = tokio::spawn(beat.run());
     if let Some(path) = &config.ready_file {
-        let ready =
-            Ready { node: node.0, host: config.host().to_owned(), ports, pid: std::process::id() };
+        let (host, metrics) = (config.host().to_owned(), monitor.address());
+        let ready = Ready { node: node.0, host, ports, metrics, pid: std::process::id() };
         write_ready(path, &ready)?;
     }
     tracing::info!(%node, now_ms = clock::now_ms(), "serving");

@@ -78,6 +78,9 @@ pub struct MetaConfig {
     /// The size and time in S3's listing are enough, where no directory says otherwise (R108).
     #[serde(default)]
     pub listing_is_enough: bool,
+    /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
+    #[serde(default)]
+    pub metrics: Option<std::net::SocketAddr>,
     /// A file that is written when the server serves: its address and process id, as JSON.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
@@ -198,6 +201,7 @@ impl MetaConfig {
             steal_bucket: false,
             lease_reads: false,
             listing_is_enough: false,
+            metrics: None,
             ready_file: None,
             s3_patience_s: s3_patience_default(),
             cache_bytes: cache_default(),

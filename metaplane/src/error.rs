@@ -65,6 +65,9 @@ pub enum MetaError {
         /// The text of S3's error.
         why: String,
     },
+    /// The port for metrics can't be opened.
+    #[error(transparent)]
+    Metrics(#[from] ebb_metrics::ListenError),
     /// S3 refuses a request of the start, and would refuse it again.
     #[error("S3 at {endpoint} can't be used for the bucket '{bucket}': {why}")]
     Refused {

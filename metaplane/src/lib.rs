@@ -27,6 +27,7 @@ mod server;
 mod service;
 mod shards;
 mod start;
+mod watched;
 
 pub use bucket::lacks_of_bucket;
 pub use config::{MetaConfig, Planner, Timings};

@@ -36,7 +36,11 @@ impl Room {
         (short != was).then_some(short)
     }
 
-    fn is_short(&self) -> bool {
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_short(&self) -> bool {
         self.short.load(Ordering::Relaxed)
     }
 }
@@ -59,7 +63,7 @@ impl Base {
     }
 
     fn short_of_room(&self) -> String {
-        let free = self.room.free.load(Ordering::Relaxed) >> 20;
+        let free = self.room.free_bytes() >> 20;
         format!(
             "the disk of the metadata has only {free} MiB free: new files and directories are refused \
              (ENOSPC). Free some space on it"

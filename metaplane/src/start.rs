@@ -17,10 +17,12 @@ use crate::nodes::Nodes;
 use crate::peers::Peers;
 use crate::server::Port;
 use crate::service::Service;
+use crate::watched::WatchedServer;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::header::BODY_BYTES_MAX_META;
 use ebb_metaplane_protocol::shards::Shard;
+use ebb_metrics::Monitor;
 use ebb_rpc::Identity;
 use ebb_rpc::awake::Instant;
 use ebb_s3::{Bucket, Conditions, ErrorKind, S3Error};
@@ -72,6 +74,7 @@ async fn serve(config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaError>
         .map_err(|source| MetaError::Listen { address: config.listen.clone(), source })?;
     let local = listener.local_addr().map_err(|e| MetaError::io(&config.dir, e))?;
     let address = config.advertise.clone().unwrap_or_else(|| local.to_string());
+    let monitor = Monitor::open("meta", config.metrics).await?;
 
     let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Meta) };
     let bucket = Bucket::connect(config.bucket.clone()).await;
@@ -87,7 +90,7 @@ async fn serve(config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaError>
     for shard in 0..config.shards {
         shards.push(Arc::new(shared.service(config.of_shard(shard)).await?));
     }
-    serve_shards(shards, listener, &shared, shutdown).await
+    serve_shards(shards, (listener, monitor), &shared, shutdown).await
 }
 
 /// The state that the services of all metadata shards of a process share.
@@ -154,7 +157,7 @@ impl Shared {
 /// The services of all metadata shards, from their start to their end.
 async fn serve_shards(
     shards: Vec<Arc<Service>>,
-    listener: TcpListener,
+    (listener, monitor): (TcpListener, Monitor),
     shared: &Shared,
     shutdown: Boxed<()>,
 ) -> Result<(), MetaError> {
@@ -196,7 +199,8 @@ async fn serve_shards(
                 // A caller that waits for the server needs all of its shards.
                 let _ = ending.run_until_cancelled(others_are_formatted(&shards)).await;
             }
-            let written = write_ready(&service.config, address);
+            monitor.watch(WatchedServer::new(&shards, &shared.servers, &shared.identity));
+            let written = write_ready(&service.config, address, &monitor);
             let ended = if written.is_ok() {
                 tracing::info!(address, cluster = %cluster, "the metadata server serves");
                 let failed = select_all(shards.iter().map(|s| Box::pin(s.voter.failed())));
@@ -221,6 +225,7 @@ async fn serve_shards(
         Err(e) => Err(e),
     };
     asked.abort();
+    drop(monitor);
     stop.cancel();
     let _ = tokio::time::timeout(DRAIN, serving).await;
     join_all(shards.iter().map(|s| s.voter.stop())).await;
@@ -365,9 +370,11 @@ fn lock(dir: &Path) -> Result<Flock<File>, MetaError> {
 }
 
 /// Writes the server's address to the ready file, by a rename, so that readers see all or nothing.
-fn write_ready(config: &MetaConfig, address: &str) -> Result<(), MetaError> {
+fn write_ready(config: &MetaConfig, address: &str, monitor: &Monitor) -> Result<(), MetaError> {
     let Some(path) = &config.ready_file else { return Ok(()) };
-    let text = serde_json::json!({ "address": address, "pid": std::process::id() }).to_string();
+    let (metrics, pid) = (monitor.address(), std::process::id());
+    let text =
+        serde_json::json!({ "address": address, "metrics": metrics, "pid": pid }).to_string();
     let temporary = path.with_extension("tmp");
     std::fs::write(&temporary, text).map_err(|e| MetaError::io(&temporary, e))?;
     std::fs::rename(&temporary, path).map_err(|e| MetaError::io(path, e))

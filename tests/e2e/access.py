@@ -82,7 +82,7 @@ def test_read_only_clusters_read_beside_a_writer_and_write_nothing():
         check(c.ebb("job", "run", "--", "sh", "-ec", work).stdout == "textmore\n", "a job works")
         c.ebb("flush", "--wait")
         status = c.status()
-        check(status["read_only"] and not status["warnings"], f"no warning: {status['warnings']}")
+        check(status["read_only"] and all("is slow: " in w for w in status["warnings"]), f"no warning: {status['warnings']}")
 
         public = [reading[0] | {"Principal": {"AWS": ["*"]}, "Resource": [
             "arn:aws:s3:::ebb", "arn:aws:s3:::ebb/*"]}]

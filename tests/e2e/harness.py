@@ -146,8 +146,10 @@ class Cluster:
         return json.loads(self.ebb("status", "--json").stdout)
 
     def warnings(self):
-        """The warnings of `ebb status`, except the lasting ones about the S3 server."""
-        return [w for w in self.status()["warnings"] if "the S3 server lacks" not in w]
+        """The warnings of `ebb status`, except the lasting ones about the S3 server, and those
+        about a slow disk: other tests share it."""
+        warnings = self.status()["warnings"]
+        return [w for w in warnings if "the S3 server lacks" not in w and "is slow: " not in w]
 
     def mount(self, name="mnt", *args, inside=()):
         path = self.dir.parent / name

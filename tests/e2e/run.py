@@ -77,6 +77,8 @@ MODULES = [
     "clocks",
     "doctor",
     "packages",
+    "metrics",
+    "alerts",
     "foreign_s3",
     "benches",
 ]
@@ -91,6 +93,12 @@ ALONE = ["benches", "histories"]
 # that take half a minute or more.
 LONG = ["shards", "histories", "benches", "suites", "gateway_tools", "packages"]
 LONG_TESTS = {
+    "alerts.test_alerts_fire_when_a_disk_is_slow",
+    "alerts.test_alerts_fire_when_s3_refuses_or_bytes_are_damaged",
+    "alerts.test_alerts_fire_when_servers_are_lost_or_a_clock_is_wrong",
+    "alerts.test_an_alert_fires_when_the_disk_of_the_metadata_is_full",
+    "metrics.test_silent_connections_and_taken_ports_stop_no_server",
+    "metrics.test_a_server_is_ready_only_while_the_next_one_may_go",
     "attacks.test_files_without_a_name_count_in_their_quota",
     "attacks.test_no_port_keeps_what_a_stranger_sends",
     "doctor.test_a_full_disk_and_a_disk_that_stands_still_are_named",

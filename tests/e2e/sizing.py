@@ -101,7 +101,7 @@ def test_a_program_starts_nodes_on_other_machines():
             return [n["id"] for n in c.status()["map"]["nodes"] if n["state"] == "active"]
         wait_for("the failure in `ebb status`", lambda: "no machine is free" in c.ebb("status").stdout, 30)
         wait_for("the next start", lambda: len(active()) == 1, 30)
-        wait_for("the warning to go", lambda: not c.status()["warnings"], 30)
+        wait_for("the warning to go", lambda: not c.warnings(), 30)
         m = c.mount()
         data = os.urandom(20 << 20)
         (m / "file").write_bytes(data)

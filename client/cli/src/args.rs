@@ -87,6 +87,8 @@ pub(crate) enum Command {
     Mount(Mount),
     /// Unmount the file system
     Umount(Umount),
+    /// Show a mount's calls, requests, cache hits and memory: live, or for one command
+    Stats(crate::stats::Stats),
     /// Copy files between local paths and ebb:/path
     #[command(override_usage = "ebb cp [OPTIONS] <SOURCE>... <TARGET>")]
     Cp(Cp),
@@ -485,7 +487,8 @@ pub(crate) struct Mount {
     /// Stay in the foreground
     #[arg(long, short)]
     pub foreground: bool,
-    /// Mount options, separated by commas: ro, allow_other, local_locks, token_file=FILE, …
+    /// Mount options, separated by commas: ro, allow_other, local_locks, metrics=IP:PORT,
+    /// token_file=FILE, …
     #[arg(short = 'o', value_name = "OPTIONS", value_delimiter = ',')]
     pub options: Vec<String>,
     /// SOURCE, if it was given.

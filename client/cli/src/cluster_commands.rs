@@ -36,6 +36,8 @@ struct Said<'a> {
     /// Only if there are several.
     #[serde(skip_serializing_if = "Option::is_none")]
     metadata_shards: &'a Option<meta_commands::Shards>,
+    /// The address of the metrics, if the cluster is that of `ebb up` on this machine.
+    metrics: Option<String>,
 }
 
 /// `ebb status`
@@ -49,11 +51,19 @@ pub(crate) async fn status(cli: &Cli) -> Result<(), CliError> {
     status.warnings.extend(dead);
     let voters = meta_commands::voters(&meta).await?;
     let shards = meta_commands::several_shards(&meta).await?;
+    let local = find::layout(cli).ok().filter(|_| cli.cluster.is_none());
+    let metrics = local.and_then(|layout| crate::watched::url(&layout.load().ok()?));
     if cli.json {
         let (misplaced, status, voters) = (status.misplaced(), &status, &voters[..]);
-        return output::json(&Said { status, misplaced, voters, metadata_shards: &shards });
+        return output::json(&Said {
+            status,
+            misplaced,
+            voters,
+            metadata_shards: &shards,
+            metrics,
+        });
     }
-    print_status(&status, &voters, shards.as_ref())
+    print_status(&status, &voters, shards.as_ref(), metrics)
 }
 
 /// A warning if the controller of this machine's cluster doesn't run.
@@ -73,6 +83,7 @@ fn print_status(
     s: &ClusterStatus,
     voters: &[VoterStatus],
     shards: Option<&meta_commands::Shards>,
+    metrics: Option<String>,
 ) -> Result<(), CliError> {
     let held = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
     let access = if s.read_only { " (read-only)" } else { "" };
@@ -177,6 +188,11 @@ fn print_status(
                 .and_then(|r| r.heartbeat_age_ms)
                 .map_or("never".into(), |ms| format!("{} ago", output::age(ms))),
         ))?;
+    }
+    let s3 = s.totals.s3.by_kind().map(|(kind, n)| format!("{n} {}", kind.to_uppercase()));
+    output::line(&format!("S3       {}; {} failed", s3.join(", "), s.totals.s3.errors))?;
+    if let Some(url) = metrics {
+        output::line(&format!("metrics  {url}"))?;
     }
     output::line(&format!("sessions {}", s.sessions.len()))?;
     for session in &s.sessions {

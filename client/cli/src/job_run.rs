@@ -25,10 +25,10 @@ const STOPPED_HOLD: Duration = Duration::from_secs(24 * 3_600);
 const HOLD_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The signals that would end or stop this process before its job.
-struct Signals(Vec<(Signal, unix::Signal)>);
+pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    fn catch(which: &[Signal]) -> Result<Self, CliError> {
+    pub(crate) fn catch(which: &[Signal]) -> Result<Self, CliError> {
         let catch = |signal: &Signal| match unix::signal(SignalKind::from_raw(*signal as i32)) {
             Ok(stream) => Ok((*signal, stream)),
             Err(e) => Err(CliError::with_code(format!("cannot catch signals: {e}"), 127)),
@@ -36,7 +36,7 @@ impl Signals {
         which.iter().map(catch).collect::<Result<_, _>>().map(Self)
     }
 
-    async fn next(&mut self) -> Signal {
+    pub(crate) async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
             let mut streams = self.0.iter_mut();
             let came =
@@ -109,11 +109,7 @@ async fn execute(
         .map_err(failed)?;
     loop {
         let signal = tokio::select! {
-            ended = child.wait() => {
-                let ended = ended.map_err(failed)?;
-                let code = ended.code().or(ended.signal().map(|signal| 128 + signal));
-                return Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1));
-            }
+            ended = child.wait() => return ended.map(exit_code).map_err(failed),
             signal = ends.next() => signal,
             signal = stops.next() => {
                 stop(fs, job, &mut stops, signal == Signal::SIGTSTP).await?;
@@ -126,6 +122,12 @@ async fn execute(
             let _ = kill(Pid::from_raw(pid), signal);
         }
     }
+}
+
+/// A command's exit code, as a shell has it.
+pub(crate) fn exit_code(ended: std::process::ExitStatus) -> u8 {
+    let code = ended.code().or(ended.signal().map(|signal| 128 + signal));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
 /// Stops this process, with the job held. Returns when the process continues. `may_print`: the

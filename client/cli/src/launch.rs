@@ -10,6 +10,7 @@ use ebb_controller::{ControllerError, Launch, Role};
 use ebb_dataplane_protocol::Medium;
 use ebb_gateway::GatewayConfig;
 use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// When the metadata plane starts, it waits so long for S3. Then `ebb up` reports the error.
@@ -22,6 +23,9 @@ pub(crate) struct S3Config {
     /// The server writes this file when it serves: `{"address": "host:port"}`.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
+    /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
+    #[serde(default)]
+    pub metrics: Option<SocketAddr>,
     /// The embedded S3 server's configuration.
     pub server: ebb_s3::server::ServerConfig,
 }
@@ -92,6 +96,11 @@ impl Launch for LocalLaunch {
     }
 }
 
+/// Where a server serves its metrics: at any port, which its ready file names.
+fn metrics(config: &ClusterConfig) -> Option<SocketAddr> {
+    Some(SocketAddr::new(config.metrics_address()?.ip(), 0))
+}
+
 fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<String, String> {
     let listen = format!("{}:{}", config.host, config.s3_port);
     let name = ebb_s3::BucketConfig::from_url(&config.bucket).map(|b| b.bucket);
@@ -103,7 +112,8 @@ fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<
         buckets: name.into_iter().collect(),
         admin: None,
     };
-    toml::to_string(&S3Config { ready_file: Some(ready), server }).map_err(|e| e.to_string())
+    toml::to_string(&S3Config { ready_file: Some(ready), metrics: metrics(config), server })
+        .map_err(|e| e.to_string())
 }
 
 fn gateway_config(
@@ -115,7 +125,8 @@ fn gateway_config(
     let listen = listen.ok_or_else(|| format!("gateway = {:?}", config.tuning.gateway))?;
     let plain =
         GatewayConfig::new(listen, config.meta_addresses(), layout.key(), config.bucket.clone());
-    toml::to_string(&GatewayConfig { ready_file: Some(ready), ..plain }).map_err(|e| e.to_string())
+    toml::to_string(&GatewayConfig { ready_file: Some(ready), metrics: metrics(config), ..plain })
+        .map_err(|e| e.to_string())
 }
 
 /// The embedded S3 server may carry out a request whose reply was lost until this time has passed.
@@ -144,6 +155,7 @@ fn meta_config(
         let address = |port| format!("{}:{port}", config.host);
         meta.members = voters.iter().map(|v| (v.id.to_string(), address(v.port))).collect();
     }
+    meta.metrics = metrics(config);
     meta.ready_file = Some(ready);
     meta.s3_patience_s = S3_PATIENCE_S;
     meta.steal_bucket = config.steal_bucket;
@@ -196,6 +208,7 @@ fn data_config(
         scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
         scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
         encrypt: true,
+        metrics: metrics(config),
         ready_file: Some(ready),
     };
     toml::to_string(&node).map_err(|e| e.to_string())

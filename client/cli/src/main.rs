@@ -30,10 +30,12 @@ mod node_commands;
 mod panics;
 mod private;
 mod serve;
+mod stats;
 mod up;
 mod usage;
 mod user_args;
 mod user_commands;
+mod watched;
 
 use args::{Cli, Command, JobWhat};
 use clap::Parser;
@@ -53,13 +55,15 @@ fn main() -> std::process::ExitCode {
 }
 
 fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
-    // Files from `ebb cp` get the user's umask, as with cp. So do those of a job's command.
-    if !matches!(cli.command, Command::Cp(_) | Command::Job(_)) {
+    // Files from `ebb cp` get the user's umask, as with cp. So do those of a command that
+    // `ebb` runs.
+    if !matches!(cli.command, Command::Cp(_) | Command::Job(_) | Command::Stats(_)) {
         private::begin();
     }
     init_logging(&cli);
     let has_own_handlers = match &cli.command {
         Command::Up(_) | Command::Down(_) | Command::Serve(_) | Command::Mount(_) => true,
+        Command::Stats(_) => true,
         Command::Job(job) => matches!(job.what, JobWhat::Run(_)),
         _ => false,
     };
@@ -131,6 +135,7 @@ async fn run(cli: &Cli) -> Result<(), CliError> {
         Command::Login { gateway, jwt_file } => env::login(cli, gateway, jwt_file).await,
         Command::Mount(a) => mount_commands::mount(cli, a).await,
         Command::Umount(a) => mount_commands::umount(a).await,
+        Command::Stats(a) => stats::stats(cli, a).await,
         Command::Cp(a) => file_commands::cp(cli, a).await,
         Command::Ls(a) => file_commands::ls(cli, a).await,
         Command::Cat(a) => file_commands::cat(cli, a).await,

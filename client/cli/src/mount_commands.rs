@@ -57,13 +57,17 @@ async fn foreground(
     // As the user wrote it: mount(8) recognises a mounted file system by its source.
     let source = source.map_or_else(|| addresses.join(","), str::to_owned);
     let label = format!("mount on {}, pid {}", dir.display(), std::process::id());
-    let MountOptions { read_only, allow_other, local_locks } = options;
+    let MountOptions { read_only, allow_other, local_locks, metrics } = options;
+    let monitor = ebb_metrics::Monitor::open("mount", metrics).await;
+    let monitor = monitor.map_err(|e| CliError::usage(e.to_string()))?;
     let config = Config { lease_metadata: true, ..Config::default() };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     let mut config = ebb_fuse::MountConfig::new(FileSystem::new(&cluster), dir);
     (config.source, config.read_only, config.local_locks) = (source, read_only, local_locks);
     config.allow_other |= allow_other;
     let fs = config.fs.clone();
+    let (meter, mount_point) = (config.meter.clone(), dir.to_owned());
+    monitor.watch(crate::watched::WatchedMount { fs: fs.clone(), meter, mount_point });
     let result = ebb_fuse::mount(config, stop).await;
     let closed = fs.close().await;
     result.map_err(|e| CliError::new(e.to_string()))?;

@@ -1,6 +1,7 @@
 //! The options of `ebb mount -o`, which mount(8) and fstab also use.
 
 use ebb_cli::exit::CliError;
+use std::net::SocketAddr;
 
 /// Options of a mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -11,13 +12,15 @@ pub(crate) struct MountOptions {
     pub allow_other: bool,
     /// flock and fcntl locks hold on this machine only.
     pub local_locks: bool,
+    /// The address for `/metrics`, `/livez` and `/readyz`.
+    pub metrics: Option<SocketAddr>,
 }
 
 /// An option's name, and the change that it makes.
 type Known = (&'static str, fn(&mut MountOptions));
 
 /// All known options.
-const KNOWN: [Known; 14] = [
+const KNOWN: [Known; 15] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
@@ -25,6 +28,8 @@ const KNOWN: [Known; 14] = [
     // `Cli::completed` has moved these two to their own options; here they are only for errors.
     ("token_file=FILE", |_| {}),
     ("key_file=FILE", |_| {}),
+    // `parse` takes this one itself.
+    ("metrics=IP:PORT", |_| {}),
     // Every mount has these three.
     ("nosuid", |_| {}),
     ("nodev", |_| {}),
@@ -42,6 +47,12 @@ impl MountOptions {
     pub(crate) fn parse(options: &[String]) -> Result<Self, CliError> {
         let mut all = Self::default();
         for option in options {
+            if let Some(address) = option.strip_prefix("metrics=") {
+                let address = address.parse().ok().filter(|a: &SocketAddr| a.port() != 0);
+                let wrong = || format!("{option}: give IP:PORT, such as metrics=127.0.0.1:9567");
+                all.metrics = Some(address.ok_or_else(|| CliError::usage(wrong()))?);
+                continue;
+            }
             let Some((_, set)) = KNOWN.iter().find(|(name, _)| name == option) else {
                 let name = option.split('=').next().unwrap_or_default();
                 if ["uid", "gid", "umask", "fmask", "dmask", "file_mode", "dir_mode"]

@@ -3,11 +3,13 @@
 use crate::args::{ConfigFile, Serve, ServeWhat};
 use crate::launch::{LocalLaunch, S3Config};
 use crate::panics::{self, Then};
-use crate::private;
+use crate::{private, watched};
 use ebb_cli::exit::CliError;
 use ebb_controller::Layout;
 use ebb_controller::layout::write_atomically;
 use ebb_dataplane::{HeartbeatError, NodeError};
+use ebb_metrics::Monitor;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -56,6 +58,7 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
         ServeWhat::Controller { directory } => {
             private::close(directory)?;
             let layout = Layout::new(directory);
+            tokio::spawn(watched::watch_cluster(layout.clone()));
             Ok(ebb_controller::run(layout, LocalLaunch::new()?, stop()?).await?)
         }
     }
@@ -119,9 +122,12 @@ pub(crate) fn stop() -> Result<impl Future<Output = ()> + Send + 'static, CliErr
 async fn s3(config: S3Config) -> Result<(), CliError> {
     let failed = |e: ebb_s3::server::ServerError| CliError::s3(e.to_string());
     let stopped = stop()?;
+    let monitor = Monitor::open("s3", config.metrics).await;
+    let monitor = monitor.map_err(|e| CliError::new(e.to_string()))?;
     let server = ebb_s3::server::EmbeddedServer::start(config.server).await.map_err(failed)?;
+    monitor.watch(watched::WatchedS3(server.replies()));
     if let Some(path) = &config.ready_file {
-        write_ready(path, &serde_json::json!({ "address": server.local_addr().to_string() }))?;
+        write_ready(path, server.local_addr(), monitor.address())?;
     }
     tracing::info!(address = %server.local_addr(), "serving S3");
     stopped.await;
@@ -134,7 +140,7 @@ async fn gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
     let server =
         ebb_gateway::Server::start(config).await.map_err(|e| CliError::new(e.to_string()))?;
     if let Some(path) = &ready {
-        write_ready(path, &serde_json::json!({ "address": server.address().to_string() }))?;
+        write_ready(path, server.address(), server.metrics_address())?;
     }
     tracing::info!(address = %server.address(), "serving the files as objects");
     stopped.await;
@@ -142,6 +148,11 @@ async fn gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
     Ok(())
 }
 
-fn write_ready(path: &Path, value: &serde_json::Value) -> Result<(), CliError> {
+fn write_ready(
+    path: &Path,
+    address: SocketAddr,
+    metrics: Option<SocketAddr>,
+) -> Result<(), CliError> {
+    let value = serde_json::json!({ "address": address, "metrics": metrics });
     Ok(write_atomically(path, value.to_string().as_bytes())?)
 }

@@ -163,6 +163,10 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
             if voters == 0 { String::new() } else { format!(" of {voters} voters") },
         )));
     }
+    if process::living(layout, "controller").is_none() {
+        let ports: Vec<u16> = config.voters().iter().map(|voter| voter.port).collect();
+        crate::watched::choose_port(&mut config, &ports)?;
+    }
     if config != before {
         layout.save(&config)?;
     }
@@ -267,6 +271,7 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         meta_port: ports.first().copied().unwrap_or(meta_port),
         s3_port,
         gateway_port,
+        metrics_port: 0,
         replicas,
         steal_bucket: args.steal_bucket,
         read_only: false,
@@ -284,6 +289,7 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         )));
     }
     check_room(layout, &config, config.nodes)?;
+    crate::watched::choose_port(&mut config, &ports)?;
     layout.create(&config)?;
     if voters > 1 {
         Voters::found(&ports).save(layout)?;
@@ -500,6 +506,7 @@ fn announce(
         return output::json(&serde_json::json!({
             "dir": layout.dir(), "started": started, "meta": layout.load_endpoints()?.meta,
             "bucket": status.bucket, "nodes": status.map.nodes.len(),
+            "metrics": crate::watched::url(config),
         }));
     }
     let verb = if started { "up" } else { "was already up" };
@@ -511,6 +518,9 @@ fn announce(
         if status.read_only { " (read-only)" } else { "" },
         layout.load_endpoints()?.meta.join(","),
     ))?;
+    if let Some(url) = crate::watched::url(config) {
+        output::line(&format!("metrics: {url}"))?;
+    }
     for warning in &status.warnings {
         output::line(&format!("warning: {warning}"))?;
     }

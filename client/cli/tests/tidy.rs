@@ -482,7 +482,10 @@ fn tests_that_the_pages_name_exist() {
             for name in line.split('`').skip(1).step_by(2) {
                 let lower = name.chars().all(|c| part_of_name(c) && !c.is_ascii_uppercase());
                 let long = name.matches('_').count() >= 3 && lower;
-                if long && !known.contains(name) {
+                // tests/e2e/metrics.py compares these with the metrics of real servers.
+                let is_metric = s.path == "docs/METRICS.md"
+                    && (name.starts_with("ebb_") || name.starts_with("process_"));
+                if long && !is_metric && !known.contains(name) {
                     offenders.push(format!("{}:{}: {name}", s.path, n + 1));
                 }
             }

@@ -1,7 +1,7 @@
 //! Replies to the kernel, and records of them ([`crate::known`], [`crate::kernel_cache`]).
 
 use crate::convert::{attr, errno};
-use crate::filesystem::Shared;
+use crate::shim::Shared;
 use ebb_client::{Attr, ClientError, FileKind, InodeId, OpenedFile, Result};
 use fuser::{FopenFlags, Generation, ReplyAttr, ReplyCreate, ReplyEmpty, ReplyEntry};
 use std::time::Duration;

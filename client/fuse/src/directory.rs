@@ -4,7 +4,7 @@
 //! after the last *name* of the page before. So no entry is skipped when others are removed during
 //! the listing (`rm -r`). A seek backwards reads from the start of a page again.
 
-use crate::filesystem::Shared;
+use crate::shim::Shared;
 use ebb_client::{Attr, DirEntry, FileKind, FileSystem, InodeId, KnownPart, Result};
 
 /// Entries of a page.

@@ -6,28 +6,24 @@ use crate::convert::{
     unnamed_directory,
 };
 use crate::directory::{DirStream, part};
-use crate::kernel_cache::KernelCache;
-use crate::known::Known;
 use crate::locks::lock;
-use crate::mount::MountConfig;
-use crate::names_only::{Device, Reply};
+use crate::names_only::Reply;
 use crate::privileges::may_not_keep_privileges;
-use ebb_client::{FileHandle, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr};
+use crate::shim::Shim;
+use crate::stats::Call;
+use ebb_client::{FileHandle, FileKind, OpenFlags, Owner, SetAttr};
 use fuser::{
     BsdFileFlags, Errno, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, Notifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
-    ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    LockOwner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
+    ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
-use std::collections::HashMap;
 use std::ffi::OsStr;
-use std::future::Future;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
-use tokio::runtime::Handle;
 
 /// Largest write request, and the wanted readahead.
 const REQUEST_BYTES: u32 = 1 << 20;
@@ -37,62 +33,8 @@ const BACKGROUND_MAX: u16 = 64;
 const FREE_BYTES: u64 = 1 << 50;
 const STATFS_BLOCK: u32 = 4096;
 
-type Streams = HashMap<u64, Arc<tokio::sync::Mutex<DirStream>>>;
-
-/// Receives the kernel's requests.
-pub(crate) struct Shim {
-    pub(crate) shared: Arc<Shared>,
-    runtime: Handle,
-}
-
-pub(crate) struct Shared {
-    pub(crate) fs: FileSystem,
-    pub(crate) known: Known,
-    /// Threads whose write to a file without a name was refused, with that file.
-    pub(crate) refused: Mutex<HashMap<u32, InodeId>>,
-    streams: Mutex<Streams>,
-    next_stream: AtomicU64,
-    local_locks: bool,
-    pub(crate) kernel: KernelCache,
-    pub(crate) device: Device,
-}
-
-impl Shared {
-    fn streams(&self) -> std::sync::MutexGuard<'_, Streams> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 fn owner(of: fuser::Owner) -> Owner {
     Owner { uid: of.uid, gid: of.gid }
-}
-
-impl Shim {
-    pub(crate) fn new(config: &MountConfig, runtime: Handle) -> Self {
-        let shared = Shared {
-            fs: config.fs.clone(),
-            known: Known::default(),
-            refused: Mutex::default(),
-            streams: Mutex::default(),
-            next_stream: AtomicU64::new(1),
-            kernel: KernelCache::new(&config.fs),
-            device: Device::default(),
-            local_locks: config.local_locks,
-        };
-        Self { shared: Arc::new(shared), runtime }
-    }
-
-    /// Takes the notifier once the session exists.
-    pub(crate) fn notifier_slot(&self) -> Arc<OnceLock<Notifier>> {
-        self.shared.kernel.notifier_slot()
-    }
-
-    pub(crate) fn start<F: Future<Output = ()> + Send + 'static>(
-        &self,
-        f: impl FnOnce(Arc<Shared>) -> F,
-    ) {
-        ebb_client::begin(&self.runtime, f(Arc::clone(&self.shared)));
-    }
 }
 
 impl Filesystem for Shim {
@@ -135,7 +77,7 @@ impl Filesystem for Shim {
 
     fn lookup(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (parent, name) = (inode(parent), name.as_bytes().to_vec());
-        self.start(async move |s| {
+        self.start(Call::Lookup, async move |s| {
             let found = match &name[..] {
                 // The kernel has only a file handle of the inode (open_by_handle_at, NFS).
                 b"." => s.fs.getattr(parent).await.and_then(with_a_name),
@@ -162,7 +104,7 @@ impl Filesystem for Shim {
         _fh: Option<fuser::FileHandle>,
         reply: ReplyAttr,
     ) {
-        self.start(async move |s| {
+        self.start(Call::Getattr, async move |s| {
             let found = s.fs.getattr(inode(ino)).await;
             let found = s.or_removed(inode(ino), found, &SetAttr::default());
             s.attributes("getattr", found, reply);
@@ -195,7 +137,7 @@ impl Filesystem for Shim {
         // For a chown, the metadata plane removes the bits.
         let ends_privileges = size.is_some() && kill_suid_gid;
         let (thread, by_path) = (req.pid(), size.is_some() && fh.is_none());
-        self.start(async move |s| {
+        self.start(Call::Setattr, async move |s| {
             let result = async {
                 let attr = match by_path {
                     true => s.truncate(inode(ino), thread, set).await?,
@@ -209,7 +151,7 @@ impl Filesystem for Shim {
     }
 
     fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
-        self.start(async move |s| match s.fs.readlink(inode(ino)).await {
+        self.start(Call::Readlink, async move |s| match s.fs.readlink(inode(ino)).await {
             Ok(target) => reply.data(&target),
             Err(e) => reply.error(errno("readlink", &e)),
         });
@@ -228,7 +170,7 @@ impl Filesystem for Shim {
     ) {
         let (name, owner) = (name.as_bytes().to_vec(), owner(of));
         if let Some(kind) = special(mode) {
-            return self.start(async move |s| {
+            return self.start(Call::Mknod, async move |s| {
                 let result = s.fs.mknod(inode(parent), &name, (kind, rdev), mode, owner).await;
                 let result = s.fs.in_dirs(&[inode(parent)], result).await;
                 s.entry("mknod", (inode(parent), &name), result, reply);
@@ -237,7 +179,7 @@ impl Filesystem for Shim {
         if mode & libc::S_IFMT != libc::S_IFREG {
             return reply.error(Errno::EINVAL);
         }
-        self.start(async move |s| {
+        self.start(Call::Mknod, async move |s| {
             let flags = OpenFlags { write: false, truncate: false, exclusive: true };
             let result = async {
                 let file = s.fs.create(inode(parent), &name, mode, owner, flags).await?;
@@ -260,7 +202,7 @@ impl Filesystem for Shim {
         reply: ReplyEntry,
     ) {
         let (name, owner) = (name.as_bytes().to_vec(), owner(of));
-        self.start(async move |s| {
+        self.start(Call::Mkdir, async move |s| {
             let result = s.fs.mkdir(inode(parent), &name, mode, owner).await;
             let result = s.fs.in_dirs(&[inode(parent)], result).await;
             s.note_parent(&result, inode(parent), &name);
@@ -270,7 +212,7 @@ impl Filesystem for Shim {
 
     fn unlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        self.start(async move |s| {
+        self.start(Call::Unlink, async move |s| {
             let result = s.fs.unlink(inode(parent), &name).await;
             let result = s.fs.in_dirs(&[inode(parent)], result).await;
             empty("unlink", result, reply);
@@ -279,7 +221,7 @@ impl Filesystem for Shim {
 
     fn rmdir(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        self.start(async move |s| {
+        self.start(Call::Rmdir, async move |s| {
             let result = s.fs.rmdir(inode(parent), &name).await;
             let result = s.fs.in_dirs(&[inode(parent)], result).await;
             empty("rmdir", result, reply);
@@ -297,7 +239,7 @@ impl Filesystem for Shim {
     ) {
         let (name, owner) = (link_name.as_bytes().to_vec(), owner(of));
         let target = target.as_os_str().as_bytes().to_vec();
-        self.start(async move |s| {
+        self.start(Call::Symlink, async move |s| {
             let result = s.fs.symlink(inode(parent), &name, &target, owner).await;
             let result = s.fs.in_dirs(&[inode(parent)], result).await;
             s.entry("symlink", (inode(parent), &name), result, reply);
@@ -319,7 +261,7 @@ impl Filesystem for Shim {
             return reply.error(Errno::EINVAL);
         }
         let (name, new_name) = (name.as_bytes().to_vec(), newname.as_bytes().to_vec());
-        self.start(async move |s| {
+        self.start(Call::Rename, async move |s| {
             let (from, to) = (inode(parent), inode(newparent));
             let result = s.fs.rename(from, &name, to, &new_name, flags.bits()).await;
             s.known.renamed();
@@ -344,7 +286,7 @@ impl Filesystem for Shim {
         reply: ReplyEntry,
     ) {
         let (file, parent, name) = (inode(ino), inode(newparent), newname.as_bytes().to_vec());
-        self.start(async move |s| {
+        self.start(Call::Link, async move |s| {
             let result = s.fs.in_dirs(&[parent], s.fs.link(file, parent, &name).await).await;
             s.entry("link", (parent, &name), result, reply);
         });
@@ -360,7 +302,7 @@ impl Filesystem for Shim {
     ) {
         let (thread, caches, append) = (req.pid(), caches(flags.0), appends(flags.0));
         let flags = open_flags(flags.0);
-        self.start(async move |s| {
+        self.start(Call::Open, async move |s| {
             let opened = s.open(inode(ino), thread, flags, append).await;
             match s.opened(opened, kill_suid_gid).await {
                 Ok(file) => {
@@ -386,7 +328,7 @@ impl Filesystem for Shim {
     ) {
         let (name, owner, caches) = (name.as_bytes().to_vec(), owner(of), caches(flags));
         let flags = open_flags(flags);
-        self.start(async move |s| {
+        self.start(Call::Create, async move |s| {
             let result = s.fs.create(inode(parent), &name, mode, owner, flags).await;
             let result = s.fs.in_dirs(&[inode(parent)], result).await;
             let result = s.opened(result, kill_suid_gid).await;
@@ -407,7 +349,7 @@ impl Filesystem for Shim {
         reply: ReplyCreate,
     ) {
         let (owner, caches) = (owner(of), caches(flags));
-        self.start(async move |s| {
+        self.start(Call::Tmpfile, async move |s| {
             let made = s.fs.create_nameless(inode(parent), mode, owner).await;
             let made = s.fs.in_dirs(&[inode(parent)], made).await;
             s.created("tmpfile", None, made, (true, caches), reply);
@@ -425,9 +367,11 @@ impl Filesystem for Shim {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        self.start(async move |s| match s.fs.read(FileHandle(fh.0), offset, size.into()).await {
-            Ok(bytes) => reply.data(&bytes),
-            Err(e) => reply.error(errno("read", &e)),
+        self.start(Call::Read, async move |s| {
+            match s.fs.read(FileHandle(fh.0), offset, size.into()).await {
+                Ok(bytes) => reply.data(&bytes),
+                Err(e) => reply.error(errno("read", &e)),
+            }
         });
     }
 
@@ -443,14 +387,14 @@ impl Filesystem for Shim {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let handle = FileHandle(fh.0);
+        let (call, handle) = (self.shared.meter.begin(Call::Write), FileHandle(fh.0));
         let len = data.len() as u32;
         // Pages written through a mapping have an offset, even if the file is open for appending.
         let append = appends(flags.0) && !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let kills = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         if kills && self.shared.fs.has_privileges(handle).unwrap_or(false) {
             let data = data.to_vec();
-            return self.start(async move |s| {
+            return self.resume(call, async move |s| {
                 let result = async {
                     s.fs.end_privileges(s.fs.getattr(inode(ino)).await?).await?;
                     match append {
@@ -466,23 +410,28 @@ impl Filesystem for Shim {
             });
         }
         if append {
-            return self.append(inode(ino), handle, offset, data, reply);
+            return self.append(call, inode(ino), handle, offset, data, reply);
         }
         // If the buffer has room, this thread copies the data once and replies itself.
         match self.shared.fs.try_write(handle, offset, data) {
             Ok(Some(unsent)) => {
                 // The caller already has its reply while this thread sends the bytes.
                 reply.written(len);
-                return drop(unsent);
+                self.shared.meter.end(call);
+                drop(unsent);
             }
-            Ok(None) => {}
-            Err(e) => return reply.error(errno("write", &e)),
+            Ok(None) => {
+                let data = data.to_vec();
+                self.resume(call, async move |s| match s.fs.write(handle, offset, &data).await {
+                    Ok(()) => reply.written(len),
+                    Err(e) => reply.error(errno("write", &e)),
+                });
+            }
+            Err(e) => {
+                reply.error(errno("write", &e));
+                self.shared.meter.end(call);
+            }
         }
-        let data = data.to_vec();
-        self.start(async move |s| match s.fs.write(handle, offset, &data).await {
-            Ok(()) => reply.written(len),
-            Err(e) => reply.error(errno("write", &e)),
-        });
     }
 
     fn flush(
@@ -493,7 +442,7 @@ impl Filesystem for Shim {
         lock_owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        self.start(async move |s| {
+        self.start(Call::Flush, async move |s| {
             empty("flush", s.close(FileHandle(fh.0), lock_owner).await, reply)
         });
     }
@@ -513,9 +462,11 @@ impl Filesystem for Shim {
         let Some(wanted) = lock(lock_owner, (start, end), typ, pid) else {
             return reply.error(Errno::EINVAL);
         };
-        self.start(async move |s| match s.in_the_way(FileHandle(fh.0), wanted).await {
-            Ok((start, end, typ, pid)) => reply.locked(start, end, typ, pid),
-            Err(e) => reply.error(errno("getlk", &e)),
+        self.start(Call::Getlk, async move |s| {
+            match s.in_the_way(FileHandle(fh.0), wanted).await {
+                Ok((start, end, typ, pid)) => reply.locked(start, end, typ, pid),
+                Err(e) => reply.error(errno("getlk", &e)),
+            }
         });
     }
 
@@ -536,7 +487,7 @@ impl Filesystem for Shim {
             return reply.error(Errno::EINVAL);
         };
         let caller = req.pid();
-        self.start(async move |s| {
+        self.start(Call::Setlk, async move |s| {
             let locked =
                 s.lock(inode(ino), FileHandle(fh.0), wanted, sleep.then_some(caller)).await;
             empty("setlk", locked, reply);
@@ -553,7 +504,9 @@ impl Filesystem for Shim {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        self.start(async move |s| empty("release", s.fs.release(FileHandle(fh.0)).await, reply));
+        self.start(Call::Release, async move |s| {
+            empty("release", s.fs.release(FileHandle(fh.0)).await, reply)
+        });
     }
 
     fn fsync(
@@ -564,7 +517,9 @@ impl Filesystem for Shim {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        self.start(async move |s| empty("fsync", s.fs.fsync(FileHandle(fh.0)).await, reply));
+        self.start(Call::Fsync, async move |s| {
+            empty("fsync", s.fs.fsync(FileHandle(fh.0)).await, reply)
+        });
     }
 
     fn ioctl(
@@ -583,10 +538,12 @@ impl Filesystem for Shim {
     }
 
     fn opendir(&self, _req: &Request, ino: INodeNo, _flags: fuser::OpenFlags, reply: ReplyOpen) {
+        let call = self.shared.meter.begin(Call::Opendir);
         let id = self.shared.next_stream.fetch_add(1, Ordering::Relaxed);
         let stream = Arc::new(tokio::sync::Mutex::new(DirStream::new(inode(ino))));
         self.shared.streams().insert(id, stream);
         reply.opened(fuser::FileHandle(id), FopenFlags::empty());
+        self.shared.meter.end(call);
     }
 
     fn releasedir(
@@ -597,8 +554,10 @@ impl Filesystem for Shim {
         _flags: fuser::OpenFlags,
         reply: ReplyEmpty,
     ) {
+        let call = self.shared.meter.begin(Call::Releasedir);
         self.shared.streams().remove(&fh.0);
         reply.ok();
+        self.shared.meter.end(call);
     }
 
     fn readdir(
@@ -613,7 +572,7 @@ impl Filesystem for Shim {
             return reply.error(Errno::EBADF);
         };
         let (dir, request) = (inode(dir), req.unique());
-        self.start(async move |s| {
+        self.start(Call::Readdir, async move |s| {
             let mut stream = stream.lock().await;
             match part(&s, &mut stream, offset).await {
                 Ok(part) if part.lacks_attrs() => {
@@ -644,7 +603,7 @@ impl Filesystem for Shim {
             return reply.error(Errno::EBADF);
         };
         let (dir, request) = (inode(dir), req.unique());
-        self.start(async move |s| {
+        self.start(Call::Readdirplus, async move |s| {
             let mut stream = stream.lock().await;
             match part(&s, &mut stream, offset).await {
                 Ok(part) if part.lacks_attrs() => {
@@ -684,11 +643,13 @@ impl Filesystem for Shim {
         reply: ReplyEmpty,
     ) {
         // Only creates can be delayed. Other changes of names are durable when they return.
-        self.start(async move |s| empty("fsyncdir", s.fs.fsync_dir(inode(ino)).await, reply));
+        self.start(Call::Fsyncdir, async move |s| {
+            empty("fsyncdir", s.fs.fsync_dir(inode(ino)).await, reply)
+        });
     }
 
     fn statfs(&self, _req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        self.start(async move |s| match s.fs.statfs().await {
+        self.start(Call::Statfs, async move |s| match s.fs.statfs().await {
             Ok(c) => {
                 let block = u64::from(STATFS_BLOCK);
                 let (used, free) = (c.used_bytes.div_ceil(block), FREE_BYTES / block);
@@ -722,7 +683,7 @@ impl Filesystem for Shim {
         let end = offset.checked_add(length);
         let (0, Some(end)) = (mode, end) else { return reply.error(Errno::EOPNOTSUPP) };
         let (handle, ends_privileges) = (FileHandle(fh.0), may_not_keep_privileges(req));
-        self.start(async move |s| {
+        self.start(Call::Fallocate, async move |s| {
             empty("fallocate", s.extend(inode(ino), handle, end, ends_privileges).await, reply);
         });
     }

@@ -18,10 +18,13 @@ mod mount;
 mod mountinfo;
 mod names_only;
 mod privileges;
+mod shim;
 mod stale;
+mod stats;
 mod xattr;
 
 pub use mount::{
     MountConfig, MountError, check_device, is_mounted, mount, mounts, prepare, remount,
     stop_signal, unmount,
 };
+pub use stats::{BOUNDS_US, Calls, Meter, MountStats};

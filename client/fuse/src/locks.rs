@@ -1,6 +1,6 @@
 //! Turns the kernel's file locks into the library's, and ends waits for a lock at a signal.
 
-use crate::filesystem::Shared;
+use crate::shim::Shared;
 use ebb_client::{FileHandle, InodeId, Lock, LockMode, Result};
 use fuser::LockOwner;
 

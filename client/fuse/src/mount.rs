@@ -4,8 +4,9 @@
 //! [`mount`] also ends when any process unmounts the file system. At `shutdown` it unmounts first,
 //! so that no write can follow the last flush.
 
-use crate::filesystem::Shim;
 use crate::mountinfo::{self, Mounted};
+use crate::shim::Shim;
+use crate::stats::Meter;
 use ebb_client::FileSystem;
 use fuser::{Config, MountOption, Session, SessionACL};
 use nix::errno::Errno;
@@ -16,6 +17,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -39,6 +41,8 @@ pub struct MountConfig {
     pub threads: usize,
     /// The kernel's readahead in KiB. Only root can change it; otherwise it is 128.
     pub read_ahead_kib: u32,
+    /// Counts the kernel's calls.
+    pub meter: Arc<Meter>,
 }
 
 impl MountConfig {
@@ -53,6 +57,7 @@ impl MountConfig {
             local_locks: false,
             threads: 4,
             read_ahead_kib: 1024,
+            meter: Arc::default(),
         }
     }
 }

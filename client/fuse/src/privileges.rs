@@ -1,6 +1,6 @@
 //! Removes set-user-ID and set-group-ID bits when a user other than root changes a file.
 
-use crate::filesystem::Shared;
+use crate::shim::Shared;
 use ebb_client::{FileHandle, InodeId, Result};
 use fuser::Request;
 

@@ -1,7 +1,7 @@
 //! Handles inodes that other clients have changed or removed while the kernel still uses them.
 
 use crate::convert::errno;
-use crate::filesystem::{Shared, Shim};
+use crate::shim::{Shared, Shim};
 use ebb_client::{
     Attr, ClientError, FileHandle, FileKind, InodeId, OpenFlags, OpenedFile, Result, SetAttr, Time,
     TimeChange,
@@ -105,6 +105,7 @@ impl Shim {
     /// Writes at the end of a file. `offset` is the end as the kernel knows it, which may be old.
     pub(crate) fn append(
         &self,
+        call: crate::stats::Begun,
         inode: InodeId,
         handle: FileHandle,
         offset: u64,
@@ -115,15 +116,16 @@ impl Shim {
         match self.shared.fs.try_append(handle, data) {
             Ok(Some(appended)) => {
                 reply.written(len);
+                self.shared.meter.end(call);
                 // The caller already has its reply while this thread sends the bytes.
                 drop(appended.unsent);
                 if appended.offset != offset {
-                    self.start(async move |s| s.kernel.forget_pages(inode).await);
+                    self.spawn(async move |s| s.kernel.forget_pages(inode).await);
                 }
             }
             Ok(None) => {
                 let data = data.to_vec();
-                self.start(async move |s| match s.fs.append(handle, &data).await {
+                self.resume(call, async move |s| match s.fs.append(handle, &data).await {
                     Ok(at) => {
                         reply.written(len);
                         if at != offset {
@@ -133,7 +135,10 @@ impl Shim {
                     Err(e) => reply.error(errno("write", &e)),
                 });
             }
-            Err(e) => reply.error(errno("write", &e)),
+            Err(e) => {
+                reply.error(errno("write", &e));
+                self.shared.meter.end(call);
+            }
         }
     }
 }

@@ -4,7 +4,8 @@
 
 use crate::answer::empty;
 use crate::convert::errno;
-use crate::filesystem::Shim;
+use crate::shim::Shim;
+use crate::stats::{self, Call};
 use ebb_client::HEADERS;
 use ebb_client::{InodeId, Result, XattrMode};
 use fuser::{Errno, ReplyEmpty, ReplyXattr};
@@ -42,7 +43,7 @@ impl Shim {
     ) {
         let Some(how) = mode(flags) else { return reply.error(Errno::EINVAL) };
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
-        self.start(async move |s| {
+        self.start(Call::Setxattr, async move |s| {
             let changed = s.fs.set_xattr(inode, &name, &value, how).await;
             match changed {
                 Err(e) if s.is_removed(inode, &e) => reply.error(Errno::ENOENT),
@@ -53,7 +54,7 @@ impl Shim {
 
     pub(crate) fn remove_xattr(&self, inode: InodeId, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        self.start(async move |s| {
+        self.start(Call::Removexattr, async move |s| {
             let changed = s.fs.remove_xattr(inode, &name).await;
             match changed {
                 Err(e) if s.is_removed(inode, &e) => reply.error(Errno::ENOENT),
@@ -63,15 +64,19 @@ impl Shim {
     }
 
     pub(crate) fn get_xattr(&self, inode: InodeId, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if name == stats::XATTR {
+            let text = serde_json::to_vec(&self.shared.meter.stats(&self.shared.fs));
+            return answer("getxattr", Ok(text.unwrap_or_default()), size, reply);
+        }
         let name = name.as_bytes().to_vec();
-        self.start(async move |s| match s.fs.xattr(inode, &name).await {
+        self.start(Call::Getxattr, async move |s| match s.fs.xattr(inode, &name).await {
             Err(e) if s.is_removed(inode, &e) => reply.error(Errno::ENODATA),
             value => answer("getxattr", value, size, reply),
         });
     }
 
     pub(crate) fn list_xattrs(&self, inode: InodeId, is_root: bool, size: u32, reply: ReplyXattr) {
-        self.start(async move |s| {
+        self.start(Call::Listxattr, async move |s| {
             let names = s.fs.xattrs(inode).await.map(|xattrs| {
                 // The headers of an object are no attribute that `cp -a` should copy.
                 let shown =

@@ -32,6 +32,9 @@ pub struct GatewayConfig {
     /// The port for other gateways; 0: any.
     #[serde(default)]
     pub peer_port: u16,
+    /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
+    #[serde(default)]
+    pub metrics: Option<SocketAddr>,
     /// The gateway writes this file when it serves: `{"address": "host:port"}`.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
@@ -72,6 +75,7 @@ impl GatewayConfig {
             domain,
             advertise,
             peer_port,
+            metrics: None,
             ready_file,
             issuers: Vec::new(),
         }

@@ -35,6 +35,7 @@ mod sts;
 mod sums;
 mod tree;
 mod uploads;
+mod watched;
 
 pub use access::{S3Key, is_gateway_key};
 pub use config::{GatewayConfig, Issuer};

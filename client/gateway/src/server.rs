@@ -10,9 +10,12 @@ use crate::keys::Buckets;
 use crate::shares::Shares;
 use crate::sts::Issuers;
 use crate::uploads::Uploads;
+use crate::watched::WatchedGateway;
 use ebb_client::{Cluster, FileSystem};
-use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_s3::server::port::{self, Port};
+use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_metrics::Monitor;
+use ebb_rpc::{Identity, LeaderClient};
+use ebb_s3::server::port::{self, Port, Replies};
 use s3s::S3Result;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -42,6 +45,9 @@ pub enum StartError {
     /// A key of the configuration has a bad value.
     #[error("{0}")]
     Config(String),
+    /// The port for metrics can't be used.
+    #[error(transparent)]
+    Metrics(#[from] ebb_metrics::ListenError),
     /// A port can't be used.
     #[error(
         "cannot listen on {address}: {source}; choose an address of this machine, and a free port (0 for any)"
@@ -123,6 +129,7 @@ impl Gateway {
 pub struct Server {
     gateway: Arc<Gateway>,
     address: SocketAddr,
+    monitor: Monitor,
     stop: watch::Sender<bool>,
     tasks: JoinSet<()>,
 }
@@ -175,12 +182,17 @@ impl Server {
         let within = if config.advertise.is_some() { config.listen.ip() } else { own };
         let within = if within.is_loopback() { own } else { within };
         let (peers, peer_address) = listen((within, config.peer_port).into())?;
+        let monitor = Monitor::open("gateway", config.metrics).await?;
+        let replies = Arc::<Replies>::default();
+        let leader =
+            LeaderClient::new(config.meta.clone(), Identity::new(key.clone(), Role::Client));
+        monitor.watch(WatchedGateway { leader, replies: Arc::clone(&replies) });
         let for_peers = (own, peer_address.port()).into();
         let gateway = Arc::new(Gateway::new(&config, key, [address, for_peers]).map_err(bad)?);
         let front = Front::new(Arc::clone(&gateway), config.domain);
         let of_cluster = ebb_rpc::tls::server_config(&gateway.key);
-        let mut for_clients =
-            Port { answer: front.answer(true), connections_max: CONNECTIONS_MAX, tls: None };
+        let answer = replies.count(front.answer(true));
+        let mut for_clients = Port { answer, connections_max: CONNECTIONS_MAX, tls: None };
         if let Some(certificate) = certificate {
             for_clients.tls = Some(Box::new(move || certificate.config()));
         }
@@ -199,12 +211,17 @@ impl Server {
                 swept.uploads.sweep();
             }
         });
-        Ok(Self { gateway, address, stop, tasks })
+        Ok(Self { gateway, address, monitor, stop, tasks })
     }
 
     /// The address for S3 clients.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// The address for metrics, if the configuration has one.
+    pub fn metrics_address(&self) -> Option<SocketAddr> {
+        self.monitor.address()
     }
 
     /// Finishes the requests in progress, and ends the session with its unfinished uploads.

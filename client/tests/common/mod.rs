@@ -175,6 +175,7 @@ impl TestCluster {
                 meta: vec![address.clone()],
                 scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
                 scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
+                metrics: None,
                 encrypt: true,
                 ready_file: Some(dir.path().join(format!("node{n}.ready"))),
             }));

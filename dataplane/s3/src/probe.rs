@@ -96,7 +96,7 @@ impl Conditions {
 /// at the same time.
 #[boxed]
 pub async fn probe(bucket: &Bucket, who: &str) -> Result<Conditions, S3Error> {
-    let mut random = [0u8; 8];
+    let (bucket, mut random) = (&bucket.probing(), [0u8; 8]);
     getrandom::fill(&mut random).map_err(|e| {
         let text = format!("no random bytes for a test key: {e}");
         S3Error::new(ErrorKind::Invalid, Operation::Put, PROBE_PREFIX, text)

@@ -234,6 +234,7 @@ impl World {
             // Only tests of the scrub switch it on: it would find the damage that other tests make.
             scrub_bytes_per_s: 0,
             scrub_rest_s: 0,
+            metrics: None,
             encrypt: true,
             ready_file: Some(dir.path().join("ready.json")),
         };

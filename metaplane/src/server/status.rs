@@ -29,8 +29,8 @@ const S3_FAILS_FOR_MS: u64 = 35_000;
 fn slow_disk_text(whose: &str, sync_ms: u64, effect: &str) -> Option<String> {
     (sync_ms >= SLOW_SYNC_MS).then(|| {
         format!(
-            "the disk of {whose} is slow: a sync takes {sync_ms} ms, and {effect} waits for one. \
-             Look for other load on that disk (`iostat -x 1`), or use a faster one"
+            "the disk of {whose} is slow: a sync takes {sync_ms} ms, and {effect} waits for \
+             one. Look for other load on that disk (`iostat -x 1`), or use a faster one"
         )
     })
 }
@@ -198,6 +198,7 @@ impl Service {
         counters.push(("lingering_files".into(), self.lingering()?));
         counters.push(("moves_pending".into(), counts.moves));
         counters.push(("dirty_bytes".into(), self.nodes.liveness.dirty_bytes()));
+        counters.push(("meta_disk_full".into(), self.room.is_short().into()));
         let wake_wanted = self.nodes.is_wake_wanted(&map) || is_wanted_elsewhere;
         let bucket = &self.config.bucket;
         let groups = GroupStates::of(&map, replicas);

@@ -47,6 +47,7 @@ impl Nodes {
                 dram_bytes: ebb_dataplane::config::DRAM_BYTES_DEFAULT,
                 scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
                 scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
+                metrics: None,
                 encrypt: true,
                 ready_file: None,
             };

@@ -6,6 +6,7 @@ mod checked;
 mod common;
 mod data;
 mod faults;
+mod metrics;
 mod names;
 mod outside;
 mod owner;

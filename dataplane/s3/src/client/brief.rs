@@ -114,7 +114,7 @@ impl Bucket {
     pub fn until(&self, expires_s: Option<u64>) -> Self {
         let since_1970 = |s| Duration::from_secs(s).saturating_sub(SIGNATURE_LIFE);
         let signed_at = expires_s.and_then(|s| SystemTime::UNIX_EPOCH.checked_add(since_1970(s)));
-        Self { inner: Arc::clone(&self.inner), signed_at }
+        Self { signed_at, ..self.clone() }
     }
 
     /// The same until [`BRIEF_LIFE`] from now. `None`: no reply has said the server's time.

@@ -98,8 +98,8 @@ impl Bucket {
 
     /// Whether the credentials lack the right to read an object's tags.
     pub(crate) async fn are_tags_denied(&self, key: &str) -> Result<bool, S3Error> {
-        let full = self.full_key(Operation::Head, key)?;
-        let tags = self.read(Operation::Head, key, || self.tags_of(&full)).await;
+        let full = self.full_key(Operation::Get, key)?;
+        let tags = self.read(Operation::Get, key, || self.tags_of(&full)).await;
         Ok(tags.is_err_and(|e| e.kind == ErrorKind::Denied))
     }
 
@@ -133,7 +133,7 @@ impl Bucket {
     /// object. Empty if the server does not support them or does not return them.
     #[boxed]
     pub async fn tags_and_grants(&self, key: &str) -> Result<Metadata, S3Error> {
-        let op = Operation::Head;
+        let op = Operation::Get;
         let full = self.full_key(op, key)?;
         let tags = self.read(op, key, || self.tags_of(&full));
         let grants = self.read(op, key, || {

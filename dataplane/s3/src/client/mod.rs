@@ -62,6 +62,8 @@ pub struct Bucket {
     inner: Arc<Inner>,
     /// The time with which this value signs a PUT, a COPY or a DELETE: see [`Bucket::until`].
     signed_at: Option<SystemTime>,
+    /// The failures of this value's requests count as no errors: see [`Bucket::probing`].
+    is_probing: bool,
 }
 
 struct Inner {
@@ -110,7 +112,7 @@ impl Bucket {
                 shared: Arc::clone(&shared),
                 beside,
             };
-            Self { inner: Arc::new(inner), signed_at: None }
+            Self { inner: Arc::new(inner), signed_at: None, is_probing: false }
         };
         over(config.concurrency.clamp(1, 4096), Some(over(BESIDE, None)))
     }
@@ -118,6 +120,11 @@ impl Bucket {
     /// A number that grows while uploads send bytes, unless the last upload has failed.
     pub fn upload_steps(&self) -> u64 {
         self.inner.shared.link.steps()
+    }
+
+    /// The same bucket, for requests that are meant to be refused.
+    pub(crate) fn probing(&self) -> Self {
+        Self { is_probing: true, ..self.clone() }
     }
 
     /// The requests that were sent so far.
@@ -273,7 +280,7 @@ impl Bucket {
                     Ok(result) => result.map_err(|e| classify::classify(op, key, e)),
                     Err(_) => Err(classify::silent(op, key)),
                 };
-            counts.ended(sent.elapsed(), result.as_ref().err());
+            counts.ended(sent.elapsed(), result.as_ref().err().filter(|_| !self.is_probing));
             let throttled = result.as_ref().is_err_and(|e| e.kind == ErrorKind::Throttled);
             throttle.answered(turn, throttled);
             let error = match result {

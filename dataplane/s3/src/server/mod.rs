@@ -96,6 +96,7 @@ pub struct EmbeddedServer {
     local: SocketAddr,
     admin: Option<SocketAddr>,
     faults: Faults,
+    replies: Arc<port::Replies>,
     store: Arc<store::Store>,
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
@@ -139,8 +140,10 @@ impl EmbeddedServer {
             config.secret_key.clone(),
         ));
         builder.set_access(access::Signed);
-        let serving =
-            port::serve(listener, http::port(builder.build(), faults.clone()), stopped.clone());
+        let replies = Arc::<port::Replies>::default();
+        let port = http::port(builder.build(), faults.clone());
+        let port = port::Port { answer: replies.count(port.answer), ..port };
+        let serving = port::serve(listener, port, stopped.clone());
         let mut tasks = vec![tokio::spawn(serving)];
         let mut admin = None;
         if let Some(address) = config.admin {
@@ -148,7 +151,7 @@ impl EmbeddedServer {
             admin = Some(local);
             tasks.push(tokio::spawn(admin::serve(listener, faults.clone(), stopped)));
         }
-        let server = Self { config, local, admin, faults, store, stop, tasks };
+        let server = Self { config, local, admin, faults, replies, store, stop, tasks };
         if server.damaged() > 0 {
             tracing::error!(damaged = server.damaged(), "objects are damaged and not served");
         }
@@ -173,6 +176,10 @@ impl EmbeddedServer {
         BucketConfig::new(bucket)
             .with_endpoint(self.endpoint())
             .with_credentials(self.config.access_key.clone(), self.config.secret_key.clone())
+    }
+
+    pub fn replies(&self) -> Arc<port::Replies> {
+        Arc::clone(&self.replies)
     }
 
     pub fn faults(&self) -> &Faults {

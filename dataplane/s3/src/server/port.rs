@@ -8,9 +8,12 @@ use std::{
     collections::BTreeMap,
     io,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     task::{Context, Poll},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use aws_smithy_types::{DateTime, date_time::Format};
@@ -252,4 +255,40 @@ fn dated(mut reply: HttpResponse) -> HttpResponse {
         reply.headers_mut().insert(DATE, now);
     }
     reply
+}
+
+/// Counts the replies of a port, for its metrics.
+#[derive(Debug, Default)]
+pub struct Replies {
+    /// By the first digit of the status, from 2 to 5.
+    classes: [AtomicU64; 4],
+    waited_us: AtomicU64,
+}
+
+impl Replies {
+    /// Answers like `answer`, and counts. A connection that is closed instead counts as 5xx.
+    pub fn count(self: &Arc<Self>, answer: Answer) -> Answer {
+        let replies = Arc::clone(self);
+        Box::new(move |request| {
+            let (begun, answered, replies) =
+                (Instant::now(), answer(request), Arc::clone(&replies));
+            Box::pin(async move {
+                let reply = answered.await;
+                let class = reply.as_ref().map_or(5, |reply| reply.status().as_u16() / 100);
+                replies.classes[usize::from(class.clamp(2, 5) - 2)].fetch_add(1, Relaxed);
+                replies.waited_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);
+                reply
+            })
+        })
+    }
+
+    /// The name of each class of statuses, with its replies.
+    pub fn by_class(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        ["2xx", "3xx", "4xx", "5xx"].into_iter().zip(self.classes.iter().map(|n| n.load(Relaxed)))
+    }
+
+    /// The time from a request's head to that of its reply, summed.
+    pub fn waited(&self) -> Duration {
+        Duration::from_micros(self.waited_us.load(Relaxed))
+    }
 }

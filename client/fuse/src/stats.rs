@@ -1,0 +1,194 @@
+//! Counts and times the kernel's calls, and gives a mount's figures to `ebb stats`.
+//!
+//! The figures are the value of an extended attribute that no listing shows. Its name is in
+//! `system.`, for which the kernel checks no permission, and so asks for no attributes. Reading it
+//! at the mount point changes no figure, and works while the cluster doesn't answer.
+
+use ebb_client::{Figures, FileSystem};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Instant;
+
+/// The extended attribute.
+pub(crate) const XATTR: &str = "system.ebb.stats";
+/// The kernel passes on no larger value.
+const XATTR_BYTES_MAX: usize = 64 << 10;
+
+/// The upper bounds of the buckets of a call's time, in µs. One more bucket has the rest.
+pub const BOUNDS_US: [u64; 13] = [
+    10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 3_000_000,
+    10_000_000,
+];
+const BUCKETS: usize = BOUNDS_US.len() + 1;
+
+macro_rules! calls {
+    ($($call:ident)*) => {
+        /// A kind of request of the kernel.
+        #[derive(Clone, Copy, Debug)]
+        pub(crate) enum Call { $($call),* }
+        const CALLS: &[Call] = &[$(Call::$call),*];
+    };
+}
+
+calls! {
+    Lookup Getattr Setattr Readlink Mknod Mkdir Unlink Rmdir Symlink Rename Link Open Create Tmpfile
+    Read Write Flush Getlk Setlk Release Fsync Opendir Releasedir Readdir Readdirplus Fsyncdir
+    Statfs Fallocate Setxattr Getxattr Listxattr Removexattr
+}
+
+/// The calls of one kind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Calls {
+    /// Calls that have begun.
+    pub count: u64,
+    /// The time of those that have ended, summed, in µs.
+    pub total_us: u64,
+    /// Those that have ended, by [`BOUNDS_US`].
+    pub buckets: [u64; BUCKETS],
+}
+
+impl Calls {
+    /// Calls that have ended.
+    pub fn ended(&self) -> u64 {
+        self.buckets.iter().sum()
+    }
+
+    /// A time within which so many percent of the calls ended. `None`: more than the last bound.
+    pub fn within_us(&self, percent: u64) -> Option<u64> {
+        let (wanted, mut seen) = ((self.ended() * percent).div_ceil(100), 0);
+        let bucket = self.buckets.iter().position(|count| {
+            seen += count;
+            seen >= wanted
+        });
+        BOUNDS_US.get(bucket?).copied()
+    }
+
+    fn since(&self, earlier: &Self) -> Self {
+        Self {
+            count: self.count.saturating_sub(earlier.count),
+            total_us: self.total_us.saturating_sub(earlier.total_us),
+            buckets: std::array::from_fn(|i| self.buckets[i].saturating_sub(earlier.buckets[i])),
+        }
+    }
+}
+
+/// The figures of a mount.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountStats {
+    /// The mount's process.
+    pub pid: u32,
+    /// The time that the figures cover, in ms.
+    pub elapsed_ms: u64,
+    /// The kernel's calls, by their names in FUSE. Kinds without a call are left out.
+    pub calls: BTreeMap<String, Calls>,
+    /// Requests to the cluster, and buffers.
+    #[serde(flatten)]
+    pub client: Figures,
+    /// Memory of the process.
+    pub resident_bytes: u64,
+    /// The most memory that the process has had.
+    pub resident_bytes_max: u64,
+}
+
+impl MountStats {
+    /// Reads the figures of the mount at a mount point.
+    pub fn read(mount_point: &Path) -> io::Result<Self> {
+        let mut text = vec![0; XATTR_BYTES_MAX];
+        let bytes = rustix::fs::getxattr(mount_point, XATTR, &mut text[..])?;
+        Ok(serde_json::from_slice(&text[..bytes])?)
+    }
+
+    /// The calls and requests after an earlier reading, and the memory of this one.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        let calls = self.calls.iter().map(|(name, calls)| {
+            (name.clone(), calls.since(earlier.calls.get(name).unwrap_or(&Calls::default())))
+        });
+        Self {
+            elapsed_ms: self.elapsed_ms.saturating_sub(earlier.elapsed_ms),
+            calls: calls.filter(|(_, calls)| *calls != Calls::default()).collect(),
+            client: self.client.since(&earlier.client),
+            ..*self
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Counter {
+    count: AtomicU64,
+    total_ns: AtomicU64,
+    buckets: [AtomicU64; BUCKETS],
+}
+
+/// The counters of a mount.
+#[derive(Debug)]
+pub struct Meter {
+    mounted: Instant,
+    counters: [Counter; CALLS.len()],
+}
+
+impl Default for Meter {
+    fn default() -> Self {
+        Self { mounted: Instant::now(), counters: std::array::from_fn(|_| Counter::default()) }
+    }
+}
+
+/// A call in progress.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Begun(Call, Instant);
+
+impl Meter {
+    /// Counts a call. So a program that has its reply finds the call in the figures.
+    pub(crate) fn begin(&self, call: Call) -> Begun {
+        self.counters[call as usize].count.fetch_add(1, Relaxed);
+        Begun(call, Instant::now())
+    }
+
+    /// Records the time of a call.
+    pub(crate) fn end(&self, Begun(call, at): Begun) {
+        let (counter, took) = (&self.counters[call as usize], at.elapsed());
+        let bucket =
+            BOUNDS_US.partition_point(|bound| u128::from(*bound) * 1_000 < took.as_nanos());
+        counter.total_ns.fetch_add(took.as_nanos() as u64, Relaxed);
+        counter.buckets[bucket].fetch_add(1, Relaxed);
+    }
+
+    /// The figures since the mount began.
+    pub fn stats(&self, fs: &FileSystem) -> MountStats {
+        let used = CALLS.iter().zip(&self.counters).filter(|(_, c)| c.count.load(Relaxed) > 0);
+        let calls = used.map(|(call, counter)| {
+            let calls = Calls {
+                buckets: counter.buckets.each_ref().map(|count| count.load(Relaxed)),
+                total_us: counter.total_ns.load(Relaxed) / 1_000,
+                count: counter.count.load(Relaxed),
+            };
+            (format!("{call:?}").to_lowercase(), calls)
+        });
+        let (resident_bytes, resident_bytes_max) = ebb_metrics::resident_bytes();
+        MountStats {
+            pid: std::process::id(),
+            elapsed_ms: self.mounted.elapsed().as_millis() as u64,
+            calls: calls.collect(),
+            client: fs.figures(),
+            resident_bytes,
+            resident_bytes_max,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_percentile_is_the_bound_of_its_bucket() {
+        let mut calls = Calls::default();
+        (calls.buckets[1], calls.buckets[4], calls.buckets[BUCKETS - 1]) = (98, 1, 1);
+        let within = [50, 98, 99, 100].map(|percent| calls.within_us(percent));
+        assert_eq!(within, [Some(30), Some(30), Some(1_000), None]);
+    }
+}

@@ -1,0 +1,21 @@
+//! The metrics and the readiness of a gateway. Neither opens a session.
+
+use ebb_metrics::{BoxFuture, Sheet, Watched};
+use ebb_rpc::LeaderClient;
+use ebb_s3::server::port::Replies;
+use std::sync::Arc;
+
+pub(crate) struct WatchedGateway {
+    pub(crate) leader: LeaderClient,
+    pub(crate) replies: Arc<Replies>,
+}
+
+impl Watched for WatchedGateway {
+    fn write(&self, sheet: &mut Sheet) {
+        ebb_metrics::replies(sheet, &self.replies);
+    }
+
+    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async { ebb_metrics::voters(&self.leader).await.map(drop) })
+    }
+}

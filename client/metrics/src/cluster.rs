@@ -1,0 +1,205 @@
+//! The metrics of the whole cluster, made from its status. The leader has all figures from
+//! heartbeats, so a scrape asks no data node, and sends nothing to S3.
+
+use crate::sheet::{Sheet, Value};
+use ebb_dataplane_protocol::NodeState;
+use ebb_dataplane_protocol::control::CoreStats;
+use ebb_metaplane_protocol::ClusterStatus;
+use ebb_metaplane_protocol::admin::{NodeStatus, VoterStatus};
+use std::collections::BTreeMap;
+
+/// A voter counts as down if the leader has not heard of it for this time.
+const VOTER_SILENT_MS: u64 = 3_000;
+
+/// What the leader says about the cluster.
+#[derive(Debug)]
+pub struct ClusterFigures {
+    /// The status.
+    pub status: ClusterStatus,
+    /// The voters of the first metadata shard.
+    pub voters: Vec<VoterStatus>,
+}
+
+impl ClusterFigures {
+    pub(crate) fn write(&self, sheet: &mut Sheet) {
+        self.safety(sheet);
+        self.requests(sheet);
+        self.size(sheet);
+        self.metadata(sheet);
+        self.nodes(sheet);
+    }
+
+    fn counter(&self, name: &str) -> u64 {
+        self.status.counters.iter().find(|(known, _)| known == name).map_or(0, |(_, n)| *n)
+    }
+
+    fn safety(&self, sheet: &mut Sheet) {
+        let s = &self.status;
+        sheet
+            .gauge("ebb_dirty_bytes", "Bytes on the nodes that S3 doesn't have yet, with copies.")
+            .is(self.counter("dirty_bytes"));
+        sheet.gauge("ebb_dirty_files", "Files with changes that S3 lacks.").is(s.dirty_inodes);
+        sheet
+            .gauge("ebb_oldest_dirty_seconds", "Age of the oldest change that S3 lacks.")
+            .is(Value::of_ms(s.dirty_oldest_ms));
+        sheet.gauge("ebb_pending_keys", "Deletes and moves that S3 lacks.").is(s.pending_keys);
+        sheet
+            .gauge("ebb_flush_overdue", "1 while a change should be in S3, and isn't.")
+            .is(!s.unstored.overdue.is_empty());
+        sheet.counter("ebb_flushed_files", "Files stored in S3.").is(self.counter("flushed"));
+        sheet.counter("ebb_flushed_bytes", "Bytes stored in S3.").is(self.counter("flushed_bytes"));
+        sheet
+            .counter("ebb_flush_failures", "Failed attempts to store a file.")
+            .is(self.counter("flush_failures"));
+        sheet
+            .gauge("ebb_conflicts", "Files that stepped aside for another program's object lately.")
+            .is(s.unstored.conflicts.len());
+        sheet.gauge("ebb_lost_files", "Files that lost their data with a node.").is(s.lost_files);
+        sheet.gauge("ebb_warnings", "Warnings in `ebb status`.").is(s.warnings.len());
+    }
+
+    fn requests(&self, sheet: &mut Sheet) {
+        let totals = &self.status.totals;
+        sheet
+            .counter("ebb_requests", "Reads and writes that the nodes answered.")
+            .by("op", [("read", totals.reads), ("write", totals.writes)]);
+        sheet
+            .counter("ebb_io_bytes", "Bytes of the reads and writes.")
+            .by("op", [("read", totals.read_bytes), ("write", totals.write_bytes)]);
+        sheet.counter("ebb_cache_hits", "Reads that the cache answered.").is(totals.hits);
+        sheet.counter("ebb_cache_misses", "Reads that waited for a fetch.").is(totals.misses);
+        sheet.gauge("ebb_s3_up", "0 while requests to S3 fail.").is(!self.status.s3_failing);
+        sheet.counter("ebb_s3_requests", "Requests to S3.").by("kind", totals.s3.by_kind());
+        sheet.counter("ebb_s3_errors", "Requests to S3 that failed.").is(totals.s3.errors);
+        sheet
+            .counter("ebb_s3_wait_seconds", "Time until S3's reply, summed over requests.")
+            .is(Value::of_ms(totals.s3.wait_ms));
+    }
+
+    fn size(&self, sheet: &mut Sheet) {
+        let s = &self.status;
+        let count = |state| s.map.nodes.iter().filter(|n| n.state == state).count();
+        let states = [
+            ("joining", count(NodeState::Joining)),
+            ("active", count(NodeState::Active)),
+            ("draining", count(NodeState::Draining)),
+        ];
+        sheet.gauge("ebb_nodes", "Data nodes.").by("state", states);
+        sheet.gauge("ebb_nodes_wanted", "Data nodes that are wanted.").is(s.desired_nodes);
+        sheet
+            .gauge("ebb_sizing_automatic", "1 if the load decides the number of nodes.")
+            .is(s.sizing.as_ref().is_some_and(|(sizing, _)| !sizing.dry_run));
+        let g = &s.groups;
+        let states = [
+            ("in_sync", g.in_sync),
+            ("syncing", g.syncing),
+            ("degraded", g.degraded),
+            ("unheld", g.unheld),
+        ];
+        sheet.gauge("ebb_groups", "Placement groups.").by("state", states);
+        sheet.gauge("ebb_groups_moving", "Groups that move to other nodes.").is(s.moves.len());
+        sheet.gauge("ebb_jobs", "Jobs that run.").is(s.jobs.jobs);
+        sheet.gauge("ebb_sessions", "Mounts and other clients.").is(s.sessions.len());
+    }
+
+    fn metadata(&self, sheet: &mut Sheet) {
+        sheet.gauge("ebb_inodes", "Files and directories that are known.").is(self.status.inodes);
+        let kinds = [("query", self.counter("queries")), ("change", self.counter("mutations"))];
+        sheet.counter("ebb_meta_requests", "Requests of clients to the leader.").by("kind", kinds);
+        sheet
+            .gauge("ebb_meta_recent_sync_seconds", "Time of a sync of the leader's log, lately.")
+            .is(Value::of_ms(self.status.meta_sync_ms));
+        sheet
+            .gauge("ebb_meta_disk_full", "1 while the leader's disk has no room for new files.")
+            .is(self.counter("meta_disk_full"));
+        let is_up = |v: &VoterStatus| v.heard_ms.is_some_and(|ms| ms < VOTER_SILENT_MS);
+        sheet
+            .gauge("ebb_voter_up", "1 if the metadata server answers the leader.")
+            .by("voter", self.voters.iter().map(|v| (v.id, is_up(v))));
+        sheet
+            .gauge("ebb_voter_lag_entries", "Entries of the log that the metadata server lacks.")
+            .by("voter", self.voters.iter().filter_map(|v| Some((v.id, v.lag?))));
+    }
+
+    fn nodes(&self, sheet: &mut Sheet) {
+        let s = &self.status;
+        let is_up = |n: &NodeStatus| s.cut_off.iter().all(|c| c.node != n.node);
+        sheet
+            .gauge("ebb_node_up", "1 if the node sends heartbeats.")
+            .by("node", s.nodes.iter().map(|n| (n.node, is_up(n))));
+        let mut groups: BTreeMap<_, u64> = s.nodes.iter().map(|n| (n.node, 0)).collect();
+        for member in s.map.groups().flat_map(|(_, entry)| &entry.members) {
+            *groups.entry(member.node).or_default() += 1;
+        }
+        sheet.gauge("ebb_node_groups", "Groups of which the node has a copy.").by("node", groups);
+        // A node that this leader has not heard of has no figures. Zeros would look like a reset.
+        let heard = || s.nodes.iter().filter(|n| !n.cores.is_empty());
+        sheet
+            .gauge("ebb_node_clock_offset_seconds", "How far its clock is ahead of the leader's.")
+            .by("node", heard().map(|n| (n.node, n.clock_ahead_ms as f64 / 1e3)));
+        let parts: Vec<_> = heard().map(|n| (n.node.to_string(), &n.cores[..])).collect();
+        figures_of_cores(sheet, "node", &parts);
+    }
+}
+
+/// Writes the metrics of the cores of one data node.
+pub fn cores(sheet: &mut Sheet, cores: &[CoreStats]) {
+    let parts: Vec<_> = cores.chunks(1).enumerate().map(|(i, c)| (i.to_string(), c)).collect();
+    figures_of_cores(sheet, "core", &parts);
+}
+
+/// A metric's name after its prefix, its help, and its value in one core.
+type Figure = (&'static str, &'static str, fn(&CoreStats) -> u64);
+
+const SIZES: [Figure; 5] = [
+    ("capacity_bytes", "Room for data.", |c| c.capacity_bytes),
+    ("dirty_bytes", "Bytes that S3 doesn't have yet.", |c| c.dirty_bytes),
+    ("clean_bytes", "Bytes that are cached.", |c| c.clean_bytes),
+    ("connections", "Open connections.", |c| c.connections),
+    ("damaged_blocks", "Damaged blocks that S3 doesn't have.", |c| c.damaged_blocks),
+];
+
+const COUNTS: [Figure; 9] = [
+    ("reads", "Reads answered.", |c| c.reads),
+    ("writes", "Writes answered.", |c| c.writes),
+    ("read_bytes", "Bytes read.", |c| c.read_bytes),
+    ("written_bytes", "Bytes written.", |c| c.write_bytes),
+    ("cache_hits", "Reads that the cache answered.", |c| c.hits),
+    ("cache_misses", "Reads that waited for a fetch.", |c| c.misses),
+    ("evicted_bytes", "Cached bytes that were dropped.", |c| c.evicted_bytes),
+    ("checksum_errors", "Blocks with a wrong checksum.", |c| c.checksum_errors),
+    ("syncs", "Syncs of the device.", |c| c.syncs),
+];
+
+const TIMES_MS: [Figure; 2] = [
+    ("sync_seconds", "Time of the syncs.", |c| c.sync_ms),
+    ("busy_seconds", "Processor time of the cores.", |c| c.busy_ms),
+];
+
+/// The worst core counts. The values are thousandths.
+const WORST: [Figure; 2] = [
+    ("recent_sync_seconds", "Time of a sync of the device, lately.", |c| c.recent_sync_ms),
+    ("pressure_ratio", "Used share of the room for dirty data.", |c| c.pressure_permille.into()),
+];
+
+/// Writes a series for each part. `label` names the parts, and is in the metrics' names.
+fn figures_of_cores(sheet: &mut Sheet, label: &'static str, parts: &[(String, &[CoreStats])]) {
+    let each = |of: fn(&CoreStats) -> u64, with: fn(u64, u64) -> u64| {
+        parts.iter().map(move |(part, cores)| (part, cores.iter().map(of).fold(0, with)))
+    };
+    let thousandths = |(part, n)| (part, n as f64 / 1e3);
+    for (name, help, of) in SIZES {
+        sheet.gauge(format!("ebb_{label}_{name}"), help).by(label, each(of, u64::saturating_add));
+    }
+    for (name, help, of) in WORST {
+        let series = each(of, u64::max).map(thousandths);
+        sheet.gauge(format!("ebb_{label}_{name}"), help).by(label, series);
+    }
+    for (name, help, of) in COUNTS {
+        sheet.counter(format!("ebb_{label}_{name}"), help).by(label, each(of, u64::saturating_add));
+    }
+    for (name, help, of) in TIMES_MS {
+        let series = each(of, u64::saturating_add).map(thousandths);
+        sheet.counter(format!("ebb_{label}_{name}"), help).by(label, series);
+    }
+}

@@ -1,0 +1,18 @@
+//! The port for `/metrics`, `/livez` and `/readyz`, which each server and a mount can have.
+//!
+//! A process opens a [`Monitor`] early in its start, and gives it a [`Watched`] when it serves. A
+//! scrape reads the counters that the process has anyway, and writes them on a [`Sheet`].
+//!
+//! The port needs no token. So no metric and no reply has a path, a label of a job, a user's name,
+//! or the text of an S3 error. docs/METRICS.md lists the metrics.
+
+mod cluster;
+mod monitor;
+mod process;
+mod sheet;
+
+pub use cluster::{ClusterFigures, cores};
+pub use futures::future::BoxFuture;
+pub use monitor::{ListenError, Monitor, NO_LEADER, Watched, status, voters};
+pub use process::{replies, resident_bytes};
+pub use sheet::{Family, Sheet, Value};

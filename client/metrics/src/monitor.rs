@@ -1,0 +1,245 @@
+//! The port, and its paths.
+//!
+//! | path | reply |
+//! |---|---|
+//! | `/livez` | 200 while the process answers at all |
+//! | `/readyz` | 200 if the process serves and the next one may be stopped; else 503, and why |
+//! | `/metrics` | the metrics of the process, and those of the cluster if it has them |
+//! | `/metrics/own` | only those of the process |
+//! | `/targets` | the ports of the processes that this one has started, for Prometheus' `http_sd` |
+//!
+//! A stranger may ask at any rate. So an answer that needs the leader is used again for a moment.
+
+use crate::cluster::ClusterFigures;
+use crate::sheet::Sheet;
+use ebb_metaplane_protocol::admin::VoterStatus;
+use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
+use ebb_rpc::LeaderClient;
+use ebb_s3::server::access::OnProof;
+use ebb_s3::server::port::{self, Port};
+use futures::future::BoxFuture;
+use hyper::header::{ALLOW, CONTENT_TYPE, HOST, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use hyper::http::{request::Parts, uri::Authority};
+use hyper::{Method, StatusCode};
+use s3s::{Body, HttpResponse};
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+use tokio::net::TcpListener;
+use tokio::sync::{Mutex, watch};
+use tokio::task::JoinHandle;
+
+/// Connections of the port at most.
+const CONNECTIONS_MAX: usize = 32;
+/// An answer of the leader is used again for this time.
+const REUSED_FOR: Duration = Duration::from_millis(200);
+/// Timeout of a question to the leader.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const TEXT: &str = "text/plain; charset=utf-8";
+
+/// Why a process is not ready if the leader doesn't answer.
+pub const NO_LEADER: &str = "no leader of the metadata servers answers";
+
+/// A process that serves.
+pub trait Watched: Send + Sync + 'static {
+    /// Writes the metrics of this process.
+    fn write(&self, sheet: &mut Sheet);
+
+    /// Whether the process is ready. The error says why not.
+    fn ready(&self) -> BoxFuture<'_, Result<(), String>>;
+
+    /// The figures of the whole cluster, if this process shows them.
+    fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
+        Box::pin(async { None })
+    }
+
+    /// The reply to `/targets`, if this process has one. `host` is the name by which the caller
+    /// has reached this machine.
+    fn targets(&self, _host: Option<&str>) -> Option<String> {
+        None
+    }
+}
+
+async fn ask(leader: &LeaderClient, call: AdminCall) -> Option<AdminReply> {
+    match leader.call(&Request::Admin(call), PATIENCE).await {
+        Ok(Response::Admin(Ok(reply))) => Some(reply),
+        other => {
+            tracing::debug!(?other, "the leader gives no figures");
+            None
+        }
+    }
+}
+
+/// Asks the leader for the cluster's status. The error is for [`Watched::ready`].
+pub async fn status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
+    match ask(leader, AdminCall::Status).await {
+        Some(AdminReply::Status(status)) => Ok(*status),
+        _ => Err(NO_LEADER.into()),
+    }
+}
+
+/// Asks the leader of a metadata shard for its voters. The error is for [`Watched::ready`].
+pub async fn voters(leader: &LeaderClient) -> Result<Vec<VoterStatus>, String> {
+    match ask(leader, AdminCall::Voters).await {
+        Some(AdminReply::Voters(voters)) => Ok(voters),
+        _ => Err(NO_LEADER.into()),
+    }
+}
+
+/// The port can't be opened.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "metrics: cannot listen on {address}: {source}; choose an address of this machine, and a free \
+     port"
+)]
+pub struct ListenError {
+    address: SocketAddr,
+    source: std::io::Error,
+}
+
+/// The last answer to a question, with its time.
+struct Reused<T>(Mutex<Option<(Instant, T)>>);
+
+impl<T: Clone> Reused<T> {
+    /// The last answer if it is fresh, or else that of `ask`. Callers wait for each other.
+    async fn get(&self, ask: impl Future<Output = T>, at_timeout: T) -> T {
+        let mut last = self.0.lock().await;
+        match &*last {
+            Some((at, answer)) if at.elapsed() < REUSED_FOR => answer.clone(),
+            _ => {
+                let answer = tokio::time::timeout(PATIENCE, ask).await.unwrap_or(at_timeout);
+                last.insert((Instant::now(), answer)).1.clone()
+            }
+        }
+    }
+}
+
+struct Shared {
+    role: &'static str,
+    started: SystemTime,
+    watched: OnceLock<Box<dyn Watched>>,
+    ready: Reused<Result<(), String>>,
+    cluster_text: Reused<Arc<str>>,
+}
+
+/// The port of a process. It closes when this is dropped.
+pub struct Monitor(Option<Open>);
+
+struct Open {
+    address: SocketAddr,
+    shared: Arc<Shared>,
+    serving: JoinHandle<()>,
+    _stop: watch::Sender<bool>,
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.serving.abort();
+    }
+}
+
+impl Monitor {
+    /// Opens the port, unless `address` is `None`. The process is live from now on, and not ready.
+    pub async fn open(
+        role: &'static str,
+        address: Option<SocketAddr>,
+    ) -> Result<Self, ListenError> {
+        let Some(address) = address else { return Ok(Self(None)) };
+        let failed = |source| ListenError { address, source };
+        let listener = TcpListener::bind(address).await.map_err(failed)?;
+        let address = listener.local_addr().map_err(failed)?;
+        let shared = Arc::new(Shared {
+            role,
+            started: SystemTime::now(),
+            watched: OnceLock::new(),
+            ready: Reused(Mutex::default()),
+            cluster_text: Reused(Mutex::default()),
+        });
+        let answering = Arc::clone(&shared);
+        let answer: port::Answer = Box::new(move |request| {
+            let (shared, (request, _)) = (Arc::clone(&answering), request.into_parts());
+            Box::pin(async move { Ok(shared.answer(&request).await) })
+        });
+        let (stop, stopped) = watch::channel(false);
+        let port = Port { answer, connections_max: CONNECTIONS_MAX, tls: None };
+        let serving = tokio::spawn(port::serve(listener, port, stopped));
+        tracing::info!(%address, "serving /metrics, /livez and /readyz");
+        Ok(Self(Some(Open { address, shared, serving, _stop: stop })))
+    }
+
+    /// The address of the port, if there is one.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.0.as_ref().map(|open| open.address)
+    }
+
+    /// From now on `watched` answers. Only the first call counts.
+    pub fn watch(&self, watched: impl Watched) {
+        if let Some(open) = &self.0 {
+            let _ = open.shared.watched.set(Box::new(watched));
+        }
+    }
+}
+
+fn reply(status: StatusCode, kind: &'static str, body: impl Into<String>) -> HttpResponse {
+    let mut reply = HttpResponse::new(Body::from(body.into()));
+    *reply.status_mut() = status;
+    reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    reply.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    reply
+}
+
+impl Shared {
+    async fn answer(&self, request: &Parts) -> HttpResponse {
+        if !matches!(request.method, Method::GET | Method::HEAD) {
+            let mut refusal = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "use GET\n");
+            refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+            return refusal;
+        }
+        // A connection that has sent a whole request outlasts those that send nothing.
+        if let Some(proof) = request.extensions.get::<OnProof>() {
+            (proof.0)();
+        }
+        match request.uri.path() {
+            "/livez" => reply(StatusCode::OK, TEXT, "ok\n"),
+            "/readyz" => match self.ready().await {
+                Ok(()) => reply(StatusCode::OK, TEXT, "ok\n"),
+                Err(why) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, why + "\n"),
+            },
+            "/metrics" => self.metrics(&self.cluster_text().await),
+            "/metrics/own" => self.metrics(""),
+            "/targets" if let Some(targets) = self.targets(request) => {
+                reply(StatusCode::OK, "application/json", targets)
+            }
+            _ => reply(StatusCode::NOT_FOUND, TEXT, "this port has /metrics, /livez and /readyz\n"),
+        }
+    }
+
+    async fn ready(&self) -> Result<(), String> {
+        let watched = self.watched.get().ok_or("the process is starting")?;
+        self.ready.get(watched.ready(), Err(NO_LEADER.into())).await
+    }
+
+    async fn cluster_text(&self) -> Arc<str> {
+        let Some(watched) = self.watched.get() else { return Arc::default() };
+        let text = async {
+            let mut sheet = Sheet::default();
+            watched.cluster().await.inspect(|figures| figures.write(&mut sheet));
+            sheet.into_text().into()
+        };
+        self.cluster_text.get(text, Arc::default()).await
+    }
+
+    fn metrics(&self, of_cluster: &str) -> HttpResponse {
+        let mut sheet = Sheet::default();
+        crate::process::write(&mut sheet, self.role, self.started);
+        self.watched.get().inspect(|watched| watched.write(&mut sheet));
+        reply(StatusCode::OK, OPEN_METRICS, sheet.into_text() + of_cluster + "# EOF\n")
+    }
+
+    fn targets(&self, request: &Parts) -> Option<String> {
+        let host = request.headers.get(HOST).and_then(|h| Authority::try_from(h.as_bytes()).ok());
+        self.watched.get()?.targets(host.as_ref().map(Authority::host))
+    }
+}

@@ -1,0 +1,40 @@
+//! Metrics that several kinds of processes have: of the process itself, and of an HTTP port.
+
+use crate::sheet::Sheet;
+use ebb_s3::server::port::Replies;
+use nix::time::{ClockId, clock_gettime};
+use std::time::{Duration, SystemTime};
+
+/// The memory of this process: now, and the most so far.
+pub fn resident_bytes() -> (u64, u64) {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let bytes = |name: &str| {
+        let rest = status.lines().find_map(|line| line.strip_prefix(name));
+        let kib = rest.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
+        kib.unwrap_or(0) << 10
+    };
+    (bytes("VmRSS:"), bytes("VmHWM:"))
+}
+
+pub(crate) fn write(sheet: &mut Sheet, role: &str, started: SystemTime) {
+    let labels = [("role", role), ("version", env!("CARGO_PKG_VERSION"))];
+    sheet.gauge("ebb_build_info", "The role and the version of the process.").with(&labels, true);
+    let used = clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map(Duration::from);
+    sheet
+        .counter("process_cpu_seconds", "Processor time of the process.")
+        .is(used.unwrap_or_default().as_secs_f64());
+    sheet.gauge("process_resident_memory_bytes", "Memory of the process.").is(resident_bytes().0);
+    sheet
+        .gauge("process_start_time_seconds", "When the process started, in Unix time.")
+        .is(started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
+}
+
+/// Writes the metrics of a port for S3 clients.
+pub fn replies(sheet: &mut Sheet, replies: &Replies) {
+    sheet
+        .counter("ebb_http_replies", "Replies to S3 clients, by the class of their status.")
+        .by("code", replies.by_class());
+    sheet
+        .counter("ebb_http_wait_seconds", "Time until the head of a reply, summed over replies.")
+        .is(replies.waited().as_secs_f64());
+}

@@ -1,0 +1,154 @@
+//! The metrics of one scrape, and their text in the format OpenMetrics.
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+use std::fmt;
+
+/// The value of one series.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Value {
+    /// A number of things, or of bytes.
+    Whole(u64),
+    /// Seconds, or a ratio.
+    Real(f64),
+    /// The sum of a histogram, and the upper bound and the count of each bucket.
+    Buckets(f64, Vec<(f64, u64)>),
+}
+
+impl Value {
+    /// Milliseconds, as seconds.
+    pub fn of_ms(ms: u64) -> Self {
+        Self::Real(ms as f64 / 1e3)
+    }
+}
+
+impl From<u64> for Value {
+    fn from(n: u64) -> Self {
+        Self::Whole(n)
+    }
+}
+
+impl From<usize> for Value {
+    fn from(n: usize) -> Self {
+        Self::Whole(n as u64)
+    }
+}
+
+impl From<u32> for Value {
+    fn from(n: u32) -> Self {
+        Self::Whole(n.into())
+    }
+}
+
+impl From<bool> for Value {
+    fn from(is: bool) -> Self {
+        Self::Whole(is.into())
+    }
+}
+
+impl From<f64> for Value {
+    fn from(x: f64) -> Self {
+        Self::Real(x)
+    }
+}
+
+type Labels = Vec<(&'static str, String)>;
+
+/// A metric with its series.
+#[derive(Debug)]
+pub struct Family {
+    name: String,
+    help: &'static str,
+    kind: MetricType,
+    series: Vec<(Labels, Value)>,
+}
+
+impl Family {
+    /// Adds the only series, which has no labels.
+    pub fn is(&mut self, value: impl Into<Value>) {
+        self.with(&[], value);
+    }
+
+    /// Adds a series. The labels' values are not escaped, so they must be words of the code or
+    /// numbers.
+    pub fn with(&mut self, labels: &[(&'static str, &str)], value: impl Into<Value>) -> &mut Self {
+        let labels = labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
+        self.series.push((labels, value.into()));
+        self
+    }
+
+    /// Adds a series for each value of one label.
+    pub fn by<L: ToString, V: Into<Value>>(
+        &mut self,
+        label: &'static str,
+        series: impl IntoIterator<Item = (L, V)>,
+    ) {
+        let labelled = |(of, value): (L, V)| (vec![(label, of.to_string())], value.into());
+        self.series.extend(series.into_iter().map(labelled));
+    }
+
+    fn encode(&self, value: &Value, to: &mut MetricEncoder<'_>) -> fmt::Result {
+        match (self.kind, value) {
+            (_, Value::Buckets(sum, buckets)) => {
+                let count = buckets.iter().map(|(_, count)| count).sum();
+                to.encode_histogram::<NoLabelSet>(*sum, count, buckets, None)
+            }
+            (MetricType::Counter, Value::Whole(n)) => {
+                to.encode_counter::<NoLabelSet, _, u64>(n, None)
+            }
+            (MetricType::Counter, Value::Real(x)) => {
+                to.encode_counter::<NoLabelSet, _, u64>(x, None)
+            }
+            (_, Value::Whole(n)) => to.encode_gauge(&i64::try_from(*n).unwrap_or(i64::MAX)),
+            (_, Value::Real(x)) => to.encode_gauge(x),
+        }
+    }
+}
+
+/// The metrics of one scrape.
+#[derive(Debug, Default)]
+pub struct Sheet(Vec<Family>);
+
+impl Sheet {
+    /// Adds a metric that can go up and down.
+    pub fn gauge(&mut self, name: impl Into<String>, help: &'static str) -> &mut Family {
+        self.add(name.into(), help, MetricType::Gauge)
+    }
+
+    /// Adds a metric that only grows. The text has `_total` after its name.
+    pub fn counter(&mut self, name: impl Into<String>, help: &'static str) -> &mut Family {
+        self.add(name.into(), help, MetricType::Counter)
+    }
+
+    /// Adds a metric whose values are [`Value::Buckets`].
+    pub fn histogram(&mut self, name: impl Into<String>, help: &'static str) -> &mut Family {
+        self.add(name.into(), help, MetricType::Histogram)
+    }
+
+    fn add(&mut self, name: String, help: &'static str, kind: MetricType) -> &mut Family {
+        self.0.push_mut(Family { name, help, kind, series: Vec::new() })
+    }
+
+    /// The text, without the line that ends a scrape.
+    pub(crate) fn into_text(self) -> String {
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(self));
+        // A string takes every write.
+        let _ = text::encode_registry(&mut text, &registry);
+        text
+    }
+}
+
+impl Collector for Sheet {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        for family in self.0.iter().filter(|family| !family.series.is_empty()) {
+            let mut to = encoder.encode_descriptor(&family.name, family.help, None, family.kind)?;
+            for (labels, value) in &family.series {
+                family.encode(value, &mut to.encode_family(labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}

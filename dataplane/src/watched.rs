@@ -1,0 +1,46 @@
+//! The metrics and the readiness of a data node.
+
+use crate::clock;
+use crate::core::Report;
+use ebb_dataplane_protocol::NodeId;
+use ebb_metrics::{BoxFuture, Sheet, Watched};
+use ebb_rpc::LeaderClient;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+pub(crate) struct WatchedNode {
+    pub(crate) node: NodeId,
+    pub(crate) leader: LeaderClient,
+    pub(crate) reports: Vec<Arc<Mutex<Report>>>,
+    /// The end of the node's lease, by [`clock::now_ms`].
+    pub(crate) lease_until_ms: Arc<AtomicU64>,
+}
+
+impl WatchedNode {
+    fn has_lease(&self) -> bool {
+        clock::now_ms() < self.lease_until_ms.load(Ordering::Relaxed)
+    }
+}
+
+impl Watched for WatchedNode {
+    fn write(&self, sheet: &mut Sheet) {
+        sheet
+            .gauge("ebb_lease_held", "1 while the node has a lease, which it needs to serve.")
+            .by("node", [(self.node, self.has_lease())]);
+        let reports = self.reports.iter().map(|r| r.lock().unwrap_or_else(PoisonError::into_inner));
+        ebb_metrics::cores(sheet, &reports.map(|report| report.stats).collect::<Vec<_>>());
+    }
+
+    /// Only the leader knows which groups the node should have, and how far their copies are.
+    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async {
+            if !self.has_lease() {
+                return Err("the node has no lease: its heartbeats reach no leader".into());
+            }
+            match ebb_metrics::status(&self.leader).await?.unsynced_groups(self.node) {
+                0 => Ok(()),
+                groups => Err(format!("{groups} groups of this node lack a complete copy")),
+            }
+        })
+    }
+}

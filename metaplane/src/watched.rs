@@ -1,0 +1,80 @@
+//! The metrics and the readiness of a metadata server. The leader also shows the whole cluster.
+
+use crate::service::Service;
+use ebb_metrics::{BoxFuture, ClusterFigures, Sheet, Value, Watched};
+use ebb_rpc::{Identity, LeaderClient};
+use ebb_voter::membership::may_lead;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+pub(crate) struct WatchedServer {
+    /// By the number of their metadata shard, like `leaders`.
+    shards: Vec<Arc<Service>>,
+    leaders: Vec<LeaderClient>,
+}
+
+impl WatchedServer {
+    /// `servers`: the addresses of the metadata servers, as known at the start.
+    pub(crate) fn new(shards: &[Arc<Service>], servers: &[String], identity: &Identity) -> Self {
+        let leader = |service: &Arc<Service>| {
+            let identity = Identity { lane: u32::from(service.shard.own), ..identity.clone() };
+            LeaderClient::new(servers.to_vec(), identity)
+        };
+        Self { shards: shards.to_vec(), leaders: shards.iter().map(leader).collect() }
+    }
+
+    /// A figure of each metadata shard.
+    fn each<V>(&self, of: impl Fn(&Service) -> V) -> impl Iterator<Item = (u8, V)> {
+        self.shards.iter().map(move |service| (service.shard.own, of(service)))
+    }
+}
+
+impl Watched for WatchedServer {
+    fn write(&self, sheet: &mut Sheet) {
+        sheet
+            .gauge("ebb_raft_is_leader", "1 if this server leads the metadata shard.")
+            .by("shard", self.each(|s| s.voter.serves().is_ok()));
+        sheet
+            .counter("ebb_raft_syncs", "Syncs of the log.")
+            .by("shard", self.each(|s| s.voter.log.syncs().0));
+        sheet
+            .counter("ebb_raft_sync_seconds", "Time of the syncs of the log.")
+            .by("shard", self.each(|s| Value::of_ms(s.voter.log.syncs().1)));
+        sheet
+            .gauge("ebb_raft_recent_sync_seconds", "Time of a sync of the log, lately.")
+            .by("shard", self.each(|s| Value::of_ms(s.voter.log.recent_sync_ms())));
+        let first = &self.shards[0];
+        sheet
+            .gauge("ebb_raft_disk_free_bytes", "Free bytes on the disk of the log.")
+            .is(first.room.free_bytes());
+        sheet
+            .counter("ebb_refused_handshakes", "Callers without the right key or token.")
+            .is(first.port.refused_handshakes.load(Ordering::Relaxed));
+    }
+
+    /// A follower can't know how far behind it is, so it asks the leader of each shard.
+    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async {
+            let asked = self.leaders.iter().map(ebb_metrics::voters);
+            let all = futures::future::try_join_all(asked).await?;
+            let id = self.shards[0].config.node_id;
+            let own: Vec<_> = all.iter().flatten().filter(|voter| voter.id == id).collect();
+            if own.is_empty() {
+                return Err("this server is no voter: `ebb meta add` makes it one".into());
+            }
+            if !own.into_iter().all(may_lead) {
+                return Err("this voter has not caught up with the leader".into());
+            }
+            Ok(())
+        })
+    }
+
+    fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
+        Box::pin(async {
+            let first = &self.shards[0];
+            first.voter.serves().ok()?;
+            let status = first.status().await.ok()?;
+            Some(ClusterFigures { status, voters: first.voter.voters() })
+        })
+    }
+}
