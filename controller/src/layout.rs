@@ -59,6 +59,9 @@ pub struct ClusterConfig {
     /// The controller's port for metrics, unless its setting names one.
     #[serde(default)]
     pub metrics_port: u16,
+    /// Port of the page, unless its setting names one; 0 until it is known.
+    #[serde(default)]
+    pub page_port: u16,
     /// Copies of dirty data.
     #[serde(default = "one_copy")]
     pub replicas: u8,
@@ -368,6 +371,7 @@ mod tests {
             s3_port: 0,
             gateway_port: 0,
             metrics_port: 0,
+            page_port: 0,
             replicas: 1,
             steal_bucket: false,
             read_only: false,

@@ -136,6 +136,9 @@ impl<L: Launch> LocalCluster<L> {
             if let Some(port) = port_of(&self.gateway, &self.layout) {
                 self.config.gateway_port = port;
             }
+            if let Some(port) = port_in(&self.gateway, &self.layout, "page") {
+                self.config.page_port = port;
+            }
         }
         if self.config != known {
             self.layout.save(&self.config)?;
@@ -326,8 +329,13 @@ fn remove(dir: &Path) -> Result<(), Error> {
 
 /// The port in a ready file, which has `{"address": "host:port"}`.
 fn port_of(process: &Process, layout: &Layout) -> Option<u16> {
+    port_in(process, layout, "address")
+}
+
+/// The port of an address in a ready file.
+fn port_in(process: &Process, layout: &Layout, key: &str) -> Option<u16> {
     let ready = process.ready(layout)?;
-    ready.get("address")?.as_str()?.rsplit_once(':')?.1.parse().ok()
+    ready.get(key)?.as_str()?.rsplit_once(':')?.1.parse().ok()
 }
 
 /// The content of a data node's ready file. A copy is kept in the node's directory.

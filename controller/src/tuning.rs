@@ -52,6 +52,10 @@ pub struct Tuning {
     pub gateway: String,
     /// Address for metrics and health checks. A port is for the controller. Empty: none.
     pub metrics: String,
+    /// Address of the web page, with or without a port. Empty: no page. The gateway serves it.
+    pub page: String,
+    /// Host names by which browsers reach the page. Addresses and `localhost` need no entry.
+    pub page_hosts: Vec<String>,
 }
 
 impl Default for Tuning {
@@ -75,6 +79,8 @@ impl Default for Tuning {
             census_ms: 60_000,
             gateway: "127.0.0.1".into(),
             metrics: "127.0.0.1".into(),
+            page: "127.0.0.1".into(),
+            page_hosts: Vec::new(),
         }
     }
 }
@@ -112,6 +118,11 @@ impl Tuning {
         address_of(&self.gateway, port)
     }
 
+    /// The same for the page.
+    pub fn page_address(&self, port: u16) -> Option<SocketAddr> {
+        self.gateway_address(0).and(address_of(&self.page, port))
+    }
+
     fn check(&self) -> Result<(), String> {
         let within = |key: &str, value: u64, least: u64, most: u64| {
             if (least..=most).contains(&value) {
@@ -135,7 +146,9 @@ impl Tuning {
             let exec = self.exec.display();
             return Err(format!("exec = {exec:?}: give the absolute path of a program"));
         }
-        for (key, setting) in [("gateway", &self.gateway), ("metrics", &self.metrics)] {
+        for (key, setting) in
+            [("gateway", &self.gateway), ("metrics", &self.metrics), ("page", &self.page)]
+        {
             if !setting.is_empty() && address_of(setting, 0).is_none() {
                 return Err(format!("{key} = {setting:?}: give IP or IP:PORT, or \"\" for none"));
             }

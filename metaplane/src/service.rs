@@ -28,6 +28,8 @@ pub(crate) struct Service {
     pub(crate) shutdown: crate::leader::shutdown::Asked,
     /// Why the controller chose the present number of nodes.
     pub(crate) resized: Mutex<String>,
+    /// The last hour, for the page and `ebb top`.
+    pub(crate) history: Mutex<ebb_metaplane_protocol::history::History>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
     pub(crate) access: crate::server::access::Access,

@@ -146,6 +146,7 @@ impl Shared {
             stalls_added: Default::default(),
             shutdown: Default::default(),
             resized: Default::default(),
+            history: Default::default(),
             controller_warnings: Default::default(),
             names: Default::default(),
             checks: Default::default(),

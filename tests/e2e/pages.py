@@ -35,7 +35,7 @@ NOT_RUN = {
     "4294967297-42": "no call has failed",
 }
 # The commands of these pages are run by the tests of their topics.
-ELSEWHERE = {"docs/INSTALL.md", "docs/WATCH.md"}
+ELSEWHERE = {"docs/INSTALL.md"}
 
 STARTED = "mkdir -p ~/tide; ebb up --mount ~/tide --detach"
 # Each `ebb up` of a page with this is an example of its own.
@@ -191,6 +191,7 @@ def test_the_pages_to_look_things_up():
     run("docs/CONFIG.md", f"echo {shlex.quote(blocks('docs/CONFIG.md', 'toml')[0])} > tuning.toml")
     run("docs/METRICS.md", f"{STARTED}; echo text > file; tar cf sources.tar file")
     run("docs/SIZING.md", "ebb up --detach")
+    run("docs/WATCH.md", "ebb up --detach")
     run("docs/OPERATIONS.md", "mkdir tide")
     run("docs/PERFORMANCE.md")
 

@@ -61,6 +61,10 @@ pub(crate) enum Command {
     Down(Down),
     /// Show nodes, placement groups, dirty data, hit rates and warnings
     Status,
+    /// Watch the cluster in the terminal: is the data safe, the last hour, nodes, costs
+    Top(crate::top::Top),
+    /// Print a link to the cluster's web page, with a token in it
+    Page(crate::page::link::Link),
     /// List data nodes, or give up one that never comes back
     Node(Node),
     /// List, add, remove or replace metadata servers

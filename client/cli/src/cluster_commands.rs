@@ -4,10 +4,10 @@ use crate::args::{Cli, FlushArgs, Nodes, OnePath, Scale};
 use crate::{file_commands, meta_commands};
 use ebb_cli::exit::{CliError, DENIED};
 use ebb_cli::{find, output};
-use ebb_controller::process;
 use ebb_controller::run::{admin_within, status_within};
+use ebb_controller::{Layout, process};
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::{Medium, NodeInfo, NodeState};
+use ebb_dataplane_protocol::{InodeId, Medium, NodeInfo, NodeState};
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::admin::{Conflict, FlushReport, Sizing, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
@@ -27,50 +27,53 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// A decision of the controller arrives within this time after it has read the status.
 const CROSSING: Duration = Duration::from_secs(1);
 
+/// All that `ebb status` shows.
 #[derive(serde::Serialize)]
-struct Said<'a> {
+pub(crate) struct Said {
     #[serde(flatten)]
-    status: &'a ClusterStatus,
+    status: ClusterStatus,
     misplaced: usize,
-    voters: &'a [VoterStatus],
+    voters: Vec<VoterStatus>,
     /// Only if there are several.
     #[serde(skip_serializing_if = "Option::is_none")]
-    metadata_shards: &'a Option<meta_commands::Shards>,
+    metadata_shards: Option<meta_commands::Shards>,
     /// The address of the metrics, if the cluster is that of `ebb up` on this machine.
     metrics: Option<String>,
+}
+
+impl Said {
+    pub(crate) async fn ask(meta: &MetaClient) -> Result<Self, CliError> {
+        let status = status_within(meta, PATIENCE).await?;
+        let voters = meta_commands::voters(meta).await?;
+        let metadata_shards = meta_commands::several_shards(meta).await?;
+        Ok(Self { misplaced: status.misplaced(), status, voters, metadata_shards, metrics: None })
+    }
 }
 
 /// `ebb status`
 pub(crate) async fn status(cli: &Cli) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let dead = dead_controller(cli);
-    let mut status = status_within(&meta, PATIENCE).await.map_err(|e| match &dead {
-        Some(warning) => CliError::from(e).context(warning),
-        None => e.into(),
+    let mut said = Said::ask(&meta).await.map_err(|e| match &dead {
+        Some(warning) => e.context(warning),
+        None => e,
     })?;
-    status.warnings.extend(dead);
-    let voters = meta_commands::voters(&meta).await?;
-    let shards = meta_commands::several_shards(&meta).await?;
+    said.status.warnings.extend(dead);
     let local = find::layout(cli).ok().filter(|_| cli.cluster.is_none());
-    let metrics = local.and_then(|layout| crate::watched::url(&layout.load().ok()?));
+    said.metrics = local.and_then(|layout| crate::watched::url(&layout.load().ok()?));
     if cli.json {
-        let (misplaced, status, voters) = (status.misplaced(), &status, &voters[..]);
-        return output::json(&Said {
-            status,
-            misplaced,
-            voters,
-            metadata_shards: &shards,
-            metrics,
-        });
+        return output::json(&said);
     }
-    print_status(&status, &voters, shards.as_ref(), metrics)
+    print_status(&said.status, &said.voters, said.metadata_shards.as_ref(), said.metrics)
 }
 
 /// A warning if the controller of this machine's cluster doesn't run.
 pub(crate) fn dead_controller(cli: &Cli) -> Option<String> {
-    let layout = find::layout(cli).ok()?;
-    let is_dead = cli.cluster.is_none() && process::living(&layout, "controller").is_none();
-    is_dead.then(|| {
+    dead_controller_of(&find::layout(cli).ok().filter(|_| cli.cluster.is_none())?)
+}
+
+pub(crate) fn dead_controller_of(layout: &Layout) -> Option<String> {
+    process::living(layout, "controller").is_none().then(|| {
         let dir = layout.dir().display();
         format!(
             "the controller is dead: no server is restarted, and no node starts or stops; \
@@ -234,6 +237,16 @@ fn sizing_text(s: &ClusterStatus) -> String {
     format!(" ({how}, {limits}): {reason}")
 }
 
+/// The call that sets the number of nodes. Automatic sizing stays on for zero nodes, unless it
+/// would start one again at once.
+pub(crate) fn call_to_scale(status: &ClusterStatus, nodes: u32) -> AdminCall {
+    let may_sleep = status.sizing.as_ref().is_some_and(|(s, _)| s.min == 0 && !s.dry_run);
+    match nodes == 0 && status.jobs.jobs == 0 && may_sleep {
+        true => AdminCall::Resize { nodes, reason: "`ebb scale 0` stops the nodes".into() },
+        false => AdminCall::SetDesired { nodes },
+    }
+}
+
 /// `ebb scale`
 pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
@@ -263,14 +276,8 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
     check_room(nodes)?;
     let before = status_within(&meta, PATIENCE).await?;
     let sizing = before.sizing.as_ref().map(|(sizing, _)| *sizing);
-    // Automatic sizing has zero nodes, too, unless it would start one again at once.
-    let stays_on = nodes == 0
-        && before.jobs.jobs == 0
-        && sizing.is_some_and(|sizing| sizing.min == 0 && !sizing.dry_run);
-    let call = match stays_on {
-        true => AdminCall::Resize { nodes, reason: "`ebb scale 0` stops the nodes".into() },
-        false => AdminCall::SetDesired { nodes },
-    };
+    let call = call_to_scale(&before, nodes);
+    let stays_on = matches!(call, AdminCall::Resize { .. });
     admin_within(&meta, call.clone(), PATIENCE).await?;
     match (sizing, stays_on) {
         (None, _) => {}
@@ -344,20 +351,8 @@ pub(crate) async fn flush(cli: &Cli, args: &FlushArgs) -> Result<(), CliError> {
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
     let patience = Duration::from_secs(args.patience);
     let before = conflicts(&meta).await;
-    let flush_all = async {
-        let mut sum = FlushReport::default();
-        for &inode in &subtrees {
-            let call = Request::Admin(AdminCall::Flush { inode, wait: args.wait });
-            match report_of(meta.call(&call, FLUSH_PATIENCE).await?) {
-                // One of several volumes is only for reading.
-                Err(e) if e.code() == DENIED && subtrees.len() > 1 => {}
-                report => sum.add(report?),
-            }
-        }
-        Ok(sum)
-    };
     let report = tokio::select! {
-        report = flush_all => report,
+        report = flush_subtrees(&meta, &subtrees, args.wait) => report,
         error = until_stalled(&meta, patience, |text| spinner.set_message(text)) => Err(error),
     };
     spinner.finish_and_clear();
@@ -365,6 +360,23 @@ pub(crate) async fn flush(cli: &Cli, args: &FlushArgs) -> Result<(), CliError> {
     let mut found = conflicts(&meta).await;
     found.retain(|conflict| !before.contains(conflict));
     print_flush(cli, args, &report, &found)
+}
+
+pub(crate) async fn flush_subtrees(
+    meta: &MetaClient,
+    subtrees: &[InodeId],
+    wait: bool,
+) -> Result<FlushReport, CliError> {
+    let mut sum = FlushReport::default();
+    for &inode in subtrees {
+        let call = Request::Admin(AdminCall::Flush { inode, wait });
+        match report_of(meta.call(&call, FLUSH_PATIENCE).await?) {
+            // One of several volumes is only for reading.
+            Err(e) if e.code() == DENIED && subtrees.len() > 1 => {}
+            report => sum.add(report?),
+        }
+    }
+    Ok(sum)
 }
 
 /// The last conflicts with other programs.
@@ -424,7 +436,7 @@ pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
     if !status.is_ok_and(|s| s.unstored.is_refused) {
         return Ok(());
     }
-    let call = Request::Admin(AdminCall::Flush { inode: ebb_client::InodeId::ROOT, wait: true });
+    let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
     let report = report_of(meta.call(&call, TREE_PATIENCE).await?)?;
     if report.remaining == 0 {
         return Ok(());
@@ -522,10 +534,19 @@ pub(crate) async fn warm(cli: &Cli, args: &OnePath) -> Result<(), CliError> {
 async fn for_subtrees(
     cli: &Cli,
     path: &str,
-    call: fn(ebb_client::InodeId) -> AdminCall,
+    call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
-    let (subtrees, meta) = (file_commands::subtrees(cli, path).await?, find::meta(cli)?);
-    for &inode in &subtrees {
+    let subtrees = file_commands::subtrees(cli, path).await?;
+    call_for_each(&find::meta(cli)?, &subtrees, call).await
+}
+
+/// Sends a call for each subtree. Of several, those that the token may only read are left out.
+pub(crate) async fn call_for_each(
+    meta: &MetaClient,
+    subtrees: &[InodeId],
+    call: fn(InodeId) -> AdminCall,
+) -> Result<(), CliError> {
+    for &inode in subtrees {
         match meta.call(&Request::Admin(call(inode)), TREE_PATIENCE).await? {
             Response::Admin(Ok(_)) => {}
             Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => {}

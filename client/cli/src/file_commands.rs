@@ -252,7 +252,7 @@ fn kind(kind: FileKind) -> (char, &'static str) {
     }
 }
 
-fn describe(name: &[u8], a: &Attr) -> serde_json::Value {
+pub(crate) fn describe(name: &[u8], a: &Attr) -> serde_json::Value {
     serde_json::json!({
         "name": String::from_utf8_lossy(name), "inode": a.inode.number(), "id": a.inode.0,
         "kind": kind(a.kind).1,

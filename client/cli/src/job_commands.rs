@@ -201,7 +201,7 @@ fn ms_between(from_ns: i64, to_ns: i64) -> u64 {
 }
 
 /// Describes a job's holder and age.
-fn state(job: &JobInfo) -> String {
+pub(crate) fn state(job: &JobInfo) -> String {
     let begun = output::age(ms_between(job.begun.0, now_ns()));
     if job.has_ended {
         return format!("began {begun} ago; its files are being removed");
@@ -216,7 +216,7 @@ fn state(job: &JobInfo) -> String {
     format!("began {begun} ago, held {held}")
 }
 
-fn describe(job: &JobInfo) -> serde_json::Value {
+pub(crate) fn describe(job: &JobInfo) -> serde_json::Value {
     serde_json::json!({
         "byte_seconds": crate::usage::used_json(job.used), "peak_bytes": job.peak_bytes,
         "number": job.number, "name": job.name(), "label": job.label, "path": job.path(),

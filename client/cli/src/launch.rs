@@ -125,8 +125,16 @@ fn gateway_config(
     let listen = listen.ok_or_else(|| format!("gateway = {:?}", config.tuning.gateway))?;
     let plain =
         GatewayConfig::new(listen, config.meta_addresses(), layout.key(), config.bucket.clone());
-    toml::to_string(&GatewayConfig { ready_file: Some(ready), metrics: metrics(config), ..plain })
-        .map_err(|e| e.to_string())
+    let page = config.tuning.page_address(config.page_port);
+    let (page_hosts, ready_file) = (config.tuning.page_hosts.clone(), Some(ready));
+    toml::to_string(&GatewayConfig {
+        page,
+        page_hosts,
+        ready_file,
+        metrics: metrics(config),
+        ..plain
+    })
+    .map_err(|e| e.to_string())
 }
 
 /// The embedded S3 server may carry out a request whose reply was lost until this time has passed.

@@ -27,14 +27,17 @@ mod mount_commands;
 mod mount_helper;
 mod mount_options;
 mod node_commands;
+mod page;
 mod panics;
 mod private;
 mod serve;
 mod stats;
+mod top;
 mod up;
 mod usage;
 mod user_args;
 mod user_commands;
+mod watch;
 mod watched;
 
 use args::{Cli, Command, JobWhat};
@@ -63,7 +66,7 @@ fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
     init_logging(&cli);
     let has_own_handlers = match &cli.command {
         Command::Up(_) | Command::Down(_) | Command::Serve(_) | Command::Mount(_) => true,
-        Command::Stats(_) => true,
+        Command::Stats(_) | Command::Top(_) => true,
         Command::Job(job) => matches!(job.what, JobWhat::Run(_)),
         _ => false,
     };
@@ -117,6 +120,8 @@ async fn run(cli: &Cli) -> Result<(), CliError> {
         Command::Up(a) => up::up(cli, a).await,
         Command::Down(a) => up::down(cli, a).await,
         Command::Status => cluster_commands::status(cli).await,
+        Command::Top(a) => top::top(cli, a).await,
+        Command::Page(a) => page::link::print(cli, a),
         Command::Node(a) => node_commands::node(cli, a).await,
         Command::Meta(a) => meta_commands::meta(cli, a).await,
         Command::Scale(a) => cluster_commands::scale(cli, a).await,

@@ -127,7 +127,7 @@ async fn s3(config: S3Config) -> Result<(), CliError> {
     let server = ebb_s3::server::EmbeddedServer::start(config.server).await.map_err(failed)?;
     monitor.watch(watched::WatchedS3(server.replies()));
     if let Some(path) = &config.ready_file {
-        write_ready(path, server.local_addr(), monitor.address())?;
+        write_ready(path, server.local_addr(), monitor.address(), None)?;
     }
     tracing::info!(address = %server.local_addr(), "serving S3");
     stopped.await;
@@ -137,10 +137,11 @@ async fn s3(config: S3Config) -> Result<(), CliError> {
 
 async fn gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
     let (stopped, ready) = (stop()?, config.ready_file.clone());
-    let server =
-        ebb_gateway::Server::start(config).await.map_err(|e| CliError::new(e.to_string()))?;
+    let failed = |e: ebb_gateway::StartError| CliError::new(e.to_string());
+    let mut server = ebb_gateway::Server::start(config.clone()).await.map_err(failed)?;
+    let page = crate::page::start(&mut server, config).map_err(failed)?;
     if let Some(path) = &ready {
-        write_ready(path, server.address(), server.metrics_address())?;
+        write_ready(path, server.address(), server.metrics_address(), page)?;
     }
     tracing::info!(address = %server.address(), "serving the files as objects");
     stopped.await;
@@ -152,7 +153,8 @@ fn write_ready(
     path: &Path,
     address: SocketAddr,
     metrics: Option<SocketAddr>,
+    page: Option<SocketAddr>,
 ) -> Result<(), CliError> {
-    let value = serde_json::json!({ "address": address, "metrics": metrics });
+    let value = serde_json::json!({ "address": address, "metrics": metrics, "page": page });
     Ok(write_atomically(path, value.to_string().as_bytes())?)
 }

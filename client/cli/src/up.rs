@@ -246,7 +246,8 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         getrandom::fill(&mut bytes).map_err(|e| CliError::new(format!("no randomness: {e}")))?;
         Ok(bytes)
     };
-    let mut ports = free_ports(&host, voters + 2)?;
+    let mut ports = free_ports(&host, voters + 3)?;
+    let page_port = ports.pop().unwrap_or(0);
     let gateway_port = ports.pop().unwrap_or(0);
     let s3_port = ports.pop().filter(|_| args.bucket.is_none()).unwrap_or(0);
     if let Some(first) = ports.first_mut().filter(|_| meta_port != 0) {
@@ -272,6 +273,7 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         s3_port,
         gateway_port,
         metrics_port: 0,
+        page_port,
         replicas,
         steal_bucket: args.steal_bucket,
         read_only: false,
@@ -502,11 +504,12 @@ fn announce(
     started: bool,
     args: &Up,
 ) -> Result<(), CliError> {
+    let page = crate::page::link::of_operator(layout);
     if cli.json {
         return output::json(&serde_json::json!({
             "dir": layout.dir(), "started": started, "meta": layout.load_endpoints()?.meta,
             "bucket": status.bucket, "nodes": status.map.nodes.len(),
-            "metrics": crate::watched::url(config),
+            "metrics": crate::watched::url(config), "page": page,
         }));
     }
     let verb = if started { "up" } else { "was already up" };
@@ -518,6 +521,7 @@ fn announce(
         if status.read_only { " (read-only)" } else { "" },
         layout.load_endpoints()?.meta.join(","),
     ))?;
+    page.map_or(Ok(()), |link| output::line(&format!("watch it: {link}")))?;
     if let Some(url) = crate::watched::url(config) {
         output::line(&format!("metrics: {url}"))?;
     }

@@ -32,6 +32,11 @@ pub(crate) fn used_json(used: Used) -> serde_json::Value {
     serde_json::json!({ "stored": stored, "cached_device": device, "cached_memory": memory })
 }
 
+pub(crate) fn line_json(line: &Line) -> serde_json::Value {
+    let user = Some(&line.user).filter(|user| !user.is_empty());
+    serde_json::json!({ "user": user, "path": line.path, "byte_seconds": used_json(line.used) })
+}
+
 /// What a job has used so far.
 pub(crate) fn of_job(job: &JobInfo) -> String {
     let [stored, device, memory] = byte_seconds(job.used);
@@ -51,21 +56,24 @@ fn csv_field(text: &str) -> String {
     }
 }
 
+/// The lines of the bill since a time, in seconds since 1970.
+pub(crate) async fn bill(
+    meta: &ebb_rpc::MetaClient,
+    since: u64,
+    user: Option<String>,
+) -> Result<Vec<Line>, CliError> {
+    let since = Time(i64::try_from(since).unwrap_or(i64::MAX).saturating_mul(1_000_000_000));
+    match admin(meta, AdminCall::Usage { since, user }).await? {
+        AdminReply::Usage(lines) => Ok(lines),
+        other => Err(unexpected(&other)),
+    }
+}
+
 /// `ebb usage`
 pub(crate) async fn usage(cli: &Cli, args: &Usage) -> Result<(), CliError> {
-    let since = args.since.seconds_at(now_s());
-    let since = Time(i64::try_from(since).unwrap_or(i64::MAX).saturating_mul(1_000_000_000));
-    let call = AdminCall::Usage { since, user: args.user.clone() };
-    let lines = match admin(&find::meta(cli)?, call).await? {
-        AdminReply::Usage(lines) => lines,
-        other => return Err(unexpected(&other)),
-    };
+    let lines = bill(&find::meta(cli)?, args.since.seconds_at(now_s()), args.user.clone()).await?;
     if cli.json {
-        let row = |line: &Line| {
-            let user = Some(&line.user).filter(|user| !user.is_empty());
-            serde_json::json!({ "user": user, "path": line.path, "byte_seconds": used_json(line.used) })
-        };
-        return output::json(&lines.iter().map(row).collect::<Vec<_>>());
+        return output::json(&lines.iter().map(line_json).collect::<Vec<_>>());
     }
     if args.csv {
         output::line("user,path,stored_byte_s,cached_device_byte_s,cached_memory_byte_s")?;

@@ -8,7 +8,7 @@ use ebb_cli::{find, output};
 use ebb_client::{ClientError, Owner};
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::roster::{Change, Limits, Right, VolumeStatus};
+use ebb_metaplane_protocol::roster::{Change, Limits, Right, User, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
@@ -84,13 +84,7 @@ async fn list_users(cli: &Cli, meta: &MetaClient) -> Result<(), CliError> {
         other => return Err(unexpected(&other)),
     };
     if cli.json {
-        let rows = users.iter().map(|user| {
-            serde_json::json!({
-                "name": user.name, "admin": user.is_admin, "revoked": user.is_revoked,
-                "logins": user.logins, "job_quota": limit(user.job_limits.bytes),
-            })
-        });
-        return output::json(&rows.collect::<Vec<_>>());
+        return output::json(&users.iter().map(user_json).collect::<Vec<_>>());
     }
     for user in users {
         let mut notes = Vec::new();
@@ -104,7 +98,14 @@ async fn list_users(cli: &Cli, meta: &MetaClient) -> Result<(), CliError> {
     Ok(())
 }
 
-fn limit(most: u64) -> Option<u64> {
+pub(crate) fn user_json(user: &User) -> serde_json::Value {
+    serde_json::json!({
+        "name": user.name, "admin": user.is_admin, "revoked": user.is_revoked,
+        "logins": user.logins, "job_quota": limit(user.job_limits.bytes),
+    })
+}
+
+pub(crate) fn limit(most: u64) -> Option<u64> {
     (most != u64::MAX).then_some(most)
 }
 
@@ -159,21 +160,19 @@ async fn make_directory(cli: &Cli, path: &str) -> Result<(), CliError> {
     .await
 }
 
+pub(crate) fn volume_json(v: &VolumeStatus) -> serde_json::Value {
+    let shares: serde_json::Map<_, _> =
+        v.shares.iter().map(|(user, right)| (user.clone(), serde_json::json!(right))).collect();
+    serde_json::json!({
+        "path": format!("/{}", v.path), "owner": v.owner, "shares": shares,
+        "bytes": v.bytes, "names": v.names, "counted": v.counted,
+        "quota": { "bytes": limit(v.limits.bytes), "names": limit(v.limits.names) },
+    })
+}
+
 fn list_volumes(cli: &Cli, all: &[VolumeStatus]) -> Result<(), CliError> {
     if cli.json {
-        let rows = all.iter().map(|v| {
-            let shares: serde_json::Map<_, _> = v
-                .shares
-                .iter()
-                .map(|(user, right)| (user.clone(), serde_json::json!(right)))
-                .collect();
-            serde_json::json!({
-                "path": format!("/{}", v.path), "owner": v.owner, "shares": shares,
-                "bytes": v.bytes, "names": v.names, "counted": v.counted,
-                "quota": { "bytes": limit(v.limits.bytes), "names": limit(v.limits.names) },
-            })
-        });
-        return output::json(&rows.collect::<Vec<_>>());
+        return output::json(&all.iter().map(volume_json).collect::<Vec<_>>());
     }
     let width = all.iter().map(|v| v.path.chars().count()).max().unwrap_or(0);
     for v in all {

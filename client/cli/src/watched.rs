@@ -38,7 +38,8 @@ pub(crate) fn choose_port(config: &mut ClusterConfig, of_voters: &[u16]) -> Resu
         Ok(_) if address.port() != 0 => {}
         _ => {
             // The cluster's servers don't listen yet, so their ports look free.
-            let taken = [of_voters, &[config.s3_port, config.gateway_port]].concat();
+            let taken =
+                [of_voters, &[config.s3_port, config.gateway_port, config.page_port]].concat();
             let free = crate::up::free_ports(&address.ip().to_string(), taken.len() + 1)?;
             config.metrics_port = free.into_iter().find(|p| !taken.contains(p)).unwrap_or(0);
         }

@@ -35,6 +35,12 @@ pub struct GatewayConfig {
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
+    /// The address of the web page, which `ebb serve gateway` serves, too. `None`: no page.
+    #[serde(default)]
+    pub page: Option<SocketAddr>,
+    /// Host names by which browsers reach the page. Addresses and `localhost` need no entry.
+    #[serde(default)]
+    pub page_hosts: Vec<String>,
     /// The gateway writes this file when it serves: `{"address": "host:port"}`.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
@@ -76,6 +82,8 @@ impl GatewayConfig {
             advertise,
             peer_port,
             metrics: None,
+            page: None,
+            page_hosts: Vec::new(),
             ready_file,
             issuers: Vec::new(),
         }

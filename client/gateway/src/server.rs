@@ -15,7 +15,7 @@ use ebb_client::{Cluster, FileSystem};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_metrics::Monitor;
 use ebb_rpc::{Identity, LeaderClient};
-use ebb_s3::server::port::{self, Port, Replies};
+use ebb_s3::server::port::{self, Answer, Port, Replies};
 use s3s::S3Result;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -130,6 +130,7 @@ pub struct Server {
     gateway: Arc<Gateway>,
     address: SocketAddr,
     monitor: Monitor,
+    certificate: Option<Arc<Certificate>>,
     stop: watch::Sender<bool>,
     tasks: JoinSet<()>,
 }
@@ -158,6 +159,19 @@ async fn advertised(config: &GatewayConfig) -> std::io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip().to_canonical())
 }
 
+/// A port for clients outside of the cluster: with TLS if there is a certificate.
+fn public_port(
+    answer: Answer,
+    connections_max: usize,
+    certificate: Option<Arc<Certificate>>,
+) -> Port {
+    let mut port = Port { answer, connections_max, tls: None };
+    if let Some(certificate) = certificate {
+        port.tls = Some(Box::new(move || certificate.config()));
+    }
+    port
+}
+
 impl Server {
     /// Starts to serve on the current tokio runtime.
     pub async fn start(config: GatewayConfig) -> Result<Self, StartError> {
@@ -170,7 +184,9 @@ impl Server {
             return Err(bad("meta is empty: give the metadata servers, host:port".into()));
         }
         let certificate = match (config.certificate_file.clone(), config.private_key_file.clone()) {
-            (Some(chain), Some(private)) => Some(Certificate::load(chain, private).map_err(bad)?),
+            (Some(chain), Some(private)) => {
+                Some(Arc::new(Certificate::load(chain, private).map_err(bad)?))
+            }
             (None, None) => None,
             _ => {
                 return Err(bad("give both certificate_file and private_key_file, or none".into()));
@@ -192,10 +208,7 @@ impl Server {
         let front = Front::new(Arc::clone(&gateway), config.domain);
         let of_cluster = ebb_rpc::tls::server_config(&gateway.key);
         let answer = replies.count(front.answer(true));
-        let mut for_clients = Port { answer, connections_max: CONNECTIONS_MAX, tls: None };
-        if let Some(certificate) = certificate {
-            for_clients.tls = Some(Box::new(move || certificate.config()));
-        }
+        let for_clients = public_port(answer, CONNECTIONS_MAX, certificate.clone());
         let for_peers = Port {
             answer: front.answer(false),
             connections_max: CONNECTIONS_MAX,
@@ -211,7 +224,21 @@ impl Server {
                 swept.uploads.sweep();
             }
         });
-        Ok(Self { gateway, address, monitor, stop, tasks })
+        Ok(Self { gateway, address, monitor, certificate, stop, tasks })
+    }
+
+    /// Serves one more port with the gateway's certificate. Returns its address.
+    pub fn serve_also(
+        &mut self,
+        address: SocketAddr,
+        connections_max: usize,
+        answer: impl FnOnce(&ClusterKey) -> Answer,
+    ) -> Result<SocketAddr, StartError> {
+        let (listener, address) = listen(address)?;
+        let port =
+            public_port(answer(&self.gateway.key), connections_max, self.certificate.clone());
+        self.tasks.spawn(port::serve(listener, port, self.stop.subscribe()));
+        Ok(address)
     }
 
     /// The address for S3 clients.

@@ -76,6 +76,9 @@ pub enum Control {
     Census(CensusAt),
     /// Asks for the core's counters. Reply [`ControlReply::Stats`].
     Stats,
+    /// Asks how much of a file the core has in the groups that it leads, from this chunk on. Clean
+    /// data of another content doesn't count. Reply [`ControlReply::Held`].
+    Held(InodeId, ContentId, ChunkIndex),
 }
 
 /// One inode of a [`Control::Seal`].
@@ -348,6 +351,8 @@ pub enum ControlReply {
     Census(Census),
     /// Reply to `Stats`.
     Stats(CoreStats),
+    /// Reply to `Held`, and the chunk at which the next request begins; `None`: the file's end.
+    Held(Held, Option<ChunkIndex>),
 }
 
 /// Where a census goes on.

@@ -292,6 +292,12 @@ impl<B: Buffer> Core<B> {
                 let page = self.store.census(at);
                 self.control_reply(owed, &ControlReply::Census(page));
             }
+            Control::Held(inode, content, from) => {
+                let groups = &self.placement;
+                let leads = |at| groups.pg_of(inode, at).is_some_and(|pg| groups.led(pg).is_some());
+                let (file, next) = self.store.held((inode, content), from, leads);
+                self.control_reply(owed, &ControlReply::Held(file, next));
+            }
             Control::Stats => {
                 let stats = self.counters();
                 self.control_reply(owed, &ControlReply::Stats(stats));

@@ -5,9 +5,10 @@
 //! at each unit's end stands for that unit. The expected sum of any set of files is the true one.
 
 use crate::Store;
+use crate::extent::Origin;
 use crate::types::BLOCK;
 use ebb_dataplane_protocol::control::{CENSUS_FILES, Census, CensusAt, Held};
-use ebb_dataplane_protocol::{ChunkIndex, InodeId};
+use ebb_dataplane_protocol::{ChunkIndex, ContentId, InodeId};
 
 /// Chunks after which a page ends with the next file. A page takes about a millisecond.
 const PAGE_CHUNKS: usize = 16_384;
@@ -48,6 +49,28 @@ impl Store {
             files.extend((file.bytes > 0).then(|| sample(file, unit, &mut phase)).flatten());
         }
         Census { files, next: None }
+    }
+
+    /// The blocks of one file in the chunks that `counts` selects, for a page of chunks. Also
+    /// returns where the next page begins.
+    pub fn held(
+        &self,
+        (inode, content): (InodeId, ContentId),
+        from: ChunkIndex,
+        counts: impl Fn(ChunkIndex) -> bool,
+    ) -> (Held, Option<ChunkIndex>) {
+        let mut file = Held { inode, bytes: 0, dirty_bytes: 0 };
+        let mut chunks = self.index.chunks.range((inode, from)..).take_while(|c| c.0.0 == inode);
+        for (_, chunk) in chunks.by_ref().take(PAGE_CHUNKS).filter(|c| counts(c.0.1)) {
+            for extent in &chunk.extents.0 {
+                let bytes = u64::from(extent.blocks()) * BLOCK as u64;
+                let is_dirty = extent.origin.is_dirty();
+                file.bytes +=
+                    bytes * u64::from(is_dirty || extent.origin == Origin::Clean(content));
+                file.dirty_bytes += bytes * u64::from(is_dirty);
+            }
+        }
+        (file, chunks.next().map(|(key, _)| key.1))
     }
 }
 

@@ -39,7 +39,7 @@ impl Machine {
                 Ok(QueryReply::Page { entries, end })
             }
             Query::Lend(_) => Ok(QueryReply::Lent(None)),
-            Query::Locked(..) | Query::Closing(_) | Query::Rights(_) => {
+            Query::Locked(..) | Query::Closing(_) | Query::Rights(_) | Query::Held(_) => {
                 Err(FsError::Invalid("this query needs a session".into()))
             }
             Query::IsThrough(inode) => {

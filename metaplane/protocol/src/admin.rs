@@ -4,6 +4,7 @@ use crate::attr::Time;
 use crate::bill::Line;
 use crate::check::{CheckProgress, Repair, Strays};
 use crate::dump::{DumpPage, LoadStep, Record};
+use crate::history::History;
 use crate::job::JobTotals;
 use crate::placement::{members_of, spread};
 use crate::roster::{Change, User, VolumeStatus};
@@ -171,6 +172,8 @@ pub enum AdminCall {
         /// Root of the subtree.
         inode: InodeId,
     },
+    /// The last hour, as far as this leader has seen it. Reply [`AdminReply::History`].
+    History,
 }
 
 impl AdminCall {
@@ -613,4 +616,6 @@ pub enum AdminReply {
         /// after another, it may have missed files that moved.
         renames: u64,
     },
+    /// The last hour.
+    History(History),
 }

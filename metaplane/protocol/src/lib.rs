@@ -15,6 +15,7 @@ pub mod command;
 pub mod dump;
 pub mod error;
 pub mod flush;
+pub mod history;
 #[cfg(feature = "testing")]
 pub mod hostile;
 pub mod job;

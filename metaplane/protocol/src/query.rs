@@ -87,6 +87,9 @@ pub enum Query {
     /// ([`Claims::text`](ebb_dataplane_protocol::token::Claims::text)). `Denied` if it was revoked
     /// or has ended. Reply [`QueryReply::Rights`].
     Rights(Option<String>),
+    /// Where a file's data is. Asks data nodes, but starts none, and sends nothing to S3. Reply
+    /// [`QueryReply::Held`].
+    Held(InodeId),
 }
 
 /// How much of a [`DirEntry`] is certain. S3's listing shows only an object's size and time; the
@@ -159,6 +162,8 @@ pub enum QueryReply {
     Jobs(Vec<JobInfo>),
     /// What a token allows.
     Rights(Rights),
+    /// Attributes, and the bytes of the file that data nodes have. `None`: a node doesn't answer.
+    Held(Attr, Option<u64>),
 }
 
 /// A file that is open for reading without a handle.

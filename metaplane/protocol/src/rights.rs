@@ -261,6 +261,7 @@ impl Query {
             | Self::Closing(inode)
             | Self::Xattrs(inode)
             | Self::IsThrough(inode)
+            | Self::Held(inode)
             | Self::Lend(inode) => Some(Need::Inode(*inode, Right::Read)),
             Self::Rights(Some(_)) => Some(Need::Operator("the rights of another token")),
             // The leader answers these with the token's part only.
@@ -285,6 +286,7 @@ impl AdminCall {
             | Self::Token(_)
             | Self::Revert
             | Self::Status
+            | Self::History
             | Self::SetDesired { .. }
             | Self::Size(_)
             | Self::Resize { .. }

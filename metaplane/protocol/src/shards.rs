@@ -163,6 +163,7 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
             | Query::Closing(inode)
             | Query::Xattrs(inode)
             | Query::IsThrough(inode)
+            | Query::Held(inode)
             | Query::Lend(inode) => of_inode(*inode, count),
             Query::Jobs => of_name(RESERVED, count),
             Query::Map { .. } | Query::StatFs | Query::Rights(_) => 0,

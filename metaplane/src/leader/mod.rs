@@ -6,6 +6,7 @@
 
 mod bill;
 pub(crate) mod group_moves;
+mod history;
 pub(crate) mod lent;
 pub(crate) mod planner;
 pub(crate) mod sessions;
@@ -130,6 +131,7 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
         // Work that exists once in a cluster.
         task!(run_balance);
         task!(run_sessions);
+        task!(run_history);
         task!(run_roster_store);
         task!(run_lost_rights);
         task!(run_shutdown_lease);

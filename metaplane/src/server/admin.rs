@@ -97,12 +97,17 @@ impl Service {
         let done = |_| AdminReply::Done;
         match call {
             AdminCall::Status => Ok(AdminReply::Status(Box::new(self.status().await?))),
+            AdminCall::History => Ok(AdminReply::History(self.history_now())),
             AdminCall::SetDesired { nodes } => {
                 self.check_copies(nodes).await?;
-                if self.counts_now()?.sizing.is_some() {
+                let before = self.counts_now()?;
+                let reason = self.why_set(&before, nodes)?;
+                if before.sizing.is_some() {
                     self.submit_internal(Command::SetSizing(None)).await?;
                 }
-                self.submit_internal(Command::SetDesired(nodes)).await.map(done)
+                self.submit_internal(Command::SetDesired(nodes)).await?;
+                self.decided(before.desired_nodes, nodes, reason, false);
+                Ok(AdminReply::Done)
             }
             AdminCall::Size(sizing) => {
                 let top = Sizing::NODES_MAX;
@@ -120,6 +125,9 @@ impl Service {
                 let is_dry = counts.sizing.is_none_or(|sizing| sizing.dry_run);
                 if nodes != counts.desired_nodes && !is_dry {
                     self.submit_internal(Command::Resize(nodes)).await?;
+                }
+                if counts.sizing.is_some() {
+                    self.decided(counts.desired_nodes, nodes, &reason, is_dry);
                 }
                 *self.resized.lock().unwrap_or_else(PoisonError::into_inner) = reason;
                 Ok(AdminReply::Done)
@@ -563,6 +571,7 @@ impl Service {
 
     pub(super) async fn warm(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         self.objects.list_below(root).await?;
+        self.wake_nodes().await?;
         let (mut walk, _) = self.voter.peek(|_, r| r.dirty_walk(root)).map_err(fs_error)??;
         let mut inodes = vec![root];
         loop {
@@ -582,6 +591,26 @@ impl Service {
                 .await
                 .map_err(fs_error)??;
         }
+    }
+
+    /// Asks for nodes if some group has none, as a read does. Then waits until all of them have
+    /// their groups: a group that moves leaves its clean data behind.
+    async fn wake_nodes(&self) -> FsResult<()> {
+        self.nodes.wake_wanted.store(true, Ordering::Release);
+        if !self.nodes.is_wake_wanted(&self.map()?) {
+            return Ok(());
+        }
+        let begun = Instant::now();
+        while begun.elapsed() < WARM_TIMEOUT {
+            let s = Box::pin(self.status()).await?;
+            let active = s.map.nodes.iter().filter(|n| n.state == NodeState::Active).count();
+            let are_there = !s.wake_wanted && active >= s.desired_nodes as usize;
+            if are_there && s.moves.is_empty() && s.misplaced() == 0 {
+                break;
+            }
+            tokio::time::sleep(PAUSE_MIN).await;
+        }
+        Ok(())
     }
 
     async fn warm_file(&self, inode: InodeId) -> FsResult<()> {

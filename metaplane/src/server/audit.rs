@@ -57,7 +57,7 @@ fn is_routine(call: &AdminCall) -> bool {
     use AdminCall::*;
     matches!(call, Status | Voters | Shards | Users | Volumes | Usage { .. } | Store { .. })
         || matches!(call, Resize { .. } | Warn(_) | SetNodeState { .. } | MovePg { .. })
-        || matches!(call, Check(Some(_)) | Dump(Some(_)) | Strays | StoreLost { .. })
+        || matches!(call, Check(Some(_)) | Dump(Some(_)) | Strays | StoreLost { .. } | History)
 }
 
 /// Whether an error says that the token may not do this.

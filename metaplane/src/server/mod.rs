@@ -10,6 +10,7 @@ pub(crate) mod admin;
 mod audit;
 pub(crate) mod check;
 pub(crate) mod dump;
+mod held;
 pub(crate) mod lock_waits;
 mod mutate;
 pub(crate) mod names;

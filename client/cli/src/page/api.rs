@@ -1,0 +1,94 @@
+//! The requests below `/api/`. Their arguments are in the query; no request has a body.
+
+use super::callers::Caller;
+use super::{Refusal, StatusCode};
+use crate::cluster_commands::{Said, dead_controller_of};
+use crate::usage;
+use crate::user_commands::now_s;
+use crate::watch::{Action, File, PAGE_FILES};
+use ebb_controller::Layout;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::admin::Sizing;
+use hyper::Method;
+use serde::Serialize;
+
+/// The bill is that of this time, as in `ebb usage`.
+const BILL_S: u64 = 30 * 86_400;
+
+fn bad(why: impl Into<String>) -> Refusal {
+    Refusal(StatusCode::BAD_REQUEST, why.into())
+}
+
+fn json(value: &impl Serialize) -> Result<String, Refusal> {
+    serde_json::to_string(value)
+        .map_err(|e| Refusal(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
+}
+
+/// Returns the JSON of the reply.
+pub(super) async fn answer(
+    caller: &Caller,
+    layout: Option<&Layout>,
+    method: &Method,
+    name: &str,
+    query: &str,
+) -> Result<String, Refusal> {
+    let argument = |wanted: &str| {
+        let mut all = form_urlencoded::parse(query.as_bytes());
+        all.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned())
+    };
+    let path = || argument("path").ok_or_else(|| bad("give path=/DIRECTORY"));
+    let acts = matches!(name, "flush" | "warm" | "evict" | "scale");
+    let wanted = if acts { Method::POST } else { Method::GET };
+    if *method != wanted {
+        return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, format!("use {wanted}")));
+    }
+    if acts && !caller.may_act {
+        return Err(Refusal(StatusCode::FORBIDDEN, "this link may only read".into()));
+    }
+    let watcher = &caller.watcher;
+    let outcome = match name {
+        "top" => {
+            let after = argument("after_ms").map_or(Ok(0), |ms| ms.parse::<u64>());
+            let after = after.map_err(|_| bad("after_ms is a time in ms since 1970"))?;
+            let mut overview = watcher.overview().await?;
+            if let Some(cluster) = &mut overview.cluster {
+                cluster.safety.warn(layout.and_then(dead_controller_of));
+                cluster.points.retain(|point| point.at_ms > after);
+                cluster.decisions.retain(|decision| decision.at_ms > after);
+            }
+            return json(&overview);
+        }
+        "status" => return json(&Said::ask(&watcher.meta).await?),
+        "usage" => {
+            let lines = usage::bill(&watcher.meta, now_s().saturating_sub(BILL_S), None).await?;
+            return json(&lines.iter().map(usage::line_json).collect::<Vec<_>>());
+        }
+        "ls" => {
+            let files = watcher.list(&path()?, &argument("after").unwrap_or_default()).await?;
+            return json(&files.iter().map(File::json).collect::<Vec<_>>());
+        }
+        "files" => {
+            let ids = argument("ids").unwrap_or_default();
+            let ids = ids.split(',').map(|id| Some((String::new(), InodeId(id.parse().ok()?))));
+            let ids = ids.collect::<Option<Vec<_>>>().filter(|ids| ids.len() <= PAGE_FILES);
+            let ids = ids.ok_or_else(|| bad(format!("give ids=1,2,3: at most {PAGE_FILES}")))?;
+            let files = watcher.files(ids).await?;
+            return json(&files.iter().map(|f| f.as_ref().map(File::json)).collect::<Vec<_>>());
+        }
+        "flush" => watcher.act(Action::Flush, &path()?).await?,
+        "warm" => watcher.act(Action::Warm, &path()?).await?,
+        "evict" => watcher.act(Action::Evict, &path()?).await?,
+        "scale" => {
+            let nodes = match argument("nodes").unwrap_or_default().as_str() {
+                "auto" => None,
+                text => {
+                    let nodes = text.parse().ok().filter(|nodes| *nodes <= Sizing::NODES_MAX);
+                    Some(nodes.ok_or_else(|| bad("give a whole number of nodes, or auto"))?)
+                }
+            };
+            watcher.scale(nodes).await?
+        }
+        _ => return Err(Refusal(StatusCode::NOT_FOUND, "there is no such request".into())),
+    };
+    json(&serde_json::json!({ "outcome": outcome }))
+}

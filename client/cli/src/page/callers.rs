@@ -1,0 +1,123 @@
+//! Finds the caller of a request from its token, and keeps the connections to the leader (R130).
+//!
+//! The page checks a token's secret itself, so a stranger causes no call. What the token may do is
+//! left to the leader.
+
+use super::link::is_page_token;
+use super::{Refusal, StatusCode};
+use crate::user_commands::now_s;
+use crate::watch::Watcher;
+use ebb_cli::exit::DENIED;
+use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
+use ebb_rpc::{Identity, MetaClient};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Requests of one user in progress.
+const REQUESTS_MAX: usize = 32;
+/// Tokens of one user that keep a connection to the leader.
+const TOKENS_MAX: usize = 4;
+/// A user's connections are closed after this time without a request.
+const IDLE: Duration = Duration::from_secs(60);
+
+/// What the page keeps for a user.
+struct User {
+    requests: Arc<Semaphore>,
+    /// The last used one is at the end.
+    clients: Vec<(Claims, MetaClient)>,
+    used: Instant,
+}
+
+pub(super) struct Callers {
+    key: ClusterKey,
+    /// Has the cluster key. It connects at its first call.
+    operator: MetaClient,
+    /// By name and epoch, so that a revoked token takes nothing from its user's next one.
+    users: Mutex<HashMap<(String, u64), User>>,
+}
+
+pub(super) struct Caller {
+    pub(super) watcher: Watcher,
+    /// False for a page token that was narrowed to reading. The leader checks all other tokens.
+    pub(super) may_act: bool,
+    pub(super) _turn: OwnedSemaphorePermit,
+}
+
+fn unauthorized(why: impl Into<String>) -> Refusal {
+    Refusal(StatusCode::UNAUTHORIZED, why.into())
+}
+
+impl Callers {
+    pub(super) fn new(key: ClusterKey, meta: Vec<String>) -> Self {
+        let operator = MetaClient::new(meta, Identity::new(key.clone(), Role::Controller));
+        Self { key, operator, users: Mutex::default() }
+    }
+
+    /// The token of a header `Authorization`, if this cluster has made it and it has not ended.
+    fn token(&self, header: Option<&str>) -> Result<Token, Refusal> {
+        let text = header.and_then(|header| header.strip_prefix("Bearer "));
+        let text = text
+            .ok_or_else(|| unauthorized("this needs a token: `ebb page` prints a link with one"))?;
+        let token = Token::of_text(text).map_err(|e| unauthorized(e.to_string()))?;
+        // Compares MACs of both secrets, in constant time.
+        let mac = self.key.sign(&[b"ebb-page", &token.claims().secret(&self.key)]);
+        if !self.key.verify(&[b"ebb-page", &token.secret()], &mac) {
+            return Err(unauthorized("the token is not one of this cluster"));
+        }
+        if token.claims().until() <= now_s() {
+            return Err(unauthorized("the token has ended: `ebb page` prints a new link"));
+        }
+        Ok(token)
+    }
+
+    /// A turn of the token's user, and the client for the token.
+    fn seat(&self, token: &Token) -> Result<(OwnedSemaphorePermit, MetaClient), Refusal> {
+        let claims = token.claims();
+        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        users.retain(|_, user| user.used.elapsed() < IDLE || Arc::strong_count(&user.requests) > 1);
+        let user = users.entry((claims.user.clone(), claims.epoch)).or_insert_with(|| User {
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            clients: Vec::new(),
+            used: Instant::now(),
+        });
+        user.used = Instant::now();
+        let turn = Arc::clone(&user.requests).try_acquire_owned().map_err(|_| {
+            Refusal(StatusCode::TOO_MANY_REQUESTS, "too many of your requests wait".into())
+        })?;
+        if is_page_token(claims) {
+            return Ok((turn, self.operator.clone()));
+        }
+        let client = match user.clients.iter().position(|(known, _)| known == claims) {
+            Some(at) => user.clients.remove(at).1,
+            None => {
+                // A holder can put any server key into a token's text.
+                let server = ebb_rpc::tls::public_key(&self.key);
+                let token = Token::of_parts(claims.clone(), token.secret(), server);
+                MetaClient::new(self.operator.known_addresses(), Identity::new(token, Role::Client))
+            }
+        };
+        user.clients.push((claims.clone(), client.clone()));
+        user.clients.drain(..user.clients.len().saturating_sub(TOKENS_MAX));
+        Ok((turn, client))
+    }
+
+    /// The caller with this header `Authorization`.
+    pub(super) async fn of(&self, header: Option<&str>) -> Result<Caller, Refusal> {
+        let token = self.token(header)?;
+        let claims = token.claims();
+        let user = Some(claims.user.as_str()).filter(|_| !is_page_token(claims));
+        if user.is_none() && claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))) {
+            return Err(unauthorized("an operator's link can't be narrowed to volumes"));
+        }
+        let (_turn, meta) = self.seat(&token)?;
+        let watcher = Watcher::new(meta, user).await.map_err(|e| match e.code() {
+            DENIED => unauthorized(e.to_string()),
+            _ => e.into(),
+        })?;
+        let may_act = user.is_some() || !claims.caveats.contains(&Caveat::ReadOnly);
+        Ok(Caller { watcher, may_act, _turn })
+    }
+}

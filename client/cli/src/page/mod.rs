@@ -1,0 +1,164 @@
+//! The cluster's web page (docs/WATCH.md). The gateway's process serves it.
+//!
+//! The page has a port of its own, so it never shares an origin with objects that users upload. It
+//! shows names and sizes, and never a file's data. Its own files are the same for all, and need no
+//! token. Each request below `/api/` has one in a header, which no other site can make a browser
+//! send: there are no cookies (R130).
+
+mod api;
+mod callers;
+pub(crate) mod link;
+
+use callers::Callers;
+use ebb_cli::exit::{CliError, DENIED};
+use ebb_controller::Layout;
+use ebb_gateway::{GatewayConfig, Server, StartError};
+use ebb_s3::server::access::OnProof;
+use ebb_s3::server::port::Answer;
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::http::uri::Authority;
+use hyper::{Method, StatusCode};
+use s3s::{Body, HttpResponse};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+/// Connections of browsers.
+const CONNECTIONS_MAX: usize = 256;
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+/// The page's files: path, type and text.
+const FILES: [(&str, &str, &str); 7] = [
+    ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
+    ("/page.css", "text/css; charset=utf-8", include_str!("assets/page.css")),
+    ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
+    ("/page.js", SCRIPT, include_str!("assets/page.js")),
+    ("/base.js", SCRIPT, include_str!("assets/base.js")),
+    ("/tide.js", SCRIPT, include_str!("assets/tide.js")),
+    ("/files.js", SCRIPT, include_str!("assets/files.js")),
+];
+
+/// The headers of each reply. With Trusted Types a browser refuses to parse any text as HTML.
+const HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+         require-trusted-types-for 'script'; trusted-types 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("x-frame-options", "DENY"),
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+/// Why a request gets no answer, for people.
+struct Refusal(StatusCode, String);
+
+impl From<CliError> for Refusal {
+    fn from(e: CliError) -> Self {
+        let status = match e.code() {
+            2 => StatusCode::BAD_REQUEST,
+            3 => StatusCode::SERVICE_UNAVAILABLE,
+            4 => StatusCode::BAD_GATEWAY,
+            DENIED => StatusCode::FORBIDDEN,
+            _ => StatusCode::UNPROCESSABLE_ENTITY,
+        };
+        Self(status, e.to_string())
+    }
+}
+
+/// Refuses requests that another site may have caused. A site can point its own name at this
+/// address (DNS rebinding), so a name must be in `hosts`. It can't do that with an address.
+fn check_site(headers: &HeaderMap, hosts: &[String], is_api: bool) -> Result<(), Refusal> {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let host = text("host").unwrap_or_default();
+    let is_ours = |authority: Authority| {
+        let name = authority.host();
+        name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok()
+            || name.eq_ignore_ascii_case("localhost")
+            || hosts.iter().any(|known| name.eq_ignore_ascii_case(known))
+    };
+    if host.contains('@') || !host.parse().is_ok_and(is_ours) {
+        let why = "the page is not served under this host name: add it to the setting page_hosts";
+        return Err(Refusal(StatusCode::FORBIDDEN, why.into()));
+    }
+    let is_foreign = |origin: &str| origin.split_once("://").is_none_or(|(_, rest)| rest != host);
+    // A link on another site may lead to the page itself.
+    let site = text("sec-fetch-site").filter(|_| is_api);
+    if text("origin").is_some_and(is_foreign)
+        || !matches!(site, None | Some("same-origin" | "none"))
+    {
+        return Err(Refusal(StatusCode::FORBIDDEN, "requests of other sites are refused".into()));
+    }
+    Ok(())
+}
+
+struct Page {
+    callers: Callers,
+    hosts: Vec<String>,
+    /// The directory of `ebb up`, if its controller has started this gateway.
+    layout: Option<Layout>,
+}
+
+impl Page {
+    /// The type and the body of the reply.
+    async fn answer(&self, request: &Parts) -> Result<(&'static str, String), Refusal> {
+        let path = request.uri.path();
+        let name = path.strip_prefix("/api/");
+        check_site(&request.headers, &self.hosts, name.is_some())?;
+        let Some(name) = name else {
+            let file = FILES.iter().find(|file| file.0 == path);
+            let file = file.filter(|_| matches!(request.method, Method::GET | Method::HEAD));
+            let missing = || Refusal(StatusCode::NOT_FOUND, "the page is at /".into());
+            return file.map(|(_, kind, text)| (*kind, (*text).to_owned())).ok_or_else(missing);
+        };
+        let token = request.headers.get(header::AUTHORIZATION).and_then(|v| v.to_str().ok());
+        let caller = self.callers.of(token).await?;
+        if let Some(OnProof(proved)) = request.extensions.get() {
+            proved();
+        }
+        let query = request.uri.query().unwrap_or_default();
+        let answer = api::answer(&caller, self.layout.as_ref(), &request.method, name, query);
+        Ok(("application/json", answer.await?))
+    }
+
+    async fn reply(&self, request: Parts) -> HttpResponse {
+        let (status, (kind, text)) = match self.answer(&request).await {
+            Ok(answer) => (StatusCode::OK, answer),
+            Err(Refusal(status, why)) => {
+                (status, ("application/json", serde_json::json!({ "error": why }).to_string()))
+            }
+        };
+        let mut reply = HttpResponse::new(Body::from(text));
+        *reply.status_mut() = status;
+        let scheme = (status == StatusCode::UNAUTHORIZED).then_some(("www-authenticate", "Bearer"));
+        for (name, value) in HEADERS.into_iter().chain([("content-type", kind)]).chain(scheme) {
+            reply
+                .headers_mut()
+                .insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+        }
+        reply
+    }
+}
+
+/// Serves the page beside a gateway, if its configuration has one. Returns the page's address.
+pub(crate) fn start(
+    server: &mut Server,
+    config: GatewayConfig,
+) -> Result<Option<SocketAddr>, StartError> {
+    let Some(address) = config.page else { return Ok(None) };
+    let address = server.serve_also(address, CONNECTIONS_MAX, |key| -> Answer {
+        let callers = Callers::new(key.clone(), config.meta);
+        let dir = config.ready_file.as_ref().and_then(|file| file.ancestors().nth(2));
+        let layout = dir.map(Layout::new).filter(Layout::exists);
+        let page = Arc::new(Page { callers, hosts: config.page_hosts, layout });
+        Box::new(move |request| {
+            let page = Arc::clone(&page);
+            Box::pin(async move { Ok(page.reply(request.into_parts().0).await) })
+        })
+    })?;
+    tracing::info!(%address, "serving the page");
+    Ok(Some(address))
+}

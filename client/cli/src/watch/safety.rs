@@ -1,0 +1,130 @@
+//! Answers "is my data safe?" from the status, in one sentence. No I/O.
+
+use super::count;
+use ebb_cli::output;
+use ebb_metaplane_protocol::ClusterStatus;
+use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
+use serde::Serialize;
+
+/// A voter that was not heard for this time causes a warning.
+const VOTER_SILENT_MS: u64 = 3_000;
+/// S3 errors that are shown; the newest ones.
+const ERRORS_MAX: usize = 3;
+/// Older errors of S3 are not shown.
+const ERROR_AGE_MAX_MS: u64 = 3_600_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Level {
+    /// S3 has everything.
+    Safe,
+    /// Some data is on its way to S3, as it should be.
+    Flushing,
+    /// Something needs a person, but no data depends on it.
+    Warning,
+    /// Data is lost, or can't get to S3.
+    Danger,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct S3Error {
+    pub(crate) server: String,
+    pub(crate) error: String,
+    pub(crate) age_ms: u64,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Safety {
+    pub(crate) level: Level,
+    pub(crate) headline: String,
+    pub(crate) detail: String,
+    /// On all nodes, with all copies, and with the files of jobs.
+    pub(crate) dirty_bytes: u64,
+    pub(crate) dirty_inodes: u64,
+    pub(crate) dirty_oldest_ms: u64,
+    pub(crate) s3_failing: bool,
+    pub(crate) s3_errors: Vec<S3Error>,
+    pub(crate) warnings: Vec<String>,
+    /// Warnings that no person can end: features that the S3 server lacks.
+    pub(crate) notes: Vec<String>,
+}
+
+fn verdict(s: &ClusterStatus, dirty_bytes: u64) -> (Level, String, String) {
+    let changes = s.dirty_inodes.max(s.pending_keys);
+    let is_stuck = s.s3_failing || s.unstored.is_refused || !s.unstored.overdue.is_empty();
+    let cores = || s.nodes.iter().flat_map(|node| &node.cores);
+    let say = |level, headline: &str, detail: &str| (level, headline.into(), detail.into());
+    if s.lost_files > 0 || cores().any(|core| core.damaged_blocks > 0) {
+        say(Level::Danger, "Some data is lost", "The warnings say which, and what to do.")
+    } else if let Some(away) = s.cut_off.iter().find(|cut| !cut.waiting.is_empty()) {
+        let headline = format!("Node {} is away, with data that S3 may lack", away.node);
+        say(Level::Danger, &headline, "Its files wait until the node is back.")
+    } else if is_stuck && changes > 0 {
+        let detail = "They stay on the disks of the nodes, and the cluster keeps trying.";
+        say(Level::Danger, "Your changes don't reach S3", detail)
+    } else if is_stuck {
+        let detail = "Cached files can be read. New writes wait on the nodes.";
+        say(Level::Warning, "S3 fails, but it has all your data", detail)
+    } else if changes > 0 {
+        let are = if changes == 1 { "is on its" } else { "are on their" };
+        let headline = format!("{} {are} way to S3", count(changes, "change"));
+        say(Level::Flushing, &headline, "Until then, synced data is on the disks of the nodes.")
+    } else if s.jobs.jobs > 0 && dirty_bytes > 0 {
+        let bytes = output::bytes(dirty_bytes);
+        let detail = format!("Apart from the files of jobs ({bytes}), which end with their job.");
+        say(Level::Safe, "Everything is in S3", &detail)
+    } else if s.read_only {
+        say(Level::Safe, "Everything is in S3", "This cluster only reads the bucket.")
+    } else {
+        say(Level::Safe, "Everything is in S3", "The nodes hold only copies.")
+    }
+}
+
+impl Safety {
+    /// Adds warnings.
+    pub(crate) fn warn(&mut self, warnings: impl IntoIterator<Item = String>) {
+        for warning in warnings {
+            self.warnings.push(warning);
+            self.level = self.level.max(Level::Warning);
+        }
+    }
+
+    pub(crate) fn of(s: &ClusterStatus, voters: &[VoterStatus]) -> Self {
+        let dirty_bytes = s.nodes.iter().flat_map(|n| &n.cores).map(|c| c.dirty_bytes).sum();
+        let (level, headline, detail) = verdict(s, dirty_bytes);
+        let is_lasting = |text: &String| text.starts_with("the S3 server lacks");
+        let (notes, mut warnings): (Vec<_>, Vec<_>) =
+            s.warnings.iter().cloned().partition(is_lasting);
+        let is_silent = |v: &&VoterStatus| {
+            v.role != VoterRole::Leader && v.heard_ms.is_none_or(|ms| ms > VOTER_SILENT_MS)
+        };
+        warnings.extend(voters.iter().filter(is_silent).map(
+            |VoterStatus { id, address, .. }| {
+                format!("metadata server {id} at {address} doesn't answer: see `ebb meta list`")
+            },
+        ));
+        warnings.extend(s.shutting_down.then(|| "the cluster is shutting down".into()));
+        let of_nodes = s.nodes.iter().map(|n| (format!("node {}", n.node), &n.s3_error));
+        let errors = of_nodes.chain([("metadata server".into(), &s.s3_error)]);
+        let mut s3_errors: Vec<S3Error> = errors
+            .filter_map(|(server, last)| {
+                last.clone().map(|(error, age_ms)| S3Error { server, error, age_ms })
+            })
+            .filter(|error| error.age_ms < ERROR_AGE_MAX_MS)
+            .collect();
+        s3_errors.sort_by_key(|error| error.age_ms);
+        s3_errors.truncate(ERRORS_MAX);
+        Self {
+            level: if warnings.is_empty() { level } else { level.max(Level::Warning) },
+            headline,
+            detail,
+            dirty_bytes,
+            dirty_inodes: s.dirty_inodes,
+            dirty_oldest_ms: s.dirty_oldest_ms,
+            s3_failing: s.s3_failing,
+            s3_errors,
+            warnings,
+            notes,
+        }
+    }
+}

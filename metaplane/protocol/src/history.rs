@@ -1,0 +1,145 @@
+//! The last hour of a cluster: its load, nodes and dirty data, and each decision about its size.
+//! No I/O.
+//!
+//! The leader keeps it in memory, for the page and for `ebb top`. Samples have running totals, so
+//! old ones are thinned out without a loss of bytes or requests.
+
+use crate::admin::Totals;
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Time between two samples.
+pub const SAMPLE_MS: u64 = 2_000;
+/// Older samples and decisions are forgotten.
+pub const KEPT_MS: u64 = 3_600_000;
+/// Samples of this age are thinned out, to one in [`THIN_MS`].
+const FINE_MS: u64 = 300_000;
+const THIN_MS: u64 = 10_000;
+/// More samples than an hour has, unless the clock is wrong.
+const SAMPLES_MAX: usize = 600;
+/// With more decisions in an hour, the oldest are forgotten.
+const DECISIONS_MAX: usize = 256;
+/// A longer reason is cut.
+const REASON_CHARS_MAX: usize = 200;
+
+/// The cluster at one moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Sample {
+    /// When, in ms since 1970.
+    pub at_ms: u64,
+    /// Data nodes that serve, or still drain.
+    pub nodes: u32,
+    /// The most dirty bytes since the sample before.
+    pub dirty_bytes: u64,
+    /// S3 failed at some time since the sample before.
+    pub s3_failing: bool,
+    /// They begin at 0 with each leadership.
+    pub totals: Totals,
+}
+
+/// A change of the wanted number of data nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+pub struct Decision {
+    /// When, in ms since 1970.
+    pub at_ms: u64,
+    /// The number before.
+    pub from: u32,
+    /// The new number.
+    pub to: u32,
+    /// Why, for people.
+    pub reason: String,
+    /// The controller only said what it would do.
+    pub dry_run: bool,
+}
+
+/// Samples and decisions, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct History {
+    /// The time of the reply, by the same clock.
+    pub now_ms: u64,
+    /// The samples.
+    pub samples: Vec<Sample>,
+    /// The decisions.
+    pub decisions: Vec<Decision>,
+}
+
+impl History {
+    /// Adds a sample, and forgets what is old.
+    pub fn sample(&mut self, sample: Sample) {
+        let age = |at_ms: u64| sample.at_ms.saturating_sub(at_ms);
+        self.decisions.retain(|decision| age(decision.at_ms) <= KEPT_MS);
+        self.samples.retain(|old| old.at_ms < sample.at_ms && age(old.at_ms) <= KEPT_MS);
+        self.samples.dedup_by(|later, earlier| {
+            let is_merged =
+                age(later.at_ms) > FINE_MS && later.at_ms / THIN_MS == earlier.at_ms / THIN_MS;
+            if is_merged {
+                let dirty_bytes = later.dirty_bytes.max(earlier.dirty_bytes);
+                let s3_failing = later.s3_failing || earlier.s3_failing;
+                *earlier = Sample { dirty_bytes, s3_failing, ..*later };
+            }
+            is_merged
+        });
+        self.samples.push(sample);
+        self.samples.drain(..self.samples.len().saturating_sub(SAMPLES_MAX));
+    }
+
+    /// Adds a decision, unless it changes nothing, or a dry run repeats its last one.
+    pub fn decide(&mut self, mut decision: Decision) {
+        let repeats = |last: &Decision| last.dry_run && decision.dry_run && last.to == decision.to;
+        if decision.from == decision.to || self.decisions.last().is_some_and(repeats) {
+            return;
+        }
+        decision.reason = decision.reason.chars().take(REASON_CHARS_MAX).collect();
+        self.decisions.push(decision);
+        self.decisions.drain(..self.decisions.len().saturating_sub(DECISIONS_MAX));
+    }
+
+    /// How much a total has grown over all samples.
+    pub fn growth(&self, total: impl Fn(&Totals) -> u64) -> u64 {
+        let pairs = self.samples.iter().zip(self.samples.iter().skip(1));
+        pairs.map(|(a, b)| total(&b.totals).saturating_sub(total(&a.totals))).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decision(at_ms: u64, to: u32, dry_run: bool) -> Decision {
+        Decision { at_ms, from: 1, to, reason: "x".repeat(999), dry_run }
+    }
+
+    #[test]
+    fn an_hour_is_kept_with_all_its_bytes_and_its_peak() {
+        let mut history = History::default();
+        history.decide(decision(0, 2, false));
+        for step in 0..2 * KEPT_MS / SAMPLE_MS {
+            let totals = Totals { read_bytes: step * SAMPLE_MS, ..Totals::default() };
+            let dirty_bytes = u64::from(step == 2_002);
+            history.sample(Sample {
+                at_ms: step * SAMPLE_MS,
+                dirty_bytes,
+                totals,
+                ..Sample::default()
+            });
+        }
+        let samples = &history.samples;
+        assert!(samples.len() < SAMPLES_MAX, "{}", samples.len());
+        let span_ms = samples[samples.len() - 1].at_ms - samples[0].at_ms;
+        assert!((KEPT_MS - THIN_MS..=KEPT_MS).contains(&span_ms), "{span_ms}");
+        assert_eq!(history.growth(|totals| totals.read_bytes), span_ms);
+        assert_eq!(samples.iter().map(|sample| sample.dirty_bytes).sum::<u64>(), 1);
+        assert_eq!(history.decisions, []);
+    }
+
+    #[test]
+    fn decisions_are_bounded_and_a_dry_run_is_not_repeated() {
+        let mut history = History::default();
+        for to in [1, 3, 3, 3, 4] {
+            history.decide(decision(0, to, true));
+        }
+        assert_eq!(history.decisions.iter().map(|d| d.to).collect::<Vec<_>>(), [3, 4]);
+        (0..999).for_each(|at_ms| history.decide(decision(at_ms, 2, false)));
+        assert_eq!(history.decisions.len(), DECISIONS_MAX);
+        assert!(history.decisions.iter().all(|d| d.reason.len() == REASON_CHARS_MAX));
+    }
+}

@@ -1,0 +1,64 @@
+//! Fills the history of the last hour: samples of the status, and decisions about the size.
+
+use crate::base::Stop;
+use crate::service::Service;
+use ebb_dataplane_protocol::{NodeInfo, NodeState};
+use ebb_metaplane_protocol::FsResult;
+use ebb_metaplane_protocol::history::{Decision, History, SAMPLE_MS, Sample};
+use ebb_namespace::MachineCounts;
+use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
+
+fn now_ms() -> u64 {
+    (ebb_voter::raft::clock::now().0 / 1_000_000).max(0) as u64
+}
+
+impl Service {
+    fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn history_now(&self) -> History {
+        History { now_ms: now_ms(), ..self.history().clone() }
+    }
+
+    /// The leader's loop.
+    pub(crate) async fn run_history(&self, stop: Stop) {
+        loop {
+            if let Ok(status) = Box::pin(self.status()).await {
+                let serves = |node: &&NodeInfo| {
+                    matches!(node.state, NodeState::Active | NodeState::Draining)
+                        && !status.map.is_in_memory(node.id)
+                        && status.cut_off.iter().all(|cut| cut.node != node.id)
+                };
+                self.history().sample(Sample {
+                    at_ms: now_ms(),
+                    nodes: status.map.nodes.iter().filter(serves).count() as u32,
+                    dirty_bytes: self.nodes.liveness.dirty_bytes(),
+                    s3_failing: status.s3_failing,
+                    totals: status.totals,
+                });
+            }
+            if stop.sleep(Duration::from_millis(SAMPLE_MS)).await {
+                return;
+            }
+        }
+    }
+
+    /// Records a new wanted number of nodes.
+    pub(crate) fn decided(&self, from: u32, to: u32, reason: &str, dry_run: bool) {
+        let reason = reason.to_owned();
+        self.history().decide(Decision { at_ms: now_ms(), from, to, reason, dry_run });
+    }
+
+    /// The reason for a fixed number. The controller sets one only to start or to wake a cluster.
+    pub(crate) fn why_set(&self, before: &MachineCounts, nodes: u32) -> FsResult<&'static str> {
+        Ok(match (before.desired_nodes, before.wake_nodes) {
+            (0, 0) => "the cluster is new",
+            (0, last) if last == nodes && self.nodes.is_wake_wanted(&self.map()?) => {
+                "a client needs a node"
+            }
+            _ => "an operator has set this number",
+        })
+    }
+}

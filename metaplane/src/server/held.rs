@@ -1,0 +1,43 @@
+//! Where a file's data is, for the page's file browser. This starts no node, and asks S3 nothing.
+
+use crate::base::fs_error;
+use crate::nodes::cores;
+use crate::service::Service;
+use ebb_dataplane_protocol::control::{Control, ControlReply};
+use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, InodeId};
+use ebb_metaplane_protocol::{Attr, FileKind, FsResult, QueryReply};
+use futures::future::join_all;
+use std::time::Duration;
+
+/// After this time without a reply, the cached bytes are unknown.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout of a call to a core. It closes a connection that flushes use, too, so it is long.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Service {
+    pub(super) async fn held(&self, inode: InodeId) -> FsResult<QueryReply> {
+        let (attr, _) = self.voter.read(|_, r| r.attr(inode)).await.map_err(fs_error)??;
+        if attr.kind != FileKind::File {
+            return Ok(QueryReply::Held(attr, Some(0)));
+        }
+        let map = self.map()?;
+        let cores = cores::primaries(&map, inode, attr.size);
+        let asked = join_all(cores.into_iter().map(|core| self.held_by(&map, core, &attr)));
+        let parts = tokio::time::timeout(PATIENCE, asked).await.ok();
+        let bytes: Option<u64> = parts.and_then(|parts| parts.into_iter().sum());
+        // Cores count whole blocks.
+        let bytes = bytes.map(|bytes| bytes.min(attr.size));
+        Ok(QueryReply::Held(attr, bytes))
+    }
+
+    async fn held_by(&self, map: &ClusterMap, core: CoreRef, attr: &Attr) -> Option<u64> {
+        let (mut bytes, mut next) = (0, Some(ChunkIndex(0)));
+        while let Some(from) = next {
+            let request = Control::Held(attr.inode, attr.content, from);
+            let reply = self.nodes.cores.call(map, core, &request, TIMEOUT).await.ok()?;
+            let ControlReply::Held(part, after) = reply else { return None };
+            (bytes, next) = (bytes + part.bytes, after);
+        }
+        Some(bytes)
+    }
+}
