@@ -521,6 +521,18 @@ fn tests(sources: &[Source]) -> Vec<(&str, &str)> {
     found
 }
 
+#[test]
+fn names_of_tests_have_plain_nouns() {
+    let vague = "what whatever who whom whoever nobody somebody anybody everybody";
+    let is_vague = |word: &str| vague.split(' ').any(|v| v == word.trim_end_matches('s'));
+    let sources = sources();
+    let tests = tests(&sources);
+    assert!(tests.len() > 1_000, "only {} tests were found", tests.len());
+    let found = tests.iter().filter(|(name, _)| name.split('_').any(is_vague));
+    let offenders: Vec<_> = found.map(|(name, path)| format!("{path}: {name}")).collect();
+    none("a test's name has the noun itself, not `what`, `who` or `nobody`", &offenders);
+}
+
 /// The number of a rule, from a word such as `R14`.
 fn rule_number(word: &str) -> Option<u32> {
     word.strip_prefix('R')?.parse().ok()
