@@ -519,7 +519,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_of_fio_is_one_sync_after_its_writes_whatever_the_depth() {
+    fn a_batch_of_fio_is_one_sync_after_its_writes_at_any_depth() {
         let of =
             |depth, durable| FioJob::Write { size: 4096, depth, durable }.arguments().join(" ");
         assert!(of(16, Durable::Every(5)).ends_with("--ioengine=libaio --fdatasync=5"));

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shape_holds_what_was_asked_for_in_its_number_of_extents() {
+    fn every_shape_holds_the_requested_bytes_in_its_number_of_extents() {
         for (shape, extents) in
             [(Shape::WholeChunks, 256), (Shape::Fragmented, 16384), (Shape::SmallFiles, 16384)]
         {

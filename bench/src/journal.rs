@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_what_shared_a_batch_and_no_batch_is_no_group() {
+    fn a_group_counts_the_requests_per_batch_and_is_empty_without_batches() {
         let before = Counted { batches: 100, mutations: 1_000, dram_hits: 1 };
         let after = Counted { batches: 300, mutations: 2_040, dram_hits: 3 };
         let Counted { batches, mutations, .. } = after.since(before).expect("the same process");

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_takes_no_more_of_the_disk_than_what_is_read_again() {
+    fn the_file_takes_disk_space_only_for_the_parts_that_recovery_reads() {
         use std::os::unix::fs::MetadataExt;
         let dir = dir();
         let plan = plan(dir.path(), &[Shape::WholeChunks], false);

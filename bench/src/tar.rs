@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tar_unpacks_what_was_packed_and_it_is_the_same_every_time() {
+    fn the_archive_is_the_same_every_time_and_gnu_tar_reads_it() {
         let (mut a, mut b) = (Vec::new(), Vec::new());
         let total = write(&mut a, 250, 0, 0).expect("memory");
         write(&mut b, 250, 0, 0).expect("memory");

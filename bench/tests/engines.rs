@@ -3,7 +3,7 @@
 use std::process::Command;
 
 #[test]
-fn a_program_without_the_engines_says_what_to_build() {
+fn a_program_without_the_engines_prints_the_build_command() {
     let dir = tempfile::tempdir().expect("a directory");
     let out = Command::new(env!("CARGO_BIN_EXE_ebb-bench"))
         .args(["engines", "--dir"])

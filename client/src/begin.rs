@@ -85,7 +85,7 @@ mod tests {
     use tokio::sync::{mpsc, oneshot};
 
     #[test]
-    fn what_need_not_wait_is_done_at_once() {
+    fn a_future_that_need_not_wait_runs_at_once() {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let done = Arc::new(AtomicUsize::new(0));
         let told = Arc::clone(&done);

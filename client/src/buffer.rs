@@ -246,7 +246,7 @@ mod tests {
 
     /// A node that applies the segments in any order, and a model of the file as it was written.
     #[test]
-    fn whatever_lands_in_any_order_the_file_is_what_was_written() {
+    fn the_file_has_the_written_bytes_in_any_order_of_segments() {
         for seed in 0..200u64 {
             let mut rng = StdRng::seed_from_u64(seed);
             let mut buffer = WriteBuffer::new(SEGMENT);

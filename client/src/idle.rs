@@ -200,7 +200,7 @@ mod tests {
 
     /// A file that is opened and closed many times leaves no old entries behind.
     #[test]
-    fn what_is_taken_and_kept_again_does_not_pile_up() {
+    fn handles_that_are_taken_and_kept_again_do_not_pile_up() {
         let mut now = Instant::now();
         let idle = Idle::<u64>::default();
         for n in 0..1_000_000 {

@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_close_told_is_not_undone_by_an_answer_from_before_it() {
+    fn an_older_reply_does_not_undo_the_commit_of_a_close() {
         let mut state = State::new(told(0, 7), Lineage(1), 4096);
         state.ends.insert(Generation(1), 100);
         // The close of a handle commits these changes, and its reply has no attributes.

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn who_says_how_it_reads_is_believed() {
+    fn advice_overrides_the_observed_read_pattern() {
         let mut d = Detector::of(Pattern::Sequential);
         for at in [900 * MIB, 0, 77] {
             assert_eq!(d.observe(at, 4096, MIB, 8 * MIB), 8 * MIB);

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_are_bounded_whatever_the_server_says() {
+    fn pauses_are_bounded_for_any_hint_of_the_server() {
         for status in [Status::Busy, Status::Frozen, Status::NoLease, Status::NoSpace] {
             let Some(Action::Wait(d) | Action::WaitThenMap(d) | Action::WaitForSpace(d)) =
                 action(status, u32::MAX)

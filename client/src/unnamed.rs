@@ -671,7 +671,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_delegation_that_nobody_here_believes_in_is_given_back() {
+    fn an_unused_or_outdated_delegation_is_given_back() {
         let u = Unnamed::default();
         u.delegated(1, (0, DIR), given(5), None, false);
         assert!(due(&u, 1, Duration::MAX).is_empty(), "the delegation is still valid");
@@ -699,7 +699,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_was_an_earlier_sessions_is_nothing_to_the_next() {
+    fn a_new_session_ignores_the_delegations_of_an_earlier_one() {
         let u = Unnamed::default();
         u.delegated(1, (0, DIR), given(5), None, false);
         assert!(due(&u, 2, Duration::ZERO).is_empty(), "the delegation ended with its session");
@@ -753,7 +753,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_left_to_the_metadata_plane_to_refuse() {
+    fn invalid_names_are_left_to_the_metadata_plane_to_refuse() {
         for bad in [&b""[..], b".", b"..", b"a/b", b"a\0b", b"\xff"] {
             assert!(!is_name(bad), "{bad:?}");
         }

@@ -40,7 +40,7 @@ async fn cached(cluster: &TestCluster, bytes: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_reads_here_and_there_gets_what_it_asks_for_and_no_more() {
+async fn random_advice_turns_readahead_off() {
     let cluster = TestCluster::start(1).await;
     let fs = cluster.fs("reader").await;
     let (file, body) = cold(&cluster, &fs, 16 * MIB).await;
@@ -55,7 +55,7 @@ async fn who_reads_here_and_there_gets_what_it_asks_for_and_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_says_that_it_reads_on_finds_the_next_bytes_there() {
+async fn sequential_advice_fetches_the_next_bytes_ahead() {
     let cluster = TestCluster::start(2).await;
     let fs = cluster.fs("reader").await;
     let (file, body) = cold(&cluster, &fs, 32 * MIB).await;
@@ -83,7 +83,7 @@ async fn who_says_that_it_reads_on_finds_the_next_bytes_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_will_be_needed_is_there_when_it_is() {
+async fn will_need_advice_fetches_its_range_ahead() {
     let cluster = TestCluster::start(2).await;
     let fs = cluster.fs("reader").await;
     // This read is past the first run, so it is in another group.

@@ -67,7 +67,7 @@ async fn lines_that_clients_append_at_the_same_time_are_all_there_in_their_order
 
 /// Another client changes the file's end: by an append, a write past the end, or a truncate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn an_append_goes_to_the_end_whoever_moved_it() {
+async fn an_append_goes_to_the_end_after_another_client_moved_it() {
     let cluster = TestCluster::start(1).await;
     let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
     let inode = new(&a, "log").await;
@@ -95,7 +95,7 @@ async fn an_append_goes_to_the_end_whoever_moved_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_others_sync_between_an_open_and_its_first_append_stays() {
+async fn lines_synced_between_an_open_and_its_first_append_stay() {
     let cluster = TestCluster::start(1).await;
     let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
     let inode = new(&a, "log").await;
@@ -114,7 +114,7 @@ async fn what_others_sync_between_an_open_and_its_first_append_stays() {
 
 /// A client that appends alone claims the end with its open, and then rarely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_appends_alone_does_not_ask_for_each_write() {
+async fn a_sole_appender_does_not_ask_for_each_write() {
     let cluster = TestCluster::start(1).await;
     let fs = cluster.fs("alone").await;
     let inode = new(&fs, "log").await;

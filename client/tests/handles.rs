@@ -117,7 +117,7 @@ async fn a_chmod_after_the_close_of_an_empty_new_file_is_not_held_back() {
 /// The kernel reports the last close at any time later. Attributes that are set by name meanwhile
 /// must not be lost with the handle, or be replaced by its older ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_is_set_while_the_last_handle_is_closed_stays() {
+async fn attributes_set_during_the_last_close_stay() {
     let cluster = TestCluster::start(1).await;
     let (fs, other) = (cluster.fs("client").await, cluster.fs("other").await);
     let at = |t| SetAttr { atime: Some(TimeChange::At(Time(t))), ..SetAttr::default() };
@@ -154,7 +154,7 @@ async fn what_is_set_while_the_last_handle_is_closed_stays() {
 
 /// For a benchmark or a database, data is durable when the nodes have it, even without a commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_was_synced_is_on_the_nodes_before_it_is_committed() {
+async fn synced_data_is_on_the_nodes_before_it_is_committed() {
     let cluster = TestCluster::start(1).await;
     let config = Config { write_age_max: PATIENCE, ..Config::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
@@ -185,7 +185,7 @@ async fn what_was_synced_is_on_the_nodes_before_it_is_committed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn an_extension_keeps_what_another_client_wrote_beyond_it() {
+async fn an_extension_keeps_another_clients_bytes_beyond_it() {
     let cluster = TestCluster::start(1).await;
     let (fs, other) = (cluster.fs("extends").await, cluster.fs("writes").await);
     for (name, is_committed) in [(&b"committed"[..], true), (b"acknowledged", false)] {

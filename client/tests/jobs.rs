@@ -8,7 +8,7 @@ use std::time::Duration;
 const OWNER: Owner = Owner { uid: 5, gid: 6 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn files_of_a_job_go_with_its_holder_and_what_was_kept_stays() {
+async fn files_of_a_job_go_with_its_holder_and_kept_copies_stay() {
     let cluster = TestCluster::start(2).await;
     let (driver, worker) = (cluster.fs("driver").await, cluster.leased_fs("worker").await);
     assert!(worker.lookup(InodeId::ROOT, b".ebb").await.is_err(), "and the worker remembers that");

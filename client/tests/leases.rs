@@ -30,7 +30,7 @@ fn is_absent<T>(found: Result<T, ClientError>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_is_remembered_asks_nobody() {
+async fn cached_metadata_needs_no_request() {
     let cluster = TestCluster::start(0).await;
     let other = cluster.fs("other").await;
     let dir = other.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("a mkdir").inode;
@@ -192,7 +192,7 @@ impl Odd {
 /// A client that ignores a recall delays changes of the recalled inode until its lease has ended,
 /// and nothing else.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_does_not_forget_holds_up_others_once() {
+async fn a_client_that_ignores_a_recall_delays_others_once() {
     let cluster = TestCluster::start(0).await;
     let (fs, third) = (cluster.fs("changes").await, cluster.fs("looks").await);
     let dir = fs.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("a mkdir").inode;
@@ -255,7 +255,7 @@ async fn who_does_not_forget_holds_up_others_once() {
 
 /// If the client drops the recalled entry, the change returns as soon as the leader knows that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_forgets_holds_up_nobody() {
+async fn a_client_that_follows_a_recall_delays_no_change() {
     let cluster = TestCluster::start(0).await;
     let fs = cluster.fs("changes").await;
     let dir = fs.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("a mkdir").inode;

@@ -81,7 +81,7 @@ async fn an_open_for_reading_is_no_entry_in_the_log() {
 /// Other clients unlink and replace files that are open here. The files can be read until they are
 /// closed, and are removed then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_is_unlinked_is_read_on_by_who_has_it_open() {
+async fn an_unlinked_file_stays_readable_while_it_is_open() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     let files = make(&other, FILES).await;
@@ -153,7 +153,7 @@ async fn an_open_that_meets_an_unlink_is_a_file_or_none() {
 
 /// When a session ends, its open files are closed, and delay nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_is_gone_keeps_nothing() {
+async fn an_ended_session_keeps_no_file_open() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     let files = make(&other, 20).await;
@@ -171,7 +171,7 @@ async fn who_is_gone_keeps_nothing() {
 /// A lock is in the log, so its file must have a handle there. If the file was opened a second time
 /// without one, that close must not release the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_is_locked_has_a_handle() {
+async fn a_locked_file_has_a_handle_in_the_log() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     let files = make(&other, 1).await;

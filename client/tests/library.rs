@@ -92,7 +92,7 @@ async fn files_are_put_got_listed_renamed_and_taken() {
 
 /// Two writers replace a file again and again. A reader always finds one whole version.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_reader_finds_one_whole_version_whoever_replaces_it() {
+async fn a_reader_finds_one_whole_version_while_writers_replace_it() {
     let seed: u64 = std::env::var("EBB_SEED").map_or(1, |s| s.parse().expect("a number"));
     println!("EBB_SEED={seed}");
     let cluster = TestCluster::start(1).await;
@@ -158,7 +158,7 @@ async fn a_path_whose_file_is_replaced_quickly_is_always_there() {
 
 /// Many small files in one directory: others find all of them, and each is complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_was_put_is_there_for_others_at_once() {
+async fn other_clients_find_a_put_file_at_once() {
     let cluster = TestCluster::start(1).await;
     let (a, b) = (connect(&cluster, "a").await, connect(&cluster, "b").await);
     let before = cluster.count("mutations").await;
@@ -242,7 +242,7 @@ async fn a_directory_with_a_policy_takes_whole_files_too() {
 
 /// Workers exchange data in a job. It goes with the job; what was kept stays.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_jobs_files_go_with_it_and_what_is_kept_stays() {
+async fn a_jobs_files_go_with_it_and_kept_copies_stay() {
     let cluster = TestCluster::start(1).await;
     let (driver, worker) = (connect(&cluster, "driver").await, connect(&cluster, "worker").await);
     let job = driver.begin_job("sort", JobHints::default()).await.expect("a job");

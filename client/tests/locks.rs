@@ -32,7 +32,7 @@ async fn tries(fs: &FileSystem, file: FileHandle, lock: Lock) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_one_client_has_locked_another_does_not_get() {
+async fn a_locked_range_is_refused_to_other_clients() {
     let cluster = TestCluster::start(1).await;
     let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
     let (fa, fb) = (open(&a, "f").await, open(&b, "f").await);
@@ -64,7 +64,7 @@ async fn what_one_client_has_locked_another_does_not_get() {
 /// The kernel reports the last close of an open file only after the close has returned. By then
 /// another process may know that the lock should be free.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn nobody_is_refused_for_a_lock_that_ends_with_a_close() {
+async fn a_lock_that_ends_with_a_close_refuses_no_later_try() {
     let cluster = TestCluster::start(1).await;
     let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
     let fb = open(&b, "f").await;
@@ -94,7 +94,7 @@ async fn nobody_is_refused_for_a_lock_that_ends_with_a_close() {
 
 /// A waiting client gets the lock soon after its release, and can give up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_waits_is_woken() {
+async fn an_unlock_wakes_the_waiting_client() {
     let cluster = TestCluster::start(1).await;
     let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
     let (fa, fb) = (open(&a, "f").await, open(&b, "f").await);
@@ -163,7 +163,7 @@ async fn a_circle_of_waits_is_refused() {
 
 /// A counter in a file that stays open. Clients with caches read and write it under a lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_was_written_under_a_lock_is_seen_under_the_next() {
+async fn writes_under_a_lock_are_seen_by_its_next_holder() {
     const CLIENTS: u64 = 3;
     const ROUNDS: u64 = 40;
     let cluster = TestCluster::start(1).await;
@@ -220,7 +220,7 @@ async fn a_refused_lock_forgets_no_other_of_its_owner() {
 
 /// A client that has released its locks loses nothing when its session expires.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_has_no_lock_outlives_its_session() {
+async fn a_client_without_locks_outlives_its_session() {
     let cluster = TestCluster::start(1).await;
     let a = cluster.fs("a").await;
     let file = open(&a, "f").await;
@@ -238,7 +238,7 @@ async fn who_has_no_lock_outlives_its_session() {
 
 /// Locks end with the session. The client must notice that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_lost_its_session_lost_its_locks_and_hears_it() {
+async fn locks_end_with_their_session_and_the_client_gets_errors() {
     let cluster = TestCluster::start(1).await;
     let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
     let (fa, fb) = (open(&a, "f").await, open(&b, "f").await);

@@ -97,7 +97,7 @@ async fn a_write_asked_again_after_its_group_moved_is_not_applied_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_write_asked_again_after_its_group_was_nobodys_is_not_applied_again() {
+async fn a_write_asked_again_after_its_group_had_no_node_is_not_applied_again() {
     moved(true).await;
 }
 

@@ -37,7 +37,7 @@ async fn read(fs: &FileSystem, name: &str) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_is_opened_again_soon_is_no_entry_in_the_log() {
+async fn a_quick_reopen_makes_no_log_entry() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     make(&other, "f", b"content").await;
@@ -93,7 +93,7 @@ async fn a_listing_compares_for_the_next_opens_unless_each_open_must_ask() {
 
 /// Close-to-open: an open after the writer's close reads what was written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_changed_meanwhile_is_read_as_it_is() {
+async fn a_reopen_reads_the_changes_since_the_close() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     let inode = make(&other, "f", b"round 0").await;
@@ -124,7 +124,7 @@ async fn what_changed_meanwhile_is_read_as_it_is() {
 
 /// Another tool changes the object in the bucket. The client sees that within five seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_others_put_in_its_place_is_read_in_time() {
+async fn a_reopen_sees_a_replaced_object_in_time() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     let inode = make(&other, "f", b"ours").await;
@@ -156,7 +156,7 @@ async fn what_others_put_in_its_place_is_read_in_time() {
 
 /// A closed handle that only read must not keep the file's space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_is_unlinked_goes_though_it_was_read_before() {
+async fn a_kept_handle_does_not_keep_an_unlinked_file() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     for (who, fs) in clients(&cluster).await {
@@ -173,7 +173,7 @@ async fn what_is_unlinked_goes_though_it_was_read_before() {
 
 /// An open handle can be read, no matter what others open and close.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_is_open_stays_though_others_close_it() {
+async fn an_open_handle_stays_readable_while_others_are_closed() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     for (who, fs) in clients(&cluster).await {

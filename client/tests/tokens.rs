@@ -391,7 +391,7 @@ async fn a_sequence_that_is_used_again_tells_nothing_of_another_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_operators_change_the_cluster_and_what_all_users_share() {
+async fn only_operators_change_the_cluster_and_shared_settings() {
     let team = Team::start(1).await;
     let [ada, bob] =
         [team.liar(team.token("ada").await).await, team.liar(team.token("bob").await).await];

@@ -195,7 +195,7 @@ async fn others_see_a_file_as_soon_as_its_create_has_returned() {
 
 /// A client that fills a directory without a pause still learns that other clients want to read it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_busy_maker_gives_back_what_is_wanted() {
+async fn a_busy_client_returns_a_recalled_delegation() {
     let cluster = TestCluster::start(1).await;
     let fs = cluster.fs("maker").await;
     let config = Config { patience: Duration::from_secs(10), ..Config::default() };
@@ -233,7 +233,7 @@ async fn a_busy_maker_gives_back_what_is_wanted() {
 /// Two clients with several tasks each create the same names. Each name is created once, no file is
 /// lost, and a task whose create succeeded has the file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn of_all_who_make_a_name_one_succeeds() {
+async fn of_concurrent_creates_of_a_name_one_succeeds() {
     const TASKS: usize = 4;
     const ROUNDS: usize = 12;
     const NAMES: usize = 30;
@@ -298,7 +298,7 @@ async fn of_all_who_make_a_name_one_succeeds() {
 
 /// A file that stays open is reported all the same, and the reserve is released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_stays_open_is_told_and_what_is_not_used_given_back() {
+async fn an_open_file_is_reported_and_an_unused_reserve_is_released() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     // With this limit the write's age is not the reason for the report.
@@ -326,7 +326,7 @@ async fn what_stays_open_is_told_and_what_is_not_used_given_back() {
 /// When a session ends, its unreported files are lost. Their user gets an error, and the names are
 /// free.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_a_session_had_not_told_goes_with_it_and_its_user_hears_of_it() {
+async fn unreported_files_end_with_their_session_and_their_close_fails() {
     let cluster = TestCluster::start(1).await;
     let (fs, other) = (cluster.fs("maker").await, cluster.fs("other").await);
     let (dir, name, file) = filling(&fs, "d").await;

@@ -25,7 +25,7 @@ fn errno<T>(result: Result<T, ClientError>) -> i32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_one_client_sets_another_reads() {
+async fn one_client_reads_the_attributes_that_another_sets() {
     let cluster = TestCluster::start(1).await;
     let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
     let f = file(&a, InodeId::ROOT, "f").await;
@@ -58,7 +58,7 @@ async fn what_one_client_sets_another_reads() {
 
 /// An unreported file is reported before its extended attributes change, with its other changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_file_that_nobody_was_told_of_can_have_them() {
+async fn an_unreported_file_can_have_extended_attributes() {
     let cluster = TestCluster::start(1).await;
     let (fs, other) = (cluster.fs("maker").await, cluster.fs("other").await);
     let dir = fs.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("a mkdir").inode;

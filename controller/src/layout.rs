@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_created_is_found_again() {
+    fn a_created_layout_loads_again() {
         let dir = tempfile::tempdir().expect("tempdir");
         let layout = Layout::new(dir.path().join("deep/er"));
         layout.create(&config()).expect("creates");

@@ -203,7 +203,7 @@ fn two_machines_with_one_address_are_one_and_its_data_is_safe() {
 }
 
 #[test]
-fn a_new_controller_keeps_nodes_and_gives_back_what_was_starting() {
+fn a_new_controller_keeps_nodes_and_gives_back_starting_machines() {
     let mut world = World::new(2);
     world.run(10);
     world.toy.status.desired_nodes = 3;
@@ -274,7 +274,7 @@ fn machines_that_cant_be_stopped_count_against_the_maximum() {
 
 /// `World::call` checks each stop.
 #[test]
-fn whatever_the_program_does_no_data_is_lost_and_the_nodes_come_in_the_end() {
+fn a_faulty_program_loses_no_data_and_the_nodes_come_in_the_end() {
     for seed in seeds(30) {
         println!("EBB_SEED={seed}");
         let mut dice = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;

@@ -387,7 +387,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_starts_waits_for_a_controller_that_ends_and_gives_way_to_one_that_runs() {
+    async fn a_new_controller_waits_for_one_that_ends_and_gives_way_to_one_that_runs() {
         let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::new(dir.path());
         std::fs::create_dir(dir.path().join("run")).expect("created");

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_names_what_it_changes_and_mistakes_are_named() {
+    fn a_file_changes_only_its_keys_and_mistakes_are_named() {
         let changed = read("flush_after_ms = 1_000\n").expect("it is good");
         assert_eq!(changed, Tuning { flush_after_ms: 1_000, ..Tuning::default() });
         assert_eq!(read(""), Ok(Tuning::default()));

@@ -92,7 +92,7 @@ async fn a_local_relay_gets_no_connection_into_the_clear() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_relay_injects_or_replays_changes_nothing() {
+async fn bytes_that_a_relay_injects_or_replays_change_nothing() {
     let world = World::new(64 * MIB, 1).await;
     let node = world.start().await;
     world.beats(2).await;

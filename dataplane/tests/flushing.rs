@@ -405,7 +405,7 @@ async fn rotten_clean_blocks_come_back_from_s3_and_dirty_ones_are_eio() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scrub_finds_rot_that_nobody_reads_and_drops_it_where_s3_has_the_bytes() {
+async fn a_scrub_finds_rot_in_unread_blocks_and_drops_it_where_s3_has_the_bytes() {
     let mut world = World::new(64 * MIB, 1).await;
     let body = pattern(1, 300_000);
     let none = ebb_s3::Condition::None;
@@ -538,7 +538,7 @@ async fn a_fence_waits_for_the_map_it_speaks_of() {
 /// replaced the object, or the core cannot know that. The objects here have other bytes, to show
 /// which ones the core serves.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_flush_stored_is_served_before_its_end_is_told_though_groups_come() {
+async fn flushed_bytes_are_served_before_the_result_arrives_though_groups_come() {
     let world = World::new(128 * MIB, 1).await;
     let node = world.start().await;
     world.beats(2).await;

@@ -66,7 +66,7 @@ async fn read_all(client: &Client, file: &File, len: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_moved_with_its_group_is_read_from_its_former_holder_before_s3() {
+async fn data_of_a_moved_group_is_read_from_its_former_holder_before_s3() {
     let (world, first, second) = two_nodes().await;
     let body = pattern(1, 6 * MIB as usize + 12_345);
     let etag = put(&world, "k", &body).await;

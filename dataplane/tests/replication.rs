@@ -143,7 +143,7 @@ fn a_member_that_stays_full_is_dropped_and_its_primary_goes_on() {
 }
 
 #[test]
-fn a_full_member_that_is_needed_stays_and_nobody_waits_for_ever() {
+fn a_full_member_that_is_needed_stays_and_no_request_waits_for_ever() {
     let all = seeds_by_form(3, 30);
     let seeds = all.end - all.start;
     let mut full = 0;

@@ -9,7 +9,7 @@ use ebb_dataplane_protocol::*;
 const MIB: u64 = 1 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_written_is_read_at_every_size_and_offset() {
+async fn writes_are_read_back_at_every_size_and_offset() {
     let world = World::new(256 * MIB, 1).await;
     let node = world.start().await;
     world.beats(2).await;

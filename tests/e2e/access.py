@@ -156,7 +156,7 @@ def test_the_policy_on_the_page_is_enough():
         check(tags == [{"Key": "team", "Value": "a"}], f"the tags stay: {tags}")
 
 
-def test_a_key_that_may_not_delete_starts_and_says_what_does_not_work():
+def test_a_key_that_may_not_delete_starts_and_names_the_missing_rights():
     with cluster(start=False, s3="minio", nodes=1) as c:
         c.s3.put("theirs/a", b"text")
         c.extra_env |= c.s3.key_with(allow("s3:ListBucket", "s3:GetObject", "s3:PutObject"))

@@ -112,7 +112,7 @@ def test_objects_give_a_local_copy_no_privileges_and_lead_it_nowhere():
         check(b"?31m" in shown, f"a key has sent a command to the terminal: {shown}")
 
 
-def test_a_presigned_url_allows_only_what_was_signed():
+def test_a_presigned_url_allows_only_the_signed_request():
     import boto3
     import botocore.config
 
@@ -185,7 +185,7 @@ def is_answered(s, seconds=0):
     return bool(poll.poll(seconds * 1000))
 
 
-def test_no_port_keeps_what_a_stranger_sends():
+def test_no_port_buffers_a_strangers_unfinished_message():
     """Each message lacks its end. A server that waits for it holds the rest in memory."""
     with cluster(nodes=1) as c:
         wire = Wire(c)

@@ -18,7 +18,7 @@ def refused(p, code, *words):
     check("panicked" not in p.stderr, f"a panic is no error message: {p.stderr}")
 
 
-def test_up_explains_what_is_wrong():
+def test_up_explains_each_bad_input():
     """--nodes 0, a directory with other files, ports in use, wrong buckets."""
     with cluster(start=False) as c:
         refused(c.ebb("up", "--detach", "--nodes", 0, ok=False), 2, "at least one data node")
@@ -152,7 +152,7 @@ def test_help_and_versions_are_there():
     check(Path(harness.EBB).exists(), "the binary")
 
 
-def test_fsck_finds_what_is_damaged_on_a_device():
+def test_fsck_finds_damaged_blocks_on_a_device():
     """A sound device, one in use, one with a flipped bit, and one of another format."""
     with cluster(nodes=1) as c:
         m = c.mount()

@@ -6,7 +6,7 @@ import shutil
 from harness import check, cluster, wait_for
 
 
-def test_engines_are_compared_or_it_says_what_to_build():
+def test_engines_are_compared_or_the_build_command_is_printed():
     """Our data node and the minimal servers reply to the same reads. A program without the other engines says so."""
     with cluster(nodes=1) as c:
         p = c.ebb("--json", "bench", "engines", "--seconds", 1, "--runs", 1, "--file", "32MiB",
@@ -74,7 +74,7 @@ def test_two_clusters_are_measured_in_turn():
         return f"two copies of one: {ratios}, depth 1 and 16"
 
 
-def test_a_recovery_bench_opens_what_it_filled_and_leaves_nothing():
+def test_a_recovery_bench_opens_its_filled_device_and_leaves_nothing():
     """Opens a device file of each shape. For less than 20 GiB it prints the time in proportion. The file is removed."""
     with cluster(start=False) as c:
         c.dir.mkdir(parents=True, exist_ok=True)

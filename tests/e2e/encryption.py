@@ -159,7 +159,7 @@ def test_a_relay_that_replays_a_command_changes_nothing():
         check(c.status()["desired_nodes"] == 1, "the relay has resized the cluster")
 
 
-def test_an_old_program_a_wrong_key_and_junk_are_told_what_to_do():
+def test_an_old_program_a_wrong_key_and_junk_are_refused_with_advice():
     """Each case has servers of its own, because a server logs few refusals."""
     with cluster(meta=3, nodes=3) as c:
         wire, key = Wire(c), c.dir.parent / "wrong"

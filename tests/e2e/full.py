@@ -99,7 +99,7 @@ def test_a_full_disk_of_the_metadata_refuses_new_names_and_nothing_else():
         (m / "after").write_text("after")
 
 
-def test_a_quota_ends_what_a_directory_takes():
+def test_a_quota_limits_the_names_and_bytes_of_a_directory():
     """A quota on a directory with files. A new cluster finds it in the bucket."""
     with cluster() as c:
         m = c.mount()

@@ -139,7 +139,7 @@ def test_objects_are_the_files_of_a_mount_at_once_and_both_ways():
         check(not (m / "f").exists() and os.listxattr(m / "second") == [], "the mount sees the DELETE, and no headers")
 
 
-def test_the_gateway_shows_what_the_bucket_will_have():
+def test_the_gateway_shows_the_keys_that_the_bucket_will_have():
     with cluster(s3="any", nodes=1) as c:
         c.s3.put("old/theirs", b"text", ContentType="x/y", Metadata={"k": "v"})
         m, s3 = c.mount(), client(c)

@@ -169,7 +169,7 @@ def test_mutated_requests_end_no_gateway():
         return f"seed {seed}: {len(codes)} kinds of replies"
 
 
-def test_ten_thousand_idle_connections_lock_nobody_out():
+def test_ten_thousand_idle_connections_lock_no_client_out():
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     with cluster(nodes=1) as c, contextlib.ExitStack() as idle:
@@ -194,7 +194,7 @@ def test_ten_thousand_idle_connections_lock_nobody_out():
         return f"{peak_mib(c.pid('gateway'))} MiB"
 
 
-def test_listings_that_nobody_reads_need_less_than_512_mib():
+def test_unread_listings_need_less_than_512_mib():
     with cluster(nodes=1) as c, contextlib.ExitStack() as connections:
         # XML has six bytes for each of these.
         signer, folder = Signer(c), c.mount().joinpath(*['"' * 250] * 3)

@@ -208,7 +208,7 @@ def test_a_cluster_starts_on_a_server_that_refuses_markers():
         c.up()
 
 
-def test_a_down_without_s3_says_what_works_instead():
+def test_a_down_without_s3_names_the_alternatives():
     with cluster(s3="any", nodes=1) as c:
         c.s3.front.rule = lambda r: refuse(400, "ExpiredToken")
         said = c.ebb("down", "--abandon", "--patience", 5, ok=False).stderr

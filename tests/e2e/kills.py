@@ -103,7 +103,7 @@ def test_a_killed_controller_is_taken_over():
         wait_for("reads to work", lambda: (m / "f").read_text() == "without a controller", 30)
 
 
-def test_everything_killed_at_once_keeps_what_was_fsynced():
+def test_fsynced_data_survives_a_kill_of_all_processes():
     """All processes die at once, as in a power cut."""
     with cluster() as c:
         m = c.mount()

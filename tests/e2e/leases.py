@@ -151,7 +151,7 @@ def test_mounts_are_right_while_leaders_are_killed():
         return f"{n} changes, {looks[0]} looks, {len(killed)} leaders killed"
 
 
-def test_what_one_mount_moved_or_filled_another_goes_on_with():
+def test_a_mount_can_at_once_use_directories_that_another_moved_or_filled():
     """A mount can at once move directories that another mount has just moved, also to where they came from, and finds files that it has just made. While
     a program writes a file, it sees attributes that others set."""
     with cluster() as c:

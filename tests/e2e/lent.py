@@ -24,7 +24,7 @@ def read_all(fd):
     return b"".join(pieces)
 
 
-def test_what_is_open_is_read_on_whoever_leads_and_whoever_unlinks_it():
+def test_open_files_stay_readable_through_new_leaders_and_unlinks():
     """A mount has files open, while the leader is killed, the mount is paused, or nothing happens. Another mount unlinks or replaces all of them."""
     rng = random.Random(59)
     with cluster(meta=3) as c:
@@ -75,7 +75,7 @@ def test_what_is_open_is_read_on_whoever_leads_and_whoever_unlinks_it():
         return f"{9 * FILES} opens, {entries} entries, {killed} leaders killed"
 
 
-def test_what_was_unlinked_does_not_come_back_though_somebody_had_it_open():
+def test_an_unlinked_file_does_not_come_back_though_a_dead_mount_had_it_open():
     """A mount dies or is paused, with files open that another mount unlinks. `ebb down` doesn't wait for it, and the files are not in the bucket."""
     took = []
     for signum in (signal.SIGKILL, signal.SIGSTOP):

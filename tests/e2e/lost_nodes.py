@@ -62,7 +62,7 @@ def test_a_cluster_heals_when_a_node_loses_its_directory():
         return f"readable again after {took:.1f} s"
 
 
-def test_what_only_a_lost_node_had_waits_until_it_is_given_up():
+def test_data_that_only_a_lost_node_had_waits_until_it_is_given_up():
     """`ebb node abandon` names the files, gives them up with --yes, and the cluster is complete again."""
     # The groups are spread at random over two nodes. Of this many files some are on the lost node.
     dirty = 40

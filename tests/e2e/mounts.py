@@ -42,7 +42,7 @@ def test_a_mount_outlives_its_process_and_its_cluster():
         check(c.ebb("cat", "/g").stdout == "new", "a file that is written now")
 
 
-def test_what_a_mount_is_told():
+def test_wrong_mount_options_and_an_unreadable_key_are_explained():
     """Options are checked first. An empty EBB_DIR counts as none. A user who may not read the key gets told so."""
     with cluster(start=False) as c:
         m = c.dir.parent / "m"

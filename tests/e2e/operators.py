@@ -105,7 +105,7 @@ def crowd(port, size):
         c.join()
 
 
-def test_a_crowd_of_strangers_locks_nobody_out():
+def test_a_crowd_of_strangers_locks_no_client_out():
     """Opens more silent connections than each port has room for, again and again. The log must stay short."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

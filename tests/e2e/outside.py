@@ -118,7 +118,7 @@ def test_a_conflict_ends_as_two_files():
         wait_for("the warning to end with its file", lambda: not c.warnings(), 10)
 
 
-def test_what_others_put_into_a_listed_directory_is_seen():
+def test_objects_that_other_tools_put_into_a_listed_directory_are_seen():
     """s5cmd adds and removes objects in a directory that was completely listed."""
     with cluster() as c:
         m = c.mount()
@@ -167,7 +167,7 @@ def test_a_partly_dirty_file_whose_object_is_replaced_ends_as_both():
         c.down()
 
 
-def test_what_others_do_at_a_renamed_files_old_key_does_not_touch_the_file():
+def test_outside_changes_at_a_renamed_files_old_key_do_not_touch_the_file():
     """A rename reaches the bucket later. Until then the bytes are only in the object at the old key."""
     with cluster() as c:
         m = c.mount()

@@ -297,7 +297,7 @@ def test_a_client_that_does_not_reach_a_node_waits_and_others_do_not():
 
 
 @in_namespaces
-def test_what_only_a_cut_off_node_has_waits_for_it_and_nothing_old_is_served():
+def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
     """With one copy: other nodes serve data that S3 has, and overwrite it. The rest can be read again when the node is back."""
     seed = seeded()
     with machines("other") as (c, net):

@@ -378,14 +378,14 @@ def test_kill9_of_each_server_loses_nothing_acked():
         return kills.test_kill9_of_each_server_loses_nothing_acked()
 
 
-def test_what_only_a_lost_node_had_waits_until_it_is_given_up():
+def test_data_that_only_a_lost_node_had_waits_until_it_is_given_up():
     with shards(3):
-        return lost_nodes.test_what_only_a_lost_node_had_waits_until_it_is_given_up()
+        return lost_nodes.test_data_that_only_a_lost_node_had_waits_until_it_is_given_up()
 
 
-def test_what_only_a_cut_off_node_has_waits_for_it_and_nothing_old_is_served():
+def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
     with shards(3):
-        return partitions.test_what_only_a_cut_off_node_has_waits_for_it_and_nothing_old_is_served()
+        return partitions.test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served()
 
 
 def test_lost_memory_takes_only_files_of_its_jobs_along():

@@ -274,7 +274,7 @@ def voter_elsewhere(c, net, number):
 
 
 @in_namespaces
-def test_a_leader_that_its_voters_do_not_hear_serves_nobody():
+def test_a_leader_that_its_voters_do_not_hear_serves_no_client():
     """The leader is cut off from the other voters, while clients and nodes reach all. Then only the leader's own messages are lost."""
     with machines("v2", "v3") as (c, net), voter_elsewhere(c, net, 2), voter_elsewhere(c, net, 3):
         loads = Loads(c.mount())

@@ -251,7 +251,7 @@ fn is_an_order(tree: &Tree, part: &Part, order: &[usize]) {
 }
 
 #[test]
-fn the_search_says_what_all_orders_say() {
+fn the_search_agrees_with_trying_all_orders() {
     let (mut good, mut bad) = (0, 0);
     for seed in seeds(20_000) {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -271,7 +271,7 @@ fn the_search_says_what_all_orders_say() {
 }
 
 #[test]
-fn what_really_ran_has_an_order() {
+fn a_history_that_really_ran_has_an_order() {
     for seed in seeds(300) {
         let mut rng = StdRng::seed_from_u64(seed);
         let clients = rng.random_range(1..=8);

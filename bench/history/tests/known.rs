@@ -110,7 +110,7 @@ fn one_after_the_other() {
 }
 
 #[test]
-fn what_overlaps_may_be_seen_or_not() {
+fn an_overlapping_create_may_be_seen_or_not() {
     for answer in [NOT_THERE, seen(file(10, 0))] {
         Told::new().did(0, 10, create(N), made(10)).did(1, 9, look_up(N), answer).has_an_order();
     }

@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fio_did_once_has_one_row_and_without_fio_there_is_no_ratio() {
+    fn each_fio_run_has_one_row_and_without_fio_there_is_no_ratio() {
         let fio = FioTurns {
             each: Some(sample(2.0)),
             batched: Some(sample(3.0)),

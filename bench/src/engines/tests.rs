@@ -58,7 +58,7 @@ fn serves_the_right_bytes(engine: Engine) {
 }
 
 /// A request that isn't a read of whole blocks inside the file closes its connection, and no other.
-fn refuses_what_it_does_not_serve(engine: Engine) {
+fn refuses_unsupported_requests(engine: Engine) {
     let file = file();
     let target = server(engine, file.path(), true);
     let frame = |header: Header| {
@@ -85,8 +85,8 @@ fn ebb_ring_serves_the_right_bytes() {
 }
 
 #[test]
-fn ebb_ring_refuses_what_it_does_not_serve() {
-    refuses_what_it_does_not_serve(Engine::Ring);
+fn ebb_ring_refuses_unsupported_requests() {
+    refuses_unsupported_requests(Engine::Ring);
 }
 
 #[cfg(feature = "engines")]
@@ -97,8 +97,8 @@ fn tokio_uring_serves_the_right_bytes() {
 
 #[cfg(feature = "engines")]
 #[test]
-fn tokio_uring_refuses_what_it_does_not_serve() {
-    refuses_what_it_does_not_serve(Engine::TokioUring);
+fn tokio_uring_refuses_unsupported_requests() {
+    refuses_unsupported_requests(Engine::TokioUring);
 }
 
 #[cfg(feature = "engines")]
@@ -109,8 +109,8 @@ fn glommio_serves_the_right_bytes() {
 
 #[cfg(feature = "engines")]
 #[test]
-fn glommio_refuses_what_it_does_not_serve() {
-    refuses_what_it_does_not_serve(Engine::Glommio);
+fn glommio_refuses_unsupported_requests() {
+    refuses_unsupported_requests(Engine::Glommio);
 }
 
 /// A target that requests other bytes than it says.
@@ -142,7 +142,7 @@ fn wrong_bytes_and_missing_checksums_end_the_measurement() {
 }
 
 #[test]
-fn a_program_without_the_engines_says_what_to_build() {
+fn a_program_without_the_engines_prints_the_build_command() {
     assert_eq!(available().is_ok(), cfg!(feature = "engines"));
     let Err(e) = available() else { return };
     assert!(e.to_string().contains("cargo build --release -p ebb-bench --features engines"), "{e}");

@@ -375,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_medians_in_order_and_bars_hold_for_what_they_are_of() {
+    fn rows_are_medians_in_order_and_each_bar_judges_its_own_row() {
         let plan = Plan {
             clients: 64,
             files: 1,

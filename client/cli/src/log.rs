@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_cannot_be_written_holds_nobody_up() {
+    fn a_log_that_cannot_be_written_blocks_no_thread() {
         if is_asked_to_log() {
             tracing_subscriber::fmt().with_writer(Mutex::new(Log::of_server())).init();
             (0..3).for_each(|_| tracing::error!("nobody will read this"));
@@ -169,7 +169,7 @@ mod tests {
             return;
         }
         let full = File::options().write(true).open("/dev/full").expect("a device that is full");
-        let said = again("a_log_that_cannot_be_written_holds_nobody_up", full);
+        let said = again("a_log_that_cannot_be_written_blocks_no_thread", full);
         assert!(said.contains("it went on"), "{said}");
     }
 

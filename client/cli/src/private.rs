@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_may_be_its_groups_and_not_everybodys() {
+    fn a_key_may_be_readable_by_its_group_but_not_by_others() {
         let dir = tempfile::tempdir().expect("a directory");
         let key = dir.path().join("key");
         std::fs::write(&key, "").expect("written");

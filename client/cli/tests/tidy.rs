@@ -230,7 +230,7 @@ fn quoted_after<'a>(line: &'a str, key: &str) -> Option<&'a str> {
 }
 
 #[test]
-fn every_module_says_what_it_is_for() {
+fn every_module_has_a_head_comment() {
     let sources = sources();
     let mut included = BTreeSet::new();
     for s in sources.iter().filter(|s| s.is_rust()) {
@@ -343,7 +343,7 @@ fn comments_and_pages_wrap() {
 }
 
 #[test]
-fn no_file_names_somebodys_machine() {
+fn no_file_names_a_path_of_a_developers_machine() {
     let here = root().to_string_lossy().into_owned();
     // Folders in which people and build machines keep their checkouts.
     let places = [concat!("/wo", "rk/"), concat!("/work", "space/"), concat!("/ho", "me/")];

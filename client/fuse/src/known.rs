@@ -187,7 +187,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_removed_directory_is_there_for_who_has_it_open() {
+    fn a_removed_directory_is_known_until_the_kernel_drops_it() {
         let k = Known::default();
         let dir = attr(InodeId(8), FileKind::Directory);
         assert!(k.removed(dir.inode, |_| {}).is_none(), "never seen");

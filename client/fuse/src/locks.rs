@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_signals_this_thread() {
+    fn a_thread_without_signals_has_none_pending() {
         assert!(!has_signal(nix::unistd::gettid().as_raw() as u32));
         assert!(!has_signal(u32::MAX));
     }

@@ -138,7 +138,7 @@ async fn calls_in_flight_fail_when_the_server_goes() {
 /// The first of many callers writes the frames that the others have queued. If some callers are
 /// cancelled, all others must still get their replies.
 #[tokio::test]
-async fn of_a_crowd_whoever_gives_up_the_others_are_answered() {
+async fn cancelled_callers_keep_no_other_caller_from_its_reply() {
     let port = port([1; 32], 7).await;
     let c = Connection::connect(&port.address, &me([1; 32]), SECOND).await.expect("connects");
     for round in 0..200u32 {

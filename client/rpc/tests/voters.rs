@@ -113,7 +113,7 @@ async fn voters_that_are_replaced_in_no_time_are_followed() {
 /// If the server that reported a change stops, the client asks another server at once. At its next
 /// call perhaps no known server would be left.
 #[tokio::test(flavor = "multi_thread")]
-async fn new_voters_are_learned_though_who_told_of_them_is_gone() {
+async fn new_voters_are_learned_though_the_reporting_server_has_stopped() {
     for dies_of in [Opcode::Ping, Opcode::Meta].into_iter().cycle().take(12) {
         let voters: Voters = Arc::default();
         let (a, b) = (server(&voters).await, server(&voters).await);

@@ -67,7 +67,7 @@ fn compare(title: &str, kind: &Kind, rows: &[Row]) {
 }
 
 #[test]
-fn nodes_that_start_quickly_cost_what_they_did_in_the_reference() {
+fn nodes_that_start_quickly_cost_as_much_as_in_the_reference() {
     let rows: [Row; 8] = [
         ("a sort, video, sort", traces::sort_video_sort, 2.8, 1.7),
         ("b day and night", traces::day_and_night, 1.5, 0.0),
@@ -82,7 +82,7 @@ fn nodes_that_start_quickly_cost_what_they_did_in_the_reference() {
 }
 
 #[test]
-fn nodes_that_start_slowly_cost_what_they_did_in_the_reference() {
+fn nodes_that_start_slowly_cost_as_much_as_in_the_reference() {
     let rows: [Row; 5] = [
         ("a sort, video, sort", traces::sort_video_sort, 2.3, 10.7),
         ("b day and night", traces::day_and_night, 1.7, 0.7),

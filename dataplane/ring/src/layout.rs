@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn too_small_an_arena_says_what_it_needs() {
+    fn too_small_an_arena_names_the_size_that_it_needs() {
         let need = plan(&Config { arena_bytes: 1 << 20, ..Config::default() }).unwrap_err();
         assert!(plan(&Config { arena_bytes: need, ..Config::default() }).is_ok());
     }

@@ -203,7 +203,7 @@ mod tests {
     /// The addresses are taken while the message is in its operation. Then the operation moves, and
     /// other holders of its buffers read them.
     #[test]
-    fn what_was_gathered_stays_right_when_the_message_moves() {
+    fn gathered_addresses_stay_valid_when_the_message_moves() {
         let arena = Arena::of_blocks(BLOCK).unwrap();
         let (segments, want) = message(&arena);
         let segments = Segments::from(segments);

@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_refusal_says_what_to_do() {
+    fn each_refusal_names_a_remedy() {
         let cfg = Config::default();
         let text = |errno| explain("setting up the ring", errno, &cfg).to_string();
         for word in ["memlock limit is", "KiB are needed", "ulimit -l", "LimitMEMLOCK=infinity"] {

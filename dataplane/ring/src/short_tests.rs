@@ -60,7 +60,7 @@ fn next(reactor: &mut Reactor) -> Event {
 }
 
 #[test]
-fn a_short_read_is_continued_behind_what_came() {
+fn a_short_read_is_continued_after_its_last_byte() {
     let mut reactor = reactor();
     let (_dir, file, content) = device(&mut reactor);
     settle(&mut reactor);

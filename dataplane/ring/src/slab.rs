@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stale_key_names_nobody() {
+    fn a_stale_key_finds_no_entry() {
         let mut slab = Slab::new(1);
         let first = slab.insert("a").unwrap();
         assert_eq!(slab.insert("b"), Err("b"));

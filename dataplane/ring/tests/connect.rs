@@ -112,7 +112,7 @@ fn a_refused_attempt_says_so_and_leaves_nothing() {
 }
 
 #[test]
-fn an_attempt_that_nobody_answers_ends_at_its_limit() {
+fn an_unanswered_attempt_ends_at_its_limit() {
     let silent = silent();
     let mut reactor = reactor();
     let started = Instant::now();

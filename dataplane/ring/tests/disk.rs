@@ -41,7 +41,7 @@ fn round_trip_on(mut reactor: Reactor, file: FileId) {
 }
 
 #[test]
-fn what_is_written_is_read_with_registered_buffers() {
+fn written_blocks_are_read_back_with_registered_buffers() {
     let reactor = reactor();
     if !reactor.arena_is_registered() {
         // Unprivileged, with a small memlock limit: then a warning must report it.
@@ -76,7 +76,7 @@ fn a_file_in_memory_works_the_same_and_keeps_no_connection_waiting() {
 }
 
 #[test]
-fn what_is_written_is_read_without_registration() {
+fn written_blocks_are_read_back_without_registration() {
     let reactor = Reactor::new(Config { register_arena: false, ..small() }).unwrap();
     assert!(!reactor.arena_is_registered());
     round_trip(reactor);

@@ -227,7 +227,7 @@ async fn a_wrong_etag_in_a_reply_is_looked_up() {
 }
 
 #[tokio::test]
-async fn nobody_listening_is_certain_for_mutations_too() {
+async fn a_refused_connection_is_certain_for_mutations_too() {
     let config = ebb_s3::BucketConfig::new("tide")
         .with_endpoint("http://127.0.0.1:1")
         .with_credentials("a", "b");

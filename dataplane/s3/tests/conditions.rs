@@ -126,7 +126,7 @@ async fn part_copies_honour_the_sources_condition() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_who_create_a_key_exactly_one_wins() {
+async fn of_concurrent_creates_of_a_key_exactly_one_wins() {
     let w = world().await;
     for round in 0..10 {
         let key = format!("race-{round}");

@@ -289,7 +289,7 @@ mod tests {
     /// Popular blocks and scans take turns. Popularity follows Zipf's law with the exponent of web
     /// and file traces (0.9). Each scan reads ten times as much as the memory holds.
     #[test]
-    fn scans_do_not_wash_out_what_is_popular() {
+    fn scans_do_not_evict_popular_blocks() {
         const MAX: usize = 2_000;
         const POPULAR: usize = 40_000;
         let mut sum = 0.0;

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_ring_wrote_over_is_not_given_out() {
+    fn overwritten_batches_are_not_given_out() {
         let mut kept = Kept::default();
         for i in 0..10u64 {
             kept.keep(i * 8192, batch(i as u8, 2));

@@ -367,7 +367,7 @@ fn a_break_of_one_channel_leaves_the_other_alone() {
 }
 
 #[test]
-fn who_cannot_be_reached_is_tried_less_and_less_often() {
+fn an_unreachable_core_is_tried_less_and_less_often() {
     let mut core = TestCore::new("127.0.0.1", 1);
     let mut pauses = Vec::new();
     for _ in 0..5 {
@@ -389,7 +389,7 @@ fn who_cannot_be_reached_is_tried_less_and_less_often() {
 }
 
 #[test]
-fn nothing_is_said_to_who_does_not_hold_the_key() {
+fn a_peer_without_the_key_gets_no_request() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let port = listener.local_addr().expect("addr").port();
     let thread = std::thread::spawn(move || {

@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_allocated_never_overlaps_and_comes_back() {
+    fn allocated_blocks_never_overlap_and_come_back() {
         let mut a = Allocator::new(1000, 3000);
         let mut held: Vec<Run> = Vec::new();
         let mut x = 7u64;
@@ -290,7 +290,7 @@ mod tests {
     /// The writer of zeros and the allocator never use the same blocks, in any order of their
     /// steps, and in the end every block is allocated.
     #[test]
-    fn what_is_being_written_is_given_to_nobody() {
+    fn blocks_that_are_being_zeroed_are_not_allocated() {
         for seed in 0..200u64 {
             let mut x = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
             let mut random = move |n: u64| {

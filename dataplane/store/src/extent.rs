@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn carving_releases_exactly_what_was_there() {
+    fn carving_releases_exactly_the_blocks_of_its_range() {
         let mut list = ExtentList(vec![ext(0, 10, 100, 1), ext(20, 10, 200, 1)]);
         let mut released = Vec::new();
         list.carve(5..25, &mut released);

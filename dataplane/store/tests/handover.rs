@@ -266,7 +266,7 @@ fn a_window_read_before_the_freeze_is_caught() {
 }
 
 #[test]
-fn a_late_release_that_takes_what_came_since_is_caught() {
+fn a_late_release_that_drops_newer_data_is_caught() {
     is_needed(Break::EpochUnnamed);
 }
 

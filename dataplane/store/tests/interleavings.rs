@@ -90,7 +90,7 @@ fn the_clean_base_is_clipped_where_the_old_object_stopped_counting() {
 }
 
 #[test]
-fn a_second_seal_merges_what_the_first_could_not_flush() {
+fn a_second_seal_merges_the_unflushed_extents_of_the_first() {
     let mut r = rig();
     r.write(0, 4096, 1, b'a', NONE);
     let t = r.store.seal(SCOPE, Generation(1));
@@ -139,7 +139,7 @@ fn a_seal_answers_the_same_when_repeated_and_refuses_older_tags() {
 }
 
 #[test]
-fn flush_done_never_cleans_what_was_not_sealed_here() {
+fn flush_done_never_cleans_data_that_was_not_sealed_here() {
     let mut r = rig();
     r.write(0, 4096, 3, b'a', NONE);
     let early = flushed(3, 1, 0, 4096, 0);
@@ -223,7 +223,7 @@ fn a_discarded_group_leaves_nothing_dirty_or_pinned_and_no_other_group_is_touche
 }
 
 #[test]
-fn a_repeated_write_is_answered_under_its_first_tag_whatever_came_between() {
+fn a_repeated_write_is_answered_under_its_first_tag_after_other_changes() {
     let mut r = rig();
     let first = WriteOp { answered_below: Sequence(0), ..r.op(0, 9000, 1, NONE) };
     r.write_op(&first, b'a').expect("accepted");
@@ -391,7 +391,7 @@ fn a_failed_device_takes_nothing_more() {
 /// Groups move one by one, and a core may be primary of one and backup of another. So the state of
 /// an inode in one group says nothing about the inode in other groups.
 #[test]
-fn what_ends_in_one_group_goes_on_in_another() {
+fn a_seal_in_one_group_does_not_affect_another() {
     let mut r = rig();
     let far = (1..)
         .map(|run| ChunkIndex(run * 4))

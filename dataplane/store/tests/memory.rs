@@ -120,8 +120,8 @@ fn a_hundred_gib_of_cache_fit_two_hundred_mib_of_ram() {
 }
 
 #[test]
-fn small_files_take_what_is_estimated() {
-    if elsewhere("small_files_take_what_is_estimated") {
+fn small_files_take_the_estimated_memory() {
+    if elsewhere("small_files_take_the_estimated_memory") {
         return;
     }
     const FILES: u64 = 150_000;
@@ -160,8 +160,8 @@ fn a_million_files_of_a_block_fit_six_gib_and_four_hundred_mib_of_ram() {
 }
 
 #[test]
-fn small_files_in_any_order_take_what_is_estimated() {
-    if elsewhere("small_files_in_any_order_take_what_is_estimated") {
+fn small_files_in_any_order_take_the_estimated_memory() {
+    if elsewhere("small_files_in_any_order_take_the_estimated_memory") {
         return;
     }
     const FILES: u64 = 150_000;
@@ -185,8 +185,8 @@ fn write(store: &mut Store, op: &WriteOp) {
 }
 
 #[test]
-fn written_files_take_what_is_estimated() {
-    if elsewhere("written_files_take_what_is_estimated") {
+fn written_files_take_the_estimated_memory() {
+    if elsewhere("written_files_take_the_estimated_memory") {
         return;
     }
     compare("files of 64 KiB, written", 40 << 30, |r| {
@@ -202,8 +202,8 @@ fn written_files_take_what_is_estimated() {
 }
 
 #[test]
-fn blocks_at_random_places_take_what_is_estimated() {
-    if elsewhere("blocks_at_random_places_take_what_is_estimated") {
+fn blocks_at_random_places_take_the_estimated_memory() {
+    if elsewhere("blocks_at_random_places_take_the_estimated_memory") {
         return;
     }
     // This makes lists of many extents, which are split and joined.

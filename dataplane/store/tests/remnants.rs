@@ -31,7 +31,7 @@ fn left(r: &mut Rig, blocks: std::ops::Range<u32>, base: BaseView) -> Option<Vec
 }
 
 #[test]
-fn what_is_left_is_read_by_content_and_only_whole() {
+fn a_remnant_is_read_by_content_and_only_whole() {
     let mut r = released();
     let mut want = vec![b'a'; 64 * 4096];
     want[VALID as usize..].fill(0);
@@ -57,7 +57,7 @@ fn what_is_left_is_read_by_content_and_only_whole() {
 /// The new holder may ask before the group is released. It gets clean data; dirty data isn't given
 /// to other nodes.
 #[test]
-fn what_is_not_released_yet_is_read_by_content_too() {
+fn an_unreleased_group_is_read_by_content_too() {
     let mut r = Rig::new(32 << 20);
     r.fill(0, 64, 7, b'a', 4096 - 100);
     assert_eq!(left(&mut r, 10..20, base(7, VALID)), Some(vec![b'a'; 10 * 4096]));
@@ -98,7 +98,7 @@ fn a_restart_a_flush_and_a_return_know_nothing_of_it() {
 }
 
 #[test]
-fn it_goes_before_anybody_hears_no_space_and_not_under_a_reader() {
+fn a_remnant_is_freed_before_a_write_is_refused_but_not_under_a_reader() {
     let mut r = released();
     let reader = r.store.plan_remnant(INODE, CHUNK, 0..64, base(7, VALID)).expect("left");
     // Other chunks take all free space, including the remnant's.
@@ -141,7 +141,7 @@ fn it_goes_before_anybody_hears_no_space_and_not_under_a_reader() {
 
 /// A backup that receives writes or copies also gets the space of remnants.
 #[test]
-fn it_goes_for_what_a_primary_sends_too() {
+fn a_remnant_is_freed_for_a_primarys_data_too() {
     for copied in [false, true] {
         let mut r = released();
         let mut n = 0u32;

@@ -17,7 +17,7 @@ fn attr(made: OpOutcome) -> Attr {
 }
 
 #[test]
-fn what_is_made_in_a_set_group_id_directory_has_its_group() {
+fn new_entries_of_a_set_group_id_directory_have_its_group() {
     let mut w = World::new();
     let s = w.session();
     let dir = w.mkdir(s, ROOT, "shared").expect("made");

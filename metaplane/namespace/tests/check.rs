@@ -104,7 +104,7 @@ fn mend(kv: &mut MemKv) -> Vec<Finding> {
 /// Deletes each record in turn. Records that follow from others are made again, and no named inode
 /// is lost. If a record has the only copy of its information, the loss is found or harmless.
 #[test]
-fn each_lost_record_is_found_and_what_follows_from_others_is_made_again() {
+fn each_lost_record_is_found_and_derived_ones_are_made_again() {
     let w = world();
     assert_eq!(check(&w.kv), []);
     let before = tree(&w.kv);
@@ -206,7 +206,7 @@ fn damage_ends_as_a_sound_state() {
 
 /// A late or repeated repair changes nothing that is right.
 #[test]
-fn repairs_of_what_is_right_change_nothing() {
+fn repairs_of_sound_records_change_nothing() {
     let w = world();
     let mut all = Vec::new();
     for (k, v) in &w.kv.0 {

@@ -354,7 +354,7 @@ fn commit(h: &OpenFile) -> ebb_metaplane_protocol::op::CommitWrite {
 }
 
 #[test]
-fn a_session_ending_fences_only_what_it_held_for_writing() {
+fn a_session_ending_fences_only_the_files_that_it_held_for_writing() {
     let mut w = World::new();
     let (dead, live) = (w.session(), w.session());
     let f = w.put_file(live, ROOT, "read", b"1");
@@ -634,7 +634,7 @@ fn without_base(w: &mut World, replaced: bool) -> InodeId {
 }
 
 #[test]
-fn what_is_dirty_of_a_file_without_its_base_is_stored_and_nothing_else_of_it() {
+fn only_the_dirty_ranges_of_a_file_without_its_base_are_stored() {
     for replaced in [true, false] {
         let mut w = World::new();
         let f = without_base(&mut w, replaced);

@@ -57,7 +57,7 @@ fn waits(r: &FsResult<ebb_metaplane_protocol::command::OpOutcome>) -> bool {
 }
 
 #[test]
-fn nobody_else_names_anything_where_names_are_delegated() {
+fn no_other_session_adds_a_name_to_a_delegated_directory() {
     let (mut w, a, b, d, stamp) = delegated();
     w.create(b, ROOT, "file").expect("create");
     w.mkdir(b, ROOT, "empty").expect("mkdir");
@@ -140,7 +140,7 @@ fn a_reserved_file_gets_one_name_where_its_session_may_give_it() {
 
 /// As in a put of the client library: other clients find the old file or the new one, never a part.
 #[test]
-fn a_complete_file_gets_a_name_in_any_directory_and_replaces_what_has_it() {
+fn a_complete_file_gets_a_name_in_any_directory_and_replaces_the_old_file() {
     let (mut w, a, b, d, _) = delegated();
     let other = w.mkdir(a, ROOT, "other").expect("mkdir");
     let mut old = w.create(b, other, "f").expect("create");
@@ -197,7 +197,7 @@ fn a_name_that_came_from_the_bucket_meanwhile_stays_and_ours_gets_another() {
 }
 
 #[test]
-fn what_had_to_leave_its_node_before_it_had_a_name_follows_it() {
+fn data_that_was_spilled_before_its_file_had_a_name_moves_to_that_key() {
     let (mut w, a, _, d, _) = delegated();
     let mut f = w.reserve(a, 1).expect("room").pop().expect("one");
     w.write(&mut f, 0, b"early").expect("written");
@@ -214,7 +214,7 @@ fn what_had_to_leave_its_node_before_it_had_a_name_follows_it() {
 }
 
 #[test]
-fn a_shutdown_lets_what_was_begun_get_its_name() {
+fn a_shutdown_lets_a_reserved_file_get_its_name() {
     let (mut w, a, _, d, _) = delegated();
     let mut f = w.reserve(a, 1).expect("room").pop().expect("one");
     w.done(Command::SetShutdown(true));
@@ -224,7 +224,7 @@ fn a_shutdown_lets_what_was_begun_get_its_name() {
 }
 
 #[test]
-fn what_is_asked_for_at_once_is_bounded() {
+fn reserves_and_returns_are_bounded() {
     let (mut w, a, _, d, _) = delegated();
     assert!(matches!(w.reserve(a, 0).map(|f| f.len()), Err(FsError::Invalid(_))));
     assert!(matches!(w.reserve(a, RESERVED_MAX + 1).map(|f| f.len()), Err(FsError::Invalid(_))));

@@ -64,7 +64,7 @@ fn a_bucket_appears_page_by_page() {
 
 /// A listing is valid for a path. When it is applied, another directory may have that path.
 #[test]
-fn what_was_found_below_a_path_is_not_put_into_a_directory_that_left_it() {
+fn a_listing_of_a_path_is_not_put_into_a_directory_that_left_it() {
     let mut w = World::format(true);
     let s = w.session();
     let d = w.mkdir(s, ROOT, "d").expect("made");
@@ -132,7 +132,7 @@ fn a_late_listing_brings_nothing_back() {
 }
 
 #[test]
-fn a_removed_directory_is_not_brought_back_by_what_is_being_deleted_below_it() {
+fn keys_that_are_being_deleted_bring_no_removed_directory_back() {
     let mut w = World::format(true);
     let s = w.session();
     let d = w.mkdir(s, ROOT, "d").expect("mkdir");
@@ -147,7 +147,7 @@ fn a_removed_directory_is_not_brought_back_by_what_is_being_deleted_below_it() {
 /// A leader was paused while it stored a directory's marker. Its request arrived after the
 /// directory and its parent were removed. The parent must not come back.
 #[test]
-fn what_arrives_late_below_a_removed_directory_does_not_bring_it_back() {
+fn a_late_object_below_a_removed_directory_does_not_bring_it_back() {
     let mut w = World::format(true);
     let s = w.session();
     let d = w.mkdir(s, ROOT, "d").expect("mkdir");

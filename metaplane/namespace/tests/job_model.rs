@@ -181,7 +181,7 @@ impl Model {
 }
 
 #[test]
-fn jobs_and_their_files_are_those_of_a_model_whoever_dies() {
+fn jobs_and_their_files_match_a_model_while_processes_die() {
     let (mut seen, seeds) = (BTreeMap::new(), seeds(60));
     for seed in seeds.clone() {
         println!("seed {seed}");

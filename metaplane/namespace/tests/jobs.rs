@@ -99,7 +99,7 @@ fn a_begin_that_is_sent_again_makes_one_job() {
 }
 
 #[test]
-fn what_is_wrong_is_refused_and_changes_nothing() {
+fn invalid_job_requests_are_refused_and_change_nothing() {
     let mut w = World::new();
     let s = w.session();
     for label in ["", "a/b", "a b", "ä", "a~b", &"x".repeat(65)] {
@@ -223,7 +223,7 @@ fn an_ended_job_takes_no_new_name_and_goes_in_bounded_steps() {
 /// A file of a job counts as data that only its node has. Without the node it can't be opened, and
 /// it still belongs to the job.
 #[test]
-fn what_only_a_lost_node_had_of_a_job_is_lost_and_goes_with_the_job() {
+fn a_jobs_file_is_lost_with_its_only_node_and_goes_with_the_job() {
     let mut w = World::new();
     let s = w.session();
     let node = register(&mut w, 1).node;

@@ -23,7 +23,7 @@ fn lingering(w: &World) -> Vec<InodeId> {
 }
 
 #[test]
-fn what_is_unlinked_stays_with_its_object_until_it_is_reaped() {
+fn an_unlinked_file_stays_with_its_object_until_it_is_reaped() {
     let (mut w, s, id) = lent();
     assert!(w.read().lend(s, id).expect("readable").is_some());
     w.unlink(s, ROOT, "a").expect("unlinked");
@@ -44,7 +44,7 @@ fn what_is_unlinked_stays_with_its_object_until_it_is_reaped() {
 }
 
 #[test]
-fn a_close_does_not_take_what_another_may_have_open() {
+fn a_close_removes_no_file_that_another_session_may_have_open() {
     let (mut w, s, id) = lent();
     let file = w.open(s, id, READ).expect("opened");
     w.unlink(s, ROOT, "a").expect("unlinked");
@@ -55,7 +55,7 @@ fn a_close_does_not_take_what_another_may_have_open() {
 }
 
 #[test]
-fn what_is_replaced_stays_and_what_has_another_name_does_not_wait() {
+fn a_replaced_file_lingers_unless_it_has_another_name() {
     let (mut w, s, id) = lent();
     let other = w.put_file(s, ROOT, "b", b"other");
     w.link(s, other, ROOT, "c").expect("linked");
@@ -87,7 +87,7 @@ fn without_borrowers_nothing_waits() {
 }
 
 #[test]
-fn what_is_asked_in_vain_changes_nothing() {
+fn needless_and_invalid_requests_change_nothing() {
     let (mut w, s, id) = lent();
     let before = w.kv.0.clone();
     w.done(Command::Reap(vec![id, InodeId(77), ROOT]));

@@ -46,7 +46,7 @@ fn names_show_one_inode_and_count() {
 }
 
 #[test]
-fn what_can_have_no_other_name_is_refused_and_nothing_changes() {
+fn an_impossible_link_is_refused_and_changes_nothing() {
     let (mut w, s, id) = two_names();
     let dir = w.mkdir(s, ROOT, "d").expect("made");
     let mut gone = w.create(s, ROOT, "gone").expect("made");

@@ -72,7 +72,7 @@ fn files_have_the_copies_of_the_directory_that_they_are_made_in() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_settings_are_refused() {
     let mut w = World::new();
     let s = w.session();
     let f = w.put_file(s, ROOT, "f", b"data");
@@ -111,7 +111,7 @@ fn what_makes_no_sense_is_refused() {
 /// Files that a client makes under a delegation belong to no directory's pool. So a directory with
 /// a policy isn't delegated, and a policy can't be set during a delegation.
 #[test]
-fn nobody_makes_files_by_himself_where_copies_are_asked_for() {
+fn a_directory_that_asks_for_copies_is_never_delegated() {
     let mut w = World::new();
     let s = w.session();
     let d = w.mkdir(s, ROOT, "d").expect("made");

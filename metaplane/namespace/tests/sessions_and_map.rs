@@ -152,7 +152,7 @@ fn the_last_wish_that_was_not_zero_is_kept() {
 }
 
 #[test]
-fn a_truncate_has_to_wait_only_while_somebody_else_may_write() {
+fn a_truncate_has_to_wait_only_while_another_session_may_write() {
     let mut w = World::new();
     let (a, b, c) = (w.session(), w.session(), w.session());
     let mut h = w.create(a, InodeId::ROOT, "f").expect("create");
@@ -200,7 +200,7 @@ fn many_handles_end_in_one_entry_and_only_the_sessions_own() {
 }
 
 #[test]
-fn windows_of_a_group_nobody_holds_are_kept_until_somebody_does() {
+fn windows_of_a_group_without_a_node_are_kept_until_it_has_one() {
     let mut w = World::new();
     let live = w.session();
     let CommandReply::Node(Ok(node)) = w.apply(register(1, vec![10])) else { panic!("refused") };
@@ -239,7 +239,7 @@ fn windows_of_a_group_nobody_holds_are_kept_until_somebody_does() {
 }
 
 #[test]
-fn a_stand_in_and_the_look_at_what_is_dirty_are_one_decision() {
+fn a_stand_in_and_the_check_for_dirty_data_are_one_decision() {
     let mut w = World::new();
     let s = w.session();
     let node = |w: &mut World, store| match w.apply(register(store, vec![10])) {

@@ -695,7 +695,7 @@ impl World {
 }
 
 #[test]
-fn shards_are_one_tree_whoever_dies_at_which_step_of_a_rename() {
+fn shards_are_one_tree_if_any_leader_dies_at_any_step_of_a_rename() {
     let (mut between, mut again, mut circles) = (0, 0, 0);
     for seed in seeds(150) {
         println!("seed {seed}");
@@ -777,7 +777,7 @@ impl Kv for Recalls {
 
 /// R69: clients must forget a name, and all below it, before another shard gets it.
 #[test]
-fn what_goes_to_another_shard_is_recalled_first() {
+fn leases_are_recalled_before_a_tree_goes_to_another_shard() {
     let mut w = World::new(1);
     let own = of_name(b"a", SHARDS);
     let mut at = InodeId::ROOT;

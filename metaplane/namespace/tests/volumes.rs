@@ -44,7 +44,7 @@ fn used(w: &World) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn what_is_more_than_a_quota_is_refused_and_changes_nothing() {
+fn a_call_beyond_a_quota_is_refused_and_changes_nothing() {
     let mut w = World::new();
     let s = w.session();
     let d = w.mkdir(s, ROOT, "d").expect("made");
@@ -204,7 +204,7 @@ fn names_are_delegated_until_a_volume_is_nearly_full() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_settings_are_refused() {
     let mut w = World::new();
     w.volume("a/b", ANY, ANY).expect("made");
     w.volume("a/b", ANY, ANY).expect("a change may be repeated");
@@ -220,7 +220,7 @@ fn what_makes_no_sense_is_refused() {
 
 /// Volumes come and go while clients go on.
 #[test]
-fn sums_are_right_whatever_happens_meanwhile() {
+fn sums_stay_right_while_volumes_and_files_change() {
     for seed in seeds(40) {
         let mut random = StdRng::seed_from_u64(seed);
         let mut w = World::new();

@@ -79,7 +79,7 @@ fn they_are_made_replaced_and_removed_as_linux_has_it() {
 }
 
 #[test]
-fn what_is_refused_changes_nothing() {
+fn a_refused_attribute_changes_nothing() {
     let mut w = World::new();
     let s = w.session();
     let f = w.put_file(s, ROOT, "f", b"data");
@@ -201,7 +201,7 @@ fn a_dump_has_them_and_a_load_brings_them_back() {
 /// Repairs of an inode's flag and its record of attributes. Existing attributes are kept; missing
 /// ones are read again from the object.
 #[test]
-fn what_an_inode_says_and_its_record_are_mended_both_ways() {
+fn an_inodes_flag_and_its_record_are_mended_both_ways() {
     let mut w = World::new();
     let s = w.session();
     let (f, g) = (w.put_file(s, ROOT, "f", b"data"), w.put_file(s, ROOT, "g", b"data"));

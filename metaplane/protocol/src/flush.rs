@@ -537,7 +537,7 @@ mod tests {
 
     /// Log entries and remembered replies of an earlier version stay readable.
     #[test]
-    fn what_an_earlier_version_wrote_is_read_as_it_was() {
+    fn entries_of_an_earlier_version_stay_readable() {
         for target in [None, Some(b"../target".to_vec())] {
             let kind = FileKind::Symlink;
             let before = |uid| {

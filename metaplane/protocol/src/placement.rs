@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_holds_a_group_of_no_nodes() {
+    fn a_group_has_no_primary_without_nodes() {
         assert_eq!(primary_of(PgId(1), &[]), None);
     }
 

@@ -366,7 +366,7 @@ mod tests {
 
     /// A text with random bytes is parsed or refused; the parsed attributes are within every limit.
     #[test]
-    fn whatever_a_stranger_writes_is_within_the_limits() {
+    fn any_text_is_refused_or_parsed_within_the_limits() {
         let mut read = 0;
         for seed in 1..=20_000u64 {
             let mut random = Random(StdRng::seed_from_u64(seed));
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_ours_says_nothing() {
+    fn malformed_text_has_no_attributes() {
         for bad in [
             ",",
             "user.a",

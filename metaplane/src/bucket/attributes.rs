@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_strangers_write_there_is_no_attribute() {
+    fn malformed_metadata_of_other_tools_gives_no_attribute() {
         for bad in ["nonsense", "user.a=1,user.a=2", "user.a=\u{1F600}", &"x".repeat(100_000)] {
             let metadata = [(XATTRS.to_owned(), bad.to_owned())].into();
             assert_eq!(xattrs_of(&metadata), Xattrs::new());

@@ -133,7 +133,7 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     #[test]
-    fn who_lists_after_what_is_before_a_key_gets_the_key() {
+    fn a_listing_that_starts_before_a_key_includes_it() {
         for key in ["a", "a/", "dir/b", "\0", "x\0", "\u{e000}", "é", "a/\u{10ffff}"] {
             assert!(before(key).as_str() < key, "{key:?}");
         }
@@ -145,7 +145,7 @@ mod tests {
 
     /// Compares with a simple model that remembers each single key.
     #[test]
-    fn what_is_known_of_any_part_is_what_is_known_of_its_keys() {
+    fn a_range_is_as_old_as_its_oldest_key() {
         let seed = std::env::var("EBB_SEED").map_or(1, |s| s.parse().expect("a number"));
         let begun = Instant::now();
         let key = |i: u32| char::from_u32(u32::from('a') + i).expect("a letter").to_string();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_used_and_old_is_due() {
+    fn only_used_and_old_parts_are_due() {
         let now = Instant::now() + Duration::from_secs(1_000);
         let ago = |s| now - Duration::from_secs(s);
         let mut seen = Seen::default();

@@ -187,7 +187,7 @@ fn a_lost_node_is_replaced_everywhere() {
 }
 
 #[test]
-fn nobody_takes_over_from_a_primary_that_may_have_a_lease_nor_who_is_out_of_reach() {
+fn a_takeover_needs_an_expired_lease_and_a_member_in_contact() {
     let mut toy = Toy::new(3, 2);
     toy.settle();
     toy.alive.remove(&NodeId(2));
@@ -210,7 +210,7 @@ fn nobody_takes_over_from_a_primary_that_may_have_a_lease_nor_who_is_out_of_reac
 }
 
 #[test]
-fn nobody_is_dropped_while_the_primary_is_silent() {
+fn no_member_is_dropped_while_the_primary_is_silent() {
     let mut toy = Toy::new(3, 2);
     toy.settle();
     // The lost member may be the last one.
@@ -277,7 +277,7 @@ fn with_one_member_wanted_nothing_happens_but_that_others_leave() {
 }
 
 #[test]
-fn what_was_promised_stays_and_groups_that_move_are_left_alone() {
+fn promised_copies_stay_and_groups_that_move_are_left_alone() {
     let mut toy = Toy::new(3, 2);
     toy.settle();
     toy.map.pgs.iter_mut().for_each(|e| e.min_in_sync = 2);
@@ -291,7 +291,7 @@ fn what_was_promised_stays_and_groups_that_move_are_left_alone() {
 }
 
 #[test]
-fn nobody_hands_over_before_its_members_have_everything() {
+fn no_primary_hands_over_before_its_members_have_everything() {
     let mut toy = Toy::new(3, 2);
     toy.whole.clear();
     toy.settle();

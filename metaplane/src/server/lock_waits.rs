@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_end_soon_is_worth_a_wait() {
+    fn only_locks_that_may_end_soon_are_worth_a_wait() {
         let (waits, file) = (LockWaits::default(), InodeId(7));
         let locker = |session| (SessionId(session), 1);
         assert_eq!(waits.closed_until(file, &[locker(1)]), None);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_closes_a_circle_is_refused() {
+    fn only_the_wait_that_closes_a_circle_is_refused() {
         let waits = LockWaits::default();
         // Owner n has file n; owners 2 and 3 share file 9.
         let held = |_: SessionId, file: InodeId, lock: &Lock| {

@@ -154,7 +154,7 @@ async fn a_change_from_outside_is_seen_at_the_next_open() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_others_make_and_remove_in_a_listed_directory_is_seen() {
+async fn objects_made_and_removed_outside_show_in_a_listed_directory() {
     let world = World::new().await;
     world.put("d/old", b"1").await;
     world.put("d/stays", b"2").await;
@@ -217,7 +217,7 @@ async fn seen(ask: impl AsyncFn() -> bool) {
 
 /// Look-ups of missing names ask S3 only now and then, not each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn looking_for_what_is_not_there_seldom_asks_s3() {
+async fn look_ups_of_missing_names_seldom_ask_s3() {
     let world = World::new().await;
     let mut config = world.config(7, "meta");
     config.timings.outside_ms = 500;
@@ -258,7 +258,7 @@ async fn a_strangers_object_keeps_the_name_and_ours_gets_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_known_is_served_while_s3_is_away() {
+async fn known_names_are_served_while_s3_is_away() {
     let mut world = World::new().await;
     world.put("f", b"one").await;
     let meta = world.start(7, "meta").await;

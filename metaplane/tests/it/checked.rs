@@ -80,7 +80,7 @@ async fn parts_of_several_runs_make_the_same_object_with_the_same_checksums() {
 
 /// Every second reply has a flipped bit, for Ebbtide's own objects and for another program's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bytes_that_s3_sends_wrong_reach_nobody() {
+async fn bytes_that_s3_sends_wrong_reach_no_reader() {
     let world = World::new().await;
     let meta = world.start(7, "meta").await;
     let (nodes, c) = cluster(&world, &meta, 1).await;

@@ -160,7 +160,7 @@ async fn carried(world: &World, key: &str) -> ebb_s3::Metadata {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_others_wrote_to_an_object_stays_whatever_changes_here() {
+async fn headers_and_metadata_of_other_tools_survive_each_change() {
     let world = World::new().await;
     let pairs = |all: &[(&str, &str)]| -> ebb_s3::Metadata {
         all.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
@@ -392,7 +392,7 @@ async fn flushes_during_writes_and_lost_replies_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn groups_change_hands_under_writes_and_come_back_from_nobody() {
+async fn groups_change_hands_under_writes_and_come_back_from_zero_nodes() {
     let world = World::new().await;
     let mut config = world.config(7, "meta");
     config.timings.flush_after_ms = 200;
@@ -599,7 +599,7 @@ async fn a_flush_waits_for_a_key_that_is_busy() {
 
 /// Another program replaces or deletes the object of a large file that is partly dirty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_dirty_of_a_file_without_its_base_is_stored_and_nothing_is_made_up() {
+async fn dirty_ranges_of_a_file_without_its_base_are_stored_and_no_byte_is_made_up() {
     let world = World::new().await;
     let meta = world.start(7, "meta").await;
     let (nodes, c) = cluster(&world, &meta, 2).await;

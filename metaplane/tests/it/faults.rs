@@ -184,7 +184,7 @@ async fn other_content_does_not_wait_for_a_lost_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_survives_kill_9() {
+async fn acknowledged_names_survive_kill_9() {
     let world = World::new().await;
     let mut config = world.config(7, "meta");
     config.timings.flush_after_ms = 100;

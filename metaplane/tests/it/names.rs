@@ -11,7 +11,7 @@ use ebb_s3::EbbTag;
 const ROOT: InodeId = InodeId::ROOT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_made_is_in_the_bucket_after_a_flush_and_known_after_a_restart() {
+async fn new_names_are_in_the_bucket_after_a_flush_and_known_after_a_restart() {
     let world = World::new().await;
     let meta = world.start(7, "meta").await;
     let c = meta.session().await;

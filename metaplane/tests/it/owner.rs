@@ -112,7 +112,7 @@ async fn a_group_that_lost_its_directory_does_not_begin_anew_unasked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_wrong_at_the_start_is_said_in_words() {
+async fn a_failed_start_names_its_cause() {
     let world = World::new().await;
     let mut config = world.config(7, "a");
     config.bucket.bucket = "nowhere".into();

@@ -54,7 +54,7 @@ async fn target(c: &Client, dir: InodeId, name: &str) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rename_happens_or_not_whoever_is_killed_at_which_step() {
+async fn a_rename_is_atomic_under_a_kill_at_any_step() {
     let world = World::new().await;
     let configs = configs(&world);
     let mut running = Process::start_all(&configs).await;

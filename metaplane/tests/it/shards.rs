@@ -121,7 +121,7 @@ async fn a_rename_between_shards_that_is_asked_for_again_happens_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rename_between_shards_happens_or_not_whoever_is_killed_at_which_step() {
+async fn a_rename_between_shards_is_atomic_under_a_kill_at_any_step() {
     let world = World::new().await;
     let mut configs = configs(&world);
     for config in &mut configs {

@@ -81,7 +81,7 @@ async fn ask(address: &str, request: &Request) -> Result<Response, RpcError> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_serves_nobody_and_names_the_leader() {
+async fn a_follower_serves_no_client_and_names_the_leader() {
     let world = World::new().await;
     let configs = configs(&world);
     let running = start_all(&world, &configs).await;
@@ -214,7 +214,7 @@ async fn a_lead_that_comes_back_to_a_process_finds_it_fit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_nobody_hears_says_so_and_goes_on_when_it_is_heard() {
+async fn a_leader_without_a_majority_says_so_and_goes_on_when_it_has_one() {
     let world = World::new().await;
     let configs = configs(&world);
     let running = Process::start_all(&configs).await;
@@ -383,7 +383,7 @@ async fn a_sole_voter_becomes_three_and_one_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_majority_goes_on_and_who_was_away_catches_up() {
+async fn a_majority_goes_on_and_a_returning_voter_catches_up() {
     let world = World::new().await;
     let configs = configs(&world);
     let mut running = start_all(&world, &configs).await;

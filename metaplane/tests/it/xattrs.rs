@@ -92,7 +92,7 @@ async fn extended_attributes_are_in_the_bucket_and_a_new_cluster_has_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_strangers_write_into_metadata_fails_nobody() {
+async fn malformed_metadata_of_other_tools_fails_no_call() {
     let world = World::new().await;
     for (key, text) in [
         ("good", "user.note=theirs"),

@@ -118,7 +118,7 @@ fn descriptors_work(a: &Path, b: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_is_written_by_an_old_name_is_found_under_it() {
+async fn a_write_by_name_goes_to_the_file_that_has_the_name_now() {
     if !can_mount() {
         return;
     }
@@ -188,7 +188,7 @@ async fn lines_that_mounts_append_in_turns_and_at_once_are_all_there() {
 
 /// The directory is removed here, removed elsewhere, or replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_directory_that_was_removed_is_there_for_who_has_it_open() {
+async fn a_removed_directory_stays_usable_through_open_descriptors() {
     if !can_mount() {
         return;
     }

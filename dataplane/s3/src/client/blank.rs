@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mark_is_what_a_path_says() {
+    fn the_mark_matches_its_form_in_a_path() {
         let encoded: String = MARK.to_string().bytes().map(|b| format!("%{b:02X}")).collect();
         assert_eq!(encoded, MARK_IN_PATH);
         assert_eq!(mark("a ".to_owned()), "a ");

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_settles_what_it_holds_and_nothing_else() {
+    fn a_copy_settles_only_the_mutations_that_it_holds() {
         let mut ops = Ops::new();
         let other = ChunkIndex(u32::MAX);
         let numbers = [

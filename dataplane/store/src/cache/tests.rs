@@ -149,7 +149,7 @@ fn more_is_found_than_in_a_fifo_or_by_recency_and_a_scan_costs_little() {
 }
 
 #[test]
-fn the_estimate_is_near_what_a_larger_cache_hits() {
+fn the_estimate_is_near_the_hits_of_a_larger_cache() {
     for seed in 1..4 {
         let trace = trace(seed, 100_000, false);
         let all: BTreeSet<Request> = trace.iter().copied().collect();
@@ -200,7 +200,7 @@ fn one_pass_over_a_chunk_is_one_use() {
 }
 
 #[test]
-fn what_could_not_go_is_next_again_and_gone_chunks_are_passed_over() {
+fn a_chunk_that_was_not_evicted_is_next_again_and_gone_ones_are_skipped() {
     let mut cache = Cache::default();
     let mut all: BTreeMap<ChunkKey, (Residency, u32)> = BTreeMap::new();
     for object in 0..20 {
@@ -233,7 +233,7 @@ fn what_could_not_go_is_next_again_and_gone_chunks_are_passed_over() {
 }
 
 #[test]
-fn queues_and_ghost_are_bounded_whatever_goes_by_other_ways() {
+fn queues_and_ghost_stay_bounded_when_chunks_go_without_eviction() {
     let mut cache = Cache::default();
     let mut all: BTreeMap<ChunkKey, (Residency, u32)> = BTreeMap::new();
     for object in 0..300_000u64 {
@@ -363,7 +363,7 @@ fn epochs_over_384_mib_fetch_at_most_200_if_212_are_cached() {
 }
 
 #[test]
-fn epochs_of_any_size_and_order_hit_most_of_the_cache_whatever_it_had_before() {
+fn epochs_of_any_size_and_order_hit_most_of_a_cache_that_had_other_data() {
     for objects in [120, 192, 300, 500] {
         for seed in [None, Some(1), Some(2)] {
             for before in [Vec::new(), epochs(1_000..1_100, 5, None), epochs(1_000..1_400, 3, seed)]

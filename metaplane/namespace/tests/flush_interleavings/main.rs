@@ -273,7 +273,7 @@ fn without_the_rule_of_dangling_attempts_a_late_request_does_harm() {
 /// A file that was given up keeps exactly the bytes that S3 has. Files that S3 never had return
 /// errors, never zeros (I4). Everything else goes on as before.
 #[test]
-fn an_abandoned_node_takes_along_what_only_it_had_and_nothing_else() {
+fn abandoning_a_node_loses_only_the_data_that_it_alone_had() {
     let (mut given_up, mut lost) = (0, 0);
     for seed in seeds_by_form(40, 200) {
         println!("seed {seed}");

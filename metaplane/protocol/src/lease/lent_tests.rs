@@ -429,7 +429,7 @@ fn run(seed: u64, without: Break) -> Result<[u64; 3], String> {
 }
 
 #[test]
-fn no_file_goes_that_somebody_has_open() {
+fn no_file_is_deleted_while_a_client_has_it_open() {
     let seeds = seeds(300);
     let mut counts = [0; 3];
     for seed in seeds.clone() {

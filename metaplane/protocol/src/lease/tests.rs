@@ -692,7 +692,7 @@ fn run(seed: u64, without: Break) -> ([u64; 3], Option<String>) {
 }
 
 #[test]
-fn what_is_remembered_is_never_old() {
+fn cached_metadata_is_never_old() {
     let mut all = [0; 3];
     for seed in 0..600 {
         let (counts, wrong) = run(seed, Break::Nothing);

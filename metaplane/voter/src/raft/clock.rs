@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_goes_on_from_what_the_log_says() {
+    fn a_new_leader_goes_on_from_the_time_in_the_log() {
         let told = ages(HOUR, |_| 0);
         assert!(told[0] == 3_600 && told[10] >= 3_604 && told[8_000] == 8_000);
     }

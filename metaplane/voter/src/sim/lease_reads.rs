@@ -118,7 +118,7 @@ fn groups() -> impl Iterator<Item = u64> {
 }
 
 #[test]
-fn a_leader_that_relies_on_what_it_heard_reads_nothing_old() {
+fn a_leader_with_a_read_lease_reads_nothing_old() {
     for clocks in [(100, 100), (140, 70), (70, 140)] {
         for restarted in [false, true] {
             let (mut reads, mut changes) = (0, 0);

@@ -153,7 +153,7 @@ fn run_all(seeds: std::ops::Range<u64>) -> (BTreeMap<&'static str, u64>, Vec<Str
 }
 
 #[test]
-fn groups_keep_what_they_acknowledged_and_agree() {
+fn groups_keep_acknowledged_entries_and_agree() {
     let seeds = seeds_by_form(100, 1000);
     let began = std::time::Instant::now();
     let (tally, failed) = run_all(seeds.clone());
