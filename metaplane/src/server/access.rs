@@ -65,6 +65,8 @@ pub(crate) struct Caller {
     roster: Arc<Roster>,
     /// The token is for some volumes only.
     is_narrowed: bool,
+    /// The request is a query whose session and needs are checked already.
+    pub(super) may_ask: bool,
 }
 
 impl Caller {
@@ -129,24 +131,48 @@ pub(super) fn failure(request: &Request, error: FsError) -> Response {
 impl Service {
     /// The present roster.
     pub(crate) fn roster(&self) -> FsResult<Arc<Roster>> {
+        self.voter.peek(|_, r| self.roster_in(r)).map_err(fs_error)?
+    }
+
+    fn roster_in(&self, r: Reader<'_>) -> FsResult<Arc<Roster>> {
+        let mut known = self.access.known();
+        if known.roster.version != r.roster_version()? {
+            known.roster = Arc::new(r.roster()?);
+            known.rights.clear();
+        }
+        Ok(Arc::clone(&known.roster))
+    }
+
+    /// What a token allows now. `Denied` if it was revoked, or has ended. The same look at the
+    /// state checks the usual query, because each look costs a tenth of its time.
+    pub(super) fn caller(
+        &self,
+        claims: &Claims,
+        principal: u128,
+        request: Option<&Request>,
+    ) -> FsResult<Caller> {
         let look = self.voter.peek(|_, r| {
-            let mut known = self.access.known();
-            if known.roster.version != r.roster_version()? {
-                known.roster = Arc::new(r.roster()?);
-                known.rights.clear();
+            let mut caller = self.caller_in(r, claims, principal)?;
+            if let Some(Request::Query { session, query }) = request {
+                let is_own =
+                    |opener: Holder| caller.owns(&opener) && opener.roster <= caller.holder.roster;
+                caller.may_ask = r.holder_of(*session)?.is_some_and(is_own)
+                    && query
+                        .needs()
+                        .into_iter()
+                        .all(|need| caller.check(r, *session, need).is_ok());
             }
-            Ok(Arc::clone(&known.roster))
+            Ok(caller)
         });
         look.map_err(fs_error)?
     }
 
-    /// What a token allows now. `Denied` if it was revoked, or has ended.
-    pub(super) fn caller(&self, claims: &Claims, principal: u128) -> FsResult<Caller> {
+    fn caller_in(&self, r: Reader<'_>, claims: &Claims, principal: u128) -> FsResult<Caller> {
         let until = claims.until();
         if until <= (clock::day().0 / 1_000_000_000).unsigned_abs() {
             return Err(FsError::Denied("the token has ended: get a new one".into()));
         }
-        let roster = self.roster()?;
+        let roster = self.roster_in(r)?;
         let mut known = self.access.known();
         if !self.shard.is_first() && known.followed.is_none_or(|at| at.elapsed() > ROSTER_AGE_MAX) {
             return Err(crate::base::again("this metadata shard may have an old roster"));
@@ -163,6 +189,7 @@ impl Service {
             }
         };
         Ok(Caller {
+            may_ask: false,
             is_narrowed: claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))),
             holder: Holder { user: rights.user, principal, until, roster: roster.version },
             rights,
@@ -231,7 +258,7 @@ impl Service {
         mut request: Request,
         refusal: &mut Option<FsError>,
     ) -> Response {
-        if let Some(session) = session_of(&request) {
+        if let Some(session) = session_of(&request).filter(|_| !caller.may_ask) {
             match (self.is_callers(caller, session).await, &mut request) {
                 (Ok(true), _) => {}
                 // A read needs no session.
@@ -262,13 +289,15 @@ impl Service {
         }
     }
 
-    async fn query_of(
+    pub(super) async fn query_of(
         self: &Arc<Self>,
         caller: &Caller,
         session: SessionId,
         query: Query,
     ) -> FsResult<QueryReply> {
-        self.check_all(caller, session, query.needs())?;
+        if !caller.may_ask {
+            self.check_all(caller, session, query.needs())?;
+        }
         let rights = &caller.rights;
         let may_read = |volume: VolumeId| rights.right_in(volume).is_some();
         match query {

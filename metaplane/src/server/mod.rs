@@ -66,7 +66,7 @@ impl Port {
 impl Handler for Port {
     fn is_valid(&self, claims: &Claims) -> bool {
         // This server may have a voter in only one metadata shard.
-        self.shards.iter().any(|shard| shard.caller(claims, claims.principal()).is_ok())
+        self.shards.iter().any(|shard| shard.caller(claims, claims.principal(), None).is_ok())
     }
 
     async fn handle(&self, peer: Peer, frame: Frame) -> Frame {
@@ -108,7 +108,8 @@ impl Port {
             Ok(request) => request,
             Err(e) => return Frame::refusal(&frame.header, Status::BadRequest, &e.to_string()),
         };
-        let caller = peer.token.as_deref().map(|(claims, id)| service.caller(claims, *id));
+        let caller =
+            peer.token.as_deref().map(|(claims, id)| service.caller(claims, *id, Some(&request)));
         if let Some(Err(FsError::Denied(why))) = &caller {
             audit::dead_token(peer, why);
             return Frame::refusal(&frame.header, Status::Forbidden, why);
@@ -139,6 +140,13 @@ impl Port {
         let response = match caller {
             None => service.respond(peer, None, request).await,
             Some(Ok(_)) if let Some(e) = too_large(&request, frame) => access::failure(&request, e),
+            // Without the large future of the next arm.
+            Some(Ok(caller)) if caller.may_ask => match request {
+                Request::Query { session, query } => {
+                    Response::Query(service.query_of(&caller, session, query).await)
+                }
+                other => access::failure(&other, FsError::Stale),
+            },
             Some(Ok(caller)) => {
                 Box::pin(service.respond_to_token(peer, &caller, request, &mut refusal)).await
             }

@@ -49,7 +49,7 @@ impl Service {
                 let claims = Claims::of_text(text).map_err(|e| FsError::Denied(e.to_string()))?;
                 // A leader that was replaced may lack a revoke.
                 self.voter.read(|_, _| ()).await.map_err(fs_error)?;
-                let rights = self.caller(&claims, claims.principal())?.rights;
+                let rights = self.caller(&claims, claims.principal(), None)?.rights;
                 Ok(QueryReply::Rights(Arc::unwrap_or_clone(rights)))
             }
             Query::GetAttr(inode) | Query::Freshen(inode) => {

@@ -138,7 +138,9 @@ impl Subject {
                     if !it.is_running {
                         it.ports = config.meta_addresses();
                         let gateway = config.tuning.gateway_address(config.gateway_port);
-                        it.ports.extend(gateway.map(|address| address.to_string()));
+                        let page = config.tuning.page_address(config.page_port);
+                        let of_http = [gateway, page, config.metrics_address()];
+                        it.ports.extend(of_http.iter().flatten().map(ToString::to_string));
                         it.ports.push(format!("{}:{}", config.host, config.s3_port));
                     }
                     match config.embedded_s3 && !it.is_running {
