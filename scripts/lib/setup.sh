@@ -79,7 +79,7 @@ need_python() {
   local package missing=()
   need_venv
   for package in "$@"; do
-    "$ebb_tools/venv/bin/pip" show -q "${package%%[*}" >/dev/null 2>&1 || missing+=("$package")
+    "$ebb_tools/venv/bin/pip" show -q "${package%%[[=]*}" >/dev/null 2>&1 || missing+=("$package")
   done
   [ ${#missing[@]} = 0 ] && return 0
   say "installing ${missing[*]} (Python)"

@@ -33,8 +33,10 @@ def allow(*actions):
 def without_key(c):
     """Takes the key out of the environment. Returns the profile files, which don't exist yet."""
     files = c.dir.parent / "credentials", c.dir.parent / "config"
-    c.extra_env |= NO_KEY | {"AWS_SHARED_CREDENTIALS_FILE": str(files[0]),
-                             "AWS_CONFIG_FILE": str(files[1])}
+    c.extra_env |= NO_KEY | {
+        "AWS_SHARED_CREDENTIALS_FILE": str(files[0]),
+        "AWS_CONFIG_FILE": str(files[1]),
+    }
     return files
 
 
@@ -55,9 +57,19 @@ def test_read_only_clusters_read_beside_a_writer_and_write_nothing():
     """One has a key that may only read, and one has none. Jobs work in them."""
     with cluster(start=False, s3="minio", nodes=1) as c:
         c.s3.put("set/a", b"text")
-        c.s3.put(".ebb/owner", owner := json.dumps({
-            "cluster": "0" * 31 + "7", "incarnation": 1, "n": 1, "asleep": False, "writer": "7",
-            "renewed_ms": int(time.time() * 1000)}).encode())
+        c.s3.put(
+            ".ebb/owner",
+            owner := json.dumps(
+                {
+                    "cluster": "0" * 31 + "7",
+                    "incarnation": 1,
+                    "n": 1,
+                    "asleep": False,
+                    "writer": "7",
+                    "renewed_ms": int(time.time() * 1000),
+                }
+            ).encode(),
+        )
         reading = allow("s3:GetObject", "s3:ListBucket")
         c.extra_env |= c.s3.key_with(reading)
         said = c.up(ok=False)
@@ -68,26 +80,37 @@ def test_read_only_clusters_read_beside_a_writer_and_write_nothing():
         a = m / "set/a"
         check(a.read_text() == "text", "the file is read")
         for what, call in {
-            "create": lambda: (m / "new").touch(), "write": lambda: a.open("r+"),
-            "append": lambda: a.open("a"), "truncate": lambda: os.truncate(a, 0),
-            "chmod": lambda: a.chmod(0o600), "unlink": a.unlink, "mkdir": (m / "d").mkdir,
-            "rename": lambda: a.rename(m / "b"), "link": lambda: os.link(a, m / "b"),
+            "create": lambda: (m / "new").touch(),
+            "write": lambda: a.open("r+"),
+            "append": lambda: a.open("a"),
+            "truncate": lambda: os.truncate(a, 0),
+            "chmod": lambda: a.chmod(0o600),
+            "unlink": a.unlink,
+            "mkdir": (m / "d").mkdir,
+            "rename": lambda: a.rename(m / "b"),
+            "link": lambda: os.link(a, m / "b"),
             "symlink": lambda: os.symlink("a", m / "b"),
             "setxattr": lambda: os.setxattr(a, "user.a", b"1"),
             "O_TMPFILE": lambda: os.open(m, os.O_TMPFILE | os.O_WRONLY),
         }.items():
             fails(errno.EROFS, what, call)
-        work = f'''cd "$EBB_JOB"; mkdir d; for i in $(seq 30); do cp {a} d/$i; done
-                   echo more >> d/1; mv d/1 b; rm -r d; cat b; ! cp b {m}/b'''
+        work = f"""cd "$EBB_JOB"; mkdir d; for i in $(seq 30); do cp {a} d/$i; done
+                   echo more >> d/1; mv d/1 b; rm -r d; cat b; ! cp b {m}/b"""
         check(c.ebb("job", "run", "--", "sh", "-ec", work).stdout == "textmore\n", "a job works")
         c.ebb("flush", "--wait")
         status = c.status()
-        check(status["read_only"] and all("is slow: " in w for w in status["warnings"]), f"no warning: {status['warnings']}")
+        check(
+            status["read_only"] and all("is slow: " in w for w in status["warnings"]),
+            f"no warning: {status['warnings']}",
+        )
 
-        public = [reading[0] | {"Principal": {"AWS": ["*"]}, "Resource": [
-            "arn:aws:s3:::ebb", "arn:aws:s3:::ebb/*"]}]
+        public = [
+            reading[0]
+            | {"Principal": {"AWS": ["*"]}, "Resource": ["arn:aws:s3:::ebb", "arn:aws:s3:::ebb/*"]}
+        ]
         c.s3.boto.put_bucket_policy(
-            Bucket="ebb", Policy=json.dumps({"Version": "2012-10-17", "Statement": public}))
+            Bucket="ebb", Policy=json.dumps({"Version": "2012-10-17", "Statement": public})
+        )
         other = Cluster(c.dir.parent / "other", **c.up_options)
         other.extra_env = dict(c.s3.env)
         without_key(other)
@@ -136,7 +159,9 @@ def test_the_policy_on_the_page_is_enough():
         c.extra_env |= c.s3.key_with(smallest_policy())
         c.s3.front.rule = lambda r: (
             refuse(403, "AccessDenied")
-            if r.op == "HEAD" and r.key.endswith("owner") and not c.s3.keys(r.key) else None)
+            if r.op == "HEAD" and r.key.endswith("owner") and not c.s3.keys(r.key)
+            else None
+        )
         said = c.up().stdout
         check("credentials" not in said, f"no right is missed: {said}")
         m, big = c.mount(), os.urandom(17 * MIB)
@@ -221,8 +246,9 @@ NEW_CERTIFICATE = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_cur
 
 
 def openssl(*args, data=None):
-    return subprocess.run(["openssl", *map(str, args)], input=data, capture_output=True,
-                          check=True).stdout
+    return subprocess.run(
+        ["openssl", *map(str, args)], input=data, capture_output=True, check=True
+    ).stdout
 
 
 def test_a_private_authority_is_trusted_if_the_bundle_names_it():
@@ -231,9 +257,23 @@ def test_a_private_authority_is_trusted_if_the_bundle_names_it():
         d.mkdir()
         new = NEW_CERTIFICATE
         openssl(*new, "-subj", "/CN=authority", "-keyout", d / "ca.key", "-out", d / "ca.pem")
-        openssl(*new, "-subj", "/CN=server", "-keyout", d / "private.key", "-out", d / "public.crt",
-                "-CA", d / "ca.pem", "-CAkey", d / "ca.key",
-                "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE")
+        openssl(
+            *new,
+            "-subj",
+            "/CN=server",
+            "-keyout",
+            d / "private.key",
+            "-out",
+            d / "public.crt",
+            "-CA",
+            d / "ca.pem",
+            "-CAkey",
+            d / "ca.key",
+            "-addext",
+            "subjectAltName=IP:127.0.0.1",
+            "-addext",
+            "basicConstraints=CA:FALSE",
+        )
         c.use_s3("minio", certificates=d)
         c.up_options["s3_endpoint"] = c.s3.url
         c.extra_env |= {"NO_PROXY": "127.0.0.1", "no_proxy": "127.0.0.1"}
@@ -252,8 +292,17 @@ def test_a_self_signed_certificate_is_trusted_if_it_is_in_the_bundle_and_names_t
         d = c.dir.parent / "certificates"
         d.mkdir()
         for key, certificate in (("private.key", "public.crt"), ("other.key", "other.crt")):
-            openssl(*NEW_CERTIFICATE, "-subj", "/CN=server", "-keyout", d / key,
-                    "-out", d / certificate, "-addext", "subjectAltName=IP:127.0.0.1")
+            openssl(
+                *NEW_CERTIFICATE,
+                "-subj",
+                "/CN=server",
+                "-keyout",
+                d / key,
+                "-out",
+                d / certificate,
+                "-addext",
+                "subjectAltName=IP:127.0.0.1",
+            )
         c.use_s3("minio", certificates=d)
         c.extra_env |= dict.fromkeys(("NO_PROXY", "no_proxy"), "127.0.0.1,localhost")
         by_name = c.s3.url.replace("127.0.0.1", "localhost")
@@ -281,6 +330,7 @@ def goes_on_after(c, renew):
 
     def key_of(request):
         return request.headers.get("authorization", "").partition("Credential=")[2].split("/")[0]
+
     old = {key_of(r) for r in c.s3.front.requests} - {""}
     renew()
     c.s3.front.rule = lambda r: refuse(400, "ExpiredToken") if key_of(r) in old else None
@@ -298,6 +348,7 @@ def test_renewed_credentials_in_a_file_are_used():
         def renew():
             lines = (f"{k.lower()}={v}\n" for k, v in c.s3.key_with(allow("s3:*")).items())
             replace(file, "[default]\n" + "".join(lines))
+
         renew()
         goes_on_after(c, renew)
 
@@ -310,16 +361,25 @@ def test_renewed_credentials_of_a_process_are_used():
 
         def renew():
             key = c.s3.key_with(allow("s3:*"))
-            replace(printed, json.dumps({
-                "Version": 1, "AccessKeyId": key["AWS_ACCESS_KEY_ID"],
-                "SecretAccessKey": key["AWS_SECRET_ACCESS_KEY"],
-                "SessionToken": key["AWS_SESSION_TOKEN"]}))
+            replace(
+                printed,
+                json.dumps(
+                    {
+                        "Version": 1,
+                        "AccessKeyId": key["AWS_ACCESS_KEY_ID"],
+                        "SecretAccessKey": key["AWS_SECRET_ACCESS_KEY"],
+                        "SessionToken": key["AWS_SESSION_TOKEN"],
+                    }
+                ),
+            )
+
         renew()
         goes_on_after(c, renew)
 
 
 def test_a_web_identity_gets_credentials_from_minio():
     """The test is the OpenID provider that MinIO trusts."""
+
     def text(data):
         data = data if isinstance(data, bytes) else json.dumps(data).encode()
         return base64.urlsafe_b64encode(data).decode().rstrip("=")
@@ -333,27 +393,50 @@ def test_a_web_identity_gets_credentials_from_minio():
             def do_GET(self):
                 self.send_response(200)
                 self.end_headers()
-                self.wfile.write(json.dumps({"issuer": url, "jwks_uri": url, "keys": [{
-                    "kty": "RSA", "alg": "RS256", "kid": "1", "e": "AQAB", "n": text(modulus),
-                }]}).encode())
+                self.wfile.write(
+                    json.dumps(
+                        {
+                            "issuer": url,
+                            "jwks_uri": url,
+                            "keys": [
+                                {
+                                    "kty": "RSA",
+                                    "alg": "RS256",
+                                    "kid": "1",
+                                    "e": "AQAB",
+                                    "n": text(modulus),
+                                }
+                            ],
+                        }
+                    ).encode()
+                )
 
             def log_message(self, *_):
                 pass
+
         provider = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Provider)
         url = f"http://127.0.0.1:{provider.server_port}"
         threading.Thread(target=provider.serve_forever, daemon=True).start()
-        c.extra_env |= {"MINIO_IDENTITY_OPENID_CONFIG_URL": url,
-                        "MINIO_IDENTITY_OPENID_CLIENT_ID": "ebb"}
+        c.extra_env |= {
+            "MINIO_IDENTITY_OPENID_CONFIG_URL": url,
+            "MINIO_IDENTITY_OPENID_CLIENT_ID": "ebb",
+        }
         c.use_s3("minio")
         without_key(c)
         c.extra_env["AWS_WEB_IDENTITY_TOKEN_FILE"] = str(token)
 
         def renew():
-            claims = {"iss": url, "aud": "ebb", "sub": "pod", "policy": "readwrite",
-                      "exp": int(time.time()) + 3600}
+            claims = {
+                "iss": url,
+                "aud": "ebb",
+                "sub": "pod",
+                "policy": "readwrite",
+                "exp": int(time.time()) + 3600,
+            }
             signed = f"{text({'alg': 'RS256', 'typ': 'JWT', 'kid': '1'})}.{text(claims)}"
             signature = openssl("dgst", "-sha256", "-sign", key, data=signed.encode())
             replace(token, f"{signed}.{text(signature)}\n")
+
         renew()
         goes_on_after(c, renew)
 
@@ -368,15 +451,19 @@ def test_objects_of_other_tools_belong_to_the_user_that_was_named():
         c.up(uid=1000, gid=100, file_mode="664", dir_mode="775")
         c.dir.parent.chmod(0o755)
         m = c.mount()
-        for path, wanted in {"": (1000, 100, 0o775), "project/data": (1000, 100, 0o775),
-                             "project/train.ipynb": (1000, 100, 0o664),
-                             "project/own": (7, 100, 0o600)}.items():
+        for path, wanted in {
+            "": (1000, 100, 0o775),
+            "project/data": (1000, 100, 0o775),
+            "project/train.ipynb": (1000, 100, 0o664),
+            "project/own": (7, 100, 0o600),
+        }.items():
             found = (m / path).stat()
             check((found.st_uid, found.st_gid, found.st_mode & 0o7777) == wanted, str(found))
             check(found.st_mtime > begun - 60, f"{path} has a date: {found}")
         work = "echo 1 > project/train.ipynb; mkdir new project/new; rm project/data/a.csv"
-        subprocess.run(["sh", "-ec", work], cwd=m, user=1001, group=100, extra_groups=[],
-                       check=True)
+        subprocess.run(
+            ["sh", "-ec", work], cwd=m, user=1001, group=100, extra_groups=[], check=True
+        )
         check(c.up(ok=False, uid=5).returncode == 2, "a change needs `ebb down`")
         said = c.ebb("mount", "-o", "uid=5", m, ok=False).stderr
         check("ebb up --uid" in said, f"a mount names the option: {said}")

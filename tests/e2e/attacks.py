@@ -57,6 +57,7 @@ def test_a_forged_mark_joins_no_object_to_a_file():
 
 def test_objects_give_a_local_copy_no_privileges_and_lead_it_nowhere():
     with cluster(s3="any", nodes=1) as c:
+
         def put(key, mode, body=b"x", **more):
             c.s3.put(key, body, Metadata={"file-permissions": f"0{mode:o}", **more})
 
@@ -129,13 +130,23 @@ def test_a_presigned_url_allows_only_the_signed_request():
         claim = {"Authorization": "AWS4-HMAC-SHA256 SignedHeaders=host;x-amz-copy-source"}
         for version in ("s3v4", "s3"):
             config = botocore.config.Config(signature_version=version)
-            signer = boto3.client("s3", "us-east-1", endpoint_url=c.s3.url, config=config,
-                                  aws_access_key_id=key, aws_secret_access_key=key)
+            signer = boto3.client(
+                "s3",
+                "us-east-1",
+                endpoint_url=c.s3.url,
+                config=config,
+                aws_access_key_id=key,
+                aws_secret_access_key=key,
+            )
             upload = {"Bucket": "ebb", "Key": version}
             url = signer.generate_presigned_url("put_object", upload)
             hidden = url.replace("X-Amz-SignedHeaders", "X-Amz-%53ignedHeaders")
-            for at, headers in [(url, copy), (hidden, copy), (url, copy | claim),
-                                (url, {"x-amz-meta-file-permissions": "0104755"})]:
+            for at, headers in [
+                (url, copy),
+                (hidden, copy),
+                (url, copy | claim),
+                (url, {"x-amz-meta-file-permissions": "0104755"}),
+            ]:
                 check(put(at, headers) == 403 and c.s3.get(version) is None, f"{at}: {headers}")
             check(put(url, {}) == 200, "what was signed is done")
             url = signer.generate_presigned_url("put_object", upload | {"Metadata": {"a": "b"}})
@@ -163,8 +174,19 @@ class Wire:
         self.data = c.status()["map"]["nodes"][0]["ports"][0]
 
     def frame(self, opcode, body=b"", payload=0):
-        head = struct.pack("<4sBBHQII24xIII", b"EBB1", self.version, opcode, 0, 1, len(body),
-                           payload, payload, 0, crc32c(body))
+        head = struct.pack(
+            "<4sBBHQII24xIII",
+            b"EBB1",
+            self.version,
+            opcode,
+            0,
+            1,
+            len(body),
+            payload,
+            payload,
+            0,
+            crc32c(body),
+        )
         return head + struct.pack("<I", crc32c(head)) + body
 
     def proved(self):
@@ -194,16 +216,24 @@ def test_no_port_buffers_a_strangers_unfinished_message():
             return socket.create_connection(("127.0.0.1", port), 30)
 
         # A ClientHello of 4 MiB, in records of 16 KiB.
-        endless = b"".join(b"\x16\3\1\x40\0" + start.ljust(1 << 14, b"x") for start in [b"\1\x40\0\0"] + [b""] * 255)
-        form = (b"POST /ebb HTTP/1.1\r\nHost: s3\r\nContent-Length: 99999999\r\n"
-                b"Content-Type: multipart/form-data; boundary=b\r\n\r\n--b\r\n"
-                b'Content-Disposition: form-data; name="file"; filename="f"\r\n'
-                b"Content-Type: text/plain\r\n\r\n")
+        endless = b"".join(
+            b"\x16\3\1\x40\0" + start.ljust(1 << 14, b"x")
+            for start in [b"\1\x40\0\0"] + [b""] * 255
+        )
+        form = (
+            b"POST /ebb HTTP/1.1\r\nHost: s3\r\nContent-Length: 99999999\r\n"
+            b"Content-Type: multipart/form-data; boundary=b\r\n\r\n--b\r\n"
+            b'Content-Disposition: form-data; name="file"; filename="f"\r\n'
+            b"Content-Type: text/plain\r\n\r\n"
+        )
         most = b"x" * (4 * MIB - 1)
         cases = [("s3", plain, wire.s3, form + most)]
         for name, port in [("meta", wire.meta), ("node-1", wire.data)]:
             cases += [(name, plain, port, endless)]
-            cases += [(name, how, port, wire.frame(HELLO, payload=4 * MIB) + most) for how in (plain, tls.Client)]
+            cases += [
+                (name, how, port, wire.frame(HELLO, payload=4 * MIB) + most)
+                for how in (plain, tls.Client)
+            ]
 
         def memory(name):
             status = Path(f"/proc/{c.pid(name)}/status").read_text()

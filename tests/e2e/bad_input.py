@@ -1,4 +1,5 @@
-"""Wrong input by users, and unauthenticated connections: clear messages, an exit code, and nothing lost."""
+"""Wrong input by users, and unauthenticated connections: clear messages, an exit code, and nothing
+lost."""
 
 import json
 import mmap
@@ -22,17 +23,26 @@ def test_up_explains_each_bad_input():
     """--nodes 0, a directory with other files, ports in use, wrong buckets."""
     with cluster(start=False) as c:
         refused(c.ebb("up", "--detach", "--nodes", 0, ok=False), 2, "at least one data node")
-        refused(c.ebb("up", "--detach", "--cluster", "127.0.0.1:1", ok=False), 2, "leave out --cluster")
+        refused(
+            c.ebb("up", "--detach", "--cluster", "127.0.0.1:1", ok=False), 2, "leave out --cluster"
+        )
         c.dir.mkdir(parents=True)
         (c.dir / "thesis.tex").write_text("precious")
         refused(c.ebb("up", "--detach", ok=False), 1, "not empty")
-        check((c.dir / "thesis.tex").read_text() == "precious", "the directory's files are untouched")
+        check(
+            (c.dir / "thesis.tex").read_text() == "precious", "the directory's files are untouched"
+        )
         (c.dir / "thesis.tex").unlink()
         with socket.socket() as s:
             s.bind(("127.0.0.1", 0))
             s.listen()
             port = s.getsockname()[1]
-            refused(c.ebb("up", "--detach", "--address", f"127.0.0.1:{port}", ok=False), 2, "port", "in use")
+            refused(
+                c.ebb("up", "--detach", "--address", f"127.0.0.1:{port}", ok=False),
+                2,
+                "port",
+                "in use",
+            )
         refused(c.ebb("up", "--detach", "--bucket", "bucket", ok=False), 2, "s3://")
         refused(c.ebb("status", ok=False), 3, "ebb up")
         refused(c.ebb("down", ok=False), 3, "no cluster")
@@ -43,21 +53,37 @@ def test_up_explains_each_bad_input():
 def test_wrong_s3_is_told_in_words():
     """No S3 server, no such bucket, wrong keys."""
     with cluster(start=False) as c:
-        c.extra_env = {"AWS_ACCESS_KEY_ID": "x", "AWS_SECRET_ACCESS_KEY": "y", "AWS_REGION": "us-east-1"}
+        c.extra_env = {
+            "AWS_ACCESS_KEY_ID": "x",
+            "AWS_SECRET_ACCESS_KEY": "y",
+            "AWS_REGION": "us-east-1",
+        }
         url = f"http://127.0.0.1:{free_port()}"
-        refused(c.ebb("up", "--detach", "--bucket", "s3://b", "--s3-endpoint", url, ok=False), 4, "s3")
+        refused(
+            c.ebb("up", "--detach", "--bucket", "s3://b", "--s3-endpoint", url, ok=False), 4, "s3"
+        )
     with cluster() as c:
         url = c.s3_env()["AWS_ENDPOINT_URL"]
         other = harness.Cluster(c.dir.parent / "other")
         other.extra_env = {k: v for k, v in c.s3_env().items() if k.startswith("AWS_")}
         try:
-            refused(other.ebb("up", "--detach", "--bucket", "s3://not-there", "--s3-endpoint", url, ok=False), 4, "not-there")
+            refused(
+                other.ebb(
+                    "up", "--detach", "--bucket", "s3://not-there", "--s3-endpoint", url, ok=False
+                ),
+                4,
+                "not-there",
+            )
         finally:
             other.destroy()
         wrong = harness.Cluster(c.dir.parent / "wrong")
         wrong.extra_env = {"AWS_ACCESS_KEY_ID": "nobody", "AWS_SECRET_ACCESS_KEY": "nothing"}
         try:
-            refused(wrong.ebb("up", "--detach", "--bucket", "s3://ebb", "--s3-endpoint", url, ok=False), 4, "s3")
+            refused(
+                wrong.ebb("up", "--detach", "--bucket", "s3://ebb", "--s3-endpoint", url, ok=False),
+                4,
+                "s3",
+            )
         finally:
             wrong.destroy()
 
@@ -70,9 +96,17 @@ def test_strangers_change_nothing():
         s = c.status()
         ports = [p for n in s["map"]["nodes"] for p in n["ports"]]
         import json
-        ports.append(int(json.loads((c.dir / "run/endpoints.json").read_text())["meta"][0].rsplit(":", 1)[1]))
+
+        ports.append(
+            int(json.loads((c.dir / "run/endpoints.json").read_text())["meta"][0].rsplit(":", 1)[1])
+        )
         for port in ports:
-            for junk in (b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 5000, b"EBB1" + b"\0" * 60, os.urandom(3000)):
+            for junk in (
+                b"GET / HTTP/1.1\r\n\r\n",
+                b"\xff" * 5000,
+                b"EBB1" + b"\0" * 60,
+                os.urandom(3000),
+            ):
                 with socket.create_connection(("127.0.0.1", port), timeout=10) as sock:
                     sock.sendall(junk)
                     try:
@@ -90,13 +124,16 @@ def test_strangers_change_nothing():
 
 
 def test_cached_files_are_served_while_s3_is_down():
-    """The S3 server stops. Cached files can be read, and new data stays dirty until the server is back."""
+    """The S3 server stops. Cached files can be read, and new data stays dirty until the server is
+    back."""
     with cluster() as c:
         m = c.mount()
         (m / "f").write_bytes(b"cached" * 10_000)
         c.ebb("flush", "/", "--wait")
         with standing_still(c.pid("s3")):
-            check((m / "f").read_bytes() == b"cached" * 10_000, "a cached file can be read without S3")
+            check(
+                (m / "f").read_bytes() == b"cached" * 10_000, "a cached file can be read without S3"
+            )
             (m / "g").write_text("dirty")
             check((m / "g").read_text() == "dirty", "a file can be written without S3")
         c.ebb("flush", "/", "--wait")
@@ -116,11 +153,15 @@ def test_a_full_device_makes_writers_wait_not_fail():
         for i in range(total // 20):
             with open(m / f"f{i}", "rb") as f:
                 for j in range(20):
-                    check(f.read(1 << 20) == bytes([i, j]) + block[2:], f"f{i}, block {j}: wrong content")
+                    check(
+                        f.read(1 << 20) == bytes([i, j]) + block[2:],
+                        f"f{i}, block {j}: wrong content",
+                    )
 
 
 def test_a_node_takes_more_files_than_its_index_has_entries():
-    """A file leaves a floor in each group that it reached, so 2,400 sparse files count like 150,000 small ones (R96)."""
+    """A file leaves a floor in each group that it reached, so 2,400 sparse files count like 150,000
+    small ones (R96)."""
     with cluster(nodes=1, size="256MiB", flush_after_ms=3_600_000) as c:
         m = c.mount()
         with open(m / "log", "wb", buffering=0) as log:
@@ -134,7 +175,10 @@ def test_a_node_takes_more_files_than_its_index_has_entries():
                 if i % 100 == 99:
                     c.ebb("flush", "--wait")
         other = c.mount("other")
-        check((other / "log").read_text().split() == [str(i) for i in range(2400)], "the file that stayed open")
+        check(
+            (other / "log").read_text().split() == [str(i) for i in range(2400)],
+            "the file that stayed open",
+        )
         for i in range(2400):
             check((other / f"f{i}").read_text() == str(i), f"f{i}: wrong content")
 
@@ -143,12 +187,30 @@ def test_help_and_versions_are_there():
     """--help of every command."""
     p = subprocess.run([harness.EBB, "--help"], capture_output=True, text=True)
     check(p.returncode == 0, p.stderr)
-    for command in ("up", "down", "status", "scale", "mount", "umount", "cp", "ls", "cat", "stat", "mkdir", "mv", "rm", "flush", "bench"):
+    for command in (
+        "up",
+        "down",
+        "status",
+        "scale",
+        "mount",
+        "umount",
+        "cp",
+        "ls",
+        "cat",
+        "stat",
+        "mkdir",
+        "mv",
+        "rm",
+        "flush",
+        "bench",
+    ):
         q = subprocess.run([harness.EBB, command, "--help"], capture_output=True, text=True)
         check(q.returncode == 0 and "Usage" in q.stdout, f"ebb {command} --help")
         check(command != "up" or q.stdout.count("\n") <= 24, f"it fits on a screen: {q.stdout}")
-        check(("--key-file" in q.stdout) != (command == "up") or command == "bench",
-              f"options that `ebb {command}` takes")
+        check(
+            ("--key-file" in q.stdout) != (command == "up") or command == "bench",
+            f"options that `ebb {command}` takes",
+        )
     check(Path(harness.EBB).exists(), "the binary")
 
 
@@ -159,12 +221,18 @@ def test_fsck_finds_damaged_blocks_on_a_device():
         data = os.urandom(1 << 20)
         (m / "f").write_bytes(data)
         (m / "small").write_text("small")
-        device, = c.dir.glob("nodes/node-*/shard-0.ebb")
+        (device,) = c.dir.glob("nodes/node-*/shard-0.ebb")
         refused(c.ebb("fsck", "--device", device, ok=False), 1, "1 of 1 devices")
-        check("in use" in c.ebb("fsck", "--device", device, ok=False).stdout, "the message names the reason")
+        check(
+            "in use" in c.ebb("fsck", "--device", device, ok=False).stdout,
+            "the message names the reason",
+        )
         c.down("--keep")
-        check(c.ebb("fsck", "--device", device).stdout.rstrip().endswith("sound"), "there is nothing to report")
-        report, = json.loads(c.ebb("fsck", "--json", "--device", device).stdout)
+        check(
+            c.ebb("fsck", "--device", device).stdout.rstrip().endswith("sound"),
+            "there is nothing to report",
+        )
+        (report,) = json.loads(c.ebb("fsck", "--json", "--device", device).stdout)
         check(report["bytes_compared"] > len(data) and report["bad_blocks"] == [], str(report))
         with open(device, "r+b") as f:
             with mmap.mmap(f.fileno(), 0) as all_of_it:
@@ -183,4 +251,6 @@ def test_fsck_finds_damaged_blocks_on_a_device():
         c.down()
         garbage = c.dir.parent / "garbage"
         garbage.write_bytes(os.urandom(1 << 20))
-        refused(c.ebb("fsck", "--device", garbage, c.dir / "nothing", ok=False), 1, "2 of 2 devices")
+        refused(
+            c.ebb("fsck", "--device", garbage, c.dir / "nothing", ok=False), 1, "2 of 2 devices"
+        )

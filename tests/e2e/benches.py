@@ -1,4 +1,5 @@
-"""`ebb bench`: all figures and ratios are there, or a message says what is missing. No file stays behind."""
+"""`ebb bench`: all figures and ratios are there, or a message says what is missing. No file stays
+behind."""
 
 import json
 import shutil
@@ -7,15 +8,31 @@ from harness import check, cluster, wait_for
 
 
 def test_engines_are_compared_or_the_build_command_is_printed():
-    """Our data node and the minimal servers reply to the same reads. A program without the other engines says so."""
+    """Our data node and the minimal servers reply to the same reads. A program without the other
+    engines says so."""
     with cluster(nodes=1) as c:
-        p = c.ebb("--json", "bench", "engines", "--seconds", 1, "--runs", 1, "--file", "32MiB",
-                  "--job", "64KiB:8", "--checksums-only", ok=False)
+        p = c.ebb(
+            "--json",
+            "bench",
+            "engines",
+            "--seconds",
+            1,
+            "--runs",
+            1,
+            "--file",
+            "32MiB",
+            "--job",
+            "64KiB:8",
+            "--checksums-only",
+            ok=False,
+        )
         if p.returncode:
             check("cargo build --release -p ebb-bench --features engines" in p.stderr, p.stderr)
             return "without the engines"
         rows = json.loads(p.stdout)["engines"]["rows"]
-        check([r["engine"] for r in rows] == ["ours", "ebb-ring", "tokio-uring", "glommio"], p.stdout)
+        check(
+            [r["engine"] for r in rows] == ["ours", "ebb-ring", "tokio-uring", "glommio"], p.stdout
+        )
         check(all(r["iops"] > 0 and r["peak_mib"] > 1 for r in rows), p.stdout)
         check(c.ebb("ls", "/").stdout.strip() == "", "the test file in the cluster is removed")
         check(not list(c.dir.glob(".ebb-bench-*")), "the test file beside the cluster is removed")
@@ -23,11 +40,26 @@ def test_engines_are_compared_or_the_build_command_is_printed():
 
 
 def test_a_chunk_bench_tells_how_writes_were_grouped():
-    """Ratios of writes come with the writes per journal batch, next to fio where it is installed. No file stays behind."""
+    """Ratios of writes come with the writes per journal batch, next to fio where it is installed.
+    No file stays behind."""
     with cluster(nodes=1) as c:
         tools = [t for t in ("fio", "iperf3") if shutil.which(t)]
-        p = c.ebb("--json", "bench", "chunk", "--size", "4KiB", "--depth", "16", "--seconds", 1, "--runs", 1,
-                  "--file", "16MiB", "--baseline")
+        p = c.ebb(
+            "--json",
+            "bench",
+            "chunk",
+            "--size",
+            "4KiB",
+            "--depth",
+            "16",
+            "--seconds",
+            1,
+            "--runs",
+            1,
+            "--file",
+            "16MiB",
+            "--baseline",
+        )
         out = json.loads(p.stdout)
         ours = {r["operation"]: r for r in out["rows"] if r["tool"] == "ours"}
         check(set(ours) == {"read", "write", "write+fsync"}, p.stdout)
@@ -40,10 +72,21 @@ def test_a_chunk_bench_tells_how_writes_were_grouped():
             check(group["mutations_per_batch"] >= 0.9 * group["requests_per_batch"], p.stdout)
         if "fio" in tools:
             found = {(v["operation"], v["against"]) for v in out["verdicts"]}
-            check({("read", "fio"), ("write", "fio_batched"), ("write", "fio_single_times_group")} <= found, p.stdout)
+            check(
+                {("read", "fio"), ("write", "fio_batched"), ("write", "fio_single_times_group")}
+                <= found,
+                p.stdout,
+            )
             scaled = next(v for v in out["verdicts"] if v["against"] == "fio_single_times_group")
-            check(scaled["group"] >= 1 and scaled["ratio"] > 0 and scaled["bar"]["limit"] == 0.5, p.stdout)
-            batch = next(r for r in out["rows"] if r["tool"] == "fio" and r["sync"] == "batch" and r["depth"] == 16)
+            check(
+                scaled["group"] >= 1 and scaled["ratio"] > 0 and scaled["bar"]["limit"] == 0.5,
+                p.stdout,
+            )
+            batch = next(
+                r
+                for r in out["rows"]
+                if r["tool"] == "fio" and r["sync"] == "batch" and r["depth"] == 16
+            )
             check(abs(batch["writes_per_sync"] - max(1, round(scaled["group"]))) < 0.5, p.stdout)
         check(c.ebb("ls", "/").stdout.strip() == "", "the test file in the cluster is removed")
         check(not list(c.dir.glob(".ebb-bench-*")), "the test file beside the cluster is removed")
@@ -51,11 +94,28 @@ def test_a_chunk_bench_tells_how_writes_were_grouped():
 
 
 def test_two_clusters_are_measured_in_turn():
-    """Compares two copies with one: a ratio for each run, and a limit. Refuses clusters that can't be compared."""
+    """Compares two copies with one: a ratio for each run, and a limit. Refuses clusters that can't
+    be compared."""
     with cluster(nodes=2, replicas=2, min_in_sync=2) as two, cluster(nodes=1) as one:
-        wait_for("copies", lambda: two.status()["groups"]["in_sync"] == len(two.status()["map"]["pgs"]))
-        args = ["bench", "chunk", "--size", "4KiB", "--depth", "1,16", "--seconds", 1, "--runs", 2, "--file", "16MiB",
-                "--only", "write"]
+        wait_for(
+            "copies", lambda: two.status()["groups"]["in_sync"] == len(two.status()["map"]["pgs"])
+        )
+        args = [
+            "bench",
+            "chunk",
+            "--size",
+            "4KiB",
+            "--depth",
+            "1,16",
+            "--seconds",
+            1,
+            "--runs",
+            2,
+            "--file",
+            "16MiB",
+            "--only",
+            "write",
+        ]
         out = json.loads(two.ebb("--json", *args, "--beside", one.dir).stdout)["beside"]
         check(out["replicas"] == [2, 1] and out["runs"] == 2, str(out))
         check([p["depth"] for p in out["pairs"]] == [1, 16], str(out))
@@ -75,22 +135,44 @@ def test_two_clusters_are_measured_in_turn():
 
 
 def test_a_recovery_bench_opens_its_filled_device_and_leaves_nothing():
-    """Opens a device file of each shape. For less than 20 GiB it prints the time in proportion. The file is removed."""
+    """Opens a device file of each shape. For less than 20 GiB it prints the time in proportion. The
+    file is removed."""
     with cluster(start=False) as c:
         c.dir.mkdir(parents=True, exist_ok=True)
         p = c.ebb("--json", "bench", "recovery", c.dir, "--capacity", "128MiB", "--runs", 2)
         rows = json.loads(p.stdout)["recovery"]
-        check([r["shape"] for r in rows] == ["whole_chunks", "fragmented", "small_files", "tiny_files"], p.stdout)
+        check(
+            [r["shape"] for r in rows]
+            == ["whole_chunks", "fragmented", "small_files", "tiny_files"],
+            p.stdout,
+        )
         for r in rows:
             check(len(r["seconds_runs"]) == 2 and r["seconds"] > 0 and r["bar"] is None, p.stdout)
-            check(r["seconds_in_proportion"] > r["seconds"] and r["index_per_cached_byte"] > 0, p.stdout)
+            check(
+                r["seconds_in_proportion"] > r["seconds"] and r["index_per_cached_byte"] > 0,
+                p.stdout,
+            )
         check(not list(c.dir.glob(".ebb-bench-*")), "the device file is removed")
 
 
 def test_a_meta_bench_compares_and_leaves_nothing():
-    """Each operation has a row, next to the local file system and Redis where it is installed. Nothing stays behind."""
+    """Each operation has a row, next to the local file system and Redis where it is installed.
+    Nothing stays behind."""
     with cluster(nodes=1) as c:
-        p = c.ebb("--json", "bench", "meta", "--clients", 4, "--files", 50, "--runs", 1, "--entries", 300, "--baseline")
+        p = c.ebb(
+            "--json",
+            "bench",
+            "meta",
+            "--clients",
+            4,
+            "--files",
+            50,
+            "--runs",
+            1,
+            "--entries",
+            300,
+            "--baseline",
+        )
         out = json.loads(p.stdout)["meta"]
         operations = ["create", "stat", "readdir", "rename", "unlink"]
         rows = {(r["operation"], r["side"], r["clients"]): r for r in out["rows"]}
@@ -105,10 +187,18 @@ def test_a_meta_bench_compares_and_leaves_nothing():
         check(0.3 < alone["per_s"] * alone["p50_us"] / 1e6 < 3, p.stdout)
         check(rows["unlink", "library", 4]["per_s"] > 0, p.stdout)
         check(out["large"]["entries"] == 300 and out["large"]["list_s"] > 0, p.stdout)
-        check(c.ebb("ls", "/").stdout.strip() == "", "the test directories in the cluster are removed")
-        check(not list(c.dir.glob(".ebb-bench-*")), "the test directories beside the cluster are removed")
+        check(
+            c.ebb("ls", "/").stdout.strip() == "", "the test directories in the cluster are removed"
+        )
+        check(
+            not list(c.dir.glob(".ebb-bench-*")),
+            "the test directories beside the cluster are removed",
+        )
         status = json.loads(c.ebb("--json", "status").stdout)
-        check(not [s for s in status.get("sessions", []) if "bench" in str(s)], "the benchmark's sessions are closed")
+        check(
+            not [s for s in status.get("sessions", []) if "bench" in str(s)],
+            "the benchmark's sessions are closed",
+        )
         return f"{alone['per_s']:.0f} creates/s by one client"
 
 
@@ -116,16 +206,35 @@ def test_a_sort_bench_checks_its_numbers_and_leaves_nothing():
     """The same workers sort through a job, through S3, and through Redis where it is installed."""
     with cluster(nodes=1) as c:
         c.extra_env |= json.loads(c.ebb("env", "--bucket", "--json").stdout)
-        p = c.ebb("--json", "bench", "sort", "--workers", 3, "--size", "1MiB", "--runs", 1, "--baseline", "--bucket", "s3://ebb")
+        p = c.ebb(
+            "--json",
+            "bench",
+            "sort",
+            "--workers",
+            3,
+            "--size",
+            "1MiB",
+            "--runs",
+            1,
+            "--baseline",
+            "--bucket",
+            "s3://ebb",
+        )
         sides = [by for by, _ in json.loads(p.stdout)["sort"]["rows"]]
-        check(sides == ["ours", *(["redis"] if shutil.which("redis-server") else []), "s3"], p.stdout)
-        check("bench" not in c.s5cmd("ls", "s3://ebb/*").stdout, "the parts in the bucket are removed")
+        check(
+            sides == ["ours", *(["redis"] if shutil.which("redis-server") else []), "s3"], p.stdout
+        )
+        check(
+            "bench" not in c.s5cmd("ls", "s3://ebb/*").stdout, "the parts in the bucket are removed"
+        )
 
 
 def test_the_gateway_and_a_token_are_measured_beside_a_baseline_and_leave_nothing():
     with cluster(s3="any", nodes=1) as c:
         beside = ["--beside", c.s3.front.url, "--bucket", "s3://ebb/other"]
-        p = c.ebb("--json", "bench", "gateway", "--job", "1MiB:2", "--seconds", 1, "--runs", 1, *beside)
+        p = c.ebb(
+            "--json", "bench", "gateway", "--job", "1MiB:2", "--seconds", 1, "--runs", 1, *beside
+        )
         rows = json.loads(p.stdout)["gateway"]
         check([r["by"] for r in rows] == ["gateway", c.s3.front.url], p.stdout)
         check(all(r["per_s"] > 0 for r in rows) and rows[1]["bar"]["limit"] == 1.2, p.stdout)

@@ -47,37 +47,74 @@ class S3:
         self.kind, self.dir, port = kind, directory, harness.free_port()
         self.url = f"{'https' if certificates else 'http'}://127.0.0.1:{port}"
         directory.mkdir()
-        env = dict(env, MINIO_ROOT_USER=KEY, MINIO_ROOT_PASSWORD=KEY, MINIO_UPDATE="off",
-                   MINIO_BROWSER="off", AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=KEY)
+        env = dict(
+            env,
+            MINIO_ROOT_USER=KEY,
+            MINIO_ROOT_PASSWORD=KEY,
+            MINIO_UPDATE="off",
+            MINIO_BROWSER="off",
+            AWS_ACCESS_KEY_ID=KEY,
+            AWS_SECRET_ACCESS_KEY=KEY,
+        )
         with open(directory / "log", "w") as log:
-            self.process = subprocess.Popen(self.command(port, certificates), env=env, stdout=log,
-                                            stderr=log, stdin=subprocess.DEVNULL)
+            self.process = subprocess.Popen(
+                self.command(port, certificates),
+                env=env,
+                stdout=log,
+                stderr=log,
+                stdin=subprocess.DEVNULL,
+            )
         self.front = Front(port, ms)
         # For the cluster. Other tools don't pass the front.
-        self.env = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": KEY,
-                    "AWS_REGION": "us-east-1", "S3_ENDPOINT_URL": self.url}
+        self.env = {
+            "AWS_ACCESS_KEY_ID": KEY,
+            "AWS_SECRET_ACCESS_KEY": KEY,
+            "AWS_REGION": "us-east-1",
+            "S3_ENDPOINT_URL": self.url,
+        }
         harness.wait_for(f"{kind} to make a bucket", lambda: self.has_bucket(port), 120)
 
     def command(self, port, certificates):
         data = self.dir / "data"
         data.mkdir()
         if self.kind == "minio":
-            return ["minio", "server", "--quiet", "--address", f"127.0.0.1:{port}",
-                    "--certs-dir", certificates or self.dir / "certificates", data]
+            return [
+                "minio",
+                "server",
+                "--quiet",
+                "--address",
+                f"127.0.0.1:{port}",
+                "--certs-dir",
+                certificates or self.dir / "certificates",
+                data,
+            ]
         if self.kind == "seaweedfs":
             servers = ("master", "volume", "filer")
             ports = [f"{s}.{p}" for s in servers for p in ("port", "port.grpc")] + ["s3.port.grpc"]
-            return ["weed", "server", f"-dir={data}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1",
-                    "-master.telemetry=false", "-master.volumeSizeLimitMB=256", "-volume.max=40",
-                    "-s3", f"-s3.port={port}", "-s3.port.iceberg=0",
-                    *(f"-{name}={harness.free_port()}" for name in ports)]
+            return [
+                "weed",
+                "server",
+                f"-dir={data}",
+                "-ip=127.0.0.1",
+                "-ip.bind=127.0.0.1",
+                "-master.telemetry=false",
+                "-master.volumeSizeLimitMB=256",
+                "-volume.max=40",
+                "-s3",
+                f"-s3.port={port}",
+                "-s3.port.iceberg=0",
+                *(f"-{name}={harness.free_port()}" for name in ports),
+            ]
         config = self.dir / "s3.toml"
-        config.write_text(f'[server]\ndir = "{data}"\nlisten = "127.0.0.1:{port}"\n'
-                          f'access_key = "{KEY}"\nsecret_key = "{KEY}"\n')
+        config.write_text(
+            f'[server]\ndir = "{data}"\nlisten = "127.0.0.1:{port}"\n'
+            f'access_key = "{KEY}"\nsecret_key = "{KEY}"\n'
+        )
         return [harness.EBB, "serve", "s3", "--config", config]
 
     def has_bucket(self, port):
         import botocore.exceptions
+
         harness.check(self.process.poll() is None, (self.dir / "log").read_text()[-2000:])
         with contextlib.suppress(OSError, botocore.exceptions.ClientError):
             socket.create_connection(("127.0.0.1", port), 1).close()
@@ -91,10 +128,18 @@ class S3:
     def client(self, service):
         import boto3
         import botocore.config
+
         warnings.filterwarnings("ignore", "Unverified HTTPS request")
         config = botocore.config.Config(proxies={}, request_checksum_calculation="when_required")
-        return boto3.client(service, endpoint_url=self.url, region_name="us-east-1", verify=False,
-                            aws_access_key_id=KEY, aws_secret_access_key=KEY, config=config)
+        return boto3.client(
+            service,
+            endpoint_url=self.url,
+            region_name="us-east-1",
+            verify=False,
+            aws_access_key_id=KEY,
+            aws_secret_access_key=KEY,
+            config=config,
+        )
 
     @functools.cached_property
     def boto(self):
@@ -120,7 +165,11 @@ class S3:
         """The variables of a temporary key with this policy, a text or a list of statements."""
         if not isinstance(policy, str):
             policy = json.dumps({"Version": "2012-10-17", "Statement": policy})
-        key = self.client("sts").assume_role(RoleArn="arn:aws:iam::0:role/of-a-test",
-                                             RoleSessionName="test", Policy=policy)["Credentials"]
-        return {"AWS_ACCESS_KEY_ID": key["AccessKeyId"], "AWS_SESSION_TOKEN": key["SessionToken"],
-                "AWS_SECRET_ACCESS_KEY": key["SecretAccessKey"]}
+        key = self.client("sts").assume_role(
+            RoleArn="arn:aws:iam::0:role/of-a-test", RoleSessionName="test", Policy=policy
+        )["Credentials"]
+        return {
+            "AWS_ACCESS_KEY_ID": key["AccessKeyId"],
+            "AWS_SESSION_TOKEN": key["SessionToken"],
+            "AWS_SECRET_ACCESS_KEY": key["SecretAccessKey"],
+        }

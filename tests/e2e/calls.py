@@ -1,4 +1,5 @@
-"""Random system calls on a mount and on a local disk: the same results, the same errors, the same tree."""
+"""Random system calls on a mount and on a local disk: the same results, the same errors, the same
+tree."""
 
 import errno
 import mmap
@@ -77,7 +78,13 @@ class Side:
             for name in dirs + files:
                 path = Path(directory) / name
                 at, s = str(path.relative_to(self.root)), os.lstat(path)
-                body = self.content(at) if stat.S_ISREG(s.st_mode) else os.readlink(path) if stat.S_ISLNK(s.st_mode) else None
+                body = (
+                    self.content(at)
+                    if stat.S_ISREG(s.st_mode)
+                    else os.readlink(path)
+                    if stat.S_ISLNK(s.st_mode)
+                    else None
+                )
                 found[at] = (shown(s), body)
         return found
 
@@ -97,7 +104,11 @@ def one(rng, keys):
     x, y = rng.choice(NAMES), rng.choice(NAMES)
     key = rng.choice(keys) if keys else None
     past = (rng.randrange(PAST_NS), rng.randrange(PAST_NS))
-    mode, owner, size = rng.randrange(0o1000), (rng.randrange(1, 9), rng.randrange(1, 9)), rng.choice([0, 1, 4095, 4096, 70_000])
+    mode, owner, size = (
+        rng.randrange(0o1000),
+        (rng.randrange(1, 9), rng.randrange(1, 9)),
+        rng.choice([0, 1, 4095, 4096, 70_000]),
+    )
     body = rng.randbytes(rng.choice([1, 10, 5000, 70_000]))
     offset = rng.choice([None, None, 0, 4096, 50_000])
     by_name = [
@@ -113,10 +124,22 @@ def one(rng, keys):
         (f"mkdir {x}", 2, lambda s: os.mkdir(s.at(x), 0o755)),
         (f"rmdir {x}", 1, lambda s: os.rmdir(s.at(x))),
         (f"list {x}", 1, lambda s: sorted(os.listdir(s.at(x)))),
-        (f"setxattr {x}", 1, lambda s: os.setxattr(s.at(x), f"user.{y[-1]}", body[:9], follow_symlinks=False)),
-        (f"getxattr {x}", 1, lambda s: os.getxattr(s.at(x), f"user.{y[-1]}", follow_symlinks=False)),
+        (
+            f"setxattr {x}",
+            1,
+            lambda s: os.setxattr(s.at(x), f"user.{y[-1]}", body[:9], follow_symlinks=False),
+        ),
+        (
+            f"getxattr {x}",
+            1,
+            lambda s: os.getxattr(s.at(x), f"user.{y[-1]}", follow_symlinks=False),
+        ),
         (f"write {x} mapped", 2, lambda s: s.write_mapped(x, mode % 256, lambda _: None)),
-        (f"write {x} mapped, utimes {past}", 2, lambda s: s.write_mapped(x, mode % 256, lambda s: os.utime(s.at(x), ns=past))),
+        (
+            f"write {x} mapped, utimes {past}",
+            2,
+            lambda s: s.write_mapped(x, mode % 256, lambda s: os.utime(s.at(x), ns=past)),
+        ),
         (f"read {x}", 2, lambda s: s.content(x)),
     ]
     by_descriptor = [
@@ -136,8 +159,18 @@ def one(rng, keys):
 def opening(rng):
     access = rng.choice([os.O_RDONLY, os.O_WRONLY, os.O_RDWR, os.O_RDWR])
     flags = access
-    for flag, chance in ((os.O_CREAT, 0.8), (os.O_EXCL, 0.2), (os.O_TRUNC, 0.15), (os.O_APPEND, 0.2), (os.O_NOFOLLOW, 0.2)):
-        if rng.random() < chance and not (flag == os.O_EXCL and not flags & os.O_CREAT) and not (flag == os.O_TRUNC and access == os.O_RDONLY):
+    for flag, chance in (
+        (os.O_CREAT, 0.8),
+        (os.O_EXCL, 0.2),
+        (os.O_TRUNC, 0.15),
+        (os.O_APPEND, 0.2),
+        (os.O_NOFOLLOW, 0.2),
+    ):
+        if (
+            rng.random() < chance
+            and not (flag == os.O_EXCL and not flags & os.O_CREAT)
+            and not (flag == os.O_TRUNC and access == os.O_RDONLY)
+        ):
             flags |= flag
     return flags, rng.randrange(0o1000)
 
@@ -147,7 +180,10 @@ def compare(rng, mount, local, steps, seed):
     for step in range(steps):
         if len(keys) < DESCRIPTORS_MAX and rng.random() < 0.15:
             name, (flags, mode) = rng.choice(NAMES), opening(rng)
-            what, call = f"open {step} {name} {flags:o} {mode:o}", lambda s: s.open(step, name, flags, mode)
+            what, call = (
+                f"open {step} {name} {flags:o} {mode:o}",
+                lambda s: s.open(step, name, flags, mode),
+            )
         elif keys and rng.random() < 0.12:
             key = keys.pop(rng.randrange(len(keys)))
             what, call = f"close {key}", lambda s: s.close(key)
@@ -156,11 +192,19 @@ def compare(rng, mount, local, steps, seed):
         ours, theirs = (answer(call, side) for side in sides)
         said.append(f"{what}: {str(theirs)[:60]}")
         if ours != theirs:
-            check(False, f"seed {seed}, step {step}: {what}: {str(ours)[:200]} here, {str(theirs)[:200]} there, after\n  " + "\n  ".join(said[-25:]))
+            check(
+                False,
+                f"seed {seed}, step {step}: {what}: {str(ours)[:200]} here, {str(theirs)[:200]} there, after\n  "
+                + "\n  ".join(said[-25:]),
+            )
         if what.startswith("open") and theirs is None:
             keys.append(step)
     ours, theirs = (side.tree() for side in sides)
-    differ = {k: (ours.get(k, "-")[0], theirs.get(k, "-")[0]) for k in ours.keys() | theirs.keys() if ours.get(k) != theirs.get(k)}
+    differ = {
+        k: (ours.get(k, "-")[0], theirs.get(k, "-")[0])
+        for k in ours.keys() | theirs.keys()
+        if ours.get(k) != theirs.get(k)
+    }
     check(not differ, f"seed {seed}: at the end {differ}")
     for key in keys:
         for side in sides:
@@ -169,8 +213,13 @@ def compare(rng, mount, local, steps, seed):
 
 
 def test_random_calls_answer_as_on_a_local_disk():
-    """Random system calls, by name and by descriptor, on two kinds of mounts. At the end the tree is compared again when it comes from S3."""
-    seeds = [int(os.environ["EBB_SEED"])] if "EBB_SEED" in os.environ else [random.randrange(1 << 30) for _ in range(int(os.environ.get("EBB_SOAK", 4)))]
+    """Random system calls, by name and by descriptor, on two kinds of mounts. At the end the tree
+    is compared again when it comes from S3."""
+    seeds = (
+        [int(os.environ["EBB_SEED"])]
+        if "EBB_SEED" in os.environ
+        else [random.randrange(1 << 30) for _ in range(int(os.environ.get("EBB_SOAK", 4)))]
+    )
     with cluster(flush_after_ms=300, flush_after_max_ms=0) as c:
         mounts = [c.mount("a"), c.mount("b")]
         for i, seed in enumerate(seeds):
@@ -181,7 +230,12 @@ def test_random_calls_answer_as_on_a_local_disk():
             if i == len(seeds) - 1:
                 c.ebb("flush", "/", "--wait")
                 c.ebb("evict", "/")
-                check(Side(mounts[1 - i % 2]).tree() == was, f"seed {seed}: another mount shows another tree, from S3")
+                check(
+                    Side(mounts[1 - i % 2]).tree() == was,
+                    f"seed {seed}: another mount shows another tree, from S3",
+                )
             for entry in mount.iterdir():
-                shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
+                shutil.rmtree(
+                    entry
+                ) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
         return f"{len(seeds)} times {CALLS} calls"

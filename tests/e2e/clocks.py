@@ -6,15 +6,20 @@ from harness import check, cluster, wait_for
 
 
 def test_a_clock_that_jumps_stops_nothing():
-    """All servers are an hour ahead for some seconds, and then right again. Files must reach S3 at the right age all the time."""
+    """All servers are an hour ahead for some seconds, and then right again. Files must reach S3 at
+    the right age all the time."""
     found = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
     if not found:
         return "SKIPPED, no libfaketime here"
     with cluster(start=False, nodes=1, flush_after_ms=1000) as c:
         off = c.dir.parent / "off"
         off.write_text("+0")
-        c.extra_env = {"LD_PRELOAD": found[0], "FAKETIME_TIMESTAMP_FILE": str(off), "FAKETIME_NO_CACHE": "1",
-                       "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+        c.extra_env = {
+            "LD_PRELOAD": found[0],
+            "FAKETIME_TIMESTAMP_FILE": str(off),
+            "FAKETIME_NO_CACHE": "1",
+            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        }
         c.up()
         data = c.dir.parent / "data"
         data.write_bytes(b"some bytes")

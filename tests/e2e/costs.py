@@ -64,6 +64,7 @@ def test_a_log_is_stored_less_and_less_often_and_within_the_limit():
                 log.write(b"a line\n")
             held.write(b"a line\n")
             return len(stores(c, "reopened")) >= 6 and len(stores(c, "held")) >= 2
+
         with open(mnt / "held", "ab", buffering=0) as held:
             wait_for("some stores of both logs", append, 120, pause=0.6)
         # The pauses are 0, 0.5, 1, 2 and 4 s. A busy machine makes their sum only larger.
@@ -142,8 +143,10 @@ def test_kinds_and_modes_are_right_after_a_listing_of_names():
         for folder in mnt, mnt / "d":
             with os.scandir(folder) as entries:
                 kinds = {e.name: (e.is_symlink(), e.is_file()) for e in entries if e.name != "d"}
-            check(kinds == {"file": (False, True), "link": (True, True), "pipe": (False, False)},
-                  f"{folder}: {kinds}")
+            check(
+                kinds == {"file": (False, True), "link": (True, True), "pipe": (False, False)},
+                f"{folder}: {kinds}",
+            )
             check((folder / "file").stat().st_mode == 0o100751, "the mode is lost")
 
 
@@ -166,6 +169,7 @@ def test_where_the_listing_is_enough_a_first_read_is_one_get():
             def is_replaced():
                 with contextlib.suppress(OSError):
                     return (mnt / "set/0/02").read_bytes() == b"longer text"
+
             c.s3.put("set/0/02", b"longer text")
             wait_for("the outside change", is_replaced, 20)
             # A change keeps the attributes that the listing doesn't show.

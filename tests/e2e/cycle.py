@@ -13,7 +13,8 @@ FILES = int(os.environ.get("EBB_E2E_FILES", "1500"))
 
 
 def test_tree_survives_flush_zero_and_wake():
-    """A tree of files is copied in, flushed to S3, survives scale 0, and comes back from the bucket alone."""
+    """A tree of files is copied in, flushed to S3, survives scale 0, and comes back from the bucket
+    alone."""
     with cluster() as c:
         tree = make_tree(c.dir.parent / "tree", FILES, seed=1)
         want = digest(tree)
@@ -22,7 +23,11 @@ def test_tree_survives_flush_zero_and_wake():
         same(want, digest(mnt / "tree"), "after cp -a into the mount")
         c.ebb("flush", "/", "--wait")
         in_bucket = {k.removeprefix("tree/"): v for k, v in c.bucket_sizes().items()}
-        sizes = {k: v[1] if v[0] == "file" else len(v[1].encode()) for k, v in want.items() if v[0] != "dir"}
+        sizes = {
+            k: v[1] if v[0] == "file" else len(v[1].encode())
+            for k, v in want.items()
+            if v[0] != "dir"
+        }
         same(sizes, in_bucket, "names and sizes as s5cmd lists them")
         c.ebb("scale", 0, "--wait")
         check(not c.status()["map"]["nodes"], "no data node is left")
@@ -32,7 +37,9 @@ def test_tree_survives_flush_zero_and_wake():
         (mnt / "tree" / "late").write_bytes(b"late" * 5000)
         want["late"] = digest(mnt / "tree")["late"]
         c.ebb("scale", 0, "--wait")
-        check((mnt / "tree" / "late").read_bytes() == b"late" * 5000, "the first read wakes the nodes")
+        check(
+            (mnt / "tree" / "late").read_bytes() == b"late" * 5000, "the first read wakes the nodes"
+        )
         wanted = digest(mnt / "tree")
         c.forget_all_but_the_bucket()
         mnt = c.mount()
@@ -41,7 +48,8 @@ def test_tree_survives_flush_zero_and_wake():
 
 
 def test_down_goes_on_as_long_as_files_get_into_the_bucket():
-    """The flush takes several times the patience of `ebb down`, which counts only the time without progress."""
+    """The flush takes several times the patience of `ebb down`, which counts only the time without
+    progress."""
     with cluster(flush_after_ms=3_600_000, s3="any") as c:
         mnt = c.mount()
         for i in range(3_000):
@@ -63,7 +71,9 @@ def test_an_interrupted_down_lets_writers_go_on():
         mnt = c.mount()
         (mnt / "before").write_text("dirty")
         with standing_still(c.pid("s3")):
-            down = subprocess.Popen([harness.EBB, "down"], env=c.env(), stderr=subprocess.PIPE, text=True)
+            down = subprocess.Popen(
+                [harness.EBB, "down"], env=c.env(), stderr=subprocess.PIPE, text=True
+            )
             wait_for("the shutdown to begin", lambda: c.status()["shutting_down"], 30)
             down.send_signal(signal.SIGHUP)  # A closed terminal changes nothing.
             down.send_signal(signal.SIGINT)
@@ -77,7 +87,8 @@ def test_an_interrupted_down_lets_writers_go_on():
 
 
 def test_a_killed_down_does_not_make_a_later_stop_delete_dirty_data():
-    """It has left its file, and the cluster has resumed. Then the controller is stopped, as in a reboot."""
+    """It has left its file, and the cluster has resumed. Then the controller is stopped, as in a
+    reboot."""
     with cluster(nodes=1, flush_after_ms=600_000) as c:
         (c.mount() / "precious").write_text("dirty")
         c.umount_all()
@@ -108,7 +119,10 @@ def test_cp_copies_both_ways():
         c.ebb("cp", "-r", "ebb:/inside", c.dir.parent / "again")
         same(want, digest(c.dir.parent / "again"), "after `ebb cp` within the file system")
         c.ebb("rm", "-r", "ebb:/inside")
-        check("not a directory" in c.ebb("cp", __file__, "ebb:/inside/", ok=False).stderr, "a slash at the end asks for a directory")
+        check(
+            "not a directory" in c.ebb("cp", __file__, "ebb:/inside/", ok=False).stderr,
+            "a slash at the end asks for a directory",
+        )
         names = c.ebb("ls", "ebb:/copy").stdout.split("\n")
         check(len([n for n in names if n]) == len(list(tree.iterdir())), "ls lists the same names")
         c.ebb("mv", "ebb:/copy", "ebb:/moved")
@@ -117,7 +131,8 @@ def test_cp_copies_both_ways():
 
 
 def test_large_file_goes_in_parts_and_comes_back():
-    """A file of several runs: a multipart upload in which S3 copies clean runs, and nodes upload dirty ones."""
+    """A file of several runs: a multipart upload in which S3 copies clean runs, and nodes upload
+    dirty ones."""
     with cluster() as c:
         mnt = c.mount()
         big = mnt / "big.bin"
@@ -130,7 +145,7 @@ def test_large_file_goes_in_parts_and_comes_back():
             f.write(b"changed")
             f.flush()
             os.fsync(f.fileno())
-        data[20 << 20:(20 << 20) + 7] = b"changed"
+        data[20 << 20 : (20 << 20) + 7] = b"changed"
         c.ebb("flush", "/", "--wait")
         c.umount(mnt)
         c.ebb("scale", 0, "--wait")

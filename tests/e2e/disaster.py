@@ -18,7 +18,14 @@ def attributes(root):
             s = os.lstat(path)
             link = os.readlink(path) if os.path.islink(path) else None
             size = None if os.path.isdir(path) else s.st_size
-            found[os.path.relpath(path, root)] = (oct(s.st_mode), s.st_uid, s.st_gid, size, s.st_mtime_ns, link)
+            found[os.path.relpath(path, root)] = (
+                oct(s.st_mode),
+                s.st_uid,
+                s.st_gid,
+                size,
+                s.st_mtime_ns,
+                link,
+            )
     return found
 
 
@@ -38,11 +45,15 @@ def only_the_bucket_is_left(c):
 
 def refused(c, words, *args):
     p = c.ebb(*args, ok=False)
-    check(p.returncode != 0 and words in p.stderr, f"{args}: exit {p.returncode}, {p.stderr!r}, not {words!r}")
+    check(
+        p.returncode != 0 and words in p.stderr,
+        f"{args}: exit {p.returncode}, {p.stderr!r}, not {words!r}",
+    )
 
 
 def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
-    """Names, attributes and links come back as dumped. Content comes from the bucket, or the file is marked as lost. Later changes in the bucket are noticed."""
+    """Names, attributes and links come back as dumped. Content comes from the bucket, or the file
+    is marked as lost. Later changes in the bucket are noticed."""
     with cluster(meta=3) as c:
         m = c.mount()
         dump, text = c.dir.parent / "names.dump", b"some text\n" * 500
@@ -65,7 +76,10 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
         c.ebb("fsck")
         p = c.ebb("--json", "meta", "dump", dump)
         told = json.loads(p.stdout)
-        check(told["unstored"] == 2, f"the dump says that two files have data outside of the bucket: {told}")
+        check(
+            told["unstored"] == 2,
+            f"the dump says that two files have data outside of the bucket: {told}",
+        )
         refused(c, "exists: --force", "meta", "dump", dump)
         # After the dump. Files that are stored from here on aren't in it, and are found in the
         # bucket.
@@ -78,8 +92,12 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
         c.up(steal_bucket=True)
         lines = dump.read_bytes().splitlines(keepends=True)
         bad = c.dir.parent / "bad.dump"
-        for broken, words in [(lines[:-1], "incomplete"), (lines[:5] + lines[6:], "checksum"), (lines[5:], "not a file from"),
-                              ([lines[0].replace(b'"ebb_dump":1', b'"ebb_dump":9')] + lines[1:], "version 9")]:
+        for broken, words in [
+            (lines[:-1], "incomplete"),
+            (lines[:5] + lines[6:], "checksum"),
+            (lines[5:], "not a file from"),
+            ([lines[0].replace(b'"ebb_dump":1', b'"ebb_dump":9')] + lines[1:], "version 9"),
+        ]:
             bad.write_bytes(b"".join(broken))
             refused(c, words, "meta", "load", bad, "--give-up-unstored")
         refused(c, "--give-up-unstored", "meta", "load", dump)
@@ -100,10 +118,16 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
             check(False, "the file is marked as lost")
         except OSError as e:
             check(e.errno == 5, f"{e}")
-        check((m / "replaced").read_bytes() == b"by a stranger", "the bucket has another object by now")
+        check(
+            (m / "replaced").read_bytes() == b"by a stranger",
+            "the bucket has another object by now",
+        )
         wait_for("a name that is not in the dump", lambda: "later" in os.listdir(m), 30)
         check((m / "later").read_bytes() == b"later", "the file is found in the bucket")
-        check(not (m / "removed").exists() or not readable(m / "removed"), "a file without an object is gone")
+        check(
+            not (m / "removed").exists() or not readable(m / "removed"),
+            "a file without an object is gone",
+        )
         (m / "new").unlink()
         c.ebb("flush", "/", "--wait")
 
@@ -111,13 +135,18 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
             keys = c.bucket_sizes()
             old = [k for k in keys if k == "renamed" or k.startswith("a/")]
             return "moved/b/new name" in keys and len(keys) >= files + 5 and not old
+
         wait_for("the objects to be at the keys of their names", moved, 30)
         c.down()
         return f"{len(before)} names as before"
 
 
 def digest_of(content, directory):
-    return {k.removeprefix(f"{directory}/"): v for k, v in content.items() if k.startswith(f"{directory}/")}
+    return {
+        k.removeprefix(f"{directory}/"): v
+        for k, v in content.items()
+        if k.startswith(f"{directory}/")
+    }
 
 
 def readable(path):
@@ -142,28 +171,60 @@ def crc32c(data):
 
 
 def test_a_load_that_is_killed_goes_on():
-    """The metadata server and the loader die during a load. No client sees half a namespace, and the same command completes it."""
+    """The metadata server and the loader die during a load. No client sees half a namespace, and
+    the same command completes it."""
     names = 30_000
     with cluster() as c:
         # Links need no object. Their number makes the load long enough to be interrupted.
-        root = {"path": "", "kind": "directory", "mode": 0o755, "size": 0, "atime": 0, "mtime": 0, "ctime": 0, "listed": True}
-        link = {**root, "kind": "symlink", "size": 1, "target": [120], "dirty": True, "listed": False}
+        root = {
+            "path": "",
+            "kind": "directory",
+            "mode": 0o755,
+            "size": 0,
+            "atime": 0,
+            "mtime": 0,
+            "ctime": 0,
+            "listed": True,
+        }
+        link = {
+            **root,
+            "kind": "symlink",
+            "size": 1,
+            "target": [120],
+            "dirty": True,
+            "listed": False,
+        }
         lines = [{"ebb_dump": 1, "cluster": "made up", "taken_ns": 0, "records": names}, root]
         lines += [{**link, "path": f"l{n}"} for n in range(names)]
         text = "".join(json.dumps(line) + "\n" for line in lines).encode()
         end = {"end": names + 1, "unstored": 0, "crc32c": crc32c(text)}
         dump = c.dir.parent / "names.dump"
         dump.write_bytes(text + json.dumps(end).encode() + b"\n")
-        load = subprocess.Popen([harness.EBB, "meta", "load", dump], env=c.env(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        load = subprocess.Popen(
+            [harness.EBB, "meta", "load", dump],
+            env=c.env(),
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
 
         def inodes():
             return c.status()["inodes"]
-        wait_for("a part of the namespace to be loaded", lambda: inodes() > 1 or load.poll() is not None, 60, pause=0)
+
+        wait_for(
+            "a part of the namespace to be loaded",
+            lambda: inodes() > 1 or load.poll() is not None,
+            60,
+            pause=0,
+        )
         load.kill()
         load.wait()
         old = c.kill9("meta")
         wait_for("the metadata server to be back", lambda: c.pid("meta") not in (None, old), 30)
-        wait_for("the metadata server to lead again", lambda: c.ebb("status", ok=False).returncode == 0, 30)
+        wait_for(
+            "the metadata server to lead again",
+            lambda: c.ebb("status", ok=False).returncode == 0,
+            30,
+        )
         had = inodes()
         check(1 < had <= names, f"the load was interrupted in the middle: {had}")
         p = c.ebb("ls", "ebb:/", ok=False)

@@ -74,7 +74,9 @@ def test_a_refusing_bucket_a_wrong_clock_and_a_dead_node_are_named():
         c.s3.front.rule = lambda r: front.refuse(403, "AccessDenied") if r.changes else None
         names(c, "error", "AccessDenied")
         c.s3.front.rule = lambda r: None
-        names(c, "error", "can't be listed", "--bucket", "s3://none", "--s3-endpoint", c.s3.front.url)
+        names(
+            c, "error", "can't be listed", "--bucket", "s3://none", "--s3-endpoint", c.s3.front.url
+        )
         if library := glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1"):
             ahead = [f"LD_PRELOAD={library[0]}", "FAKETIME=+300", "FAKETIME_DONT_FAKE_MONOTONIC=1"]
             names(c, "warning", "ahead of S3's", inside=["env", *ahead])
@@ -103,7 +105,9 @@ def test_a_full_disk_and_a_disk_that_stands_still_are_named():
         there = ["--dir", disk / "cluster"]
         subprocess.run(["fsfreeze", "--freeze", disk], check=True)
         try:
-            doctor = subprocess.Popen([harness.EBB, "doctor", *there], stdout=subprocess.PIPE, text=True)
+            doctor = subprocess.Popen(
+                [harness.EBB, "doctor", *there], stdout=subprocess.PIPE, text=True
+            )
             check(any("the disk is slow" in line for line in doctor.stdout), "a frozen disk")
         finally:
             subprocess.run(["fsfreeze", "--unfreeze", disk])

@@ -34,8 +34,14 @@ def capture(c, net):
     between the voters, by its two addresses. S3's own traffic is left out."""
     s3 = int(json.loads((c.dir / "run/endpoints.json").read_text())["s3"].rsplit(":")[-1])
     files = {where: c.dir.parent / f"{where}.frames" for where in ("wire", "meta")}
-    taps = [subprocess.Popen([*net.inside(where), sys.executable, "-c", CAPTURE, file],
-                             stdin=subprocess.PIPE, stdout=subprocess.PIPE) for where, file in files.items()]
+    taps = [
+        subprocess.Popen(
+            [*net.inside(where), sys.executable, "-c", CAPTURE, file],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
+        for where, file in files.items()
+    ]
     streams = {}
     try:
         for tap in taps:
@@ -50,10 +56,10 @@ def capture(c, net):
             while size := frames.read(4):
                 frame = frames.read(struct.unpack("<I", size)[0])
                 if frame[12:14] == b"\x08\0" and frame[23] == socket.IPPROTO_TCP:
-                    tcp = frame[14 + (frame[14] & 15) * 4:]
+                    tcp = frame[14 + (frame[14] & 15) * 4 :]
                     if s3 not in struct.unpack_from(">HH", tcp):
                         ends = socket.inet_ntoa(frame[26:30]), socket.inet_ntoa(frame[30:34])
-                        streams.setdefault(ends, bytearray()).extend(tcp[(tcp[12] >> 4) * 4:])
+                        streams.setdefault(ends, bytearray()).extend(tcp[(tcp[12] >> 4) * 4 :])
 
 
 @in_namespaces
@@ -81,7 +87,9 @@ def test_a_capture_has_no_name_and_no_byte_of_a_file():
         with capture(c, net) as streams:
             name, mark = work("a-secret-name")
         large = [ends for ends, data in streams.items() if len(data) > 1 << 20]
-        check(any(set(ends) <= nodes for ends in large) and len(large) >= 3, f"the file went {large}")
+        check(
+            any(set(ends) <= nodes for ends in large) and len(large) >= 3, f"the file went {large}"
+        )
         check((net.address("meta"),) * 2 in streams, "the voters were heard")
         found = {"name": carriers(streams, name), "bytes": carriers(streams, mark)}
         check(not any(found.values()), f"in the clear: {found}")
@@ -95,11 +103,15 @@ def test_a_capture_has_no_name_and_no_byte_of_a_file():
             name, mark = work("another-name")
         clear = carriers(streams, mark)
         check(len(clear) >= 2, f"with `encrypt = false` the bytes were seen only {clear}")
-        check(not any(net.address("meta") in ends for ends in carriers(streams, name)), "names stay encrypted")
+        check(
+            not any(net.address("meta") in ends for ends in carriers(streams, name)),
+            "names stay encrypted",
+        )
 
 
 class Relay:
-    """Passes connections on to a port, keeps what callers send, and leaves the server's side open."""
+    """Passes connections on to a port, keeps what callers send, and leaves the server's side
+    open."""
 
     def __init__(self, port):
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -110,7 +122,10 @@ class Relay:
     def accept(self):
         with contextlib.suppress(OSError):
             while True:
-                caller, server = self.listener.accept()[0], socket.create_connection(("127.0.0.1", self.port))
+                caller, server = (
+                    self.listener.accept()[0],
+                    socket.create_connection(("127.0.0.1", self.port)),
+                )
                 self.connections.append((server, said := []))
                 for way in [(caller, server, said), (server, caller, [])]:
                     self.threads.append(threading.Thread(target=self.copy, args=way, daemon=True))
@@ -152,7 +167,10 @@ def test_a_relay_that_replays_a_command_changes_nothing():
         # The first two messages are the handshake.
         through_a_relay("ls", "/").inject(b"".join(b"".join(said[2:]) for said in seen))
         for said in seen:
-            with socket.create_connection(("127.0.0.1", port), 30) as s, contextlib.suppress(ConnectionError):
+            with (
+                socket.create_connection(("127.0.0.1", port), 30) as s,
+                contextlib.suppress(ConnectionError),
+            ):
                 s.sendall(b"".join(said))
                 while s.recv(1 << 16):
                     pass
@@ -164,7 +182,10 @@ def test_an_old_program_a_wrong_key_and_junk_are_refused_with_advice():
     with cluster(meta=3, nodes=3) as c:
         wire, key = Wire(c), c.dir.parent / "wrong"
         key.write_text("00" * 32)
-        voters = [int(a.rsplit(":")[-1]) for a in json.loads((c.dir / "run/endpoints.json").read_text())["meta"]]
+        voters = [
+            int(a.rsplit(":")[-1])
+            for a in json.loads((c.dir / "run/endpoints.json").read_text())["meta"]
+        ]
         nodes = [node["ports"][0] for node in c.status()["map"]["nodes"]]
         now, wire.version = wire.version, 26
 
@@ -176,13 +197,21 @@ def test_an_old_program_a_wrong_key_and_junk_are_refused_with_advice():
         for old, wrong, junk in (voters, nodes):
             said = reply(old, wire.frame(HELLO, bytes(160)))
             advice = f"wire version {now}, this program 26: install the same version"
-            check(said[:5] == b"EBB1\x1a" and any(said[24:26]) and advice.encode() in said, f"{said}")
-            said = c.ebb("--cluster", f"127.0.0.1:{wrong}", "--key-file", key, "ls", "/", ok=False).stderr
+            check(
+                said[:5] == b"EBB1\x1a" and any(said[24:26]) and advice.encode() in said, f"{said}"
+            )
+            said = c.ebb(
+                "--cluster", f"127.0.0.1:{wrong}", "--key-file", key, "ls", "/", ok=False
+            ).stderr
             check("another cluster key: check --key-file" in said, said)
             check(reply(junk, b"GET / HTTP/1.1\r\n\r\n") == b"", "junk gets no reply")
         for kind in ("meta", "node"):
-            for advice in (f"wire version 26, this program {now}: install the same version",
-                           "another cluster key: give both sides the same key file",
-                           "neither TLS nor an older version of ebb: check the address"):
+            for advice in (
+                f"wire version 26, this program {now}: install the same version",
+                "another cluster key: give both sides the same key file",
+                "neither TLS nor an older version of ebb: check the address",
+            ):
                 logs = list((c.dir / "log").glob(f"{kind}*.log"))
-                wait_for(f"{advice!r} in {logs}", lambda: any(advice in log.read_text() for log in logs))
+                wait_for(
+                    f"{advice!r} in {logs}", lambda: any(advice in log.read_text() for log in logs)
+                )

@@ -121,6 +121,7 @@ def test_no_lock_is_shown_after_its_close():
         whole = struct.pack(FLOCK, fcntl.F_WRLCK, 0, 0, 0, 0)
         for m in (a, b):
             with open(m / "f", "r+") as asker:
+
                 def shown():
                     return struct.unpack(FLOCK, fcntl.fcntl(asker, fcntl.F_OFD_GETLK, whole))[0]
 
@@ -137,8 +138,11 @@ def test_commands_beside_a_mount_hit_no_file_by_mistake():
         for name in ("out", "alice/out"):
             (m / name).mkdir(parents=True)
             (m / name / "f").write_bytes(data)
-        for source, target in [(m / "out/f", "ebb:/out/f"), (m / "out", "ebb:/"),
-                               ("ebb:/out/f", m / "out/f")]:
+        for source, target in [
+            (m / "out/f", "ebb:/out/f"),
+            (m / "out", "ebb:/"),
+            ("ebb:/out/f", m / "out/f"),
+        ]:
             p = c.ebb("cp", "-r", source, target, ok=False)
             check(p.returncode != 0 and "same file" in p.stderr, f"{source}: {p.stderr}")
         p = c.ebb("cp", "-r", m / "alice", "ebb:/alice/", ok=False)

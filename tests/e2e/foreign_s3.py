@@ -15,12 +15,16 @@ def moto():
     if not program:
         raise Failure("moto_server is missing: pip install 'moto[server]'")
     port = free_port()
-    p = subprocess.Popen([program, "-H", "127.0.0.1", "-p", str(port)],
-                         stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    p = subprocess.Popen(
+        [program, "-H", "127.0.0.1", "-p", str(port)],
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
 
     def serves():
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
             return True
+
     try:
         wait_for("moto to serve", serves, 60)
         yield f"http://127.0.0.1:{port}"
@@ -53,15 +57,24 @@ for name in sys.argv[2:]:
 
 
 def test_plain_path_against_moto():
-    """Copy in, flush, down, up, compare, with the conditions of another server. Headers and metadata of other tools' objects stay."""
+    """Copy in, flush, down, up, compare, with the conditions of another server. Headers and
+    metadata of other tools' objects stay."""
     with moto() as url, cluster(start=False) as c:
-        c.extra_env = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b", "AWS_REGION": "us-east-1",
-                       "AWS_ENDPOINT_URL": url, "S3_ENDPOINT_URL": url}
-        subprocess.run(["s5cmd", "mb", "s3://ebb"], env=c.env(), check=True, stdout=subprocess.DEVNULL)
+        c.extra_env = {
+            "AWS_ACCESS_KEY_ID": "a",
+            "AWS_SECRET_ACCESS_KEY": "b",
+            "AWS_REGION": "us-east-1",
+            "AWS_ENDPOINT_URL": url,
+            "S3_ENDPOINT_URL": url,
+        }
+        subprocess.run(
+            ["s5cmd", "mb", "s3://ebb"], env=c.env(), check=True, stdout=subprocess.DEVNULL
+        )
         python = pathlib.Path(shutil.which("moto_server")).with_name("python3")
 
         def theirs(what, *names):
             subprocess.run([str(python), "-c", THEIRS, what, *names], env=c.env(), check=True)
+
         theirs("put", "chmod.html", "mv.html", "append.html")
         tree = make_tree(c.dir.parent / "tree", 150, seed=3)
         want = digest(tree)

@@ -141,8 +141,13 @@ class Front:
 
     def seen(self, *ops, under=""):
         """The requests of these kinds, or of all. Those for keys in `.ebb/` only if asked for."""
-        return [r for r in list(self.requests) if (not ops or r.op in ops)
-                and r.key.startswith(under) and (".ebb/" in under or ".ebb/" not in r.key)]
+        return [
+            r
+            for r in list(self.requests)
+            if (not ops or r.op in ops)
+            and r.key.startswith(under)
+            and (".ebb/" in under or ".ebb/" not in r.key)
+        ]
 
     def forget(self):
         self.requests.clear()
@@ -180,6 +185,7 @@ class Front:
         def took(size):
             request.sent += size
             self.use_link(size)
+
         try:
             if "expect" in headers:
                 client.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -235,22 +241,25 @@ class Front:
 
         def has_more():
             return at < len(keys) and keys[at].startswith(prefix)
+
         if not has_more():
             return None
         after = query.get("continuation-token") or query.get("start-after", "")
         at, found = max(at, bisect.bisect_right(keys, after)), []
         while has_more() and len(found) < int(query.get("max-keys", 1000)):
             key = keys[at]
-            if cut and cut in key[len(prefix):]:
-                folder = key[:key.index(cut, len(prefix)) + 1]
+            if cut and cut in key[len(prefix) :]:
+                folder = key[: key.index(cut, len(prefix)) + 1]
                 at = bisect.bisect_left(keys, folder + "\U0010ffff")
                 if folder > after:
                     name = f"<Prefix>{escape(folder)}</Prefix>"
                     found.append(f"<CommonPrefixes>{name}</CommonPrefixes>")
                 continue
-            found.append(f"<Contents><Key>{escape(key)}</Key><Size>{self.made_up[key]}</Size>"
-                         "<LastModified>2026-01-02T03:04:05.000Z</LastModified>"
-                         f"<ETag>{MADE_UP_ETAG}</ETag></Contents>")
+            found.append(
+                f"<Contents><Key>{escape(key)}</Key><Size>{self.made_up[key]}</Size>"
+                "<LastModified>2026-01-02T03:04:05.000Z</LastModified>"
+                f"<ETag>{MADE_UP_ETAG}</ETag></Contents>"
+            )
             at += 1
         found.append(f"<IsTruncated>{str(has_more()).lower()}</IsTruncated>")
         if has_more():

@@ -15,7 +15,8 @@ from users import volumes
 
 
 def test_more_is_written_than_a_node_holds_long_before_it_is_due():
-    """Dirty data goes to S3 when it fills a node, however long `flush_after_ms` is. Writers wait, and no write is refused."""
+    """Dirty data goes to S3 when it fills a node, however long `flush_after_ms` is. Writers wait,
+    and no write is refused."""
     with cluster(nodes=1, size="256MiB", flush_after_ms=3_600_000) as c:
         m = c.mount()
         began = time.monotonic()
@@ -38,6 +39,7 @@ def filled(directory, leave):
         space = os.statvfs(directory)
         with filler.open("wb") as f:
             os.posix_fallocate(f.fileno(), 0, space.f_bavail * space.f_frsize - leave)
+
     try:
         # If the server takes a block meanwhile, the call fails and takes nothing.
         wait_for("the disk to be full", lambda: not refused(fill))
@@ -59,7 +61,9 @@ def refused(call):
 @contextlib.contextmanager
 def small_disk(size):
     with tempfile.TemporaryDirectory(dir=os.environ.get("EBB_E2E_DIR")) as directory:
-        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", directory], check=True)
+        subprocess.run(
+            ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", directory], check=True
+        )
         try:
             yield directory
         finally:
@@ -76,8 +80,14 @@ def test_a_full_disk_of_the_metadata_refuses_new_names_and_nothing_else():
             (m / f"file{i}").write_text(f"{i}")
         with filled(meta, 100 << 20):
             names = iter(range(10**9))
-            wait_for("a new name to be refused", lambda: refused(lambda: (m / f"dir{next(names)}").mkdir()))
-            check(refused(lambda: (m / "new").write_text("")), "the new file was refused, so it is not there")
+            wait_for(
+                "a new name to be refused",
+                lambda: refused(lambda: (m / f"dir{next(names)}").mkdir()),
+            )
+            check(
+                refused(lambda: (m / "new").write_text("")),
+                "the new file was refused, so it is not there",
+            )
             check(any("ENOSPC" in w for w in c.status()["warnings"]), "`ebb status` says why")
             # Calls that need no new names still work.
             (m / "file0").write_text("changed")
@@ -85,11 +95,16 @@ def test_a_full_disk_of_the_metadata_refuses_new_names_and_nothing_else():
             (m / "file2").unlink()
             c.ebb("flush", "/", "--wait")
             check((m / "renamed").read_text() == "1", "a renamed file can be read")
-        wait_for("new names to be allowed", lambda: not refused(lambda: (m / f"dir{next(names)}").mkdir()))
+        wait_for(
+            "new names to be allowed",
+            lambda: not refused(lambda: (m / f"dir{next(names)}").mkdir()),
+        )
         # The last free space is taken, too. The server ends, and comes back when there is space.
         before = c.pid("meta")
         with filled(meta, 0):
-            moving = subprocess.Popen([harness.EBB, "mv", "ebb:/renamed", "ebb:/moved"], env=c.env())
+            moving = subprocess.Popen(
+                [harness.EBB, "mv", "ebb:/renamed", "ebb:/moved"], env=c.env()
+            )
             wait_for("the server to end", lambda: c.pid("meta") != before)
         check(moving.wait(timeout=60) == 0, "a waiting call goes on")
         check((m / "moved").read_text() == "1", "a file that was renamed meanwhile")
@@ -123,16 +138,27 @@ def test_a_quota_limits_the_names_and_bytes_of_a_directory():
 
         for i in range(20, 30):
             (team / f"file{i}").write_bytes(b"")
-        check(exceeded(lambda: (team / "one more").write_bytes(b"")), "the quota allows no more names")
+        check(
+            exceeded(lambda: (team / "one more").write_bytes(b"")), "the quota allows no more names"
+        )
         check(exceeded(lambda: (team / "one more").mkdir()), "the quota allows no more directories")
         (team / "file0").unlink()
         # The writer gets the error from a write, or from the close.
-        check(exceeded(lambda: (team / "large").write_bytes(b"x" * (200 << 20))), "the quota allows no more bytes")
+        check(
+            exceeded(lambda: (team / "large").write_bytes(b"x" * (200 << 20))),
+            "the quota allows no more bytes",
+        )
         check(quota()["bytes"] <= 96 << 20, f"{quota()}")
         (team / "large").unlink()
         (team / "small").write_bytes(b"x" * 1000)
         c.forget_all_but_the_bucket()
         m = c.mount()
         check(len(list((m / "team").iterdir())) == 30, "the directory has its files")
-        wait_for("the new cluster to have the quota", lambda: quota()["counted"] and quota()["names"] == 31)
-        check(exceeded(lambda: (m / "team" / "one more").write_bytes(b"")), "the new cluster's quota allows no more names")
+        wait_for(
+            "the new cluster to have the quota",
+            lambda: quota()["counted"] and quota()["names"] == 31,
+        )
+        check(
+            exceeded(lambda: (m / "team" / "one more").write_bytes(b"")),
+            "the new cluster's quota allows no more names",
+        )

@@ -26,22 +26,46 @@ def client(c, url=None, verify=None, **config):
     """A boto3 client of the cluster's gateway, or of the one at `url`. It repeats no request."""
     import boto3
     import botocore.config
+
     v = variables(c) | config.pop("key", {})
-    config = botocore.config.Config(proxies={}, retries={"total_max_attempts": 1}, max_pool_connections=32, **config)
-    return boto3.client("s3", endpoint_url=url or v["AWS_ENDPOINT_URL"], region_name="us-east-1", config=config, verify=verify,
-                        aws_access_key_id=v["AWS_ACCESS_KEY_ID"], aws_secret_access_key=v["AWS_SECRET_ACCESS_KEY"])
+    config = botocore.config.Config(
+        proxies={}, retries={"total_max_attempts": 1}, max_pool_connections=32, **config
+    )
+    return boto3.client(
+        "s3",
+        endpoint_url=url or v["AWS_ENDPOINT_URL"],
+        region_name="us-east-1",
+        config=config,
+        verify=verify,
+        aws_access_key_id=v["AWS_ACCESS_KEY_ID"],
+        aws_secret_access_key=v["AWS_SECRET_ACCESS_KEY"],
+    )
 
 
 @contextlib.contextmanager
 def another_gateway(c, toml="", **more):
     """Starts `ebb serve gateway` as an operator does. Yields its address and its process."""
     file = c.dir.parent / f"gateway-{random.getrandbits(32)}.toml"
-    ready, meta = file.with_suffix(".ready"), json.loads((c.dir / "run/endpoints.json").read_text())["meta"]
-    keys = {"listen": "127.0.0.1:0", "meta": meta, "key_file": c.dir / "key", "bucket": "s3://ebb", "ready_file": ready} | more
-    file.write_text("".join(f"{name} = {json.dumps(value, default=str)}\n" for name, value in keys.items()) + toml)
+    ready, meta = (
+        file.with_suffix(".ready"),
+        json.loads((c.dir / "run/endpoints.json").read_text())["meta"],
+    )
+    keys = {
+        "listen": "127.0.0.1:0",
+        "meta": meta,
+        "key_file": c.dir / "key",
+        "bucket": "s3://ebb",
+        "ready_file": ready,
+    } | more
+    file.write_text(
+        "".join(f"{name} = {json.dumps(value, default=str)}\n" for name, value in keys.items())
+        + toml
+    )
     file.chmod(0o600)
     with open(c.dir / "log" / f"{file.stem}.log", "w") as log:
-        process = subprocess.Popen([harness.EBB, "serve", "gateway", "--config", file], env=c.env(), stdout=log, stderr=log)
+        process = subprocess.Popen(
+            [harness.EBB, "serve", "gateway", "--config", file], env=c.env(), stdout=log, stderr=log
+        )
     try:
         wait_for("a gateway", lambda: ready.exists() or process.poll() is not None)
         yield json.loads(ready.read_text())["address"], process
@@ -53,6 +77,7 @@ def another_gateway(c, toml="", **more):
 def code_of(call, **arguments):
     """S3's code of the error of a call; None if it succeeds."""
     import botocore.exceptions
+
     try:
         call(**{"Bucket": "ebb"} | arguments)
     except botocore.exceptions.ClientError as e:
@@ -73,8 +98,14 @@ def head(s3, key, **more):
 
 
 def keys(s3, page=1000, **more):
-    pages = s3.get_paginator("list_objects_v2").paginate(**{"Bucket": "ebb"} | more, PaginationConfig={"PageSize": page})
-    return [entry.get("Key") or entry["Prefix"] for p in pages for entry in p.get("Contents", []) + p.get("CommonPrefixes", [])]
+    pages = s3.get_paginator("list_objects_v2").paginate(
+        **{"Bucket": "ebb"} | more, PaginationConfig={"PageSize": page}
+    )
+    return [
+        entry.get("Key") or entry["Prefix"]
+        for p in pages
+        for entry in p.get("Contents", []) + p.get("CommonPrefixes", [])
+    ]
 
 
 def in_bucket(c):
@@ -100,11 +131,15 @@ class Upload:
         self.names["UploadId"] = s3.create_multipart_upload(**self.names, **more)["UploadId"]
 
     def part(self, number, body, s3=None):
-        self.etags[number] = (s3 or self.s3).upload_part(**self.names, PartNumber=number, Body=body)["ETag"]
+        self.etags[number] = (s3 or self.s3).upload_part(
+            **self.names, PartNumber=number, Body=body
+        )["ETag"]
 
     def complete(self, numbers=None, s3=None, **more):
         parts = [{"PartNumber": n, "ETag": self.etags[n]} for n in numbers or sorted(self.etags)]
-        return (s3 or self.s3).complete_multipart_upload(**self.names | more, MultipartUpload={"Parts": parts})
+        return (s3 or self.s3).complete_multipart_upload(
+            **self.names | more, MultipartUpload={"Parts": parts}
+        )
 
 
 def test_objects_are_the_files_of_a_mount_at_once_and_both_ways():
@@ -112,31 +147,58 @@ def test_objects_are_the_files_of_a_mount_at_once_and_both_ways():
         m, s3, large = c.mount(), client(c), random.randbytes(9 * MIB + 5)
         for n in range(10):
             text = f"round {n}".encode()
-            check(put(s3, "a/b/f", text) == md5(text) and (m / "a/b/f").read_bytes() == text, "the mount reads a PUT")
+            check(
+                put(s3, "a/b/f", text) == md5(text) and (m / "a/b/f").read_bytes() == text,
+                "the mount reads a PUT",
+            )
             (m / "a/b/f").write_bytes(text.upper())
             check(get(s3, "a/b/f") == text.upper(), "a GET reads the mount's write")
         etags = {put(s3, "f", large)}
         with open(m / "f", "r+b", buffering=0) as file:
-            check(head(s3, "f")["ETag"].endswith('-1"'), "a file that may change has no MD5 as its etag")
-            for change in (lambda: file.write(b"A"), lambda: file.write(b"B"), lambda: file.truncate(5 * MIB)):
+            check(
+                head(s3, "f")["ETag"].endswith('-1"'),
+                "a file that may change has no MD5 as its etag",
+            )
+            for change in (
+                lambda: file.write(b"A"),
+                lambda: file.write(b"B"),
+                lambda: file.truncate(5 * MIB),
+            ):
                 etags.add(head(s3, "f")["ETag"])
                 change()
                 os.fsync(file.fileno())
                 check(head(s3, "f")["ETag"] not in etags, "each change gives a new etag")
-        check(get(s3, "f") == b"AB" + large[2:5 * MIB], "the old checksum is not sent with new bytes")
-        check(get(s3, "f", Range=f"bytes={MIB - 1}-{3 * MIB}") == large[MIB - 1:3 * MIB + 1], "a range")
+        check(
+            get(s3, "f") == b"AB" + large[2 : 5 * MIB],
+            "the old checksum is not sent with new bytes",
+        )
+        check(
+            get(s3, "f", Range=f"bytes={MIB - 1}-{3 * MIB}") == large[MIB - 1 : 3 * MIB + 1],
+            "a range",
+        )
         (m / "top").mkdir()
         (m / "top/link").symlink_to("../f")
         (m / "top/up").symlink_to("..")
-        check(get(s3, "link", Bucket="top") == b"../f", "a top-level folder is a bucket, and a link is an object")
+        check(
+            get(s3, "link", Bucket="top") == b"../f",
+            "a top-level folder is a bucket, and a link is an object",
+        )
         check(code_of(s3.get_object, Key="top/up/f") == "NoSuchKey", "no link is followed")
-        check(code_of(s3.put_object, Key="top/up/g") == code_of(s3.put_object, Key="a/b") == "KeyConflict", "a name is one thing")
+        check(
+            code_of(s3.put_object, Key="top/up/g")
+            == code_of(s3.put_object, Key="a/b")
+            == "KeyConflict",
+            "a name is one thing",
+        )
         os.link(m / "f", m / "second")
         put(s3, "second", b"own", IfMatch=head(s3, "f")["ETag"])
         os.rename(m / "a", m / "moved")
         check(keys(s3, Delimiter="/") == ["f", "second", "moved/", "top/"], keys(s3, Delimiter="/"))
         s3.delete_object(Bucket="ebb", Key="f")
-        check(not (m / "f").exists() and os.listxattr(m / "second") == [], "the mount sees the DELETE, and no headers")
+        check(
+            not (m / "f").exists() and os.listxattr(m / "second") == [],
+            "the mount sees the DELETE, and no headers",
+        )
 
 
 def test_the_gateway_shows_the_keys_that_the_bucket_will_have():
@@ -147,28 +209,59 @@ def test_the_gateway_shows_the_keys_that_the_bucket_will_have():
         for key in names:
             put(s3, key, b"")
         wanted = sorted([*names, "old/theirs"])
-        check(keys(s3) == keys(s3, page=1) == wanted == in_bucket(c), f"{keys(s3)}, and in the bucket {in_bucket(c)}")
+        check(
+            keys(s3) == keys(s3, page=1) == wanted == in_bucket(c),
+            f"{keys(s3)}, and in the bucket {in_bucket(c)}",
+        )
         found = head(s3, "old/theirs")
-        check((found["ETag"], found["ContentType"], found["Metadata"]) == (md5(b"text"), "x/y", {"k": "v"}), found)
+        check(
+            (found["ETag"], found["ContentType"], found["Metadata"])
+            == (md5(b"text"), "x/y", {"k": "v"}),
+            found,
+        )
         for key in ("d/e/", "d/a/b/c"):
             s3.delete_object(Bucket="ebb", Key=key)
             wanted.remove(key)
-        check(keys(s3) == wanted == in_bucket(c) and os.listdir(m / "d/a") == ["b!"], f"{keys(s3)}, {in_bucket(c)}")
+        check(
+            keys(s3) == wanted == in_bucket(c) and os.listdir(m / "d/a") == ["b!"],
+            f"{keys(s3)}, {in_bucket(c)}",
+        )
         s3.delete_objects(Bucket="ebb", Delete={"Objects": [{"Key": key} for key in wanted]})
-        check(os.listdir(m) == [] == in_bucket(c), f"the last DELETE removes the folders: {os.listdir(m)}, {in_bucket(c)}")
+        check(
+            os.listdir(m) == [] == in_bucket(c),
+            f"the last DELETE removes the folders: {os.listdir(m)}, {in_bucket(c)}",
+        )
 
-        sent = {"ContentType": "a/b", "CacheControl": "no-store", "Metadata": {"own": "a b", "file-owner": "7", "ebb": "forged"}}
+        sent = {
+            "ContentType": "a/b",
+            "CacheControl": "no-store",
+            "Metadata": {"own": "a b", "file-owner": "7", "ebb": "forged"},
+        }
         etag = put(s3, "h", b"text", ACL="public-read", StorageClass="GLACIER", **sent)
         in_bucket(c)
         stored = c.s3.boto.head_object(Bucket="ebb", Key="h")
-        check((stored["ContentType"], stored["CacheControl"], stored["Metadata"]["own"]) == ("a/b", "no-store", "a b"), stored)
-        check(stored["Metadata"]["file-owner"] != "7" and stored["Metadata"]["ebb"] != "forged" and "StorageClass" not in stored, stored)
+        check(
+            (stored["ContentType"], stored["CacheControl"], stored["Metadata"]["own"])
+            == ("a/b", "no-store", "a b"),
+            stored,
+        )
+        check(
+            stored["Metadata"]["file-owner"] != "7"
+            and stored["Metadata"]["ebb"] != "forged"
+            and "StorageClass" not in stored,
+            stored,
+        )
         c.s3.put("many/0")
         at_once(lambda n: c.s3.put(f"many/{n}"), range(1, 40))
         c.down()
         c.up()
         found = head(s3, "h", ChecksumMode="ENABLED")
-        check({name: found[name] for name in sent} == sent and found["ETag"] == etag and "ChecksumCRC32" in found, found)
+        check(
+            {name: found[name] for name in sent} == sent
+            and found["ETag"] == etag
+            and "ChecksumCRC32" in found,
+            found,
+        )
         c.s3.front.forget()
         check(len(keys(s3, page=7, Prefix="many/")) == 40, "all objects of another program")
         heads = [r.key for r in c.s3.front.seen("HEAD", under="many/") if r.key != "many/"]
@@ -180,15 +273,22 @@ def test_a_thousand_readers_fetch_each_byte_once_and_a_hit_sends_nothing():
         data = random.randbytes(MIB + 5)
         c.s3.put("set/cold", data)
         c.ebb("ls", "/set")
-        url = urllib.parse.urlsplit(client(c, signature_version="s3v4").generate_presigned_url("get_object", {"Bucket": "ebb", "Key": "set/cold"}))
+        url = urllib.parse.urlsplit(
+            client(c, signature_version="s3v4").generate_presigned_url(
+                "get_object", {"Bucket": "ebb", "Key": "set/cold"}
+            )
+        )
 
         def read(readers):
-            connections = [http.client.HTTPConnection(url.netloc, timeout=120) for _ in range(readers)]
+            connections = [
+                http.client.HTTPConnection(url.netloc, timeout=120) for _ in range(readers)
+            ]
             for connection in connections:
                 connection.request("GET", f"{url.path}?{url.query}")
             for connection in connections:
                 check(connection.getresponse().read() == data, "each reader gets the object")
                 connection.close()
+
         read(1000)
         fetched = sum(r.received for r in c.s3.front.seen("GET", under="set/"))
         check(fetched == len(data), f"{fetched} bytes were fetched for {len(data)}")
@@ -204,15 +304,27 @@ def test_two_gateways_serve_one_cluster():
         for n in range(6):
             put(both[n % 2], "d/f", b"%d" % n)
             check(get(both[1 - n % 2], "d/f") == b"%d" % n, "each reads what the other has written")
-        codes = at_once(lambda n: code_of(both[n % 2].put_object, Key="lock", Body=b"%d" % n, IfNoneMatch="*"), range(16))
-        check(codes.count(None) == 1 and get(one, "lock") == b"%d" % codes.index(None), f"one PUT wins: {codes}")
+        codes = at_once(
+            lambda n: code_of(both[n % 2].put_object, Key="lock", Body=b"%d" % n, IfNoneMatch="*"),
+            range(16),
+        )
+        check(
+            codes.count(None) == 1 and get(one, "lock") == b"%d" % codes.index(None),
+            f"one PUT wins: {codes}",
+        )
 
         def add_one(n):
             while True:
                 found = both[n % 2].get_object(Bucket="ebb", Key="count")
-                code = code_of(both[n % 2].put_object, Key="count", Body=b"%d" % (int(found["Body"].read()) + 1), IfMatch=found["ETag"])
+                code = code_of(
+                    both[n % 2].put_object,
+                    Key="count",
+                    Body=b"%d" % (int(found["Body"].read()) + 1),
+                    IfMatch=found["ETag"],
+                )
                 if code != "PreconditionFailed":
                     return check(code is None, code)
+
         put(one, "count", b"0")
         at_once(add_one, range(40), 4)
         check(get(two, "count") == b"40", f"no update is lost: {get(two, 'count')}")
@@ -220,8 +332,12 @@ def test_two_gateways_serve_one_cluster():
         def come_and_go(n):
             for _ in range(25):
                 put(both[n % 2], f"x/y/{n}")
-                check(get(both[1 - n % 2], f"x/y/{n}") == b"x", "a PUT outlasts the removal of its folders")
+                check(
+                    get(both[1 - n % 2], f"x/y/{n}") == b"x",
+                    "a PUT outlasts the removal of its folders",
+                )
                 both[n % 2].delete_object(Bucket="ebb", Key=f"x/y/{n}")
+
         at_once(come_and_go, range(3))
         check(keys(one, Delimiter="/") == ["count", "lock", "d/"], keys(one, Delimiter="/"))
 
@@ -233,9 +349,15 @@ def test_two_gateways_serve_one_cluster():
         upload = Upload(two, "lost")
         process.kill()
         process.wait()
-        check(code_of(one.upload_part, **upload.names, PartNumber=1) == "NoSuchUpload", "an upload ends with its gateway")
+        check(
+            code_of(one.upload_part, **upload.names, PartNumber=1) == "NoSuchUpload",
+            "an upload ends with its gateway",
+        )
         pid = c.kill9("gateway")
-        wait_for("the controller to start the gateway", lambda: c.pid("gateway") != pid and (c.dir / "run/gateway.ready").exists())
+        wait_for(
+            "the controller to start the gateway",
+            lambda: c.pid("gateway") != pid and (c.dir / "run/gateway.ready").exists(),
+        )
         check(get(client(c), "d/f") == b"5", "the new gateway has the same address")
 
 
@@ -256,21 +378,37 @@ def test_an_upload_is_exactly_its_listed_parts():
                 upload.part(number, body)
             check(not (m / key).exists(), "the file has no name yet")
             etag = upload.complete(listed)["ETag"]
-            check((m / key).read_bytes() == b"".join(dict(sent)[n] for n in listed or sorted(dict(sent))), key)
-            check(upload.complete(listed)["ETag"] == etag == head(s3, key)["ETag"], "a Complete may be sent again")
+            check(
+                (m / key).read_bytes()
+                == b"".join(dict(sent)[n] for n in listed or sorted(dict(sent))),
+                key,
+            )
+            check(
+                upload.complete(listed)["ETag"] == etag == head(s3, key)["ETag"],
+                "a Complete may be sent again",
+            )
 
         # A request for a part hangs, and goes on after the upload is complete.
         upload = Upload(s3, "late")
-        url = urllib.parse.urlsplit(s3.generate_presigned_url("upload_part", upload.names | {"PartNumber": 1}))
+        url = urllib.parse.urlsplit(
+            s3.generate_presigned_url("upload_part", upload.names | {"PartNumber": 1})
+        )
         late = http.client.HTTPConnection(url.netloc, timeout=60)
-        late.request("PUT", f"{url.path}?{url.query}", headers={"Content-Length": "8", "Expect": "100-continue"})
+        late.request(
+            "PUT",
+            f"{url.path}?{url.query}",
+            headers={"Content-Length": "8", "Expect": "100-continue"},
+        )
         check(b" 100 " in late.sock.recv(1024), "the gateway has given the part a place")
         upload.part(1, b"complete")
         upload.complete()
         late.send(b"too late")
         check(late.getresponse().status == 404, "a part after the Complete is refused")
         c.ebb("flush", "--wait")
-        check(get(s3, "late") == b"complete" == (m / "late").read_bytes(), "a late part changes no published file")
+        check(
+            get(s3, "late") == b"complete" == (m / "late").read_bytes(),
+            "a late part changes no published file",
+        )
 
 
 def test_a_put_in_a_write_through_directory_returns_when_the_bucket_has_it():
@@ -280,14 +418,22 @@ def test_a_put_in_a_write_through_directory_returns_when_the_bucket_has_it():
         os.setxattr(m / "out", "user.ebb.durability", b"through")
         put(s3, "elsewhere")
         put(s3, "out/new/f", b"text")
-        check(c.s3.get("out/new/f") == b"text" and c.s3.get("elsewhere") is None, "only that PUT has waited")
+        check(
+            c.s3.get("out/new/f") == b"text" and c.s3.get("elsewhere") is None,
+            "only that PUT has waited",
+        )
         upload = Upload(s3, "out/parts")
         upload.part(1, b"part")
         upload.complete()
         s3.delete_object(Bucket="ebb", Key="out/new/f")
         check(c.s3.get("out/parts") == b"part" and c.s3.get("out/new/f") is None, c.s3.keys())
-        c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if r.op == "PUT" and r.key == "out/refused" else None
-        check(code_of(s3.put_object, Key="out/refused", Body=b"x") == "AccessDenied", "the bucket's refusal reaches the client")
+        c.s3.front.rule = lambda r: (
+            refuse(403, "AccessDenied") if r.op == "PUT" and r.key == "out/refused" else None
+        )
+        check(
+            code_of(s3.put_object, Key="out/refused", Body=b"x") == "AccessDenied",
+            "the bucket's refusal reaches the client",
+        )
         c.s3.front.rule = None
 
 
@@ -308,27 +454,55 @@ def test_a_gateway_keeps_no_node_and_no_cluster_from_ending():
         took = time.monotonic() - begun
         check(not harness.lives(gateway), "the gateway ends with the cluster")
         c.up(gateway="")
-        check(c.pid("gateway") is None and "--bucket" in c.ebb("env", ok=False).stderr, "a cluster may have no gateway")
+        check(
+            c.pid("gateway") is None and "--bucket" in c.ebb("env", ok=False).stderr,
+            "a cluster may have no gateway",
+        )
         return f"`ebb down` took {took:.1f} s"
 
 
 def test_a_new_certificate_is_used_without_a_restart():
     import botocore.exceptions
+
     from access import NEW_CERTIFICATE, openssl
+
     with cluster(nodes=1) as c:
         d = c.dir.parent
         for name in ("old", "new"):
-            openssl(*NEW_CERTIFICATE, "-subj", f"/CN={name}", "-keyout", d / f"{name}.key", "-out", d / f"{name}.crt",
-                    "-addext", "subjectAltName=IP:127.0.0.1")
+            openssl(
+                *NEW_CERTIFICATE,
+                "-subj",
+                f"/CN={name}",
+                "-keyout",
+                d / f"{name}.key",
+                "-out",
+                d / f"{name}.crt",
+                "-addext",
+                "subjectAltName=IP:127.0.0.1",
+            )
         (d / "crt").write_bytes((d / "old.crt").read_bytes())
-        with another_gateway(c, certificate_file=d / "crt", private_key_file=d / "old.key") as (address, _):
+        with another_gateway(c, certificate_file=d / "crt", private_key_file=d / "old.key") as (
+            address,
+            _,
+        ):
+
             def works(name):
                 with contextlib.suppress(botocore.exceptions.SSLError):
                     # Over TLS boto3 sends chunks, with the checksum in a trailer.
-                    s3, data = client(c, f"https://{address}", verify=str(d / f"{name}.crt")), random.randbytes(3 * MIB)
+                    s3, data = (
+                        client(c, f"https://{address}", verify=str(d / f"{name}.crt")),
+                        random.randbytes(3 * MIB),
+                    )
                     return put(s3, "f", data) == md5(data) and get(s3, "f") == data
+
             check(works("old") and not works("new"), "the first certificate")
             (d / "crt").write_bytes((d / "new.crt").read_bytes())
-            wait_for("a warning", lambda: check(works("old"), "half of a renewal changes nothing") or "former certificate" in c.logs())
+            wait_for(
+                "a warning",
+                lambda: (
+                    check(works("old"), "half of a renewal changes nothing")
+                    or "former certificate" in c.logs()
+                ),
+            )
             os.rename(d / "new.key", d / "old.key")
             wait_for("the new certificate", lambda: works("new"))

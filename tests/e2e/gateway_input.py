@@ -1,4 +1,5 @@
-"""Bad input at the S3 gateway: each request gets a refusal, changes nothing, and holds up no other."""
+"""Bad input at the S3 gateway: each request gets a refusal, changes nothing, and holds up no
+other."""
 
 import base64
 import contextlib
@@ -18,8 +19,11 @@ from pathlib import Path
 from gateway import MIB, at_once, client, get, keys, put, variables
 from harness import check, cluster
 
-CHUNKED = {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "x-amz-trailer": "x-amz-checksum-crc32",
-           "content-encoding": "aws-chunked"}
+CHUNKED = {
+    "x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER",
+    "x-amz-trailer": "x-amz-checksum-crc32",
+    "content-encoding": "aws-chunked",
+}
 
 
 class Signer:
@@ -31,28 +35,65 @@ class Signer:
         self.host = v["AWS_ENDPOINT_URL"].removeprefix("http://")
 
     def head(self, method, path, length=0, signed=None, unsigned=None, secret=None, skew_s=0):
-        stamp = (datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=skew_s)).strftime("%Y%m%dT%H%M%SZ")
-        headers = dict(sorted(({"host": self.host, "x-amz-date": stamp, "x-amz-content-sha256": "UNSIGNED-PAYLOAD"} | (signed or {})).items()))
+        stamp = (datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=skew_s)).strftime(
+            "%Y%m%dT%H%M%SZ"
+        )
+        headers = dict(
+            sorted(
+                (
+                    {
+                        "host": self.host,
+                        "x-amz-date": stamp,
+                        "x-amz-content-sha256": "UNSIGNED-PAYLOAD",
+                    }
+                    | (signed or {})
+                ).items()
+            )
+        )
         bare, _, query = path.partition("?")
         names, scope = ";".join(headers), f"{stamp[:8]}/us-east-1/s3/aws4_request"
-        request = "\n".join([method, bare, query, *(f"{n}:{v}" for n, v in headers.items()), "", names, headers["x-amz-content-sha256"]])
+        request = "\n".join(
+            [
+                method,
+                bare,
+                query,
+                *(f"{n}:{v}" for n, v in headers.items()),
+                "",
+                names,
+                headers["x-amz-content-sha256"],
+            ]
+        )
         key = f"AWS4{secret or self.secret}".encode()
-        for text in [*scope.split("/"), f"AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{hashlib.sha256(request.encode()).hexdigest()}"]:
+        for text in [
+            *scope.split("/"),
+            f"AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{hashlib.sha256(request.encode()).hexdigest()}",
+        ]:
             key = hmac.digest(key, text.encode(), "sha256")
-        headers["authorization"] = f"AWS4-HMAC-SHA256 Credential={self.access}/{scope}, SignedHeaders={names}, Signature={key.hex()}"
+        headers["authorization"] = (
+            f"AWS4-HMAC-SHA256 Credential={self.access}/{scope}, SignedHeaders={names}, Signature={key.hex()}"
+        )
         headers |= {"content-length": length} | (unsigned or {})
-        return "".join([f"{method} {path} HTTP/1.1\r\n", *(f"{n}: {v}\r\n" for n, v in headers.items() if v is not None), "\r\n"]).encode()
+        return "".join(
+            [
+                f"{method} {path} HTTP/1.1\r\n",
+                *(f"{n}: {v}\r\n" for n, v in headers.items() if v is not None),
+                "\r\n",
+            ]
+        ).encode()
 
     def connect(self):
         host, port = self.host.split(":")
         return socket.create_connection((host, int(port)), 60)
 
     def send(self, message):
-        """The code of the reply's error, or else its status. A message that lacks bytes is ended."""
+        """The code of the reply's error, or else its status. A message that lacks bytes is
+        ended."""
         with self.connect() as connection:
             connection.sendall(message)
             head, _, body = message.partition(b"\r\n\r\n")
-            if (length := re.search(rb"content-length: (\d+)\r?$", head, re.M)) and int(length[1]) > len(body):
+            if (length := re.search(rb"content-length: (\d+)\r?$", head, re.M)) and int(
+                length[1]
+            ) > len(body):
                 connection.shutdown(socket.SHUT_WR)
             return code_in(connection)
 
@@ -80,7 +121,9 @@ def test_a_bad_request_is_refused_and_changes_nothing():
         put(s3, "secret", b"secret")
         check(signer.ask("PUT", "/ebb/b", b"good") == 200, "a request that is made by hand")
         now = time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime(0))
-        old = base64.b64encode(hmac.digest(signer.secret.encode(), f"PUT\n\n\n{now}\n/ebb/b".encode(), "sha1")).decode()
+        old = base64.b64encode(
+            hmac.digest(signer.secret.encode(), f"PUT\n\n\n{now}\n/ebb/b".encode(), "sha1")
+        ).decode()
         chunks = CHUNKED | {"x-amz-decoded-content-length": "3"}
         for path in ("/ebb/b", "/ebb/new/folder/f"):
             for wanted, body, how in [
@@ -93,34 +136,91 @@ def test_a_bad_request_is_refused_and_changes_nothing():
                 ("IncompleteBody", b"bad", {"length": 4}),
                 ("IncompleteBody", bytes(3 * MIB), {"length": 4 * MIB}),
                 ("EntityTooLarge", b"bad", {"length": 6 << 30}),
-                ("XAmzContentSHA256Mismatch", b"bad", {"signed": {"x-amz-content-sha256": hashlib.sha256(b"god").hexdigest()}}),
+                (
+                    "XAmzContentSHA256Mismatch",
+                    b"bad",
+                    {"signed": {"x-amz-content-sha256": hashlib.sha256(b"god").hexdigest()}},
+                ),
                 ("BadDigest", b"bad", {"signed": {"content-md5": "A" * 22 + "=="}}),
                 ("BadDigest", b"bad", {"signed": {"x-amz-checksum-crc64nvme": "A" * 11 + "="}}),
-                ("BadDigest", b"3\r\nbad\r\n0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n", {"signed": chunks}),
+                (
+                    "BadDigest",
+                    b"3\r\nbad\r\n0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n",
+                    {"signed": chunks},
+                ),
                 ("BadDigest", b"3\r\nbad\r\n", {"signed": chunks}),
                 ("IncompleteBody", b"2\r\nba\r\n", {"signed": chunks}),
                 ("IncompleteBody", b"4\r\nbadd\r\n", {"signed": chunks}),
                 ("MetadataTooLarge", b"bad", {"signed": {"x-amz-meta-long": "x" * 1500}}),
-                ("NotImplemented", b"bad", {"signed": {"x-amz-server-side-encryption-customer-algorithm": "AES256"}}),
+                (
+                    "NotImplemented",
+                    b"bad",
+                    {"signed": {"x-amz-server-side-encryption-customer-algorithm": "AES256"}},
+                ),
             ]:
                 found = signer.ask("PUT", path, body, **how)
-                check(found == wanted or (found == "closed" and "length" in how), f"{found}, not {wanted}: {how}")
-        replayed = {"authorization": f"AWS {signer.access}:{old}", "date": now, "x-amz-date": None, "x-amz-content-sha256": None}
-        check(signer.ask("PUT", "/ebb/b", b"bad", unsigned=replayed) == "AccessDenied", "a signature of version 2 has no end")
+                check(
+                    found == wanted or (found == "closed" and "length" in how),
+                    f"{found}, not {wanted}: {how}",
+                )
+        replayed = {
+            "authorization": f"AWS {signer.access}:{old}",
+            "date": now,
+            "x-amz-date": None,
+            "x-amz-content-sha256": None,
+        }
+        check(
+            signer.ask("PUT", "/ebb/b", b"bad", unsigned=replayed) == "AccessDenied",
+            "a signature of version 2 has no end",
+        )
         for version in ("s3", "s3v4"):
-            url = urllib.parse.urlsplit(client(c, signature_version=version).generate_presigned_url("put_object", {"Bucket": "ebb", "Key": "b"}))
+            url = urllib.parse.urlsplit(
+                client(c, signature_version=version).generate_presigned_url(
+                    "put_object", {"Bucket": "ebb", "Key": "b"}
+                )
+            )
             begin = f"PUT {url.path}?{url.query} HTTP/1.1\r\nhost: {signer.host}\r\n"
-            check(signer.send(f"{begin}content-length: 4\r\n\r\ngood".encode()) == 200, f"a presigned PUT of {version}")
+            check(
+                signer.send(f"{begin}content-length: 4\r\n\r\ngood".encode()) == 200,
+                f"a presigned PUT of {version}",
+            )
             found = signer.send(f"{begin}x-amz-copy-source: ebb/secret\r\n\r\n".encode())
-            check(found in ("AccessDenied", "SignatureDoesNotMatch"), f"a presigned PUT is no copy: {found}")
-        url = urllib.parse.urlsplit(s3.generate_presigned_url("put_object", {"Bucket": "ebb", "Key": "b"}, ExpiresIn=-5))
-        check(signer.send(f"PUT {url.path}?{url.query} HTTP/1.1\r\nhost: {signer.host}\r\n\r\n".encode()) == "AccessDenied", "a URL ends")
-        for key in ("a/../b", "../b", "./b", "/b", "a//b", "b%00", "x" * 256, ".ebb/owner", ".ebb/jobs/1/f"):
+            check(
+                found in ("AccessDenied", "SignatureDoesNotMatch"),
+                f"a presigned PUT is no copy: {found}",
+            )
+        url = urllib.parse.urlsplit(
+            s3.generate_presigned_url("put_object", {"Bucket": "ebb", "Key": "b"}, ExpiresIn=-5)
+        )
+        check(
+            signer.send(
+                f"PUT {url.path}?{url.query} HTTP/1.1\r\nhost: {signer.host}\r\n\r\n".encode()
+            )
+            == "AccessDenied",
+            "a URL ends",
+        )
+        for key in (
+            "a/../b",
+            "../b",
+            "./b",
+            "/b",
+            "a//b",
+            "b%00",
+            "x" * 256,
+            ".ebb/owner",
+            ".ebb/jobs/1/f",
+        ):
             for method in ("PUT", "GET", "DELETE"):
                 found = signer.ask(method, f"/ebb/{key}")
-                check(found in ("InvalidArgument", "KeyTooLongError", "AccessDenied"), f"{method} {key}: {found}")
+                check(
+                    found in ("InvalidArgument", "KeyTooLongError", "AccessDenied"),
+                    f"{method} {key}: {found}",
+                )
             found = signer.ask("PUT", "/ebb/copy", signed={"x-amz-copy-source": f"ebb/{key}"})
-            check(found != 200 and keys(s3, Prefix=urllib.parse.unquote(key)) == [], f"a copy of {key}: {found}")
+            check(
+                found != 200 and keys(s3, Prefix=urllib.parse.unquote(key)) == [],
+                f"a copy of {key}: {found}",
+            )
         check(sorted(os.listdir(m)) == ["b", "secret"] and get(s3, "b") == b"good", os.listdir(m))
 
 
@@ -131,34 +231,93 @@ def test_mutated_requests_end_no_gateway():
     with cluster(nodes=1) as c:
         s3, signer, pid = client(c), Signer(c), c.pid("gateway")
         put(s3, "d/f", b"text")
-        upload = s3.create_multipart_upload(Bucket="ebb", Key="u", ChecksumAlgorithm="CRC32")["UploadId"]
-        part = b"<Part><PartNumber>1</PartNumber><ETag>1cb251ec0d568de6a929b520c4aed8d1</ETag></Part>"
+        upload = s3.create_multipart_upload(Bucket="ebb", Key="u", ChecksumAlgorithm="CRC32")[
+            "UploadId"
+        ]
+        part = (
+            b"<Part><PartNumber>1</PartNumber><ETag>1cb251ec0d568de6a929b520c4aed8d1</ETag></Part>"
+        )
         valid = [
-            ("GET", "/ebb/d/f", {"range": "bytes=1-2", "if-modified-since": "Thu, 01 Jan 1970 00:00:00 GMT"}, b""),
+            (
+                "GET",
+                "/ebb/d/f",
+                {"range": "bytes=1-2", "if-modified-since": "Thu, 01 Jan 1970 00:00:00 GMT"},
+                b"",
+            ),
             ("GET", "/ebb/d/f?partNumber=1", {"x-amz-checksum-mode": "ENABLED"}, b""),
             ("GET", "/ebb?delimiter=-&list-type=2&max-keys=1&prefix=d&start-after=d-", {}, b""),
             ("GET", "/ebb?key-marker=a&max-uploads=1&uploads=", {}, b""),
             ("GET", "/?max-buckets=1", {}, b""),
-            ("PUT", "/ebb/d/g", CHUNKED | {"x-amz-decoded-content-length": "1"}, b"1\r\na\r\n0\r\nx-amz-checksum-crc32:6Le+Qw==\r\n\r\n"),
-            ("PUT", "/ebb/d/h", {"x-amz-copy-source": "ebb/d/f", "x-amz-metadata-directive": "REPLACE", "x-amz-meta-a": "b"}, b""),
-            ("PUT", f"/ebb/u?partNumber=1&uploadId={upload}", {"x-amz-copy-source": "ebb/d/f", "x-amz-copy-source-range": "bytes=0-3"}, b""),
-            ("POST", f"/ebb/u?uploadId={upload}", {"if-match": "*"}, b"<CompleteMultipartUpload>%s</CompleteMultipartUpload>" % part),
-            ("POST", "/ebb?delete=", {}, b"<Delete><Object><Key>d/g</Key><Size>1</Size></Object></Delete>"),
+            (
+                "PUT",
+                "/ebb/d/g",
+                CHUNKED | {"x-amz-decoded-content-length": "1"},
+                b"1\r\na\r\n0\r\nx-amz-checksum-crc32:6Le+Qw==\r\n\r\n",
+            ),
+            (
+                "PUT",
+                "/ebb/d/h",
+                {
+                    "x-amz-copy-source": "ebb/d/f",
+                    "x-amz-metadata-directive": "REPLACE",
+                    "x-amz-meta-a": "b",
+                },
+                b"",
+            ),
+            (
+                "PUT",
+                f"/ebb/u?partNumber=1&uploadId={upload}",
+                {"x-amz-copy-source": "ebb/d/f", "x-amz-copy-source-range": "bytes=0-3"},
+                b"",
+            ),
+            (
+                "POST",
+                f"/ebb/u?uploadId={upload}",
+                {"if-match": "*"},
+                b"<CompleteMultipartUpload>%s</CompleteMultipartUpload>" % part,
+            ),
+            (
+                "POST",
+                "/ebb?delete=",
+                {},
+                b"<Delete><Object><Key>d/g</Key><Size>1</Size></Object></Delete>",
+            ),
         ]
 
         def changed(text):
             at = dice.randrange(len(text) + 1)
-            new = dice.choice(["", "0", "-", "-1", ".", "a", "%2F", "%C3%A9", "%00", "2147483647", "9223372036854775807", "f" * 16])
-            return text[:at] + new + text[at + dice.randrange(3):]
+            new = dice.choice(
+                [
+                    "",
+                    "0",
+                    "-",
+                    "-1",
+                    ".",
+                    "a",
+                    "%2F",
+                    "%C3%A9",
+                    "%00",
+                    "2147483647",
+                    "9223372036854775807",
+                    "f" * 16,
+                ]
+            )
+            return text[:at] + new + text[at + dice.randrange(3) :]
+
         # With checks for overflow, as in a debug build, s3s panics at this date.
         codes = {signer.ask("GET", "/ebb/d/f", unsigned={"x-amz-date": "2026-226T000000Z"})}
         for _ in range(int(os.environ.get("EBB_SEEDS", 1500))):
             method, path, headers, body = dice.choice(valid)
             what = dice.choice(["path", "bytes", *headers, *(["body"] * 2 if body else [])])
-            headers = {name: changed(value) if name == what else value for name, value in headers.items()}
+            headers = {
+                name: changed(value) if name == what else value for name, value in headers.items()
+            }
             body = changed(body.decode()).encode() if what == "body" else body
             # The signature is right, so that the request reaches its handler.
-            message = signer.head(method, changed(path) if what == "path" else path, len(body), headers) + body
+            message = (
+                signer.head(method, changed(path) if what == "path" else path, len(body), headers)
+                + body
+            )
             if what == "bytes":
                 first, _, rest = message.decode().partition("\r\ncontent-length")
                 message = f"{changed(first)}\r\ncontent-length{rest}".encode()
@@ -188,7 +347,10 @@ def test_ten_thousand_idle_connections_lock_no_client_out():
                 connection.sendall(b"GET /ebb/f HTTP/1.1\r\nhost")
         check(signer.ask("GET", "/ebb/f") == 200, "a client behind all these")
         begun = time.monotonic()
-        check(signer.ask("GET", "/ebb/f") == 200 and time.monotonic() - begun < 1, "a new client is served at once")
+        check(
+            signer.ask("GET", "/ebb/f") == 200 and time.monotonic() - begun < 1,
+            "a new client is served at once",
+        )
         running.sendall(b"ok")
         check(code_in(running) == 200, "a request in progress keeps its connection")
         return f"{peak_mib(c.pid('gateway'))} MiB"
@@ -222,11 +384,17 @@ def test_200_uploads_of_1_gib_and_readers_that_stall_need_less_than_512_mib():
                 connection.sendall(signer.head("PUT", f"/ebb/up/{n}", 1 << 30))
             else:
                 # One chunk, which s3s would keep until its end.
-                head = signer.head("PUT", f"/ebb/up/{n}", 2 << 30, CHUNKED | {"x-amz-decoded-content-length": str(1 << 30)})
+                head = signer.head(
+                    "PUT",
+                    f"/ebb/up/{n}",
+                    2 << 30,
+                    CHUNKED | {"x-amz-decoded-content-length": str(1 << 30)},
+                )
                 connection.sendall(head + b"40000000\r\n")
             with contextlib.suppress(ConnectionError):
                 for _ in range(6 if n % 4 else 16):
                     connection.sendall(piece)
+
         at_once(upload, range(200), 200)
         for _ in range(200):
             connection = connections.enter_context(signer.connect())

@@ -35,6 +35,7 @@ def once(c, op, key, fault):
         if (request.op, request.key) == (op, key) and not came.is_set():
             came.set()
             return fault(request) if callable(fault) else fault
+
     c.s3.front.rule = rule
     return came
 
@@ -107,6 +108,7 @@ def test_a_late_copy_or_delete_is_waited_for_and_then_refused():
             if request.op in ("COPY", "DELETE") and request.op not in held:
                 held[request.op] = request.message
                 return LOSE_REQUEST
+
         front.rule = hold
         (m / "again").unlink()
         wait_for("the DELETE", lambda: "DELETE" in held)
@@ -139,6 +141,7 @@ def test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused(
                 left.remove(request.key)
                 held.append(request.message)
                 return LOSE_REQUEST
+
         c.s3.front.rule = lose
         c.ebb("flush")
         for name in ("d/f", "d/large"):
@@ -203,8 +206,9 @@ def test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing():
 
 def test_a_cluster_starts_on_a_server_that_refuses_markers():
     with cluster(start=False, s3="any", nodes=1) as c:
-        c.s3.front.rule = lambda r: (refuse(400, "InvalidArgument")
-                                     if r.op == "PUT" and r.key.endswith("/") else None)
+        c.s3.front.rule = lambda r: (
+            refuse(400, "InvalidArgument") if r.op == "PUT" and r.key.endswith("/") else None
+        )
         c.up()
 
 
@@ -230,6 +234,7 @@ def test_calls_wait_while_s3_asks_to_slow_down():
 
         def work(n):
             results.append((os.listdir(m / f"set/{n}"), (m / f"set/{n}/f").read_bytes()))
+
         threads = [threading.Thread(target=work, args=(n,)) for n in range(16)]
         for thread in threads:
             thread.start()
@@ -244,23 +249,33 @@ def test_calls_wait_while_s3_asks_to_slow_down():
 
 def test_a_refused_read_fails_at_once_with_its_reason():
     with cluster(start=False, s3="any", nodes=1) as c:
-        answers = {"cold": (403, "InvalidObjectState"), "sealed": (400, "KMS.DisabledException"),
-                   "secret": (403, "AccessDenied")}
+        answers = {
+            "cold": (403, "InvalidObjectState"),
+            "sealed": (400, "KMS.DisabledException"),
+            "secret": (403, "AccessDenied"),
+        }
         for key in (*answers, "plain", "ahead"):
             c.s3.put(key, b"text")
-        c.s3.front.rule = lambda r: refuse(*answers[r.key]) if (
-            r.op == "GET" and r.key in answers) else None
+        c.s3.front.rule = lambda r: (
+            refuse(*answers[r.key]) if (r.op == "GET" and r.key in answers) else None
+        )
         c.up()
         m = c.mount()
         for key in answers:
             check(errno_of((m / key).read_bytes) == errno.EACCES, f"{key} gives EACCES")
-            check(len(c.s3.front.seen("GET", under=key)) <= 4, f"{key} is not tried again and again")
-        wait_for("the missing right", lambda: "s3:GetObject for ebb/secret" in c.ebb("status").stdout)
+            check(
+                len(c.s3.front.seen("GET", under=key)) <= 4, f"{key} is not tried again and again"
+            )
+        wait_for(
+            "the missing right", lambda: "s3:GetObject for ebb/secret" in c.ebb("status").stdout
+        )
         check("archived" in c.ebb("cat", "/cold", ok=False).stderr, "`ebb cat` says why")
         (local := c.dir / "local").mkdir()
         (local / "secret").write_text("precious")
         check(c.ebb("cp", "ebb:/secret", local, ok=False).returncode == 4, "`ebb cp` fails")
-        check([f.read_text() for f in local.iterdir()] == ["precious"], "it leaves the old file alone")
+        check(
+            [f.read_text() for f in local.iterdir()] == ["precious"], "it leaves the old file alone"
+        )
         check((m / "plain").read_bytes() == b"text", "other objects are read")
         c.ebb("warm", "/")
         wait_for("`ebb warm` to fetch the rest", lambda: c.s3.front.seen("GET", under="ahead"))
@@ -276,7 +291,9 @@ def test_a_bucket_that_seems_to_be_gone_takes_no_change_back():
         (m / "removed").unlink()
         (m / "private").chmod(0o600)
         c.s3.front.rule = lambda r: refuse(404, "NoSuchBucket")
-        check(c.ebb("flush", "--wait", "--patience", "5", ok=False).returncode == 4, "the flush fails")
+        check(
+            c.ebb("flush", "--wait", "--patience", "5", ok=False).returncode == 4, "the flush fails"
+        )
         c.s3.front.rule = lambda r: None
         c.ebb("flush", "--wait")
         check(c.s3.get("removed") is None, "the object is deleted")
@@ -298,10 +315,12 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
     with cluster(start=False, s3="minio", nodes=1, flush_after_ms=200) as c:
         for key in ("old/cold", "old/warm", "kept/f", "back", "mode"):
             c.s3.put(key, key.encode())
-        c.extra_env |= c.s3.key_with([ALL_RIGHTS, deny("s3:DeleteObject", "kept/*"),
-                                      deny("s3:PutObject", "shut*")])
-        c.s3.front.rule = lambda r: refuse(403, "InvalidObjectState") if (
-            r.source in ("old/cold", "mode")) else None
+        c.extra_env |= c.s3.key_with(
+            [ALL_RIGHTS, deny("s3:DeleteObject", "kept/*"), deny("s3:PutObject", "shut*")]
+        )
+        c.s3.front.rule = lambda r: (
+            refuse(403, "InvalidObjectState") if (r.source in ("old/cold", "mode")) else None
+        )
         c.up()
         m = c.mount()
         check((m / "mode").read_text() == "mode", "a file that was read stays lent to the mount")
@@ -310,9 +329,13 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
         (m / "kept/f").unlink()
         (m / "mode").chmod(0o600)
         (m / "shut-data").write_text("only here")
-        for name, words in [("/new/cold", "archived"), ("/shut-out", "s3:PutObject"),
-                            ("kept/f", "s3:DeleteObject"), ("/mode", "`ebb revert`"),
-                            ("/shut-data", "stays on the nodes")]:
+        for name, words in [
+            ("/new/cold", "archived"),
+            ("/shut-out", "s3:PutObject"),
+            ("kept/f", "s3:DeleteObject"),
+            ("/mode", "`ebb revert`"),
+            ("/shut-data", "stays on the nodes"),
+        ]:
             said = wait_for(f"a warning for {name}", lambda: overdue(c, name), 30)
             check(words in said[0], said)
         p = c.ebb("flush", "--wait", ok=False, timeout=40)
@@ -320,19 +343,29 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
         p = c.ebb("down", ok=False, timeout=40)
         check(p.returncode == 5 and "/shut-data" in p.stderr, p.stderr)
         (m / "shut-out").rename(m / "back")
-        wait_for("a file with its old name to be clean", lambda: not overdue(c, "/back")
-                 and not overdue(c, "/shut-out"), 30)
+        wait_for(
+            "a file with its old name to be clean",
+            lambda: not overdue(c, "/back") and not overdue(c, "/shut-out"),
+            30,
+        )
 
         p = c.ebb("revert", ok=False)
         check(p.returncode == 4 and "3 changes" in p.stdout and "/shut-data" in p.stdout, p.stdout)
         (m / "shut-data").rename(m / "data")
         c.ebb("flush", "--wait")
         wait_for("the warnings to end", lambda: not c.warnings())
-        want = {"old/cold": "old/cold", "new/warm": "old/warm", "kept/f": "kept/f", "back": "back",
-                "mode": "mode", "data": "only here"}
+        want = {
+            "old/cold": "old/cold",
+            "new/warm": "old/warm",
+            "kept/f": "kept/f",
+            "back": "back",
+            "mode": "mode",
+            "data": "only here",
+        }
 
         def tree():
             return {str(p.relative_to(m)): p.read_text() for p in m.rglob("*") if p.is_file()}
+
         wait_for("the bucket's names", lambda: tree() == want)
         objects = {k: c.s3.get(k).decode() for k in c.s3.keys() if k[0] != "." and k[-1] != "/"}
         check(objects == want, objects)
@@ -355,12 +388,13 @@ def test_a_file_at_the_key_of_an_unreadable_object_can_be_moved_away():
 
 
 def test_uploads_on_a_slow_link_are_sent_once():
-    """8 Mbit/s for two nodes. The parts of this file together take longer than any fixed timeout."""
+    """8 Mbit/s for two nodes. The parts of this file together take longer than any fixed
+    timeout."""
     with cluster(s3="any") as c:
         data = random.randbytes(96 * MIB)
         m, c.s3.front.bytes_per_s = c.mount(), 1_000_000
         # One object in parts, and then some of one PUT each.
-        for files in ({"large": data}, {f"f{n}": data[:15 * MIB] for n in range(4)}):
+        for files in ({"large": data}, {f"f{n}": data[: 15 * MIB] for n in range(4)}):
             c.s3.front.forget()
             for name, body in files.items():
                 (m / name).write_bytes(body)
@@ -387,10 +421,14 @@ def test_an_object_of_5_tib_is_read_renamed_and_written():
             if r.op in ("PART", "PARTCOPY"):
                 what = (r.source, r.copied) if r.source else (b"w" * 4 + b"new" in r.body, r.sent)
                 parts[r.key][int(r.query["partNumber"])] = what
-                return xml("CopyPart", "<ETag>x</ETag>") if r.source else reply(
-                    200, headers={"ETag": "x"})
+                return (
+                    xml("CopyPart", "<ETag>x</ETag>")
+                    if r.source
+                    else reply(200, headers={"ETag": "x"})
+                )
             if r.op == "COMPLETE":
                 return xml("CompleteMultipartUpload", "<ETag>made-2</ETag>")
+
         c.up()
         m = c.mount()
         front.rule = rule
@@ -401,7 +439,7 @@ def test_an_object_of_5_tib_is_read_renamed_and_written():
         (m / "d/huge").rename(m / "moved")
         c.ebb("flush", "--wait")
         made = parts.pop("moved")
-        (stage, staged), = parts.items()
+        ((stage, staged),) = parts.items()
         check(sorted(made) == list(range(1, len(made) + 1)) and len(made) <= 10_000, len(made))
         at = 0
         for number in range(1, len(made)):

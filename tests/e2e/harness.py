@@ -35,7 +35,8 @@ def check(condition, message):
 
 
 def wait_for(what, condition, seconds=60.0, pause=0.05):
-    """Waits until a condition is true, with a time limit. Tests never sleep for a fixed time instead."""
+    """Waits until a condition is true, with a time limit. Tests never sleep for a fixed time
+    instead."""
     end = time.monotonic() + seconds
     while True:
         value = condition()
@@ -60,9 +61,14 @@ def lives(pid):
 
 
 def stand_still(pid):
-    """Sends SIGSTOP, and waits until all threads are stopped. Until then some of them may still reply."""
+    """Sends SIGSTOP, and waits until all threads are stopped. Until then some of them may still
+    reply."""
     os.kill(pid, signal.SIGSTOP)
-    wait_for(f"process {pid} to stop", lambda: all(state(t / "stat") in ("T", "") for t in Path(f"/proc/{pid}/task").iterdir()), pause=0.001)
+    wait_for(
+        f"process {pid} to stop",
+        lambda: all(state(t / "stat") in ("T", "") for t in Path(f"/proc/{pid}/task").iterdir()),
+        pause=0.001,
+    )
 
 
 @contextlib.contextmanager
@@ -95,15 +101,25 @@ class Cluster:
         return env
 
     def ebb(self, *args, ok=True, timeout=300, inside=()):
-        p = self.run([*inside, EBB, *map(str, args)], env=self.env(), text=True, timeout=timeout,
-                     stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        p = self.run(
+            [*inside, EBB, *map(str, args)],
+            env=self.env(),
+            text=True,
+            timeout=timeout,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
         if ok and p.returncode != 0:
-            raise Failure(f"ebb {' '.join(map(str, args))}: exit {p.returncode}: {p.stderr.strip()}\n{p.stdout[-2000:]}{self.logs()}")
+            raise Failure(
+                f"ebb {' '.join(map(str, args))}: exit {p.returncode}: {p.stderr.strip()}\n{p.stdout[-2000:]}{self.logs()}"
+            )
         return p
 
     def use_s3(self, kind, **more):
-        """Starts an S3 server outside of the cluster, and makes it the cluster's: see buckets.py."""
+        """Starts an S3 server outside of the cluster, and makes it the cluster's: see
+        buckets.py."""
         import buckets
+
         kind = os.environ.get("EBB_E2E_S3", "ebb") if kind == "any" else kind
         its_own = {name: v for name, v in self.extra_env.items() if name.startswith("MINIO_")}
         self.s3 = buckets.S3(kind, self.dir.parent / "far-s3", os.environ | its_own, **more)
@@ -111,8 +127,18 @@ class Cluster:
         self.up_options = {"bucket": "s3://ebb", "s3_endpoint": self.s3.front.url} | self.up_options
 
     def up(self, inside=(), ok=True, **more):
-        shards = {"meta_shards": int(os.environ["EBB_E2E_META_SHARDS"])} if "EBB_E2E_META_SHARDS" in os.environ else {}
-        options = {"nodes": 2, "size": "512MiB", "flush_after_ms": 600000, **shards, **self.up_options}
+        shards = (
+            {"meta_shards": int(os.environ["EBB_E2E_META_SHARDS"])}
+            if "EBB_E2E_META_SHARDS" in os.environ
+            else {}
+        )
+        options = {
+            "nodes": 2,
+            "size": "512MiB",
+            "flush_after_ms": 600000,
+            **shards,
+            **self.up_options,
+        }
         if (self.dir / "cluster.toml").exists():
             # The cluster keeps the number of nodes that it had.
             del options["nodes"]
@@ -120,15 +146,35 @@ class Cluster:
         args, tuning = [], self.dir.parent / "tuning.toml"
         with open(tuning, "w") as file:
             for name, value in options.items():
-                if name in ("nodes", "size", "meta", "replicas", "bucket", "s3_endpoint", "address", "steal_bucket",
-                            "read_only", "sse", "sse_kms_key_id", "storage_class", "uid", "gid", "file_mode", "dir_mode"):
-                    args += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]
+                if name in (
+                    "nodes",
+                    "size",
+                    "meta",
+                    "replicas",
+                    "bucket",
+                    "s3_endpoint",
+                    "address",
+                    "steal_bucket",
+                    "read_only",
+                    "sse",
+                    "sse_kms_key_id",
+                    "storage_class",
+                    "uid",
+                    "gid",
+                    "file_mode",
+                    "dir_mode",
+                ):
+                    args += [
+                        f"--{name.replace('_', '-')}",
+                        *([] if value is True else [str(value)]),
+                    ]
                 else:
                     print(f"{name} = {json.dumps(value)}", file=file)
         return self.ebb("up", "--detach", "--config", tuning, *args, inside=inside, ok=ok)
 
     def forget_all_but_the_bucket(self):
-        """Deletes everything except the bucket, after a flush. The cluster begins again from there."""
+        """Deletes everything except the bucket, after a flush. The cluster begins again from
+        there."""
         self.down()
         for entry in self.dir.iterdir():
             if entry.name != "s3":
@@ -139,7 +185,10 @@ class Cluster:
         self.umount_all()
         controller = self.pid("controller")
         said = self.ebb("down", *args, **kw)
-        check(said.returncode != 0 or not lives(controller), "`ebb down` returned before the controller has ended")
+        check(
+            said.returncode != 0 or not lives(controller),
+            "`ebb down` returned before the controller has ended",
+        )
         return said
 
     def status(self):
@@ -204,8 +253,15 @@ class Cluster:
         return env
 
     def s5cmd(self, *args, ok=True, data=None):
-        p = subprocess.run(["s5cmd", *map(str, args)], env={**self.s3_env(), **self.extra_env}, text=True,
-                           input=data, stdout=subprocess.PIPE, stderr=subprocess.PIPE, timeout=120)
+        p = subprocess.run(
+            ["s5cmd", *map(str, args)],
+            env={**self.s3_env(), **self.extra_env},
+            text=True,
+            input=data,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            timeout=120,
+        )
         if ok and p.returncode != 0:
             raise Failure(f"s5cmd {' '.join(map(str, args))}: {p.stderr.strip()}")
         return p
@@ -224,15 +280,19 @@ class Cluster:
 
     # -- the end -------------------------------------------------------------
     def check_sound(self):
-        """After each test, the namespace of a cluster that still serves must be sound, and nodes must have no data that it doesn't know."""
+        """After each test, the namespace of a cluster that still serves must be sound, and nodes
+        must have no data that it doesn't know."""
         if self.whole and lives(self.pid("controller")):
             p = self.ebb("--json", "fsck", ok=False)
             said = json.loads(p.stdout) if p.stdout.startswith("{") else {"error": p.stderr}
             sound = p.returncode == 0 or "no metadata server" in p.stderr
-            check(sound, f"the namespace is not sound: {json.dumps(said, indent=1)[:3000]} {p.stderr}")
+            check(
+                sound, f"the namespace is not sound: {json.dumps(said, indent=1)[:3000]} {p.stderr}"
+            )
 
     def destroy(self):
-        """Kills everything at once, the mounts' daemons first: calls that wait for servers end with them."""
+        """Kills everything at once, the mounts' daemons first: calls that wait for servers end with
+        them."""
         kill_all("EBB_DIR", self.dir)
         for path in list(self.mounts):
             subprocess.run(["umount", "-l", str(path)], stderr=subprocess.DEVNULL)
@@ -296,24 +356,46 @@ def kill_all(name, value):
 
 
 class Mark:
-    """Marks everything that a test starts by a word in its environment, so that it can be found and ended."""
+    """Marks everything that a test starts by a word in its environment, so that it can be found and
+    ended."""
 
     def __init__(self):
-        self.base = tempfile.mkdtemp(prefix="ebb-e2e-", dir=os.environ.get("EBB_E2E_DIR", "/var/tmp"))
+        self.base = tempfile.mkdtemp(
+            prefix="ebb-e2e-", dir=os.environ.get("EBB_E2E_DIR", "/var/tmp")
+        )
         self.env = {"EBB_E2E_DIR": self.base}
 
     def describe(self, to):
-        """Prints where each thread of each process waits, with its kernel stack, and the end of each log."""
+        """Prints where each thread of each process waits, with its kernel stack, and the end of
+        each log."""
         time.sleep(1)  # Processes that were asked for their stacks need a moment.
         for pid in processes("EBB_E2E_DIR", self.base):
             with contextlib.suppress(OSError):
-                print(f"--- process {pid}:", Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")[:200], file=to)
+                print(
+                    f"--- process {pid}:",
+                    Path(f"/proc/{pid}/cmdline")
+                    .read_bytes()
+                    .replace(b"\0", b" ")
+                    .decode(errors="replace")[:200],
+                    file=to,
+                )
             for task in sorted(Path(f"/proc/{pid}/task").glob("*")):
                 with contextlib.suppress(OSError):
-                    stack = [line.split("]", 1)[-1].strip() for line in (task / "stack").read_text().splitlines()]
-                    print(f"    {(task / 'comm').read_text().strip()} {(task / 'stat').read_text().rsplit(')', 1)[1].split()[0]}: {' < '.join(stack[:6])}", file=to)
+                    stack = [
+                        line.split("]", 1)[-1].strip()
+                        for line in (task / "stack").read_text().splitlines()
+                    ]
+                    print(
+                        f"    {(task / 'comm').read_text().strip()} {(task / 'stat').read_text().rsplit(')', 1)[1].split()[0]}: {' < '.join(stack[:6])}",
+                        file=to,
+                    )
         for log in sorted(Path(self.base).glob("*/cluster/log/*.log")):
-            print(f"--- {log.name}", *log.read_text(errors="replace").splitlines()[-12:], sep="\n", file=to)
+            print(
+                f"--- {log.name}",
+                *log.read_text(errors="replace").splitlines()[-12:],
+                sep="\n",
+                file=to,
+            )
         to.flush()
 
     def sweep(self):
@@ -330,8 +412,10 @@ class Mark:
 
 # -- trees -----------------------------------------------------------------
 
+
 def make_tree(root, files, seed):
-    """A tree like one of source files: many small files, some large ones, links, odd names, modes, times."""
+    """A tree like one of source files: many small files, some large ones, links, odd names, modes,
+    times."""
     rng = random.Random(seed)
     root = Path(root)
     root.mkdir(parents=True)
@@ -353,8 +437,12 @@ def make_tree(root, files, seed):
         when = rng.randrange(1_000_000_000, 1_700_000_000) * 10**9 + rng.randrange(10**9)
         os.utime(path, ns=(when, when))
     # Special files as in /dev and /run. The device numbers are the largest possible ones.
-    for name, kind, device in (("fifo", stat.S_IFIFO, 0), ("socket", stat.S_IFSOCK, 0),
-                               ("char", stat.S_IFCHR, os.makedev(4095, 1048575)), ("block", stat.S_IFBLK, os.makedev(8, 300))):
+    for name, kind, device in (
+        ("fifo", stat.S_IFIFO, 0),
+        ("socket", stat.S_IFSOCK, 0),
+        ("char", stat.S_IFCHR, os.makedev(4095, 1048575)),
+        ("block", stat.S_IFBLK, os.makedev(8, 300)),
+    ):
         os.mknod(dirs[-1] / name, 0o640 | kind, device)
     for d in reversed(dirs):
         when = rng.randrange(1_000_000_000, 1_700_000_000) * 10**9

@@ -15,7 +15,7 @@ import time
 import harness
 from harness import check, cluster, standing_still, wait_for
 from partitions import in_namespaces, machines
-from voters import complete, leader, process, voter_elsewhere, voters
+from voters import complete, leader, voter_elsewhere, voters
 
 ROUNDS = int(os.environ.get("EBB_SOAK", "1"))
 # Operations that say something about the order. A good disk does ten times as many in this time.
@@ -28,9 +28,29 @@ class Recording:
     def __init__(self, c, seconds, *args):
         self.c, self.out = c, c.dir.parent / "history.jsonl"
         self.seed = int(os.environ.get("EBB_SEED", random.randrange(1 << 32)))
-        command = [harness.EBB, "bench", "history", "--seconds", seconds, "--seed", self.seed, "--out", self.out, "--json", *args]
-        self.process = subprocess.Popen([*map(str, command)], env=c.env(), text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        wait_for("the clients to begin", lambda: self.out.exists() or self.process.poll() is not None)
+        command = [
+            harness.EBB,
+            "bench",
+            "history",
+            "--seconds",
+            seconds,
+            "--seed",
+            self.seed,
+            "--out",
+            self.out,
+            "--json",
+            *args,
+        ]
+        self.process = subprocess.Popen(
+            [*map(str, command)],
+            env=c.env(),
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
+        wait_for(
+            "the clients to begin", lambda: self.out.exists() or self.process.poll() is not None
+        )
 
     def finish(self, operations):
         """Checks the result: at least this many operations, and an order for all of them."""
@@ -42,10 +62,15 @@ class Recording:
         checked = said["checked"]
         if not checked["linearizable"]:
             self.keep()
-        check(not checked["violations"], f"seed {self.seed}: NOT linearizable, {checked}:\n" + "\n".join(checked["violations"]))
+        check(
+            not checked["violations"],
+            f"seed {self.seed}: NOT linearizable, {checked}:\n" + "\n".join(checked["violations"]),
+        )
         check(not checked["gave_up"], f"seed {self.seed}: the search gave up: {checked}")
         check(self.process.returncode == 0, f"seed {self.seed}: {err.strip()}")
-        check(checked["operations"] >= operations, f"seed {self.seed}: too few operations: {checked}")
+        check(
+            checked["operations"] >= operations, f"seed {self.seed}: too few operations: {checked}"
+        )
         return said
 
     def keep(self):
@@ -71,15 +96,18 @@ def recording(c, seconds, *args):
 def told(said, changes):
     """A summary of a history."""
     checked, recorded = said["checked"], said["recorded"]
-    return (f"{changes} changes of leader, {checked['operations']} operations, {checked['unknown']} of them without an answer, "
-            f"{checked['partitions']} trees, {checked['longest']} in the largest, {checked['concurrent']} at once; "
-            f"{sum(recorded['read_at'].values())} reads at {len(recorded['read_at'])} voters, {recorded['answered_late']} answers and {recorded['refused_late']} refusals late, "
-            f"{recorded['asked_again']} requests asked again, the longest wait {recorded['longest_ms'] / 1000:.1f} s; "
-            f"checked in {said['check_ms'] / 1000:.1f} s")
+    return (
+        f"{changes} changes of leader, {checked['operations']} operations, {checked['unknown']} of them without an answer, "
+        f"{checked['partitions']} trees, {checked['longest']} in the largest, {checked['concurrent']} at once; "
+        f"{sum(recorded['read_at'].values())} reads at {len(recorded['read_at'])} voters, {recorded['answered_late']} answers and {recorded['refused_late']} refusals late, "
+        f"{recorded['asked_again']} requests asked again, the longest wait {recorded['longest_ms'] / 1000:.1f} s; "
+        f"checked in {said['check_ms'] / 1000:.1f} s"
+    )
 
 
 def test_histories_have_an_order_while_leaders_are_killed():
-    """kill -9 of the leader, again and again. Leaders answer reads without asking the majority (R62)."""
+    """kill -9 of the leader, again and again. Leaders answer reads without asking the majority
+    (R62)."""
     with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0, lease_reads=True) as c:
         leaders = []
         with recording(c, 20 * ROUNDS) as r:
@@ -95,7 +123,8 @@ def test_histories_have_an_order_while_leaders_are_killed():
 
 
 def test_histories_have_an_order_while_leaders_of_shards_are_killed():
-    """Each tree is in two metadata shards. A name that moves between them is never seen in both, in none, or at its old place."""
+    """Each tree is in two metadata shards. A name that moves between them is never seen in both, in
+    none, or at its old place."""
     with cluster(meta=3, meta_shards=2, flush_after_ms=1000, flush_after_max_ms=0) as c:
         killed = 0
         with recording(c, 20 * ROUNDS, "--readers", 2) as r:
@@ -114,7 +143,8 @@ def test_histories_have_an_order_while_leaders_of_shards_are_killed():
 
 
 def test_histories_have_an_order_while_leaders_stand_still():
-    """SIGSTOP of the leader until another one leads. When it continues, its sockets have reads that were sent meanwhile. With `lease_reads`, as above."""
+    """SIGSTOP of the leader until another one leads. When it continues, its sockets have reads that
+    were sent meanwhile. With `lease_reads`, as above."""
     with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0, lease_reads=True) as c:
         changes = 0
         with recording(c, 22 * ROUNDS, "--readers", 2) as r:
@@ -128,14 +158,21 @@ def test_histories_have_an_order_while_leaders_stand_still():
                 complete(c)
             said = r.finish(ENOUGH * ROUNDS)
         check(changes >= 2 * ROUNDS, f"only {changes} changes of leader")
-        check(said["recorded"]["refused_late"] >= 5, f"no reads waited at the paused voter: {said['recorded']}")
-        check(len(said["recorded"]["read_at"]) >= 2, f"only one voter answered reads: {said['recorded']}")
+        check(
+            said["recorded"]["refused_late"] >= 5,
+            f"no reads waited at the paused voter: {said['recorded']}",
+        )
+        check(
+            len(said["recorded"]["read_at"]) >= 2,
+            f"only one voter answered reads: {said['recorded']}",
+        )
         return told(said, changes)
 
 
 @contextlib.contextmanager
 def voters_apart():
-    """Three voters on machines of their own, none of them that of S3, as {id: (machine, process)}, and all their addresses."""
+    """Three voters on machines of their own, none of them that of S3, as {id: (machine, process)},
+    and all their addresses."""
     ids = [2, 3, 4]
     with machines(*(f"v{i}" for i in ids)) as (c, net), contextlib.ExitStack() as stack:
         servers = {i: (f"v{i}", stack.enter_context(voter_elsewhere(c, net, i))) for i in ids}
@@ -152,18 +189,28 @@ def listed(c, addresses):
 
 
 def in_step(voters, n=3):
-    return len(voters) == n and all(v["role"] != "learner" and (v["heard_ms"] or 0) < 1000 and v["lag"] is not None and v["lag"] < 50 for v in voters)
+    return len(voters) == n and all(
+        v["role"] != "learner"
+        and (v["heard_ms"] or 0) < 1000
+        and v["lag"] is not None
+        and v["lag"] < 50
+        for v in voters
+    )
 
 
 @in_namespaces
 def test_histories_have_an_order_while_leaders_are_cut_off():
-    """The leader and the other voters are cut off from each other, in both directions or in one, or the leader is paused meanwhile. Clients reach all
-    voters, and go on reading from each."""
+    """The leader and the other voters are cut off from each other, in both directions or in one, or
+    the leader is paused meanwhile. Clients reach all voters, and go on reading from each."""
     with voters_apart() as (c, net, servers, addresses):
+
         def leads():
             return next(v["id"] for v in listed(c, addresses) if v["role"] == "leader")
+
         changes = 0
-        with recording(c, 24 * ROUNDS, "--readers", 3, "--voters", addresses, "--cluster", addresses) as r:
+        with recording(
+            c, 24 * ROUNDS, "--readers", 3, "--voters", addresses, "--cluster", addresses
+        ) as r:
             while not r.is_over() and changes < 5 * ROUNDS:
                 first = leads()
                 machine, server = servers[first]
@@ -182,6 +229,12 @@ def test_histories_have_an_order_while_leaders_are_cut_off():
                 wait_for("all voters to be there", lambda: in_step(listed(c, addresses)), 60)
             said = r.finish(ENOUGH * ROUNDS)
         check(changes >= 2 * ROUNDS, f"only {changes} changes of leader")
-        check(said["recorded"]["refused_late"] >= 5, f"no reads waited at the paused voter: {said['recorded']}")
-        check(len(said["recorded"]["read_at"]) >= 2, f"only one voter answered reads: {said['recorded']}")
+        check(
+            said["recorded"]["refused_late"] >= 5,
+            f"no reads waited at the paused voter: {said['recorded']}",
+        )
+        check(
+            len(said["recorded"]["read_at"]) >= 2,
+            f"only one voter answered reads: {said['recorded']}",
+        )
         return told(said, changes)

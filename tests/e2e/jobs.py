@@ -1,4 +1,5 @@
-"""Jobs: `ebb job run` with real workers through a mount, jobs whose holder dies, and what a cluster does while there are jobs."""
+"""Jobs: `ebb job run` with real workers through a mount, jobs whose holder dies, and what a cluster
+does while there are jobs."""
 
 import errno
 import json
@@ -45,15 +46,24 @@ def spilled(c):
 
 
 def test_a_jobs_files_go_with_its_command():
-    """Workers use the directory like any other. When their command ends, its space is free, and the bucket never had any of it."""
+    """Workers use the directory like any other. When their command ends, its space is free, and the
+    bucket never had any of it."""
     with cluster(nodes=2, flush_after_ms=200) as c:
         m = c.mount()
         work = {**c.env(), "TARGET": str(m / "sum")}
         before, took = dirty(c), []
         for _ in range(3):
-            done = subprocess.run([harness.EBB, "job", "run", "--label", "work", "--", "sh", "-c", WORK + "exit 7"], env=work, capture_output=True, text=True)
+            done = subprocess.run(
+                [harness.EBB, "job", "run", "--label", "work", "--", "sh", "-c", WORK + "exit 7"],
+                env=work,
+                capture_output=True,
+                text=True,
+            )
             ended = time.monotonic()
-            check(done.returncode == 7, f"the exit code is that of the command: {done.returncode} {done.stderr}")
+            check(
+                done.returncode == 7,
+                f"the exit code is that of the command: {done.returncode} {done.stderr}",
+            )
             wait_for("the space to be free again", lambda: dirty(c) <= before, pause=0.02)
             took.append(time.monotonic() - ended)
         check(len((m / "sum").read_text()) == 65, "a result that was copied out stays")
@@ -61,7 +71,9 @@ def test_a_jobs_files_go_with_its_command():
         check(sorted(os.listdir(m)) == ["sum"], f"the root shows no job: {os.listdir(m)}")
 
         # Held for an hour, whoever made it.
-        path = c.ebb("job", "begin", "--label", "etl", "--hold", 3600, "--capacity", "1TiB").stdout.strip()
+        path = c.ebb(
+            "job", "begin", "--label", "etl", "--hold", 3600, "--capacity", "1TiB"
+        ).stdout.strip()
         here = m / path.strip("/")
         (here / "out").mkdir()
         (here / "out/part").write_bytes(b"x" * 100_000)
@@ -74,26 +86,43 @@ def test_a_jobs_files_go_with_its_command():
         c.ebb("job", "keep", here / "out", "/kept")
         check((m / "kept/part").read_bytes() == b"x" * 100_000, "what was kept is an ordinary file")
         shown = c.ebb("job", "show", "etl").stdout
-        check("1 files" in shown and "1.0 TiB (the data nodes have" in shown, f"a hint beyond the machine is shown as one: {shown}")
+        check(
+            "1 files" in shown and "1.0 TiB (the data nodes have" in shown,
+            f"a hint beyond the machine is shown as one: {shown}",
+        )
         c.ebb("flush", "/", "--wait")
         os.setxattr(here, "user.ebb.replicas", b"2")
         (here / "twice").write_text("two copies")
 
         # While there are jobs.
         refused = c.ebb("down", ok=False)
-        check(refused.returncode == 5 and "etl-4" in refused.stderr and "--end-jobs" in refused.stderr, f"down names the job: {refused.stderr}")
+        check(
+            refused.returncode == 5
+            and "etl-4" in refused.stderr
+            and "--end-jobs" in refused.stderr,
+            f"down names the job: {refused.stderr}",
+        )
         c.ebb("scale", 1, "--wait")
-        check((here / "out/part").read_bytes() == b"x" * 100_000, "the job's file has moved to the node that stays")
+        check(
+            (here / "out/part").read_bytes() == b"x" * 100_000,
+            "the job's file has moved to the node that stays",
+        )
         check(not spilled(c), "a shrink sends nothing of a job to S3")
         c.ebb("job", "end", path)
         check(not here.exists(), "its path is gone at once")
         wait_for("no job", lambda: not jobs(c))
         c.ebb("scale", 0, "--wait")
-        check((m / "kept/part").read_bytes() == b"x" * 100_000, "what was kept comes from the bucket")
+        check(
+            (m / "kept/part").read_bytes() == b"x" * 100_000, "what was kept comes from the bucket"
+        )
         c.ebb("job", "begin")
         c.umount_all()
         c.ebb("down", "--end-jobs")
-        found = [str(p.relative_to(c.dir / "s3")) for p in (c.dir / "s3").rglob("*") if ".ebb" in str(p) and "jobs" in str(p)]
+        found = [
+            str(p.relative_to(c.dir / "s3"))
+            for p in (c.dir / "s3").rglob("*")
+            if ".ebb" in str(p) and "jobs" in str(p)
+        ]
         check(not found, f"the bucket has nothing of a job: {found}")
         return f"space free after {min(took) * 1000:.0f} ms"
 
@@ -109,23 +138,30 @@ def test_a_mount_that_hangs_does_not_hide_the_jobs_directory():
 
 
 def test_the_librarys_example_sorts_with_worker_processes():
-    """Its workers have no mount. The result is a file in the file system, and nothing else stays."""
+    """Its workers have no mount. The result is a file in the file system, and nothing else
+    stays."""
     with cluster(nodes=2) as c:
         sort = Path(harness.EBB).parent / "examples/sort"
         check(sort.exists(), "there is no example: `cargo test --workspace --no-run` builds it")
         done = subprocess.run([sort], env=c.env(), capture_output=True, text=True, timeout=120)
         check(done.returncode == 0, f"it sorts: {done.stdout}{done.stderr}")
         m = c.mount()
-        sorted_ = b"".join((m / "sorted" / n).read_bytes() for n in sorted(os.listdir(m / "sorted")))
+        sorted_ = b"".join(
+            (m / "sorted" / n).read_bytes() for n in sorted(os.listdir(m / "sorted"))
+        )
         numbers = [sorted_[at : at + 8] for at in range(0, len(sorted_), 8)]
-        check(len(numbers) == 1_000_000 and numbers == sorted(numbers), f"{len(numbers)} numbers in order")
+        check(
+            len(numbers) == 1_000_000 and numbers == sorted(numbers),
+            f"{len(numbers)} numbers in order",
+        )
         check(os.listdir(m) == ["sorted"], f"nothing else stays: {os.listdir(m)}")
         wait_for("no job", lambda: not jobs(c))
         return done.stdout.strip()
 
 
 def test_a_job_ends_with_its_holder_and_not_with_a_worker():
-    """SIGTERM ends the command, and with it the job. After SIGKILL of the holder the job lives until its session has ended."""
+    """SIGTERM ends the command, and with it the job. After SIGKILL of the holder the job lives
+    until its session has ended."""
     with cluster(nodes=1) as c:
         m = c.mount()
 
@@ -133,19 +169,28 @@ def test_a_job_ends_with_its_holder_and_not_with_a_worker():
             started = subprocess.Popen([harness.EBB, "job", "run", "--", *command], env=c.env())
             job = wait_for("the job", jobs_of(c))
             return started, m / job["path"].strip("/"), job
+
         holder, path, _ = run("sleep", "1000")
         holder.terminate()
-        check(holder.wait(30) == 128 + signal.SIGTERM, f"the command got the signal: {holder.returncode}")
+        check(
+            holder.wait(30) == 128 + signal.SIGTERM,
+            f"the command got the signal: {holder.returncode}",
+        )
         check(not path.exists(), "the job ended with its command")
 
         holder, path, job = run("sh", "-c", "while :; do sleep 1; done")
-        worker = subprocess.Popen(["sh", "-c", 'while echo line >> "$0"/log; do sleep 0.1; done', str(path)], stderr=subprocess.DEVNULL)
+        worker = subprocess.Popen(
+            ["sh", "-c", 'while echo line >> "$0"/log; do sleep 0.1; done', str(path)],
+            stderr=subprocess.DEVNULL,
+        )
         wait_for("a worker", lambda: (path / "log").exists())
         (path / "data").write_bytes(os.urandom(50_000_000))
         holder.kill()
         holder.wait()
         killed = time.monotonic()
-        check(path.exists() and jobs(c)[0]["holder"], "the session outlives its process for a while")
+        check(
+            path.exists() and jobs(c)[0]["holder"], "the session outlives its process for a while"
+        )
         wait_for("the end of the job", lambda: not path.exists(), 60, pause=0.02)
         ended = time.monotonic()
         wait_for("the space to be free again", lambda: dirty(c) < 1_000_000, pause=0.02)
@@ -153,7 +198,9 @@ def test_a_job_ends_with_its_holder_and_not_with_a_worker():
         worker.wait(30)  # It can't make its file any more.
         wait_for("no job", lambda: not jobs(c))
         late = c.ebb("job", "hold", job["number"], ok=False)
-        check(late.returncode == 1 and "no job" in late.stderr, f"nobody takes it back: {late.stderr}")
+        check(
+            late.returncode == 1 and "no job" in late.stderr, f"nobody takes it back: {late.stderr}"
+        )
         return f"ended {ended - killed:.0f} s after the kill, space free {(free - ended) * 1000:.0f} ms later"
 
 
@@ -180,9 +227,15 @@ def test_every_command_takes_the_jobs_directory():
 
         def step(target, root):
             env = c.env() | {"EBB": harness.EBB, "TARGET": str(target), "EBB_DIR": "/nowhere"}
-            p = subprocess.run([harness.EBB, "--dir", c.dir.name, "job", "run", "--", "sh", "-ec",
-                                work], env=env, cwd=here, text=True, capture_output=True)
+            p = subprocess.run(
+                [harness.EBB, "--dir", c.dir.name, "job", "run", "--", "sh", "-ec", work],
+                env=env,
+                cwd=here,
+                text=True,
+                capture_output=True,
+            )
             check(p.stdout.split() == ["text", "d2", "f", "g", str(root)], p.stdout + p.stderr)
+
         step("/out/1", "ebb:")
         c.mount("ro", "-o", "ro")
         step("ebb:/out/2", "ebb:")
@@ -197,20 +250,31 @@ def test_a_job_outlives_ctrl_z():
     with cluster(nodes=1) as c:
         c.mount()
         work = 'echo kept > "$EBB_JOB/f"; echo begun; read go; cat "$EBB_JOB/f"'
-        p = subprocess.Popen([harness.EBB, "job", "run", "--", "sh", "-ec", work], env=c.env(),
-                             text=True, process_group=0, stdin=subprocess.PIPE,
-                             stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        p = subprocess.Popen(
+            [harness.EBB, "job", "run", "--", "sh", "-ec", work],
+            env=c.env(),
+            text=True,
+            process_group=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
         check(p.stdout.readline() == "begun\n", "the command runs")
         os.killpg(p.pid, signal.SIGTSTP)
         wait_for("the stop", lambda: harness.state(f"/proc/{p.pid}/stat") == "T")
-        wait_for("the end of the session", lambda: "job run" not in str(c.status()["sessions"]),
-                 120, pause=1)
+        wait_for(
+            "the end of the session",
+            lambda: "job run" not in str(c.status()["sessions"]),
+            120,
+            pause=1,
+        )
         os.killpg(p.pid, signal.SIGCONT)
 
         def is_held_as_before():
             jobs = json.loads(c.ebb("--json", "job", "list").stdout)
             check(jobs and not jobs[0]["has_ended"], "the job lives")
             return jobs[0]["holder"] and jobs[0]["until_ns"] <= time.time_ns()
+
         wait_for("a new session to hold the job", is_held_as_before)
         out, said = p.communicate("go\n", timeout=60)
         check((p.returncode, out) == (0, "kept\n") and "24 hours" in said, f"{out} {said}")

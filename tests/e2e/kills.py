@@ -67,7 +67,11 @@ def test_kill9_of_each_server_loses_nothing_acked():
         for _ in range(ROUNDS):
             for name in c.servers():
                 before = writer.writes
-                wait_for("the writer to make progress", lambda: writer.error or writer.writes >= before + 3, 60)
+                wait_for(
+                    "the writer to make progress",
+                    lambda: writer.error or writer.writes >= before + 3,
+                    60,
+                )
                 old = c.kill9(name)
                 kills += 1
                 wait_for(f"{name} to be back", lambda: c.pid(name) not in (None, old), 30)
@@ -99,7 +103,9 @@ def test_a_killed_controller_is_taken_over():
         check({n: c.pid(n) for n in c.servers()} == pids, "the same servers still run")
         check((m / "f").read_text() == "without a controller", "the data is still there")
         old = c.kill9("node-1")
-        wait_for("the new controller to restart a node", lambda: c.pid("node-1") not in (None, old), 30)
+        wait_for(
+            "the new controller to restart a node", lambda: c.pid("node-1") not in (None, old), 30
+        )
         wait_for("reads to work", lambda: (m / "f").read_text() == "without a controller", 30)
 
 

@@ -1,4 +1,5 @@
-"""Mounts and clients that remember names and attributes under leases (docs/PROTOCOL.md, R52 to R55)."""
+"""Mounts and clients that remember names and attributes under leases (docs/PROTOCOL.md, R52 to
+R55)."""
 
 import os
 import subprocess
@@ -18,7 +19,9 @@ def serving(mount):
     found = []
     for entry in os.listdir("/proc"):
         try:
-            words = open(f"/proc/{entry}/cmdline", "rb").read().split(b"\0") if entry.isdigit() else []
+            words = (
+                open(f"/proc/{entry}/cmdline", "rb").read().split(b"\0") if entry.isdigit() else []
+            )
         except OSError:
             continue
         if b"mount" in words and str(mount).encode() in words:
@@ -34,7 +37,8 @@ def is_there(path):
 
 
 def looks(c, names):
-    """Stats these paths for a while. Returns the number of stats, and of requests that they caused."""
+    """Stats these paths for a while. Returns the number of stats, and of requests that they
+    caused."""
     before, looked, begun = counters(c)["queries"], 0, time.monotonic()
     while time.monotonic() - begun < 2.5:
         for name in names:
@@ -44,7 +48,8 @@ def looks(c, names):
 
 
 def test_mounts_see_each_others_changes_at_once():
-    """Two mounts change the same directory, one after the other and both at once. Each sees the other's changes without waiting, and mostly without a request."""
+    """Two mounts change the same directory, one after the other and both at once. Each sees the
+    other's changes without waiting, and mostly without a request."""
     with cluster() as c:
         a, b = c.mount("a"), c.mount("b")
         (a / "d").mkdir()
@@ -58,13 +63,21 @@ def test_mounts_see_each_others_changes_at_once():
             check(os.stat(there).st_mode & 0o777 == 0o700 + n % 64, f"{n}: the root's mode, again")
             check(is_there(there / f"d/n{n}") is None, f"{n}: the name must not be there yet")
             os.chmod(here / "d/f", 0o400 + n)
-            check(os.fstat(held[there]).st_mode & 0o777 == 0o400 + n, f"{n}: the mode of an open file")
+            check(
+                os.fstat(held[there]).st_mode & 0o777 == 0o400 + n, f"{n}: the mode of an open file"
+            )
             check(os.stat(there / "d/f").st_mode & 0o777 == 0o400 + n, f"{n}: the mode")
-            check(os.fstat(held[here]).st_mode & 0o777 == 0o400 + n, f"{n}: the mode on the mount that changed it")
+            check(
+                os.fstat(held[here]).st_mode & 0o777 == 0o400 + n,
+                f"{n}: the mode on the mount that changed it",
+            )
             (here / f"d/n{n}").mkdir()
             check(is_there(there / f"d/n{n}") is not None, f"{n}: a new name")
             os.rename(here / f"d/n{n}", here / f"d/m{n}")
-            check(is_there(there / f"d/n{n}") is None and is_there(there / f"d/m{n}") is not None, f"{n}: renamed")
+            check(
+                is_there(there / f"d/n{n}") is None and is_there(there / f"d/m{n}") is not None,
+                f"{n}: renamed",
+            )
             os.rmdir(here / f"d/m{n}")
             check(is_there(there / f"d/m{n}") is None, f"{n}: removed")
             (here / "d/f").write_text("x" * (n + 1))
@@ -84,7 +97,8 @@ def test_mounts_see_each_others_changes_at_once():
 
 
 def test_a_mount_that_stands_still_holds_up_others_for_a_second():
-    """SIGSTOP of a mount that remembers inodes which another mount changes. When it continues, it shows the changes."""
+    """SIGSTOP of a mount that remembers inodes which another mount changes. When it continues, it
+    shows the changes."""
     with cluster() as c:
         a, b = c.mount("a"), c.mount("b")
         (a / "f").write_text("x")
@@ -92,7 +106,10 @@ def test_a_mount_that_stands_still_holds_up_others_for_a_second():
         check(len(pids) == 1, f"one process serves {b}: {pids}")
         slowest, seconds = 0, []
         for n in range(3):
-            check(os.stat(b / "f").st_mode & 0o777 == os.stat(a / "f").st_mode & 0o777, "both mounts show the same")
+            check(
+                os.stat(b / "f").st_mode & 0o777 == os.stat(a / "f").st_mode & 0o777,
+                "both mounts show the same",
+            )
             os.stat(b / "f")
             with standing_still(pids[0]):
                 begun = time.monotonic()
@@ -104,14 +121,18 @@ def test_a_mount_that_stands_still_holds_up_others_for_a_second():
                 os.chmod(a / "f", 0o610 + n)
                 seconds.append(time.monotonic() - begun)
                 time.sleep(0.2)
-            check(os.stat(b / "f").st_mode & 0o777 == 0o610 + n, "a paused mount must not show old attributes")
+            check(
+                os.stat(b / "f").st_mode & 0o777 == 0o610 + n,
+                "a paused mount must not show old attributes",
+            )
         check(sorted(seconds)[1] < 0.5, f"the second changes waited, too: {seconds}")
         check(slowest > 0.2, f"a change waited for the paused mount: {slowest:.2f} s")
         return f"the slowest chmod took {slowest:.2f} s"
 
 
 def test_mounts_are_right_while_leaders_are_killed():
-    """Two mounts take turns by a number in a file's mode, and a third one watches. The leader is killed meanwhile."""
+    """Two mounts take turns by a number in a file's mode, and a third one watches. The leader is
+    killed meanwhile."""
     with cluster(meta=3) as c:
         mounts = [c.mount(name) for name in "abc"]
         (mounts[0] / "f").write_text("x")
@@ -137,9 +158,16 @@ def test_mounts_are_right_while_leaders_are_killed():
                     killed.append(name := leader(c))
                     old = c.kill9(name)
                     if n > 60:
-                        wait_for(f"{name} to be back", lambda name=name, old=old: c.pid(name) not in (None, old), 30)
+                        wait_for(
+                            f"{name} to be back",
+                            lambda name=name, old=old: c.pid(name) not in (None, old),
+                            30,
+                        )
                 here = mounts[n % 2]
-                check(os.stat(here / "f").st_mode & 0o777 == n - 1, f"{n}: the other mount's last change")
+                check(
+                    os.stat(here / "f").st_mode & 0o777 == n - 1,
+                    f"{n}: the other mount's last change",
+                )
                 os.chmod(here / "f", n)
                 latest[0] = n
                 check(not wrong, f"{wrong}")
@@ -152,18 +180,24 @@ def test_mounts_are_right_while_leaders_are_killed():
 
 
 def test_a_mount_can_at_once_use_directories_that_another_moved_or_filled():
-    """A mount can at once move directories that another mount has just moved, also to where they came from, and finds files that it has just made. While
-    a program writes a file, it sees attributes that others set."""
+    """A mount can at once move directories that another mount has just moved, also to where they
+    came from, and finds files that it has just made. While a program writes a file, it sees
+    attributes that others set."""
     with cluster() as c:
         a, b = c.mount("a"), c.mount("b")
         for d in ("p/dir", "q", "r"):
             (a / d).mkdir(parents=True)
-        for n, (here, there, back) in enumerate([("p", "q", "r"), ("r", "p", "q"), ("q", "r", "r/x"), ("r/x", "q", "p")]):
+        for n, (here, there, back) in enumerate(
+            [("p", "q", "r"), ("r", "p", "q"), ("q", "r", "r/x"), ("r/x", "q", "p")]
+        ):
             (a / back).mkdir(exist_ok=True)
             subprocess.run(["ls", "-lR", b], check=True, stdout=subprocess.DEVNULL)
             os.rename(a / here / "dir", a / there / "dir")
             os.rename(b / there / "dir", b / back / "dir")
-            check((a / back / "dir").is_dir() and not (a / there / "dir").exists(), f"{n}: the directory was moved again")
+            check(
+                (a / back / "dir").is_dir() and not (a / there / "dir").exists(),
+                f"{n}: the directory was moved again",
+            )
         took = []
         for n in range(10):
             (a / f"new{n}").mkdir()
@@ -178,5 +212,8 @@ def test_a_mount_can_at_once_use_directories_that_another_moved_or_filled():
             f.flush()
             for n in range(20):
                 os.chmod(b / "q/written", 0o600 + n)
-                check(os.fstat(f.fileno()).st_mode & 0o777 == 0o600 + n, f"{n}: the mode of a file that is being written")
+                check(
+                    os.fstat(f.fileno()).st_mode & 0o777 == 0o600 + n,
+                    f"{n}: the mode of a file that is being written",
+                )
         return f"half of the looks at what was just made took {took[5] * 1000:.0f} ms at most"

@@ -25,7 +25,8 @@ def read_all(fd):
 
 
 def test_open_files_stay_readable_through_new_leaders_and_unlinks():
-    """A mount has files open, while the leader is killed, the mount is paused, or nothing happens. Another mount unlinks or replaces all of them."""
+    """A mount has files open, while the leader is killed, the mount is paused, or nothing happens.
+    Another mount unlinks or replaces all of them."""
     rng = random.Random(59)
     with cluster(meta=3) as c:
         a, b = c.mount("a"), c.mount("b")
@@ -61,22 +62,37 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
                 os.kill(pid, signal.SIGCONT)
             for _ in range(2):
                 for i, fd in enumerate(fds):
-                    check(read_all(fd) == content[i], f"round {n}: file {i} has the content that it had when it was opened")
+                    check(
+                        read_all(fd) == content[i],
+                        f"round {n}: file {i} has the content that it had when it was opened",
+                    )
                 time.sleep(0.4)
             for fd in fds:
                 os.close(fd)
             if n % 3 == 1:
-                wait_for(f"{name} to be back", lambda name=name, old=old: c.pid(name) not in (None, old), 30)
+                wait_for(
+                    f"{name} to be back",
+                    lambda name=name, old=old: c.pid(name) not in (None, old),
+                    30,
+                )
             for i in range(0, FILES, 2):
-                check((a / f"d/f{i}").read_bytes() == b"another", f"round {n}: the new file of that name")
+                check(
+                    (a / f"d/f{i}").read_bytes() == b"another",
+                    f"round {n}: the new file of that name",
+                )
         left = len(os.listdir(b / "d")) + 1
-        wait_for("unlinked files that no mount has open to be gone", lambda: c.status()["inodes"] - first <= left, 30)
+        wait_for(
+            "unlinked files that no mount has open to be gone",
+            lambda: c.status()["inodes"] - first <= left,
+            30,
+        )
         check(entries <= FILES, f"{entries} log entries for {9 * FILES} opens")
         return f"{9 * FILES} opens, {entries} entries, {killed} leaders killed"
 
 
 def test_an_unlinked_file_does_not_come_back_though_a_dead_mount_had_it_open():
-    """A mount dies or is paused, with files open that another mount unlinks. `ebb down` doesn't wait for it, and the files are not in the bucket."""
+    """A mount dies or is paused, with files open that another mount unlinks. `ebb down` doesn't
+    wait for it, and the files are not in the bucket."""
     took = []
     for signum in (signal.SIGKILL, signal.SIGSTOP):
         with cluster() as c:
@@ -88,7 +104,11 @@ def test_an_unlinked_file_does_not_come_back_though_a_dead_mount_had_it_open():
             # Another process has the file open. If this one had it, each of its children would
             # close it, and wait.
             hold = "import sys; f = open(sys.argv[1], 'rb'); f.read(10); print('open', flush=True); sys.stdin.read()"
-            reader = subprocess.Popen([sys.executable, "-c", hold, a / "gone"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            reader = subprocess.Popen(
+                [sys.executable, "-c", hold, a / "gone"],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+            )
             check(reader.stdout.readline() == b"open\n", "the file is open")
             os.kill(pid, signum)
             os.unlink(b / "gone")

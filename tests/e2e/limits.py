@@ -27,10 +27,13 @@ def cluster_on_a_disk(size, **up):
 
 
 def write_until_sizing_says(c, words):
-    """Writes more than a node holds, while S3 takes nothing. No node may come, and no write fail."""
+    """Writes more than a node holds, while S3 takes nothing. No node may come, and no write
+    fail."""
     m, data, source = c.mount(), os.urandom(12 << 20), c.dir.parent / "source"
     source.write_bytes(data)
-    c.s3.front.rule = lambda r: refuse(500, "InternalError") if r.op == "PUT" and "large" in r.key else None
+    c.s3.front.rule = lambda r: (
+        refuse(500, "InternalError") if r.op == "PUT" and "large" in r.key else None
+    )
     # Not a thread: each `ebb status` would inherit its file, and wait in the close.
     copies = 'for i in $(seq 20); do cp "$0" large$i; done'
     writer = subprocess.Popen(["sh", "-ec", copies, source], cwd=m)
@@ -41,6 +44,7 @@ def write_until_sizing_says(c, words):
         check(status["desired_nodes"] == 1, f"more nodes are wanted: {status['sizing']}")
         cores = [core for node in status["nodes"] for core in node["cores"]]
         return words in status["sizing"][1] and cores[0]["pressure_permille"] > 900
+
     wait_for(f"a full node, and the words {words!r}", is_at_the_limit, 120, pause=0.2)
     c.s3.front.rule = None
     check(writer.wait(200) == 0, "the writer waits, then goes on")
@@ -72,8 +76,10 @@ def test_dirty_data_brings_no_machine_beyond_the_maximum():
 def test_no_node_starts_that_the_memory_or_the_disk_has_no_room_for():
     """The controller keeps the limits also if the number comes from another machine."""
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    for limit, made in (("memory", cluster(nodes=1, size="256MiB", index_bytes=memory * 2 // 3)),
-                        ("disk", cluster_on_a_disk("640m"))):
+    for limit, made in (
+        ("memory", cluster(nodes=1, size="256MiB", index_bytes=memory * 2 // 3)),
+        ("disk", cluster_on_a_disk("640m")),
+    ):
         with made as c:
             said = c.ebb("scale", 2, ok=False)
             check(said.returncode != 0 and "has room for 1" in said.stderr, f"{limit}: {said}")
@@ -114,11 +120,16 @@ class Operator:
 
     def start(self, name, directory=None, before=None):
         config = self.base / f"{name}.toml"
-        config.write_text(f'dir = "{directory or self.base / name}"\nkey_file = "{self.c.dir}/key"\n'
-                          f"capacity_bytes = {256 << 20}\n{self.keys}\n")
+        config.write_text(
+            f'dir = "{directory or self.base / name}"\nkey_file = "{self.c.dir}/key"\n'
+            f"capacity_bytes = {256 << 20}\n{self.keys}\n"
+        )
         with open(self.base / f"{name}.log", "w") as log:
-            return subprocess.Popen([*(before or []), harness.EBB, "serve", "data", "--config", config],
-                                    env=self.c.env(), stderr=log)
+            return subprocess.Popen(
+                [*(before or []), harness.EBB, "serve", "data", "--config", config],
+                env=self.c.env(),
+                stderr=log,
+            )
 
     def said(self, name):
         return (self.base / f"{name}.log").read_text()
@@ -153,8 +164,10 @@ def test_a_node_that_cannot_serve_does_not_register_and_leaves_nothing():
     with small_disk("300m") as disk, cluster(start=False, nodes=1) as c:
         operator = Operator(c)
         # Too few open files for a ring.
-        for directory, before, words in ((c.dir.parent / "ring", ["prlimit", "--nofile=200"], "files"),
-                                         (Path(disk) / "node", None, "no room")):
+        for directory, before, words in (
+            (c.dir.parent / "ring", ["prlimit", "--nofile=200"], "files"),
+            (Path(disk) / "node", None, "no room"),
+        ):
             check(operator.start("node", directory, before).wait(60) != 0, "the node ends")
             check(not nodes(c), f"the node has registered: {operator.said('node')}")
             check(not list(directory.glob("*")), f"files are left in {directory}")

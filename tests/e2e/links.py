@@ -20,7 +20,9 @@ def names(root):
     found, first = {}, {}
     # A listing sends no HEAD, so a new cluster learns of each name's mark when it is first
     # examined.
-    paths = [path for path in sorted(Path(root).rglob("*")) if not stat.S_ISDIR(path.lstat().st_mode)]
+    paths = [
+        path for path in sorted(Path(root).rglob("*")) if not stat.S_ISDIR(path.lstat().st_mode)
+    ]
     for path in paths:
         s = path.lstat()
         at = str(path.relative_to(root))
@@ -34,7 +36,9 @@ def in_bucket(c, root):
     want = {path: len(body) for path, (body, _, _) in names(root).items()}
     check(c.bucket_sizes() == want, f"{c.bucket_sizes()} instead of {want}")
     for path, (body, _, _) in list(names(root).items())[:20]:
-        got = subprocess.run(["s5cmd", "cat", f"s3://ebb/{path}"], env=c.s3_env(), stdout=subprocess.PIPE, check=True)
+        got = subprocess.run(
+            ["s5cmd", "cat", f"s3://ebb/{path}"], env=c.s3_env(), stdout=subprocess.PIPE, check=True
+        )
         check(got.stdout == body, f"{path} in the bucket")
 
 
@@ -44,7 +48,10 @@ def test_names_share_a_file_on_all_mounts():
         (a / "d").mkdir()
         (a / "f").write_text("one")
         os.link(a / "f", a / "d/g")
-        check((b / "d/g").read_text() == "one" and os.stat(b / "f").st_nlink == 2, "the other mount sees both names")
+        check(
+            (b / "d/g").read_text() == "one" and os.stat(b / "f").st_nlink == 2,
+            "the other mount sees both names",
+        )
         check(os.path.samefile(b / "f", b / "d/g"), "both are names of one file")
         with open(b / "d/g", "a") as f:
             f.write(" two")
@@ -66,7 +73,10 @@ def test_names_share_a_file_on_all_mounts():
         expect(errno.EXDEV, lambda: os.link(a / "x", c.dir / "y"), "on another file system")
         os.symlink("x", a / "s")
         os.link(a / "s", a / "t", follow_symlinks=False)
-        check(os.readlink(a / "t") == "x" and os.lstat(b / "s").st_nlink == 2, "symbolic links can have several names, too")
+        check(
+            os.readlink(a / "t") == "x" and os.lstat(b / "s").st_nlink == 2,
+            "symbolic links can have several names, too",
+        )
         # The lock of an NFS client: the one whose link succeeds has it.
         (a / "mine").write_text("")
         os.link(a / "mine", a / "lock")
@@ -79,7 +89,8 @@ def test_names_share_a_file_on_all_mounts():
 
 
 def test_names_survive_the_bucket():
-    """All names are objects that any tool can read. After zero and a new start from the bucket they are one file again."""
+    """All names are objects that any tool can read. After zero and a new start from the bucket they
+    are one file again."""
     with cluster() as c:
         m = c.mount()
         body = os.urandom(3_000_000)
@@ -87,7 +98,10 @@ def test_names_survive_the_bucket():
         (m / "big").write_bytes(body)
         os.link(m / "big", m / "d/same")
         c.ebb("flush", "/big", "--wait")
-        check(c.bucket_sizes() == {"big": len(body), "d/same": len(body)}, "a flush of one name stores all")
+        check(
+            c.bucket_sizes() == {"big": len(body), "d/same": len(body)},
+            "a flush of one name stores all",
+        )
         os.chmod(m / "d/same", 0o640)
         with open(m / "big", "r+b") as f:
             f.write(b"changed")
@@ -96,21 +110,32 @@ def test_names_survive_the_bucket():
         c.down()
         # SeaweedFS lists a folder for some seconds after its last key is gone.
         if c.s3:
-            wait_for("the old folder to go",
-                     lambda: "d/" not in c.s5cmd("ls", "s3://ebb/").stdout.split())
+            wait_for(
+                "the old folder to go",
+                lambda: "d/" not in c.s5cmd("ls", "s3://ebb/").stdout.split(),
+            )
         c.up()
         m = c.mount()
         now = names(m)
         shown = {name: (len(body), *rest) for name, (body, *rest) in now.items()}
-        check(now == was and os.stat(m / "big").st_mode & 0o777 == 0o640, f"each name has its old content and links: {shown}")
+        check(
+            now == was and os.stat(m / "big").st_mode & 0o777 == 0o640,
+            f"each name has its old content and links: {shown}",
+        )
         in_bucket(c, m)
         # Another tool copies one of the objects and removes another one. The copy is a file of its
         # own, and the removed name is gone.
         c.s5cmd("cp", "s3://ebb/e/same", "s3://ebb/copy")
         c.s5cmd("rm", "s3://ebb/big")
         wait_for("the names to change", lambda: sorted(os.listdir(m)) == ["copy", "e"], 20)
-        check((m / "e/same").read_bytes() == was["big"][0], "the content is that of the other name's object")
-        check([os.stat(m / n).st_nlink for n in ("e/same", "copy")] == [1, 1], "each file has one name left")
+        check(
+            (m / "e/same").read_bytes() == was["big"][0],
+            "the content is that of the other name's object",
+        )
+        check(
+            [os.stat(m / n).st_nlink for n in ("e/same", "copy")] == [1, 1],
+            "each file has one name left",
+        )
         os.link(m / "copy", m / "e/other")
         c.ebb("flush", "/", "--wait")
         # From here on no client reads these names.
@@ -121,7 +146,10 @@ def test_names_survive_the_bucket():
         m = c.mount()
         check((m / "e/same").read_bytes() == was["big"][0], "the copy stays a file of its own")
         links = {k: v[1] for k, v in names(m).items()}
-        check(links == dict.fromkeys(["backup/other", "backup/same", "copy", "e/other", "e/same"], 1), f"each name is a file of its own: {links}")
+        check(
+            links == dict.fromkeys(["backup/other", "backup/same", "copy", "e/other", "e/same"], 1),
+            f"each name is a file of its own: {links}",
+        )
 
 
 def test_programs_that_link():
@@ -129,10 +157,19 @@ def test_programs_that_link():
     with cluster() as c:
         m = c.mount()
         for root in (m, local := Path(tempfile.mkdtemp(dir=c.dir.parent))):
+
             def run(*args, at=root):
                 env = {**os.environ, "GIT_CONFIG_GLOBAL": "/dev/null", "HOME": str(c.dir)}
-                p = subprocess.run(args, cwd=at, env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+                p = subprocess.run(
+                    args,
+                    cwd=at,
+                    env=env,
+                    text=True,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.STDOUT,
+                )
                 check(p.returncode == 0, f"{' '.join(map(str, args))}: {p.stdout}")
+
             (root / "src/deep").mkdir(parents=True)
             for i in range(40):
                 (root / f"src/deep/f{i}").write_text(f"file {i}\n" * i)
@@ -148,23 +185,43 @@ def test_programs_that_link():
             if shutil.which("git"):
                 run("git", "init", "-q", "src")
                 run("git", "-c", "user.name=n", "-c", "user.email=e", "-C", "src", "add", ".")
-                run("git", "-c", "user.name=n", "-c", "user.email=e", "-C", "src", "commit", "-q", "-m", "x")
+                run(
+                    "git",
+                    "-c",
+                    "user.name=n",
+                    "-c",
+                    "user.email=e",
+                    "-C",
+                    "src",
+                    "commit",
+                    "-q",
+                    "-m",
+                    "x",
+                )
                 run("git", "clone", "-q", "src", "clone")
                 run("git", "-C", "clone", "fsck", "--strict")
                 objects = list((root / "clone/.git/objects").rglob("??/*"))
-                check(objects and all(o.stat().st_nlink == 2 for o in objects), "git's objects are linked, not copied")
+                check(
+                    objects and all(o.stat().st_nlink == 2 for o in objects),
+                    "git's objects are linked, not copied",
+                )
+
         def plain(root):
             return {k: v for k, v in names(root).items() if ".git/" not in k}
+
         ours, theirs = plain(m), plain(local)
-        check(ours == theirs, f"{ {k: (v[1:], theirs.get(k, (0, 0))[1:]) for k, v in ours.items() if v != theirs.get(k)} }")
+        check(
+            ours == theirs,
+            f"{ {k: (v[1:], theirs.get(k, (0, 0))[1:]) for k, v in ours.items() if v != theirs.get(k)} }",
+        )
         c.ebb("flush", "/", "--wait")
         in_bucket(c, m)
         return f"{len(ours)} names of {len({v[2] for v in ours.values()})} files"
 
 
 def test_random_operations_match_a_local_disk():
-    """The same random calls by two mounts in turn and on a local disk, while leaders and nodes die. The files and their names must be the same, also
-    in the bucket."""
+    """The same random calls by two mounts in turn and on a local disk, while leaders and nodes die.
+    The files and their names must be the same, also in the bucket."""
     seed = int(os.environ.get("EBB_SEED", random.randrange(1 << 30)))
     print(f"seed {seed}", flush=True)
     rng = random.Random(seed)
@@ -201,7 +258,10 @@ def test_random_operations_match_a_local_disk():
             elif kind == "rename":
                 said = both(lambda root: os.rename(root / x, root / y))
             elif kind == "write":
-                how, body = rng.choice(["wb", "ab", "xb"]), rng.randbytes(rng.choice([0, 10, 5000, 70_000]))
+                how, body = (
+                    rng.choice(["wb", "ab", "xb"]),
+                    rng.randbytes(rng.choice([0, 10, 5000, 70_000])),
+                )
                 said = both(lambda root: write(root, x, how, body))
             elif kind == "flush":
                 said = c.ebb("flush", "/", "--wait") and None

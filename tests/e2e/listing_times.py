@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the first listing of a folder of other programs' objects, with S3 25 ms away.
 
-    tests/e2e/listing_times.py target/release/ebb [KEYS]
+tests/e2e/listing_times.py target/release/ebb [KEYS]
 """
 
 import os

@@ -41,7 +41,9 @@ time.sleep(600)
 
 
 def program(text, *args):
-    return subprocess.Popen([sys.executable, "-c", text, *map(str, args)], stdout=subprocess.PIPE, text=True)
+    return subprocess.Popen(
+        [sys.executable, "-c", text, *map(str, args)], stdout=subprocess.PIPE, text=True
+    )
 
 
 def holder(path):
@@ -81,8 +83,14 @@ def test_programs_on_two_mounts_exclude_each_other():
             check(all(p.wait(120) == 0 for p in at_work), f"{kind}: the programs end well")
             took[kind] = (time.monotonic() - begun) / (rounds * len(at_work))
             for m in mounts:
-                check(int((m / kind).read_text()) == rounds * len(at_work), f"{kind}: {(m / kind).read_text()} increments seen at {m}")
-        return ", ".join(f"{kind}: {rounds * 6} turns of 6 programs, {took[kind] * 1000:.1f} ms each" for kind in took)
+                check(
+                    int((m / kind).read_text()) == rounds * len(at_work),
+                    f"{kind}: {(m / kind).read_text()} increments seen at {m}",
+                )
+        return ", ".join(
+            f"{kind}: {rounds * 6} turns of 6 programs, {took[kind] * 1000:.1f} ms each"
+            for kind in took
+        )
 
 
 def test_ranges_are_as_posix_has_them():
@@ -90,7 +98,9 @@ def test_ranges_are_as_posix_has_them():
         a, b = c.mount("a"), c.mount("b")
         fa, fb = (os.open(m / "f", os.O_RDWR | os.O_CREAT) for m in (a, b))
         fcntl.lockf(fa, fcntl.LOCK_EX, 10, 0)
-        check(refused(fcntl.lockf, fb, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 9), "the last byte is locked")
+        check(
+            refused(fcntl.lockf, fb, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 9), "the last byte is locked"
+        )
         fcntl.lockf(fb, fcntl.LOCK_EX | fcntl.LOCK_NB, 10, 10)
         asked = struct.pack(FLOCK, fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
         found = struct.unpack(FLOCK, fcntl.fcntl(fb, fcntl.F_GETLK, asked))
@@ -100,7 +110,10 @@ def test_ranges_are_as_posix_has_them():
         fcntl.lockf(fa, fcntl.LOCK_UN, 3, 3)
         fcntl.lockf(fb, fcntl.LOCK_SH | fcntl.LOCK_NB, 3, 0)
         fcntl.lockf(fb, fcntl.LOCK_EX | fcntl.LOCK_NB, 3, 3)
-        check(refused(fcntl.lockf, fb, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 6), "the rest of the file is locked")
+        check(
+            refused(fcntl.lockf, fb, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 6),
+            "the rest of the file is locked",
+        )
         # A close of any descriptor of the file ends its process's fcntl locks.
         os.close(os.open(a / "f", os.O_RDONLY))
         fcntl.lockf(fb, fcntl.LOCK_EX | fcntl.LOCK_NB, 0, 0)

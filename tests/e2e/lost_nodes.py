@@ -30,8 +30,11 @@ def lose(c, name):
 
 def healed(c, lost):
     found = nodes(c)
-    return (len(found) == 2 and all(n["node"] != lost and n["cut_off_ms"] is None for n in found)
-            and sum(n["groups"] for n in found) == 64)
+    return (
+        len(found) == 2
+        and all(n["node"] != lost and n["cut_off_ms"] is None for n in found)
+        and sum(n["groups"] for n in found) == 64
+    )
 
 
 def write(path, data):
@@ -42,7 +45,8 @@ def write(path, data):
 
 
 def test_a_cluster_heals_when_a_node_loses_its_directory():
-    """Data that is in S3 can be read again without an operator. A new store replaces the lost one."""
+    """Data that is in S3 can be read again without an operator. A new store replaces the lost
+    one."""
     with cluster() as c:
         m = c.mount()
         for i in range(40):
@@ -63,7 +67,8 @@ def test_a_cluster_heals_when_a_node_loses_its_directory():
 
 
 def test_data_that_only_a_lost_node_had_waits_until_it_is_given_up():
-    """`ebb node abandon` names the files, gives them up with --yes, and the cluster is complete again."""
+    """`ebb node abandon` names the files, gives them up with --yes, and the cluster is complete
+    again."""
     # The groups are spread at random over two nodes. Of this many files some are on the lost node.
     dirty = 40
     with cluster() as c:
@@ -74,20 +79,33 @@ def test_data_that_only_a_lost_node_had_waits_until_it_is_given_up():
         c.ebb("flush", "/", "--wait")
         lost = id_of(c, "node-1")
         refused = c.ebb("node", "abandon", lost, "--yes", ok=False)
-        check(refused.returncode != 0 and "not lost" in refused.stderr, f"a live node was abandoned: {refused.stderr}")
+        check(
+            refused.returncode != 0 and "not lost" in refused.stderr,
+            f"a live node was abandoned: {refused.stderr}",
+        )
         for i in range(dirty):
             write(m / f"dirty{i}", b"dirty %d" % i)
         write(m / "both", b"and never will be")
         lose(c, "node-1")
-        wait_for("the node to be cut off", lambda: [n for n in nodes(c) if n["node"] == lost and n["cut_off_ms"] is not None])
-        warned = wait_for("`ebb status` to say so", lambda: [w for w in c.status()["warnings"] if f"node abandon {lost}`" in w])
+        wait_for(
+            "the node to be cut off",
+            lambda: [n for n in nodes(c) if n["node"] == lost and n["cut_off_ms"] is not None],
+        )
+        warned = wait_for(
+            "`ebb status` to say so",
+            lambda: [w for w in c.status()["warnings"] if f"node abandon {lost}`" in w],
+        )
         dry = json.loads(c.ebb("node", "abandon", lost, "--json").stdout)
         named = {f["path"]: f["stored_bytes"] for f in dry["files"]}
         check(not dry["done"] and 0 < len(named) <= dirty + 1, f"{dry}")
         again = json.loads(c.ebb("node", "abandon", lost, "--json").stdout)
         check(again["files"] == dry["files"], "a dry run changes nothing")
-        wait_for("the other groups to have a stand-in",
-                 lambda: [n for n in nodes(c) if n["node"] == lost and n["groups"] == n["waiting_groups"] > 0])
+        wait_for(
+            "the other groups to have a stand-in",
+            lambda: [
+                n for n in nodes(c) if n["node"] == lost and n["groups"] == n["waiting_groups"] > 0
+            ],
+        )
         text = c.ebb("node", "abandon", lost, "--yes").stdout
         check(all(path in text for path in named), text)
         wait_for("the cluster to be complete", lambda: healed(c, lost), 60)
@@ -114,7 +132,8 @@ def test_data_that_only_a_lost_node_had_waits_until_it_is_given_up():
 
 
 def test_a_node_that_stood_still_serves_nothing_old():
-    """kill -STOP of a node past its lease: a stand-in takes over. After kill -CONT no client reads old data."""
+    """kill -STOP of a node past its lease: a stand-in takes over. After kill -CONT no client reads
+    old data."""
     with cluster() as c:
         writer, reader = c.mount("writer"), c.mount("reader")
         files = [f"f{i}" for i in range(24)]
@@ -125,7 +144,10 @@ def test_a_node_that_stood_still_serves_nothing_old():
             check((reader / name).read_bytes().startswith(b"old"), name)
         pid, still = c.pid("node-1"), id_of(c, "node-1")
         with standing_still(pid):
-            wait_for("stand-ins", lambda: [n for n in nodes(c) if n["node"] == still and n["groups"] == 0])
+            wait_for(
+                "stand-ins",
+                lambda: [n for n in nodes(c) if n["node"] == still and n["groups"] == 0],
+            )
             for name in files:
                 write(writer / name, b"new " + name.encode() * 1000)
         stale = []
@@ -147,7 +169,10 @@ def test_a_node_that_stood_still_serves_nothing_old():
             t.join(90)
             check(not t.is_alive(), "a reader hangs")
         check(not stale, f"old content was served: {stale[:3]}")
-        wait_for("the node to have groups again", lambda: [n for n in nodes(c) if n["node"] == still and n["groups"] > 20])
+        wait_for(
+            "the node to have groups again",
+            lambda: [n for n in nodes(c) if n["node"] == still and n["groups"] > 20],
+        )
         for name in files:
             check((reader / name).read_bytes() == b"new " + name.encode() * 1000, name)
         c.ebb("flush", "/", "--wait")

@@ -14,14 +14,18 @@ SIZE = 128 << 20
 def in_memory(c):
     """The core of the memory node, if that has all its groups."""
     status = c.status()
-    holders = {member["node"] for group in status["map"]["pgs"][-64:] for member in group["members"] + group["syncing"]}
+    holders = {
+        member["node"]
+        for group in status["map"]["pgs"][-64:]
+        for member in group["members"] + group["syncing"]
+    }
     memory = {node["id"] for node in status["map"]["nodes"] if node["capacity_bytes"] <= SIZE}
     cores = [core for node in status["nodes"] if node["node"] in memory for core in node["cores"]]
     return cores[0] if holders == memory and len(cores) == 1 else {}
 
 
 def directory(c):
-    link, = (c.dir / "nodes").glob("memory-*")
+    (link,) = (c.dir / "nodes").glob("memory-*")
     return link.name, link.resolve()
 
 
@@ -36,7 +40,9 @@ def test_files_in_memory_survive_a_kill_and_a_scale_in_to_zero():
     with cluster(nodes=1, meta_shards=2, memory_bytes=SIZE) as c:
         job, sizes = begin(c, c.mount(), "--latency-sensitive"), [100_000] * 40
         write_all(job, sizes)
-        wait_for("the files to be in memory", lambda: in_memory(c).get("dirty_bytes", 0) >= sum(sizes))
+        wait_for(
+            "the files to be in memory", lambda: in_memory(c).get("dirty_bytes", 0) >= sum(sizes)
+        )
         name, first = directory(c)
         c.kill9(name)
         read_all(c, "killed", job, sizes)
@@ -88,7 +94,10 @@ def test_lost_memory_takes_only_files_of_its_jobs_along():
         read_all(c, "plain", plain, [1000] * 20)
         check(read("large") is None, "the file in memory is lost")
         found = [read(f"late/{n}") for n in range(60)]
-        check(any(found) and all(data in (None, content(n, 1000)) for n, data in enumerate(found)), "later files are on the device")
+        check(
+            any(found) and all(data in (None, content(n, 1000)) for n, data in enumerate(found)),
+            "later files are on the device",
+        )
         wait_for("a new memory node, and no other", lambda: in_memory(c))
         write(fast / "large", b"again")
         check(read("large") == b"again", "the job goes on")
@@ -101,4 +110,7 @@ def test_a_job_uses_devices_if_the_machine_lacks_the_memory():
         job = begin(c, c.mount(), "--latency-sensitive")
         write_all(job, [1000] * 5)
         read_all(c, "other", job, [1000] * 5)
-        wait_for("the warning", lambda: any("memory_bytes" in warning for warning in c.status()["warnings"]))
+        wait_for(
+            "the warning",
+            lambda: any("memory_bytes" in warning for warning in c.status()["warnings"]),
+        )

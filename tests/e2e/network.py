@@ -33,8 +33,9 @@ def ip(*args, within=None, run=subprocess.run):
 
 
 class Hand:
-    """Runs commands for this process. A child of this process inherits the files that its threads have open in a mount. Before it runs another
-    program it closes them, and hangs if a cut delays that. This helper was started before those files were opened."""
+    """Runs commands for this process. A child of this process inherits the files that its threads
+    have open in a mount. Before it runs another program it closes them, and hangs if a cut delays
+    that. This helper was started before those files were opened."""
 
     LOOP = """
 import json, subprocess, sys
@@ -51,11 +52,18 @@ for line in sys.stdin:
 
     def __init__(self):
         # A process group of its own: a signal that stops the tests must not stop the cleaning up.
-        self.process = subprocess.Popen([sys.executable, "-c", self.LOOP], text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-                                        start_new_session=True)
+        self.process = subprocess.Popen(
+            [sys.executable, "-c", self.LOOP],
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+        )
 
     def run(self, command, env=None, timeout=60, **_):
-        self.process.stdin.write(json.dumps({"command": command, "env": env, "timeout": timeout}) + "\n")
+        self.process.stdin.write(
+            json.dumps({"command": command, "env": env, "timeout": timeout}) + "\n"
+        )
         self.process.stdin.flush()
         return subprocess.CompletedProcess(command, *json.loads(self.process.stdout.readline()))
 
@@ -88,7 +96,8 @@ class Network:
         return f"02:eb:bb:00:00:{self.names.index(name) + 1:02x}"
 
     def inside(self, name):
-        """Words to put before a command that should run on this machine. The process is the command's own; only its network is different."""
+        """Words to put before a command that should run on this machine. The process is the
+        command's own; only its network is different."""
         return [] if name == HERE else ["nsenter", f"--net=/run/netns/{self.namespace(name)}"]
 
     # -- the wire ------------------------------------------------------------
@@ -104,8 +113,21 @@ class Network:
                 ip("link", "set", "lo", "up", within=there)
             # Made from the machine's side, because this end is removed with the namespace of the
             # bridge.
-            ip("link", "add", device, "address", self.hardware(name), "type", "veth", "peer", "name", f"port{i}",
-               "netns", wire, within=there)
+            ip(
+                "link",
+                "add",
+                device,
+                "address",
+                self.hardware(name),
+                "type",
+                "veth",
+                "peer",
+                "name",
+                f"port{i}",
+                "netns",
+                wire,
+                within=there,
+            )
             ip("link", "set", f"port{i}", "master", "wire", "up", within=wire)
             ip("address", "add", f"{self.address(name)}/24", "dev", device, within=there)
             ip("link", "set", device, "up", within=there)
@@ -113,8 +135,19 @@ class Network:
             self.reaches(a, b, True)
 
     def reaches(self, a, b, well):
-        ip("neighbour", "replace", self.address(b), "lladdr", self.hardware(b) if well else NOBODY, "dev", self.device(a),
-           "nud", "permanent", within=self.namespace(a), run=self.hand.run)
+        ip(
+            "neighbour",
+            "replace",
+            self.address(b),
+            "lladdr",
+            self.hardware(b) if well else NOBODY,
+            "dev",
+            self.device(a),
+            "nud",
+            "permanent",
+            within=self.namespace(a),
+            run=self.hand.run,
+        )
 
     # -- what happens to it ----------------------------------------------------
     def cut(self, a, b, back=True):

@@ -1,4 +1,5 @@
-"""For operators: several machines, files that only their owner can read, crowds of unauthenticated connections, a silent S3 server."""
+"""For operators: several machines, files that only their owner can read, crowds of unauthenticated
+connections, a silent S3 server."""
 
 import contextlib
 import json
@@ -28,15 +29,22 @@ ROOT = Path(__file__).parents[2]
 def open_to_others(root):
     """Files that other users than the owner can read, write or run."""
     modes = {}
-    for path in [Path(d) / name for d, dirs, files in os.walk(root) for name in ["", *dirs, *files]]:
+    for path in [
+        Path(d) / name for d, dirs, files in os.walk(root) for name in ["", *dirs, *files]
+    ]:
         # The servers rename and remove files meanwhile.
         with contextlib.suppress(FileNotFoundError):
             modes[path] = path.lstat().st_mode
-    return sorted(f"{path} {stat.filemode(mode)}" for path, mode in modes.items() if not stat.S_ISLNK(mode) and mode & 0o077)
+    return sorted(
+        f"{path} {stat.filemode(mode)}"
+        for path, mode in modes.items()
+        if not stat.S_ISLNK(mode) and mode & 0o077
+    )
 
 
 def test_files_are_their_owners_alone():
-    """A cluster in an existing directory that is open to all. Checks every file that servers, mounts and commands write."""
+    """A cluster in an existing directory that is open to all. Checks every file that servers,
+    mounts and commands write."""
     before = os.umask(0o022)
     try:
         with cluster(start=False, meta=3) as c:
@@ -60,7 +68,10 @@ def test_files_are_their_owners_alone():
             c.kill9("node-1")
             os.chmod(device, 0o644)
             os.chmod(device.parent, 0o755)
-            check("controller is dead" in c.ebb("status").stdout, "`ebb status` says that no controller runs")
+            check(
+                "controller is dead" in c.ebb("status").stdout,
+                "`ebb status` says that no controller runs",
+            )
             c.up()
             wait_for("the directory to be closed again", lambda: not open_to_others(c.dir), 30)
             check("controller" not in c.ebb("status").stdout, "the node runs")
@@ -106,7 +117,8 @@ def crowd(port, size):
 
 
 def test_a_crowd_of_strangers_locks_no_client_out():
-    """Opens more silent connections than each port has room for, again and again. The log must stay short."""
+    """Opens more silent connections than each port has room for, again and again. The log must stay
+    short."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     with cluster(nodes=1) as c:
@@ -118,16 +130,25 @@ def test_a_crowd_of_strangers_locks_no_client_out():
         endpoints = json.loads((c.dir / "run/endpoints.json").read_text())
         logs = lambda: sum(p.stat().st_size for p in (c.dir / "log").iterdir())  # noqa: E731
         before, told = logs(), []
-        for name, number, size in [("S3", port(endpoints["s3"]), 512), ("data node", s["map"]["nodes"][0]["ports"][0], 1536),
-                                   ("metadata server", port(endpoints["meta"][0]), 4096)]:
+        for name, number, size in [
+            ("S3", port(endpoints["s3"]), 512),
+            ("data node", s["map"]["nodes"][0]["ports"][0], 1536),
+            ("metadata server", port(endpoints["meta"][0]), 4096),
+        ]:
             if size + 500 > most:
                 return f"SKIPPED, only {most} open files here"
             with crowd(number, size + 200) as strangers:
                 for _ in range(5):
                     began = time.monotonic()
                     check("f" in c.s5cmd("ls", "s3://ebb/*").stdout, f"a crowd at the {name}")
-                    check(c.ebb("cat", "ebb:/f", timeout=60).stdout == "here", f"a crowd at the {name}")
-                    check(time.monotonic() - began < 10, f"a crowd at the {name}: it took {time.monotonic() - began:.1f} s")
+                    check(
+                        c.ebb("cat", "ebb:/f", timeout=60).stdout == "here",
+                        f"a crowd at the {name}",
+                    )
+                    check(
+                        time.monotonic() - began < 10,
+                        f"a crowd at the {name}: it took {time.monotonic() - began:.1f} s",
+                    )
                 told.append(f"{name}: {strangers.opened}")
         check(logs() - before < 50_000, f"{logs() - before} bytes of log")
         return f"connections at the {', '.join(told)}; {logs() - before} bytes of log"
@@ -142,7 +163,8 @@ def within(seconds, command):
 
 
 def test_a_silent_s3_server_is_named_in_bounded_time():
-    """An S3 server that accepts connections and never replies: `ebb status`, `down` and `up` say so."""
+    """An S3 server that accepts connections and never replies: `ebb status`, `down` and `up` say
+    so."""
     with cluster(flush_after_ms=1000) as c:
         m = c.mount()
         (m / "f").write_text("stored")
@@ -152,12 +174,30 @@ def test_a_silent_s3_server_is_named_in_bounded_time():
         url = other.extra_env["AWS_ENDPOINT_URL"]
         with standing_still(c.pid("s3")):
             (m / "g").write_text("dirty")
-            wait_for("`ebb status` to say it", lambda: "no answer" in within(5, lambda: c.ebb("status")).stdout, 30)
+            wait_for(
+                "`ebb status` to say it",
+                lambda: "no answer" in within(5, lambda: c.ebb("status")).stdout,
+                30,
+            )
             p = within(15, lambda: c.ebb("down", "--patience", 5, ok=False))
             check(p.returncode == 5 and "no answer" in p.stderr, f"exit {p.returncode}: {p.stderr}")
             try:
-                p = within(40, lambda: other.ebb("up", "--detach", "--bucket", "s3://ebb/other", "--s3-endpoint", url, ok=False))
-                check(p.returncode == 4 and "no answer" in p.stderr, f"exit {p.returncode}: {p.stderr}")
+                p = within(
+                    40,
+                    lambda: other.ebb(
+                        "up",
+                        "--detach",
+                        "--bucket",
+                        "s3://ebb/other",
+                        "--s3-endpoint",
+                        url,
+                        ok=False,
+                    ),
+                )
+                check(
+                    p.returncode == 4 and "no answer" in p.stderr,
+                    f"exit {p.returncode}: {p.stderr}",
+                )
             finally:
                 other.destroy()
             check(not c.status()["shutting_down"], "the refused shutdown was undone")
@@ -206,11 +246,25 @@ class Page:
 
     def text(self, block, name):
         own = self.base / self.net.address(name)
-        for page, here in [("/etc/ebb", own / "etc"), ("/var/lib/ebb", own / "var"), ("/etc/systemd/system", own / "units"),
-                           ("/mnt/tide", self.base / "mnt"), ("cp deploy/ebb-meta.service deploy", f"cp {ROOT}/deploy/ebb-meta.service {ROOT}/deploy"),
-                           *((f"10.0.0.{i}", self.net.address(n)) for i, n in enumerate(["one", "two", "three", "four"], 1)),
-                           ('region = "eu-central-1"\ncredentials = { access_key = "AKIA...", secret_key = "..." }', self.bucket),
-                           ("107374182400", str(512 << 20))]:
+        for page, here in [
+            ("/etc/ebb", own / "etc"),
+            ("/var/lib/ebb", own / "var"),
+            ("/etc/systemd/system", own / "units"),
+            ("/mnt/tide", self.base / "mnt"),
+            (
+                "cp deploy/ebb-meta.service deploy",
+                f"cp {ROOT}/deploy/ebb-meta.service {ROOT}/deploy",
+            ),
+            *(
+                (f"10.0.0.{i}", self.net.address(n))
+                for i, n in enumerate(["one", "two", "three", "four"], 1)
+            ),
+            (
+                'region = "eu-central-1"\ncredentials = { access_key = "AKIA...", secret_key = "..." }',
+                self.bucket,
+            ),
+            ("107374182400", str(512 << 20)),
+        ]:
             block = block.replace(page, str(here))
         return block
 
@@ -219,8 +273,15 @@ class Page:
         (own / "units").mkdir(parents=True, exist_ok=True)
         env = {**os.environ, "BASE": str(self.base), "OWN_DIR": str(own), "EBB": harness.EBB}
         script = STAND_INS + self.text(block, name)
-        p = subprocess.run([*self.net.inside(name), "bash", "-c", script], env=env, text=True, stdin=subprocess.DEVNULL,
-                           stdout=subprocess.PIPE, stderr=subprocess.PIPE, timeout=60)
+        p = subprocess.run(
+            [*self.net.inside(name), "bash", "-c", script],
+            env=env,
+            text=True,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            timeout=60,
+        )
         check(p.returncode == 0, f"on {name}: {p.stderr}\n{script}")
 
     def power_off(self, name):
@@ -229,8 +290,15 @@ class Page:
                 os.kill(int(pid), signal.SIGKILL)
 
     def ebb(self, *args, ok=True):
-        p = subprocess.run([harness.EBB, *map(str, args)], env=self.client, text=True, stdin=subprocess.DEVNULL,
-                           stdout=subprocess.PIPE, stderr=subprocess.PIPE, timeout=120)
+        p = subprocess.run(
+            [harness.EBB, *map(str, args)],
+            env=self.client,
+            text=True,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            timeout=120,
+        )
         check(p.returncode == 0 or not ok, f"ebb {args}: exit {p.returncode}: {p.stderr}")
         return p
 
@@ -247,12 +315,25 @@ class Page:
         if not s:
             return ["an answer"]
         active = [n for n in s["map"]["nodes"] if n["state"] == "active"]
-        behind = [v for v in s["voters"] if v["role"] != "leader" and (v["heard_ms"] is None or v["heard_ms"] > 1000 or v["lag"] != 0)]
+        behind = [
+            v
+            for v in s["voters"]
+            if v["role"] != "leader"
+            and (v["heard_ms"] is None or v["heard_ms"] > 1000 or v["lag"] != 0)
+        ]
         groups = len(s["map"]["pgs"]) - s["groups"]["in_sync"]
-        return [f"{what}: {value}" for what, value, wanted in [
-            ("active nodes", len(active), nodes), ("voters", len(s["voters"]), voters), ("voters behind", behind, []),
-            ("nodes cut off", s["cut_off"], []), ("groups not in sync", groups, 0), ("groups misplaced", s["misplaced"], 0),
-        ] if value != wanted]
+        return [
+            f"{what}: {value}"
+            for what, value, wanted in [
+                ("active nodes", len(active), nodes),
+                ("voters", len(s["voters"]), voters),
+                ("voters behind", behind, []),
+                ("nodes cut off", s["cut_off"], []),
+                ("groups not in sync", groups, 0),
+                ("groups misplaced", s["misplaced"], 0),
+            ]
+            if value != wanted
+        ]
 
     def is_whole(self, voters=3, nodes=3):
         return not self.missing(voters, nodes)
@@ -261,20 +342,29 @@ class Page:
 def s3_for_all(net, base):
     """The bucket, on this machine."""
     port, config = free_port(), base / "s3.toml"
-    config.write_text(f'[server]\ndir = "{base}/s3"\nlisten = "{net.address(HERE)}:{port}"\naccess_key = "tide"\nsecret_key = "pool"\n'
-                      'buckets = ["my-bucket"]\n')
-    subprocess.Popen([harness.EBB, "serve", "s3", "--config", str(config)], stdin=subprocess.DEVNULL,
-                     stdout=subprocess.DEVNULL, stderr=open(base / "s3.log", "w"))
+    config.write_text(
+        f'[server]\ndir = "{base}/s3"\nlisten = "{net.address(HERE)}:{port}"\naccess_key = "tide"\nsecret_key = "pool"\n'
+        'buckets = ["my-bucket"]\n'
+    )
+    subprocess.Popen(
+        [harness.EBB, "serve", "s3", "--config", str(config)],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=open(base / "s3.log", "w"),
+    )
     return f'endpoint = "http://{net.address(HERE)}:{port}"\ncredentials = {{ access_key = "tide", secret_key = "pool" }}'
 
 
 @in_namespaces
 def test_three_machines_as_the_operations_page_has_them():
-    """Runs the page's commands exactly as they are: from nothing to a mount, a rolling upgrade, the replacement of a machine, the end."""
+    """Runs the page's commands exactly as they are: from nothing to a mount, a rolling upgrade, the
+    replacement of a machine, the end."""
     base = Path(tempfile.mkdtemp(prefix="page-", dir=os.environ.get("EBB_E2E_DIR", "/var/tmp")))
     with network("one", "two", "three", "four") as net:
         page = Page(net, base, s3_for_all(net, base))
-        programs, key, configuration, units, mount = commands("Three machines, from nothing to a mount")[:5]
+        programs, key, configuration, units, mount = commands(
+            "Three machines, from nothing to a mount"
+        )[:5]
         machines = ["one", "two", "three"]
         for name in machines:
             page.run(name, programs)
@@ -302,6 +392,7 @@ def test_three_machines_as_the_operations_page_has_them():
                         f.flush()
                         os.fsync(f.fileno())
                     seen.append(name)
+
             write()
             upgrade = commands("Rolling upgrade")[0].splitlines()
             for name in machines:
@@ -309,21 +400,35 @@ def test_three_machines_as_the_operations_page_has_them():
                 write()
                 wait_for(f"{name} to be back", page.is_whole, 60)
             # The third machine is lost for good.
-            lost = next(n["id"] for n in page.status()["map"]["nodes"] if n["host"] == net.address("three"))
+            lost = next(
+                n["id"] for n in page.status()["map"]["nodes"] if n["host"] == net.address("three")
+            )
             page.power_off("three")
             write()
-            wait_for("`ebb status` to show the loss", lambda: [c["node"] for c in (page.status() or {}).get("cut_off", [])] == [lost], 30)
+            wait_for(
+                "`ebb status` to show the loss",
+                lambda: [c["node"] for c in (page.status() or {}).get("cut_off", [])] == [lost],
+                30,
+            )
             told = json.loads(page.ebb("--json", "node", "abandon", lost).stdout)
             check(not told["files"], f"no data is lost: {told}")
             page.ebb("node", "abandon", lost, "--yes")
             page.run("four", programs)
             key_file = f"{base}/{net.address('four')}/etc/key"
             Path(key_file).write_bytes(Path(page.client["EBB_KEY_FILE"]).read_bytes())
-            joins = re.sub(r"^members = .*$", "join = true", configuration.replace("ME=1", "ME=4"), flags=re.M)
-            joins = joins.replace("THREE=10.0.0.3", "THREE=10.0.0.3 FOUR=10.0.0.4").replace("$THREE |", "$THREE $FOUR |")
+            joins = re.sub(
+                r"^members = .*$", "join = true", configuration.replace("ME=1", "ME=4"), flags=re.M
+            )
+            joins = joins.replace("THREE=10.0.0.3", "THREE=10.0.0.3 FOUR=10.0.0.4").replace(
+                "$THREE |", "$THREE $FOUR |"
+            )
             page.run("four", joins)
             page.run("four", units)
-            add, remove = (line.split()[1:] for line in commands("Replacing a machine")[-1].split("\n") if line.strip())
+            add, remove = (
+                line.split()[1:]
+                for line in commands("Replacing a machine")[-1].split("\n")
+                if line.strip()
+            )
             page.ebb(*page.text(" ".join(add), "four").split())
             page.ebb(*remove)
             wait_for("the new machine to have its groups", page.is_whole, 60)
@@ -357,19 +462,32 @@ def test_three_machines_as_the_operations_page_has_them():
                 page.ebb("mount", m)
                 check(sorted(os.listdir(m)) == sorted(seen), again)
                 for name in seen:
-                    check((m / name).read_text() == name * 1000, f"{name} has its old content {again}")
+                    check(
+                        (m / name).read_text() == name * 1000, f"{name} has its old content {again}"
+                    )
                 write()
                 page.ebb("umount", m)
                 p = page.ebb("down")
                 check("stop the servers" in p.stdout, p.stdout)
                 for name in machines:
                     page.run(name, "systemctl restart ebb-meta ebb-data")
-                wait_for("all servers to serve again", lambda: page.is_whole() and not page.status()["shutting_down"], 60)
+                wait_for(
+                    "all servers to serve again",
+                    lambda: page.is_whole() and not page.status()["shutting_down"],
+                    60,
+                )
             return f"{len(seen)} files; {took:.0f} s from the mount to the fourth machine"
         except BaseException:
-            print("the cluster lacks", page.missing(), page.ebb("status", ok=False).stdout, flush=True)
+            print(
+                "the cluster lacks", page.missing(), page.ebb("status", ok=False).stdout, flush=True
+            )
             for log in sorted(base.glob("*/*.log")):
-                print(f"--- {log}", *log.read_text(errors="replace").splitlines()[-12:], sep="\n", flush=True)
+                print(
+                    f"--- {log}",
+                    *log.read_text(errors="replace").splitlines()[-12:],
+                    sep="\n",
+                    flush=True,
+                )
             raise
         finally:
             subprocess.run(["umount", "-l", str(m)], stderr=subprocess.DEVNULL)

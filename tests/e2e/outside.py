@@ -24,6 +24,7 @@ def test_an_overwritten_object_is_seen_at_the_next_open():
                     # none of its bytes was cached.
                     check(e.errno == errno.ESTALE, f"an error of a read: {e}")
                     return False
+
             wait_for("the new content", shows, 10)
 
 
@@ -37,7 +38,8 @@ def test_stat_shows_a_change_of_a_file_that_was_only_looked_up():
 
 
 def test_cached_files_need_no_s3_however_far_it_is():
-    """Reads names, attributes and content of 400 unchanged files again and again, with S3 25 ms away."""
+    """Reads names, attributes and content of 400 unchanged files again and again, with S3 25 ms
+    away."""
     with cluster(s3="any") as c:
         m = c.mount()
         for i in range(400):
@@ -47,7 +49,9 @@ def test_cached_files_need_no_s3_however_far_it_is():
         c.ebb("flush", "/", "--wait")
 
         def requests():
-            return {name: n for name, n in c.status()["counters"] if name in ("s3_heads", "s3_lists")}
+            return {
+                name: n for name, n in c.status()["counters"] if name in ("s3_heads", "s3_lists")
+            }
 
         def read_all():
             begun = time.monotonic()
@@ -55,6 +59,7 @@ def test_cached_files_need_no_s3_however_far_it_is():
                 check((m / f"d{i % 20}/f{i}").read_text() == f"text {i}", "a file's content")
             check(sum(len(os.listdir(d)) for d in m.iterdir()) == 400, "all names")
             return time.monotonic() - begun
+
         read_all()
         counts, seconds = [requests()], 0.0
         for _ in range(3):
@@ -89,7 +94,9 @@ def test_existing_objects_appear_lazily():
             (local / f"k{i:05}").write_text(str(i))
         c.s5cmd("cp", f"{local}/", "s3://ebb/deep/er/")
         m = c.mount()
-        check((m / "deep/er/k00777").read_text() == "777", "a name, before the directory was listed")
+        check(
+            (m / "deep/er/k00777").read_text() == "777", "a name, before the directory was listed"
+        )
         check(len(os.listdir(m / "deep/er")) == 1200, "all names")
         check(not (m / "deep/er/nope").exists(), "no other names")
 
@@ -108,11 +115,15 @@ def test_a_conflict_ends_as_two_files():
 
         def names():
             return sorted(os.listdir(m))
+
         wait_for("two names", lambda: len(names()) == 2, 10)
         contents = {n: (m / n).read_text() for n in names()}
         check(contents.pop("f") == "theirs, meanwhile", "the foreign object keeps the name")
-        (name, text), = contents.items()
-        check(name.startswith("f.conflict-") and text == "ours, dirty", f"our version is beside it: {name}")
+        ((name, text),) = contents.items()
+        check(
+            name.startswith("f.conflict-") and text == "ours, dirty",
+            f"our version is beside it: {name}",
+        )
         check(len(c.bucket_sizes()) == 2, "both are in the bucket")
         (m / name).unlink()
         wait_for("the warning to end with its file", lambda: not c.warnings(), 10)
@@ -128,7 +139,9 @@ def test_objects_that_other_tools_put_into_a_listed_directory_are_seen():
         check(os.listdir(m / "d") == ["ours"], "listed")
         c.s5cmd("pipe", "s3://ebb/d/theirs", data="theirs")
         c.s5cmd("pipe", "s3://ebb/d/sub/deep", data="deep")
-        wait_for("the new names", lambda: sorted(os.listdir(m / "d")) == ["ours", "sub", "theirs"], 20)
+        wait_for(
+            "the new names", lambda: sorted(os.listdir(m / "d")) == ["ours", "sub", "theirs"], 20
+        )
         check((m / "d/theirs").read_text() == "theirs", "a new file")
         check((m / "d/sub/deep").read_text() == "deep", "a new directory")
         c.s5cmd("pipe", "s3://ebb/d/named", data="named")
@@ -159,16 +172,22 @@ def test_a_partly_dirty_file_whose_object_is_replaced_ends_as_both():
         c.ebb("flush", "/", "--wait")
         wait_for("two names", lambda: len(os.listdir(m)) == 2, 20)
         check((m / "f").read_text() == "theirs", "the other tool's object keeps the name")
-        conflict, = [n for n in os.listdir(m) if n != "f"]
+        (conflict,) = [n for n in os.listdir(m) if n != "f"]
         check(conflict.startswith("f.conflict-"), conflict)
         check(os.listdir(m / conflict) == [f"{at}-{length}"], "the dirty range is below it")
-        check((m / conflict / f"{at}-{length}").read_bytes() == ours, "the range has the right bytes")
-        check(c.bucket_sizes().get(f"{conflict}/{at}-{length}") == length, "the range is in the bucket")
+        check(
+            (m / conflict / f"{at}-{length}").read_bytes() == ours, "the range has the right bytes"
+        )
+        check(
+            c.bucket_sizes().get(f"{conflict}/{at}-{length}") == length,
+            "the range is in the bucket",
+        )
         c.down()
 
 
 def test_outside_changes_at_a_renamed_files_old_key_do_not_touch_the_file():
-    """A rename reaches the bucket later. Until then the bytes are only in the object at the old key."""
+    """A rename reaches the bucket later. Until then the bytes are only in the object at the old
+    key."""
     with cluster() as c:
         m = c.mount()
         long = os.urandom(40 << 20)
@@ -181,10 +200,18 @@ def test_outside_changes_at_a_renamed_files_old_key_do_not_touch_the_file():
         c.s5cmd("pipe", "s3://ebb/replaced", data="theirs")
         c.s5cmd("pipe", "s3://ebb/long", data="theirs, too")
         c.s5cmd("rm", "s3://ebb/deleted")
-        wait_for("the bucket to have the same names as the tree", lambda: c.ebb("flush", "/", "--wait", ok=None).returncode == 0, 30)
+        wait_for(
+            "the bucket to have the same names as the tree",
+            lambda: c.ebb("flush", "/", "--wait", ok=None).returncode == 0,
+            30,
+        )
         for name in "replaced", "deleted":
             check((m / f"{name}.1").read_text() == f"ours, {name}", f"{name}.1 has its content")
         check((m / "long.1").read_bytes() == long, "a file of several parts, too")
-        wait_for("the other tool's objects", lambda: (m / "replaced").exists() and (m / "long").exists(), 20)
+        wait_for(
+            "the other tool's objects",
+            lambda: (m / "replaced").exists() and (m / "long").exists(),
+            20,
+        )
         check((m / "replaced").read_text() == "theirs", "the other object has the old name")
         check(len(os.listdir(m)) == 5, f"there are no other names: {os.listdir(m)}")

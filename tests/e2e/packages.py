@@ -9,7 +9,9 @@ from pathlib import Path
 import harness
 from harness import check
 
-PACKAGES = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).parents[2] / "target")) / "package"
+PACKAGES = (
+    Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).parents[2] / "target")) / "package"
+)
 # The root has no library and no shell, so this runs beside it. All processes end with it.
 IN_THE_ROOT = """
 set -eu

@@ -139,7 +139,7 @@ def run(page, before="", instead=None, s3=None, needs=(), compare=True):
             script += f"echo {shlex.quote('$ ' + command)}\n{here}\n[ $? = 0 ]\n"
         code, said = shell(c, "-c", script, HOME=str(home))
         check(code == 0, f"{page}: exit {code}:\n{said[-3000:]}")
-        for (command, shown), output in zip(steps, re.split(r"^\$ ", said, flags=re.M)[1:]):
+        for (_, shown), output in zip(steps, re.split(r"^\$ ", said, flags=re.M)[1:]):
             for line in shown if compare else ():
                 pattern = ".*".join(map(re.escape, line.split("…")))
                 check(re.search(f"^{pattern}$", output, re.M), f"{page}: no '{line}' in $ {output}")

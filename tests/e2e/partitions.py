@@ -1,4 +1,5 @@
-"""The network between machines loses frames. Data nodes, the metadata plane and clients are in network namespaces of their own."""
+"""The network between machines loses frames. Data nodes, the metadata plane and clients are in
+network namespaces of their own."""
 
 import contextlib
 import functools
@@ -24,7 +25,8 @@ LEASE, DRIFT = 3.0, 0.5
 
 
 class Machines(Cluster):
-    """The metadata plane (and S3) on one machine, and a data node on each of some others, started as an operator would."""
+    """The metadata plane (and S3) on one machine, and a data node on each of some others, started
+    as an operator would."""
 
     node_settings = ""
 
@@ -33,22 +35,45 @@ class Machines(Cluster):
         self.net, self.nodes, self.run = net, {}, net.hand.run
 
     def up(self):
-        super().up(inside=self.net.inside("meta"), address=self.net.address("meta"), nodes_elsewhere=True, nodes=len(NODES))
+        super().up(
+            inside=self.net.inside("meta"),
+            address=self.net.address("meta"),
+            nodes_elsewhere=True,
+            nodes=len(NODES),
+        )
         for name in NODES:
             self.start_node(name)
-        wait_for("the nodes to hold all groups",
-                 lambda: all(g["members"] for g in self.status()["map"]["pgs"]) and len(self.status()["map"]["nodes"]) == len(NODES))
+        wait_for(
+            "the nodes to hold all groups",
+            lambda: (
+                all(g["members"] for g in self.status()["map"]["pgs"])
+                and len(self.status()["map"]["nodes"]) == len(NODES)
+            ),
+        )
 
     def start_node(self, name):
-        identity = re.search(r'^cluster = "(\w+)"', (self.dir / "cluster.toml").read_text(), re.M)[1]
+        identity = re.search(r'^cluster = "(\w+)"', (self.dir / "cluster.toml").read_text(), re.M)[
+            1
+        ]
         meta = json.loads((self.dir / "run" / "endpoints.json").read_text())["meta"]
         config = self.dir / "run" / f"{name}.toml"
-        config.write_text(f'dir = "{self.dir.parent / name}"\nlisten = "{self.net.address(name)}"\ncapacity_bytes = {512 << 20}\n'
-                          f'cluster = "{identity}"\nkey_file = "{self.dir / "key"}"\nmeta = {json.dumps(meta)}\n'
-                          f'ready_file = "{self.dir / "run" / name}.ready"\n{self.node_settings}')
+        config.write_text(
+            f'dir = "{self.dir.parent / name}"\nlisten = "{self.net.address(name)}"\ncapacity_bytes = {512 << 20}\n'
+            f'cluster = "{identity}"\nkey_file = "{self.dir / "key"}"\nmeta = {json.dumps(meta)}\n'
+            f'ready_file = "{self.dir / "run" / name}.ready"\n{self.node_settings}'
+        )
         with open(self.dir / "log" / f"{name}.log", "a") as log:
-            command = [*self.net.inside(name), harness.EBB, "serve", "data", "--config", str(config)]
-            self.nodes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.env())
+            command = [
+                *self.net.inside(name),
+                harness.EBB,
+                "serve",
+                "data",
+                "--config",
+                str(config),
+            ]
+            self.nodes[name] = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.env()
+            )
 
     def id_of(self, name):
         return json.loads((self.dir / "run" / f"{name}.ready").read_text())["node"]
@@ -79,27 +104,34 @@ def inode_id(number):
 
 def group_of(path):
     """The placement group of a file of up to 16 MiB. This is part of the format (`PgId::of`)."""
+
     def mix(z):
         z = (z ^ (z >> 30)) * 0xBF58_476D_1CE4_E5B9 % 2**64
         z = (z ^ (z >> 27)) * 0x94D0_49BB_1331_11EB % 2**64
         return z ^ (z >> 31)
+
     return mix(mix((inode_id(path.stat().st_ino) + 0x9E37_79B9_7F4A_7C15) % 2**64)) % GROUPS
 
 
 @contextlib.contextmanager
 def machines(*more, **up):
-    with network("meta", *NODES, *more) as net, cluster(kind=functools.partial(Machines, net=net), **up) as c:
+    with (
+        network("meta", *NODES, *more) as net,
+        cluster(kind=functools.partial(Machines, net=net), **up) as c,
+    ):
         yield c, net
 
 
 def in_namespaces(test):
     """Skips the test if network namespaces can't be made here."""
+
     @functools.wraps(test)
     def run():
         try:
             return test()
         except Impossible as e:
             return f"SKIPPED, no network namespaces here: {e}"
+
     return run
 
 
@@ -111,12 +143,14 @@ def write(path, data, mode="wb"):
 
 
 def overwrite(path, data):
-    """Overwrites a file in place. A truncate would test another thing: other mounts may remember for a second that the file was empty."""
+    """Overwrites a file in place. A truncate would test another thing: other mounts may remember
+    for a second that the file was empty."""
     write(path, data, "r+b")
 
 
 class Onlooker(threading.Thread):
-    """Reads the start of a file again and again, without its machine's caches, and records each read with its time."""
+    """Reads the start of a file again and again, without its machine's caches, and records each
+    read with its time."""
 
     def __init__(self, path):
         super().__init__(daemon=True)
@@ -157,27 +191,42 @@ def nothing_stale(found, changed):
     """Checks that no read returned old content after the file was overwritten."""
     for name, at in changed.items():
         stale = [r for r in found[name].reads if r[0] > at and r[2] != b"new "]
-        check(not stale, f"{name}: {stale[0][2]!r} was read {stale[0][0] - at:.2f} s after it was overwritten" if stale else "")
+        check(
+            not stale,
+            f"{name}: {stale[0][2]!r} was read {stale[0][0] - at:.2f} s after it was overwritten"
+            if stale
+            else "",
+        )
 
 
 def served_no_longer_than_its_lease(found, names, cut, healed):
-    """Checks how long the node that was cut off at `cut` served clients that knew no other primary."""
+    """Checks how long the node that was cut off at `cut` served clients that knew no other
+    primary."""
     # The node served a read after its begin. Its end also counts the time until the reader ran
     # again.
-    last = max((r[0] - cut for name in names for r in found[name].reads if r[1] < healed), default=0.0)
+    last = max(
+        (r[0] - cut for name in names for r in found[name].reads if r[1] < healed), default=0.0
+    )
     check(last < LEASE + DRIFT, f"it served for {last:.2f} s after it was cut off")
     return last
 
 
 def go_on(what, found, more=3, seconds=60):
     before = [w.writes for w in found]
-    wait_for(what, lambda: any(w.error for w in found) or all(w.writes >= n + more for w, n in zip(found, before)), seconds)
+    wait_for(
+        what,
+        lambda: (
+            any(w.error for w in found) or all(w.writes >= n + more for w, n in zip(found, before))
+        ),
+        seconds,
+    )
     for w in found:
         check(not w.error, f"{what}: a client's call failed: {w.error!r}")
 
 
 def finish(c, net, found, others=()):
-    """Ends the writers after the network is whole again. Checks each acknowledged byte from a new client. Returns a summary."""
+    """Ends the writers after the network is whole again. Checks each acknowledged byte from a new
+    client. Returns a summary."""
     check(not net.lost, "healed")
     for w in [*found, *others]:
         w.finish()
@@ -186,9 +235,14 @@ def finish(c, net, found, others=()):
     files, size = (sum(column) for column in zip(*told))
     found = [*found, *others]
     check(all(p.poll() is None for p in c.nodes.values()), "no node's process was restarted")
-    check(c.bucket_sizes() == {} or c.up_options.get("replicas", 1) == 1, "the test must not have flushed to S3")
-    return (f"{net.cuts} directions cut, {sum(w.writes for w in found)} fsynced writes, {sum(w.checks for w in found)} files checked "
-            f"meanwhile, {files} files, {size} bytes read back, the longest stall {max(w.longest for w in found):.1f} s")
+    check(
+        c.bucket_sizes() == {} or c.up_options.get("replicas", 1) == 1,
+        "the test must not have flushed to S3",
+    )
+    return (
+        f"{net.cuts} directions cut, {sum(w.writes for w in found)} fsynced writes, {sum(w.checks for w in found)} files checked "
+        f"meanwhile, {files} files, {size} bytes read back, the longest stall {max(w.longest for w in found):.1f} s"
+    )
 
 
 def writers_elsewhere(c, net, count, seed):
@@ -198,7 +252,8 @@ def writers_elsewhere(c, net, count, seed):
 
 
 def at_home(c):
-    """Whether every group has its members, on the nodes that it should have, also on the node that joined last."""
+    """Whether every group has its members, on the nodes that it should have, also on the node that
+    joined last."""
     return whole(c, len(NODES)) and c.status()["misplaced"] == 0
 
 
@@ -210,7 +265,8 @@ def seeded():
 
 @in_namespaces
 def test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up():
-    """A node that clients and other nodes still reach is cut off. One client is cut off, too. The node must not serve past its lease."""
+    """A node that clients and other nodes still reach is cut off. One client is cut off, too. The
+    node must not serve past its lease."""
     seed = seeded()
     with machines("other", replicas=2) as (c, net):
         m, names = c.mount(), [f"f{i}" for i in range(24)]
@@ -235,19 +291,28 @@ def test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up():
         check(c.cut_off("n1"), "the node is still cut off")
         healed = time.monotonic()
         net.heal()
-        wait_for("the readers to see the new content", lambda: all(o.error or o.reads[-1][2] == b"new " for o in lookers.values()))
-        wait_for("the node to be a member again, with all data", lambda: whole(c, 3) and any(n1 in g for g in c.groups()))
+        wait_for(
+            "the readers to see the new content",
+            lambda: all(o.error or o.reads[-1][2] == b"new " for o in lookers.values()),
+        )
+        wait_for(
+            "the node to be a member again, with all data",
+            lambda: whole(c, 3) and any(n1 in g for g in c.groups()),
+        )
         back = time.monotonic() - healed
         reads = look_away(lookers)
         nothing_stale(lookers, changed)
         last = served_no_longer_than_its_lease(lookers, its, cut, healed)
-        return (f"taken over after {took:.1f} s, it served for {last:.1f} s, whole again {back:.1f} s after it was reached; "
-                f"{reads} reads of onlookers, {len(its)} of {len(names)} files were its own; {finish(c, net, found)}")
+        return (
+            f"taken over after {took:.1f} s, it served for {last:.1f} s, whole again {back:.1f} s after it was reached; "
+            f"{reads} reads of onlookers, {len(its)} of {len(names)} files were its own; {finish(c, net, found)}"
+        )
 
 
 @in_namespaces
 def test_members_that_do_not_reach_each_other_go_on_one_without_the_other():
-    """Primary and backup are cut off from each other, in both directions, then in one. Both reach clients and the metadata plane."""
+    """Primary and backup are cut off from each other, in both directions, then in one. Both reach
+    clients and the metadata plane."""
     seed = seeded()
     with machines(replicas=2) as (c, net):
         m = c.mount()
@@ -263,19 +328,30 @@ def test_members_that_do_not_reach_each_other_go_on_one_without_the_other():
             apart = time.monotonic() - cut
             # This includes groups without writes at the moment. Otherwise each would notice the cut
             # only later.
-            wait_for("each node to go on without the other", lambda: not any(set(g) == pair for g in c.groups()))
+            wait_for(
+                "each node to go on without the other",
+                lambda: not any(set(g) == pair for g in c.groups()),
+            )
             go_on("everybody to write on", found, 20)
-            check(not c.cut_off("n1") and not c.cut_off("n2"), "both are in contact with the metadata plane")
+            check(
+                not c.cut_off("n1") and not c.cut_off("n2"),
+                "both are in contact with the metadata plane",
+            )
             healed = time.monotonic()
             net.heal()
-            wait_for("all groups to have their two members again, on the right nodes", lambda: at_home(c))
-            said.append(f"writes went on after {apart:.1f} s, whole again after {time.monotonic() - healed:.1f} s")
+            wait_for(
+                "all groups to have their two members again, on the right nodes", lambda: at_home(c)
+            )
+            said.append(
+                f"writes went on after {apart:.1f} s, whole again after {time.monotonic() - healed:.1f} s"
+            )
         return f"{'; '.join(said)}; {finish(c, net, found)}"
 
 
 @in_namespaces
 def test_a_client_that_does_not_reach_a_node_waits_and_others_do_not():
-    """A client is cut off from a node, then from the metadata plane. No group moves because of it."""
+    """A client is cut off from a node, then from the metadata plane. No group moves because of
+    it."""
     seed = seeded()
     with machines("other", replicas=2) as (c, net):
         m = c.mount()
@@ -287,8 +363,13 @@ def test_a_client_that_does_not_reach_a_node_waits_and_others_do_not():
         go_on("everybody to write", found + others)
         for far in ["n1", "meta"]:
             net.cut(HERE, far)
-            wait_for(f"the writers to wait for {far}",
-                     lambda: any(w.error for w in found) or all(time.monotonic() - w.since > 1.5 for w in found))
+            wait_for(
+                f"the writers to wait for {far}",
+                lambda: (
+                    any(w.error for w in found)
+                    or all(time.monotonic() - w.since > 1.5 for w in found)
+                ),
+            )
             go_on("the others to go on", others)
             net.heal()
             go_on(f"everybody to write on after {far} is reached again", found + others)
@@ -298,7 +379,8 @@ def test_a_client_that_does_not_reach_a_node_waits_and_others_do_not():
 
 @in_namespaces
 def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
-    """With one copy: other nodes serve data that S3 has, and overwrite it. The rest can be read again when the node is back."""
+    """With one copy: other nodes serve data that S3 has, and overwrite it. The rest can be read
+    again when the node is back."""
     seed = seeded()
     with machines("other") as (c, net):
         m, names = c.mount(), [f"f{i}" for i in range(36)]
@@ -330,13 +412,22 @@ def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
         check(c.cut_off("n1"), "the node is still cut off")
         healed = time.monotonic()
         net.heal()
-        wait_for("the readers to see the new content", lambda: all(lookers[n].error or lookers[n].reads[-1][2] == b"new " for n in changed))
+        wait_for(
+            "the readers to see the new content",
+            lambda: all(lookers[n].error or lookers[n].reads[-1][2] == b"new " for n in changed),
+        )
         for name in waiting:
-            check((m / name).read_bytes() == b"old " + name.encode() * 1000, f"{name}: the old content")
+            check(
+                (m / name).read_bytes() == b"old " + name.encode() * 1000,
+                f"{name}: the old content",
+            )
             overwrite(m / name, b"new " + name.encode() * 1000)
             changed[name] = time.monotonic()
         go_on("everybody to write on", found)
-        wait_for("the node to have its groups again", lambda: not c.cut_off("n1") and sum(g == [n1] for g in c.groups()) > GROUPS // 6)
+        wait_for(
+            "the node to have its groups again",
+            lambda: not c.cut_off("n1") and sum(g == [n1] for g in c.groups()) > GROUPS // 6,
+        )
         reads = look_away(lookers)
         nothing_stale(lookers, changed)
         last = served_no_longer_than_its_lease(lookers, its, cut, healed)
@@ -344,13 +435,16 @@ def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
         for name in names:
             check((c.mounts[-1] / name).read_bytes() == b"new " + name.encode() * 1000, name)
         c.ebb("flush", "/", "--wait")
-        return (f"it served for {last:.1f} s, {len(its) - len(waiting)} of its {len(its)} files were overwritten elsewhere, "
-                f"{reads} reads of onlookers; {said}")
+        return (
+            f"it served for {last:.1f} s, {len(its) - len(waiting)} of its {len(its)} files were overwritten elsewhere, "
+            f"{reads} reads of onlookers; {said}"
+        )
 
 
 @in_namespaces
 def test_random_cuts_lose_nothing_acked():
-    """Up to three cuts at a time, some in one direction, between any machines, for up to eight seconds."""
+    """Up to three cuts at a time, some in one direction, between any machines, for up to eight
+    seconds."""
     seed = seeded()
     rng = random.Random(seed)
     with machines("other", replicas=2) as (c, net):
@@ -359,7 +453,10 @@ def test_random_cuts_lose_nothing_acked():
         wait_for("all groups to have two members", lambda: whole(c, 3))
         links = list(itertools.combinations(net.names, 2))
         for turn in range(ROUNDS):
-            cuts = [(*rng.sample(link, 2), rng.random() < 0.6) for link in rng.sample(links, rng.randrange(3) + 1)]
+            cuts = [
+                (*rng.sample(link, 2), rng.random() < 0.6)
+                for link in rng.sample(links, rng.randrange(3) + 1)
+            ]
             for a, b, back in cuts:
                 net.cut(a, b, back)
             # The length is part of the test.

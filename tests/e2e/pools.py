@@ -14,7 +14,11 @@ def shared(c, without=None):
     s = c.status()
     groups = [g for g in s["map"]["pgs"] if g["min_in_sync"] == 2]
     nodes = {n["id"] for n in s["map"]["nodes"]}
-    return len(groups) == 64 and without not in nodes and all(len(g["members"]) == 2 and not g["syncing"] for g in groups)
+    return (
+        len(groups) == 64
+        and without not in nodes
+        and all(len(g["members"]) == 2 and not g["syncing"] for g in groups)
+    )
 
 
 def refused(path, value):
@@ -26,7 +30,8 @@ def refused(path, value):
 
 
 def test_copies_are_chosen_by_directory():
-    """The cluster keeps one copy, and one directory two. A node and its device are lost, and all files that were fsynced in that directory are there."""
+    """The cluster keeps one copy, and one directory two. A node and its device are lost, and all
+    files that were fsynced in that directory are there."""
     seed = random.randrange(1 << 32)
     print(f"seed {seed}", flush=True)
     with cluster(nodes=3) as c:
@@ -43,11 +48,22 @@ def test_copies_are_chosen_by_directory():
         os.setxattr(kept, "user.ebb.replicas", b"2/2")
         c.ebb("flush", "/", "--wait")
         found = writers(kept, 2, seed)
-        check(os.getxattr(kept / "w0", "user.ebb.replicas") == b"2/2", "new directories inherit the attribute")
+        check(
+            os.getxattr(kept / "w0", "user.ebb.replicas") == b"2/2",
+            "new directories inherit the attribute",
+        )
         wait_for("the pool's groups to have two members", lambda: shared(c))
-        check(all(len(g["members"]) == 1 for g in c.status()["map"]["pgs"][:64]), "the groups of the other pool have one member")
+        check(
+            all(len(g["members"]) == 1 for g in c.status()["map"]["pgs"][:64]),
+            "the groups of the other pool have one member",
+        )
         before = [w.writes for w in found]
-        wait_for("some writes", lambda: any(w.error for w in found) or all(w.writes > n + 5 for w, n in zip(found, before)))
+        wait_for(
+            "some writes",
+            lambda: (
+                any(w.error for w in found) or all(w.writes > n + 5 for w, n in zip(found, before))
+            ),
+        )
         lost = id_of(c, "node-2")
         gone = (c.dir / "nodes" / "node-2").rename(c.dir.parent / "lost")
         c.kill9("node-2")
@@ -56,7 +72,10 @@ def test_copies_are_chosen_by_directory():
         for w in found:
             w.finish()
         files, size = read_back(c.mount("other") / "kept", found)
-        check((m / "scratch").read_bytes() == b"of which S3 has a copy", "a file with one copy, which S3 has")
+        check(
+            (m / "scratch").read_bytes() == b"of which S3 has a copy",
+            "a file with one copy, which S3 has",
+        )
         text = c.ebb("status").stdout
         check("others by directory" in text and "0 degraded" in text, text)
         few = c.ebb("scale", "1", ok=False)
@@ -65,7 +84,10 @@ def test_copies_are_chosen_by_directory():
         c.down()
         c.up()
         m = c.mount()
-        check(os.getxattr(m / "kept", "user.ebb.replicas") == b"2/2", "the attribute came back from the bucket")
+        check(
+            os.getxattr(m / "kept", "user.ebb.replicas") == b"2/2",
+            "the attribute came back from the bucket",
+        )
         (m / "kept" / "new").write_bytes(b"in the pool again")
         wait_for("the new cluster's groups to have two members", lambda: shared(c))
         return f"{sum(w.writes for w in found)} fsynced writes; {files} files, {size} bytes read back after the loss"

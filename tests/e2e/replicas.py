@@ -22,9 +22,13 @@ def whole(c, nodes, without=()):
     """Whether every group has all its members, on this many nodes, without a syncing one."""
     s = c.status()
     ids = [n["id"] for n in s["map"]["nodes"]]
-    return (len(ids) == nodes and not set(ids) & set(without) and s["groups"]["in_sync"] == GROUPS
-            and not any(g["syncing"] for g in s["map"]["pgs"])
-            and all(len(g["members"]) == s["replicas"] for g in s["map"]["pgs"]))
+    return (
+        len(ids) == nodes
+        and not set(ids) & set(without)
+        and s["groups"]["in_sync"] == GROUPS
+        and not any(g["syncing"] for g in s["map"]["pgs"])
+        and all(len(g["members"]) == s["replicas"] for g in s["map"]["pgs"])
+    )
 
 
 class Timed(Writer):
@@ -59,13 +63,17 @@ def read_back(m, found):
     for w in found:
         for name, want in sorted(w.acked.items()):
             data = (m / w.root.name / name).read_bytes()
-            check(hashlib.sha256(data).hexdigest() == want, f"{w.root.name}/{name}: acknowledged content is lost")
+            check(
+                hashlib.sha256(data).hexdigest() == want,
+                f"{w.root.name}/{name}: acknowledged content is lost",
+            )
             files, size = files + 1, size + len(data)
     return files, size
 
 
 def test_a_lost_device_takes_nothing_acked_along():
-    """kill -9 of a node, and its device is deleted, while programs write and fsync. An empty node joins each time."""
+    """kill -9 of a node, and its device is deleted, while programs write and fsync. An empty node
+    joins each time."""
     seed = random.randrange(1 << 32)
     print(f"seed {seed}", flush=True)
     rng = random.Random(seed)
@@ -77,8 +85,11 @@ def test_a_lost_device_takes_nothing_acked_along():
         # groups.
         before = [w.writes for w in found]
         with standing_still(c.pid(f"node-{rng.randrange(3) + 1}")):
-            wait_for("all writers to go on while a node is paused",
-                     lambda: all(w.writes > n + 40 for w, n in zip(found, before)), 28)
+            wait_for(
+                "all writers to go on while a node is paused",
+                lambda: all(w.writes > n + 40 for w, n in zip(found, before)),
+                28,
+            )
         wait_for("all groups to have two members again", lambda: whole(c, 3))
         slowest = 0.0
         for turn in range(ROUNDS):
@@ -86,12 +97,20 @@ def test_a_lost_device_takes_nothing_acked_along():
             name = f"node-{rng.randrange(3) + 1}"
             lost, began = id_of(c, name), time.monotonic()
             lose(c, name)
-            wait_for(f"round {turn}: the groups to have two members without node {lost}",
-                     lambda: whole(c, 3, [lost]) or any(w.error for w in found), 120)
+            wait_for(
+                f"round {turn}: the groups to have two members without node {lost}",
+                lambda: whole(c, 3, [lost]) or any(w.error for w in found),
+                120,
+            )
             slowest = max(slowest, time.monotonic() - began)
-            wait_for(f"round {turn}: all writers to go on",
-                     lambda: any(w.error for w in found)
-                     or all(w.writes > n + 3 for w, n in zip(found, before)), 60)
+            wait_for(
+                f"round {turn}: all writers to go on",
+                lambda: (
+                    any(w.error for w in found)
+                    or all(w.writes > n + 3 for w, n in zip(found, before))
+                ),
+                60,
+            )
             for w in found:
                 check(not w.error, f"round {turn}: a client's call failed: {w.error!r}")
         for w in found:
@@ -103,14 +122,17 @@ def test_a_lost_device_takes_nothing_acked_along():
         c.ebb("flush", "/", "--wait")
         sizes = c.bucket_sizes()
         check(len(sizes) >= files, f"{len(sizes)} objects of {files} files")
-        return (f"{ROUNDS} nodes killed and their devices removed, {sum(w.writes for w in found)} fsynced writes, "
-                f"{sum(w.checks for w in found)} files checked meanwhile; {files} files, {size} bytes read back; whole again "
-                f"after {slowest:.1f} s at most, the longest stall {max(w.longest for w in found):.1f} s; "
-                f"{counters['take_overs']} take-overs, {counters['members_in_sync']} copies")
+        return (
+            f"{ROUNDS} nodes killed and their devices removed, {sum(w.writes for w in found)} fsynced writes, "
+            f"{sum(w.checks for w in found)} files checked meanwhile; {files} files, {size} bytes read back; whole again "
+            f"after {slowest:.1f} s at most, the longest stall {max(w.longest for w in found):.1f} s; "
+            f"{counters['take_overs']} take-overs, {counters['members_in_sync']} copies"
+        )
 
 
 def test_scaling_with_copies_keeps_everything():
-    """More nodes, fewer, none and back, while one is killed. Dirty data moves by copies, not by flushes."""
+    """More nodes, fewer, none and back, while one is killed. Dirty data moves by copies, not by
+    flushes."""
     with cluster(nodes=2, replicas=2, min_in_sync=2) as c:
         m = c.mount()
         wait_for("all groups to have two members", lambda: whole(c, 2))

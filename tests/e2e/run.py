@@ -86,7 +86,15 @@ MODULES = [
 # The tests of flushes, outside changes and faults. Their clusters use a real S3 server, 25 ms away,
 # as does each test that asks for one.
 ON_REAL_S3 = [
-    "cycle", "full", "outside", "guest", "kills", "links", "lost_nodes", "moves", "spills",
+    "cycle",
+    "full",
+    "outside",
+    "guest",
+    "kills",
+    "links",
+    "lost_nodes",
+    "moves",
+    "spills",
 ]
 # These measure, or use all processors, so they run alone.
 ALONE = ["benches", "histories"]
@@ -215,7 +223,10 @@ def run_one(name):
             traceback.print_exc()
         code = 1
     else:
-        print(f"ok   {name} ({time.monotonic() - started:.1f} s){f': {said}' if said else ''}", flush=True)
+        print(
+            f"ok   {name} ({time.monotonic() - started:.1f} s){f': {said}' if said else ''}",
+            flush=True,
+        )
         code = SKIPPED if str(said).startswith("SKIPPED") else 0
     sys.stderr.flush()
     # Don't wait for threads that hang in a call after a failed test.
@@ -234,16 +245,27 @@ def stop(*_):
 
 
 def run(name, limit):
-    """Runs a test in a process of its own, for at most `limit` seconds, and removes everything that it started. Returns the result and the output."""
+    """Runs a test in a process of its own, for at most `limit` seconds, and removes everything that
+    it started. Returns the result and the output."""
     mark = harness.Mark()
     command = [sys.executable, __file__, "--ebb", harness.EBB, "--one", name]
     with tempfile.TemporaryFile("w+", errors="replace") as said:
-        process = subprocess.Popen(command, env={**os.environ, **mark.env}, start_new_session=True, stdout=said, stderr=said)
+        process = subprocess.Popen(
+            command,
+            env={**os.environ, **mark.env},
+            start_new_session=True,
+            stdout=said,
+            stderr=said,
+        )
         running.add(process)
         try:
             ended = {0: "ok", SKIPPED: "skipped"}.get(process.wait(limit), "failed")
         except subprocess.TimeoutExpired:
-            print(f"FAIL {name}: it did not end within {limit} s. What stands where:", file=said, flush=True)
+            print(
+                f"FAIL {name}: it did not end within {limit} s. What stands where:",
+                file=said,
+                flush=True,
+            )
             process.send_signal(signal.SIGUSR1)
             mark.describe(said)
             ended = "hung"
@@ -257,7 +279,8 @@ def run(name, limit):
 
 
 def run_all(names, limit, jobs, begun_within):
-    """Runs the tests, a few at a time, and returns the result of each. Tests that measure come last, one by one."""
+    """Runs the tests, a few at a time, and returns the result of each. Tests that measure come
+    last, one by one."""
     ended, one, last = [], threading.Lock(), time.monotonic() + begun_within
 
     def next_one(name):
@@ -288,18 +311,42 @@ def run_all(names, limit, jobs, begun_within):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--ebb", default="ebb", help="the binary")
-    parser.add_argument("--only", default="", metavar="PART,…",
-                        help="tests whose name contains one of these; real-s3: those of ON_REAL_S3")
-    parser.add_argument("--form", choices=["short", "long"], help="only what the short form has, or only the rest")
-    parser.add_argument("--share", type=float, default=None, metavar="SECONDS",
-                        help="in another order each day, and no test begins after so many seconds")
+    parser.add_argument(
+        "--only",
+        default="",
+        metavar="PART,…",
+        help="tests whose name contains one of these; real-s3: those of ON_REAL_S3",
+    )
+    parser.add_argument(
+        "--form", choices=["short", "long"], help="only what the short form has, or only the rest"
+    )
+    parser.add_argument(
+        "--share",
+        type=float,
+        default=None,
+        metavar="SECONDS",
+        help="in another order each day, and no test begins after so many seconds",
+    )
     parser.add_argument("--one", default="", help=argparse.SUPPRESS)
     parser.add_argument("--list", action="store_true", help="list the tests")
-    parser.add_argument("--soak", type=int, default=None, help="rounds of the kill tests, of lost devices and of cuts")
-    parser.add_argument("--limit", type=float, default=None, help="seconds that a test may take (300, times the rounds of a soak, twice that beside others)")
-    parser.add_argument("--s3", choices=buckets.PROGRAMS,
-                        default="minio" if buckets.is_installed("minio") else "ebb",
-                        help="the S3 server of tests that use a real one (minio, if installed)")
+    parser.add_argument(
+        "--soak",
+        type=int,
+        default=None,
+        help="rounds of the kill tests, of lost devices and of cuts",
+    )
+    parser.add_argument(
+        "--limit",
+        type=float,
+        default=None,
+        help="seconds that a test may take (300, times the rounds of a soak, twice that beside others)",
+    )
+    parser.add_argument(
+        "--s3",
+        choices=buckets.PROGRAMS,
+        default="minio" if buckets.is_installed("minio") else "ebb",
+        help="the S3 server of tests that use a real one (minio, if installed)",
+    )
     parser.add_argument("--jobs", type=int, default=1, help="tests that run at a time (1)")
     args = parser.parse_args()
     harness.EBB = os.path.abspath(shutil.which(args.ebb) or args.ebb)
@@ -313,8 +360,11 @@ def main():
     limit = args.limit or 300.0 * max(1, args.soak or 1) * (1 if args.jobs == 1 else 2)
 
     def is_wanted(name):
-        return any(name.split(".")[0] in ON_REAL_S3 if part == "real-s3" else part in name
-                   for part in args.only.split(","))
+        return any(
+            name.split(".")[0] in ON_REAL_S3 if part == "real-s3" else part in name
+            for part in args.only.split(",")
+        )
+
     chosen = {n: f for n, f in tests().items() if is_wanted(n) and args.form in (None, form_of(n))}
     if args.list:
         for name, test in chosen.items():
@@ -323,11 +373,16 @@ def main():
     names = list(chosen)
     if args.share is not None:
         random.Random(time.strftime("%F")).shuffle(names)
-    ended = run_all(names, limit, max(1, args.jobs), args.share if args.share is not None else float("inf"))
+    ended = run_all(
+        names, limit, max(1, args.jobs), args.share if args.share is not None else float("inf")
+    )
     passed, skipped, left_out = (ended.count(how) for how in ("ok", "skipped", "left out"))
     due = len(chosen) - skipped - left_out
-    print(f"{passed} of {due} end-to-end tests passed" + (f", {skipped} can't run here" if skipped else "")
-          + (f", {left_out} have another day" if left_out else ""))
+    print(
+        f"{passed} of {due} end-to-end tests passed"
+        + (f", {skipped} can't run here" if skipped else "")
+        + (f", {left_out} have another day" if left_out else "")
+    )
     return 0 if passed == due else 1
 
 

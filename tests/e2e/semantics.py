@@ -15,13 +15,17 @@ def expect(codes, call, what):
     try:
         call()
     except OSError as e:
-        check(e.errno in codes, f"{what}: {errno.errorcode[e.errno]} instead of {errno.errorcode[codes[0]]}")
+        check(
+            e.errno in codes,
+            f"{what}: {errno.errorcode[e.errno]} instead of {errno.errorcode[codes[0]]}",
+        )
         return
     check(False, f"{what}: succeeded instead of {errno.errorcode[codes[0]]}")
 
 
 def test_everyday_calls():
-    """Create, link, rename, truncate, append, statfs, and files that are used after an unlink, with the errors of each."""
+    """Create, link, rename, truncate, append, statfs, and files that are used after an unlink, with
+    the errors of each."""
     with cluster() as c:
         m = c.mount()
         (m / "d/e").mkdir(parents=True)
@@ -35,7 +39,10 @@ def test_everyday_calls():
         os.write(fd, b"more")
         check(os.fstat(fd).st_size == 14, "an unlinked open file can grow")
         check(not os.isatty(fd), "a file is no terminal")
-        check("ioctl" not in (c.dir / "log/mount.log").read_text(), "the mount logs nothing about the ioctl")
+        check(
+            "ioctl" not in (c.dir / "log/mount.log").read_text(),
+            "the mount logs nothing about the ioctl",
+        )
         os.close(fd)
         expect(errno.ENOENT, lambda: os.stat(m / "x"), "it is gone")
         with open(m / "app", "ab") as f:
@@ -66,9 +73,14 @@ def test_everyday_calls():
         os.chown(m / "app", 123, 456)
         os.utime(m / "app", ns=(1, 1_234_567_890_123_456_789))
         st = os.stat(m / "app")
-        check((st.st_mode & 0o7777, st.st_uid, st.st_gid, st.st_mtime_ns)
-              in ((0o4711, 123, 456, 1_234_567_890_123_456_789), (0o711, 123, 456, 1_234_567_890_123_456_789)),
-              f"attributes: {st}")
+        check(
+            (st.st_mode & 0o7777, st.st_uid, st.st_gid, st.st_mtime_ns)
+            in (
+                (0o4711, 123, 456, 1_234_567_890_123_456_789),
+                (0o711, 123, 456, 1_234_567_890_123_456_789),
+            ),
+            f"attributes: {st}",
+        )
         sf = os.statvfs(m)
         check(sf.f_blocks > 0 and sf.f_namemax == 255, "statfs")
 
@@ -197,13 +209,44 @@ def test_real_programs_run_on_the_mount():
         src.mkdir()
         for i in range(300):
             (src / f"f{i}.c").write_text(f"int f{i}(void) {{ return {i}; }}\n" * (i % 40 + 1))
-        subprocess.run(["tar", "-C", str(c.dir.parent), "--format=posix", "-cf", str(c.dir.parent / "src.tar"), "src"], check=True)
+        subprocess.run(
+            [
+                "tar",
+                "-C",
+                str(c.dir.parent),
+                "--format=posix",
+                "-cf",
+                str(c.dir.parent / "src.tar"),
+                "src",
+            ],
+            check=True,
+        )
         subprocess.run(["tar", "-C", str(m), "-xf", str(c.dir.parent / "src.tar")], check=True)
         same(digest(src), digest(m / "src"), "tar x")
-        git = ["git", "-C", str(m / "src"), "-c", "user.name=t", "-c", "user.email=t@t", "-c", "safe.directory=*"]
-        for args in (["init", "-q"], ["add", "."], ["commit", "-qm", "x"], ["fsck", "--strict"], ["gc", "-q"]):
-            subprocess.run([*git, *args], check=True, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
-        status = subprocess.run([*git, "status", "--porcelain"], check=True, capture_output=True, text=True)
+        git = [
+            "git",
+            "-C",
+            str(m / "src"),
+            "-c",
+            "user.name=t",
+            "-c",
+            "user.email=t@t",
+            "-c",
+            "safe.directory=*",
+        ]
+        for args in (
+            ["init", "-q"],
+            ["add", "."],
+            ["commit", "-qm", "x"],
+            ["fsck", "--strict"],
+            ["gc", "-q"],
+        ):
+            subprocess.run(
+                [*git, *args], check=True, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
+            )
+        status = subprocess.run(
+            [*git, "status", "--porcelain"], check=True, capture_output=True, text=True
+        )
         check(status.stdout == "", "git sees its own files unchanged")
 
 
@@ -215,7 +258,11 @@ class Handle(ctypes.Structure):
 
 def handle_of(path):
     libc, handle, mount = ctypes.CDLL(None, use_errno=True), Handle(128), ctypes.c_int()
-    check(libc.name_to_handle_at(-100, bytes(path), ctypes.byref(handle), ctypes.byref(mount), 0) == 0, f"a handle of {path}")
+    check(
+        libc.name_to_handle_at(-100, bytes(path), ctypes.byref(handle), ctypes.byref(mount), 0)
+        == 0,
+        f"a handle of {path}",
+    )
     return handle
 
 
@@ -238,7 +285,8 @@ def opened_by_handle(m, handle):
 
 
 def test_files_without_names_by_handle_and_by_number():
-    """O_TMPFILE and linkat, file handles after the kernel has forgotten the file, and inode numbers that JavaScript can represent."""
+    """O_TMPFILE and linkat, file handles after the kernel has forgotten the file, and inode numbers
+    that JavaScript can represent."""
     with cluster() as c:
         a, b = c.mount("a"), c.mount("b")
         (a / "d").mkdir()
@@ -260,12 +308,18 @@ def test_files_without_names_by_handle_and_by_number():
         os.close(fd)
         forget_unused_files()
         fd = opened_by_handle(a, directory)
-        check(os.readlink(f"/proc/self/fd/{fd}") == str(a / "d"), "the directory is found by its handle, with its path")
+        check(
+            os.readlink(f"/proc/self/fd/{fd}") == str(a / "d"),
+            "the directory is found by its handle, with its path",
+        )
         os.close(fd)
         for i in range(50):
             (a / f"d/n{i}").touch()
         numbers = {p.name: p.stat().st_ino for p in (a / "d").iterdir()}
-        check(len(set(numbers.values())) == 51 and max(numbers.values()) < 2**53, f"the inode numbers are exact in a double: {numbers}")
+        check(
+            len(set(numbers.values())) == 51 and max(numbers.values()) < 2**53,
+            f"the inode numbers are exact in a double: {numbers}",
+        )
         same(numbers, {p.name: p.stat().st_ino for p in (b / "d").iterdir()}, "on another mount")
         os.unlink(b / "d/f")
         forget_unused_files()
@@ -273,25 +327,31 @@ def test_files_without_names_by_handle_and_by_number():
 
 
 def test_direct_and_synchronous_files():
-    """O_DIRECT doesn't use the kernel's cache, in both directions. Data written with O_SYNC and O_DSYNC survives the death of all processes."""
+    """O_DIRECT doesn't use the kernel's cache, in both directions. Data written with O_SYNC and
+    O_DSYNC survives the death of all processes."""
     with cluster() as c:
         m = c.mount()
         page = mmap.mmap(-1, 65536)
         want = os.urandom(5 * 65536)
         direct = os.open(m / "direct", os.O_CREAT | os.O_RDWR | os.O_DIRECT)
         for at in range(0, len(want), len(page)):
-            page[:] = want[at:at + len(page)]
-            check(os.pwritev(direct, [page], at) == len(page), "data that was written with O_DIRECT")
+            page[:] = want[at : at + len(page)]
+            check(
+                os.pwritev(direct, [page], at) == len(page), "data that was written with O_DIRECT"
+            )
         check((m / "direct").read_bytes() == want, "read through the cache")
         with open(m / "direct", "r+b", buffering=0) as f:
             f.seek(100)
             f.write(b"through the cache")
-        check(os.preadv(direct, [page], 0) == len(page) and page[100:117] == b"through the cache", "data read with O_DIRECT, before any sync")
+        check(
+            os.preadv(direct, [page], 0) == len(page) and page[100:117] == b"through the cache",
+            "data read with O_DIRECT, before any sync",
+        )
         os.close(direct)
         kept = {}
         for name, flag in (("sync", os.O_SYNC), ("dsync", os.O_DSYNC)):
             fd = os.open(m / name, os.O_CREAT | os.O_WRONLY | flag)
-            for part in range(3):
+            for _ in range(3):
                 os.write(fd, name.encode() * 1000)
             kept[name] = name.encode() * 3000
         # The file isn't closed, and all processes die, also the mount's.
@@ -299,7 +359,11 @@ def test_direct_and_synchronous_files():
             c.kill9(server)
         subprocess.run(["pkill", "-9", "-f", f"mount --foreground.*{m}"], check=True)
         # When the mount ends, this call is in flight or hasn't begun.
-        expect((errno.ECONNABORTED, errno.ENOTCONN), lambda: os.close(fd), "a close that nobody answers")
+        expect(
+            (errno.ECONNABORTED, errno.ENOTCONN),
+            lambda: os.close(fd),
+            "a close that nobody answers",
+        )
         c.ebb("umount", "--lazy", m)
         c.mounts.clear()
         c.up()
@@ -309,7 +373,8 @@ def test_direct_and_synchronous_files():
 
 
 def test_files_from_the_future_can_be_changed():
-    """A modification time may be in the future, set here or by another tool. Later changes must be seen all the same."""
+    """A modification time may be in the future, set here or by another tool. Later changes must be
+    seen all the same."""
     with cluster() as c:
         m = c.mount()
         for name in ("old", "replaced"):
@@ -327,10 +392,16 @@ def test_files_from_the_future_can_be_changed():
                 os.fsync(f.fileno())
                 os.fchmod(f.fileno(), 0o600 + n)
                 s = os.fstat(f.fileno())
-                check((s.st_size, s.st_mode & 0o777) == (n, 0o600 + n), f"the times are those of the last change: {s}")
+                check(
+                    (s.st_size, s.st_mode & 0o777) == (n, 0o600 + n),
+                    f"the times are those of the last change: {s}",
+                )
         (m / "new").write_bytes(b"new")
         os.rename(m / "new", m / "replaced")
-        check((m / "replaced").read_bytes() == b"new" and os.stat(m / "old").st_size == 4, "the whole content")
+        check(
+            (m / "replaced").read_bytes() == b"new" and os.stat(m / "old").st_size == 4,
+            "the whole content",
+        )
 
 
 def test_differences_from_posix_are_as_documented():

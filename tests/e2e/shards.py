@@ -1,4 +1,5 @@
-"""One tree over several metadata shards (docs/PROTOCOL.md, R63 to R70). All promises of a file system hold here, too."""
+"""One tree over several metadata shards (docs/PROTOCOL.md, R63 to R70). All promises of a file
+system hold here, too."""
 
 import contextlib
 import errno
@@ -25,7 +26,8 @@ ROUNDS = int(os.environ.get("EBB_SOAK", "1"))
 
 
 def apart(m, a, b):
-    """Whether two directories in the root are in different metadata shards: then a file can't have names in both."""
+    """Whether two directories in the root are in different metadata shards: then a file can't have
+    names in both."""
     (m / a / "linked").touch()
     try:
         os.link(m / a / "linked", m / b / "linked")
@@ -65,12 +67,16 @@ def test_a_flush_in_any_shard_starts_the_nodes_that_it_needs():
 
 
 def test_three_shards_are_one_tree():
-    """Open files, directories and existing names move between metadata shards, and the bucket follows. Then two shards serve the tree, and then one."""
+    """Open files, directories and existing names move between metadata shards, and the bucket
+    follows. Then two shards serve the tree, and then one."""
     with cluster(meta_shards=3) as c:
         m, other = c.mount("a"), c.mount("b")
         dirs = directories(m, 6)
         check(sorted(os.listdir(other)) == sorted(dirs), "the root has each name once")
-        check(os.stat(other).st_nlink == 2 + len(dirs), f"the root's link count is right: {os.stat(other)}")
+        check(
+            os.stat(other).st_nlink == 2 + len(dirs),
+            f"the root's link count is right: {os.stat(other)}",
+        )
         # The file is written, locked and dirty while it moves around, and its handle stays valid.
         (m / dirs[-1] / "log").touch()
         with open(m / dirs[-1] / "log", "ab", buffering=0) as f:
@@ -81,12 +87,20 @@ def test_three_shards_are_one_tree():
                 f.write(line := b"%d: from %s to %s\n" % (n, at.encode(), to.encode()) * 50)
                 os.rename(m / at / "log", m / to / "log")
                 said, at = said + line, to
-                expect(errno.ENOENT, lambda: os.stat(m / dirs[n % len(dirs) - 1] / "log"), "where it was")
+                expect(
+                    errno.ENOENT,
+                    lambda: os.stat(m / dirs[n % len(dirs) - 1] / "log"),
+                    "where it was",
+                )
                 if n < len(dirs):
                     # The next write must claim the file's end again, in the shard that has the file
                     # now.
                     with open(other / at / "log", "ab") as between:
-                        expect(errno.EACCES, lambda: os.lockf(between.fileno(), os.F_TEST, 1), "the lock has moved with the file")
+                        expect(
+                            errno.EACCES,
+                            lambda: os.lockf(between.fileno(), os.F_TEST, 1),
+                            "the lock has moved with the file",
+                        )
                         between.write(b"from the other mount\n")
                     said += b"from the other mount\n"
             os.fsync(f.fileno())
@@ -101,10 +115,24 @@ def test_three_shards_are_one_tree():
         (m / dirs[1] / "empty").mkdir()
         (m / dirs[1] / "full" / "of").mkdir(parents=True)
         (m / dirs[1] / "file").write_text("in the way")
-        expect(errno.ENOTEMPTY, lambda: os.rename(m / dirs[0] / "tree", m / dirs[1] / "full"), "over a full directory")
-        expect(errno.ENOTDIR, lambda: os.rename(m / dirs[0] / "tree", m / dirs[1] / "file"), "over a file")
-        expect(errno.EISDIR, lambda: os.rename(m / at / "log", m / dirs[1] / "full"), "a file over a directory")
-        expect(errno.ENOENT, lambda: os.rename(m / dirs[0] / "nothing", m / dirs[1] / "x"), "nothing")
+        expect(
+            errno.ENOTEMPTY,
+            lambda: os.rename(m / dirs[0] / "tree", m / dirs[1] / "full"),
+            "over a full directory",
+        )
+        expect(
+            errno.ENOTDIR,
+            lambda: os.rename(m / dirs[0] / "tree", m / dirs[1] / "file"),
+            "over a file",
+        )
+        expect(
+            errno.EISDIR,
+            lambda: os.rename(m / at / "log", m / dirs[1] / "full"),
+            "a file over a directory",
+        )
+        expect(
+            errno.ENOENT, lambda: os.rename(m / dirs[0] / "nothing", m / dirs[1] / "x"), "nothing"
+        )
         os.rename(m / dirs[0] / "tree", m / dirs[1] / "empty")
         os.rename(m / at / "log", m / dirs[1] / "file")
         same(tree, digest(other / dirs[1] / "empty"), "the tree arrived")
@@ -117,7 +145,11 @@ def test_three_shards_are_one_tree():
         # Some directories can't be renamed to another shard. mv copies them.
         (m / dirs[2] / "one").write_text("two names")
         os.link(m / dirs[2] / "one", m / dirs[2] / "two")
-        expect(errno.EXDEV, lambda: os.rename(m / dirs[2] / "one", m / dirs[3] / "one"), "a file with two names")
+        expect(
+            errno.EXDEV,
+            lambda: os.rename(m / dirs[2] / "one", m / dirs[3] / "one"),
+            "a file with two names",
+        )
         subprocess.run(["mv", m / dirs[2] / "one", m / dirs[3] / "one"], check=True)
         check((other / dirs[3] / "one").read_text() == "two names", "mv copies it")
         c.ebb("flush", "/", "--wait")
@@ -141,7 +173,8 @@ def test_three_shards_are_one_tree():
 
 
 def test_mounts_see_each_rename_between_shards_at_once():
-    """Two mounts with leases: when a directory moves to another metadata shard, neither mount sees it at its old place."""
+    """Two mounts with leases: when a directory moves to another metadata shard, neither mount sees
+    it at its old place."""
     with cluster(meta_shards=3) as c:
         a, b = c.mount("a"), c.mount("b")
         dirs = directories(a, 3)
@@ -159,9 +192,17 @@ def test_mounts_see_each_rename_between_shards_at_once():
             os.chmod(here / now / "y" / "f", 0o400 + n % 64)
             for m in (there, here):
                 check(leases.is_there(m / was) is None, f"{n}: the old name is gone")
-                check(leases.is_there(m / was / "y" / "f") is None, f"{n}: the files below it are there")
-                check(os.stat(m / now / "y" / "f").st_mode & 0o777 == 0o400 + n % 64, f"{n}: its mode")
-                check(m / dirs[to] in (m / now).parents and os.listdir(m / now) == ["y"], f"{n}: listed")
+                check(
+                    leases.is_there(m / was / "y" / "f") is None,
+                    f"{n}: the files below it are there",
+                )
+                check(
+                    os.stat(m / now / "y" / "f").st_mode & 0o777 == 0o400 + n % 64, f"{n}: its mode"
+                )
+                check(
+                    m / dirs[to] in (m / now).parents and os.listdir(m / now) == ["y"],
+                    f"{n}: listed",
+                )
             at = to
         # Each shard gets a request once. After that the mount answers from memory.
         names = [b / d for d in dirs] + [b / dirs[at] / "x" / "y" / "f"]
@@ -196,7 +237,8 @@ def finish(all_, root):
 
 
 class Mover(Renames):
-    """Renames its file between metadata shards, and writes to it. Each call must happen once, and none may fail."""
+    """Renames its file between metadata shards, and writes to it. Each call must happen once, and
+    none may fail."""
 
     def __init__(self, m, dirs, name):
         super().__init__(m, dirs)
@@ -222,7 +264,8 @@ class Mover(Renames):
 
 
 def test_leaders_die_while_files_go_from_shard_to_shard():
-    """kill -9 of each voter in turn; each leads a shard. Every rename happens once, no call fails, and no acknowledged data is lost."""
+    """kill -9 of each voter in turn; each leads a shard. Every rename happens once, no call fails,
+    and no acknowledged data is lost."""
     with cluster(meta=3, meta_shards=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
         m = c.mount()
         dirs = directories(m, 4)
@@ -234,8 +277,14 @@ def test_leaders_die_while_files_go_from_shard_to_shard():
         for n in range(6 * ROUNDS):
             loads.gets_on()
             before = [mover.moves for mover in movers]
-            wait_for("files to move", lambda: any(mover.error for mover in movers)
-                     or all(mover.moves > b + 3 for mover, b in zip(movers, before)), 60)
+            wait_for(
+                "files to move",
+                lambda: (
+                    any(mover.error for mover in movers)
+                    or all(mover.moves > b + 3 for mover, b in zip(movers, before))
+                ),
+                60,
+            )
             name = ["meta", "meta-2", "meta-3"][n % 3] if n % 2 else leader(c)
             old = c.kill9(name)
             killed += 1
@@ -247,7 +296,9 @@ def test_leaders_die_while_files_go_from_shard_to_shard():
         at_rest(c, m, loads)
         for mover in movers:
             mover.verify(c.mounts[0])
-        return f"{killed} kills, {sum(mover.moves for mover in movers)} renames between shards, {said}"
+        return (
+            f"{killed} kills, {sum(mover.moves for mover in movers)} renames between shards, {said}"
+        )
 
 
 class Passer(Renames):
@@ -271,12 +322,16 @@ class Passer(Renames):
     def verify(self, root):
         if self.error:
             raise self.error
-        for name, (at, digest) in self.files.items():
-            check(hashlib.sha256((root / at / name).read_bytes()).digest() == digest, f"{at}/{name} has other content than was written")
+        for name, (at, wanted) in self.files.items():
+            check(
+                hashlib.sha256((root / at / name).read_bytes()).digest() == wanted,
+                f"{at}/{name} has other content than was written",
+            )
 
 
 def test_groups_change_hands_while_files_go_from_shard_to_shard():
-    """Data nodes join and leave all the time. No metadata shard may treat a file as stored that only a node has (R67)."""
+    """Data nodes join and leave all the time. No metadata shard may treat a file as stored that
+    only a node has (R67)."""
     with cluster(nodes=1, meta_shards=3, flush_after_ms=100, flush_after_max_ms=0) as c:
         m = c.mount()
         dirs = directories(m, 3)
@@ -287,8 +342,14 @@ def test_groups_change_hands_while_files_go_from_shard_to_shard():
             before = [len(passer.files) for passer in passers]
             # Some groups move to nodes that aren't wanted any more.
             c.ebb("scale", (3, 2, 4, 1)[n % 4], *(["--wait"] if n % 2 else []))
-            wait_for("files to be made", lambda: any(passer.error for passer in passers)
-                     or all(len(passer.files) > b for passer, b in zip(passers, before)), 60)
+            wait_for(
+                "files to be made",
+                lambda: (
+                    any(passer.error for passer in passers)
+                    or all(len(passer.files) > b for passer, b in zip(passers, before))
+                ),
+                60,
+            )
         finish(passers, m)
         # Compare the nodes' data with the namespace while these nodes are still there.
         c.check_sound()
@@ -312,18 +373,30 @@ def seats(c):
 
 
 def fair(c, servers):
-    """Whether each shard has three voters, and each server has its part of the votes and of the leads."""
+    """Whether each shard has three voters, and each server has its part of the votes and of the
+    leads."""
+
     def look():
         votes, leads = seats(c)
-        check(all(len(v) == 3 and v <= servers for v in votes.values()), f"three of {servers} vote in each shard: {votes}")
-        spread = [[sum(s in v for v in votes.values()) for s in servers], [list(leads.values()).count(s) for s in servers]]
+        check(
+            all(len(v) == 3 and v <= servers for v in votes.values()),
+            f"three of {servers} vote in each shard: {votes}",
+        )
+        spread = [
+            [sum(s in v for v in votes.values()) for s in servers],
+            [list(leads.values()).count(s) for s in servers],
+        ]
         return len(leads) == len(votes) and all(max(n) - min(n) <= 1 for n in spread)
+
     wait_for("each server to have its part of the votes", look, 60)
 
 
 def test_shards_move_to_servers_that_come_and_away_from_those_that_go():
-    """Four servers, of which three vote in each of four shards. A fifth joins, the first leaves, another is killed, and no call fails."""
-    with cluster(meta=4, meta_shards=4, meta_voters=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
+    """Four servers, of which three vote in each of four shards. A fifth joins, the first leaves,
+    another is killed, and no call fails."""
+    with cluster(
+        meta=4, meta_shards=4, meta_voters=3, flush_after_ms=1000, flush_after_max_ms=0
+    ) as c:
         m = c.mount()
         dirs = directories(m, 5)
         fair(c, {1, 2, 3, 4})
@@ -350,7 +423,10 @@ def test_shards_move_to_servers_that_come_and_away_from_those_that_go():
         loads.finish()
         said = loads.said()
         refused = c.up(meta_voters=2, ok=False)
-        check("1, 3, 5 or 7" in refused.stderr, f"an even number of voters was accepted: {refused.stderr}")
+        check(
+            "1, 3, 5 or 7" in refused.stderr,
+            f"an even number of voters was accepted: {refused.stderr}",
+        )
         refused = c.up(meta_voters=1, ok=False)
         check("`ebb down` first" in refused.stderr, f"the number of voters stays: {refused.stderr}")
         at_rest(c, m, loads)

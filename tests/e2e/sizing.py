@@ -1,4 +1,5 @@
-"""Automatic sizing (`ebb scale auto`): the number of data nodes follows limits and load, and files stay as they are."""
+"""Automatic sizing (`ebb scale auto`): the number of data nodes follows limits and load, and files
+stay as they are."""
 
 import os
 import random
@@ -50,7 +51,8 @@ print(f"127.0.0.1:{port}")
 
 
 def test_the_controller_chooses_the_number_of_nodes_and_says_why():
-    """The minimum brings a node, rest takes it away, a dry run changes nothing, and a person ends it."""
+    """The minimum brings a node, rest takes it away, a dry run changes nothing, and a person ends
+    it."""
     with cluster(nodes=1, flush_after_ms=1000) as c:
         m = c.mount()
         data = os.urandom(40 << 20)
@@ -60,9 +62,13 @@ def test_the_controller_chooses_the_number_of_nodes_and_says_why():
             status = c.status()
             active = [n for n in status["map"]["nodes"] if n["state"] == "active"]
             return len(active), status["sizing"][1] if status["sizing"] else None
+
         c.ebb("scale", "auto", "--min", 2, "--max", 3)
         wait_for("two nodes", lambda: nodes()[0] == 2, 30)
-        check("auto, 2 to 3" in c.ebb("status").stdout, "people see that the controller chooses, and within which limits")
+        check(
+            "auto, 2 to 3" in c.ebb("status").stdout,
+            "people see that the controller chooses, and within which limits",
+        )
         c.ebb("scale", "auto", "--dry-run")
         wait_for("a wish for fewer nodes", lambda: "fits on 1 node" in (nodes()[1] or ""), 60)
         check(nodes()[0] == 2, "a dry run changes nothing")
@@ -71,9 +77,17 @@ def test_the_controller_chooses_the_number_of_nodes_and_says_why():
         check((m / "file").read_bytes() == data, "the file is as it was")
         c.ebb("scale", 2, "--wait")
         check(nodes() == (2, None), f"a person's number ends it: {nodes()}")
-        for wrong in (["2", "--min", "1"], ["auto", "--wait"], ["auto", "--min", "3", "--max", "2"], ["many"]):
+        for wrong in (
+            ["2", "--min", "1"],
+            ["auto", "--wait"],
+            ["auto", "--min", "3", "--max", "2"],
+            ["many"],
+        ):
             refused = c.ebb("scale", *wrong, ok=False)
-            check(refused.returncode != 0 and refused.stderr, f"`ebb scale {' '.join(wrong)}` says what is wrong")
+            check(
+                refused.returncode != 0 and refused.stderr,
+                f"`ebb scale {' '.join(wrong)}` says what is wrong",
+            )
 
 
 def test_a_scale_to_zero_leaves_automatic_sizing_on_and_other_numbers_say_that_they_end_it():
@@ -88,7 +102,8 @@ def test_a_scale_to_zero_leaves_automatic_sizing_on_and_other_numbers_say_that_t
 
 
 def test_a_program_starts_nodes_on_other_machines():
-    """Its failures are named and repeated, a controller that dies in the middle leaves nothing behind, and `ebb down` gives all machines back."""
+    """Its failures are named and repeated, a controller that dies in the middle leaves nothing
+    behind, and `ebb down` gives all machines back."""
     with cluster(start=False, nodes=1, flush_after_ms=1000) as c:
         base = c.dir.parent
         program, machines, trouble = base / "nodes", base / "machines", base / "trouble"
@@ -99,7 +114,12 @@ def test_a_program_starts_nodes_on_other_machines():
 
         def active():
             return [n["id"] for n in c.status()["map"]["nodes"] if n["state"] == "active"]
-        wait_for("the failure in `ebb status`", lambda: "no machine is free" in c.ebb("status").stdout, 30)
+
+        wait_for(
+            "the failure in `ebb status`",
+            lambda: "no machine is free" in c.ebb("status").stdout,
+            30,
+        )
         wait_for("the next start", lambda: len(active()) == 1, 30)
         wait_for("the warning to go", lambda: not c.warnings(), 30)
         m = c.mount()
@@ -118,19 +138,28 @@ def test_a_program_starts_nodes_on_other_machines():
         wait_for("another start", lambda: len(active()) == 2, 60)
         wait_for("the old machine to be given back", lambda: len(list(machines.iterdir())) == 2, 30)
         left = {p.name for p in machines.iterdir()}
-        check(len(left) == 2 and left != started, f"nobody knew how that start ended: {started}, then {left}")
+        check(
+            len(left) == 2 and left != started,
+            f"nobody knew how that start ended: {started}, then {left}",
+        )
         check((m / "file").read_bytes() == data, "the file is as it was")
         c.down()
         check(not list(machines.iterdir()), "`ebb down` gives all machines back")
 
 
 def blocks(found, versions):
-    """What each block of 4 KiB has: zeros, or the data of a version; 0 is the newest. As runs of blocks."""
+    """What each block of 4 KiB has: zeros, or the data of a version; 0 is the newest. As runs of
+    blocks."""
+
     def of(at):
-        block = found[at:at + 4096]
+        block = found[at : at + 4096]
         if not any(block):
             return "zeros"
-        return next((f"version -{n}" for n, data in enumerate(versions) if data[at:at + 4096] == block), "other data")
+        return next(
+            (f"version -{n}" for n, data in enumerate(versions) if data[at : at + 4096] == block),
+            "other data",
+        )
+
     runs = []
     for at in range(0, len(found), 4096):
         if runs and runs[-1][1] == of(at):
@@ -141,11 +170,15 @@ def blocks(found, versions):
 
 
 class Load:
-    """Programs that write, read and check files, each in a directory of its own, and measure how long each call takes."""
+    """Programs that write, read and check files, each in a directory of its own, and measure how
+    long each call takes."""
 
     def __init__(self, mount, programs):
         self.mount, self.over, self.errors, self.calls = mount, threading.Event(), [], []
-        self.threads = [threading.Thread(target=self.run, args=(mount / f"program{n}", random.Random(n))) for n in range(programs)]
+        self.threads = [
+            threading.Thread(target=self.run, args=(mount / f"program{n}", random.Random(n)))
+            for n in range(programs)
+        ]
         for thread in self.threads:
             thread.start()
 
@@ -163,8 +196,11 @@ class Load:
                     if found != known[name]:
                         again = (directory / name).read_bytes() == known[name]
                         inode = (directory / name).stat().st_ino
-                        check(False, f"{directory.name}/{name}, inode {inode}: {len(found)} bytes of {len(known[name])}: {blocks(found, history[name][::-1])}; "
-                                     f"what happened to it: {[f'{how} {len(data)}' for how, data in zip(steps[name], history[name])]}; right when read again: {again}")
+                        check(
+                            False,
+                            f"{directory.name}/{name}, inode {inode}: {len(found)} bytes of {len(known[name])}: {blocks(found, history[name][::-1])}; "
+                            f"what happened to it: {[f'{how} {len(data)}' for how, data in zip(steps[name], history[name])]}; right when read again: {again}",
+                        )
                 elif what == "remove" and name in known:
                     (directory / name).unlink()
                     del known[name]
@@ -182,7 +218,9 @@ class Load:
                     steps[name] = [*steps.get(name, [])[-5:], f"{time.monotonic():.2f} {what}"]
                 self.calls.append((time.monotonic() - began, what))
             for name, data in known.items():
-                check((directory / name).read_bytes() == data, f"{directory.name}/{name} at the end")
+                check(
+                    (directory / name).read_bytes() == data, f"{directory.name}/{name} at the end"
+                )
         except Exception as error:
             self.errors.append(f"{directory.name}, step {n}: {error!r}")
 

@@ -23,11 +23,15 @@ def write_all(directory, sizes):
 
 
 def pressure(c):
-    return max((core["pressure_permille"] for node in c.status()["nodes"] for core in node["cores"]), default=0)
+    return max(
+        (core["pressure_permille"] for node in c.status()["nodes"] for core in node["cores"]),
+        default=0,
+    )
 
 
 def test_a_full_node_spills_and_fails_no_write():
-    """A job writes twice as much as the node holds. While S3 is silent the job waits, and other programs can still write."""
+    """A job writes twice as much as the node holds. While S3 is silent the job waits, and other
+    programs can still write."""
     with cluster(nodes=1, size="256MiB") as c, ProcessPoolExecutor(1) as worker:
         m = c.mount()
         job, other = begin(c, c.mount("workers")), m / "other"
@@ -42,7 +46,9 @@ def test_a_full_node_spills_and_fails_no_write():
             check(not work.done(), "the job waits for room")
         work.result()
         for n, size in enumerate(sizes):
-            check((m / ".ebb/jobs" / job.name / str(n)).read_bytes() == content(n, size), f"file {n}")
+            check(
+                (m / ".ebb/jobs" / job.name / str(n)).read_bytes() == content(n, size), f"file {n}"
+            )
         objects = len(spilled(c))
         c.ebb("job", "end", job.name)
         wait_for("the objects to go with their job", lambda: not spilled(c))
@@ -56,11 +62,15 @@ def test_a_writer_waits_while_s3_joins_the_parts_of_its_file():
         pauses = iter([38])
         c.s3.front.rule = lambda r: time.sleep(next(pauses, 0)) if r.op == "COMPLETE" else None
         write_all(job, [250 << 20])
-        check((c.mount("other") / ".ebb/jobs" / job.name / "0").read_bytes() == content(0, 250 << 20), "the file")
+        check(
+            (c.mount("other") / ".ebb/jobs" / job.name / "0").read_bytes() == content(0, 250 << 20),
+            "the file",
+        )
 
 
 def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
-    """Files of a job and an open file without a name go to S3. A cluster that has only the bucket deletes those of the job."""
+    """Files of a job and an open file without a name go to S3. A cluster that has only the bucket
+    deletes those of the job."""
     with cluster(meta_shards=2) as c:
         m = c.mount()
         job = begin(c, m)
@@ -81,9 +91,17 @@ def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
             f.write(b"more")
         there = c.mount("second") / job.relative_to(m)
         for n in range(50):
-            check((there / str(n)).read_bytes() == content(n, n * 1000) + b"more" * (n == 7), f"file {n}")
-        check((there / "sparse").read_bytes() == b"x".ljust(100 << 20, b"\0"), "the file with a hole")
-        wait_for("only the job's objects to stay", lambda: {"jobs/" in key for key in spilled(c)} == {True})
+            check(
+                (there / str(n)).read_bytes() == content(n, n * 1000) + b"more" * (n == 7),
+                f"file {n}",
+            )
+        check(
+            (there / "sparse").read_bytes() == b"x".ljust(100 << 20, b"\0"), "the file with a hole"
+        )
+        wait_for(
+            "only the job's objects to stay",
+            lambda: {"jobs/" in key for key in spilled(c)} == {True},
+        )
         c.destroy()
         for entry in c.dir.iterdir():
             if entry.name != "s3":
@@ -93,7 +111,8 @@ def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
 
 
 def test_a_dead_node_hangs_no_reader():
-    """Without an operator, its files are errors after 10 s, never their older versions in S3. Restarts and pauses lose nothing."""
+    """Without an operator, its files are errors after 10 s, never their older versions in S3.
+    Restarts and pauses lose nothing."""
     with cluster() as c:
         m = c.mount()
         job = begin(c, m)
@@ -120,7 +139,10 @@ def test_a_dead_node_hangs_no_reader():
         with standing_still(c.pid("meta")):
             time.sleep(11)
         second, third = c.mount("second"), c.mount("third")
-        check(all(read(second, n) for n in range(40)), "a restart of a node and a pause of the leader lose nothing")
+        check(
+            all(read(second, n) for n in range(40)),
+            "a restart of a node and a pause of the leader lose nothing",
+        )
         kept_open = [os.open(job / str(n), os.O_WRONLY) for n in range(40)]
         lost, began = id_of(c, node), time.monotonic()
         lose(c, node)

@@ -15,12 +15,19 @@ from sizing import PROGRAM
 
 
 def start(c, *args):
-    return subprocess.Popen([harness.EBB, *map(str, args)], env=c.env(), text=True,
-                            stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    return subprocess.Popen(
+        [harness.EBB, *map(str, args)],
+        env=c.env(),
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    )
 
 
 def jobs(c):
-    return [j["label"] for j in json.loads(c.ebb("--json", "job", "list").stdout) if not j["has_ended"]]
+    return [
+        j["label"] for j in json.loads(c.ebb("--json", "job", "list").stdout) if not j["has_ended"]
+    ]
 
 
 def test_a_stall_of_the_leader_counts_against_no_node_and_no_hold():
@@ -68,7 +75,9 @@ def test_a_stall_of_a_client_fails_none_of_its_calls():
 def has_tcp_socket(pid):
     inodes = {f"socket:[{line.split()[9]}]" for line in open("/proc/net/tcp")}
     fds = f"/proc/{pid}/fd"
-    return any(os.path.basename(os.path.realpath(f"{fds}/{fd}")) in inodes for fd in os.listdir(fds))
+    return any(
+        os.path.basename(os.path.realpath(f"{fds}/{fd}")) in inodes for fd in os.listdir(fds)
+    )
 
 
 def may_write(path):
@@ -79,14 +88,19 @@ def may_write(path):
 
 
 def test_the_cluster_works_again_after_a_killed_down():
-    """With kill -9, and a second Ctrl-C. The first time S3 has everything, and the bucket sleeps."""
+    """With kill -9, and a second Ctrl-C. The first time S3 has everything, and the bucket
+    sleeps."""
     with cluster(nodes=1, size="256MiB", flush_after_ms=3_600_000, s3="any") as c:
         m = c.mount()
         for name, key in (("first", ".ebb/owner"), ("second", "first")):
             down, ended = start(c, "down"), []
 
             def kill(request):
-                is_it = request.op == "PUT" and request.key == key and b'"asleep":false' not in request.body
+                is_it = (
+                    request.op == "PUT"
+                    and request.key == key
+                    and b'"asleep":false' not in request.body
+                )
                 if not is_it or ended:
                     return
                 ended.append(name)
@@ -95,8 +109,13 @@ def test_the_cluster_works_again_after_a_killed_down():
                 else:
                     down.send_signal(signal.SIGINT)
                     down.stderr.readline()
-                    wait_for("its end", lambda: down.send_signal(signal.SIGINT) or down.poll(), pause=0.01)
+                    wait_for(
+                        "its end",
+                        lambda: down.send_signal(signal.SIGINT) or down.poll(),
+                        pause=0.01,
+                    )
                 down.wait()
+
             c.s3.front.rule = kill
             check(down.wait(60) in (-signal.SIGKILL, 130), f"exit {down.returncode}")
             check(c.status()["shutting_down"], "the shutdown had begun")

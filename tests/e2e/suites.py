@@ -1,4 +1,5 @@
-"""Foreign test suites for file systems, through a mount: pjdfstest (names and attributes by POSIX) and fsx (data)."""
+"""Foreign test suites for file systems, through a mount: pjdfstest (names and attributes by POSIX)
+and fsx (data)."""
 
 import errno
 import json
@@ -12,9 +13,25 @@ from xattrs import number
 # A path has at most the 1,024 bytes of a key in S3, which is shorter than PATH_MAX: these make one
 # of 4,095 bytes and expect ENAMETOOLONG only for the next. What they expect of that one is tested
 # here (test_paths_end_where_keys_do).
-EXPECTED = [f"{call}::enametoolong_path" for call in (
-    "chmod", "chown", "chown::lchown", "link", "mkdir", "mkfifo", "mknod", "mknod::privileged", "open", "rename", "rmdir", "symlink",
-    "truncate", "unlink")]
+EXPECTED = [
+    f"{call}::enametoolong_path"
+    for call in (
+        "chmod",
+        "chown",
+        "chown::lchown",
+        "link",
+        "mkdir",
+        "mkfifo",
+        "mknod",
+        "mknod::privileged",
+        "open",
+        "rename",
+        "rmdir",
+        "symlink",
+        "truncate",
+        "unlink",
+    )
+]
 
 PJDFSTEST = f"""
 [features]
@@ -52,16 +69,30 @@ copy_file_range = 0.5
 
 def suite(command, directory, **kw):
     """The output of the program."""
-    p = subprocess.run(command, cwd=directory, text=True, errors="replace", stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=400, **kw)
+    p = subprocess.run(
+        command,
+        cwd=directory,
+        text=True,
+        errors="replace",
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        timeout=400,
+        **kw,
+    )
     if p.returncode:
         telling = ("FAILED", "called `", "assert", "panicked", " left: ", " right: ")
         told = [line for line in p.stdout.splitlines() if any(word in line for word in telling)]
-        raise Failure("\n".join([f"{command[0]}: exit {p.returncode}", *told[:60], *p.stdout.splitlines()[-20:]]))
+        raise Failure(
+            "\n".join(
+                [f"{command[0]}: exit {p.returncode}", *told[:60], *p.stdout.splitlines()[-20:]]
+            )
+        )
     return p.stdout
 
 
 def with_helpers(c, script):
-    """The output of a script for which mount(8) finds its helpers. It looks only in /sbin, so they are put there in a namespace of the script's own."""
+    """The output of a script for which mount(8) finds its helpers. It looks only in /sbin, so they
+    are put there in a namespace of the script's own."""
     links = c.dir.parent / "sbin"
     links.mkdir()
     for name in ("mount.ebb", "mount.fuse.ebb"):
@@ -71,7 +102,9 @@ def with_helpers(c, script):
 
 
 def summary(said):
-    return next(line for line in said.splitlines() if line.startswith("Summary:")).removeprefix("Summary: ")
+    return next(line for line in said.splitlines() if line.startswith("Summary:")).removeprefix(
+        "Summary: "
+    )
 
 
 def open_to_all(c):
@@ -93,13 +126,19 @@ def test_pjdfstest():
         # This runs in another process. Some tests leave files open, and a mount with files open for
         # writing can't be made read-only.
         config.write_text(PJDFSTEST.replace("allow_remount = true", "allow_remount = false"))
-        rest = summary(suite(["pjdfstest", "-c", str(config), "-p", str(m), "--secondary-fs", "/dev/shm"], c.dir.parent))
+        rest = summary(
+            suite(
+                ["pjdfstest", "-c", str(config), "-p", str(m), "--secondary-fs", "/dev/shm"],
+                c.dir.parent,
+            )
+        )
         check(rest.startswith("0 failed") and f"{len(EXPECTED)} expected failures" in rest, rest)
         return f"{rest}; read-only: {read_only}"
 
 
 def test_paths_end_where_keys_do():
-    """A key has at most 1,024 bytes. A longer path is refused, and one that fits reaches the bucket."""
+    """A key has at most 1,024 bytes. A longer path is refused, and one that fits reaches the
+    bucket."""
     with cluster() as c:
         top = c.mount()
         fits = "/".join(["d" * 99] * 10) + "/" + "f" * 24
@@ -108,36 +147,65 @@ def test_paths_end_where_keys_do():
         path.parent.mkdir(parents=True)
         path.write_bytes(b"deep")
         long = path.parent / ("f" * 25)
-        for call in (long.touch, long.mkdir, lambda: long.symlink_to("x"), lambda: os.link(path, long), lambda: path.rename(long), lambda: os.mkfifo(long)):
+        for call in (
+            long.touch,
+            long.mkdir,
+            lambda: long.symlink_to("x"),
+            lambda: os.link(path, long),
+            lambda: path.rename(long),
+            lambda: os.mkfifo(long),
+        ):
             check(number(call) == errno.ENAMETOOLONG, f"{call}: {number(call)}")
         c.ebb("flush", "--wait", "/")
         check(c.bucket_sizes().get(fits) == 4, "it is in the bucket")
 
 
 def test_mount_and_fstab_find_it():
-    """`mount -t ebb` with the cluster's directory, and a line of fstab with address and key, as at boot: without HOME.
-    `mount -a` leaves existing mounts alone."""
+    """`mount -t ebb` with the cluster's directory, and a line of fstab with address and key, as at
+    boot: without HOME. `mount -a` leaves existing mounts alone."""
     with cluster() as c:
         m, table = c.dir.parent / "m", c.dir.parent / "fstab"
         m.mkdir()
         address = json.loads((c.dir / "run/endpoints.json").read_text())["meta"][0]
-        said = with_helpers(c, f"""
+        said = with_helpers(
+            c,
+            f"""
             mount -t ebb {c.dir} {m}; echo kept > {m}/f; mount -o remount,ro {m}; if touch {m}/g; then exit 1; fi
             echo "{c.dir} {m} ebb noatime 0 0" > {table}; mount -a -T {table}; umount {m}
             echo "{address} {m} ebb key_file={c.dir}/key,noatime,nofail 0 0" > {table}
-            env -i PATH="$PATH" mount -T {table} {m}; mount -a -T {table}; cat {m}/f; umount {m}""")
+            env -i PATH="$PATH" mount -T {table} {m}; mount -a -T {table}; cat {m}/f; umount {m}""",
+        )
         check(said.splitlines()[-1] == "kept", said)
 
 
 def test_fsx():
-    """Reads, writes, mappings, truncates, copies and reopens at random, with each read compared. Then again from S3 alone."""
+    """Reads, writes, mappings, truncates, copies and reopens at random, with each read compared.
+    Then again from S3 alone."""
     with cluster() as c:
         m = c.mount()
         config = c.dir.parent / "fsx.toml"
         config.write_text(FSX)
         for seed in range(2):
-            suite(["fsx", "-q", "-N", "2000", "-S", str(seed), "-f", str(config), "-P", str(c.dir.parent), str(m / f"f{seed}")], c.dir.parent)
-        suite(["fsx", "-q", "-N", "4000", "-S", "1", "-P", str(c.dir.parent), str(m / "plain")], c.dir.parent)
+            suite(
+                [
+                    "fsx",
+                    "-q",
+                    "-N",
+                    "2000",
+                    "-S",
+                    str(seed),
+                    "-f",
+                    str(config),
+                    "-P",
+                    str(c.dir.parent),
+                    str(m / f"f{seed}"),
+                ],
+                c.dir.parent,
+            )
+        suite(
+            ["fsx", "-q", "-N", "4000", "-S", "1", "-P", str(c.dir.parent), str(m / "plain")],
+            c.dir.parent,
+        )
         before = digest(m)
         c.ebb("flush", "--wait", "/")
         c.ebb("evict", "/")

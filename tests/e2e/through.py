@@ -43,6 +43,7 @@ def test_each_call_returns_when_the_bucket_has_its_change():
         def has(**wanted):
             found = {key.removeprefix("out/deep/"): body for key, body in objects(c).items()}
             check(found == wanted, f"the bucket has {list(found)}, not {list(wanted)}")
+
         (d / "a").write_bytes(large)
         (m / "out/cache/f").write_text("dirty")
         has(a=large)
@@ -99,8 +100,9 @@ def test_each_call_returns_when_the_bucket_has_its_change():
 def test_a_file_that_is_not_stored_under_its_name_fails_its_call():
     with cluster(s3="any", nodes=1, outside_ms=600_000) as c:
         d = make_through(c.mount() / "out")
-        c.s3.front.rule = lambda r: (refuse(403, "AccessDenied")
-                                     if r.changes and r.key == "out/denied" else None)
+        c.s3.front.rule = lambda r: (
+            refuse(403, "AccessDenied") if r.changes and r.key == "out/denied" else None
+        )
         check(errno_of(lambda: (d / "denied").write_text("kept")) == errno.EACCES, "a refusal")
         check((d / "denied").read_text() == "kept", "the data stays in the cluster")
         sync = subprocess.run(["sync", d / "denied"], capture_output=True, text=True)
@@ -115,21 +117,24 @@ def test_a_file_that_is_not_stored_under_its_name_fails_its_call():
         file.write("ours")
         c.s3.put("out/both", b"theirs")
         check(errno_of(file.close) == errno.EIO, "a conflict")
-        aside, = d.glob("both.conflict-*")
+        (aside,) = d.glob("both.conflict-*")
         check(c.s3.get(f"out/{aside.name}") == b"ours", "both versions are stored")
         aside.write_text("a user may edit it")
         subprocess.run(["sync", aside], check=True)
         (d / "tree").mkdir()
         (d / "tree/f").write_text("ours")
         os.link(d / "tree/f", d / "second")
-        c.s3.front.rule = lambda r: (refuse(403, "AccessDenied")
-                                     if r.changes and r.key == "out/second" else None)
+        c.s3.front.rule = lambda r: (
+            refuse(403, "AccessDenied") if r.changes and r.key == "out/second" else None
+        )
         check(errno_of(lambda: (d / "second").write_text("new")) == errno.EACCES, "a second name")
         c.s3.front.rule = None
         (d / "other").mkdir()
         (d / "other/g").write_text("ours")
-        for key, call in (("link", lambda: os.link(d / "other/g", d / "link")),
-                          ("moved/f", lambda: (d / "tree").rename(d / "moved"))):
+        for key, call in (
+            ("link", lambda: os.link(d / "other/g", d / "link")),
+            ("moved/f", lambda: (d / "tree").rename(d / "moved")),
+        ):
             c.s3.put(f"out/{key}", b"theirs")
             check(errno_of(call) == errno.EIO, f"a conflict at {key}")
 
@@ -145,6 +150,7 @@ def test_a_write_through_waits_for_no_other_file():
             if request.changes and request.key in ("gone", "slow"):
                 held.add(request.key)
                 over.wait(60)
+
         c.s3.front.rule = hold
         (m / "gone").unlink()
         (m / "slow").write_text("x")
@@ -164,8 +170,11 @@ def test_an_unlink_that_is_sent_again_still_waits_for_its_delete():
     with cluster(start=False, s3="any", nodes=1) as c:
         c.s3.put("out/f")
         c.up()
-        c.s3.front.rule = lambda r: (refuse(403, "AccessDenied")
-                                     if r.op == "LIST" and r.query.get("max-keys") == "1000" else None)
+        c.s3.front.rule = lambda r: (
+            refuse(403, "AccessDenied")
+            if r.op == "LIST" and r.query.get("max-keys") == "1000"
+            else None
+        )
         d, listing, begun = make_through(c.mount() / "out"), c.s3.front.rule, []
 
         def rule(request):
@@ -175,6 +184,7 @@ def test_an_unlink_that_is_sent_again_still_waits_for_its_delete():
             elif begun and time.monotonic() < begun[0] + 24 and ".ebb/" not in request.key:
                 return refuse(403, "AccessDenied")
             return listing(request)
+
         c.s3.front.rule = rule
         (d / "f").unlink()
         check(c.s3.get("out/f") is None, "the unlink has returned before the delete")
@@ -193,8 +203,11 @@ def test_write_through_outlasts_a_leader_a_short_outage_and_the_cluster():
             (m / f"plain{n}/f").rename(d / "g")
             check(objects(c) == {"out/g": b"%d" % n}, f"{n}: a rename in")
         until = time.monotonic() + 8
-        c.s3.front.rule = lambda r: (refuse(500, "InternalError")
-                                     if r.key == "out/late" and time.monotonic() < until else None)
+        c.s3.front.rule = lambda r: (
+            refuse(500, "InternalError")
+            if r.key == "out/late" and time.monotonic() < until
+            else None
+        )
         writer = subprocess.Popen(["cp", d / "g", d / "late"])
         wait_for("a refusal", lambda: any(r.status == 500 for r in c.s3.front.seen()))
         c.kill9("meta")
@@ -215,8 +228,9 @@ def test_a_chmod_and_the_files_of_a_job_wait_for_no_store():
         (job / "d").mkdir()
         errno_of(lambda: make_through(job / "d"))
         # A call that waits for its store fails now.
-        c.s3.front.rule = lambda r: (refuse(403, "AccessDenied")
-                                     if r.changes and r.key != ".ebb/owner" else None)
+        c.s3.front.rule = lambda r: (
+            refuse(403, "AccessDenied") if r.changes and r.key != ".ebb/owner" else None
+        )
         (d / "f").chmod(0o600)
         os.utime(d / "f", (1000, 2000))
         os.truncate(d / "f", 2)

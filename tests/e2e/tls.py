@@ -29,6 +29,7 @@ class Direction:
 
     def __init__(self, secret):
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
         self.secret, self.cipher = secret, AESGCM(expand(secret, b"key", size=16))
         self.iv, self.count = int.from_bytes(expand(secret, b"iv", size=12), "big"), 0
 
@@ -43,27 +44,48 @@ class Client:
     def __init__(self, port):
         from cryptography.hazmat.primitives.asymmetric import x25519
         from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
         self.socket = socket.create_connection(("127.0.0.1", port), 30)
         private = x25519.X25519PrivateKey.generate()
-        share = b"\0\x1d" + sized(2, private.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw))
+        share = b"\0\x1d" + sized(
+            2, private.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
+        )
         # TLS 1.3, X25519, its key, Ed25519, a raw public key of the server.
-        extensions = {43: b"\2\3\4", 10: b"\0\2\0\x1d", 51: sized(2, share), 13: b"\0\2\x08\7", 20: b"\1\2"}
-        listed = b"".join(kind.to_bytes(2, "big") + sized(2, value) for kind, value in extensions.items())
+        extensions = {
+            43: b"\2\3\4",
+            10: b"\0\2\0\x1d",
+            51: sized(2, share),
+            13: b"\0\2\x08\7",
+            20: b"\1\2",
+        }
+        listed = b"".join(
+            kind.to_bytes(2, "big") + sized(2, value) for kind, value in extensions.items()
+        )
         said = b"\1" + sized(3, b"\3\3" + os.urandom(32) + b"\0\0\2\x13\1\1\0" + sized(2, listed))
         self.socket.sendall(b"\x16\3\1" + sized(2, said))
         reply = self.record()[1]
         said += reply
-        theirs = reply[reply.index(b"\0\x33\0\x24\0\x1d\0\x20") + 8:][:32]
+        theirs = reply[reply.index(b"\0\x33\0\x24\0\x1d\0\x20") + 8 :][:32]
         shared = private.exchange(x25519.X25519PublicKey.from_public_bytes(theirs))
-        secret = hmac.digest(derive(hmac.digest(bytes(32), bytes(32), "sha256"), b"derived"), shared, "sha256")
-        self.out, self.back = (Direction(derive(secret, side + b" hs traffic", said)) for side in (b"c", b"s"))
+        secret = hmac.digest(
+            derive(hmac.digest(bytes(32), bytes(32), "sha256"), b"derived"), shared, "sha256"
+        )
+        self.out, self.back = (
+            Direction(derive(secret, side + b" hs traffic", said)) for side in (b"c", b"s")
+        )
         while said[-36:-32] != bytes([FINISHED, 0, 0, 32]):
             said += self.receive()
-        mac = hmac.digest(expand(self.out.secret, b"finished"), hashlib.sha256(said).digest(), "sha256")
+        mac = hmac.digest(
+            expand(self.out.secret, b"finished"), hashlib.sha256(said).digest(), "sha256"
+        )
         self.sendall(bytes([FINISHED]) + sized(3, mac), HANDSHAKE)
         secret = hmac.digest(derive(secret, b"derived"), bytes(32), "sha256")
-        self.out, self.back = (Direction(derive(secret, side + b" ap traffic", said)) for side in (b"c", b"s"))
-        self.binding = derive(derive(derive(secret, b"exp master", said), b"EXPORTER-Channel-Binding"), b"exporter")
+        self.out, self.back = (
+            Direction(derive(secret, side + b" ap traffic", said)) for side in (b"c", b"s")
+        )
+        self.binding = derive(
+            derive(derive(secret, b"exp master", said), b"EXPORTER-Channel-Binding"), b"exporter"
+        )
 
     def exactly(self, size):
         data = b""
@@ -87,7 +109,7 @@ class Client:
 
     def sendall(self, data, kind=DATA):
         for at in range(0, len(data), 1 << 14):
-            plain = data[at:at + (1 << 14)] + bytes([kind])
+            plain = data[at : at + (1 << 14)] + bytes([kind])
             head = b"\x17\3\3" + (len(plain) + 16).to_bytes(2, "big")
             self.socket.sendall(head + self.out.cipher.encrypt(self.out.nonce(), plain, head))
 

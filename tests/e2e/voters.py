@@ -1,4 +1,5 @@
-"""Three voters of the metadata plane while programs work: leaders die, servers restart one after another, a disk is lost."""
+"""Three voters of the metadata plane while programs work: leaders die, servers restart one after
+another, a disk is lost."""
 
 import contextlib
 import hashlib
@@ -20,7 +21,8 @@ ROUNDS = int(os.environ.get("EBB_SOAK", "1"))
 
 
 class Load(threading.Thread):
-    """Works on files like usual programs. Counts every call, and knows the checksum of every file whose fsync or rename has returned."""
+    """Works on files like usual programs. Counts every call, and knows the checksum of every file
+    whose fsync or rename has returned."""
 
     def __init__(self, root, seed):
         super().__init__(daemon=True)
@@ -63,7 +65,10 @@ class Load(threading.Thread):
         if self.made % 3 == 0:
             self.verify(self.rng.choice(sorted(self.files)))
         if self.made % 10 == 0:
-            check(set(self.call(os.listdir, self.root)) == set(self.files), "the tree has the names that were made")
+            check(
+                set(self.call(os.listdir, self.root)) == set(self.files),
+                "the tree has the names that were made",
+            )
         if self.made % 7 == 0:
             gone = self.rng.choice(sorted(self.files))
             self.call(os.unlink, self.root / gone)
@@ -90,8 +95,14 @@ class Loads:
     def gets_on(self, seconds=60):
         """Waits until each load has made more calls, or has failed."""
         before = [load.made for load in self.all]
-        wait_for("all loads to go on", lambda: any(load.error for load in self.all)
-                 or all(load.made >= b + 2 for load, b in zip(self.all, before)), seconds)
+        wait_for(
+            "all loads to go on",
+            lambda: (
+                any(load.error for load in self.all)
+                or all(load.made >= b + 2 for load, b in zip(self.all, before))
+            ),
+            seconds,
+        )
         for load in self.all:
             if load.error:
                 raise Failure(f"a call failed: {load.error!r}")
@@ -108,7 +119,10 @@ class Loads:
 
     def verify(self):
         for load in self.all:
-            check(set(os.listdir(load.root)) == set(load.files), "the tree has the names that were made")
+            check(
+                set(os.listdir(load.root)) == set(load.files),
+                "the tree has the names that were made",
+            )
             for name in load.files:
                 load.verify(name)
 
@@ -130,10 +144,18 @@ def leader(c):
 
 def complete(c, n=3):
     """Whether all voters vote, are in contact, and have the leader's log."""
+
     def look():
         all_ = voters(c)
-        return len(all_) == n and all(v["role"] != "learner" and v["heard_ms"] is not None and v["heard_ms"] < 1000
-                                      and v["lag"] is not None and v["lag"] < 50 for v in all_)
+        return len(all_) == n and all(
+            v["role"] != "learner"
+            and v["heard_ms"] is not None
+            and v["heard_ms"] < 1000
+            and v["lag"] is not None
+            and v["lag"] < 50
+            for v in all_
+        )
+
     wait_for("all voters to be there", look, 60)
 
 
@@ -150,7 +172,8 @@ def at_rest(c, m, loads):
 
 
 def test_kill9_and_pauses_of_the_leader_fail_no_call():
-    """Leaders die or are paused, one after another. Calls wait for the next leader, none fails, and no acknowledged data is lost."""
+    """Leaders die or are paused, one after another. Calls wait for the next leader, none fails, and
+    no acknowledged data is lost."""
     with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
         m = c.mount()
         loads = Loads(m)
@@ -195,7 +218,8 @@ def test_a_rolling_restart_of_three_voters_fails_no_call():
 
 
 def test_a_voter_whose_disk_is_gone_is_replaced():
-    """A voter with an emptied directory is refused. Another one takes its place, and then the loss of one more does no harm."""
+    """A voter with an emptied directory is refused. Another one takes its place, and then the loss
+    of one more does no harm."""
     with cluster(meta=3, flush_after_ms=600000) as c:
         loads = Loads(c.mount())
         loads.gets_on()
@@ -205,12 +229,21 @@ def test_a_voter_whose_disk_is_gone_is_replaced():
         shutil.rmtree(c.dir / name, ignore_errors=True)
         c.kill9(name)
         wait_for("the voter to be refused", lambda: (c.dir / "run" / f"{name}.failed").exists(), 30)
-        check(f"ebb meta replace {lost['id']}" in (c.dir / "run" / f"{name}.failed").read_text(), "the log says what to do")
+        check(
+            f"ebb meta replace {lost['id']}" in (c.dir / "run" / f"{name}.failed").read_text(),
+            "the log says what to do",
+        )
         loads.gets_on()
         c.ebb("meta", "replace", lost["id"])
-        check([v["id"] for v in voters(c)] == [i for i in (1, 2, 3) if i != lost["id"]] + [4], "the fourth voter has its place")
+        check(
+            [v["id"] for v in voters(c)] == [i for i in (1, 2, 3) if i != lost["id"]] + [4],
+            "the fourth voter has its place",
+        )
         complete(c)
-        check(not c.pid(name) or wait_for("it to be stopped", lambda: not c.pid(name), 10), "no process of it is left")
+        check(
+            not c.pid(name) or wait_for("it to be stopped", lambda: not c.pid(name), 10),
+            "no process of it is left",
+        )
         wait_for("its directory to be deleted", lambda: not (c.dir / name).exists(), 10)
         # When the leader goes, only the new voter makes the majority.
         loads.gets_on()
@@ -227,7 +260,8 @@ def test_a_voter_whose_disk_is_gone_is_replaced():
 
 
 def test_one_voter_becomes_three_and_five_and_one():
-    """Voters join and leave while programs work. A mount that was told only the first address follows."""
+    """Voters join and leave while programs work. A mount that was told only the first address
+    follows."""
     with cluster(flush_after_ms=1000, flush_after_max_ms=0) as c:
         loads = Loads(c.mount(), threads=2)
         loads.gets_on()
@@ -252,15 +286,22 @@ def voter_elsewhere(c, net, number):
     name = f"v{number}"
     address, ready = f"{net.address(name)}:7700", c.dir / "run" / f"{name}.ready"
     text = (c.dir / "run" / "meta.toml").read_text()
-    for key, value in [("dir", f'"{c.dir.parent / name}"'), ("listen", f'"{address}"'), ("node_id", number), ("join", "true"),
-                       ("ready_file", f'"{ready}"')]:
+    for key, value in [
+        ("dir", f'"{c.dir.parent / name}"'),
+        ("listen", f'"{address}"'),
+        ("node_id", number),
+        ("join", "true"),
+        ("ready_file", f'"{ready}"'),
+    ]:
         text, found = re.subn(rf"^{key} = .*$", f"{key} = {value}", text, count=1, flags=re.M)
         check(found, f"{key} in the configuration")
     config = c.dir / "run" / f"{name}.toml"
     config.write_text(text)
     with open(c.dir / "log" / f"{name}.log", "a") as log:
         command = [*net.inside(name), harness.EBB, "serve", "meta", "--config", str(config)]
-        server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=c.env())
+        server = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=c.env()
+        )
     try:
         wait_for(f"{name} to be ready", ready.exists, 30)
         c.ebb("meta", "add", "--id", number, "--address", address)
@@ -275,7 +316,8 @@ def voter_elsewhere(c, net, number):
 
 @in_namespaces
 def test_a_leader_that_its_voters_do_not_hear_serves_no_client():
-    """The leader is cut off from the other voters, while clients and nodes reach all. Then only the leader's own messages are lost."""
+    """The leader is cut off from the other voters, while clients and nodes reach all. Then only the
+    leader's own messages are lost."""
     with machines("v2", "v3") as (c, net), voter_elsewhere(c, net, 2), voter_elsewhere(c, net, 3):
         loads = Loads(c.mount())
         loads.gets_on()

@@ -1,11 +1,11 @@
-"""Extended attributes through mounts, and wherever a file goes: S3, zero nodes, a dump, a new cluster (docs/SEMANTICS.md)."""
+"""Extended attributes through mounts, and wherever a file goes: S3, zero nodes, a dump, a new
+cluster (docs/SEMANTICS.md)."""
 
 import errno
 import json
 import os
 import shutil
 import subprocess
-import time
 
 from harness import check, cluster, same, wait_for
 
@@ -62,27 +62,62 @@ def test_calls_answer_as_linux_says():
         check(os.listxattr(f) == [], "none")
         check(number(os.getxattr, f, "user.a") == errno.ENODATA, "ENODATA of get")
         check(number(os.removexattr, f, "user.a") == errno.ENODATA, "ENODATA of remove")
-        check(number(os.setxattr, f, "user.a", b"1", os.XATTR_REPLACE) == errno.ENODATA, "XATTR_REPLACE without an attribute")
+        check(
+            number(os.setxattr, f, "user.a", b"1", os.XATTR_REPLACE) == errno.ENODATA,
+            "XATTR_REPLACE without an attribute",
+        )
         os.setxattr(f, "user.a", BINARY, os.XATTR_CREATE)
-        check(number(os.setxattr, f, "user.a", b"1", os.XATTR_CREATE) == errno.EEXIST, "XATTR_CREATE with an existing attribute")
+        check(
+            number(os.setxattr, f, "user.a", b"1", os.XATTR_CREATE) == errno.EEXIST,
+            "XATTR_CREATE with an existing attribute",
+        )
         check(os.getxattr(f, "user.a") == BINARY, "every byte is kept")
         os.setxattr(f, "user.a", b"", os.XATTR_REPLACE)
         check(all_of(f) == {"user.a": b""}, "an empty value")
-        check(os.stat(f).st_ctime_ns > before.st_ctime_ns and os.stat(f).st_mtime_ns == before.st_mtime_ns, "the ctime has changed")
-        check(number(os.setxattr, f, "user." + "n" * 251, b"") == errno.ERANGE, "a name of 256 bytes")
-        check(number(os.setxattr, f, "user.a", b"1" * 65537) == errno.E2BIG, "a value of more than 64 KiB")
-        check(number(os.setxattr, f, "user.a", os.urandom(4096)) == errno.ENOSPC, "more than an object's metadata has room for")
-        check(number(os.setxattr, f, "nonsense", b"") == errno.EOPNOTSUPP, "a name without a name space")
-        check(number(os.setxattr, f, "system.posix_acl_access", b"\2\0\0\0") in (errno.EOPNOTSUPP, errno.EINVAL), "no ACLs")
-        check(number(os.getxattr, f, "system.posix_acl_access") in (errno.EOPNOTSUPP, errno.ENODATA), "a path without attributes")
+        check(
+            os.stat(f).st_ctime_ns > before.st_ctime_ns
+            and os.stat(f).st_mtime_ns == before.st_mtime_ns,
+            "the ctime has changed",
+        )
+        check(
+            number(os.setxattr, f, "user." + "n" * 251, b"") == errno.ERANGE, "a name of 256 bytes"
+        )
+        check(
+            number(os.setxattr, f, "user.a", b"1" * 65537) == errno.E2BIG,
+            "a value of more than 64 KiB",
+        )
+        check(
+            number(os.setxattr, f, "user.a", os.urandom(4096)) == errno.ENOSPC,
+            "more than an object's metadata has room for",
+        )
+        check(
+            number(os.setxattr, f, "nonsense", b"") == errno.EOPNOTSUPP,
+            "a name without a name space",
+        )
+        check(
+            number(os.setxattr, f, "system.posix_acl_access", b"\2\0\0\0")
+            in (errno.EOPNOTSUPP, errno.EINVAL),
+            "no ACLs",
+        )
+        check(
+            number(os.getxattr, f, "system.posix_acl_access") in (errno.EOPNOTSUPP, errno.ENODATA),
+            "a path without attributes",
+        )
         check(all_of(f) == {"user.a": b""}, "a refused call changes nothing")
         room = ROOM - len("user.a=,user.b=")
         os.setxattr(f, "user.b", b"b" * room)
-        check(number(os.setxattr, f, "user.b", b"b" * (room + 1)) == errno.ENOSPC, "all available bytes can be used")
+        check(
+            number(os.setxattr, f, "user.b", b"b" * (room + 1)) == errno.ENOSPC,
+            "all available bytes can be used",
+        )
         # A request for the size, and a buffer that is too short.
-        probe = "import ctypes, sys; b = ctypes.create_string_buffer(9); g = ctypes.CDLL(None, use_errno=True).getxattr\n" \
-                "p = sys.argv[1].encode(); sizes = [g(p, b'user.b', None, 0), g(p, b'user.b', b, 9), ctypes.get_errno()]; print(*sizes)"
-        said = subprocess.run(["python3", "-c", probe, f], text=True, stdout=subprocess.PIPE, check=True).stdout.split()
+        probe = (
+            "import ctypes, sys; b = ctypes.create_string_buffer(9); g = ctypes.CDLL(None, use_errno=True).getxattr\n"
+            "p = sys.argv[1].encode(); sizes = [g(p, b'user.b', None, 0), g(p, b'user.b', b, 9), ctypes.get_errno()]; print(*sizes)"
+        )
+        said = subprocess.run(
+            ["python3", "-c", probe, f], text=True, stdout=subprocess.PIPE, check=True
+        ).stdout.split()
         check(said == [str(room), "-1", str(errno.ERANGE)], f"sizes: {said}")
         os.removexattr(f, "user.b")
         # While the file is open and written, and after it was unlinked.
@@ -92,18 +127,24 @@ def test_calls_answer_as_linux_says():
             f.unlink()
             check(os.getxattr(open_file.fileno(), "user.a") == b"fd", "an unlinked file keeps them")
         os.symlink("f", m / "l")
-        check(number(os.setxattr, m / "l", "user.a", b"", follow_symlinks=False) == errno.EPERM, "symbolic links have no user attributes")
+        check(
+            number(os.setxattr, m / "l", "user.a", b"", follow_symlinks=False) == errno.EPERM,
+            "symbolic links have no user attributes",
+        )
         # Users other than root: the file's mode decides, and lists don't show trusted attributes.
         f.write_bytes(b"mine")
         os.setxattr(f, "trusted.secret", b"1")
         os.setxattr(f, "user.shown", b"1")
         other = "import os, sys\nos.setuid(4711)\nnames = os.listxattr(sys.argv[1])\ntry: os.setxattr(sys.argv[1], 'user.x', b'')\nexcept PermissionError: names.append('EACCES')\nprint(*names)"
-        said = subprocess.run(["python3", "-c", other, f.name], cwd=m, text=True, stdout=subprocess.PIPE, check=True).stdout.split()
+        said = subprocess.run(
+            ["python3", "-c", other, f.name], cwd=m, text=True, stdout=subprocess.PIPE, check=True
+        ).stdout.split()
         check(said == ["user.shown", "EACCES"], f"another user: {said}")
 
 
 def test_they_go_wherever_a_file_goes():
-    """The attributes survive S3, zero nodes, a restart, a dump, and a new cluster that has only the bucket."""
+    """The attributes survive S3, zero nodes, a restart, a dump, and a new cluster that has only the
+    bucket."""
     with cluster() as c:
         m = c.mount()
         fill(m)
@@ -111,7 +152,10 @@ def test_they_go_wherever_a_file_goes():
         os.rename(m / "none", m / "named")
         os.setxattr(m / "named", "user.late", b"after the rename")
         want = tree(m)
-        check(len([1 for _, xattrs in want.values() if xattrs]) == 5, f"five paths have attributes: {want}")
+        check(
+            len([1 for _, xattrs in want.values() if xattrs]) == 5,
+            f"five paths have attributes: {want}",
+        )
         other = c.mount("other")
         same(want, tree(other), "another mount sees them")
         c.ebb("flush", "/", "--wait")
@@ -178,11 +222,17 @@ def test_copies_keep_them():
             tools.append("rsync -X")
         for n in range(20):
             os.setxattr(m / "a" / "none", "user.n", b"%d" % n)
-            check(os.getxattr(other / "a" / "none", "user.n") == b"%d" % n, "the other mount sees it at once")
+            check(
+                os.getxattr(other / "a" / "none", "user.n") == b"%d" % n,
+                "the other mount sees it at once",
+            )
             os.removexattr(other / "a" / "none", "user.n")
             check(os.listxattr(other / "a" / "none") == [], "the mount sees its own change")
         (other / "new").write_bytes(b"")
         check(os.listxattr(m / "new") == [], "none")
         os.setxattr(other / "new", "user.n", b"")
-        check(os.listxattr(m / "new") == ["user.n"], "a mount that remembered that there are none sees the new one")
+        check(
+            os.listxattr(m / "new") == ["user.n"],
+            "a mount that remembered that there are none sees the new one",
+        )
         return ", ".join(tools)
