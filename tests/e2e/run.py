@@ -102,6 +102,8 @@ ALONE = ["benches", "histories"]
 # that take half a minute or more.
 LONG = ["shards", "histories", "benches", "suites", "gateway_tools", "packages"]
 LONG_TESTS = {
+    "page.test_a_user_sees_only_their_volumes_and_html_stays_text",
+    "page.test_top_shows_and_does_the_same_in_a_terminal",
     "alerts.test_alerts_fire_when_a_disk_is_slow",
     "alerts.test_alerts_fire_when_s3_refuses_or_bytes_are_damaged",
     "alerts.test_alerts_fire_when_servers_are_lost_or_a_clock_is_wrong",
