@@ -70,9 +70,9 @@ def test_wrong_mount_options_and_an_unreadable_key_are_explained():
         nobody = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
         c.dir.chmod(0o755)
         c.dir.joinpath("run").chmod(0o755)
-        refused(c.ebb("status", ok=False, inside=nobody), 3, "may not read", "--key-file")
+        refused(c.ebb("status", ok=False, inside=nobody), 3, "may not read", "EBB_TOKEN")
         c.dir.chmod(0o700)
-        refused(c.ebb("status", ok=False, inside=nobody), 3, "may not read", "--key-file")
+        refused(c.ebb("status", ok=False, inside=nobody), 3, "may not read", "EBB_TOKEN")
 
 
 def test_a_request_has_one_id_in_all_logs():
