@@ -98,10 +98,29 @@ ON_REAL_S3 = [
 ]
 # These measure, or use all processors, so they run alone.
 ALONE = ["benches", "histories"]
-# Not in the short form: modules that repeat other tests in another way or for longer, and tests
-# that take half a minute or more.
+# Not in the short form: modules that repeat other tests in another way or for longer, and most
+# tests that take more than 15 s.
 LONG = ["shards", "histories", "benches", "suites", "gateway_tools", "packages"]
 LONG_TESTS = {
+    "links.test_random_operations_match_a_local_disk",
+    "lent.test_an_unlinked_file_does_not_come_back_though_a_dead_mount_had_it_open",
+    "guest.test_a_late_copy_or_delete_is_waited_for_and_then_refused",
+    "sizing.test_the_controller_chooses_the_number_of_nodes_and_says_why",
+    "links.test_programs_that_link",
+    "leases.test_mounts_are_right_while_leaders_are_killed",
+    "full.test_more_is_written_than_a_node_holds_long_before_it_is_due",
+    "voters.test_a_voter_whose_disk_is_gone_is_replaced",
+    "voters.test_a_leader_that_its_voters_do_not_hear_serves_no_client",
+    "voters.test_one_voter_becomes_three_and_five_and_one",
+    "bad_input.test_wrong_s3_is_told_in_words",
+    "spills.test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key",
+    "outside.test_cached_files_need_no_s3_however_far_it_is",
+    "users.test_the_bill_has_the_cached_bytes_and_outlives_the_cluster",
+    "pools.test_copies_are_chosen_by_directory",
+    "foreign_s3.test_plain_path_against_moto",
+    "attacks.test_writes_that_never_end_stall_no_core",
+    "partitions.test_a_client_that_does_not_reach_a_node_waits_and_others_do_not",
+    "clocks.test_a_clock_that_jumps_stops_nothing",
     "page.test_a_user_sees_only_their_volumes_and_html_stays_text",
     "page.test_top_shows_and_does_the_same_in_a_terminal",
     "alerts.test_alerts_fire_when_a_disk_is_slow",
