@@ -73,13 +73,17 @@ impl ErrorKind {
 
 /// A failed S3 call.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("S3 {op} of '{key}': {kind:?}: {message}")]
+#[error("S3 {op} of {}: {kind:?}: {message}", name_of(.key))]
 pub struct S3Error {
     pub kind: ErrorKind,
     pub op: Operation,
     /// Relative to the bucket's prefix, as the caller gave it; empty for whole-bucket calls.
     pub key: String,
     pub message: String,
+}
+
+fn name_of(key: &str) -> String {
+    if key.is_empty() { "the bucket".into() } else { format!("'{key}'") }
 }
 
 impl S3Error {
