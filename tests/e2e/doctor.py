@@ -12,7 +12,11 @@ from pathlib import Path
 
 import front
 import harness
+from access import PREFIX, allow, smallest_policy
+from full import filled
 from harness import check, cluster, wait_for
+from shards import seats
+from users import team
 
 
 def findings(c, *args, **how):
@@ -37,35 +41,57 @@ def names(c, level, words, *args, **how):
         raise harness.Failure(f"no {level} with {words!r}: {seen}") from None
 
 
+def bundled(c, **how):
+    """The texts of a new bundle, by their names."""
+    bundle = c.dir.parent / "bundle.tar.gz"
+    bundle.unlink(missing_ok=True)
+    findings(c, "--bundle", bundle, **how)
+    with tarfile.open(bundle) as archive:
+        return {Path(m.name).name: archive.extractfile(m).read().decode() for m in archive}
+
+
+def check_hidden(secrets, texts):
+    for name, text in texts.items():
+        check(not [s for s in secrets if s in text], f"a secret is in {name}: {secrets}")
+
+
 def test_a_sound_cluster_has_no_error_and_its_bundle_no_secret():
     with cluster(start=False, nodes=1) as c:
         check(not any(f["level"] == "error" for f in findings(c)), "before there is a cluster")
         check(not c.dir.exists(), "the doctor makes no directory")
+        names(c, "error", "Not a directory", "--dir", __file__)
         c.up()
         c.ebb("user", "add", "ada")
         token = c.ebb("token", "create", "--user", "ada").stdout.strip()
         keys = [json.loads(c.ebb("env", "--json", *of).stdout) for of in ([], ["--bucket"])]
         secrets = [token, (c.dir / "key").read_text().strip()]
-        secrets += [key["AWS_SECRET_ACCESS_KEY"] for key in keys[1:]]
+        secrets += [key["AWS_SECRET_ACCESS_KEY"] for key in keys]
+        secrets += [c.ebb("page").stdout.strip().partition("#token=")[2], "of/a+profile"]
+        profiles = c.dir.parent / "credentials"
+        profiles.write_text(f"[other]\naws_secret_access_key = {secrets[-1]}\n")
+        c.extra_env["AWS_SHARED_CREDENTIALS_FILE"] = str(profiles)
         (c.dir / "log/other.log").write_text(f"a line with {' and '.join(secrets)}\n")
-        secrets.append(keys[0]["AWS_SECRET_ACCESS_KEY"])
-        bundle = c.dir.parent / "bundle.tar.gz"
-        found = findings(c, "--bundle", bundle)
+        found = findings(c)
         check(not any(f["level"] == "error" for f in found), str(found))
         wanted = {"kernel", "io_uring", "fuse", "limits", "disk", "clocks", "ports", "credentials"}
         check({f["check"] for f in found} >= wanted | {"bucket"}, str(found))
-        with tarfile.open(bundle) as archive:
-            texts = {Path(m.name).name: archive.extractfile(m).read().decode() for m in archive}
+        texts = bundled(c, inside=["env", "TOKENIZERS_PARALLELISM=false"])
+        check(json.loads(texts["status.json"])["s3_failing"] is False, "a plain word is removed")
         check({"doctor.txt", "status.json", "cluster.toml", "meta.log"} <= set(texts), str(texts))
         check("a line with" in texts["other.log"], "logs are in it")
-        for name, text in texts.items():
-            check(not any(secret in text for secret in secrets), f"a secret is in {name}")
-        check(c.ebb("doctor", "--bundle", bundle, ok=False).returncode == 1, "it replaces no file")
-        check(not c.bucket_sizes().keys() & {".ebb/probe"}, "the probe leaves nothing")
+        check_hidden(secrets, texts)
+        names(c, "error", "File exists", "--bundle", c.dir.parent / "bundle.tar.gz")
+        check("probe/" not in c.s5cmd("ls", "s3://ebb/*").stdout, "the probe leaves objects")
         port = json.loads((c.dir / "run/endpoints.json").read_text())["meta"][0].split(":")[1]
         c.down("--keep")
         with socket.create_server(("127.0.0.1", int(port))):
             names(c, "error", f"{port} is taken")
+        names(c, "warning", "may have files that S3 lacks")
+        # The error of the parser quotes the line.
+        settings, secret = (c.dir / "cluster.toml").read_text(), keys[1]["AWS_SECRET_ACCESS_KEY"]
+        (c.dir / "cluster.toml").write_text(settings.replace(f'{secret}"', secret))
+        check_hidden(secrets, bundled(c))
+        (c.dir / "cluster.toml").write_text(settings)
         c.up()
 
 
@@ -83,7 +109,64 @@ def test_a_refusing_bucket_a_wrong_clock_and_a_dead_node_are_named():
         c.ebb("cp", __file__, "ebb:/dirty")
         with harness.standing_still(c.pid("controller")):
             os.kill(c.pid("node-1"), signal.SIGKILL)
-            names(c, "error", "data node 1")
+            names(c, "error", "Node 1 is away")
+
+
+def test_a_file_that_s3_refuses_and_a_lost_bucket_are_errors_until_they_end():
+    with cluster(s3="any", nodes=1, flush_after_ms=100) as c:
+        c.s3.front.rule = lambda r: front.refuse(403, "AccessDenied") if r.key == "clock" else None
+        c.ebb("cp", __file__, "ebb:/clock")
+        names(c, "warning", "/clock is overdue")
+        names(c, "error", "don't reach S3")
+        found = findings(c)
+        check(all(f["level"] == "ok" for f in found if f["check"] == "clocks"), str(found))
+        c.s3.front.rule = None
+        c.ebb("flush", "--wait")
+        wait_for("no finding of the past", lambda: "AccessDenied" not in str(findings(c)))
+        theirs = json.loads(c.s3.get(".ebb/owner")) | {"cluster": "7" * 32, "writer": "7"}
+        c.s3.put(".ebb/owner", json.dumps(theirs).encode())
+        names(c, "error", "Another cluster has taken the bucket")
+        top = c.ebb("top").stdout
+        check("Another cluster has taken the bucket" in top, top)
+
+
+def test_a_narrow_key_another_shell_and_a_user_get_no_false_error():
+    def check_sound(found):
+        check(not any(f["level"] == "error" for f in found), str(found))
+        return str(found)
+
+    with cluster(start=False, s3="minio", nodes=1, bucket=f"s3://ebb/{PREFIX}") as c:
+        c.extra_env |= c.s3.key_with(smallest_policy())
+        c.up()
+        check("credentials lack" not in check_sound(findings(c)), "the policy is enough")
+        check_sound(findings(c, inside=["env", "AWS_SECRET_ACCESS_KEY=of-another-job"]))
+        other = [f"{name}={v}" for name, v in c.s3.key_with(allow("s3:GetObject")).items()]
+        names(c, "error", "s3:ListBucket", inside=["env", *other])
+        for server in ("meta", "node-1", "gateway"):
+            check_sound(findings(c, "--config", c.dir / f"run/{server}.toml"))
+        # The server runs, but its next start would fail.
+        typo, text = c.dir.parent / "meta.toml", (c.dir / "run/meta.toml").read_text()
+        typo.write_text(f"{text}\n[bucket.credentials]\naccess_key = 'a'\nsecret_key = 'typo'\n")
+        names(c, "error", "can't be listed: S3 list of the bucket", "--config", typo)
+        names(c, "error", "not the file of a server", "--config", c.dir.parent / "tuning.toml")
+        ada, _ = team(c)
+        found = findings(ada)
+        check(all(f["level"] == "ok" for f in found if f["check"] == "cluster"), str(found))
+        check("1 port of data nodes" in check_sound(found), str(found))
+        m = ada.mount()
+        os.kill(json.loads(c.ebb("stats", m, "--json").stdout)["pid"], signal.SIGKILL)
+        names(ada, "warning", f"{m} has died")
+        c.ebb("user", "revoke", "ada")
+        names(ada, "error", "revoked")
+
+
+def test_the_data_is_not_called_safe_while_a_metadata_shard_is_silent():
+    with cluster(nodes=1, meta=2, meta_shards=2, meta_voters=1) as c:
+        wait_for("a server for each shard", lambda: seats(c)[0] == {0: {1}, 1: {2}})
+        with harness.standing_still(c.pid("controller")):
+            c.kill9("meta-2")
+            names(c, "error", "It is not known whether S3 has their files")
+            wait_for("`ebb top`", lambda: "It is not known" in c.ebb("top", ok=False).stdout)
 
 
 @contextlib.contextmanager
@@ -116,3 +199,12 @@ def test_a_full_disk_and_a_disk_that_stands_still_are_named():
         with open(disk / "full", "wb") as full:
             os.posix_fallocate(full.fileno(), 0, room.f_bavail * room.f_frsize - (4 << 20))
         names(c, "error", "the disk is full", *there)
+        # The disk of the cluster's directory has room, and that of its metadata hasn't.
+        (disk / "full").unlink()
+        c.dir.mkdir()
+        (c.dir / "meta").symlink_to(disk)
+        c.up(nodes=1)
+        with filled(disk, 100 << 20):
+            names(c, "error", f"the disk is full. {c.dir}/meta")
+            names(c, "error", "new files and directories are refused")
+        c.down("--keep")

@@ -244,6 +244,8 @@ def test_requests_without_a_valid_token_or_from_other_sites_are_refused():
             "warm?path=%00",
         ):
             check(ask(link, f"/api/{request}", "POST")[0] == 400, request)
+        said = ask(link, "/api/scale?nodes=1000000", "POST")
+        check(said[0] == 400 and "room for" in said[1]["error"], f"more nodes than fit: {said}")
         for request in ("top?after_ms=x", "files?ids=x", "files?ids=" + ",".join("1" * 51)):
             check(ask(link, f"/api/{request}")[0] == 400, request)
         check(ask(link, "/api/files?ids=0,18446744073709551615")[1] == [None] * 2, "no such files")

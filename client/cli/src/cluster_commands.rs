@@ -59,17 +59,27 @@ pub(crate) async fn status(cli: &Cli) -> Result<(), CliError> {
         None => e,
     })?;
     said.status.warnings.extend(dead);
-    let local = find::layout(cli).ok().filter(|_| cli.cluster.is_none());
-    said.metrics = local.and_then(|layout| crate::watched::url(&layout.load().ok()?));
+    said.metrics = local_layout(cli).and_then(|layout| crate::watched::url(&layout.load().ok()?));
     if cli.json {
         return output::json(&said);
     }
     print_status(&said.status, &said.voters, said.metadata_shards.as_ref(), said.metrics)
 }
 
+/// The cluster's directory, unless the command names a cluster by its address.
+pub(crate) fn local_layout(cli: &Cli) -> Option<Layout> {
+    find::layout(cli).ok().filter(|_| cli.cluster.is_none())
+}
+
+/// Refuses more nodes than this machine has room for, if they would run here.
+pub(crate) fn check_room(local: Option<&Layout>, nodes: u32) -> Result<(), CliError> {
+    let local = local.and_then(|layout| Some((layout, layout.load().ok()?)));
+    local.map_or(Ok(()), |(layout, config)| crate::up::check_room(layout, &config, nodes))
+}
+
 /// A warning if the controller of this machine's cluster doesn't run.
 pub(crate) fn dead_controller(cli: &Cli) -> Option<String> {
-    dead_controller_of(&find::layout(cli).ok().filter(|_| cli.cluster.is_none())?)
+    dead_controller_of(&local_layout(cli)?)
 }
 
 pub(crate) fn dead_controller_of(layout: &Layout) -> Option<String> {
@@ -250,11 +260,7 @@ pub(crate) fn call_to_scale(status: &ClusterStatus, nodes: u32) -> AdminCall {
 /// `ebb scale`
 pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    let check_room = |nodes| {
-        let layout = find::layout(cli).ok().filter(|_| cli.cluster.is_none());
-        let local = layout.and_then(|layout| Some((layout.load().ok()?, layout)));
-        local.map_or(Ok(()), |(config, layout)| crate::up::check_room(&layout, &config, nodes))
-    };
+    let local = local_layout(cli);
     let nodes = match args.nodes {
         Nodes::Number(_) if args.min > 0 || args.max > 0 || args.dry_run => {
             return Err(CliError::usage("--min, --max and --dry-run are for `ebb scale auto`"));
@@ -264,7 +270,7 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
             return Err(CliError::usage("--wait is for a number of nodes: auto never ends"));
         }
         Nodes::Auto => {
-            check_room(args.min)?;
+            check_room(local.as_ref(), args.min)?;
             let sizing = Sizing { min: args.min, max: args.max, dry_run: args.dry_run };
             admin_within(&meta, AdminCall::Size(sizing), PATIENCE).await?;
             return match cli.json {
@@ -273,7 +279,7 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
             };
         }
     };
-    check_room(nodes)?;
+    check_room(local.as_ref(), nodes)?;
     let before = status_within(&meta, PATIENCE).await?;
     let sizing = before.sizing.as_ref().map(|(sizing, _)| *sizing);
     let call = call_to_scale(&before, nodes);

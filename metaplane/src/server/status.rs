@@ -100,7 +100,9 @@ impl Service {
             .await
             .map_err(fs_error)??;
         let mut warnings = Vec::new();
-        let others = self.add_others(&mut counts).await.unwrap_or_else(|e| {
+        let others = self.add_others(&mut counts).await;
+        let are_shards_silent = others.is_err();
+        let others = others.unwrap_or_else(|e| {
             warnings.push(format!(
                 "some metadata shards don't answer; their files are not counted: {e}"
             ));
@@ -199,6 +201,8 @@ impl Service {
         counters.push(("moves_pending".into(), counts.moves));
         counters.push(("dirty_bytes".into(), self.nodes.liveness.dirty_bytes()));
         counters.push(("meta_disk_full".into(), self.room.is_short().into()));
+        counters.push(("bucket_lost".into(), self.objects.ownership.is_lost().into()));
+        counters.push(("shards_silent".into(), are_shards_silent.into()));
         let wake_wanted = self.nodes.is_wake_wanted(&map) || is_wanted_elsewhere;
         let bucket = &self.config.bucket;
         let groups = GroupStates::of(&map, replicas);

@@ -5,12 +5,12 @@
 
 use super::Subject;
 use crate::args::Cli;
-use ebb_cli::exit::CliError;
 use ebb_cli::find;
 use ebb_metaplane_protocol::ClusterStatus;
 use std::io::{Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Bytes from the end of each log.
 const LOG_BYTES_MAX: u64 = 2 << 20;
@@ -18,9 +18,16 @@ const LOG_BYTES_MAX: u64 = 2 << 20;
 const LOGS_MAX: usize = 64;
 const REMOVED: &str = "[removed]";
 /// Parts of the names of settings and variables with secrets.
-const SECRET_NAMES: [&str; 4] = ["secret", "token", "password", "access_key"];
-/// What follows these, up to the end of the word, is a secret: tokens, and the parts of signatures.
-const BEFORE_SECRETS: [&str; 6] = ["ebb1.", "EBB1", "eyJ", "Signature=", "Credential=", "Token="];
+const SECRET_NAMES: [&str; 6] =
+    ["secret", "token", "password", "access_key", "credential", "signature"];
+/// What follows these, up to the end of the word, is a secret: tokens, and access keys.
+const BEFORE_SECRETS: [&str; 5] = ["ebb1.", "EBB1", "eyJ", "AKIA", "ASIA"];
+/// So many hexadecimal digits may be a key: of a cluster, a gateway, or the embedded S3 server.
+const KEY_DIGITS: usize = 40;
+/// A shorter value of a variable is no secret, whatever its name: TOKENIZERS_PARALLELISM=false.
+const SECRET_BYTES_MIN: usize = 8;
+/// The servers' variables in docs/OPERATIONS.md.
+const UNITS_ENVIRONMENT: &str = "/etc/ebb/environment";
 
 fn is_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
@@ -40,9 +47,59 @@ fn take_secrets(table: &mut toml::Table, secrets: &mut Vec<String>) {
     }
 }
 
+/// Where a text has the values of secret names: `name = "value"`, `name=value` or `a_name: value`.
+fn named_secrets(text: &str) -> Vec<Range<usize>> {
+    const QUOTES: [char; 3] = ['"', '\'', '\\'];
+    let (mut found, mut done) = (Vec::new(), 0);
+    for (at, sign) in text.match_indices(['=', ':']) {
+        let Some(before) = text.get(done..at) else { continue };
+        let before = before.trim_end_matches(' ').trim_end_matches(QUOTES);
+        let is_of_name = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
+        let name = &before[before.trim_end_matches(is_of_name).len()..];
+        let rest = text[at + 1..].trim_start_matches(' ');
+        let is_named = is_secret(name) && (sign == "=" || name.contains(['_', '-']));
+        if is_named && !rest.starts_with(['{', '[']) {
+            let value = rest.trim_start_matches(QUOTES);
+            let is_quoted = value.len() < rest.len();
+            let ends = if is_quoted { "\n\"'\\" } else { "\n\"'\\ \t&,}" };
+            let start = text.len() - value.len();
+            done = start + value.find(|c| ends.contains(c)).unwrap_or(value.len());
+            found.push(start..done);
+        }
+    }
+    found
+}
+
+/// The secrets in this shell's variables, and in the files that servers get theirs from.
+fn known_secrets(subject: &Subject) -> Vec<String> {
+    let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
+    let mut secrets = Vec::from_iter(variables.map(|(_, v)| v.to_string_lossy().into_owned()));
+    let named = ["AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"].map(std::env::var_os);
+    let home = std::env::home_dir().unwrap_or_default();
+    let usual = [home.join(".aws/credentials"), home.join(".aws/config"), UNITS_ENVIRONMENT.into()];
+    let files = named.into_iter().flatten().map(PathBuf::from).chain(usual);
+    for file in files.chain(subject.settings.iter().cloned()) {
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        secrets.extend(named_secrets(&text).into_iter().map(|at| text[at].to_owned()));
+    }
+    secrets.retain(|secret| secret.len() >= SECRET_BYTES_MIN);
+    secrets
+}
+
 fn without_secrets(text: &str, secrets: &[String]) -> String {
     let known = secrets.iter().filter(|secret| secret.len() >= 4);
     let text = known.fold(text.to_owned(), |text, secret| text.replace(secret, REMOVED));
+    let (mut rest, mut kept) = (0, String::with_capacity(text.len()));
+    for value in named_secrets(&text) {
+        kept.extend([&text[rest..value.start], REMOVED]);
+        rest = value.end;
+    }
+    kept += &text[rest..];
+    let mut text = String::with_capacity(kept.len());
+    for part in kept.split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
+        let end = part.trim_start_matches(|c: char| c.is_ascii_hexdigit());
+        text.extend(if part.len() - end.len() < KEY_DIGITS { [part, ""] } else { [REMOVED, end] });
+    }
     let ends_word = |c: char| c.is_whitespace() || "\"'&,".contains(c);
     let mut clean = String::with_capacity(text.len());
     for part in text.split_inclusive(ends_word) {
@@ -81,24 +138,22 @@ pub(super) fn write(
     subject: &Subject,
     findings: &str,
     status: Option<&ClusterStatus>,
-) -> Result<(), CliError> {
-    let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
-    let mut secrets = Vec::from_iter(variables.map(|(_, v)| v.to_string_lossy().into_owned()));
-    let keys = subject.key_files.iter().filter_map(|file| std::fs::read_to_string(file).ok());
-    secrets.extend(keys.map(|key| key.trim().to_owned()));
+) -> std::io::Result<()> {
+    let mut secrets = known_secrets(subject);
     let version = ebb_cli::target::version();
     let mut texts = vec![("doctor.txt".to_owned(), format!("ebb {version}\n\n{findings}\n"))];
     let status = status.and_then(|status| serde_json::to_string_pretty(status).ok());
     texts.extend(status.map(|text| ("status.json".into(), text)));
     let name_of = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     for path in &subject.settings {
-        // A file that can't be parsed stays out: its secrets can't be found.
+        // A file that can't be parsed stays out: not all of its secrets can be found.
         let table = std::fs::read_to_string(path).ok().and_then(|text| text.parse().ok());
         let Some(mut table): Option<toml::Table> = table else { continue };
         take_secrets(&mut table, &mut secrets);
         texts.push((name_of(path), table.to_string()));
     }
-    let logs = std::fs::read_dir(find::layout(cli)?.dir().join("log")).into_iter().flatten();
+    let logs = find::layout(cli).ok().and_then(|it| std::fs::read_dir(it.dir().join("log")).ok());
+    let logs = logs.into_iter().flatten();
     let logs = logs.flatten().map(|entry| entry.path());
     let mut logs = Vec::from_iter(logs.filter(|path| path.extension().is_some_and(|e| e == "log")));
     logs.sort_by_cached_key(|log| log.metadata().map_or(0, |m| -m.mtime()));
@@ -113,8 +168,8 @@ pub(super) fn write(
             said.map(|s| ("journal.log".into(), String::from_utf8_lossy(&s.stdout).into())),
         );
     }
+    let out = std::fs::File::create_new(file)?;
     let pack = || {
-        let out = std::fs::File::create_new(file)?;
         let mut archive = tar::Builder::new(flate2::write::GzEncoder::new(out, Default::default()));
         for (name, text) in &texts {
             let (text, mut header) = (without_secrets(text, &secrets), tar::Header::new_gnu());
@@ -125,8 +180,7 @@ pub(super) fn write(
         }
         archive.into_inner()?.finish()?.sync_all()
     };
-    pack()
-        .map_err(|e| CliError::new(format!("{}: {e}; give --bundle another file", file.display())))
+    pack().inspect_err(|_| drop(std::fs::remove_file(file)))
 }
 
 #[cfg(test)]
@@ -146,5 +200,23 @@ mod tests {
             ["key_file = \"k\"", "@s3/b", "&a=b"].iter().all(|kept| clean.contains(kept)),
             "{clean}"
         );
+    }
+
+    #[test]
+    fn a_secret_that_this_machine_does_not_know_is_found_by_its_name_or_its_digits() {
+        let key = "7e57".repeat(16);
+        for text in [
+            "6 | secret_key = \"7e57 é=7e57\n",
+            "AWS_SECRET_ACCESS_KEY=7e57/7e57+ next",
+            "{\"x-amz-security-token\": \"7e57==\"} x-amz-security-token:7e57",
+            "{\"message\":\"secret_key = \\\"7e57\\\"\"}",
+            "credentials = { secret_key = '7e57' }, credentials = '7e57:7e57'",
+            &format!("é{key}é {key}"),
+        ] {
+            let clean = without_secrets(text, &[]);
+            assert!(!clean.contains("7e57"), "{clean}");
+        }
+        let harmless = format!("token: it has ended; token_file=/t cluster={} é=", &key[..32]);
+        assert_eq!(without_secrets(&harmless, &[]), harmless);
     }
 }

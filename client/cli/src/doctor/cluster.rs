@@ -3,13 +3,14 @@
 use super::{Findings, Level, Subject};
 use crate::args::Cli;
 use crate::cluster_commands::{PATIENCE, dead_controller};
-use ebb_cli::exit::CliError;
+use crate::watch::{self, Safety, Watcher};
+use ebb_cli::exit::{CliError, DENIED};
 use ebb_cli::{find, output};
 use ebb_controller::run::status_within;
-use ebb_dataplane_protocol::NodeState;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::{ClusterMap, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
-use ebb_metaplane_protocol::admin::VoterRole;
+use ebb_metaplane_protocol::admin::CutOff;
 use ebb_rpc::{Identity, MetaClient};
 use ebb_s3::{Bucket, ErrorKind};
 use std::time::{Duration, SystemTime};
@@ -19,12 +20,23 @@ use tokio::time::timeout;
 const BUCKET_PATIENCE: Duration = Duration::from_secs(30);
 /// S3 tells its time in whole seconds, and refuses a request that is 15 minutes off.
 const CLOCK_OFF_S: u64 = 5;
-/// A voter that the leader hasn't heard for so long is away.
-const SILENT_MS: u64 = 3_000;
 const SET_CLOCK: &str = "set the clock: `timedatectl set-ntp true`";
 const SEE_PAGE: &str = "docs/TROUBLESHOOTING.md has more, if this doesn't say what to do";
+const SEE_BUCKETS: &str = "docs/BUCKETS.md has the policy, and what each S3 server supports";
 
-/// Checks credentials, rights, conditions and the clock. `false`: there are no credentials.
+/// How a warning of the status begins, and its check, level and advice. Only the beginning counts,
+/// because the rest may have any name of a file.
+const WARNINGS: [(&str, &str, Level, &str); 6] = [
+    ("S3 fails", "bucket", Level::Error, "check the S3 server, and the rights of the servers' key"),
+    ("the S3 server lacks", "bucket", Level::Warning, SEE_BUCKETS),
+    ("the credentials lack", "bucket", Level::Warning, SEE_BUCKETS),
+    ("the clock of", "clocks", Level::Warning, SET_CLOCK),
+    ("the disk of the metadata has", "disk", Level::Error, "`df` on the leader's machine shows it"),
+    ("the disk of", "disk", Level::Warning, "`ebb doctor` on that machine times its syncs"),
+];
+
+/// Checks credentials, rights, conditions and the clock. `false`: this shell has no credentials
+/// that S3 knows.
 pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> bool {
     let Some(config) = &subject.bucket else {
         findings.ok("bucket", format!("not checked: {}", subject.no_bucket));
@@ -40,12 +52,14 @@ pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> 
     let checks = async {
         match bucket.check().await {
             Ok(()) => findings.ok("credentials", format!("they may list {name}")),
-            Err(e) if e.kind == ErrorKind::Credentials => {
+            // Those of a server's file are the server's own.
+            Err(e) if e.kind == ErrorKind::Credentials && config.credentials.is_none() => {
                 findings.error("credentials", e, "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
                 return false;
             }
             Err(e) => {
-                let advice = "check the bucket's name, the endpoint and the key (docs/BUCKETS.md)";
+                let whose = if config.credentials.is_some() { "the" } else { "this shell's" };
+                let advice = &format!("check the bucket's name, the endpoint, and {whose} key");
                 findings.error("bucket", format!("{name} can't be listed: {e}"), advice);
                 return true;
             }
@@ -57,10 +71,7 @@ pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> 
             Ok(lacks) if lacks.is_empty() => {
                 findings.ok("bucket", "all rights are there, and all conditions hold");
             }
-            Ok(lacks) => {
-                let advice = "docs/BUCKETS.md has the policy, and what each S3 server supports";
-                lacks.iter().for_each(|lack| findings.warning("bucket", lack, advice));
-            }
+            Ok(lacks) => lacks.iter().for_each(|l| findings.warning("bucket", l, SEE_BUCKETS)),
             Err(e) => findings.error("bucket", e, "docs/BUCKETS.md has the policy for the key"),
         }
         true
@@ -82,85 +93,92 @@ pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> 
     has_credentials
 }
 
-/// The cluster that the command line names, or else a server's file.
-fn meta(cli: &Cli, subject: &Subject) -> Result<MetaClient, CliError> {
+/// The cluster that the command line names, or else a server's file. And the user of its token.
+fn meta(cli: &Cli, subject: &Subject) -> Result<(MetaClient, Option<String>), CliError> {
     let file = subject.key_files.last().filter(|_| cli.cluster.is_none());
-    let Some(file) = file.filter(|_| !subject.meta.is_empty()) else { return find::meta(cli) };
+    let Some(file) = file.filter(|_| !subject.meta.is_empty()) else {
+        let user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+        return Ok((find::meta(cli)?, user));
+    };
     let key = std::fs::read_to_string(file).map_err(|e| e.to_string());
     let key = key.and_then(|text| ClusterKey::from_hex(&text).map_err(|e| e.to_string()));
     let key = key.map_err(|e| CliError::new(format!("{}: {e}", file.display())))?;
-    Ok(MetaClient::new(subject.meta.clone(), Identity::new(key, Role::Client)))
+    Ok((MetaClient::new(subject.meta.clone(), Identity::new(key, Role::Client)), None))
 }
 
-/// Checks the cluster, and returns its status.
+/// Checks the cluster. Returns its status, if it answers and the caller may see that.
 pub(super) async fn check(
     cli: &Cli,
     subject: &Subject,
     findings: &mut Findings,
 ) -> Option<ClusterStatus> {
+    if let Some(dir) = subject.stopped.as_ref().map(|dir| dir.display()) {
+        let found = format!("the cluster in {dir} has stopped, and may have files that S3 lacks");
+        let advice = format!("`ebb up --dir {dir}` stores them. Don't delete that directory");
+        findings.warning("cluster", found, &advice);
+        return None;
+    }
     if !subject.is_running {
         findings.ok("cluster", "none runs here; `ebb up` starts one");
         return None;
     }
+    let (meta, user) = meta(cli, subject)
+        .map_err(|e| {
+            findings.error("cluster", e, "check --dir or --cluster, and the key or the token")
+        })
+        .ok()?;
     if let Some(dead) = dead_controller(cli).filter(|_| subject.meta.is_empty()) {
         findings.error("cluster", dead, "run that command");
     }
-    let ask = async {
-        let meta = meta(cli, subject)?;
-        Ok::<_, CliError>((status_within(&meta, PATIENCE).await?, meta))
-    };
-    let (status, meta) = match ask.await {
-        Ok(both) => both,
-        Err(e) if e.code() == ebb_cli::exit::DENIED => {
-            findings.warning("cluster", e, "use the cluster's key, or an admin's token");
-            return None;
-        }
-        Err(e) => {
-            let advice = "more than half of the metadata servers must run: their logs say why not";
-            findings.error("cluster", e, advice);
-            return None;
-        }
-    };
-    let before = findings.0.len();
-    for voter in crate::meta_commands::voters(&meta).await.unwrap_or_default() {
-        if voter.role != VoterRole::Leader && voter.heard_ms.is_none_or(|ms| ms > SILENT_MS) {
-            let found = format!("metadata server {} at {} is silent", voter.id, voter.address);
-            findings.warning("cluster", found, "start it again, or run `ebb meta replace`");
-        }
-    }
-    check_nodes(&status, findings).await;
-    if let Some((error, age_ms)) = &status.s3_error {
-        let found = format!("S3 failed {} ago: {error}", output::age(*age_ms));
-        let advice = "dirty files wait on the nodes: check the S3 server, and the key's rights";
-        findings.add(
-            if *age_ms < 60_000 { Level::Error } else { Level::Warning },
-            "bucket",
-            found,
-            advice,
-        );
-    }
-    for warning in &status.warnings {
-        match warning.contains("clock") {
-            true => findings.warning("clocks", warning, SET_CLOCK),
-            false => findings.warning("cluster", warning, SEE_PAGE),
-        }
-    }
-    if findings.0.len() == before {
-        let (nodes, dirty) = (status.nodes.len(), status.dirty_inodes);
-        findings.ok("cluster", format!("data nodes: {nodes}; files not in S3 yet: {dirty}"));
-    }
-    Some(status)
+    ask(meta, user.as_deref(), findings).await.unwrap_or_else(|e| {
+        let advice = match e.code() {
+            DENIED => "ask an admin for a new token (docs/USERS.md)",
+            _ => "check the address, the key, and that more than half of the metadata servers run",
+        };
+        findings.error("cluster", e, advice);
+        None
+    })
 }
 
-async fn check_nodes(status: &ClusterStatus, findings: &mut Findings) {
-    let is_cut_off = |id| status.cut_off.iter().any(|cut| cut.node == id);
-    for cut in &status.cut_off {
-        let found = format!("data node {} is dead since {}", cut.node, output::age(cut.since_ms));
-        let advice = "start it again. If its disk is lost: `ebb node abandon`";
-        let level = if cut.waiting.is_empty() { Level::Warning } else { Level::Error };
-        findings.add(level, "cluster", found, advice);
+async fn ask(
+    meta: MetaClient,
+    user: Option<&str>,
+    findings: &mut Findings,
+) -> Result<Option<ClusterStatus>, CliError> {
+    let watcher = Watcher::new(meta, user).await?;
+    if let Some(user) = user.filter(|_| !watcher.is_operator()) {
+        if let Some(map) = watcher.map().await? {
+            check_nodes(&map, &[], findings).await;
+        }
+        findings.ok("cluster", format!("it takes the token of {user}; only operators see more"));
+        return Ok(None);
     }
-    let nodes = status.map.nodes.iter();
+    let status = status_within(&watcher.meta, PATIENCE).await?;
+    let voters = crate::meta_commands::voters(&watcher.meta).await.unwrap_or_default();
+    check_nodes(&status.map, &status.cut_off, findings).await;
+    // The verdict is that of the page.
+    let safety = Safety::of(&status, &voters);
+    let verdict = format!("{}. {}", safety.headline, safety.detail);
+    match safety.level {
+        watch::Level::Danger => {
+            let advice = "the warnings say why. Keep the servers' directories meanwhile";
+            findings.error("data", verdict, advice);
+        }
+        _ => findings.ok("data", verdict),
+    }
+    for warning in safety.warnings.iter().chain(&safety.notes) {
+        match WARNINGS.iter().find(|(begins, ..)| warning.starts_with(begins)) {
+            Some((_, check, level, advice)) => findings.add(*level, check, warning, advice),
+            None => findings.warning("cluster", warning, SEE_PAGE),
+        }
+    }
+    Ok(Some(status))
+}
+
+/// Connects to each core, apart from those that the leader already misses.
+async fn check_nodes(map: &ClusterMap, cut_off: &[CutOff], findings: &mut Findings) {
+    let is_cut_off = |id| cut_off.iter().any(|cut| cut.node == id);
+    let nodes = map.nodes.iter();
     let nodes = nodes.filter(|node| node.state == NodeState::Active && !is_cut_off(node.id));
     let ports = nodes.flat_map(|node| node.ports.iter().map(move |port| (node, *port)));
     let tries = ports.map(async |(node, port)| {
@@ -171,7 +189,8 @@ async fn check_nodes(status: &ClusterStatus, findings: &mut Findings) {
     let tries = futures::future::join_all(tries).await;
     let advice = "start the node, or open the port in the firewall: clients must reach each core";
     tries.iter().flatten().for_each(|found| findings.error("ports", found, advice));
-    if tries.iter().all(Option::is_none) {
-        findings.ok("ports", "the leader and all data nodes are in reach");
+    if cut_off.is_empty() && tries.iter().all(Option::is_none) {
+        let ports = watch::count(tries.len() as u64, "port");
+        findings.ok("ports", format!("the leader and {ports} of data nodes are in reach"));
     }
 }

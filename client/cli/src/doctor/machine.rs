@@ -1,6 +1,6 @@
-//! The doctor's checks of this machine: kernel, io_uring, FUSE, limits, disks and ports.
+//! The doctor's checks of this machine: kernel, io_uring, FUSE, mounts, limits, disks and ports.
 
-use super::{Findings, Subject};
+use super::{Findings, Level, Subject};
 use ebb_cli::output::bytes;
 use ebb_dataplane_protocol::disk::reserve_bytes;
 use ebb_ring::{DeviceFile, OpenMode};
@@ -20,6 +20,8 @@ const SYNCS: usize = 21;
 const SYNCS_FOR: Duration = Duration::from_secs(2);
 /// A disk that hasn't finished the test by then stands still.
 const DISK_PATIENCE: Duration = Duration::from_secs(20);
+/// A mount tells its figures from memory, without the cluster.
+const MOUNT_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Runs all checks but that of the ports. Blocks.
 pub(super) fn check(dirs: &[PathBuf]) -> Findings {
@@ -27,7 +29,13 @@ pub(super) fn check(dirs: &[PathBuf]) -> Findings {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     kernel(release.trim(), &mut findings);
     limits(&mut findings);
+    if dirs.is_empty() {
+        // No server keeps data here, and a client works without all that.
+        let errors = findings.0.iter_mut().filter(|finding| finding.level == Level::Error);
+        errors.for_each(|finding| finding.level = Level::Warning);
+    }
     fuse(&mut findings);
+    mounts(&mut findings);
     let mut devices = Vec::new();
     for dir in dirs {
         let there = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
@@ -97,6 +105,37 @@ fn fuse(findings: &mut Findings) {
     }
 }
 
+/// Runs on a thread of its own, because a call of the kernel may never return. `None`: too late.
+fn within<T: Send + 'static>(
+    patience: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (send, receive) = std::sync::mpsc::channel();
+    std::thread::spawn(move || drop(send.send(work())));
+    receive.recv_timeout(patience).ok()
+}
+
+/// Names the mounts whose process has died or stands still. They may be of any cluster.
+fn mounts(findings: &mut Findings) {
+    for mount in ebb_fuse::mounts() {
+        let (own, name) = (mount.clone(), mount.display());
+        let read = within(MOUNT_PATIENCE, move || ebb_fuse::MountStats::read(&own));
+        match read.map(|read| read.err().and_then(|e| e.raw_os_error())) {
+            Some(Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED)) => findings.warning(
+                "mount",
+                format!("the process of the mount {name} has died"),
+                &format!("`ebb mount {name}` mounts anew"),
+            ),
+            None => findings.warning(
+                "mount",
+                format!("the process of the mount {name} doesn't answer"),
+                "look at mount.log, and whether the process is stopped",
+            ),
+            Some(_) => {}
+        }
+    }
+}
+
 fn disk(dir: &Path, findings: &mut Findings) {
     let name = dir.display();
     if let Ok(fs) = nix::sys::statvfs::statvfs(dir) {
@@ -119,24 +158,22 @@ fn disk(dir: &Path, findings: &mut Findings) {
         let found = format!("{name} is in memory: a reboot loses all that is not in S3 yet");
         findings.warning("disk", found, "use a directory on a disk");
     }
-    // On a thread of its own, because a sync may never return.
-    let (own, (send, receive)) = (dir.to_owned(), std::sync::mpsc::channel());
-    std::thread::spawn(move || send.send(time_syncs(&own)));
+    let own = dir.to_owned();
     let advice = "each write waits for a sync: use an SSD, or find what keeps this disk busy";
-    match receive.recv_timeout(DISK_PATIENCE) {
-        Ok(Ok(time)) => {
+    match within(DISK_PATIENCE, move || time_syncs(&own)) {
+        Some(Ok(time)) => {
             let found = format!("{name}: a write and its sync take {time:.1?}");
             match time > SYNC_SLOW {
                 true => findings.warning("disk", format!("the disk is slow. {found}"), advice),
                 false => findings.ok("disk", found),
             }
         }
-        Ok(Err(e)) => findings.error(
+        Some(Err(e)) => findings.error(
             "disk",
             e,
             "use a directory that this user may write, on ext4 or XFS, with room",
         ),
-        Err(_) => {
+        None => {
             let found = format!("the disk is slow. {name}: no sync within {DISK_PATIENCE:?}");
             findings.error("disk", found, advice);
         }
@@ -166,7 +203,7 @@ pub(super) fn check_ports(subject: &Subject, findings: &mut Findings) {
         match std::net::TcpListener::bind(address) {
             Ok(_) => findings.ok("ports", format!("{address} is free")),
             Err(e) if e.kind() == ErrorKind::AddrInUse => findings.add(
-                if subject.is_running { super::Level::Warning } else { super::Level::Error },
+                if subject.is_running { Level::Warning } else { Level::Error },
                 "ports",
                 format!("{address} is taken"),
                 "`ss -ltnp` shows by which program: stop it, unless it is this cluster's server",
@@ -182,7 +219,6 @@ pub(super) fn check_ports(subject: &Subject, findings: &mut Findings) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Level;
     use super::*;
 
     #[test]

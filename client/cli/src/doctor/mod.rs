@@ -108,6 +108,8 @@ struct Subject {
     meta: Vec<String>,
     /// A cluster should answer.
     is_running: bool,
+    /// The directory of a cluster that has stopped, and still has its metadata.
+    stopped: Option<PathBuf>,
 }
 
 impl Subject {
@@ -117,11 +119,12 @@ impl Subject {
         it.key_files.extend(cli.key_file.clone());
         let layout = find::layout(cli)?;
         let is_local = cli.cluster.is_none() && args.config.is_empty() && layout.exists();
+        let mut dirs = vec![layout.dir().to_owned()];
         let usual = USUAL_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists());
         let usual = usual.filter(|_| !is_local && args.config.is_empty());
         for file in usual.chain(args.config.iter().cloned()) {
             if let Err(why) = it.add_server(&file) {
-                let advice = "correct the file (docs/CONFIG.md), or run as a user who may read it";
+                let advice = "give a server's file (docs/OPERATIONS.md) that this user may read";
                 findings.error("settings", format!("{}: {why}", file.display()), advice);
             }
             it.settings.push(file);
@@ -131,15 +134,20 @@ impl Subject {
             it.key_files.push(layout.key());
             match layout.load() {
                 Ok(config) => {
+                    // Each of these may be a link to another disk.
+                    dirs.extend(config.voters().iter().map(|voter| layout.meta(voter.id)));
+                    dirs.extend([layout.nodes(), layout.s3()]);
                     let mut servers = config.voters().into_iter();
                     let name = ebb_controller::voters::process_name;
                     it.is_running = process::living(&layout, "controller").is_some()
                         || servers.any(|voter| process::living(&layout, &name(voter.id)).is_some());
                     if !it.is_running {
+                        it.stopped = layout.has_metadata().then(|| layout.dir().to_owned());
                         it.ports = config.meta_addresses();
                         let gateway = config.tuning.gateway_address(config.gateway_port);
                         let page = config.tuning.page_address(config.page_port);
-                        let of_http = [gateway, page, config.metrics_address()];
+                        // Unless the settings name a port for metrics, `ebb up` finds a free one.
+                        let of_http = [gateway, page, config.tuning.metrics.parse().ok()];
                         it.ports.extend(of_http.iter().flatten().map(ToString::to_string));
                         it.ports.push(format!("{}:{}", config.host, config.s3_port));
                     }
@@ -151,8 +159,12 @@ impl Subject {
                 Err(e) => findings.error("settings", e, "correct the file (docs/CONFIG.md)"),
             }
         }
-        if it.dirs.is_empty() && cli.cluster.is_none() {
-            it.dirs.push(layout.dir().to_owned());
+        if it.meta.is_empty() && cli.cluster.is_none() {
+            match layout.config().try_exists() {
+                Ok(_) => it.dirs.extend(dirs),
+                // It may be another user's cluster. The check of the cluster says what to do.
+                Err(_) => it.is_running = true,
+            }
         }
         if let Some(url) = &args.bucket {
             let bucket = BucketConfig::from_url(url)
@@ -163,12 +175,21 @@ impl Subject {
         Ok(it)
     }
 
-    /// Reads the file of a metadata server or a data node.
+    /// Reads the file of a metadata server, a data node or a gateway.
     fn add_server(&mut self, file: &Path) -> Result<(), String> {
         let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
         // The whole error would quote the line, which may have a secret.
         let brief = |e: toml::de::Error| e.message().to_owned();
-        if toml::from_str::<toml::Table>(&text).map_err(brief)?.contains_key("bucket") {
+        let table: toml::Table = toml::from_str(&text).map_err(brief)?;
+        if !table.contains_key("key_file") {
+            return Err("it has no key_file, so it is not the file of a server".into());
+        }
+        if table.get("bucket").is_some_and(toml::Value::is_str) {
+            let gateway: ebb_gateway::GatewayConfig = toml::from_str(&text).map_err(brief)?;
+            self.ports.push(gateway.listen.to_string());
+            self.meta.extend(gateway.meta);
+            self.key_files.push(gateway.key_file);
+        } else if table.contains_key("bucket") {
             let meta: ebb_metaplane::MetaConfig = toml::from_str(&text).map_err(brief)?;
             self.meta.extend(meta.members.into_values().chain([meta.listen.clone()]));
             self.ports.push(meta.listen);
@@ -180,7 +201,8 @@ impl Subject {
             node.check().map_err(|e| e.to_string())?;
             self.ports.extend(node.ports.iter().map(|port| format!("{}:{port}", node.listen)));
             self.meta.extend(node.meta);
-            self.dirs.push(node.dir);
+            // The directory of a memory node is meant to be in memory.
+            self.dirs.extend((!node.memory).then_some(node.dir));
             self.key_files.push(node.key_file);
         }
         self.is_running = true;
@@ -214,17 +236,23 @@ pub(crate) async fn doctor(cli: &Cli, args: &Doctor) -> Result<(), CliError> {
     of_cluster.0.retain(is_new);
     findings.0.extend(of_cluster.0);
     spinner.finish_and_clear();
-    let errors = findings.count(Level::Error);
-    let mut text = findings.text();
+    let mut bundle = None;
     if let Some(file) = &args.bundle {
-        bundle::write(file, cli, &subject, &text, status.as_ref())?;
-        let note = "has no keys and no file data, but names of files and addresses";
-        text += &format!("\n{} {note}", file.display());
+        let name = file.display();
+        match bundle::write(file, cli, &subject, &findings.text(), status.as_ref()) {
+            Ok(()) => {
+                let note = "has no keys and no file data, but names of files and addresses";
+                findings.ok("bundle", format!("{name} {note}"));
+                bundle = Some(file);
+            }
+            Err(e) => findings.error("bundle", format!("{name}: {e}"), "give --bundle a new file"),
+        }
     }
+    let (errors, text) = (findings.count(Level::Error), findings.text());
     let (findings, warnings) = (&findings.0, findings.count(Level::Warning));
     match cli.json {
         true => output::json(&serde_json::json!({
-            "findings": findings, "errors": errors, "warnings": warnings, "bundle": args.bundle,
+            "findings": findings, "errors": errors, "warnings": warnings, "bundle": bundle,
         }))?,
         false => output::line(&text)?,
     }

@@ -86,7 +86,7 @@ pub(super) async fn answer(
                     Some(nodes.ok_or_else(|| bad("give a whole number of nodes, or auto"))?)
                 }
             };
-            watcher.scale(nodes).await?
+            watcher.scale(nodes, layout).await?
         }
         _ => return Err(Refusal(StatusCode::NOT_FOUND, "there is no such request".into())),
     };

@@ -4,7 +4,7 @@ mod frame;
 mod terminal;
 
 use crate::args::Cli;
-use crate::cluster_commands::dead_controller;
+use crate::cluster_commands::{dead_controller, local_layout};
 use crate::watch::{Action, File, Overview, PAGE_FILES, Watcher};
 use ebb_cli::exit::{CliError, DENIED};
 use ebb_cli::{find, output};
@@ -112,7 +112,9 @@ impl Source<'_> {
     }
 
     fn scale(&self, nodes: Option<u32>) -> Call<'_> {
-        async move { self.watcher().await?.scale(nodes).await }.map(Done::Acted).boxed_local()
+        let local = local_layout(self.cli);
+        let scale = async move { self.watcher().await?.scale(nodes, local.as_ref()).await };
+        scale.map(Done::Acted).boxed_local()
     }
 }
 

@@ -10,12 +10,13 @@ mod safety;
 
 pub(crate) use files::{Action, File, PAGE_FILES};
 pub(crate) use overview::{Cluster, Overview, Point};
-pub(crate) use safety::Level;
+pub(crate) use safety::{Level, Safety};
 
-use crate::cluster_commands::call_to_scale;
+use crate::cluster_commands::{self, call_to_scale, check_room};
 use crate::user_commands::{admin_within, unexpected};
 use ebb_cli::exit::CliError;
-use ebb_dataplane_protocol::SessionId;
+use ebb_controller::Layout;
+use ebb_dataplane_protocol::{ClusterMap, MapVersion, SessionId};
 use ebb_metaplane_protocol::rights::Rights;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, ClusterStatus, FsError, FsResult, Query, QueryReply, Request, Response,
@@ -68,12 +69,25 @@ impl Watcher {
         self.token.as_ref().map(|(_, rights)| rights)
     }
 
+    pub(crate) fn is_operator(&self) -> bool {
+        self.rights().is_none_or(Rights::is_operator)
+    }
+
+    /// The cluster map, which each user may see. `None`: there is none yet.
+    pub(crate) async fn map(&self) -> Result<Option<ClusterMap>, CliError> {
+        match query(&self.meta, Query::Map { have: MapVersion(0), wake: false }, PATIENCE).await?? {
+            QueryReply::Map(map) => Ok(map),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     async fn admin(&self, call: AdminCall) -> Result<AdminReply, CliError> {
         admin_within(&self.meta, call, PATIENCE).await
     }
 
     async fn status(&self) -> Result<ClusterStatus, CliError> {
-        match self.admin(AdminCall::Status).await? {
+        // The leader first waits for metadata shards that are silent.
+        match admin_within(&self.meta, AdminCall::Status, cluster_commands::PATIENCE).await? {
             AdminReply::Status(status) => Ok(*status),
             other => Err(unexpected(&other)),
         }
@@ -81,8 +95,13 @@ impl Watcher {
 
     /// Sets the number of nodes, as `ebb scale` does. `None`: the load decides. Returns a sentence
     /// about the outcome.
-    pub(crate) async fn scale(&self, nodes: Option<u32>) -> Result<String, CliError> {
+    pub(crate) async fn scale(
+        &self,
+        nodes: Option<u32>,
+        local: Option<&Layout>,
+    ) -> Result<String, CliError> {
         let status = self.status().await?;
+        nodes.map_or(Ok(()), |nodes| check_room(local, nodes))?;
         let limits = status.sizing.as_ref().map(|(limits, _)| *limits).unwrap_or_default();
         let automatic = ebb_metaplane_protocol::admin::Sizing { dry_run: false, ..limits };
         let call = nodes.map_or(AdminCall::Size(automatic), |nodes| call_to_scale(&status, nodes));

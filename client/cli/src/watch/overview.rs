@@ -11,7 +11,6 @@ use ebb_dataplane_protocol::{NodeId, NodeInfo};
 use ebb_metaplane_protocol::admin::{Sizing, Totals, VoterRole, VoterStatus};
 use ebb_metaplane_protocol::history::{Decision, History, Sample};
 use ebb_metaplane_protocol::job::JobInfo;
-use ebb_metaplane_protocol::rights::Rights;
 use ebb_metaplane_protocol::roster::{User, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Query, QueryReply};
 use serde::Serialize;
@@ -223,7 +222,7 @@ fn user_rows(mut users: Vec<User>, volumes: &[VolumeStatus]) -> Rows {
 impl Watcher {
     async fn of_operators(&self) -> Result<(Option<Cluster>, Vec<User>), CliError> {
         // Each refused call would be a line of the audit trail.
-        if !self.rights().is_none_or(Rights::is_operator) {
+        if !self.is_operator() {
             return Ok((None, Vec::new()));
         }
         let (status, voters, history, users) = tokio::try_join!(

@@ -54,8 +54,15 @@ fn verdict(s: &ClusterStatus, dirty_bytes: u64) -> (Level, String, String) {
     let is_stuck = s.s3_failing || s.unstored.is_refused || !s.unstored.overdue.is_empty();
     let cores = || s.nodes.iter().flat_map(|node| &node.cores);
     let say = |level, headline: &str, detail: &str| (level, headline.into(), detail.into());
+    let is_set = |counter: &str| s.counters.iter().any(|(name, n)| name == counter && *n > 0);
     if s.lost_files > 0 || cores().any(|core| core.damaged_blocks > 0) {
         say(Level::Danger, "Some data is lost", "The warnings say which, and what to do.")
+    } else if is_set("bucket_lost") {
+        let detail = "This cluster stores nothing any more.";
+        say(Level::Danger, "Another cluster has taken the bucket", detail)
+    } else if is_set("shards_silent") {
+        let detail = "It is not known whether S3 has their files.";
+        say(Level::Danger, "Some metadata shards don't answer", detail)
     } else if let Some(away) = s.cut_off.iter().find(|cut| !cut.waiting.is_empty()) {
         let headline = format!("Node {} is away, with data that S3 may lack", away.node);
         say(Level::Danger, &headline, "Its files wait until the node is back.")
