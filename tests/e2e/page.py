@@ -213,6 +213,8 @@ def test_requests_without_a_valid_token_or_from_other_sites_are_refused():
         url, _, token = link.partition("/#token=")
         address = urllib.parse.urlsplit(url)
         put(c, "/f")
+        said = c.ebb("ls", "/", ok=False, inside=["env", f"EBB_TOKEN={token}"]).stderr
+        check("opens only the web page" in said, said)
         short = c.ebb("page", "--for", "1s").stdout.strip()
         wait_for("the token's end", lambda: "ended" in str(ask(short, "/api/top")[1]))
         claims, keys = token.split(".")[1:]

@@ -50,6 +50,11 @@ pub fn read_only() -> FsError {
 impl Roster {
     /// The rights of a token whose secret was proved. The caller checks [`Claims::until`].
     pub fn rights(&self, claims: &Claims) -> FsResult<Rights> {
+        // The epochs of users begin at 1.
+        if claims.epoch == 0 {
+            let why = "this token opens only the web page: `ebb token create` makes one for files";
+            return Err(FsError::Denied(why.into()));
+        }
         let user = self.user(&claims.user).ok().filter(|u| u.epoch == claims.epoch);
         let Some(user) = user.filter(|user| !user.is_revoked) else {
             return Err(FsError::Denied("the token was revoked: ask for a new one".into()));

@@ -158,7 +158,7 @@ impl Renewed {
                 }
                 return Ok(last);
             }
-            (Err(CredentialsError::CredentialsNotLoaded(_)), None) if self.0.may_be_anonymous => {
+            (Err(error), None) if self.0.may_be_anonymous && has_none(&error) => {
                 Credentials::new(ANONYMOUS, ANONYMOUS, None, None, "anonymous")
             }
             (Err(error), None) => {
@@ -241,6 +241,13 @@ impl Intercept for Renewed {
         }
         Ok(())
     }
+}
+
+/// Whether no provider is set up. A sandbox may have an instance metadata service that refuses.
+fn has_none(error: &CredentialsError) -> bool {
+    let mut causes = std::iter::successors(error.source(), |e| (*e).source());
+    matches!(error, CredentialsError::CredentialsNotLoaded(_))
+        || causes.any(|cause| cause.is::<aws_config::imds::client::error::ImdsError>())
 }
 
 #[cfg(test)]
