@@ -73,8 +73,7 @@ impl OpenInode {
         }
         let offset = state.size();
         check_end(offset, data.len())?;
-        if state.barrier || !state.has_end(epoch) || !self.shared.write_budget.try_take(data.len())
-        {
+        if state.barrier || !state.has_end(epoch) || !self.try_take_room(data.len()) {
             return Ok(None);
         }
         let ready = self.buffer_write(&mut state, offset, data);
@@ -180,8 +179,8 @@ impl FileSystem {
                 changed.await;
             } else {
                 // Waits until there is room. Another write may take it before the next attempt.
-                self.shared.write_budget.take(data.len(), || self.shared.make_room()).await;
-                self.shared.write_budget.give(data.len());
+                file.inode.take_room(data.len()).await;
+                file.inode.give_room(data.len());
             }
         }
     }

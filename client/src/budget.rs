@@ -15,12 +15,17 @@ impl Budget {
         Self { limit, used: AtomicUsize::new(0), returned: Notify::new() }
     }
 
-    /// Takes `bytes` if they are free. A request larger than the whole budget succeeds when nothing
-    /// else is taken, so that no setting can block a caller for ever.
+    /// A request larger than the whole budget fits when nothing else is taken, so that no setting
+    /// can block a caller for ever.
+    fn fits(&self, used: usize, bytes: usize) -> bool {
+        used == 0 || used.saturating_add(bytes) <= self.limit
+    }
+
+    /// Takes `bytes` if they are free.
     pub(crate) fn try_take(&self, bytes: usize) -> bool {
         self.used
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, |used| {
-                (used == 0 || used.saturating_add(bytes) <= self.limit).then(|| used + bytes)
+                self.fits(used, bytes).then(|| used + bytes)
             })
             .is_ok()
     }
@@ -35,13 +40,13 @@ impl Budget {
         self.returned.notify_waiters();
     }
 
-    /// Takes `bytes`, and waits for them if necessary. Calls `make_room` before each wait.
-    pub(crate) async fn take(&self, bytes: usize, mut make_room: impl FnMut()) {
+    /// Returns when `bytes` are free. Calls `make_room` before each wait.
+    pub(crate) async fn wait_for(&self, bytes: usize, mut make_room: impl FnMut()) {
         loop {
             let returned = self.returned.notified();
             tokio::pin!(returned);
             returned.as_mut().enable();
-            if self.try_take(bytes) {
+            if self.fits(self.used(), bytes) {
                 return;
             }
             make_room();
@@ -67,7 +72,10 @@ mod tests {
         assert!(!b.try_take(60));
         let waiter = tokio::spawn({
             let b = Arc::clone(&b);
-            async move { b.take(60, || {}).await }
+            async move {
+                b.wait_for(60, || {}).await;
+                assert!(b.try_take(60));
+            }
         });
         tokio::task::yield_now().await;
         assert!(!waiter.is_finished());

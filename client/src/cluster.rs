@@ -15,6 +15,7 @@ use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
 use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
+use ebb_metaplane_protocol::own::DELEGATED;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Op, OpReply, Query, QueryReply, Request, Response,
 };
@@ -307,7 +308,7 @@ impl Shared {
         if let Some(refusal) = self.above.as_ref().and_then(|above| above.refusal(&op)) {
             return Err(refusal.into());
         }
-        let mut ticket = self.meta_sequences.begin();
+        let (mut ticket, mut was_in_doubt) = (self.meta_sequences.begin(), false);
         let forgotten = self.leased.forgets(&op);
         loop {
             let (session, epoch) = self.session.current();
@@ -330,6 +331,7 @@ impl Shared {
             let called = self.meta.call_in_doubt(&request, deadline.left()).instrument(span).await;
             self.counters.leader_changes.add(sent, 0);
             let (response, doubt) = called.map_err(|e| ClientError::from(e).of_request(id))?;
+            was_in_doubt |= doubt;
             let reply = match response {
                 Response::Op(reply) => reply,
                 Response::Leased(reply, changed) => {
@@ -346,6 +348,13 @@ impl Shared {
                 Err(
                     e @ (FsError::Again { .. } | FsError::S3Unavailable(_) | FsError::ShuttingDown),
                 ) => {
+                    // The leader keeps all replies after the oldest open number, and then takes no
+                    // more. This change was not made, and may wait long. A rename may have begun
+                    // in another metadata shard.
+                    let is_kept_out = matches!(&e, FsError::Again { why, .. } if why == DELEGATED);
+                    if is_kept_out && !was_in_doubt && !op.touches().is_rename() {
+                        ticket = self.meta_sequences.begin();
+                    }
                     wait_again(deadline, e).await.map_err(|e| e.of_request(id))?;
                 }
                 // The inode kept moving between metadata shards, and none has made the change.

@@ -13,13 +13,14 @@ use crate::grant::GrantState;
 use crate::lent::Loan;
 use crate::readahead::Blocks;
 use crate::unnamed::Place;
+use crate::writer::WriteShare;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Lineage};
 use ebb_metaplane_protocol::attr::{Attr, SetAttr, Time, TimeChange};
 use ebb_metaplane_protocol::op::CommitWrite;
 use futures::future::{BoxFuture, Shared as SharedFuture};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 use tokio::sync::Notify;
 
@@ -72,6 +73,8 @@ pub(crate) struct OpenInode {
     pub(crate) granting: tokio::sync::Mutex<()>,
     /// Only one commit runs at a time.
     pub(crate) committing: tokio::sync::Mutex<()>,
+    /// Its writes count there, too. It is set before the first one.
+    pub(crate) share: OnceLock<Arc<WriteShare>>,
 }
 
 pub(crate) struct State {
@@ -143,6 +146,7 @@ impl OpenInode {
             changed: Notify::new(),
             granting: tokio::sync::Mutex::default(),
             committing: tokio::sync::Mutex::default(),
+            share: OnceLock::new(),
         }
     }
 

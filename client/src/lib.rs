@@ -75,7 +75,7 @@ pub use files::{FileHandle, OpenFlags, OpenedFile};
 pub use fs::{FileSystem, Owner};
 pub use leased::{Forget, Why};
 pub use path::WalkEntry;
-pub use writer::Unsent;
+pub use writer::{Unsent, WriteShare};
 
 /// Result of a file-system call.
 pub type Result<T> = std::result::Result<T, ClientError>;

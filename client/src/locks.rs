@@ -152,7 +152,7 @@ impl FileSystem {
             // The lock was refused for certain, and the owner had none before.
             Err(ClientError::Fs(
                 FsError::Locked | FsError::NoLocks | FsError::Deadlock | FsError::Invalid(_),
-            )) if asked == 1 => {
+            )) if asked == 1 && !unlocks => {
                 locks.has_none(inode, lock.owner, asked);
             }
             // The locks ended with the session.

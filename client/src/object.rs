@@ -1,9 +1,12 @@
 //! Calls for the S3 gateway. They take no delegation, and give no directory a marker
 //! (docs/PROTOCOL-GATEWAY.md, R126 and R127).
 
-use crate::{Attr, FileHandle, FileSystem, InodeId, OpenedFile, Owner, Replace, Result};
+use crate::{
+    Attr, FileHandle, FileSystem, InodeId, OpenedFile, Owner, Replace, Result, WriteShare,
+};
 use ebb_metaplane_protocol::Op;
 use ebb_metaplane_protocol::object::{Deleted, NewObject};
+use std::sync::Arc;
 
 impl FileSystem {
     /// Like [`Self::begin_file`], in any directory. The file may also get its name in a directory
@@ -13,6 +16,13 @@ impl FileSystem {
             return self.begin_file(dir, name).await;
         }
         self.reserve_one(self.shared.need(Some(dir), (dir.inode, name)).in_pool()).await
+    }
+
+    /// Lets the writes to a file of [`Self::begin_object`] count in a share. Call it before the
+    /// first write.
+    pub fn write_within(&self, handle: FileHandle, share: &Arc<WriteShare>) -> Result<()> {
+        self.file(handle)?.inode.share.get_or_init(|| Arc::clone(share));
+        Ok(())
     }
 
     /// Like [`Self::name_file`], with an etag and headers. The name is durable when this returns.

@@ -2,7 +2,9 @@
 
 use crate::Result;
 use crate::begin::begin;
+use crate::budget::Budget;
 use crate::buffer::SegmentId;
+use crate::config::Config;
 use crate::error::ClientError;
 use crate::inode::{OpenInode, State};
 use crate::transfer;
@@ -10,12 +12,30 @@ use bytes::Bytes;
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;
 use std::sync::Arc;
 use std::time::Instant;
+use tokio::sync::Semaphore;
 
 /// Largest segment that the writing thread itself sends.
 const SEND_HERE_MAX: usize = 64 << 10;
 
 /// Segments to be sent.
 pub(crate) type Ready = Vec<(u64, Bytes)>;
+
+/// The part of a client's buffer and window that the files of one user may have. Their writes can
+/// wait for a grant as long as that user likes (R126).
+#[derive(Debug)]
+pub struct WriteShare {
+    bytes: Budget,
+    window: Semaphore,
+}
+
+impl WriteShare {
+    /// Three quarters of what a client with these limits has.
+    pub fn of(config: &Config) -> Self {
+        let part = |all: usize| (all - all / 4).max(1);
+        let window = Semaphore::new(part(config.write_window));
+        Self { bytes: Budget::new(part(config.write_buffer_bytes)), window }
+    }
+}
 
 /// Segments that a write made ready. Dropping this sends them, so the writer's reply can go first.
 #[must_use]
@@ -44,6 +64,35 @@ impl Drop for Unsent {
 }
 
 impl OpenInode {
+    /// Takes room in the buffer, if there is some.
+    pub(crate) fn try_take_room(&self, bytes: usize) -> bool {
+        let own = self.share.get().map(|share| &share.bytes);
+        if !own.is_none_or(|own| own.try_take(bytes)) {
+            return false;
+        }
+        let is_taken = self.shared.write_budget.try_take(bytes);
+        if let Some(own) = own.filter(|_| !is_taken) {
+            own.give(bytes);
+        }
+        is_taken
+    }
+
+    /// Waits for room in the buffer, and takes it.
+    pub(crate) async fn take_room(&self, bytes: usize) {
+        let own = self.share.get().map(|share| &share.bytes);
+        // It has nothing while it waits, because its caller may give up.
+        while !self.try_take_room(bytes) {
+            for budget in own.into_iter().chain([&self.shared.write_budget]) {
+                budget.wait_for(bytes, || self.shared.make_room()).await;
+            }
+        }
+    }
+
+    pub(crate) fn give_room(&self, bytes: usize) {
+        self.share.get().inspect(|share| share.bytes.give(bytes));
+        self.shared.write_budget.give(bytes);
+    }
+
     /// Copies a write into the buffer if there is room and no truncate runs. Never blocks, so a
     /// FUSE thread may call it and reply at once. `Ok(None)`: use [`Self::write`].
     pub(crate) fn try_write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<Option<Unsent>> {
@@ -52,7 +101,7 @@ impl OpenInode {
         if state.stale {
             return Err(ClientError::Stale);
         }
-        if state.barrier || !self.shared.write_budget.try_take(data.len()) {
+        if state.barrier || !self.try_take_room(data.len()) {
             return Ok(None);
         }
         let ready = self.buffer_write(&mut state, offset, data);
@@ -71,7 +120,7 @@ impl OpenInode {
     }
 
     async fn write_piece(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
-        self.shared.write_budget.take(data.len(), || self.shared.make_room()).await;
+        self.take_room(data.len()).await;
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -80,7 +129,7 @@ impl OpenInode {
                 let mut state = self.state();
                 if state.stale {
                     drop(state);
-                    self.shared.write_budget.give(data.len());
+                    self.give_room(data.len());
                     return Err(ClientError::Stale);
                 }
                 if !state.barrier {
@@ -103,7 +152,7 @@ impl OpenInode {
         if state.fresh {
             state.buffer.begin_early();
         }
-        self.shared.write_budget.give(data.len() - grown);
+        self.give_room(data.len() - grown);
         state.buffer.launch()
     }
 
@@ -123,7 +172,11 @@ impl OpenInode {
     async fn send(self: Arc<Self>, start: u64, data: Bytes) {
         let end = start + data.len() as u64;
         let result = {
-            // The semaphore is never closed, so this can't fail.
+            // The semaphores are never closed, so this can't fail.
+            let _own = match self.share.get() {
+                Some(share) => Some(share.window.acquire().await),
+                None => None,
+            };
             let _permit = self.shared.window.acquire().await;
             transfer::write(&self, start, data).await
         };
@@ -146,7 +199,7 @@ impl OpenInode {
             (landed, freed, state.buffer.launch())
         };
         self.send_all(ready);
-        self.shared.write_budget.give(landed);
+        self.give_room(landed);
         self.shared.read_budget.give(freed as usize);
         self.changed.notify_waiters();
     }

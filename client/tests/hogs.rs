@@ -1,6 +1,6 @@
 //! A user who takes all that it can get, and another one who must still be served (R122, R123).
 
-use crate::common::until;
+use crate::common::{TestCluster, until};
 use crate::tokens::{Liar, PATIENCE, Team, WRITE};
 use bytes::Bytes;
 use ebb_client::{FileSystem, JobHints, Owner};
@@ -9,14 +9,18 @@ use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::job::{JOBS_MAX, Purpose};
+use ebb_metaplane_protocol::lease::Watch;
 use ebb_metaplane_protocol::lock::{self, LockMode};
 use ebb_metaplane_protocol::op::{CommitWrite, OpenMode};
 use ebb_metaplane_protocol::roster::{Change, Limits};
 use ebb_metaplane_protocol::*;
 use ebb_rpc::{Connection, Frame, Identity};
 use futures::StreamExt;
+use futures::future::join_all;
 use std::io::Write;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::task::{JoinHandle, JoinSet};
 
 /// A new session of Ada writes a file and reads it. Prints how long that took.
 async fn ada_is_served(team: &Team) -> FileSystem {
@@ -207,9 +211,8 @@ async fn bytes_that_are_never_committed_stop_the_grants() {
     team.cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_keeps_a_recalled_delegation_ends() {
-    let team = Team::start(1).await;
+/// A session of Ada that has the delegation of `shared/d`, and never returns it.
+async fn delegated(team: &Team) -> (Liar, InodeId) {
     let ada = team.liar(team.token("ada").await).await;
     let (parent, name, mode, uid, gid) = (team.inode("shared").await, b"d".into(), 0o777, 0, 0);
     let made = ada.op(Op::Mkdir { parent, name, mode, uid, gid }).await;
@@ -219,6 +222,13 @@ async fn a_session_that_keeps_a_recalled_delegation_ends() {
         Op::Create { parent, name, mode, uid, gid, exclusive: true, open: WRITE, delegate: true };
     let made = ada.op(create).await;
     assert!(matches!(&made, Ok(OpReply::Opened(o)) if o.delegation.is_some()), "{made:?}");
+    (ada, parent)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_that_keeps_a_recalled_delegation_ends() {
+    let team = Team::start(1).await;
+    let (ada, _) = delegated(&team).await;
     let renew = async {
         let call = Request::Session(SessionCall::Renew(ada.session));
         while ada.call(call.clone()).await.error().is_none() {
@@ -252,8 +262,7 @@ async fn grants_that_were_collected_in_an_empty_volume_do_not_multiply_its_quota
             set: SetAttr::default(),
         });
     }
-    let replies =
-        futures::future::join_all(commits.into_iter().map(|c| bob.op(Op::Commit(c)))).await;
+    let replies = join_all(commits.into_iter().map(|c| bob.op(Op::Commit(c)))).await;
     assert_eq!(replies.iter().filter(|reply| reply.is_ok()).count(), 2, "the quota, and 1 GiB");
     team.cluster.stop().await;
 }
@@ -353,5 +362,135 @@ async fn bytes_that_an_old_grant_writes_to_a_deleted_file_are_dropped() {
         (core.write_bytes >= 2 << 20 && core.dirty_bytes == 0).then_some(())
     };
     until("the census finds it", has_gone).await;
+    team.cluster.stop().await;
+}
+
+/// A gateway has one session for all users.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_waits_for_a_delegation_holds_up_no_other_of_its_session() {
+    let team = Team::start(1).await;
+    let (other, (_ada, dir)) = (team.inode("users/bob").await, delegated(&team).await);
+    let set = SetAttr { mode: Some(0o700), ..SetAttr::default() };
+    // More than the leader remembers replies.
+    let others = futures::stream::iter(0..4_400).map(|_| team.operator.setattr(other, set));
+    let others = others.buffer_unordered(64).all(async |done| done.is_ok());
+    tokio::select! {
+        biased;
+        made = team.operator.imply(dir, b"e", (0o777, Owner::default())) => panic!("{made:?}"),
+        are_done = others => assert!(are_done),
+    }
+    team.cluster.stop().await;
+}
+
+/// Sends Bob's requests on a new connection. Returns when the leader has begun all of them.
+async fn send(team: &Team, requests: Vec<Request>) -> JoinHandle<Vec<Response>> {
+    let identity = Identity::new(team.token("bob").await, Role::Client);
+    let connection = Connection::connect(&team.cluster.address, &identity, PATIENCE).await;
+    let (connection, (begun, has_begun)) =
+        (connection.expect("connected"), tokio::sync::oneshot::channel());
+    let replies = tokio::spawn(async move {
+        let replies = join_all(requests.iter().map(|request| connection.meta(request, PATIENCE)));
+        let ping = async { begun.send(connection.ping(PATIENCE).await.is_ok()) };
+        let (replies, _) = tokio::join!(biased; tokio::task::unconstrained(replies), ping);
+        replies.into_iter().map(|reply| reply.expect("a reply")).collect()
+    });
+    assert_eq!(has_begun.await, Ok(true));
+    replies
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_waits_for_a_turn_of_its_user_and_then_has_only_the_present_rights() {
+    let team = Team::start(1).await;
+    let (ada, inode) = (team.liar(team.token("ada").await).await, team.inode("shared/f").await);
+    let lock = lock::Lock { owner: 1, start: 0, end: 9, mode: LockMode::Exclusive, pid: 1 };
+    ada.open(inode, WRITE).await;
+    ada.op(Op::Lock { inode, lock, wait: false }).await.expect("free");
+    // A question about a lock waits while its owner says that it may be about to end.
+    ada.query(Query::Closing(inode)).await.expect("noted");
+    let closing =
+        tokio::spawn(async move { while ada.query(Query::Closing(inode)).await.is_ok() {} });
+    let query = |query| Request::Query { session: SessionId(0), query };
+    let all_turns = send(&team, vec![query(Query::Locked(inode, lock)); 32]).await;
+    let attr = send(&team, vec![query(Query::GetAttr(inode))]).await;
+    let share = Change::Share { path: "users/bob".into(), user: "ada".into(), right: None };
+    let calls = [AdminCall::Volumes, AdminCall::Change(share)];
+    let calls = join_all(calls.map(|call| send(&team, vec![Request::Admin(call)]))).await;
+    team.share(None).await;
+    let has_overtaken = calls.iter().any(JoinHandle::is_finished);
+    team.cluster.status().await;
+    // On a very slow machine the turns become free too early.
+    if !all_turns.is_finished() {
+        assert!(!has_overtaken, "calls about volumes need a turn, too");
+        closing.abort();
+        assert_eq!(attr.await.expect("no panic")[0].error(), Some(&FsError::Stale));
+    }
+    closing.abort();
+    team.cluster.stop().await;
+}
+
+/// Keeps a lease on a file, and confirms no recall.
+async fn keep_lease(liar: Liar, file: InodeId, tasks: &mut JoinSet<()>) {
+    let liar = Arc::new(liar);
+    let watching = Arc::clone(&liar);
+    tasks.spawn(async move {
+        let mut watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
+        let call = |watch: &Watch| SessionCall::Watch(watching.session, watch.clone());
+        while let Response::Session(Ok(SessionReply::Watched(reply))) =
+            watching.call(Request::Session(call(&watch))).await
+            && reply.recalled.is_empty()
+        {
+            (watch.epoch, watch.call) = (reply.epoch, watch.call + 1);
+        }
+    });
+    let is_leased =
+        async || matches!(liar.query(Query::GetAttr(file)).await, Ok(QueryReply::Leased(..)));
+    until("a lease", || async { is_leased().await.then_some(()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_whose_files_are_leased_do_not_hold_up_the_end_of_others() {
+    let team = Team::start(1).await;
+    let (mut sessions, mut keepers) = (Vec::new(), JoinSet::new());
+    for user in ["bob"; 50].into_iter().chain(["ada"]) {
+        let (token, dir) = (team.token(user).await, team.inode(&format!("users/{user}")).await);
+        let liar = team.liar(token.clone()).await;
+        let files = join_all([64, 64, 1].map(|files| reserve(&liar, dir, files))).await;
+        let file = files[2].as_ref().expect("reserved")[0].attr.inode;
+        keep_lease(team.liar(token).await, file, &mut keepers).await;
+        sessions.push(liar);
+    }
+    // One after the other, each would wait for about a second.
+    let ends =
+        sessions.iter().map(|liar| liar.call(Request::Session(SessionCall::Close(liar.session))));
+    tokio::time::timeout(PATIENCE / 2, join_all(ends)).await.expect("they end together");
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_core_forgets_the_writes_of_a_session_that_has_ended() {
+    let team = Team::of(TestCluster::start_with(1, 64 << 20).await).await;
+    let (dir, map) = (team.inode("users/bob").await, team.cluster.status().await.map);
+    // Returns how many writes a new session gets in without confirming an answer.
+    let fill = async || {
+        let bob = team.liar(team.token("bob").await).await;
+        let core = team.core(&bob.identity(0)).await.expect("a connection");
+        let files = reserve(&bob, dir, 50).await.expect("reserved");
+        join_all(files.iter().map(|file| present(&core, file))).await;
+        let mut taken = 0;
+        for first in (1..1_000).step_by(50) {
+            let writes = (first..).zip(&files).map(|(n, file)| write(&core, &map, file, (n, 0), 1));
+            taken += join_all(writes).await.iter().filter(|status| **status == Status::Ok).count();
+        }
+        (bob, taken)
+    };
+    let mut sessions = Vec::new();
+    while let (bob, 500..) = fill().await {
+        sessions.push(bob);
+        assert!(sessions.len() < 100, "windows have no limit");
+    }
+    for bob in sessions {
+        bob.call(Request::Session(SessionCall::Close(bob.session))).await;
+    }
+    until("there is room again", || async { (fill().await.1 >= 500).then_some(()) }).await;
     team.cluster.stop().await;
 }

@@ -33,7 +33,10 @@ pub(crate) struct Team {
 
 impl Team {
     pub(crate) async fn start(shards: u8) -> Self {
-        let cluster = TestCluster::start_with_shards(shards).await;
+        Self::of(TestCluster::start_with_shards(shards).await).await
+    }
+
+    pub(crate) async fn of(cluster: TestCluster) -> Self {
         let team = Self { operator: cluster.fs("operator").await, cluster };
         for name in ["ada", "bob"] {
             let (name, logins) = (name.into(), Vec::new());

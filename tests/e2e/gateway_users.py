@@ -4,15 +4,16 @@ import base64
 import contextlib
 import json
 import os
+import resource
 import subprocess
 import sys
 import threading
 import time
 
 from gateway import MIB, Upload, another_gateway, client, code_of, get, keys, put, variables
-from gateway_input import Signer, code_in
+from gateway_input import Signer, code_in, peak_mib
 from harness import check, cluster, wait_for
-from users import User, team
+from users import User, team, volumes
 
 
 def key_of(c, user):
@@ -186,13 +187,52 @@ def test_a_token_that_is_revoked_or_has_ended_is_dead_also_in_a_running_request(
         check("users/ada/late" not in keys(client(c)), "the PUT has changed nothing")
 
 
-def test_one_user_never_has_all_connections():
-    import resource
-
+@contextlib.contextmanager
+def two_signers(**up):
+    """Yields a cluster, the signers of Ada and Bob, and a stack for many connections."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    with cluster(nodes=1) as c, contextlib.ExitStack() as held:
-        hers, his = (Signer(c, key_of(c, user)) for user in team(c))
+    with cluster(nodes=1, **up) as c, contextlib.ExitStack() as held:
+        yield c, *(Signer(c, key_of(c, user)) for user in team(c)), held
+
+
+def sent(held, signer, message):
+    connection = held.enter_context(signer.connect())
+    connection.sendall(message)
+    return connection
+
+
+def is_served(hers, times=1):
+    for n in range(times):
+        begun = time.monotonic()
+        code = hers.ask("PUT", f"/ebb/users/ada/{n}", b"text")
+        seconds = time.monotonic() - begun
+        check(code == 200 and seconds < 5, f"she is served: {code} after {seconds:.1f} s")
+
+
+def hold_in_the_bucket(c, m, held):
+    """Changes in Bob's volume wait at the leader, until the returned event is set."""
+    over = threading.Event()
+    os.setxattr(m / "users/bob", "user.ebb.durability", b"through")
+    held.callback(over.set)
+
+    def rule(r):
+        if r.op in ("PUT", "DELETE") and r.key.startswith("users/bob/"):
+            over.wait(60)
+
+    c.s3.front.rule = rule
+    return over
+
+
+def test_one_user_never_has_all_connections():
+    with two_signers() as (c, hers, his, held):
+        address, _ = held.enter_context(another_gateway(c))
+        parts = []
+        for name, signer in (("ada", hers), ("bob", his)):
+            key = {"AWS_ACCESS_KEY_ID": signer.access, "AWS_SECRET_ACCESS_KEY": signer.secret}
+            upload = Upload(client(c, f"http://{address}", key=key), f"users/{name}/u")
+            path = f"/ebb/users/{name}/u?partNumber=1&uploadId={upload.names['UploadId']}"
+            parts.append(signer.head("PUT", path, 1) + b"x")
         replies = []
         for _ in range(1_600):
             connection = held.enter_context(his.connect())
@@ -202,28 +242,153 @@ def test_one_user_never_has_all_connections():
         check(set(replies) == {b"100", b"503"}, f"he is told to slow down: {set(replies)}")
         check(hers.ask("PUT", "/ebb/users/ada/f", b"text") == 200, "she is served")
 
+        codes = [hers.send(parts[0]), his.send(parts[1])]
+        check(
+            codes == [200, "SlowDown"], f"a part for another gateway counts for its user: {codes}"
+        )
+
+
+def test_a_new_connection_has_time_for_its_first_request():
+    with two_signers() as (_, hers, his, held):
+        for n in range(1_600):
+            if n == 1_590:
+                waiting = held.enter_context(hers.connect())
+            check(code_in(sent(held, his, his.head("GET", "/ebb?location="))) == 200, "he idles")
+        waiting.sendall(hers.head("PUT", "/ebb/users/ada/f"))
+        check(code_in(waiting) == 200, "she is served")
+
+
+def test_connections_that_are_slow_to_make_room_lock_no_client_out():
+    with two_signers() as (_, hers, his, held):
+        # The second one has no seat: the signature for STS is checked after the body.
+        stalls = his.head("PUT", "/ebb/f", 9, unsigned={"x-amz-content-sha256": None})
+        both = his.head("GET", "/ebb?location=") + stalls.replace(b"/s3/", b"/sts/")
+        for _ in range(1_536):
+            sent(held, his, both).recv(1)
+        for _ in range(600):
+            sent(held, his, both)
+        is_served(hers)
+
 
 def test_one_user_whose_calls_wait_at_the_leader_holds_up_no_other():
-    with cluster(s3="any", nodes=1) as c, contextlib.ExitStack() as held:
-        hers, his = (Signer(c, key_of(c, user)) for user in team(c))
-        m, over = c.mount(), threading.Event()
-        os.setxattr(m / "users/bob", "user.ebb.durability", b"through")
+    with two_signers(s3="any") as (c, hers, his, held):
+        m = c.mount()
+        hold_in_the_bucket(c, m, held)
         check(hers.ask("PUT", "/ebb/users/ada/f", b"text") == 200, "a first PUT")
-        held.callback(over.set)
-        c.s3.front.rule = lambda r: (
-            (r.op == "PUT" and r.key.startswith("users/bob/") and over.wait(40) and None) or None
-        )
         for n in range(400):
-            held.enter_context(his.connect()).sendall(his.head("PUT", f"/ebb/users/bob/{n}"))
+            sent(held, his, his.head("PUT", f"/ebb/users/bob/{n}"))
         wait_for("his PUTs to wait for the bucket", lambda: len(os.listdir(m / "users/bob")) >= 128)
-        for n in range(20):
-            begun = time.monotonic()
-            check(
-                hers.ask("PUT", f"/ebb/users/ada/{n}", b"text") == 200
-                and time.monotonic() - begun < 5,
-                "she is served",
-            )
+        is_served(hers, 20)
         check(len(os.listdir(m / "users/bob")) == 128, "his other PUTs wait in the gateway")
+
+
+def test_a_request_whose_client_leaves_still_counts_for_its_user_and_is_audited():
+    with two_signers(s3="any") as (c, hers, his, held):
+        m = c.mount()
+        for n in range(300):
+            (m / f"users/bob/{n}").touch()
+        c.ebb("flush", "--wait")
+        over = hold_in_the_bucket(c, m, held)
+
+        def removed():
+            return 300 - len(os.listdir(m / "users/bob"))
+
+        for first in (0, 100, 200):
+            with contextlib.ExitStack() as leaving:
+                for n in range(first, first + 100):
+                    sent(leaving, his, his.head("DELETE", f"/ebb/users/bob/{n}"))
+                wait_for("his DELETEs to wait", lambda n=n: removed() >= min(n + 1, 128))
+                is_served(hers, 10)
+        check(removed() == 128, f"{removed()} of his calls are at the leader")
+        over.set()
+        wait_for("their lines", lambda: sum("DeleteObject" in line for line in audit(c)) >= 128)
+
+
+def test_a_request_that_waits_or_trickles_ends_with_its_right():
+    with two_signers(s3="any") as (c, hers, his, held):
+        c.ebb("volume", "share", "/users/ada", "bob", "--write")
+        c.ebb("volume", "create", "/his", "--owner", "bob")
+        is_served(hers, 2)
+        expects = {"expect": "100-continue"}
+        lost, own = (
+            sent(held, his, his.head("PUT", f"/ebb/{volume}/slow", length, expects))
+            for volume, length in (("users/ada", MIB), ("his", 1))
+        )
+        check(b" 100 " in lost.recv(1024) and b" 100 " in own.recv(1024), "both have begun")
+        m = c.mount()
+        over = hold_in_the_bucket(c, m, held)
+        for n in range(128):
+            sent(held, his, his.head("PUT", f"/ebb/users/bob/{n}"))
+        wait_for("all his turns to be taken", lambda: len(os.listdir(m / "users/bob")) == 128)
+        waiting = [
+            sent(held, his, his.head("DELETE", "/ebb/users/ada/0")),
+            sent(held, his, his.head("GET", "/ebb?prefix=users%2Fada%2F")),
+            sent(
+                held,
+                his,
+                his.head("PUT", "/ebb/his/c", 0, {"x-amz-copy-source": "ebb/users/ada/1"}),
+            ),
+        ]
+        is_served(hers)
+        # It is in force at once, and returns when the bucket has it.
+        remove = ("volume", "share", "/users/ada", "bob", "--remove")
+        removing = threading.Thread(target=c.ebb, args=remove, kwargs={"ok": False})
+        removing.start()
+
+        def is_refused():
+            asking = sent(held, his, his.head("GET", "/ebb/users/ada/none"))
+            asking.settimeout(0.3)
+            return code_in(asking) == "AccessDenied"
+
+        wait_for("the right to end", is_refused)
+        over.set()
+        removing.join()
+        for connection in (lost, own):
+            connection.sendall(b"x")
+            connection.settimeout(30)
+        codes = [code_in(connection) for connection in (*waiting, lost, own)]
+        check(codes == ["AccessDenied"] * 4 + [200], f"only that in his volume goes on: {codes}")
+
+
+def test_an_unfinished_upload_ends_with_its_users_right():
+    with cluster(nodes=1) as c:
+        ada, bob = team(c)
+        c.ebb("volume", "share", "/users/ada", "bob", "--write")
+        his = client(c, key=key_of(c, bob))
+        lost, own = (Upload(his, f"users/{name}/u") for name in ("ada", "bob"))
+        for upload in (lost, own):
+            upload.part(1, bytes(MIB))
+        check(volumes(ada)["/users/ada"]["bytes"] == MIB, "she pays for his part")
+        c.ebb("volume", "share", "/users/ada", "bob", "--remove")
+        wait_for("the part to go", lambda: volumes(ada)["/users/ada"]["bytes"] == 0, 40, 0.5)
+        own.complete()
+
+
+def test_writes_that_wait_for_one_quota_hold_up_no_other_user():
+    with cluster(nodes=1) as c:
+        ada, bob = team(c)
+        hers, his = Signer(c, key_of(c, ada)), client(c, key=key_of(c, bob))
+        c.ebb("volume", "quota", "/users/bob", "--bytes", "128MiB")
+        # A file without a name may be about to go, so each of his writes waits for room.
+        Upload(his, "users/bob/u").part(1, bytes(112 * MIB))
+        code = code_of(his.put_object, Key="users/bob/large", Body=bytes(100 * MIB))
+        check(code == "QuotaExceeded", code)
+        is_served(hers, 5)
+
+
+def test_many_listings_at_once_need_less_than_512_mib():
+    with two_signers() as (c, _, his, held):
+        folder = c.mount().joinpath("users/bob", *["d" * 250] * 3)
+        (folder / "z").mkdir(parents=True)
+        for n in range(990):
+            (folder / str(n).ljust(240, "f")).touch()
+        listings = [sent(held, his, his.head("GET", "/ebb")) for _ in range(500)]
+        for connection in listings:
+            connection.settimeout(240)
+        codes = {code_in(connection) for connection in listings}
+        peak = peak_mib(c.pid("gateway"))
+        check(codes <= {200, "SlowDown"} and peak < 512, f"{codes}, {peak} MiB")
+        return f"{peak} MiB"
 
 
 def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():

@@ -5,8 +5,10 @@
 use crate::error::of_client;
 use crate::front::Intake;
 use crate::lock;
-use crate::server::Gateway;
-use ebb_client::{Attr, ClientError};
+use crate::server::{Gateway, client_config};
+use crate::tree::Tree;
+use ebb_client::{Attr, ClientError, FileSystem, WriteShare};
+use ebb_dataplane_protocol::VolumeId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
 use ebb_metaplane_protocol::rights::Rights;
@@ -18,10 +20,10 @@ use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::path::S3Path;
 use s3s::{S3Result, s3_error};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The name of who has the operator's key. No user can have it.
 pub(crate) const OPERATOR: &str = "ebb:operator";
@@ -31,6 +33,8 @@ const OPERATORS_KEY: &str = "EBBGW";
 const RIGHTS_AGE_MAX: Duration = Duration::from_secs(2);
 /// Calls of one user at the leader: half of what the gateway's connection may have in progress.
 const CALLS_MAX: usize = 128;
+/// Listings of one user that are being made. Each can have some MB until it is a reply.
+const LISTINGS_MAX: usize = 32;
 /// Tokens whose rights are remembered.
 const KNOWN_MAX: usize = 4_096;
 
@@ -68,27 +72,43 @@ pub(crate) fn now_s() -> u64 {
 }
 
 /// Who has signed a request. An extension of the request.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) name: Arc<str>,
     /// `None`: the operator.
-    token: Option<(Arc<Claims>, Known)>,
-    calls: Arc<Semaphore>,
+    token: Option<Arc<(Claims, Mutex<Standing>)>>,
+    turns: Arc<Turns>,
 }
 
 /// The rights of a token, and when the leader was asked for them.
 type Known = (Arc<Rights>, Instant);
 
+/// The rights of a request, and those that it has made use of.
+struct Standing {
+    known: Known,
+    used: BTreeSet<(VolumeId, Right)>,
+}
+
+/// One user's part of what all users wait for.
+struct Turns {
+    calls: Semaphore,
+    listings: Semaphore,
+    writes: Arc<WriteShare>,
+}
+
 impl Caller {
-    fn rights(&self) -> Option<&Rights> {
-        self.token.as_ref().map(|(_, (rights, _))| &**rights)
+    fn rights(&self) -> Option<Arc<Rights>> {
+        self.token.as_ref().map(|token| Arc::clone(&lock(&token.1).known.0))
     }
 
-    /// Makes a call that may wait long at the leader. A user can make calls wait, for example by
-    /// keeping a delegation, and all users share one connection.
-    pub(crate) async fn in_turn<T>(&self, call: impl Future<Output = T>) -> T {
-        let _turn = self.calls.acquire().await;
-        call.await
+    /// Waits for the turn to make a listing.
+    pub(crate) async fn listing(&self) -> Option<SemaphorePermit<'_>> {
+        self.turns.listings.acquire().await.ok()
+    }
+
+    /// The user's part of the buffer for writes. `None`: the operator has all of it.
+    pub(crate) fn writes(&self) -> Option<&Arc<WriteShare>> {
+        self.token.as_ref().map(|_| &self.turns.writes)
     }
 
     fn refusal(has: Option<Right>, wanted: Right) -> S3Result<()> {
@@ -103,7 +123,11 @@ impl Caller {
 
     /// Refuses what the caller may not do with an inode.
     pub(crate) fn may(&self, attr: &Attr, wanted: Right) -> S3Result<()> {
-        self.rights().map_or(Ok(()), |rights| Self::refusal(rights.right_in(attr.volume), wanted))
+        let Some(token) = &self.token else { return Ok(()) };
+        let mut standing = lock(&token.1);
+        Self::refusal(standing.known.0.right_in(attr.volume), wanted)?;
+        standing.used.insert((attr.volume, wanted));
+        Ok(())
     }
 
     /// The same for a folder that may not exist. This comes before any look-up, so that a token
@@ -116,9 +140,9 @@ impl Caller {
 
     /// The names in a folder that lead to the caller's volumes. `None`: the caller may read the
     /// folder itself.
-    pub(crate) fn ways_in(&self, names: &[String]) -> Option<Vec<&str>> {
+    pub(crate) fn ways_in(&self, names: &[String]) -> Option<Vec<String>> {
         let rights = self.rights().filter(|_| self.may_at(names, Right::Read).is_err())?;
-        Some(rights.names_in(&names.join("/")))
+        Some(rights.names_in(&names.join("/")).into_iter().map(str::to_owned).collect())
     }
 }
 
@@ -127,62 +151,94 @@ pub(crate) struct Access {
     /// By the text of the claims without their end.
     known: Mutex<HashMap<String, Known>>,
     /// For each user of the roster who has called.
-    calls: Mutex<HashMap<String, Arc<Semaphore>>>,
+    turns: Mutex<HashMap<String, Arc<Turns>>>,
 }
 
 impl Access {
     pub(crate) fn new(key: &ClusterKey) -> Self {
-        Self { operator: S3Key::of_operator(key), known: Mutex::default(), calls: Mutex::default() }
+        Self { operator: S3Key::of_operator(key), known: Mutex::default(), turns: Mutex::default() }
     }
 
-    fn caller(&self, name: &str, token: Option<(Arc<Claims>, Known)>) -> Caller {
-        let mut calls = lock(&self.calls);
-        let calls = calls.entry(name.into()).or_insert_with(|| Semaphore::new(CALLS_MAX).into());
-        Caller { name: name.into(), token, calls: Arc::clone(calls) }
+    fn caller(&self, name: &str, token: Option<(Claims, Known)>) -> Caller {
+        let new = || Turns {
+            calls: Semaphore::new(CALLS_MAX),
+            listings: Semaphore::new(LISTINGS_MAX),
+            writes: Arc::new(WriteShare::of(&client_config())),
+        };
+        let turns =
+            Arc::clone(lock(&self.turns).entry(name.into()).or_insert_with(|| new().into()));
+        let standing = |known| Mutex::new(Standing { known, used: BTreeSet::new() });
+        let token = token.map(|(claims, known)| Arc::new((claims, standing(known))));
+        Caller { name: name.into(), token, turns }
     }
 }
 
+fn denied(why: &str) -> ClientError {
+    FsError::Denied(why.into()).into()
+}
+
+const ENDED: &str = "the token has ended: ask for a new one";
+
 impl Gateway {
-    /// The caller with a token whose secret was proved.
-    async fn caller_with(&self, claims: Arc<Claims>) -> S3Result<Caller> {
-        if claims.until() <= now_s() {
-            return Err(s3_error!(ExpiredToken, "the token has ended: ask for a new one"));
-        }
-        let mut lasting = Claims::clone(&claims);
+    /// The rights of a token whose secret was proved, whatever its end is.
+    async fn rights_of(&self, fs: &FileSystem, claims: &Claims) -> ebb_client::Result<Known> {
+        let mut lasting = claims.clone();
         lasting.caveats.retain(|caveat| !matches!(caveat, Caveat::Until(_)));
         let text = lasting.text();
         let known = lock(&self.access.known).get(&text).cloned();
-        let known = match known.filter(|(_, asked)| asked.elapsed() < RIGHTS_AGE_MAX) {
-            Some(known) => known,
-            None => {
-                let (cluster, asked) = (self.fs().await?.cluster(), Instant::now());
-                let rights = match cluster.query(Query::Rights(Some(text.clone()))).await {
-                    Ok(QueryReply::Rights(rights)) => Arc::new(rights),
-                    Ok(_) => return Err(s3_error!(InternalError, "no rights in the reply")),
-                    Err(ClientError::Fs(FsError::Denied(why))) => {
-                        return Err(s3_error!(AccessDenied, "{why}"));
-                    }
-                    Err(e) => return Err(of_client(e)),
-                };
-                let mut known = lock(&self.access.known);
-                if known.len() >= KNOWN_MAX {
-                    known.clear();
-                }
-                known.insert(text, (Arc::clone(&rights), asked));
-                (rights, asked)
-            }
+        if let Some(known) = known.filter(|(_, asked)| asked.elapsed() < RIGHTS_AGE_MAX) {
+            return Ok(known);
+        }
+        let asked = Instant::now();
+        let QueryReply::Rights(rights) =
+            fs.cluster().query(Query::Rights(Some(text.clone()))).await?
+        else {
+            return Err(ClientError::Metadata("no rights in the reply".into()));
         };
-        Ok(self.access.caller(&lasting.user, Some((claims, known))))
+        let (mut known, rights) = (lock(&self.access.known), Arc::new(rights));
+        if known.len() >= KNOWN_MAX {
+            known.clear();
+        }
+        known.insert(text, (Arc::clone(&rights), asked));
+        Ok((rights, asked))
     }
 
-    /// Asks for a caller's rights again if they are old. A request can last for hours.
-    pub(crate) async fn renew(&self, caller: &mut Caller) -> S3Result<()> {
-        if let Some((claims, (_, asked))) = &caller.token
-            && asked.elapsed() >= RIGHTS_AGE_MAX
-        {
-            *caller = Box::pin(self.caller_with(Arc::clone(claims))).await?;
+    /// Gives a caller its present rights. `Denied` if one that it has used is gone.
+    pub(crate) async fn renew(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
+        let Some((claims, standing)) = caller.token.as_deref() else { return Ok(()) };
+        let known = self.rights_of(fs, claims).await?;
+        let mut standing = lock(standing);
+        if standing.used.iter().any(|(volume, right)| known.0.right_in(*volume) < Some(*right)) {
+            return Err(denied("the token has lost a right that this request needs"));
         }
+        standing.known = known;
         Ok(())
+    }
+}
+
+impl Tree {
+    /// Asks for the caller's rights again if they are old, and fails if one that the request has
+    /// used is gone. A request can last for hours.
+    pub(crate) async fn check_again(&self) -> ebb_client::Result<()> {
+        let Some((claims, standing)) = self.caller.token.as_deref() else { return Ok(()) };
+        if lock(standing).known.1.elapsed() < RIGHTS_AGE_MAX {
+            return Ok(());
+        }
+        if claims.until() <= now_s() {
+            return Err(denied(ENDED));
+        }
+        Box::pin(self.gateway.renew(&self.fs, &self.caller)).await
+    }
+
+    /// Makes a call that may wait long at the leader. A user can make calls wait, for example by
+    /// keeping a delegation, and all users share one connection.
+    pub(crate) async fn in_turn<T>(
+        &self,
+        call: impl Future<Output = ebb_client::Result<T>>,
+    ) -> ebb_client::Result<T> {
+        let _turn = self.caller.turns.calls.acquire().await;
+        self.check_again().await?;
+        call.await
     }
 }
 
@@ -217,6 +273,7 @@ impl S3Access for Gate {
         let access_key = cx.credentials().map_or("", |key| &key.access_key);
         let caller = if access_key == self.0.access.operator.access {
             intake.names(OPERATOR.into(), None);
+            intake.admit(&self.0, &OPERATOR.into())?;
             self.0.access.caller(OPERATOR, None)
         } else {
             let claims = Claims::of_access_key(access_key).map_err(|_| s3_error!(AccessDenied))?;
@@ -225,10 +282,15 @@ impl S3Access for Gate {
                 S3Path::Bucket { bucket } => bucket.to_string(),
                 S3Path::Object { bucket, key } => format!("{bucket}/{key}"),
             };
-            intake.names(claims.user.as_str().into(), Some((cx.s3_op().name().to_owned(), path)));
-            self.0.caller_with(Arc::new(claims)).await?
+            let user: Arc<str> = claims.user.as_str().into();
+            intake.names(Arc::clone(&user), Some((cx.s3_op().name().to_owned(), path)));
+            if claims.until() <= now_s() {
+                return Err(s3_error!(ExpiredToken, "{ENDED}"));
+            }
+            intake.admit(&self.0, &user)?;
+            let known = self.0.rights_of(self.0.fs().await?, &claims).await.map_err(of_client)?;
+            self.0.access.caller(&user, Some((claims, known)))
         };
-        intake.admit(&self.0, &caller.name)?;
         cx.extensions_mut().insert(caller);
         Ok(())
     }

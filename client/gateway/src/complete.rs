@@ -6,7 +6,7 @@ use crate::error::of_client;
 use crate::headers::{new_object, signed, tag};
 use crate::lock;
 use crate::multipart::part_tag;
-use crate::put::{Conditions, to_the_end};
+use crate::put::Conditions;
 use crate::sums::{Algorithm, Sum, field, with_sum};
 use crate::tree::{Open, Tree};
 use crate::uploads::{Outcome, Part, Upload, no_such_upload};
@@ -17,7 +17,7 @@ use md5::{Digest, Md5};
 use s3s::dto::{
     ChecksumType, CompleteMultipartUploadInput, CompleteMultipartUploadOutput, CompletedPart,
 };
-use s3s::{S3Request, S3Result, s3_error};
+use s3s::{S3Error, S3Request, S3Result, s3_error};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -109,7 +109,7 @@ impl Tree {
             };
             let mut pieces = self.pieces_of(from, place.at..place.at + received.size);
             while let Some(piece) = pieces.try_next().await.map_err(of_client)? {
-                self.fs.write(whole.handle, at, &piece).await.map_err(of_client)?;
+                self.write(&whole, at, &piece).await.map_err(of_client)?;
                 at += piece.len() as u64;
             }
         }
@@ -197,8 +197,10 @@ impl Tree {
             Err(e) if *e.code() != s3s::S3ErrorCode::NoSuchUpload => return Err(e),
             Err(e) => return self.gateway.uploads.outcome(&id, &target).map(reply).ok_or(e),
         };
+        // A task, because the body of a reply is dropped when its client leaves.
+        let task = tokio::spawn(self.finish(id, upload, claims));
         let mut finishing =
-            Box::pin(async move { to_the_end(self.finish(id, upload, claims)).await.map(reply) });
+            Box::pin(async move { task.await.map_err(S3Error::internal_error)?.map(reply) });
         match tokio::time::timeout(QUIET_MAX, &mut finishing).await {
             Ok(finished) => finished,
             Err(_) => {

@@ -45,7 +45,7 @@ impl Tree {
                 }
                 _ => (folders.dir.inode, Deleted::File(has_conditions.then_some(attr.etag))),
             };
-            match self.caller.in_turn(self.fs.delete(dir, path.split().1, what)).await {
+            match self.in_turn(self.fs.delete(dir, path.split().1, what)).await {
                 // Another request has changed the name.
                 Err(ClientError::Fs(
                     FsError::Exists | FsError::IsDirectory | FsError::NotEmpty,
@@ -75,7 +75,7 @@ impl Tree {
             return Err(s3_error!(MalformedXML, "at most {KEYS_MAX} keys"));
         }
         self.check_bucket(&input.bucket).await?;
-        let (tree, bucket) = (&self.renewed().await?, &input.bucket);
+        let (tree, bucket) = (&self, &input.bucket);
         let each = input.delete.objects.into_iter().map(|object| async move {
             let ObjectIdentifier { e_tag, key, last_modified_time, size, version_id } = object;
             let removed = async {
@@ -113,7 +113,7 @@ impl Tree {
         }
         self.folders((&[], 0), Right::Write).await?;
         self.folders((&[bucket.to_owned()], 1), Right::Write).await?;
-        match self.caller.in_turn(self.fs.rmdir(InodeId::ROOT, bucket.as_bytes())).await {
+        match self.in_turn(self.fs.rmdir(InodeId::ROOT, bucket.as_bytes())).await {
             Err(ClientError::Fs(FsError::NotEmpty)) => Err(s3_error!(BucketNotEmpty)),
             Err(e) if is_gone(&e) => Err(s3_error!(NoSuchBucket)),
             removed => removed.map_err(of_client),

@@ -11,6 +11,7 @@ use crate::{lock, peers, sts};
 use bytes::Bytes;
 use ebb_s3::server::access::{OnProof, is_form};
 use ebb_s3::server::port::Answer;
+use futures::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use hyper::header::{CONNECTION, EXPECT, HeaderValue};
@@ -173,6 +174,30 @@ impl Drop for Limited {
     }
 }
 
+/// The work of a request, which goes on if its client leaves. The leader goes on with its calls, so
+/// they must still count for the user. And the audit must get its line.
+struct ToTheEnd(Option<BoxFuture<'static, Result<HttpResponse, HttpError>>>);
+
+impl Future for ToTheEnd {
+    type Output = Result<HttpResponse, HttpError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        // Taken out, so that work that has panicked doesn't go on.
+        let Some(mut work) = self.0.take() else { return Poll::Pending };
+        let polled = work.as_mut().poll(cx);
+        self.0 = polled.is_pending().then_some(work);
+        polled
+    }
+}
+
+impl Drop for ToTheEnd {
+    fn drop(&mut self) {
+        if let (Some(work), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
+            runtime.spawn(work);
+        }
+    }
+}
+
 /// Finds the bucket in a host name `BUCKET.DOMAIN`. With any other name, the path has the bucket.
 struct Domain(String);
 
@@ -209,7 +234,9 @@ impl Front {
     /// What a port does with its requests. `passes_on`: they come from clients, not from gateways.
     pub(crate) fn answer(self: &Arc<Self>, passes_on: bool) -> Answer {
         let front = Arc::clone(self);
-        Box::new(move |request| Box::pin(Arc::clone(&front).reply(request, passes_on)))
+        Box::new(move |request| {
+            Box::pin(ToTheEnd(Some(Box::pin(Arc::clone(&front).reply(request, passes_on)))))
+        })
     }
 
     async fn reply(

@@ -1,12 +1,10 @@
 //! GET and HEAD of an object, with ranges, parts and conditions.
 
-use crate::access::Right;
 use crate::error::of_client;
 use crate::headers::{etag_of, for_reply, part_of, signed, sum_of, tag, timestamp};
 use crate::read::{Object, Pieces};
 use crate::sums::{Sum, with_sum};
 use crate::tree::Tree;
-use ebb_client::Attr;
 use ebb_s3::server::conditions::ReadConditions;
 use futures::StreamExt;
 use hyper::header::{CONTENT_RANGE, ETAG, HeaderValue, IF_RANGE};
@@ -108,14 +106,12 @@ fn plan(
 
 /// The body of a GET. If a read fails, or the caller loses the right to it, the connection is
 /// closed: the client gets a short body.
-fn body(tree: Tree, attr: Attr, pieces: Pieces) -> StreamingBlob {
-    let pieces =
-        futures::stream::try_unfold((tree, attr, pieces), async |(mut tree, attr, mut pieces)| {
-            tree.gateway.renew(&mut tree.caller).await?;
-            tree.caller.may(&attr, Right::Read)?;
-            let piece = pieces.next().await.transpose().map_err(of_client)?;
-            Ok::<_, s3s::S3Error>(piece.map(|piece| (piece, (tree, attr, pieces))))
-        });
+fn body(tree: Tree, pieces: Pieces) -> StreamingBlob {
+    let pieces = futures::stream::try_unfold((tree, pieces), async |(tree, mut pieces)| {
+        tree.check_again().await.map_err(of_client)?;
+        let piece = pieces.next().await.transpose().map_err(of_client)?;
+        Ok::<_, s3s::S3Error>(piece.map(|piece| (piece, (tree, pieces))))
+    });
     // s3s wants a stream that is `Sync`.
     let pieces = Mutex::new(pieces.boxed());
     StreamingBlob::wrap(futures::stream::poll_fn(move |cx| {
@@ -152,7 +148,7 @@ impl Tree {
         }
         let range_text = headers.remove(CONTENT_RANGE);
         let output = GetObjectOutput {
-            body: Some(body(self.clone(), object.attr.clone(), pieces)),
+            body: Some(body(self.clone(), pieces)),
             content_length: Some(signed(range.end - range.start)),
             content_range: range_text.and_then(|text| Some(text.to_str().ok()?.to_owned())),
             last_modified: Some(timestamp(object.attr.mtime)),

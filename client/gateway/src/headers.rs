@@ -153,7 +153,7 @@ impl Tree {
         if let Some(headers) = lock(known).get(&version) {
             return Ok(Arc::clone(headers));
         }
-        let xattrs = self.fs.xattrs(attr.inode).await?;
+        let xattrs = self.in_turn(self.fs.xattrs(attr.inode)).await?;
         let headers = Arc::new(Headers::of(&xattrs, attr.etag));
         let mut known = lock(known);
         if known.len() >= KNOWN_MAX {

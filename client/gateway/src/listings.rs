@@ -91,7 +91,7 @@ impl Folders for Seen<'_> {
             return Ok(Some(dir.clone()));
         }
         // The first listing of a folder in the bucket may have found its marker.
-        match tree.fs.getattr(dir.inode).await {
+        match tree.getattr(dir.inode).await {
             Err(e) if is_gone(&e) => Ok(None),
             dir => Ok(Some(dir.map_err(of_client)?).filter(|dir| !dir.is_implied)),
         }
@@ -119,16 +119,16 @@ impl Tree {
             let (mut entries, mut last) = (Vec::new(), None);
             for name in rest.by_ref().take(limit) {
                 let found = self.lookup(dir, name.as_bytes()).await?;
-                entries.extend(found.map(|attr| (name.to_owned(), attr)));
+                entries.extend(found.map(|attr| (name.clone(), attr)));
                 last = Some(name.as_bytes().to_vec());
             }
             return Ok((entries, rest.next().and(last)));
         }
-        let (entries, end) =
-            match self.caller.in_turn(self.fs.read_names(dir, after, limit as u32)).await {
-                Err(e) if is_gone(&e) => Default::default(),
-                page => page.map_err(of_client)?,
-            };
+        let (entries, end) = match self.in_turn(self.fs.read_names(dir, after, limit as u32)).await
+        {
+            Err(e) if is_gone(&e) => Default::default(),
+            page => page.map_err(of_client)?,
+        };
         let next = entries.last().filter(|_| !end).map(|entry| entry.name.clone());
         let seen = entries.into_iter().filter(|e| self.caller.may(&e.attr, Right::Read).is_ok());
         let named = seen.filter_map(|e| Some((String::from_utf8(e.name).ok()?, e.attr)));
@@ -150,6 +150,7 @@ impl Tree {
     }
 
     async fn page(&self, bucket: &str, query: Query<'_>) -> S3Result<Page> {
+        let _turn = self.caller.listing().await;
         let (mut names, top) = self.gateway.buckets.top(bucket);
         let of_bucket = names.len();
         let below = query.prefix.strip_prefix(top).unwrap_or_default();

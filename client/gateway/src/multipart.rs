@@ -98,6 +98,7 @@ impl Tree {
         }
         let upload = Upload {
             target: self.target(&input.bucket, &input.key),
+            caller: self.caller.clone(),
             file: self.begin(&path, &Conditions::default()).await?,
             path,
             headers,
@@ -150,10 +151,12 @@ impl Tree {
             false => &upload.file,
         };
         while let Some((at, piece)) = source.next().await? {
+            // Not in there: a token that has ended must not spoil the upload for the next one.
+            self.check_again().await.map_err(of_client)?;
             upload.while_open(self.fs.write(file.handle, place.at + at, &piece)).await?;
         }
         let received = source.finish()?;
-        self.renewed().await?.upload(id, &upload.target.bucket, &upload.target.key).await?;
+        self.upload(id, &upload.target.bucket, &upload.target.key).await?;
         let durable = async {
             // With a commit, so that the part counts in its volume's quota.
             self.fs.fsync(file.handle).await?;
@@ -240,6 +243,7 @@ impl Tree {
         &self,
         input: ListMultipartUploadsInput,
     ) -> S3Result<ListMultipartUploadsOutput> {
+        let _turn = self.caller.listing().await;
         self.check_bucket(&input.bucket).await?;
         let (max, texts) =
             (page_size(input.max_uploads)?, Texts::new(input.encoding_type.as_ref()));

@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::object::{Deleted, Etag, Headers, NewObject};
 use ebb_s3::server::conditions::check_write;
 use s3s::dto::*;
-use s3s::{S3Error, S3Request, S3Result, s3_error};
+use s3s::{S3Request, S3Result, s3_error};
 use std::sync::Arc;
 
 /// What must be true of the object that a new one replaces.
@@ -35,13 +35,6 @@ impl Conditions {
     }
 }
 
-/// Runs a change to its end, also if the request's client leaves.
-pub(crate) async fn to_the_end<T: Send + 'static>(
-    change: impl Future<Output = S3Result<T>> + Send + 'static,
-) -> S3Result<T> {
-    tokio::spawn(change).await.map_err(S3Error::internal_error)?
-}
-
 impl Tree {
     /// Checks that an object may be put, and makes its file. Its folders need not exist yet.
     pub(crate) async fn begin(&self, path: &Path, conditions: &Conditions) -> S3Result<Arc<Open>> {
@@ -53,12 +46,15 @@ impl Tree {
                 return Err(clash());
             }
             let name = path.names.get(folders.above.len()).cloned().unwrap_or_default();
-            let fs = self.fs.clone();
-            let making = async move { fs.begin_object(&folders.dir, name.as_bytes()).await };
-            match self.caller.in_turn(Open::by(&self.fs, making)).await {
-                Err(e) if is_gone(&e) => {}
-                made => return made.map(|(file, _)| file).map_err(of_client),
+            let file = match self.in_turn(self.fs.begin_object(&folders.dir, name.as_bytes())).await
+            {
+                Err(e) if is_gone(&e) => continue,
+                made => Open::new(&self.fs, &made.map_err(of_client)?),
+            };
+            if let Some(share) = self.caller.writes() {
+                self.fs.write_within(file.handle, share).map_err(of_client)?;
             }
+            return Ok(file);
         }
         Err(contended())
     }
@@ -70,7 +66,7 @@ impl Tree {
         path: &Path,
         conditions: &Conditions,
     ) -> S3Result<Attr> {
-        let published = self.renewed().await?.name(file, object, path, conditions).await;
+        let published = self.name(file, object, path, conditions).await;
         if published.is_err() {
             self.prune(path).await;
         }
@@ -95,7 +91,6 @@ impl Tree {
             };
             let (place, owner) = ((dir.inode, name), owner_in(&dir, FileKind::File));
             match self
-                .caller
                 .in_turn(self.fs.name_object(file.handle, place, owner, (replace, object)))
                 .await
             {
@@ -103,11 +98,7 @@ impl Tree {
                 Err(ClientError::Fs(FsError::Exists | FsError::NotFound)) => {}
                 // A folder that was left without keys is in no one's way.
                 Err(ClientError::Fs(FsError::IsDirectory)) => {
-                    match self
-                        .caller
-                        .in_turn(self.fs.delete(dir.inode, name, Deleted::Implied))
-                        .await
-                    {
+                    match self.in_turn(self.fs.delete(dir.inode, name, Deleted::Implied)).await {
                         Err(e) if !is_gone(&e) => return Err(clash()),
                         _ => {}
                     }
@@ -133,7 +124,7 @@ impl Tree {
             // A mkdir would give the folder above a marker, too.
             let dir = self.make_folders((&path.names, path.of_bucket)).await?;
             let set = SetAttr { mtime: Some(TimeChange::Now), ..SetAttr::default() };
-            let made = self.caller.in_turn(self.fs.setattr(dir.inode, set)).await;
+            let made = self.in_turn(self.fs.setattr(dir.inode, set)).await;
             match made {
                 Err(e) if is_gone(&e) => {}
                 made => return made.map_err(of_client),
@@ -159,18 +150,17 @@ impl Tree {
                 }
             }
             let sum = source.finish()?.sum;
-            let marker = self.renewed().await?.put_marker(&path, &conditions).await?;
+            let marker = self.put_marker(&path, &conditions).await?;
             return Ok((marker.clone(), etag_of(&marker), sum));
         }
         let file = self.begin(&path, &conditions).await?;
         while let Some((at, piece)) = source.next().await? {
-            self.fs.write(file.handle, at, &piece).await.map_err(of_client)?;
+            self.write(&file, at, &piece).await.map_err(of_client)?;
         }
         let received = source.finish()?;
         let etag = Etag { hash: received.md5, parts: 0 };
         let object = new_object(headers, etag, received.sum.as_ref(), &[]);
-        let naming = async move { self.publish((&file, &object), &path, &conditions).await };
-        Ok((to_the_end(naming).await?, etag, received.sum))
+        Ok((self.publish((&file, &object), &path, &conditions).await?, etag, received.sum))
     }
 
     pub(crate) async fn put(

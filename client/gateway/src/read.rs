@@ -53,14 +53,15 @@ impl Tree {
         for attempt in 0..ATTEMPTS {
             pause(attempt).await;
             let attr = self.find(path, Right::Read).await?.1.ok_or_else(|| s3_error!(NoSuchKey))?;
-            let (fs, inode) = (self.fs.clone(), attr.inode);
+            let (fs, inode) = (&self.fs, attr.inode);
             let opened = match attr.kind {
                 FileKind::File if opens => {
-                    let opening = async move { fs.open(inode, OpenFlags::default()).await };
-                    let opened = self.caller.in_turn(Open::by(&self.fs, opening)).await;
-                    opened.map(|(file, attr)| (attr, Some(file), Vec::new()))
+                    let opened = self.in_turn(fs.open(inode, OpenFlags::default())).await;
+                    opened.map(|file| (file.attr.clone(), Some(Open::new(fs, &file)), Vec::new()))
                 }
-                FileKind::Symlink => fs.readlink(inode).await.map(|target| (attr, None, target)),
+                FileKind::Symlink => {
+                    self.in_turn(fs.readlink(inode)).await.map(|target| (attr, None, target))
+                }
                 FileKind::CharDevice | FileKind::BlockDevice => {
                     Ok((attr.clone(), None, device_text(attr.size as u32)))
                 }

@@ -11,8 +11,9 @@ use crate::shares::Shares;
 use crate::sts::Issuers;
 use crate::uploads::Uploads;
 use crate::watched::WatchedGateway;
-use ebb_client::{Cluster, FileSystem};
+use ebb_client::{ClientError, Cluster, FileSystem};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_metaplane_protocol::FsError;
 use ebb_metrics::Monitor;
 use ebb_rpc::{Identity, LeaderClient};
 use ebb_s3::server::port::{self, Answer, Port, Replies};
@@ -36,8 +37,8 @@ const AHEAD_BYTES_MAX: usize = 64 << 20;
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
 /// Time for the end of the session, at a stop. After `ebb down` no server may answer.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
-/// Pause between two looks for uploads that nobody continues.
-const SWEEP: Duration = Duration::from_secs(60);
+/// Pause between two looks for uploads that nobody continues, or may continue.
+const SWEEP: Duration = Duration::from_secs(10);
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +59,12 @@ pub enum StartError {
         /// What the system said.
         source: std::io::Error,
     },
+}
+
+/// The limits of the gateway as a client of the cluster.
+pub(crate) fn client_config() -> ebb_client::Config {
+    let write_buffer_bytes = WRITTEN_BYTES_MAX;
+    ebb_client::Config { lease_metadata: true, write_buffer_bytes, ..Default::default() }
 }
 
 /// The state that all requests share.
@@ -108,12 +115,7 @@ impl Gateway {
     /// nothing, and starts while the cluster doesn't answer.
     pub(crate) async fn fs(&self) -> S3Result<&FileSystem> {
         let connect = || async {
-            let config = ebb_client::Config {
-                lease_metadata: true,
-                patience: self.patience,
-                write_buffer_bytes: WRITTEN_BYTES_MAX,
-                ..Default::default()
-            };
+            let config = ebb_client::Config { patience: self.patience, ..client_config() };
             let cluster =
                 Cluster::connect(self.meta.clone(), self.key.clone(), &self.label, config);
             Ok(FileSystem::new(&cluster.await?))
@@ -121,6 +123,19 @@ impl Gateway {
         match self.fs.get() {
             Some(fs) => Ok(fs),
             None => Box::pin(self.fs.get_or_try_init(connect)).await.map_err(of_client),
+        }
+    }
+
+    /// Aborts old uploads, and those whose user has lost the right. Their parts would stay in the
+    /// volume's quota and bill, and its owner can't abort them.
+    async fn sweep(&self) {
+        let Some(fs) = self.fs.get() else { return };
+        for (id, caller) in self.uploads.sweep() {
+            match self.renew(fs, &caller).await {
+                Ok(()) => {}
+                Err(ClientError::Fs(FsError::Denied(_))) => self.uploads.end(&id, None),
+                Err(_) => return,
+            }
         }
     }
 }
@@ -221,7 +236,7 @@ impl Server {
         let swept = Arc::clone(&gateway);
         tasks.spawn(async move {
             while tokio::time::timeout(SWEEP, stopped.changed()).await.is_err() {
-                swept.uploads.sweep();
+                tokio::select! { () = swept.sweep() => {}, _ = stopped.changed() => return }
             }
         });
         Ok(Self { gateway, address, monitor, certificate, stop, tasks })

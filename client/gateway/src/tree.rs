@@ -39,16 +39,6 @@ impl Open {
     pub(crate) fn new(fs: &FileSystem, file: &OpenedFile) -> Arc<Self> {
         Arc::new(Self { fs: fs.clone(), handle: file.handle })
     }
-
-    /// Runs an open to its end, also if the request's client leaves. Else its handle would stay.
-    pub(crate) async fn by(
-        fs: &FileSystem,
-        opening: impl Future<Output = Result<OpenedFile, ClientError>> + Send + 'static,
-    ) -> Result<(Arc<Self>, Attr), ClientError> {
-        let fs = fs.clone();
-        let task = async move { opening.await.map(|file| (Self::new(&fs, &file), file.attr)) };
-        tokio::spawn(task).await.unwrap_or(Err(ClientError::Interrupted))
-    }
 }
 
 impl Drop for Open {
@@ -93,21 +83,25 @@ impl Tree {
         Ok(Self { gateway: Arc::clone(gateway), fs: gateway.fs().await?.clone(), caller, intake })
     }
 
-    /// The same view with rights that are not old.
-    pub(crate) async fn renewed(&self) -> S3Result<Self> {
-        let mut tree = self.clone();
-        self.gateway.renew(&mut tree.caller).await.map(|()| tree)
-    }
-
     pub(crate) fn path(&self, bucket: &str, key: &str) -> S3Result<Path> {
         self.gateway.buckets.path(bucket, key)
     }
 
     pub(crate) async fn lookup(&self, dir: InodeId, name: &[u8]) -> S3Result<Option<Attr>> {
-        match self.caller.in_turn(self.fs.lookup(dir, name)).await {
+        match self.in_turn(self.fs.lookup(dir, name)).await {
             Err(e) if is_gone(&e) => Ok(None),
             found => found.map(Some).map_err(of_client),
         }
+    }
+
+    pub(crate) async fn getattr(&self, inode: InodeId) -> ebb_client::Result<Attr> {
+        self.in_turn(self.fs.getattr(inode)).await
+    }
+
+    /// Writes a piece of a body or of a copy, if the caller still may.
+    pub(crate) async fn write(&self, file: &Open, at: u64, piece: &[u8]) -> ebb_client::Result<()> {
+        self.check_again().await?;
+        self.fs.write(file.handle, at, piece).await
     }
 
     /// Follows `names` from the root. The caller needs `right` at that path, and in its last folder
@@ -131,7 +125,7 @@ impl Tree {
         }
         let dir = match at {
             Some(dir) => dir,
-            None => self.fs.getattr(InodeId::ROOT).await.map_err(of_client)?,
+            None => self.getattr(InodeId::ROOT).await.map_err(of_client)?,
         };
         self.caller.may(&dir, right)?;
         if above.len() < of_bucket {
@@ -175,11 +169,7 @@ impl Tree {
             }
             for name in &dirs[above.len()..] {
                 let owner = owner_in(&dir, FileKind::Directory);
-                dir = match self
-                    .caller
-                    .in_turn(self.fs.imply(dir.inode, name.as_bytes(), owner))
-                    .await
-                {
+                dir = match self.in_turn(self.fs.imply(dir.inode, name.as_bytes(), owner)).await {
                     Ok(made) => made,
                     Err(ClientError::Fs(FsError::Exists)) => continue 'again,
                     Err(e) if is_gone(&e) => continue 'again,
@@ -200,19 +190,15 @@ impl Tree {
         };
         let mut inode = dir.inode;
         while let Some(parent) = above.pop().filter(|_| above.len() >= path.of_bucket) {
-            let Ok(dir) = self.fs.getattr(inode).await else { return };
+            let Ok(dir) = self.getattr(inode).await else { return };
             if !dir.is_implied || self.caller.may(&dir, Right::Write).is_err() {
                 return;
             }
             // This look saves a log entry for each but the last DELETE in a folder.
-            let first = self.caller.in_turn(self.fs.read_names(inode, b"", 1)).await;
+            let first = self.in_turn(self.fs.read_names(inode, b"", 1)).await;
             let name = dirs[above.len()].as_bytes();
             if !first.is_ok_and(|(entries, _)| entries.is_empty())
-                || self
-                    .caller
-                    .in_turn(self.fs.delete(parent, name, Deleted::Implied))
-                    .await
-                    .is_err()
+                || self.in_turn(self.fs.delete(parent, name, Deleted::Implied)).await.is_err()
             {
                 return;
             }

@@ -4,6 +4,7 @@
 //! first part. A part that doesn't fit there, or whose place was ever given out before, goes to the
 //! end of a second file. So no two requests write the same bytes.
 
+use crate::access::Caller;
 use crate::keys::Path;
 use crate::lock;
 use crate::receive::Received;
@@ -95,6 +96,8 @@ pub(crate) struct Target {
 
 pub(crate) struct Upload {
     pub(crate) target: Target,
+    /// Who has begun it.
+    pub(crate) caller: Caller,
     pub(crate) path: Path,
     pub(crate) headers: Headers,
     /// The checksum of the parts, and whether the object's is that of its bytes.
@@ -202,9 +205,11 @@ impl Uploads {
         found
     }
 
-    /// Aborts the uploads that nobody continues.
-    pub(crate) fn sweep(&self) {
-        lock(&self.table).open.retain(|_, entry| entry.used.elapsed() < IDLE_MAX);
+    /// Aborts the uploads that nobody continues. Returns the others, each with who has begun it.
+    pub(crate) fn sweep(&self) -> Vec<(String, Caller)> {
+        let open = &mut lock(&self.table).open;
+        open.retain(|_, entry| entry.used.elapsed() < IDLE_MAX);
+        open.iter().map(|(id, entry)| (id.clone(), entry.upload.caller.clone())).collect()
     }
 }
 

@@ -10,7 +10,7 @@ use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USERS_FRAME_MAX};
 use crate::handshake::Port;
 use crate::seldom::Seldom;
 use crate::socket::Socket;
-use crate::users::{Users, room_for};
+use crate::users::Users;
 use crate::writer::FrameWriter;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{ClusterKey, Hello, Proof};
@@ -241,12 +241,13 @@ impl<H: Handler> Serving<H> {
             self.counters.requests.fetch_add(1, Ordering::Relaxed);
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { break };
             let room = match &user {
-                Some(user) => Some((room_for(user, frame.body.len()).await, ended.clone())),
+                Some(user) => Some((user.room_for(frame.body.len()).await, ended.clone())),
                 None => None,
             };
             let (handler, writer, peer) =
                 (Arc::clone(&self.handler), Arc::downgrade(&writer), peer.clone());
-            let mut answering = Box::pin(async move {
+            let part = user.as_deref().cloned();
+            let mut work = Box::pin(async move {
                 let _permit = permit;
                 let reply = handler.handle(peer, frame).await;
                 // If the connection is gone, the caller repeats its request on another one.
@@ -261,9 +262,13 @@ impl<H: Handler> Serving<H> {
                     }
                 }
             });
+            let mut answering = std::future::poll_fn(move |cx| match &part {
+                Some(part) => part.work(|| work.as_mut().poll(cx)),
+                None => work.as_mut().poll(cx),
+            });
             // A request that needs no waiting gets its reply here. The others continue as tasks,
             // which are never cancelled, so that each log entry is completed.
-            if answering.as_mut().now_or_never().is_none() {
+            if (&mut answering).now_or_never().is_none() {
                 tokio::spawn(answering);
             }
         }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::token::{Claims, Token};
 use ebb_dataplane_protocol::{ClusterId, Header, Opcode, Status};
 use ebb_rpc::server::{Counters, Handler, Peer, serve};
 use ebb_rpc::{Connection, Frame, Identity, RpcError};
@@ -14,14 +15,22 @@ use tokio_util::sync::CancellationToken;
 
 const SECOND: Duration = Duration::from_secs(10);
 
-/// Echoes body and payload. A request with the body "hang" never gets a reply.
+/// Echoes body and payload. A request with the body "hang" never gets a reply, and one with
+/// "work" keeps its thread for a millisecond.
 struct Echo;
 impl Handler for Echo {
     async fn handle(&self, _peer: Peer, frame: Frame) -> Frame {
         if frame.body == "hang" {
             std::future::pending::<()>().await;
         }
+        if frame.body == "work" {
+            std::thread::sleep(Duration::from_millis(1));
+        }
         Frame::new(frame.header.reply(Status::Ok), frame.body, frame.payload)
+    }
+
+    fn is_valid(&self, _: &Claims) -> bool {
+        true
     }
 }
 
@@ -104,6 +113,21 @@ async fn a_wrong_key_is_refused_on_both_sides_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_server_with_another_key_gets_no_hello() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = listener.local_addr().expect("bound").to_string();
+    let impostor = tokio::task::spawn_blocking(move || {
+        let (mut socket, _) = listener.accept().expect("a client");
+        let config = ebb_rpc::tls::server_config(&ClusterKey::new([2; 32]));
+        let mut tls = rustls::ServerConnection::new(config).expect("valid");
+        std::io::Read::read(&mut rustls::Stream::new(&mut tls, &mut socket), &mut [0])
+    });
+    assert!(Connection::connect(&address, &me([1; 32]), SECOND).await.is_err());
+    let read = impostor.await.expect("no panic");
+    assert!(!matches!(read, Ok(1)), "the client has talked to it");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn garbage_closes_only_its_own_connection() {
     let port = port([1; 32], 7).await;
     let good = Connection::connect(&port.address, &me([1; 32]), SECOND).await.expect("connects");
@@ -161,4 +185,26 @@ async fn cancelled_callers_keep_no_other_caller_from_its_reply() {
             tokio::time::timeout(SECOND, call).await.expect("in time").expect("no panic");
         }
     }
+}
+
+/// On one thread, so that only the order of the tasks decides.
+#[tokio::test]
+async fn a_user_with_many_connections_does_not_come_first_with_all_of_them() {
+    let (port, key) = (port([1; 32], 7).await, ClusterKey::new([1; 32]));
+    let connect = async |user| {
+        let token = Token::new(&key, ebb_rpc::tls::public_key(&key), user, 1);
+        let identity = Identity::new(token, Role::Client);
+        Connection::connect(&port.address, &identity, SECOND).await.expect("connects")
+    };
+    let (ada, mut flood) = (connect("ada").await, tokio::task::JoinSet::new());
+    for bob in futures::future::join_all(["bob"; 40].map(connect)).await {
+        flood.spawn(async move {
+            futures::future::join_all((0..25).map(|_| echo(&bob, b"work", Bytes::new()))).await;
+        });
+    }
+    for _ in 0..5 {
+        echo(&ada, b"hi", Bytes::new()).await.expect("served");
+    }
+    let begun = port.counters.requests.load(Ordering::Relaxed);
+    assert!(begun < 500, "she has waited for {begun} of his 1,000 requests");
 }

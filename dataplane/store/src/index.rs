@@ -429,6 +429,10 @@ impl Index {
             .or_insert_with(|| Window { captured: number, ..Window::default() });
         let (before, heap_before) = (w.applied.len() as u64, crate::memory::window_heap(w));
         f(w);
+        // Else each session keeps the RAM of its fullest window, and a token has thousands (R122).
+        if w.applied.capacity() > 4 * w.applied.len().max(8) {
+            w.applied.shrink_to(2 * w.applied.len());
+        }
         let (after, heap_after) = (w.applied.len() as u64, crate::memory::window_heap(w));
         self.counters.heap = self.counters.heap + heap_after - heap_before;
         const EACH: u64 = crate::capture::APPLIED_BYTES as u64;

@@ -8,3 +8,4 @@ mod remnants;
 mod small_files;
 mod stored_image;
 mod support;
+mod windows;

@@ -97,7 +97,7 @@ pub mod why {
     /// The inode has just moved to another metadata shard: a rename has to ask there.
     pub const MOVED: &str = "moved";
     /// The directory's names are delegated to another session, which is asked to return them.
-    pub const DELEGATED: &str = "delegated";
+    pub use ebb_metaplane_protocol::own::DELEGATED;
     /// No path shows a key below the directory; the key follows. Check whether it is still in the
     /// bucket, then retry.
     pub const UNSHOWN: &str = "unshown ";

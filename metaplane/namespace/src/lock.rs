@@ -166,8 +166,11 @@ impl Ctx<'_> {
                 false => FsError::Locked,
             });
         }
+        let before = held.len();
         change(&mut held, session, lock);
-        let is_bounded = lock.mode != LockMode::Unlock && lock.owner != END_OWNER;
+        // An unlock in the middle of a range makes two of it.
+        let adds = lock.mode != LockMode::Unlock || held.len() > before;
+        let is_bounded = adds && lock.owner != END_OWNER;
         if held.len() > LOCKS_PER_INODE_MAX && is_bounded {
             return Err(FsError::NoLocks);
         }

@@ -251,7 +251,8 @@ impl Ctx<'_> {
             && let Some(reply) = self.read().remembered(session, sequence)?
         {
             Some(reply)
-        } else if s.replies >= REPLIES_PER_SESSION_MAX {
+        } else if s.replies >= REPLIES_PER_SESSION_MAX + u64::from(sequence == s.answered_below) {
+            // The oldest request is taken: the client can confirm nothing before it has that reply.
             Some(Err(crate::again(crate::why::REPLIES)))
         } else {
             None
@@ -290,7 +291,7 @@ impl Ctx<'_> {
             few.filter(|k| self.kv.get(k).is_some()).collect()
         } else {
             let (start, end) = (place(s.answered_below), place(answered_below));
-            let page = self.kv.scan(&start, &end, REPLIES_PER_SESSION_MAX as usize, false);
+            let page = self.kv.scan(&start, &end, REPLIES_PER_SESSION_MAX as usize + 1, false);
             page.into_iter().map(|(k, _)| k).collect()
         };
         for k in &forgotten {

@@ -95,8 +95,11 @@ fn locks_of_a_file_are_bounded() {
     let f = w.put_file(s, ROOT, "f", b"data");
     let _open = w.open(s, f, READ).expect("open");
     for n in 0..LOCKS_PER_INODE_MAX as u64 {
-        take(&mut w, s, f, lock(1, (n * 2, n * 2), LockMode::Shared), false).expect("free");
+        take(&mut w, s, f, lock(1, (n * 4, n * 4 + 2), LockMode::Shared), false).expect("free");
     }
+    let split = take(&mut w, s, f, lock(1, (1, 1), LockMode::Unlock), false);
+    assert_eq!(split, Err(FsError::NoLocks), "this unlock would make one more");
+    take(&mut w, s, f, lock(1, (2, 2), LockMode::Unlock), false).expect("shortened");
     let more = lock(1, (1 << 40, 1 << 41), LockMode::Shared);
     assert_eq!(take(&mut w, s, f, more, false), Err(FsError::NoLocks));
     take(&mut w, s, f, lock(1, (0, u64::MAX), LockMode::Unlock), false).expect("unlocked");

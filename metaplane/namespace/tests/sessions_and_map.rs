@@ -47,6 +47,17 @@ fn remembered_replies_are_bounded() {
 }
 
 #[test]
+fn the_oldest_request_is_taken_when_there_is_no_room_for_replies() {
+    let mut w = World::new();
+    let s = w.session();
+    for i in 2..=ebb_namespace::limits::REPLIES_PER_SESSION_MAX + 1 {
+        w.apply(client(s, i, 1, Op::Release { handle: HandleId(0), commit: None }));
+    }
+    let CommandReply::Op(r) = w.apply(client(s, 1, 1, mkdir("d"))) else { panic!("an op") };
+    r.expect("its client can confirm nothing before");
+}
+
+#[test]
 fn sessions_are_found_again_expire_and_leave_nothing() {
     let mut w = World::new();
     let before = w.read().counts().expect("readable");

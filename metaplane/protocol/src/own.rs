@@ -16,6 +16,9 @@ use std::time::{Duration, Instant};
 /// before it adds a name there. So does a new leader before any name is added.
 pub const LEASE: Duration = Duration::from_millis(250);
 
+/// The reason in `Again` when a directory is delegated to another session.
+pub const DELEGATED: &str = "delegated";
+
 /// Maximum number of directories that a leader remembers; above it, ended loans are deleted.
 const OWNED_MAX: usize = 65_536;
 /// Maximum numbers of directories and names in a client. Above them it deletes all of them.

@@ -158,12 +158,16 @@ impl Service {
         let handles = || self.voter.peek(|_, r| r.handle_count(session)).map_err(fs_error)?;
         loop {
             let before = handles()?;
-            // One large step at a time, so that other commands get their turn.
-            let _alone = match before > Some(FEW_HANDLES) {
-                true => Some(self.sessions.1.lock().await),
-                false => None,
-            };
-            self.submit(Command::EndSessions(vec![session])).await?;
+            let step = Command::EndSessions(vec![session]);
+            if before > Some(FEW_HANDLES) {
+                // One large step at a time, so that other commands get their turn. It doesn't wait
+                // for leases, which a user can keep: all others would wait for this turn.
+                let _alone = self.sessions.1.lock().await;
+                self.voter.submit_without_waiting(step).await.map_err(fs_error)?;
+                self.wakes.stirred.notify_one();
+            } else {
+                self.submit(step).await?;
+            }
             // A session whose file is moving to another shard stays for now.
             if handles()?.is_none_or(|left| Some(left) >= before) {
                 return Ok(());

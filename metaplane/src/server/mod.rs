@@ -23,6 +23,7 @@ mod through;
 use self::access::Caller;
 pub(crate) use self::mutate::Call;
 use crate::base::{count, fs_error};
+use crate::leader::users::Turns;
 use crate::service::Service;
 use bytes::Bytes;
 use ebb_dataplane_protocol::UserId;
@@ -47,6 +48,9 @@ const REQUESTS_MAX: usize = 4096;
 
 /// Limit of a token's request that goes into the log. The largest one returns 256 delegations.
 const LOGGED_BYTES_MAX: usize = 16 << 10;
+
+/// The turns of a request that reads or changes many records, or a large one.
+const COSTLY: u32 = 32;
 
 /// The port's handler.
 pub(crate) struct Port {
@@ -108,12 +112,10 @@ impl Port {
             Ok(request) => request,
             Err(e) => return Frame::refusal(&frame.header, Status::BadRequest, &e.to_string()),
         };
-        let caller =
-            peer.token.as_deref().map(|(claims, id)| service.caller(claims, *id, Some(&request)));
-        if let Some(Err(FsError::Denied(why))) = &caller {
-            audit::dead_token(peer, why);
-            return Frame::refusal(&frame.header, Status::Forbidden, why);
-        }
+        let check = || {
+            peer.token.as_deref().map(|(claims, id)| service.caller(claims, *id, Some(&request)))
+        };
+        let mut caller = check();
         // Calls that wait long (flush, shutdown) only take a permit of their connection.
         let watches = matches!(request, Request::Session(SessionCall::Watch(..)));
         let waits = match &request {
@@ -121,17 +123,22 @@ impl Port {
             Request::Admin(_) | Request::Shard(_) => true,
             _ => watches,
         };
+        let user = caller.as_ref().and_then(|caller| Some(caller.as_ref().ok()?.rights.user));
+        let turns = user.map(|user| service.users.turns(user));
+        let mut _turn = None;
+        if let Some((all, weight)) = turns.as_ref().and_then(|turns| turn_of(turns, &request)) {
+            _turn = all.try_acquire_many(weight).ok();
+            if _turn.is_none() {
+                _turn = all.acquire_many(weight).await.ok();
+                // The user has chosen how long that took, and may have lost a right meanwhile.
+                caller = check();
+            }
+        }
+        if let Some(Err(FsError::Denied(why))) = &caller {
+            audit::dead_token(peer, why);
+            return Frame::refusal(&frame.header, Status::Forbidden, why);
+        }
         let valid = caller.as_ref().and_then(|caller| caller.as_ref().ok());
-        let turns = valid.map(|caller| service.users.turns(caller.rights.user));
-        let _turn = match (&turns, &request) {
-            (Some(turns), Request::Mutate { op: Op::Lock { wait: true, .. }, .. }) => {
-                turns.waiting.acquire().await.ok()
-            }
-            (Some(turns), _) if !waits || matches!(request, Request::Mutate { .. }) => {
-                turns.working.acquire_many(weight(&request)).await.ok()
-            }
-            _ => None,
-        };
         let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
         let event = service.event_of(peer, is_operator, &request);
         let _permit = if waits { None } else { self.permits.acquire().await.ok() };
@@ -173,18 +180,26 @@ impl Port {
     }
 }
 
-/// How many of its user's turns a request takes. Some read a whole table, or ask S3.
-fn weight(request: &Request) -> u32 {
-    match request {
+/// Which of its user's turns a request takes, and how many. Some read a whole table, or ask S3.
+fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Semaphore, u32)> {
+    let weight = match request {
+        Request::Mutate { op: Op::Lock { wait: true, .. }, .. } => {
+            return Some((&turns.waiting, 1));
+        }
         Request::Query { query: Query::Jobs | Query::Compare(_), .. }
         | Request::Mutate { op: Op::BeginJob { .. }, .. }
-        | Request::Admin(AdminCall::Volumes) => 128,
-        Request::Mutate {
+        | Request::Admin(AdminCall::Volumes | AdminCall::Change(_)) => 128,
+        Request::Query { query: Query::Locked(..) | Query::Held(_), .. }
+        | Request::Mutate {
             op: Op::Reserve { .. } | Op::ReleaseMany { .. } | Op::Lock { .. },
             ..
-        } => 32,
+        } => COSTLY,
+        Request::Admin(_) | Request::Shard(_) | Request::Session(SessionCall::Watch(..)) => {
+            return None;
+        }
         _ => 1,
-    }
+    };
+    Some((&turns.working, weight))
 }
 
 /// The error for a token's request that is too large for the log.

@@ -155,9 +155,20 @@ impl Service {
 
     /// One attempt. Inner result: the log's decision. Outer error: found outside of the log.
     async fn attempt(self: &Arc<Self>, call: Call, op: &Op) -> FsResult<FsResult<OpOutcome>> {
+        let mut turns = None;
         if let Op::Lock { inode, lock, wait } = op {
             Box::pin(self.until_unlocked(call.session, *inode, lock, *wait)).await?;
+            if *wait && call.session.is_of_token() {
+                let holder =
+                    self.voter.peek(|_, r| r.holder_of(call.session)).map_err(fs_error)??;
+                turns = holder.map(|holder| self.users.turns(holder.user));
+            }
         }
+        // A lock that has waited costs the log as much as any other.
+        let _turn = match &turns {
+            Some(turns) => Box::pin(turns.working.acquire_many(super::COSTLY)).await.ok(),
+            None => None,
+        };
         if let Some(source) = self.moves_from(op)? {
             // All jobs are in one metadata shard, so this rename would change the bucket.
             if self.config.bucket.read_only {

@@ -236,20 +236,35 @@ impl Voter {
     #[boxed]
     pub async fn submit(&self, command: Command) -> Result<CommandReply, ProposeError> {
         let mut ended = self.ended.subscribe();
+        let (reply, waits) = self.apply(command, &mut ended).await?;
+        self.settle(&waits, &mut ended).await?;
+        Ok(reply)
+    }
+
+    /// The same for a command whose result no client is told. Clients may still cache what it has
+    /// changed; each reply that shows the change waits for them.
+    #[boxed]
+    pub async fn submit_without_waiting(&self, command: Command) -> Result<(), ProposeError> {
+        self.apply(command, &mut self.ended.subscribe()).await.map(drop)
+    }
+
+    async fn apply(
+        &self,
+        command: Command,
+        ended: &mut watch::Receiver<u64>,
+    ) -> Result<(CommandReply, Waits), ProposeError> {
         let submitted = self.propose(command);
         tokio::pin!(submitted);
-        let (reply, waits) = if self.reads.is_sole() {
-            submitted.await?
+        if self.reads.is_sole() {
+            submitted.await
         } else {
             let reply = tokio::select! {
                 biased;
                 reply = submitted => reply,
                 _ = ended.changed() => Err(ProposeError::NotLeader(None)),
             };
-            reply.map_err(|e| self.hinted(e))?
-        };
-        self.settle(&waits, &mut ended).await?;
-        Ok(reply)
+            reply.map_err(|e| self.hinted(e))
+        }
     }
 
     /// Proposes a command until Raft takes it. Raft refuses commands after a shorter silence

@@ -1,8 +1,9 @@
 //! The connections of an HTTP port, for the embedded server and for the gateway.
 //!
 //! A port has a limit of connections. For a further one, the oldest connection without a correctly
-//! signed request is closed (R83), or else the one that has had no request for longest. If all are
-//! busy, the further one waits.
+//! signed request is closed (R83). If these have less than a quarter of the port, it is the one
+//! that has had no request for longest: a new connection needs time for its first request. If all
+//! are busy, the further one waits.
 
 use std::{
     collections::BTreeMap,
@@ -47,6 +48,8 @@ const IDLE: Duration = Duration::from_secs(300);
 const STALL: Duration = Duration::from_secs(60);
 /// Time for the rest of its last reply, for a connection that must make room.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(1);
+/// Connections that get this time at once. Each delays the next accept.
+const LEAVING_MAX: usize = 4;
 /// How long a shutdown waits for requests in progress.
 const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(8);
 /// The pause after a failed accept, for example without file descriptors, and between two looks for
@@ -69,11 +72,23 @@ pub struct Port {
     pub tls: Option<Box<dyn Fn() -> Arc<rustls::ServerConfig> + Send + Sync>>,
 }
 
-/// The connections that may have to make room, in that order: strangers first, then by age.
+/// The connections that may have to make room.
 #[derive(Default)]
 struct Spare {
     last: u64,
-    seats: BTreeMap<(bool, u64), Arc<Notify>>,
+    /// Those of strangers, and those that had a signed request. Each by age.
+    seats: [BTreeMap<u64, Arc<Notify>>; 2],
+    /// Each connection that finishes a reply before it makes room has a clone.
+    leaving: Arc<()>,
+}
+
+impl Spare {
+    /// Takes the connection that makes room in a port of this size.
+    fn take(&mut self, size: usize) -> Option<Arc<Notify>> {
+        let [strangers, idle] = &mut self.seats;
+        let seats = if strangers.len() * 4 >= size || idle.is_empty() { strangers } else { idle };
+        seats.pop_first().map(|(_, leave)| leave)
+    }
 }
 
 /// One connection's place among the others.
@@ -93,7 +108,7 @@ impl Seat {
     fn proves(&self) {
         let mut state = lock(&self.state);
         if let (was_proved, Some(number)) = std::mem::replace(&mut *state, (true, None)) {
-            lock(&self.spare).seats.remove(&(was_proved, number));
+            lock(&self.spare).seats[usize::from(was_proved)].remove(&number);
         }
     }
 
@@ -103,7 +118,7 @@ impl Seat {
             let mut spare = lock(&self.spare);
             spare.last += 1;
             let number = spare.last;
-            spare.seats.insert((state.0, number), Arc::clone(&self.leave));
+            spare.seats[usize::from(state.0)].insert(number, Arc::clone(&self.leave));
             state.1 = Some(number);
         }
     }
@@ -154,7 +169,7 @@ pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<
         let next = async {
             let stream = listener.accept().await?.0;
             while permits.available_permits() == 0 {
-                if let Some((_, leave)) = lock(&spare).seats.pop_first() {
+                if let Some(leave) = lock(&spare).take(port.connections_max) {
                     leave.notify_one();
                 }
                 let _ = tokio::time::timeout(ACCEPT_PAUSE, permits.acquire()).await;
@@ -235,12 +250,12 @@ async fn requests(
         .max_buf_size(READ_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), handler);
     tokio::pin!(connection);
-    let patience = tokio::select! {
+    let (patience, leaving) = tokio::select! {
         ended = connection.as_mut() => return ended.map_err(io::Error::other),
-        () = seat.leave.notified() => LEAVE_PATIENCE,
-        () = super::stopped(&mut stop) => SHUTDOWN_PATIENCE,
+        () = seat.leave.notified() => (LEAVE_PATIENCE, Arc::clone(&lock(&seat.spare).leaving)),
+        () = super::stopped(&mut stop) => (SHUTDOWN_PATIENCE, Arc::default()),
     };
-    if !lock(&seat.state).0 {
+    if !lock(&seat.state).0 || Arc::strong_count(&leaving) > 1 + LEAVING_MAX {
         return Ok(());
     }
     connection.as_mut().graceful_shutdown();
