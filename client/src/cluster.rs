@@ -134,9 +134,11 @@ impl Cluster {
             tasks.push(tokio::spawn(leased::watch(Arc::downgrade(&shared))));
         }
         *shared.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
-        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|other| other.strong_count() > 0);
-        all.push(Arc::downgrade(&shared));
+        if shared.config.is_listed {
+            let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+            all.retain(|other| other.strong_count() > 0);
+            all.push(Arc::downgrade(&shared));
+        }
         Ok(Self { shared })
     }
 

@@ -49,6 +49,9 @@ pub struct Config {
     /// If a leased file is opened again within this time, it is not compared with its S3 object
     /// again.
     pub compare_age_max: Duration,
+    /// Whether [`crate::Cluster::close_all`] ends this client. Its list has a lock, which a forked
+    /// child could find held for ever.
+    pub is_listed: bool,
 }
 
 impl Default for Config {
@@ -64,6 +67,7 @@ impl Default for Config {
             patience: PATIENCE_DEFAULT,
             lease_metadata: false,
             compare_age_max: Duration::from_secs(1),
+            is_listed: true,
         }
     }
 }

@@ -224,17 +224,34 @@ impl FileSystem {
         let mut all = Vec::new();
         all.try_reserve_exact(length as usize)
             .map_err(|_| FsError::Invalid(format!("{length} bytes don't fit into memory")))?;
-        let mut at = range.start;
+        self.read_pieces(handle, range.start..end, |piece| all.extend_from_slice(piece)).await?;
+        Ok(all.into())
+    }
+
+    /// Gives the bytes of a range to `take`, in order and piece by piece; fewer at the end of the
+    /// file.
+    pub async fn read_pieces(
+        &self,
+        handle: FileHandle,
+        range: Range<u64>,
+        mut take: impl FnMut(&[u8]),
+    ) -> Result<()> {
+        let block = self.shared.cluster.config.read_block_bytes;
+        let (mut at, end) = (range.start, range.end);
         while at < end {
             // A read within one readahead block copies nothing.
             let piece = self.read(handle, at, (block - at % block).min(end - at)).await?;
             if piece.is_empty() {
                 break;
             }
-            all.extend_from_slice(&piece);
+            take(&piece);
             at += piece.len() as u64;
+            if at < end {
+                // If readahead is faster than `take`, no read waits.
+                tokio::task::yield_now().await;
+            }
         }
-        Ok(all.into())
+        Ok(())
     }
 
     /// Creates a file, or replaces its content. When this returns, it is durable and committed.

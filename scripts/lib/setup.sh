@@ -101,6 +101,24 @@ need_conda() {
   ln -sf "$ebb_tools/conda/$package/bin/$program" "$ebb_tools/bin/"
 }
 
+# need_conda_python PACKAGE VERSION PIP_PACKAGE …   makes an environment below target/ with a package
+# of conda-forge, that version of Python, and packages of PyPI. Without micromamba it does nothing.
+need_conda_python() {
+  local home=$ebb_tools/conda/$1
+  command -v micromamba >/dev/null && [ "$(cat "$home/made" 2>/dev/null)" != "$*" ] || return 0
+  say "installing $1 (conda-forge), and ${*:3} (Python)"
+  [ -x "$home/bin/pip" ] || micromamba create -y -q -p "$home" -c conda-forge "$1" "python=$2" pip >/dev/null
+  "$home/bin/pip" install -q --no-compile --disable-pip-version-check --root-user-action ignore "${@:3}"
+  echo "$*" >"$home/made"
+}
+
+# need_model   downloads a small model to $ebb_model, with the program of huggingface_hub
+ebb_model=$ebb_tools/minilm/model.safetensors
+need_model() {
+  [ -s "$ebb_model" ] ||
+    hf download sentence-transformers/all-MiniLM-L6-v2 model.safetensors --local-dir "$ebb_tools/minilm"
+}
+
 # need_crates PROGRAM@VERSION …   builds programs from crates.io below target/
 need_crates() {
   local wanted missing=()

@@ -11,8 +11,8 @@ use std::process::Command;
 const LINES_MAX: usize = 800;
 /// Columns of comments and pages. Tables and fenced blocks may be wider.
 const COLUMNS_MAX: usize = 100;
-/// The only crate with `unsafe`.
-const UNSAFE_HOME: &str = "dataplane/ring/";
+/// The only crate with `unsafe`, and the only file outside of it (ADR 0018).
+const UNSAFE_HOMES: [&str; 2] = ["dataplane/ring/", "client/python/src/raw.rs"];
 /// Folders that ARCHITECTURE.md lists.
 const FOLDERS: &[&str] = &[
     "dataplane/protocol",
@@ -265,15 +265,16 @@ fn no_file_is_too_long() {
 }
 
 #[test]
-fn unsafe_code_is_in_the_ring_only() {
+fn unsafe_code_is_in_two_places_only() {
     let keyword = concat!("un", "safe");
     let lint = concat!("un", "safe_code");
     let mut offenders = Vec::new();
-    for s in sources().iter().filter(|s| s.is_rust() && !s.path.starts_with(UNSAFE_HOME)) {
+    let is_home = |s: &Source| UNSAFE_HOMES.iter().any(|home| s.path.starts_with(home));
+    for s in sources().iter().filter(|s| s.is_rust() && !is_home(s)) {
         let hit = |line: &str| has_word(line, keyword) || has_word(line, lint);
         offenders.extend(lines(&s.path, &code_only(&s.text), hit));
     }
-    none(&format!("{keyword} code is in {UNSAFE_HOME} only"), &offenders);
+    none(&format!("{keyword} code is in {UNSAFE_HOMES:?} only"), &offenders);
 }
 
 #[test]

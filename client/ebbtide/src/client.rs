@@ -1,7 +1,7 @@
 //! The calls on whole files.
 
 use crate::config::Config;
-use crate::file::{Reader, Writer};
+use crate::file::{PIECE, Reader, Writer};
 use crate::meta::{Meta, Version};
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
@@ -104,13 +104,14 @@ impl Client {
     pub async fn connect(config: Config) -> Result<Self> {
         let limits = ebb_client::Config {
             lease_metadata: true,
+            is_listed: false,
             patience: config.patience,
             ..ebb_client::Config::default()
         };
         let Config { servers, credential, label, .. } = config;
         let named = servers.join(",");
         let cluster = Cluster::connect(servers, credential, &label, limits).await.map_err(|e| {
-            if let ClientError::Fs(FsError::Denied(_)) = e {
+            if let ClientError::Fs(FsError::Denied(_)) | ClientError::WrongKey(_) = e {
                 return Error::on(&named)(e);
             }
             let hint = "is the cluster running? (`ebb status`)";
@@ -148,12 +149,30 @@ impl Client {
 
     /// Like [`Self::put`], with the options of [`Put`].
     pub async fn put_with(&self, path: &str, data: impl Into<Bytes>, how: Put) -> Result<Meta> {
-        let data = data.into();
+        self.put_parts(path, &[&data.into()], how, |_| ()).await
+    }
+
+    /// Like [`Self::put_with`], for content in several parts. `progress` gets the number of bytes
+    /// that this client has taken so far.
+    pub async fn put_parts(
+        &self,
+        path: &str,
+        parts: &[&[u8]],
+        how: Put,
+        progress: impl Fn(u64),
+    ) -> Result<Meta> {
         let mut attempt = 1;
         loop {
             let put = async {
                 let mut writer = self.writer_with(path, how).await?;
-                writer.write(&data).await?;
+                let mut taken = 0;
+                for part in parts {
+                    for piece in part.chunks(PIECE) {
+                        writer.write(piece).await?;
+                        taken += piece.len() as u64;
+                        progress(taken);
+                    }
+                }
                 writer.finish().await
             };
             match put.await {

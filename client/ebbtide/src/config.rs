@@ -19,6 +19,29 @@ pub struct Config {
     pub(crate) patience: Duration,
 }
 
+/// Arguments of [`Config::find`], each in place of an environment variable.
+#[derive(Clone, Default)]
+pub struct Lookup {
+    /// For `EBB_CLUSTER`.
+    pub cluster: Option<String>,
+    /// For `EBB_DIR`.
+    pub directory: Option<PathBuf>,
+    /// For `EBB_TOKEN`.
+    pub token: Option<String>,
+    /// For `EBB_TOKEN_FILE`.
+    pub token_file: Option<PathBuf>,
+    /// For `EBB_KEY_FILE`.
+    pub key_file: Option<PathBuf>,
+}
+
+/// The secret of a [`Config`], as text. Keep it out of logs.
+pub enum Secret {
+    /// For [`Config::with_key`].
+    Key(String),
+    /// For [`Config::with_token`], and its file if it has one.
+    Token(String, Option<PathBuf>),
+}
+
 fn no_cluster(text: String) -> Error {
     Error::new(ErrorKind::NoCluster, text)
 }
@@ -36,20 +59,21 @@ impl Config {
 
     /// Like [`Self::new`], with the key itself: 64 hexadecimal digits, as in the key file.
     pub fn with_key(servers: &str, key: &str) -> Result<Self> {
-        let key = ClusterKey::from_hex(key).map_err(|e| no_cluster(format!("the key: {e}")))?;
+        let key =
+            ClusterKey::from_hex(key).map_err(|e| Error::of_secret(format!("the key: {e}")))?;
         Self::with(servers, key.into())
     }
 
     /// A cluster by its metadata servers, `host:port[,…]`, and a token of `ebb token create`.
     pub fn with_token(servers: &str, token: &str) -> Result<Self> {
-        let token = Token::of_text(token).map_err(|e| no_cluster(e.to_string()))?;
+        let token = Token::of_text(token).map_err(|e| Error::of_secret(e.to_string()))?;
         Self::with(servers, token.into())
     }
 
     /// Like [`Self::with_token`], with a file that has the token. The file is read again when the
     /// token has ended, so another program can renew it.
     pub fn with_token_file(servers: &str, file: impl AsRef<Path>) -> Result<Self> {
-        Self::with(servers, Credential::of_token_file(file.as_ref()).map_err(no_cluster)?)
+        Self::with(servers, Credential::of_token_file(file.as_ref()).map_err(Error::of_secret)?)
     }
 
     fn with(servers: &str, credential: Credential) -> Result<Self> {
@@ -88,20 +112,48 @@ impl Config {
     /// - `EBB_TOKEN_FILE`, else `EBB_TOKEN`: a token, which is used in place of the key.
     /// - `EBB_DIR`: the directory of a local cluster. The default is `~/.ebb`.
     pub fn from_env() -> Result<Self> {
+        Self::find(Lookup::default())
+    }
+
+    /// Like [`Self::from_env`], but the fields of `given` come first. A given cluster or directory
+    /// overrides both `EBB_CLUSTER` and `EBB_DIR`, and a given secret all secrets of the
+    /// environment.
+    pub fn find(given: Lookup) -> Result<Self> {
         let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        let dir = match set("EBB_DIR") {
-            Some(dir) => PathBuf::from(dir),
-            None => std::env::home_dir()
-                .ok_or_else(|| no_cluster("no cluster directory: set EBB_DIR or HOME".into()))?
-                .join(".ebb"),
+        let text = |name| set(name).map(|value| value.to_string_lossy().into_owned());
+        let dir = || {
+            let dir = given.directory.clone().or_else(|| set("EBB_DIR").map(PathBuf::from));
+            let dir = dir.or_else(|| Some(std::env::home_dir()?.join(".ebb")));
+            dir.ok_or_else(|| no_cluster("no cluster directory: set EBB_DIR or HOME".into()))
         };
-        let cluster = set("EBB_CLUSTER").map(|servers| servers.to_string_lossy().into_owned());
-        let key_file = set("EBB_KEY_FILE").filter(|_| cluster.is_some());
-        let servers = cluster.map_or_else(|| Self::servers_in(&dir), Ok)?;
-        match (set("EBB_TOKEN_FILE"), set("EBB_TOKEN")) {
-            (Some(file), _) => Self::with_token_file(&servers, file),
-            (None, Some(token)) => Self::with_token(&servers, &token.to_string_lossy()),
-            (None, None) => Self::new(&servers, key_file.map_or(dir.join("key"), PathBuf::from)),
+        let cluster = given.cluster.or(text("EBB_CLUSTER").filter(|_| given.directory.is_none()));
+        let secrets = match (given.token_file, given.token, given.key_file) {
+            (None, None, None) => (
+                set("EBB_TOKEN_FILE").map(PathBuf::from),
+                text("EBB_TOKEN"),
+                set("EBB_KEY_FILE").filter(|_| cluster.is_some()).map(PathBuf::from),
+            ),
+            given => given,
+        };
+        let servers = cluster.map_or_else(|| Self::servers_in(&dir()?), Ok)?;
+        match secrets {
+            (Some(file), ..) => Self::with_token_file(&servers, file),
+            (None, Some(token), _) => Self::with_token(&servers, &token),
+            (None, None, Some(file)) => Self::new(&servers, file),
+            (None, None, None) => Self::new(&servers, dir()?.join("key")),
+        }
+    }
+
+    /// The metadata servers, as `host:port[,…]`.
+    pub fn servers(&self) -> String {
+        self.servers.join(",")
+    }
+
+    /// The secret, for a worker that must connect, too.
+    pub fn secret(&self) -> Secret {
+        match &self.credential {
+            Credential::Token { token, file } => Secret::Token(token.text(), file.clone()),
+            Credential::Key(key) | Credential::Pass { pass: key, .. } => Secret::Key(key.to_hex()),
         }
     }
 

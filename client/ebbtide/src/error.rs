@@ -66,6 +66,11 @@ impl Error {
         Self { kind, errno, text: text.into() }
     }
 
+    /// A key or token that can't be used. As with a wrong key, the number is EACCES.
+    pub(crate) fn of_secret(text: String) -> Self {
+        Self { kind: ErrorKind::NoCluster, errno: nix::libc::EACCES, text }
+    }
+
     /// The error of a call on a path.
     pub(crate) fn on(path: &str) -> impl Fn(ClientError) -> Self + '_ {
         move |e| {

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
 use tokio_util::sync::ReusableBoxFuture;
 
 /// Most bytes that one poll writes.
-const PIECE: usize = 4 << 20;
+pub(crate) const PIECE: usize = 4 << 20;
 /// Permission bits of new files.
 const MODE: u32 = 0o644;
 
@@ -43,7 +43,8 @@ impl Drop for Opened {
     fn drop(&mut self) {
         let Ok(fs) = self.client.fs().cloned() else { return };
         let (handle, path) = (self.handle, std::mem::take(&mut self.path));
-        self.client.0.runtime.spawn(async move {
+        // Most releases need no request, and so no task.
+        ebb_client::begin(&self.client.0.runtime, async move {
             match fs.release_later(handle).await {
                 // The client was closed, with all its files.
                 Ok(()) | Err(ClientError::BadHandle) => {}
@@ -86,6 +87,16 @@ impl Reader {
     /// move the position of `AsyncRead`. Several calls may run at a time.
     pub async fn read_at(&self, range: Range<u64>) -> Result<Bytes> {
         read(self.file.client.clone(), self.file.handle, self.meta.path.clone(), range).await
+    }
+
+    /// Like [`Self::read_at`], without a buffer for the whole range: `take` gets the bytes in
+    /// order, at most 1 MiB at a time.
+    pub async fn read_pieces(&self, range: Range<u64>, take: impl FnMut(&[u8])) -> Result<()> {
+        let (fs, on) = (self.file.client.fs()?, Error::on(&self.meta.path));
+        if range.start == 0 && range.end >= self.meta.size && self.meta.size > 1 << 20 {
+            fs.advise(self.file.handle, range.clone(), Advice::Sequential).map_err(&on)?;
+        }
+        fs.read_pieces(self.file.handle, range, take).await.map_err(on)
     }
 
     /// Hints that this range of bytes will be read soon. Returns at once.

@@ -1,6 +1,6 @@
 //! Jobs: directories for temporary data, removed when the work is done.
 
-use crate::{Client, Error, Result};
+use crate::{Client, Error, ErrorKind, Result};
 use ebb_client::JobHints;
 use std::time::Duration;
 
@@ -44,6 +44,17 @@ impl Client {
         let info = begun.map_err(Error::on(label))?;
         let dir = info.path().trim_start_matches('/').to_owned();
         Ok(Job { client: self.clone(), number: info.number, dir })
+    }
+
+    /// The job whose directory is `dir`, for a worker. This sends no request, and the job's holder
+    /// stays the same. Fails with [`ErrorKind::Invalid`] if `dir` is no [`Job::dir`].
+    pub fn job_at(&self, dir: &str) -> Result<Job> {
+        let dir = dir.trim_matches('/');
+        let name = dir.strip_prefix(".ebb/jobs/").filter(|name| !name.contains('/'));
+        match name.and_then(|name| name.rsplit_once('-')?.1.parse().ok()) {
+            Some(number) => Ok(Job { client: self.clone(), number, dir: dir.to_owned() }),
+            None => Err(Error::new(ErrorKind::Invalid, format!("{dir} is no directory of a job"))),
+        }
     }
 }
 

@@ -48,7 +48,7 @@ mod take;
 /// The content of a file. Clones and slices share its memory.
 pub use bytes::Bytes;
 pub use client::{Client, Put};
-pub use config::Config;
+pub use config::{Config, Lookup, Secret};
 pub use ebb_client::JobHints;
 pub use error::{Error, ErrorKind};
 pub use file::{Reader, Writer};

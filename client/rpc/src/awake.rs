@@ -7,10 +7,13 @@
 //!
 //! This clock is never fast, so it may also time the wait for the end of another's lease. A lease
 //! that this process holds must use the machine's clock.
+//!
+//! A forked child has no threads of its parent. So the reader that finds the clock stopped starts
+//! the thread, if this process has none. No lock is used: it could be held at the fork.
 
 use std::ops::Add;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 /// Time between two ticks.
@@ -52,22 +55,20 @@ impl Clock {
 struct Process {
     begun: std::time::Instant,
     clock: Clock,
-    /// Whether a runtime ticks, in place of the thread. Locked for each tick.
-    has_runtime: Mutex<bool>,
+    /// Whether a runtime ticks, in place of the thread.
+    has_runtime: AtomicBool,
+    /// The id of the process that has started the thread.
+    started_by: AtomicU32,
+    /// The id of the process that is in a tick, or 0.
+    ticking: AtomicU32,
 }
 
-static PROCESS: LazyLock<Process> = LazyLock::new(|| {
-    let ticks = std::thread::Builder::new().name("ebb-awake".into()).spawn(|| {
-        while PROCESS.tick(false) {
-            std::thread::sleep(TICK);
-        }
-    });
-    let clock = Clock::new();
-    if let Err(error) = ticks {
-        tracing::warn!(%error, "no thread for the clock: stalls count against deadlines");
-        clock.limit_ns.store(u64::MAX, SeqCst);
-    }
-    Process { begun: std::time::Instant::now(), clock, has_runtime: Mutex::new(false) }
+static PROCESS: LazyLock<Process> = LazyLock::new(|| Process {
+    begun: std::time::Instant::now(),
+    clock: Clock::new(),
+    has_runtime: AtomicBool::new(false),
+    started_by: AtomicU32::new(0),
+    ticking: AtomicU32::new(0),
 });
 
 impl Process {
@@ -75,16 +76,39 @@ impl Process {
         self.begun.elapsed().as_nanos() as u64
     }
 
-    fn read(&self) -> (u64, u64) {
-        self.clock.read(|| self.machine_ns())
+    fn read(&'static self) -> (u64, u64) {
+        let (awake, stalled) = self.clock.read(|| self.machine_ns());
+        if awake >= self.clock.limit_ns.load(SeqCst) || self.started_by.load(SeqCst) == 0 {
+            self.start();
+        }
+        (awake, stalled)
     }
 
-    /// Returns `false` to the thread when a runtime has taken over.
-    fn tick(&self, is_runtime: bool) -> bool {
-        let mut has_runtime = self.has_runtime.lock().unwrap_or_else(PoisonError::into_inner);
-        *has_runtime |= is_runtime;
-        self.clock.tick(|| self.machine_ns());
-        !*has_runtime
+    /// Starts the thread, once in each process.
+    fn start(&'static self) {
+        let pid = std::process::id();
+        if self.started_by.swap(pid, SeqCst) == pid {
+            return;
+        }
+        let ticks = std::thread::Builder::new().name("ebb-awake".into()).spawn(|| {
+            while !self.has_runtime.load(SeqCst) {
+                self.tick();
+                std::thread::sleep(TICK);
+            }
+        });
+        if let Err(error) = ticks {
+            tracing::warn!(%error, "no thread for the clock: stalls count against deadlines");
+            self.clock.limit_ns.store(u64::MAX, SeqCst);
+        }
+    }
+
+    /// Does nothing while another thread of this process ticks.
+    fn tick(&self) {
+        let pid = std::process::id();
+        if self.ticking.swap(pid, SeqCst) != pid {
+            self.clock.tick(|| self.machine_ns());
+            self.ticking.store(0, SeqCst);
+        }
     }
 }
 
@@ -92,8 +116,9 @@ impl Process {
 /// that hangs, for example. The runtime must live as long as the process.
 pub fn follow_runtime() {
     tokio::spawn(async {
+        PROCESS.has_runtime.store(true, SeqCst);
         loop {
-            PROCESS.tick(true);
+            PROCESS.tick();
             tokio::time::sleep(TICK).await;
         }
     });

@@ -1,0 +1,416 @@
+"""The blocking client, and its jobs."""
+
+import builtins
+import io
+import os
+import pickle
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
+
+from . import _steps
+from ._io import Reader, Reading, TextWriter, Writer, Writing
+from ._session import Place, Session, Settings, duration
+from ._steps import Meter, Range, run
+from ._types import Buffer, Meta, Path, Progress
+
+if TYPE_CHECKING:
+    from numpy.typing import ArrayLike, NDArray
+
+P = TypeVar("P", bound=Place)
+
+
+class Files(Place):
+    """The calls that a client and a job have in common."""
+
+    def put(
+        self,
+        path: Path,
+        data: Buffer,
+        *,
+        if_absent: bool = False,
+        if_version: str | None = None,
+        sync: bool = True,
+        progress: Progress = None,
+    ) -> Meta:
+        """Creates or replaces a file in one step, and creates missing directories.
+
+        `data` is `bytes` or any other buffer, and must not change during the call. When the call
+        returns, the file is durable in the cluster. It is in S3 some seconds later.
+
+        With `if_absent`, an existing file raises `FileExistsError`. With `if_version`, a file with
+        another `Meta.version` raises `ChangedError`. `sync=False` saves a request: the put is then
+        lost if this process is killed within about a second.
+        """
+        meter = Meter(str(path), progress)
+        return run(_steps.put(*self._at(path), [data], (if_absent, if_version, sync), meter), meter)
+
+    def put_many(self, files: Mapping[str, Buffer], *, progress: Progress = None) -> None:
+        """Puts several files, faster than one by one. After an error, some of them may exist."""
+        meter, files = Meter("files", progress), {self._path(p): d for p, d in files.items()}
+        run(_steps.put_many(self._session.connection(), files, meter), meter)
+
+    def get(
+        self,
+        path: Path,
+        start: int | None = None,
+        end: int | None = None,
+        *,
+        progress: Progress = None,
+    ) -> bytes:
+        """Reads a file, or the part `[start:end]`. As in a slice, negative offsets count from the
+        end, and the result is shorter if the file ends first."""
+        meter = Meter(str(path), progress)
+        return run(_steps.get(*self._at(path), start, end, meter), meter)
+
+    def get_ranges(self, path: Path, ranges: Iterable[Range]) -> builtins.list[bytes]:
+        """Reads several parts `(start, end)` of one version of a file, 64 at a time."""
+        connection, path = self._at(path)
+        return run(_steps.get_many(connection, [(path, start, end) for start, end in ranges]))
+
+    def get_many(self, paths: Iterable[Path]) -> builtins.list[bytes]:
+        """Reads several files, 64 at a time. Raises the error of the first one that fails."""
+        return run(_steps.get_many(self._session.connection(), whole_files(self, paths)))
+
+    def read_into(
+        self,
+        path: Path,
+        buffer: Buffer,
+        start: int | None = None,
+        end: int | None = None,
+        *,
+        progress: Progress = None,
+    ) -> int:
+        """Like `get`, straight into the beginning of `buffer`. Returns the number of bytes.
+
+        The buffer is a `bytearray`, a numpy array, `tensor.numpy()`, or any other that is writable
+        and contiguous. One that is too small raises `ValueError`, and stays as it was.
+        """
+        meter = Meter(str(path), progress)
+        return run(_steps.read_into(*self._at(path), buffer, (start, end), meter), meter)
+
+    def get_and_delete(self, path: Path) -> bytes:
+        """Takes a file. Of several callers one gets it, and the others `FileNotFoundError`."""
+        connection, path = self._at(path)
+        data: bytes = connection.get_and_delete(path).wait()
+        return data
+
+    def put_array(self, path: Path, array: "ArrayLike", *, progress: Progress = None) -> Meta:
+        """Puts a numpy array as a .npy file, which `numpy.load` reads, too."""
+        meter = Meter(str(path), progress)
+        return run(_steps.put(*self._at(path), _steps.npy(array), PLAIN, meter), meter)
+
+    def get_array(self, path: Path, *, progress: Progress = None) -> "NDArray[Any]":
+        """Reads a .npy file into a new, writable array. Another file raises `ValueError`."""
+        meter = Meter(str(path), progress)
+        array: NDArray[Any] = run(_steps.get_array(*self._at(path), meter), meter)
+        return array
+
+    def put_object(self, path: Path, value: object, *, progress: Progress = None) -> Meta:
+        """Puts the pickle of any value, which `pickle.load` reads, too."""
+        meter = Meter(str(path), progress)
+        return run(_steps.put(*self._at(path), _steps.pickled(value), PLAIN, meter), meter)
+
+    def get_object(self, path: Path, *, progress: Progress = None) -> Any:
+        """Unpickles a file. That can run any code, so you must trust all who can write it."""
+        return pickle.loads(self.get(path, progress=progress))
+
+    def upload(self, local: Path, path: Path, *, progress: Progress = None) -> Meta:
+        """Puts a file of the local disk, of any size."""
+        (connection, path), meter = self._at(path), Meter(str(path), progress)
+        return run(_steps.upload(connection, local, path, PLAIN, meter), meter)
+
+    def download(self, path: Path, local: Path, *, progress: Progress = None) -> Meta:
+        """Copies a file to the local disk, where it appears when it is complete."""
+        meter = Meter(str(path), progress)
+        return run(_steps.download(*self._at(path), local, meter), meter)
+
+    @overload
+    def open(self, path: Path, mode: Literal["rb"] = "rb") -> Reader: ...
+    @overload
+    def open(
+        self, path: Path, mode: Literal["wb", "xb", "ab"], *, if_version: str | None = None
+    ) -> Writer: ...
+    @overload
+    def open(
+        self,
+        path: Path,
+        mode: Literal["r", "w", "x", "a", "rt", "wt", "xt", "at"],
+        *,
+        if_version: str | None = None,
+        encoding: str = "utf-8",
+        newline: str | None = None,
+    ) -> io.TextIOWrapper: ...
+    def open(
+        self,
+        path: Path,
+        mode: str = "rb",
+        *,
+        if_version: str | None = None,
+        encoding: str = "utf-8",
+        newline: str | None = None,
+    ) -> Reader | Writer | io.TextIOWrapper:
+        """Opens a file, as the built-in `open` does: see `Reader` and `Writer`.
+
+        A written file appears at the close, in one step. Mode `a` begins with a copy of the file,
+        and its close raises `ChangedError` if another writer was faster. There is no mode `+`.
+        """
+        connection, path = self._at(path)
+        kind, is_text = mode[:1], not mode.endswith("b")
+        if kind not in ("r", "w", "x", "a") or mode[1:] not in ("", "b", "t"):
+            raise ValueError(f"the mode is r, w, x or a, with or without b, and not {mode!r}")
+        if kind == "r":
+            reader = Reader(Reading(self._session, connection.reader(path).wait()))
+            return io.TextIOWrapper(reader, encoding, newline=newline) if is_text else reader
+        opened = run(_steps.open_writer(connection, path, kind, if_version))
+        writer = Writer(Writing(self._session, path, *opened))
+        return TextWriter(writer, encoding, newline) if is_text else writer
+
+    def stat(self, path: Path) -> Meta:
+        """The metadata of a file or directory. Follows symbolic links."""
+        connection, path = self._at(path)
+        return Meta._make(connection.stat(path).wait())
+
+    def exists(self, path: Path) -> bool:
+        """Whether there is a file or directory."""
+        return run(_steps.exists(*self._at(path)))
+
+    def wait_for(self, path: Path, timeout: float | None = None) -> Meta:
+        """Waits until a file exists. Raises `TimeoutError` after `timeout` seconds."""
+        connection, path = self._at(path)
+        limit = None if timeout is None else duration(timeout)
+        return Meta._make(connection.wait_for(path, limit).wait())
+
+    def list(self, path: Path = "") -> builtins.list[Meta]:
+        """The entries of a directory, in the order of their names."""
+        connection, path = self._at(path)
+        return [*map(Meta._make, connection.list(path).wait())]
+
+    def walk(self, path: Path = "") -> builtins.list[Meta]:
+        """Everything below a directory. Each directory comes before its entries."""
+        connection, path = self._at(path)
+        return [*map(Meta._make, connection.walk(path).wait())]
+
+    def create_dir(self, path: Path) -> None:
+        """Creates a directory, and those above it. Does nothing if it exists."""
+        connection, path = self._at(path)
+        connection.create_dir(path).wait()
+
+    def delete(self, path: Path) -> None:
+        """Removes a file, or an empty directory."""
+        connection, path = self._at(path)
+        connection.delete(path).wait()
+
+    def delete_dir(self, path: Path) -> None:
+        """Removes an empty directory, and never a file."""
+        connection, path = self._at(path)
+        connection.delete_dir(path).wait()
+
+    def delete_all(self, path: Path) -> None:
+        """Removes a file, or a directory with all below it. Does nothing if it is missing."""
+        connection, path = self._at(path)
+        connection.delete_all(path).wait()
+
+    def rename(self, source: Path, target: Path, *, if_absent: bool = False) -> None:
+        """Renames a file or directory in one step, but not into a job or out of one. Replaces a
+        file at `target`, or with `if_absent` raises `FileExistsError`."""
+        connection, source = self._at(source)
+        connection.rename(source, self._path(target), if_absent).wait()
+
+    def copy(self, source: Path, target: Path, *, if_absent: bool = False) -> Meta:
+        """Puts a copy of a file. The bytes pass through this process."""
+        connection, source = self._at(source)
+        return Meta._make(
+            connection.copy(source, self._path(target), (if_absent, None, True)).wait()
+        )
+
+    def sync(self) -> None:
+        """Waits until all puts with `sync=False` are durable in the cluster."""
+        self._session.connection().sync().wait()
+
+    @property
+    def storage_options(self) -> dict[str, Any]:
+        """For the argument `storage_options` of pandas, dask and others: this cluster and secret."""
+        return {"settings": self._session.settings}
+
+
+PLAIN: _steps.How = (False, None, True)
+
+
+def whole_files(place: Place, paths: Iterable[Path]) -> list[tuple[str, None, None]]:
+    if isinstance(paths, str):
+        raise TypeError("get_many takes a list of paths: for one path use get")
+    return [(place._path(path), None, None) for path in paths]
+
+
+def hints(latency_sensitive: bool, *numbers: float) -> tuple[bool, int, int, int]:
+    concurrency, capacity, peak = map(int, numbers)
+    if min(numbers) < 0 or concurrency >> 32 or max(numbers) >= 1 << 64:
+        raise ValueError("a hint is out of range: leave it at 0 if you don't know it")
+    return bool(latency_sensitive), concurrency, capacity, peak
+
+
+def _made(kind: type[P], session: Session, prefix: str = "") -> P:
+    place = kind.__new__(kind)
+    place._session, place._prefix = session, prefix
+    return place
+
+
+class Connected(Place):
+    """The part of a client that is the same with and without asyncio."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _made, (type(self), self._session)
+
+    def __repr__(self) -> str:
+        state = ", closed" if self._session.is_closed else ""
+        return f"<ebbtide.{type(self).__name__} of {self._session.settings.found[0]}{state}>"
+
+    def __dask_tokenize__(self) -> object:
+        return type(self).__name__, repr(self._session.settings), self._prefix
+
+
+class JobPlace(Connected):
+    """The part of a job that is the same with and without asyncio."""
+
+    # The process that has begun the job. A copy has none.
+    _holder: int | None = None
+
+    @classmethod
+    def _at_dir(cls, session: Session, directory: Path) -> Self:
+        directory = os.fspath(directory).removeprefix("ebb:").strip("/")
+        if not directory.startswith(".ebb/jobs/") or directory.count("/") != 2:
+            raise ValueError(f"{directory} is no job: its path is .ebb/jobs/LABEL-NUMBER")
+        return _made(cls, session, f"{directory}/")
+
+    @property
+    def dir(self) -> str:
+        """Its directory, from the root: `.ebb/jobs/LABEL-NUMBER`."""
+        return self._prefix[:-1]
+
+    @property
+    def url(self) -> str:
+        """Its directory for fsspec: `ebb://.ebb/jobs/LABEL-NUMBER`."""
+        return f"ebb://{self.dir}"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _made, (type(self), self._session, self._prefix)
+
+    def __repr__(self) -> str:
+        return f"<ebbtide.{type(self).__name__} {self.dir}>"
+
+    def _is_held(self) -> bool:
+        return self._holder == os.getpid() and not self._session.is_closed
+
+
+class Job(JobPlace, Files):
+    """A directory for the data between the steps of a computation. `Client.job` begins one.
+
+    It has the calls of a client. Their paths begin in its directory, unless they begin with `/` or
+    with `dir`. Its files go to S3 only if the data nodes can't keep them.
+
+    The job ends with its `with` block, with `end`, when the client that began it is closed, or 30
+    to 40 s after that process is killed. Then its files are removed. Workers get it by a fork or as
+    a pickle, and their `with` blocks don't end it.
+    """
+
+    def keep(self, source: Path, target: Path) -> int:
+        """Copies a file or directory of the job to `target`, which begins at the root. The copy
+        appears in one step. Returns its bytes."""
+        connection, source = self._at(source)
+        copied: int = connection.keep(self.dir, source, Place()._path(target)).wait()
+        return copied
+
+    def end(self) -> None:
+        """Ends the job, from any process. Does nothing if it has ended."""
+        run(_steps.end_job(self._session.connection(), self.dir))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._is_held():
+            self.end()
+
+
+class Client(Connected, Files):
+    """A connection to a cluster. Threads and forked children may share it, and it can be pickled.
+
+    Without arguments it finds the cluster as the command `ebb` does: by EBB_CLUSTER and EBB_TOKEN,
+    EBB_TOKEN_FILE or EBB_KEY_FILE, else the one that `ebb up` runs on this machine.
+
+    Paths begin at the root, and are the same as in a mount and in the bucket. Calls release the
+    GIL, and Ctrl-C ends them. A pickle of a client or job has its secret.
+
+    Args:
+        cluster: the metadata servers, `host:port[,…]`.
+        token: a token of `ebb token create`.
+        token_file: a file with a token. It is read again when the token has ended.
+        key_file: a file with the cluster's key.
+        directory: the directory of a local cluster, as in `ebb up --dir`.
+        timeout: seconds for which a call waits for servers, before it raises `TimeoutError`.
+
+    Raises:
+        ConnectionError: no cluster was found, or none has replied in 10 s.
+        PermissionError: the cluster refuses the token or the key.
+    """
+
+    def __init__(
+        self,
+        cluster: str | None = None,
+        *,
+        token: str | None = None,
+        token_file: Path | None = None,
+        key_file: Path | None = None,
+        directory: Path | None = None,
+        timeout: float = 60,
+    ) -> None:
+        settings = Settings.find(
+            cluster,
+            token=token,
+            token_file=token_file,
+            key_file=key_file,
+            directory=directory,
+            timeout=timeout,
+        )
+        self._session = Session(settings, is_shared=False)
+        self._session.connection().connect().wait()
+
+    def job(
+        self,
+        label: str = "job",
+        *,
+        latency_sensitive: bool = False,
+        concurrency: int = 0,
+        capacity: float = 0,
+        peak: float = 0,
+    ) -> Job:
+        """Begins a job. The hints limit nothing, and 0 means unknown.
+
+        Args:
+            label: 1 to 64 ASCII letters, digits, `.`, `_` or `-`. It need not be unique.
+            latency_sensitive: keep its files in memory, if there is room.
+            concurrency: the number of its workers.
+            capacity: the bytes of its files.
+            peak: the most bytes per second that it reads and writes.
+        """
+        given = hints(latency_sensitive, concurrency, capacity, peak)
+        job = Job._at_dir(self._session, self._session.connection().begin_job(label, given).wait())
+        job._holder = os.getpid()
+        return job
+
+    def job_at(self, directory: Path) -> Job:
+        """A job that another program has begun, such as `os.environ["EBB_JOB_PATH"]` below
+        `ebb job run`. Its `with` block doesn't end it."""
+        return Job._at_dir(self._session, directory)
+
+    def close(self) -> None:
+        """Syncs, ends this client's jobs, and disconnects. The end of the process does the same.
+        In a worker, this closes only the worker's copy."""
+        if call := self._session.close():
+            call.wait()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,123 @@
+"""Where a cluster is, and the connections to it."""
+
+import dataclasses
+import datetime
+import hashlib
+import os
+import pathlib
+import warnings
+import weakref
+from typing import Any, Self
+
+from . import _exit, _native
+from ._types import Path
+
+# Longer times are as good as none, and would overflow a clock.
+SECONDS_MAX = 1e9
+
+
+def duration(seconds: float) -> datetime.timedelta:
+    if not seconds >= 0:
+        raise ValueError(f"a timeout is a number of seconds, not {seconds}")
+    return datetime.timedelta(seconds=min(seconds, SECONDS_MAX))
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class Settings:
+    """All that a worker needs to connect. Its pickle has the secret, and its `repr` doesn't."""
+
+    found: tuple[str, bool, str, pathlib.Path | None]
+    timeout: datetime.timedelta
+
+    @classmethod
+    def find(
+        cls,
+        cluster: str | None = None,
+        *,
+        token: str | None = None,
+        token_file: Path | None = None,
+        key_file: Path | None = None,
+        directory: Path | None = None,
+        timeout: float = 60,
+    ) -> Self:
+        if sum(secret is not None for secret in (token, token_file, key_file)) > 1:
+            raise ValueError("give only one of token, token_file and key_file")
+        if cluster is not None and ":" not in cluster:
+            raise ValueError("a cluster is host:port[,…]; for a local one use directory=")
+        if not duration(timeout):
+            raise ValueError("the timeout must be more than 0 seconds")
+        paths = [
+            p if p is None else os.path.expanduser(p) for p in (directory, token_file, key_file)
+        ]
+        return cls(_native.find(cluster, paths[0], token, paths[1], paths[2]), duration(timeout))
+
+    def __repr__(self) -> str:
+        # fsspec and dask tell arguments apart by their text, so other secrets need another text.
+        digest = hashlib.sha256(repr((self.found, self.timeout)).encode()).hexdigest()[:24]
+        return f"<ebbtide settings {digest} for {self.found[0]}>"
+
+
+# The connections of unpickled clients and of fsspec, one for each cluster and secret. They last
+# until the process ends: an engine unpickles a client for each task.
+_shared: dict[Settings, _native.Connection] = {}
+
+
+def _close_forgotten(connection: _native.Connection) -> None:
+    if call := connection.close():
+        try:
+            call.wait()
+        except OSError as e:
+            warnings.warn(f"puts with sync=False may be lost: {e}", RuntimeWarning, stacklevel=1)
+
+
+class Session:
+    """The connection of a client, of its jobs, and of its open files."""
+
+    def __init__(self, settings: Settings, is_shared: bool = True) -> None:
+        self.settings, self.is_shared, self.is_closed = settings, is_shared, False
+        connection = _shared.get(settings) if is_shared else None
+        self._connection = connection or _native.Connection(settings.found, settings.timeout)
+        if is_shared:
+            self._connection = _shared.setdefault(settings, self._connection)
+        else:
+            weakref.finalize(self, _close_forgotten, self._connection).atexit = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self.connection()
+        return Session, (self.settings,)
+
+    def connection(self) -> _native.Connection:
+        if self.is_closed:
+            raise ValueError("the client is closed: make a new one")
+        _exit.refuse_daemons()
+        return self._connection
+
+    def close(self) -> _native.Call | None:
+        was_closed, self.is_closed = self.is_closed, True
+        if was_closed:
+            return None
+        return self._connection.sync() if self.is_shared else self._connection.close()
+
+
+class Place:
+    """A session, and the directory in which paths begin."""
+
+    _session: Session
+    _prefix = ""
+
+    def _at(self, path: Path) -> tuple[_native.Connection, str]:
+        return self._session.connection(), self._path(path)
+
+    def _path(self, path: Path) -> str:
+        path = os.fspath(path)
+        if not isinstance(path, str):
+            raise TypeError(f"a path is a str, not {type(path).__name__}")
+        if "://" in path:
+            scheme, _, rest = path.partition("://")
+            if scheme == "ebb":
+                return rest
+            if scheme.isalnum():
+                raise ValueError(f"{path} isn't in the cluster: use a path, or ebb://PATH")
+        if self._prefix and not f"{path}/".startswith(("/", self._prefix)):
+            return self._prefix + path
+        return path if path or not self._prefix else self._prefix

@@ -1,0 +1,46 @@
+"""Results, exceptions, and the types of arguments."""
+
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+
+if TYPE_CHECKING:
+    import numpy.typing
+    from _typeshed import ReadableBuffer
+
+    # Before Python 3.12, type checkers don't know that an array is a buffer.
+    Buffer: TypeAlias = ReadableBuffer | numpy.typing.NDArray[Any]
+else:
+    Buffer = Any
+
+Path: TypeAlias = str | os.PathLike[str]
+
+Progress: TypeAlias = bool | Callable[[int, int], object] | None
+"""How a transfer shows its progress. None: a bar on a terminal, after a second. True: a bar on
+standard error, whatever that is. False: nothing. A function gets the bytes so far and in all, ten
+times a second and at the end; if it raises an exception, the transfer ends with that."""
+
+
+class Meta(NamedTuple):
+    """The metadata of a file or directory."""
+
+    path: str
+    """From the root, without a slash at the beginning."""
+    kind: Literal["file", "directory", "other"]
+    """`other` is a symbolic link, or a special file that a mount has made."""
+    size: int
+    """In bytes; 0 unless it is a file."""
+    modified: float
+    """The time of the last write, as `time.time()` gives it."""
+    version: str
+    """Changes whenever the file changes, like an ETag. See `if_version` of `put`."""
+    in_s3: bool
+    """Whether the bucket has all of it. Always false in a job."""
+
+
+class ChangedError(OSError):
+    """The file isn't the version that the call expects. Read it again."""
+
+
+class UnknownResultError(OSError):
+    """The connection was lost during a change, which may have happened or not."""

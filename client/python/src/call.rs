@@ -1,0 +1,298 @@
+//! A call that has not ended: a thread waits for it, or the runtime runs it for an event loop.
+
+use crate::failure::{Failure, Result};
+use crate::process::{Ours, Process, lock};
+use crate::raw::Lender;
+use ebbtide::{Bytes, Kind, Meta};
+use futures::future::{BoxFuture, FutureExt};
+use nix::sys::eventfd::{EfdFlags, EventFd};
+use pyo3::IntoPyObjectExt;
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyList};
+use std::os::fd::AsRawFd;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+/// A waiting thread looks for signals, and shows progress, at this interval.
+const TICK: Duration = Duration::from_millis(100);
+/// Larger results are copied without the GIL.
+const COPY_WITH_GIL_MAX: usize = 256 << 10;
+
+/// A result that becomes a Python object once a thread has the GIL.
+pub(crate) trait Output: Send + 'static {
+    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>>;
+}
+
+macro_rules! plain_outputs {
+    ($($type:ty),*) => {$(
+        impl Output for $type {
+            fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+                (*self).into_py_any(py)
+            }
+        }
+    )*};
+}
+plain_outputs!(u64, String, crate::file::Reader, crate::file::Writer);
+
+impl Output for () {
+    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        Ok(py.None())
+    }
+}
+
+impl Output for Bytes {
+    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        if self.len() <= COPY_WITH_GIL_MAX {
+            return PyBytes::new(py, &self).into_py_any(py);
+        }
+        let mut lender = Lender::default();
+        let (bytes, mut sink) = lender.bytes(py, self.len() as u64)?;
+        py.detach(move || sink.push(&self));
+        Ok(bytes.into_any())
+    }
+}
+
+/// The fields of `ebbtide.Meta`.
+impl Output for Meta {
+    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let kind = match self.kind {
+            Kind::File => pyo3::intern!(py, "file"),
+            Kind::Directory => pyo3::intern!(py, "directory"),
+            Kind::Other => pyo3::intern!(py, "other"),
+        };
+        let modified = match self.modified.duration_since(UNIX_EPOCH) {
+            Ok(after) => after.as_secs_f64(),
+            Err(before) => -before.duration().as_secs_f64(),
+        };
+        (self.path, kind, self.size, modified, self.version.to_string(), self.in_s3).into_py_any(py)
+    }
+}
+
+impl<T: Output> Output for Vec<T> {
+    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let list = PyList::empty(py);
+        for item in *self {
+            list.append(Box::new(item).object(py)?)?;
+        }
+        list.into_py_any(py)
+    }
+}
+
+/// The value, or the exception as a value.
+impl<T: Output> Output for Result<T> {
+    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        match *self {
+            Ok(value) => Box::new(value).object(py),
+            Err(failure) => Ok(PyErr::from(failure).into_value(py).into_any()),
+        }
+    }
+}
+
+impl Output for Box<dyn Output> {
+    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        (*self).object(py)
+    }
+}
+
+enum State {
+    Running(BoxFuture<'static, Result<Box<dyn Output>>>),
+    Done(Result<Box<dyn Output>>),
+    Over,
+}
+
+impl State {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Self::Running(future) = self {
+            let polled = std::panic::catch_unwind(AssertUnwindSafe(|| future.poll_unpin(cx)));
+            *self =
+                Self::Done(std::task::ready!(polled.unwrap_or(Poll::Ready(Err(Failure::Panic)))));
+        }
+        Poll::Ready(())
+    }
+}
+
+struct Unpark(std::thread::Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Bytes that a call has moved so far.
+pub(crate) type Moved = Arc<AtomicU64>;
+
+/// A call. It does nothing until `wait` or `start`.
+#[pyclass(frozen, module = "ebbtide._native")]
+pub(crate) struct Call {
+    process: &'static Process,
+    /// Locked during each poll. So once `cancel` has the lock, the call touches no lent memory.
+    state: Ours<Arc<Mutex<State>>>,
+    task: Mutex<Option<Ours<tokio::task::AbortHandle>>>,
+    moved: Option<Moved>,
+    /// The `bytes` that the call fills, and then returns.
+    filling: Option<Py<PyBytes>>,
+    _lender: Lender,
+}
+
+impl Call {
+    pub(crate) fn new<T: Output>(
+        process: &'static Process,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Self {
+        let work = work.map(|result| result.map(|value| Box::new(value) as Box<dyn Output>));
+        let state = Ours::new(Arc::new(Mutex::new(State::Running(work.boxed()))));
+        let (task, lender) = (Mutex::default(), Lender::default());
+        Self { process, state, task, moved: None, filling: None, _lender: lender }
+    }
+
+    /// The same call, whose work uses the memory of `lender`, and counts in `moved`.
+    pub(crate) fn transferring(mut self, lender: Lender, moved: Moved) -> Self {
+        (self._lender, self.moved) = (lender, Some(moved));
+        self
+    }
+
+    /// The same call, whose result is the part of `bytes` that it has moved.
+    pub(crate) fn filling(mut self, bytes: Py<PyBytes>) -> Self {
+        self.filling = Some(bytes);
+        self
+    }
+
+    fn state(&self) -> PyResult<&Arc<Mutex<State>>> {
+        let forked = || PyRuntimeError::new_err("the call began before the fork: repeat it");
+        self.state.get().ok_or_else(forked)
+    }
+
+    /// Polls on this thread, for at most a tick. A timer of tokio would wake its thread.
+    fn poll_for_a_tick(&self, state: &Mutex<State>) -> bool {
+        let _runtime = self.process.runtime().enter();
+        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+        let begun = Instant::now();
+        while lock(state).poll(&mut Context::from_waker(&waker)).is_pending() {
+            let Some(left) = TICK.checked_sub(begun.elapsed()) else { return false };
+            std::thread::park_timeout(left);
+        }
+        true
+    }
+}
+
+#[pymethods]
+impl Call {
+    /// Waits without the GIL, and returns the result. Calls `tick` with `moved` meanwhile. An
+    /// exception of `tick` or of a signal's handler cancels the call.
+    #[pyo3(signature = (tick=None))]
+    fn wait(&self, py: Python<'_>, tick: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
+        loop {
+            let state = self.state()?;
+            if py.detach(|| self.poll_for_a_tick(state)) {
+                return self.result(py);
+            }
+            let ticked = py.check_signals();
+            let ticked = ticked.and_then(|()| tick.map(|f| f.call1((self.moved(),))).transpose());
+            if let Err(e) = ticked {
+                self.cancel();
+                return Err(e);
+            }
+        }
+    }
+
+    /// Lets the runtime run the call. At its end `bell` rings with `number`.
+    fn start(&self, bell: &Bell, number: u64) -> PyResult<()> {
+        let (state, bell) = (Arc::clone(self.state()?), bell.get()?);
+        let task = self.process.runtime().spawn(async move {
+            std::future::poll_fn(|cx| lock(&state).poll(cx)).await;
+            lock(&bell.ended).push(number);
+            // It fails only when the counter is full, and then the bell has rung.
+            let _ = bell.fd.write(1);
+        });
+        *lock(&self.task) = Some(Ours::new(task.abort_handle()));
+        Ok(())
+    }
+
+    /// The result of a call that has ended, once.
+    fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let mut state = lock(self.state()?);
+        let result = match std::mem::replace(&mut *state, State::Over) {
+            State::Done(result) => result,
+            other => {
+                *state = other;
+                return Err(PyRuntimeError::new_err("the call has no result"));
+            }
+        };
+        drop(state);
+        match (result?, &self.filling) {
+            (_, Some(bytes)) => {
+                crate::raw::filled_part(bytes.bind(py).clone(), self.moved() as usize)
+                    .into_py_any(py)
+            }
+            (output, None) => output.object(py),
+        }
+    }
+
+    /// Ends the call. A change that it has sent may still happen.
+    fn cancel(&self) {
+        let Some(state) = self.state.get() else { return };
+        let was = std::mem::replace(&mut *lock(state), State::Over);
+        if !matches!(was, State::Over) {
+            let _runtime = self.process.runtime().enter();
+            drop(was);
+            if let Some(task) = lock(&self.task).as_ref().and_then(Ours::get) {
+                task.abort();
+            }
+        }
+    }
+
+    /// Bytes that the call has read or written so far.
+    #[getter]
+    fn moved(&self) -> u64 {
+        self.moved.as_ref().map_or(0, |moved| moved.load(Relaxed))
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.cancel();
+    }
+}
+
+struct Ringing {
+    fd: EventFd,
+    ended: Mutex<Vec<u64>>,
+}
+
+/// A descriptor that is readable when calls have ended. An event loop watches it.
+#[pyclass(frozen, module = "ebbtide._native")]
+pub(crate) struct Bell(Ours<Arc<Ringing>>);
+
+impl Bell {
+    fn get(&self) -> PyResult<Arc<Ringing>> {
+        let forked = || PyRuntimeError::new_err("this event loop belongs to the parent process");
+        self.0.get().cloned().ok_or_else(forked)
+    }
+}
+
+#[pymethods]
+impl Bell {
+    #[new]
+    fn new() -> PyResult<Self> {
+        let fd = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
+        let fd = fd.map_err(std::io::Error::from)?;
+        Ok(Self(Ours::new(Arc::new(Ringing { fd, ended: Mutex::default() }))))
+    }
+
+    fn fileno(&self) -> PyResult<i32> {
+        Ok(self.get()?.fd.as_raw_fd())
+    }
+
+    /// The numbers of the calls that have ended since the last `take`.
+    fn take(&self) -> PyResult<Vec<u64>> {
+        let bell = self.get()?;
+        // EAGAIN: the last `take` has had these numbers.
+        let _ = bell.fd.read();
+        Ok(std::mem::take(&mut *lock(&bell.ended)))
+    }
+}

@@ -1,0 +1,55 @@
+//! Errors of the library as Python's exceptions.
+
+use ebbtide::{Error, ErrorKind};
+use pyo3::exceptions::{PyOSError, PyRuntimeError, PyValueError};
+use pyo3::prelude::*;
+
+pyo3::import_exception!(ebbtide._types, ChangedError);
+pyo3::import_exception!(ebbtide._types, UnknownResultError);
+
+pub(crate) type Result<T> = std::result::Result<T, Failure>;
+
+/// Why a call failed. It has no Python objects, so any thread may make and drop it.
+#[derive(Clone)]
+pub(crate) enum Failure {
+    Library(Error),
+    /// An `OSError` with this number, which chooses the subclass.
+    Os(i32, String),
+    /// A `ValueError`.
+    Value(String),
+    Panic,
+}
+
+impl From<Error> for Failure {
+    fn from(e: Error) -> Self {
+        Self::Library(e)
+    }
+}
+
+impl From<Failure> for PyErr {
+    fn from(failure: Failure) -> Self {
+        let e = match failure {
+            Failure::Library(e) => e,
+            Failure::Os(errno, text) => return PyOSError::new_err((errno, text)),
+            Failure::Value(text) => return PyValueError::new_err(text),
+            Failure::Panic => {
+                return PyRuntimeError::new_err(
+                    "a bug in ebbtide: please report it, with the message on standard error",
+                );
+            }
+        };
+        let (errno, advice) = match e.kind() {
+            ErrorKind::Changed => return ChangedError::new_err((libc::ESTALE, e.to_string())),
+            ErrorKind::MayHaveHappened => {
+                let text = format!("{e}; look at the file before you repeat the call");
+                return UnknownResultError::new_err((libc::EIO, text));
+            }
+            ErrorKind::NoCluster if e.errno() != libc::EACCES => (libc::ECONNREFUSED, ""),
+            ErrorKind::Unavailable => (libc::ETIMEDOUT, "; see `ebb status`, then repeat the call"),
+            ErrorKind::Denied => (libc::EACCES, "; `ebb token create` makes a token"),
+            _ if e.errno() == libc::EXDEV => (libc::EXDEV, "; use copy(), or keep() of a job"),
+            _ => (e.errno(), ""),
+        };
+        PyOSError::new_err((errno, format!("{e}{advice}")))
+    }
+}

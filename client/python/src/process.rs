@@ -1,0 +1,133 @@
+//! The state of one process: its runtime and its connections. A forked child begins anew.
+
+use crate::call::Call;
+use crate::connection::Link;
+use crate::raw;
+use pyo3::prelude::*;
+use std::io::Read;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// Most threads of the runtime. They read the sockets, and check and decrypt the data.
+const THREADS_MAX: usize = 4;
+
+/// A value that only the process that made it may use or drop. In a child its threads are missing,
+/// its locks may be held, and its sockets and epoll instance are still the parent's.
+pub(crate) struct Ours<T> {
+    pid: u32,
+    value: Option<T>,
+}
+
+impl<T> Ours<T> {
+    pub(crate) fn new(value: T) -> Self {
+        Self { pid: std::process::id(), value: Some(value) }
+    }
+
+    /// `None` in a child.
+    pub(crate) fn get(&self) -> Option<&T> {
+        self.value.as_ref().filter(|_| self.pid == std::process::id())
+    }
+}
+
+impl<T> Drop for Ours<T> {
+    fn drop(&mut self) {
+        if self.get().is_none() {
+            std::mem::forget(self.value.take());
+        }
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) struct Process {
+    runtime: Runtime,
+    links: Mutex<Vec<Weak<Link>>>,
+}
+
+struct State {
+    process: Option<Ours<&'static Process>>,
+    /// Whether this process is a worker, which `Pool.terminate` may end.
+    is_worker: bool,
+}
+
+/// Locked only with the GIL, so never at a fork.
+static STATE: Mutex<State> = Mutex::new(State { process: None, is_worker: false });
+
+impl State {
+    fn process(&self) -> Option<&'static Process> {
+        self.process.as_ref()?.get().copied()
+    }
+}
+
+impl Process {
+    /// The state of this process. The first call starts its threads.
+    pub(crate) fn get(_gil: Python<'_>) -> PyResult<&'static Self> {
+        let mut state = lock(&STATE);
+        if let Some(process) = state.process() {
+            return Ok(process);
+        }
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        let runtime = Builder::new_multi_thread()
+            .worker_threads((processors / 2).clamp(1, THREADS_MAX))
+            .thread_name("ebbtide")
+            .enable_all()
+            .build()?;
+        let process = &*Box::leak(Box::new(Self { runtime, links: Mutex::default() }));
+        state.process = Some(Ours::new(process));
+        if state.is_worker {
+            process.await_sigterm()?;
+        }
+        Ok(process)
+    }
+
+    pub(crate) fn runtime(&self) -> &Handle {
+        self.runtime.handle()
+    }
+
+    pub(crate) fn add(&self, link: &Arc<Link>) {
+        let mut links = lock(&self.links);
+        links.retain(|link| link.strong_count() > 0);
+        links.push(Arc::downgrade(link));
+    }
+
+    /// Ends all sessions. Returns the first error.
+    async fn disconnect(&self) -> crate::failure::Result<()> {
+        let links: Vec<_> = lock(&self.links).iter().filter_map(Weak::upgrade).collect();
+        let closed = futures::future::join_all(links.iter().map(|link| link.close())).await;
+        closed.into_iter().collect()
+    }
+
+    fn await_sigterm(&'static self) -> std::io::Result<()> {
+        let (mut signals, pipe) = std::io::pipe()?;
+        std::thread::Builder::new().name("ebb-sigterm".into()).spawn(move || {
+            if signals.read_exact(&mut [0]).is_ok() {
+                // The process is ending, so there is no caller to tell.
+                let _ = self.runtime.block_on(self.disconnect());
+                raw::terminate();
+            }
+        })?;
+        raw::announce_sigterm(pipe.into());
+        Ok(())
+    }
+}
+
+/// A call that ends the sessions of this process, or `None` if it has had none. A later call of a
+/// client connects again.
+#[pyfunction]
+pub(crate) fn disconnect_all() -> Option<Call> {
+    let process = lock(&STATE).process()?;
+    Some(Call::new(process, process.disconnect()))
+}
+
+/// From now on, SIGTERM ends the sessions before it ends this process.
+#[pyfunction]
+pub(crate) fn disconnect_at_sigterm() -> PyResult<()> {
+    let mut state = lock(&STATE);
+    let is_new = !std::mem::replace(&mut state.is_worker, true);
+    match state.process() {
+        Some(process) if is_new => Ok(process.await_sigterm()?),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,158 @@
+//! All `unsafe` of this crate: Python's memory without the GIL, and a handler of SIGTERM.
+
+#![allow(unsafe_code)]
+
+use pyo3::buffer::PyBuffer;
+use pyo3::exceptions::{PyMemoryError, PyTypeError, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+use std::any::Any;
+use std::os::fd::{IntoRawFd, OwnedFd};
+use std::sync::atomic::{AtomicI32, AtomicU32, Ordering::SeqCst};
+
+/// The Python objects whose memory a call uses. A [`Source`] or [`Sink`] goes only into the future
+/// of the call that gets this: the call drops its future first.
+#[derive(Default)]
+pub(crate) struct Lender(Vec<Box<dyn Any + Send + Sync>>);
+
+/// Memory that a call reads.
+pub(crate) struct Source(*const u8, usize);
+// SAFETY: the memory stays where it is while its `Lender` lives, for all threads.
+unsafe impl Send for Source {}
+
+/// Memory that a call fills from its beginning. It may be uninitialised.
+pub(crate) struct Sink {
+    start: *mut u8,
+    room: usize,
+    filled: usize,
+}
+// SAFETY: as for `Source`.
+unsafe impl Send for Sink {}
+
+impl Lender {
+    fn keep(&mut self, buffer: PyBuffer<u8>) -> PyResult<(*mut u8, usize)> {
+        if !buffer.is_c_contiguous() {
+            return Err(PyValueError::new_err("the buffer isn't contiguous"));
+        }
+        let memory = (buffer.buf_ptr().cast(), buffer.len_bytes());
+        self.0.push(Box::new(buffer));
+        Ok(memory)
+    }
+
+    pub(crate) fn source(&mut self, buffer: PyBuffer<u8>) -> PyResult<Source> {
+        self.keep(buffer).map(|(start, len)| Source(start, len))
+    }
+
+    pub(crate) fn sink(&mut self, buffer: PyBuffer<u8>) -> PyResult<Sink> {
+        if buffer.readonly() {
+            return Err(PyTypeError::new_err("the buffer is read-only"));
+        }
+        self.keep(buffer).map(|(start, room)| Sink { start, room, filled: 0 })
+    }
+
+    /// A new `bytes` of `len` bytes. Python may see only the part that the sink has filled.
+    pub(crate) fn bytes(&mut self, py: Python<'_>, len: u64) -> PyResult<(Py<PyBytes>, Sink)> {
+        let too_large = || {
+            PyMemoryError::new_err(format!(
+                "{len} bytes don't fit into memory: read the file with open()"
+            ))
+        };
+        let size = isize::try_from(len).map_err(|_| too_large())?;
+        // SAFETY: with a null pointer the function only allocates. It returns a new reference to a
+        // `bytes`, whose creator may write its `size` bytes.
+        let (bytes, start) = unsafe {
+            let made = pyo3::ffi::PyBytes_FromStringAndSize(std::ptr::null(), size);
+            let bytes = Bound::from_owned_ptr_or_err(py, made).map_err(|_| too_large())?;
+            (bytes.cast_into_unchecked::<PyBytes>(), pyo3::ffi::PyBytes_AsString(made).cast())
+        };
+        self.0.push(Box::new(bytes.clone().unbind()));
+        Ok((bytes.unbind(), Sink { start, room: size.unsigned_abs(), filled: 0 }))
+    }
+}
+
+/// The first `filled` bytes of a result of [`Lender::bytes`].
+pub(crate) fn filled_part(bytes: Bound<'_, PyBytes>, filled: usize) -> Bound<'_, PyBytes> {
+    if bytes.len().is_ok_and(|len| len == filled) {
+        return bytes;
+    }
+    // SAFETY: a sink has written these bytes, and `bytes` lives until the copy is made.
+    let part = unsafe {
+        std::slice::from_raw_parts(pyo3::ffi::PyBytes_AsString(bytes.as_ptr()).cast(), filled)
+    };
+    PyBytes::new(bytes.py(), part)
+}
+
+impl Source {
+    pub(crate) fn bytes(&self) -> &[u8] {
+        if self.1 == 0 {
+            return &[];
+        }
+        // SAFETY: an exported buffer can't be resized or freed. As with `os.write`, the caller must
+        // not change it during the call. The library only copies it, and checks its own copy.
+        unsafe { std::slice::from_raw_parts(self.0, self.1) }
+    }
+}
+
+impl Sink {
+    pub(crate) fn room(&self) -> usize {
+        self.room
+    }
+
+    pub(crate) fn filled(&self) -> usize {
+        self.filled
+    }
+
+    /// Appends as much of `piece` as fits.
+    pub(crate) fn push(&mut self, piece: &[u8]) {
+        let len = piece.len().min(self.room - self.filled);
+        if len > 0 {
+            // SAFETY: the range is inside the lent memory, and `piece` is memory of Rust.
+            unsafe { self.start.add(self.filled).copy_from_nonoverlapping(piece.as_ptr(), len) };
+        }
+        self.filled += len;
+    }
+}
+
+/// The process that has installed the handler, and the pipe to its thread.
+static HANDLER_OF: AtomicU32 = AtomicU32::new(0);
+static HANDLER_PIPE: AtomicI32 = AtomicI32::new(-1);
+/// The longest time between SIGTERM and the end of the process, in seconds.
+const TERM_GRACE_S: u32 = 2;
+
+/// Ends the process as SIGTERM does without a handler.
+pub(crate) fn terminate() {
+    // SAFETY: both functions are async-signal-safe, and take no pointers.
+    unsafe {
+        libc::signal(libc::SIGTERM, libc::SIG_DFL);
+        libc::kill(libc::getpid(), libc::SIGTERM);
+    }
+}
+
+extern "C" fn on_sigterm(_: libc::c_int) {
+    // A forked child inherits the handler, but not the thread.
+    if HANDLER_OF.load(SeqCst) == std::process::id() {
+        // SAFETY: both functions are async-signal-safe, and the byte is a constant.
+        unsafe {
+            libc::write(HANDLER_PIPE.load(SeqCst), b"!".as_ptr().cast(), 1);
+            // Python's code must not go on with closed clients.
+            libc::sleep(TERM_GRACE_S);
+        }
+    }
+    terminate();
+}
+
+/// From now on SIGTERM writes a byte to `pipe`, and ends the process some seconds later. Does
+/// nothing if the program handles or ignores the signal.
+pub(crate) fn announce_sigterm(pipe: OwnedFd) {
+    let ours = on_sigterm as extern "C" fn(libc::c_int) as libc::sighandler_t;
+    // SAFETY: zeros are a valid `sigaction`, and the handler is async-signal-safe.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(libc::SIGTERM, std::ptr::null(), &raw mut action);
+        if [libc::SIG_DFL, ours].contains(&action.sa_sigaction) {
+            HANDLER_PIPE.store(pipe.into_raw_fd(), SeqCst);
+            HANDLER_OF.store(std::process::id(), SeqCst);
+            libc::signal(libc::SIGTERM, ours);
+        }
+    }
+}

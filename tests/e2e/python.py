@@ -1,0 +1,272 @@
+"""The Python package (docs/PYTHON.md): its own tests on a real cluster, faults, and the examples.
+
+The short form uses the module that cargo has built beside `ebb`. The long form installs a wheel.
+"""
+
+import importlib.util
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import tomllib
+from pathlib import Path
+
+import harness
+import pages
+from harness import Skipped, check, cluster, wait_for
+from users import team
+
+PACKAGE = pages.ROOT / "client/python"
+TOOLS = Path(os.environ.get("EBB_TOOLS", pages.ROOT / "target/tools"))
+# scripts/test makes this environment, with PyTorch, dask and `datasets`.
+LARGE = TOOLS / "conda/pytorch-cpu/bin/python"
+
+
+def need(*modules, python=sys.executable):
+    has_all = "import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))"
+    if not Path(python).exists() or subprocess.call([python, "-c", has_all, *modules]):
+        raise Skipped(f"one of {', '.join(modules)} is not installed")
+
+
+def install(c):
+    """Installs the package beside the cluster, as pip would, and puts it on the cluster's path."""
+    module, site = Path(harness.EBB).with_name("libebb_python.so"), c.dir.parent / "site"
+    if not module.exists():
+        raise Skipped(f"{module} is not built")
+    shutil.copytree(PACKAGE / "ebbtide", site / "ebbtide")
+    (site / "ebbtide/_native.abi3.so").symlink_to(module)
+    points = tomllib.loads((PACKAGE / "pyproject.toml").read_text())["project"]["entry-points"]
+    (about := site / "ebbtide-0.dist-info").mkdir()
+    (about / "METADATA").write_text("Metadata-Version: 2.1\nName: ebbtide\nVersion: 0\n")
+    (about / "entry_points.txt").write_text(
+        f"[fsspec.specs]\nebb = {points['fsspec.specs']['ebb']}"
+    )
+    path = f"{Path(harness.EBB).parent}:{os.environ['PATH']}"
+    c.extra_env |= {"PYTHONPATH": str(site), "PATH": path}
+
+
+def run(c, *arguments, python=sys.executable, **env):
+    done = subprocess.run(
+        [python, *map(str, arguments)],
+        env=c.env() | env,
+        cwd=c.dir.parent,
+        text=True,
+        capture_output=True,
+    )
+    check(done.returncode == 0, f"exit {done.returncode}:\n{(done.stdout + done.stderr)[-5000:]}")
+    return done.stdout
+
+
+def suite(*files, python=sys.executable):
+    with cluster(nodes=1, size="1GiB", flush_after_ms=2000) as c:
+        install(c)
+        options = ["-q", "-p", "no:cacheprovider", "--tb=short", "--import-mode=importlib"]
+        files = [PACKAGE / "tests" / file for file in files]
+        return run(c, "-m", "pytest", *options, *files, python=python).splitlines()[-1]
+
+
+def test_the_calls_of_both_clients():
+    need("pytest", "fsspec", "numpy")
+    return suite("test_client.py", "test_async.py")
+
+
+def test_forks_workers_signals_and_exits():
+    need("pytest", "fsspec")
+    return suite("test_processes.py")
+
+
+def test_fsspec_and_its_users():
+    need("pytest", "pandas", "pyarrow", "zarr")
+    return suite("test_fsspec.py")
+
+
+def test_dask_datasets_and_a_later_python():
+    need("pytest", "distributed", "datasets", "zarr", python=LARGE)
+    return suite("test_engines.py", "test_processes.py", python=LARGE)
+
+
+TOKENS = """
+import ebbtide, fsspec, pickle, pytest, subprocess, sys
+ada, bob, file = sys.argv[1:]
+client = ebbtide.Client(token=ada)
+client.put("users/ada/a", b"1")
+assert ebbtide.Client(token_file=file).get("users/ada/a") == b"1"
+copy = pickle.loads(pickle.dumps(client))
+assert fsspec.filesystem("ebb", token=ada).cat("users/ada/a") == copy.get("users/ada/a") == b"1"
+# fsspec keeps file systems by the text of their options.
+for options in {"token": bob}, ebbtide.Client(token=bob).storage_options:
+    assert fsspec.filesystem("ebb", **client.storage_options).exists("users/ada/a")
+    assert not fsspec.filesystem("ebb", **options).exists("users/ada/a")
+with pytest.raises(PermissionError):
+    client.put("elsewhere", b"")
+changed = lambda at: ada[:at] + ("A" if ada[at] != "A" else "B") + ada[at + 1 :]
+for wrong in "nonsense", ada[:-9], *map(changed, range(5, len(ada) - 2, 9)):
+    with pytest.raises(PermissionError, match="token") as refused:
+        ebbtide.Client(token=wrong)
+    assert wrong not in str(refused.value)
+subprocess.run(["ebb", "user", "revoke", "ada"], check=True)
+with pytest.raises(PermissionError):
+    while True:
+        client.put("users/ada/a", b"2")
+"""
+
+
+def test_a_token_reaches_its_volumes_and_a_wrong_one_is_a_permission_error():
+    need("pytest", "fsspec")
+    with cluster(nodes=1) as c:
+        install(c)
+        ada, bob = team(c)
+        run(c, "-c", TOKENS, ada.token, bob.token, ada.file)
+
+
+OUTAGE = """
+import asyncio, ebbtide, fsspec, os, pytest, signal, sys, time
+servers = [int(pid) for pid in sys.argv[1:]]
+client, fs = ebbtide.Client(timeout=2), fsspec.filesystem("ebb", timeout=2)
+other = ebbtide.AsyncClient(timeout=2)
+client.put("a", bytes(8 << 20))
+assert fs.exists("a") and asyncio.run(other.exists("a"))
+
+def outage():
+    [os.kill(pid, signal.SIGSTOP) for pid in servers]
+    try:
+        for call in client.get, fs.exists, lambda path: asyncio.run(other.put(path, b"")):
+            with pytest.raises((TimeoutError, ConnectionError), match="ebb status"):
+                call("b")
+    finally:
+        [os.kill(pid, signal.SIGCONT) for pid in servers]
+
+outage()
+assert len(client.get("a")) == 8 << 20
+# A child has none of its parent's threads, so it needs its own for the clock of the timeouts.
+if not os.fork():
+    assert client.exists("a")
+    outage()
+    sys.exit()
+assert os.wait()[1] == 0
+# The exit doesn't wait long for servers that are gone.
+[os.kill(pid, signal.SIGSTOP) for pid in servers]
+"""
+
+
+def test_calls_end_with_a_timeout_while_the_cluster_is_away_also_in_a_child():
+    need("pytest", "fsspec")
+    with cluster(nodes=1) as c:
+        install(c)
+        c.whole = False
+        run(c, "-c", OUTAGE, *map(c.pid, c.servers()))
+
+
+def test_the_package_and_the_examples_have_strict_types():
+    need("mypy", "torch", "distributed", "safetensors", python=LARGE)
+    with tempfile.TemporaryDirectory() as cache:
+        command = [LARGE, "-m", "mypy", "--strict", "--cache-dir", cache, "ebbtide", "examples"]
+        done = subprocess.run(command, cwd=PACKAGE, text=True, capture_output=True)
+    check(done.returncode == 0, done.stdout + done.stderr)
+    return done.stdout.strip()
+
+
+def example(c, name, *arguments):
+    """Runs an example, whose output must be in the page."""
+    said = run(c, PACKAGE / "examples" / name, *arguments, python=LARGE)
+    check(said and said in (pages.ROOT / "docs/PYTHON.md").read_text(), f"{name} printed:\n{said}")
+    return said
+
+
+def test_a_loader_reads_small_files_in_workers():
+    need("torch", python=LARGE)
+    with cluster(s3="any", nodes=1) as c:
+        install(c)
+        example(c, "loader.py")
+
+
+def test_a_checkpoint_is_read_back_after_its_node_died():
+    need("torch", python=LARGE)
+    with cluster(s3="any", nodes=2, replicas=2) as c:
+        install(c)
+        example(c, "checkpoint.py")
+        check(not c.s3.keys("runs/line/c"), "only the nodes have the checkpoint")
+        # The controller must not start the node again before its disk is gone.
+        with harness.standing_still(c.pid("controller")):
+            c.kill9("node-1")
+            shutil.rmtree(c.dir / "nodes/node-1")
+        check("resumed at step 100" in example(c, "checkpoint.py"), "it begins anew")
+        c.whole = False
+
+
+def test_a_model_is_loaded_with_safetensors():
+    need("safetensors", python=LARGE)
+    model = TOOLS / "minilm/model.safetensors"
+    if not model.exists():
+        raise Skipped("the model is not downloaded")
+    with cluster(s3="any", nodes=1) as c:
+        install(c)
+        example(c, "model.py", model)
+        c.ebb("scale", 0, "--wait")
+        example(c, "model.py")
+
+
+def test_a_shuffle_on_dask_brings_nodes_and_leaves_nothing_behind():
+    need("distributed", python=LARGE)
+    with cluster(s3="any", nodes=1, size="256MiB", flush_after_ms=1000) as c:
+        install(c)
+        example(c, "shuffle.py")
+        c.ebb("scale", "auto", "--min", 1, "--max", 3)
+        counts, ended = [], threading.Event()
+
+        def nodes():
+            counts.append(sum(n["state"] == "active" for n in c.status()["map"]["nodes"]))
+            return counts[-1]
+
+        def watch():
+            while not ended.wait(0.5):
+                nodes()
+
+        watcher = threading.Thread(target=watch)
+        watcher.start()
+        try:
+            said = run(c, PACKAGE / "examples/shuffle.py", 6_000_000, python=LARGE)
+        finally:
+            ended.set()
+            watcher.join()
+        check("48,000,000 numbers, in order: True" in said, said)
+        check(max(counts) > 1, f"384 MB have brought no node: {counts}")
+        wait_for("one node again", lambda: nodes() == 1, 200, pause=0.5)
+        c.ebb("flush", "--wait")
+        check(json.loads(c.ebb("job", "list", "--json").stdout) == [], "no job is left")
+        wait_for("no spilled objects", lambda: not c.s3.keys(".ebb/jobs/"))
+        check(len(c.bucket_sizes()) == 8, f"the bucket has only the result: {c.bucket_sizes()}")
+        check("Python, pid" not in json.dumps(c.status()), "no session is left")
+        return f"nodes: 1, {max(counts)}, 1"
+
+
+def test_the_code_of_the_page_runs():
+    need("fsspec", "pandas", "pyarrow", "zarr")
+    with cluster(nodes=1) as c:
+        install(c)
+        (c.dir.parent / "page.py").write_text("\n".join(pages.blocks("docs/PYTHON.md", "python")))
+        run(c, "page.py")
+
+
+def test_a_wheel_works_in_a_new_environment_without_rust():
+    if not importlib.util.find_spec("pip"):
+        raise Skipped("pip is not installed")
+    with cluster(nodes=1) as c:
+        home = c.dir.parent
+        run(c, "-m", "pip", "wheel", "-q", "-w", home / "wheels", PACKAGE)
+        (wheel,) = home.glob("wheels/ebbtide-*")
+        check(re.search(r"-cp311-abi3-", wheel.name), f"one wheel for 3.11 and later: {wheel.name}")
+        run(c, "-m", "venv", home / "new")
+        new = {"python": home / "new/bin/python", "PATH": str(home / "new/bin")}
+        run(c, "-m", "pip", "install", "-q", "--no-index", "-f", home / "wheels", "ebbtide", **new)
+        use = "import ebbtide, fsspec; ebbtide.Client().put('a', b'1')\n"
+        check(
+            run(c, "-c", f"{use}print(fsspec.open('ebb://a').open().read())", **new) == "b'1'\n",
+            use,
+        )
+        check(any(home.glob("new/lib/*/site-packages/ebbtide/py.typed")), "the wheel has types")
+        return f"{wheel.name}, {wheel.stat().st_size / 1e6:.1f} MB"

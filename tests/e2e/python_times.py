@@ -1,0 +1,148 @@
+#!/usr/bin/env python3
+"""Measures the Python package beside Rust, s3fs and the local disk, with MinIO 25 ms away.
+
+    cargo build --release -p ebb -p ebb-python -p ebbtide --lib --bins --example get_times
+    PYTHON tests/e2e/python_times.py target/release/ebb [FILES]
+
+PYTHON has torch, s3fs and boto3. The nodes are warm. Each figure is the median of turns that
+alternate between the sides.
+"""
+
+import os
+import random
+import statistics
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import harness
+import python
+
+# s3fs reads only so many files of the loader: all of them would take ten minutes.
+S3FS_FILES = 2_000
+
+
+def seconds(call, count=1):
+    times = []
+    for _ in range(count):
+        begun = time.perf_counter()
+        call()
+        times.append(time.perf_counter() - begun)
+    return statistics.median(times)
+
+
+def in_turns(*sides, turns=5):
+    return [statistics.median(side) for side in zip(*([s() for s in sides] for _ in range(turns)))]
+
+
+def gets(client):
+    rust = Path(harness.EBB).parent / "examples/get_times"
+    for name, size, count in ("4 KiB", 4 << 10, 5000), ("64 MiB", 64 << 20, 9):
+        client.put(name, os.urandom(size))
+        ours, theirs = in_turns(
+            lambda: seconds(lambda: client.get(name, progress=False), count) * 1e6,
+            lambda: float(subprocess.check_output([rust, name, str(count)])),
+        )
+        print(f"get of {name}: {ours:.0f} µs, in Rust {theirs:.0f} µs", flush=True)
+
+        def rate(threads):
+            with ThreadPoolExecutor(threads) as pool:
+                work = lambda _: seconds(lambda: client.get(name, progress=False), count // 2)
+                return (
+                    threads * (count // 2) / seconds(lambda: list(pool.map(work, range(threads))))
+                )
+
+        one, four = in_turns(lambda: rate(1), lambda: rate(4), turns=3)
+        print(f"  1 thread {one:.0f}/s, 4 threads {four:.0f}/s", flush=True)
+
+
+def ranges(c, ours, s3):
+    starts = random.Random(1).sample(range(0, 64 << 20, 64 << 10), 1000)
+    ends = [start + (64 << 10) for start in starts]
+    c.ebb("flush", "--wait")
+    reads = [
+        lambda: ours.cat_ranges(["64 MiB"] * 1000, starts, ends),
+        lambda: s3.cat_ranges(["ebb/64 MiB"] * 1000, starts, ends),
+    ]
+    harness.check(reads[0]() == reads[1](), "both read the same bytes")
+    here, there = in_turns(*(lambda read=read: seconds(read) for read in reads), turns=3)
+    print(f"cat_ranges: {here:.3f} s, s3fs {there:.2f} s: {there / here:.1f} times", flush=True)
+
+
+class Files:
+    """A data set that reads each file with one call, or each batch with one call."""
+
+    def __init__(self, paths, read=None, read_many=None):
+        self.paths, self.read, self.read_many = paths, read, read_many
+
+    def __len__(self):
+        return len(self.paths)
+
+    def __getitems__(self, indices):
+        paths = [self.paths[index] for index in indices]
+        return [*map(len, self.read_many(paths) if self.read_many else map(self.read, paths))]
+
+    def rate(self):
+        from torch.utils.data import DataLoader
+
+        # s3fs doesn't survive a fork. The clock starts when the workers have.
+        loader = DataLoader(self, 64, shuffle=True, num_workers=4, multiprocessing_context="spawn")
+        batches = iter(loader)
+        first = sum(len(next(batches)) for _ in range(4))
+        return (len(self) - first) / seconds(lambda: sum(map(len, batches)))
+
+
+def read_local(path):
+    return Path(path).read_bytes()
+
+
+def loaders(c, client, ours, s3, count):
+    names, local = [f"data/{n // 1000}/{n}" for n in range(count)], c.dir.parent
+    for first in range(0, count, 1000):
+        files = {name: os.urandom(10_000) for name in names[first : first + 1000]}
+        client.put_many(files, progress=False)
+        (local / names[first]).parent.mkdir(parents=True)
+        for name, data in files.items():
+            (local / name).write_bytes(data)
+    c.ebb("flush", "--wait", timeout=1800)
+    far, near = [f"ebb/{name}" for name in names], [local / name for name in names]
+    for name, files in {
+        "ebb://, file by file": Files(names, ours.cat_file),
+        "s3fs, file by file": Files(far[:S3FS_FILES], s3.cat_file),
+        "get_many of a batch": Files(names, read_many=client.get_many),
+        "s3fs, cat of a batch": Files(far[: 4 * S3FS_FILES], read_many=Batches(s3)),
+        "a local directory, cached": Files(near, read_local),
+    }.items():
+        print(f"loader, {name}: {files.rate():.0f} files/s", flush=True)
+
+
+class Batches:
+    def __init__(self, fs):
+        self.fs = fs
+
+    def __call__(self, paths):
+        return self.fs.cat_ranges(paths, [None] * len(paths), [None] * len(paths), on_error="raise")
+
+
+def main(ebb, files=50_000):
+    harness.EBB = os.path.abspath(ebb)
+    with harness.cluster(s3="minio", nodes=1, size="2GiB", flush_after_ms=1000) as c:
+        python.install(c)
+        os.environ |= c.env()
+        sys.path.append(os.environ["PYTHONPATH"])
+        import fsspec
+
+        import ebbtide
+
+        client, ours = ebbtide.Client(), fsspec.filesystem("ebb")
+        s3 = fsspec.filesystem("s3", endpoint_url=c.s3.front.url)
+        gets(client)
+        ranges(c, ours, s3)
+        loaders(c, client, ours, s3, int(files))
+        client.close()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
