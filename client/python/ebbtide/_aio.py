@@ -211,7 +211,7 @@ class AsyncFiles(Place):
     async def get_ranges(self, path: Path, ranges: Iterable[Range]) -> builtins.list[bytes]:
         """Reads several parts `(start, end)` of a file: see `Client.get_ranges`."""
         connection, path = self._at(path)
-        return await run(_steps.get_many(connection, [(path, start, end) for start, end in ranges]))
+        return await run(_steps.get_ranges(connection, path, ranges))
 
     async def get_many(self, paths: Iterable[Path]) -> builtins.list[bytes]:
         """Reads several files: see `Client.get_many`."""

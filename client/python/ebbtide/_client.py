@@ -65,7 +65,7 @@ class Files(Place):
     def get_ranges(self, path: Path, ranges: Iterable[Range]) -> builtins.list[bytes]:
         """Reads several parts `(start, end)` of one version of a file, 64 at a time."""
         connection, path = self._at(path)
-        return run(_steps.get_many(connection, [(path, start, end) for start, end in ranges]))
+        return run(_steps.get_ranges(connection, path, ranges))
 
     def get_many(self, paths: Iterable[Path]) -> builtins.list[bytes]:
         """Reads several files, 64 at a time. Raises the error of the first one that fails."""
@@ -227,11 +227,6 @@ class Files(Place):
         """Waits until all puts with `sync=False` are durable in the cluster."""
         self._session.connection().sync().wait()
 
-    @property
-    def storage_options(self) -> dict[str, Any]:
-        """For the argument `storage_options` of pandas, dask and others: this cluster and secret."""
-        return {"settings": self._session.settings}
-
 
 PLAIN: _steps.How = (False, None, True)
 
@@ -257,6 +252,11 @@ def _made(kind: type[P], session: Session, prefix: str = "") -> P:
 
 class Connected(Place):
     """The part of a client that is the same with and without asyncio."""
+
+    @property
+    def storage_options(self) -> dict[str, Any]:
+        """For the argument `storage_options` of pandas, dask and others: this cluster and secret."""
+        return {"settings": self._session.settings}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _made, (type(self), self._session)

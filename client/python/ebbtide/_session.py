@@ -5,6 +5,7 @@ import datetime
 import hashlib
 import os
 import pathlib
+import re
 import warnings
 import weakref
 from typing import Any, Self
@@ -14,6 +15,7 @@ from ._types import Path
 
 # Longer times are as good as none, and would overflow a clock.
 SECONDS_MAX = 1e9
+_TOKEN = re.compile(r"ebb1\.[\w.-]{64,}")
 
 
 def duration(seconds: float) -> datetime.timedelta:
@@ -44,6 +46,9 @@ class Settings:
             raise ValueError("give only one of token, token_file and key_file")
         if cluster is not None and ":" not in cluster:
             raise ValueError("a cluster is host:port[,…]; for a local one use directory=")
+        # The error of a missing file would show its name.
+        if any(_TOKEN.fullmatch(str(p).strip()) for p in (directory, token_file, key_file)):
+            raise ValueError("this is a token, and no path: pass it as token=")
         if not duration(timeout):
             raise ValueError("the timeout must be more than 0 seconds")
         paths = [

@@ -102,6 +102,7 @@ def _view(buffer: Buffer) -> memoryview:
         view = memoryview(buffer)  # type: ignore[arg-type,unused-ignore]
     except TypeError:
         hint = "encode it" if isinstance(buffer, str) else "see put_object and put_array"
+        hint = "use its .numpy()" if hasattr(buffer, "numpy") else hint
         raise TypeError(f"a {type(buffer).__name__} is no buffer of bytes: {hint}") from None
     # Names of fields stand between colons.
     if "O" in view.format and "O" in re.sub(":.*?:", "", view.format):
@@ -169,6 +170,18 @@ def get_many(
         if isinstance(result, ChangedError):
             results[place] = yield from get(c, *ranges[place], Meter())
         elif isinstance(result, Exception):
+            raise result
+    return results
+
+
+def get_ranges(c: Connection, path: str, ranges: Iterable[Range]) -> Steps[list[bytes]]:
+    wanted = [(path, start, end) for start, end in ranges]
+    results: list[Any] = yield c.get_many(wanted)
+    # All parts are read again, or they would be of two versions.
+    if any(isinstance(result, ChangedError) for result in results):
+        results = yield c.get_many(wanted)
+    for result in results:
+        if isinstance(result, Exception):
             raise result
     return results
 
@@ -268,7 +281,10 @@ def download(c: Connection, path: str, local: Path, meter: Meter) -> Steps[Meta]
     try:
         with open(target, "wb") if is_special else open(partial, "xb") as file:
             for offset in range(0, meta.size, PIECE):
-                yield functools.partial(file.write, (yield reader.read(offset, PIECE)))
+                piece = yield reader.read(offset, PIECE)
+                if len(piece) < min(PIECE, meta.size - offset):
+                    raise ChangedError(errno.ESTALE, f"{path}: it was cut short during the read")
+                yield functools.partial(file.write, piece)
         if not is_special:
             os.replace(partial, target)
     except BaseException:

@@ -8,15 +8,18 @@ import datetime
 import errno
 import os
 import posixpath
+import re
+from collections.abc import Iterator
 from typing import Any
 
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import isfilelike, stringify_path
 
 from . import _steps
 from ._client import Client, _made
-from ._io import Reader, Writer, Writing
+from ._io import Writer, Writing
 from ._session import Session, Settings
 from ._types import Buffer, ChangedError, Meta, Path, Progress
 
@@ -24,6 +27,7 @@ __all__ = ["EbbFileSystem"]
 
 # Callers pass these to any file system. This one has no cache of listings that could be old.
 _IGNORED = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths"}
+_MAGIC = re.compile(r"[*?\[]")
 
 
 class _File(Writer):
@@ -58,9 +62,21 @@ def _progress(callback: Any) -> Progress:
     return tell
 
 
-def _is_plain(path: object) -> bool:
-    """Whether this is one path, and no pattern."""
-    return isinstance(path, str | os.PathLike) and not set(os.fspath(path)) & set("*?[")
+def _skip_if_unreadable(error: OSError) -> None:
+    """The base class skips a directory after any error, also while the cluster is away."""
+    if error.errno not in (errno.ENOENT, errno.EACCES):
+        raise error
+
+
+def _above(path: str) -> Iterator[str]:
+    while path := posixpath.dirname(path):
+        yield path
+
+
+def _check_target(source: str, target: str, sources: set[str]) -> None:
+    if source != target and not sources.isdisjoint([target, *_above(target)]):
+        why = "the target is being moved, too: use another name first"
+        raise OSError(errno.EINVAL, f"{source} to {target}: {why}")
 
 
 class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
@@ -85,26 +101,37 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._session.settings,)
 
+    def to_dict(self, *, include_password: bool = True) -> dict[str, Any]:
+        options = super().to_dict(include_password=include_password)
+        secrets = () if include_password else ("token", "settings")
+        return {name: value for name, value in options.items() if name not in secrets}
+
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(one) for one in path]
         return stringify_path(path).removeprefix("ebb://").removeprefix("ebb::").strip("/")
 
-    def _followed(self, meta: Meta) -> dict[str, Any]:
-        """The details of an entry, and for a symbolic link those of its target."""
+    def _followed(self, meta: Meta, into_links: bool = True) -> dict[str, Any]:
+        """The details of an entry, and for a symbolic link those of its target. Without
+        `into_links`, a link to a directory is no directory."""
         if meta.kind == "other":
             try:
-                return _details(self._client.stat(meta.path)) | {"islink": True}
-            except (FileNotFoundError, NotADirectoryError):
-                pass
+                target = self._client.stat(meta.path)
+                if into_links or target.kind != "directory":
+                    return _details(target) | {"islink": True}
+            except OSError as e:
+                if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES):
+                    raise
         return _details(meta)
 
     def info(self, path: Path, **_: Any) -> dict[str, Any]:
         try:
             return _details(self._client.stat(self._strip_protocol(path)))
-        except NotADirectoryError as e:
-            raise FileNotFoundError(errno.ENOENT, e.strerror) from None
+        except OSError as e:
+            if e.errno in (errno.ENOTDIR, errno.ELOOP):
+                raise FileNotFoundError(errno.ENOENT, e.strerror) from None
+            raise
 
     # The base class answers False after any error, also while the cluster is away.
     def _kind(self, path: Path) -> str | None:
@@ -122,12 +149,25 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def isdir(self, path: Path) -> bool:
         return self._kind(path) == "directory"
 
-    def ls(self, path: Path, detail: bool = True, **_: Any) -> list[Any]:
+    def ls(self, path: Path, detail: bool = True, into_links: bool = True, **_: Any) -> list[Any]:
         try:
-            found = [*map(self._followed, self._client.list(self._strip_protocol(path)))]
+            entries = self._client.list(self._strip_protocol(path))
+            found = [self._followed(entry, into_links) for entry in entries]
         except NotADirectoryError:
             found = [self.info(path)]
         return found if detail else [entry["name"] for entry in found]
+
+    def walk(
+        self,
+        path: Path,
+        maxdepth: int | None = None,
+        topdown: bool = True,
+        on_error: Any = _skip_if_unreadable,
+        **more: Any,
+    ) -> Any:
+        # Links can form circles.
+        more.setdefault("into_links", maxdepth is not None)
+        return super().walk(path, maxdepth, topdown, on_error, **more)
 
     def find(
         self,
@@ -150,10 +190,11 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
         entries = {e["name"]: e for e in found if withdirs or e["type"] != "directory"}
         return entries if detail else list(entries)
 
-    def _open(
-        self, path: Path, mode: str = "rb", autocommit: bool = True, **_: Any
-    ) -> Reader | Writer:
+    def _open(self, path: Path, mode: str = "rb", autocommit: bool = True, **more: Any) -> Any:
         path = self._strip_protocol(path)
+        if mode == "rb" and more.get("cache_type") == "none" and "size" in more:
+            # This is `blockcache::`, which puts its cache into a file of fsspec's own class.
+            return AbstractBufferedFile(self, path, mode, **more)
         if mode == "rb":
             return self._client.open(path)
         if mode not in ("wb", "xb", "ab"):
@@ -243,31 +284,96 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
         else:
             self._client.copy(self._strip_protocol(path1), self._strip_protocol(path2))
 
+    def _is_pattern(self, name: str) -> bool:
+        """A name that exists means itself: to remove `a[1]` must not remove `a1`."""
+        return bool(_MAGIC.search(name)) and not self.exists(name)
+
+    def _matches(self, pattern: str, maxdepth: int | None) -> list[str]:
+        """The names to move or remove. Wildcards don't lead through symbolic links."""
+        found: list[str] = self.glob(pattern, maxdepth=maxdepth, into_links=False)
+        if not found:
+            raise FileNotFoundError(errno.ENOENT, f"{pattern}: nothing matches")
+        return found
+
+    # The base class copies, and then removes all that matches: also a file that it has left out,
+    # or has copied onto itself.
     def mv(
         self,
         path1: Any,
         path2: Any,
         recursive: bool = False,
         maxdepth: int | None = None,
-        **more: Any,
+        **_: Any,
     ) -> None:
-        """A file or a whole directory is renamed in one step, where that is possible."""
-        if _is_plain(path1) and _is_plain(path2) and maxdepth is None:
-            source, target = self._strip_protocol([path1, path2])
-            if source == target:
-                self.info(source)
-                return
-            if not os.fspath(path1).endswith("/"):
-                if os.fspath(path2).endswith("/") or self.isdir(target):
-                    target = posixpath.join(target, posixpath.basename(source))
-                try:
-                    return self._client.rename(source, target)
-                except OSError as e:
-                    if e.errno not in (errno.EXDEV, errno.ENOTEMPTY):
-                        raise
-                # Without this, the base class would remove a directory that it hasn't copied.
-                recursive = True
-        super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth, **more)
+        """Each file or whole directory is renamed in one step, where that is possible. Without
+        `recursive`, a pattern means only files."""
+        moves = self._moves(path1, path2, recursive, maxdepth)
+        sources = {source for source, _, _ in moves}
+        if len({target for _, target, _ in moves}) < len(moves):
+            raise ValueError("several files would get the same name: give a list of targets")
+        for source, target, _depth in moves:
+            _check_target(source, target, sources)
+        for source, target, depth in moves:
+            self._move(source, target, depth, sources)
+
+    def _moves(
+        self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None
+    ) -> list[tuple[str, str, int | None]]:
+        """Each source, its target, and the levels below it that move."""
+        names, to = self._strip_protocol(path1), self._strip_protocol(path2)
+        is_list = isinstance(names, list)
+        names = names if is_list else [names]
+        if isinstance(to, list):
+            return [(name, target, maxdepth) for name, target in zip(names, to, strict=True)]
+        is_into = is_list or os.fspath(path2).endswith("/") or self.isdir(to)
+        # "a/" means the entries of a.
+        if not is_list and (names == [to] or os.fspath(path1).endswith("/")):
+            is_into = False
+        moves: dict[str, tuple[str, int | None]] = {}
+        for name in names:
+            if not self._is_pattern(name):
+                moves[name] = (
+                    posixpath.join(to, posixpath.basename(name)) if is_into else to,
+                    maxdepth,
+                )
+                continue
+            fixed = _MAGIC.split(name)[0].rfind("/") + 1
+            for match in self._matches(name, maxdepth):
+                if (recursive or not self.isdir(match)) and moves.keys().isdisjoint(_above(match)):
+                    target = posixpath.join(to, match[fixed:]).rstrip("/")
+                    moves[match] = target, maxdepth and maxdepth - 1
+        return [(source, *rest) for source, rest in moves.items()]
+
+    def _move(
+        self, source: str, target: str, depth: int | None, sources: set[str], kind: str = ""
+    ) -> None:
+        if source == target:
+            self.info(source)
+            return
+        _check_target(source, target, sources)
+        if depth is None or (kind := kind or self._own_kind(source)) != "directory":
+            try:
+                return self._client.rename(source, target)
+            except OSError as e:
+                if e.errno not in (errno.EXDEV, errno.ENOTEMPTY):
+                    raise
+        if (kind or self._own_kind(source)) != "directory":
+            self._client.copy(source, target)
+            self._client.delete(source)
+        elif depth != 0:
+            self.makedirs(target, exist_ok=True)
+            for entry in self._client.list(source):
+                inside = posixpath.join(target, posixpath.basename(entry.path))
+                self._move(entry.path, inside, depth and depth - 1, sources, entry.kind)
+            if depth is None or not self._client.list(source):
+                self._client.delete_dir(source)
+
+    def _own_kind(self, path: str) -> str:
+        """Whether this is a directory itself, and not a link to one. Only a listing tells."""
+        if not self.isdir(path):
+            return "other"
+        entries = self._client.list(self._parent(path))
+        return next((entry.kind for entry in entries if entry.path == path), "other")
 
     def mkdir(self, path: Path, create_parents: bool = True, **_: Any) -> None:
         if not create_parents:
@@ -287,11 +393,29 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _rm(self, path: Path) -> None:
         self._client.delete(self._strip_protocol(path))
 
+    # The base class also removes the files to which a symbolic link leads.
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
-        if recursive and maxdepth is None and _is_plain(path):
-            self._client.delete_all(self.info(path)["name"])
-        else:
-            super().rm(path, recursive, maxdepth)
+        names = self._strip_protocol(path)
+        depths: dict[str, int | None] = {}
+        for name in names if isinstance(names, list) else [names]:
+            if self._is_pattern(name):
+                depths |= dict.fromkeys(self._matches(name, maxdepth), maxdepth and maxdepth - 1)
+            else:
+                depths[name] = maxdepth
+        for name in sorted(depths, reverse=True):
+            self._remove(name, depths[name] if recursive else 0)
+
+    def _remove(self, path: str, depth: int | None) -> None:
+        if depth is None and self.isdir(path):
+            return self._client.delete_all(path)
+        try:
+            self._client.delete(path)
+        except OSError as e:
+            if e.errno != errno.ENOTEMPTY or not depth:
+                raise
+            for entry in self._client.list(path):
+                self._remove(entry.path, depth - 1)
+            self._client.delete(path)
 
     def touch(self, path: Path, truncate: bool = True, **_: Any) -> None:
         if truncate or not self.exists(path):

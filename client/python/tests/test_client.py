@@ -12,12 +12,14 @@ import random
 import threading
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import fsspec
 import numpy as np
 import pytest
 
 import ebbtide
+from ebbtide import _steps
 
 LARGE = random.Random(1).randbytes((9 << 20) + 17)
 
@@ -301,3 +303,34 @@ def test_a_cluster_that_is_not_there_is_a_connection_error(tmp_path):
     for wrong in {"timeout": -1}, {"timeout": float("nan")}, {"token": "a", "key_file": "b"}:
         with pytest.raises(ValueError):
             ebbtide.Client(**wrong)
+
+
+def test_a_token_in_place_of_a_path_is_not_shown():
+    token = f"ebb1.{'a' * 40}.{'b' * 80}"
+    for name in "token_file", "key_file", "directory":
+        with pytest.raises(ValueError, match="token=") as error:
+            ebbtide.Client(**{name: token})
+        assert token not in str(error.value)
+
+
+def test_ranges_are_of_one_version_also_if_the_file_changes():
+    steps = _steps.get_ranges(mock.Mock(), "file", [(0, 3), (3, 6)])
+    next(steps)
+    steps.send([b"old", ebbtide.ChangedError()])
+    with pytest.raises(StopIteration) as end:
+        steps.send([b"new", b"NEW"])
+    assert end.value.value == [b"new", b"NEW"]
+
+
+def test_a_file_that_is_cut_short_is_not_downloaded(client, top, tmp_path):
+    reader = mock.Mock(meta=client.put(top, b"whole"))
+    steps = _steps.download(mock.Mock(), top, tmp_path / "file", _steps.Meter())
+    next(steps)
+    steps.send(reader)
+    with pytest.raises(ebbtide.ChangedError):
+        steps.send(b"wh")
+    assert not list(tmp_path.iterdir())
+
+
+def test_both_clients_have_storage_options(client):
+    assert ebbtide.AsyncClient().storage_options == client.storage_options

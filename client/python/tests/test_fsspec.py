@@ -1,6 +1,8 @@
 """`ebb://`: fsspec's own tests, and the libraries that use it."""
 
+import contextlib
 import errno
+import subprocess
 
 import fsspec
 import numpy as np
@@ -70,6 +72,112 @@ def test_a_move_is_a_rename_and_copies_only_out_of_a_job(fs, client, top):
         job.put("d/e", b"2")
         fs.mv(f"{job.url}/d", f"{top}/kept")
         assert fs.cat(f"{top}/kept/e") == b"2" and not job.list()
+
+
+TREE = {name: name for name in ["a", "b1", "b[1]", "d/x", "d/d/x", "d/d/d/x", "e/x"]}
+
+
+def below(top, path):
+    return [below(top, one) for one in path] if isinstance(path, list) else f"{top}/{path}"
+
+
+def tree(fs, top):
+    return {path[len(top) + 1 :]: fs.cat_file(path).decode() for path in fs.find(top)}
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "how", "moved"),
+    [
+        ("d/*", "d/", {}, {}),
+        ("d/*", "n", {}, {"d/x": "n/x"}),
+        ("d/d/**", "n", {"recursive": True}, {"d/d/x": "n/x", "d/d/d/x": "n/d/x"}),
+        ("d/d/*", "e", {"recursive": True}, {"d/d/x": "e/x", "d/d/d/x": "e/d/x"}),
+        ("d/d/", "e", {}, {"d/d/x": "e/x", "d/d/d/x": "e/d/x"}),
+        ("d", "n", {"recursive": True, "maxdepth": 1}, {"d/x": "n/x"}),
+        (["a", "d/x"], "d/", {}, {"a": "d/a"}),
+        (["a", "b1"], ["n", "m"], {}, {"a": "n", "b1": "m"}),
+        ("b[1]", "n", {}, {"b[1]": "n"}),
+        (["a", "b1"], ["b1", "a"], {}, OSError),
+        (["d/x", "e/x"], "n/", {}, ValueError),
+        ("d/d/", "d", {}, OSError),
+    ],
+)
+def test_a_move_loses_no_file(fs, top, source, target, how, moved):
+    fs.pipe({below(top, name): text.encode() for name, text in TREE.items()})
+    is_refused = not isinstance(moved, dict)
+    with pytest.raises(moved) if is_refused else contextlib.nullcontext():
+        fs.mv(below(top, source), below(top, target), **how)
+    moved = {} if is_refused else moved
+    stayed = {name: text for name, text in TREE.items() if name not in moved}
+    assert tree(fs, top) == stayed | {new: old for old, new in moved.items()}
+
+
+def test_to_remove_a_name_with_brackets_removes_no_other_file(fs, top):
+    fs.pipe({f"{top}/b1": b"1", f"{top}/b[1]": b"2"})
+    fs.rm([])
+    fs.rm(f"{top}/b[1]")
+    assert tree(fs, top) == {"b1": "1"}
+
+
+@pytest.fixture(scope="module")
+def mount(tmp_path_factory):
+    path = tmp_path_factory.mktemp("mount")
+    subprocess.run(["ebb", "mount", path], check=True)
+    yield path
+    subprocess.run(["ebb", "umount", path], check=True)
+
+
+@pytest.fixture
+def links(fs, mount, top):
+    """The directory `w` has links: to the directory `data`, to nothing, and in circles."""
+    fs.pipe({f"{top}/data/x": b"x", f"{top}/w/own": b"own"})
+    for name, target in {"dir": "../data", "none": "no", "loop": "loop", "self": "."}.items():
+        (mount / top / "w" / name).symlink_to(target)
+
+
+@pytest.mark.parametrize("maxdepth", [None, 3])
+@pytest.mark.parametrize("path", ["w", "w/*", "w/**", ["w/dir"], "w/none", "w/loop"])
+def test_to_remove_a_link_leaves_its_target(fs, client, links, top, path, maxdepth):
+    before = len(client.walk(top))
+    fs.rm(below(top, path), recursive=True, maxdepth=maxdepth)
+    assert fs.cat(f"{top}/data/x") == b"x" and len(client.walk(top)) < before
+
+
+@pytest.mark.parametrize("maxdepth", [None, 3])
+def test_to_move_a_link_leaves_its_target(fs, links, top, maxdepth):
+    fs.mv(f"{top}/w/*", f"{top}/n", recursive=True, maxdepth=maxdepth)
+    assert fs.ls(f"{top}/w") == [] and fs.cat(f"{top}/n/dir/x") == fs.cat(f"{top}/data/x")
+
+
+def test_links_in_a_circle_are_listed_once(fs, links, top):
+    assert list(fs.walk(f"{top}/w")) == [(f"{top}/w", [], ["dir", "loop", "none", "own", "self"])]
+    assert fs.glob(f"{top}/w/*/x") == [f"{top}/w/dir/x"]
+
+
+def test_a_cluster_that_is_away_is_not_an_empty_directory(fs, top, monkeypatch):
+    def away(_):
+        raise OSError(errno.ETIMEDOUT, "no reply")
+
+    fs.pipe(f"{top}/a.csv", b"1")
+    assert list(fs.walk(f"{top}/no")) == []
+    monkeypatch.setattr(fs._client, "list", away)
+    for call in lambda: fs.glob(f"{top}/*.csv"), lambda: list(fs.walk(top)):
+        with pytest.raises(TimeoutError):
+            call()
+
+
+@pytest.mark.parametrize("cache", ["simplecache", "filecache", "blockcache"])
+def test_the_caches_of_fsspec_keep_a_copy(fs, top, tmp_path, cache):
+    fs.pipe(f"{top}/a", b"the content")
+    with fsspec.open(f"{cache}::ebb://{top}/a", **{cache: {"cache_storage": str(tmp_path)}}) as f:
+        assert f.read() == b"the content"
+    assert b"the content" in [file.read_bytes() for file in tmp_path.iterdir()]
+
+
+def test_json_without_the_password_has_no_token():
+    token = subprocess.check_output(["ebb", "page"], text=True).split("token=")[1].split()[0]
+    fs = fsspec.filesystem("ebb", token=token)
+    assert token in fs.to_json() and token not in fs.to_json(include_password=False)
 
 
 def test_directories_are_as_on_a_local_disk(fs, top):
