@@ -207,6 +207,25 @@ def test_a_user_sees_only_their_volumes_and_html_stays_text():
         b.sees("#job-list", "his")
 
 
+def test_actions_whose_browser_has_left_count_for_their_user_alone():
+    with cluster(s3="any", nodes=1) as c:
+        ada, bob = team(c)
+        hers, his = (with_token(link_of(c), user.token) for user in (ada, bob))
+        put(c, "/users/bob/f")
+        address = urllib.parse.urlsplit(his)
+        head = f"host: {address.netloc}\r\nauthorization: Bearer {bob.token}\r\n\r\n"
+
+        def is_refused_after_one_more():
+            with socket.create_connection((address.hostname, address.port)) as leaves:
+                leaves.sendall(f"POST /api/flush?path=/ HTTP/1.1\r\n{head}".encode())
+                return ask(his, "/api/top")[0] == 429
+
+        with harness.standing_still(c.pid("s3")):
+            wait_for("the limit of his requests", is_refused_after_one_more, 20, pause=0)
+            check(ask(hers, "/api/top")[0] == 200, "her requests are answered")
+        wait_for("the end of his flushes", lambda: ask(his, "/api/top")[0] == 200)
+
+
 def test_requests_without_a_valid_token_or_from_other_sites_are_refused():
     with cluster(nodes=1, page_hosts=["ebb.example"]) as c:
         link = link_of(c)

@@ -103,6 +103,8 @@ for options in {"token": bob}, ebbtide.Client(token=bob).storage_options:
     assert not fsspec.filesystem("ebb", **options).exists("users/ada/a")
 with pytest.raises(PermissionError):
     client.put("elsewhere", b"")
+said = subprocess.run(["ebb", "--token-file", ada, "ls"], capture_output=True, text=True).stderr
+assert "in place of a token file" in said and ada not in said, said
 changed = lambda at: ada[:at] + ("A" if ada[at] != "A" else "B") + ada[at + 1 :]
 for wrong in "nonsense", ada[:-9], *map(changed, range(5, len(ada) - 2, 9)):
     with pytest.raises(PermissionError, match="token") as refused:

@@ -326,7 +326,9 @@ impl Client {
                 match self.directory(&dir).await {
                     Ok(dir) => Ok((dir, name)),
                     // A mkdir in `.ebb/jobs` is refused, so the job has ended.
-                    Err(refused) if refused.errno() == EPERM => Err(on(e)),
+                    Err(refused) if refused.errno() == EPERM => {
+                        Err(Error::new(ErrorKind::NotFound, format!("{path}: its job has ended")))
+                    }
                     Err(e) => Err(e),
                 }
             }
@@ -421,6 +423,15 @@ impl Client {
         let _none_is_taken = self.0.taking.write().await;
         self.0.is_closed.store(true, Ordering::Release);
         fs.close().await.map_err(Error::on("close"))
+    }
+
+    /// Like [`Self::close`] without its sync, so it takes one request. Puts without [`Put::sync`]
+    /// since the last [`Self::sync`] may be lost.
+    pub async fn disconnect(&self) -> Result<()> {
+        let fs = self.fs()?;
+        let _none_is_taken = self.0.taking.write().await;
+        self.0.is_closed.store(true, Ordering::Release);
+        fs.cluster().close().await.map_err(Error::on("close"))
     }
 }
 

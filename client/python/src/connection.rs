@@ -60,6 +60,9 @@ pub(crate) struct Link {
 impl Link {
     async fn client(&self) -> Result<Client> {
         let connect = async || {
+            if self.closing.get().is_some() {
+                return Err(Failure::Os(libc::ECANCELED, "the client was closed".into()));
+            }
             let patience = self.patience.min(CONNECT_PATIENCE);
             let connect = Client::connect(self.config.clone());
             let Ok(connected) = tokio::time::timeout(patience, connect).await else {
@@ -79,10 +82,14 @@ impl Link {
     pub(crate) async fn close(self: &Arc<Self>) -> Result<()> {
         let link = Arc::clone(self);
         let close = async move {
-            let Some(client) = link.client.get() else { return Ok(()) };
+            // This waits for a connect that another thread has begun.
+            let connected = link.client.get_or_try_init(async || Err(()));
+            let Ok(Ok(client)) = tokio::time::timeout(CLOSE_PATIENCE, connected).await else {
+                return Ok(());
+            };
             let synced = if link.has_unsynced.load(Relaxed) { client.sync().await } else { Ok(()) };
             // No put depends on this any more.
-            let _ = tokio::time::timeout(CLOSE_PATIENCE, client.close()).await;
+            let _ = tokio::time::timeout(CLOSE_PATIENCE, client.disconnect()).await;
             Ok(synced?)
         };
         let task = || tokio::spawn(close).map(|ended| ended.unwrap_or(Err(Failure::Panic)));

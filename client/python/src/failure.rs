@@ -39,7 +39,10 @@ impl From<Failure> for PyErr {
             }
         };
         let (errno, advice) = match e.kind() {
-            ErrorKind::Changed => return ChangedError::new_err((libc::ESTALE, e.to_string())),
+            ErrorKind::Changed => {
+                let text = format!("{e}; the file has changed: read it again");
+                return ChangedError::new_err((libc::ESTALE, text));
+            }
             ErrorKind::MayHaveHappened => {
                 let text = format!("{e}; look at the file before you repeat the call");
                 return UnknownResultError::new_err((libc::EIO, text));

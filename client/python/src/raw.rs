@@ -117,7 +117,7 @@ impl Sink {
 static HANDLER_OF: AtomicU32 = AtomicU32::new(0);
 static HANDLER_PIPE: AtomicI32 = AtomicI32::new(-1);
 /// The longest time between SIGTERM and the end of the process, in seconds.
-const TERM_GRACE_S: u32 = 2;
+const TERM_GRACE_S: u32 = 5;
 
 /// Ends the process as SIGTERM does without a handler.
 pub(crate) fn terminate() {

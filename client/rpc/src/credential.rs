@@ -41,6 +41,10 @@ impl From<Token> for Credential {
 }
 
 fn read(file: &Path) -> Result<Token, String> {
+    // The error must not show it.
+    if file.to_str().is_some_and(|name| Token::of_text(name).is_ok()) {
+        return Err("a token was given in place of a token file: put it into EBB_TOKEN".into());
+    }
     let text = std::fs::read_to_string(file).map_err(|e| e.to_string());
     let token = text.and_then(|text| Token::of_text(&text).map_err(|e| e.to_string()));
     token.map_err(|why| format!("token file {}: {why}", file.display()))

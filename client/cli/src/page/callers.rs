@@ -43,7 +43,6 @@ pub(super) struct Caller {
     pub(super) watcher: Watcher,
     /// False for a page token that was narrowed to reading. The leader checks all other tokens.
     pub(super) may_act: bool,
-    pub(super) _turn: OwnedSemaphorePermit,
 }
 
 fn unauthorized(why: impl Into<String>) -> Refusal {
@@ -57,7 +56,7 @@ impl Callers {
     }
 
     /// The token of a header `Authorization`, if this cluster has made it and it has not ended.
-    fn token(&self, header: Option<&str>) -> Result<Token, Refusal> {
+    pub(super) fn token(&self, header: Option<&str>) -> Result<Token, Refusal> {
         let text = header.and_then(|header| header.strip_prefix("Bearer "));
         let text = text
             .ok_or_else(|| unauthorized("this needs a token: `ebb page` prints a link with one"))?;
@@ -104,20 +103,20 @@ impl Callers {
         Ok((turn, client))
     }
 
-    /// The caller with this header `Authorization`.
-    pub(super) async fn of(&self, header: Option<&str>) -> Result<Caller, Refusal> {
-        let token = self.token(header)?;
+    /// The caller with a result of [`Self::token`].
+    pub(super) async fn of(&self, token: Token) -> Result<Caller, Refusal> {
         let claims = token.claims();
         let user = Some(claims.user.as_str()).filter(|_| !is_page_token(claims));
         if user.is_none() && claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))) {
             return Err(unauthorized("an operator's link can't be narrowed to volumes"));
         }
-        let (_turn, meta) = self.seat(&token)?;
-        let watcher = Watcher::new(meta, user).await.map_err(|e| match e.code() {
+        let (turn, meta) = self.seat(&token)?;
+        let mut watcher = Watcher::new(meta, user).await.map_err(|e| match e.code() {
             DENIED => unauthorized(e.to_string()),
             _ => e.into(),
         })?;
         let may_act = user.is_some() || !claims.caveats.contains(&Caveat::ReadOnly);
-        Ok(Caller { watcher, may_act, _turn })
+        watcher.turn = Some(Arc::new(turn));
+        Ok(Caller { watcher, may_act })
     }
 }

@@ -115,10 +115,12 @@ impl Page {
             return file.map(|(_, kind, text)| (*kind, (*text).to_owned())).ok_or_else(missing);
         };
         let token = request.headers.get(header::AUTHORIZATION).and_then(|v| v.to_str().ok());
-        let caller = self.callers.of(token).await?;
+        let token = self.callers.token(token)?;
+        // Before the first wait: else a flood could close the connection as a stranger's.
         if let Some(OnProof(proved)) = request.extensions.get() {
             proved();
         }
+        let caller = self.callers.of(token).await?;
         let query = request.uri.query().unwrap_or_default();
         let answer = api::answer(&caller, self.layout.as_ref(), &request.method, name, query);
         Ok(("application/json", answer.await?))
@@ -156,7 +158,9 @@ pub(crate) fn start(
         let page = Arc::new(Page { callers, hosts: config.page_hosts, layout });
         Box::new(move |request| {
             let page = Arc::clone(&page);
-            Box::pin(async move { Ok(page.reply(request.into_parts().0).await) })
+            // A task: the leader's work goes on if the browser leaves, and so must its turn.
+            let reply = tokio::spawn(async move { page.reply(request.into_parts().0).await });
+            Box::pin(async move { reply.await.map_err(|e| s3s::HttpError::new(Box::new(e))) })
         })
     })?;
     tracing::info!(%address, "serving the page");

@@ -170,7 +170,9 @@ impl Watcher {
         let path = format!("/{}", names_of(path)?.1);
         let going_on = format!("{action:?} of {path} goes on in the background.");
         // A task, so that the calls for further subtrees follow without the watcher.
+        let turn = self.turn.clone();
         let work = tokio::spawn(async move {
+            let _turn = turn;
             match action {
                 Action::Warm => {
                     call_for_each(&meta, &subtrees, |inode| AdminCall::Warm { inode }).await?;

@@ -34,6 +34,8 @@ pub(crate) struct Watcher {
     pub(crate) meta: MetaClient,
     /// The user's name and the token's rights. `None`: the cluster key.
     token: Option<(String, Rights)>,
+    /// The page's limit counts the request as long as this lives, also in an action that goes on.
+    pub(crate) turn: Option<std::sync::Arc<tokio::sync::OwnedSemaphorePermit>>,
 }
 
 /// Sends a query without a session, until the reply isn't `Again`.
@@ -58,9 +60,11 @@ async fn query(
 impl Watcher {
     /// `user`: the name in the token that `meta` calls with. Fails if that token is dead.
     pub(crate) async fn new(meta: MetaClient, user: Option<&str>) -> Result<Self, CliError> {
-        let Some(user) = user else { return Ok(Self { meta, token: None }) };
+        let Some(user) = user else { return Ok(Self { meta, token: None, turn: None }) };
         match query(&meta, Query::Rights(None), PATIENCE).await?? {
-            QueryReply::Rights(rights) => Ok(Self { meta, token: Some((user.into(), rights)) }),
+            QueryReply::Rights(rights) => {
+                Ok(Self { meta, token: Some((user.into(), rights)), turn: None })
+            }
             other => Err(unexpected(&other)),
         }
     }
