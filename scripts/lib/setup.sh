@@ -101,8 +101,9 @@ need_conda() {
   ln -sf "$ebb_tools/conda/$package/bin/$program" "$ebb_tools/bin/"
 }
 
-# need_conda_python PACKAGE VERSION PIP_PACKAGE …   makes an environment below target/ with a package
-# of conda-forge, that version of Python, and packages of PyPI. Without micromamba it does nothing.
+# need_conda_python PACKAGE VERSION PIP_PACKAGE …   makes an environment below target/ with a
+# package of conda-forge, that version of Python, and packages of PyPI. Without micromamba it does
+# nothing.
 need_conda_python() {
   local home=$ebb_tools/conda/$1
   command -v micromamba >/dev/null && [ "$(cat "$home/made" 2>/dev/null)" != "$*" ] || return 0

@@ -1,5 +1,5 @@
-//! Prints the median time of a `get` in microseconds: `get_times PATH COUNT`. It is the Rust side of
-//! `tests/e2e/python_times.py`.
+//! Prints the median time of a `get` in microseconds: `get_times PATH COUNT`. It is the Rust side
+//! of `tests/e2e/python_times.py`.
 
 use ebbtide::{Config, blocking::Client};
 use std::time::Instant;
