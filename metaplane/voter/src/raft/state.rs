@@ -35,10 +35,9 @@ pub(super) const PAIRS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition
 const RAFT: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("raft");
 const APPLIED: &str = "applied";
 const FORMAT: &str = "format";
-/// Version of the encoding of the pairs and of the log's commands. Grows when a type changes.
+/// Version of the encoding of the pairs and of the log's commands. Grows when a type changes. No
+/// other format is read.
 const FORMAT_VERSION: u32 = 20;
-/// The oldest format that can be read without a conversion: newer ones only added records.
-const FORMAT_READ_MIN: u32 = 5;
 
 /// Most entries applied at once.
 const BATCH_ENTRIES_MAX: usize = 512;
@@ -326,11 +325,7 @@ impl StateStore {
             let known = raft.get(APPLIED).map_err(failed)?.map(|json| json.value().to_vec());
             let format = raft.get(FORMAT).map_err(failed)?.map(|f| f.value().to_vec());
             let current = FORMAT_VERSION.to_le_bytes();
-            let readable = |f: &[u8]| {
-                let version = f.try_into().map(u32::from_le_bytes);
-                version.is_ok_and(|v| (FORMAT_READ_MIN..=FORMAT_VERSION).contains(&v))
-            };
-            if format.as_deref().is_some_and(|f| !readable(f))
+            if format.as_deref().is_some_and(|f| f != current)
                 || known.is_some() && format.is_none()
             {
                 return Err(another_format(dir));
@@ -580,7 +575,7 @@ mod tests {
         let txn = database.begin_write().expect("writes");
         {
             let mut raft = txn.open_table(RAFT).expect("table");
-            raft.insert(FORMAT, 1u32.to_le_bytes().as_slice()).expect("sets");
+            raft.insert(FORMAT, (FORMAT_VERSION - 1).to_le_bytes().as_slice()).expect("sets");
         }
         txn.commit().expect("commits");
         drop(database);
