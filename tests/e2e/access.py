@@ -121,7 +121,7 @@ def test_read_only_clusters_read_beside_a_writer_and_write_nothing():
             check(other.ebb("cat", "/set/a").stdout == "text", "a public bucket needs no key")
             other.down()
             # MinIO answers 403, as the instance metadata service of a sandbox does.
-            imds = {"DISABLED": "false", "SERVICE_ENDPOINT": c.s3.front.url}
+            imds = {"DISABLED": "false", "SERVICE_ENDPOINT": c.s3.url}
             other.extra_env |= {f"AWS_EC2_METADATA_{name}": v for name, v in imds.items()}
             other.up(read_only=True)
             other.down()

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from gateway import MIB, Upload, another_gateway, client, code_of, get, keys, put, variables
 from gateway_input import Signer, code_in, peak_mib
@@ -516,3 +517,18 @@ def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():
             )
             c.ebb("user", "revoke", "ada")
             check(log_in(jwt(rs)) == "AccessDenied", "a revoke ends the login")
+
+
+def test_one_users_large_xml_bodies_hold_up_no_other():
+    with cluster(nodes=1) as c, ThreadPoolExecutor(24) as pool:
+        hers, his = (Signer(c, key_of(c, user)) for user in team(c))
+        xml = b"<Delete>" + b"<Object><Key>a</Key></Object>" * 140_000 + b"</Delete>"
+        floods = [pool.submit(his.ask, "POST", "/ebb?delete=", xml) for _ in range(24)]
+        left = lambda: sum(not flood.done() for flood in floods)
+        most, longest = 0, 0
+        while before := left():
+            began = time.monotonic()
+            check(hers.ask("HEAD", "/ebb") == 200, "her request is answered")
+            most, longest = max(most, before - left()), max(longest, time.monotonic() - began)
+        check(most <= 8, f"{most} of his bodies were parsed during one of her requests")
+        return f"at most {most} bodies and {longest:.2f} s"

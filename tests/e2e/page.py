@@ -137,6 +137,8 @@ def test_each_button_does_its_work():
         check(b.js("document.querySelectorAll('#chart .pin').length") >= 5, "decisions are pins")
         check(re.search(r"PUT [1-9]", b.texts("#requests")[0]), b.texts("#traffic"))
         b.click("#crumbs a")
+        # The page scrolls when it has the names, and a click in that moment would miss.
+        b.sees("#entries a", "dir")
         b.click("#sign-out")
         b.sees("#sign-in")
         b.type("#token", link)
@@ -207,23 +209,21 @@ def test_a_user_sees_only_their_volumes_and_html_stays_text():
         b.sees("#job-list", "his")
 
 
-def test_actions_whose_browser_has_left_count_for_their_user_alone():
-    with cluster(s3="any", nodes=1) as c:
-        ada, bob = team(c)
-        hers, his = (with_token(link_of(c), user.token) for user in (ada, bob))
-        put(c, "/users/bob/f")
-        address = urllib.parse.urlsplit(his)
+def test_requests_whose_browser_has_left_count_until_they_end():
+    with cluster(nodes=1) as c:
+        bob = team(c)[1]
+        link = with_token(link_of(c), bob.token)
+        address = urllib.parse.urlsplit(link)
         head = f"host: {address.netloc}\r\nauthorization: Bearer {bob.token}\r\n\r\n"
 
-        def is_refused_after_one_more():
+        def is_refused():
             with socket.create_connection((address.hostname, address.port)) as leaves:
-                leaves.sendall(f"POST /api/flush?path=/ HTTP/1.1\r\n{head}".encode())
-                return ask(his, "/api/top")[0] == 429
+                leaves.sendall(f"GET /api/top HTTP/1.1\r\n{head}".encode())
+                return select.select([leaves], [], [], 0.03)[0] and b" 429 " in leaves.recv(100)
 
-        with harness.standing_still(c.pid("s3")):
-            wait_for("the limit of his requests", is_refused_after_one_more, 20, pause=0)
-            check(ask(hers, "/api/top")[0] == 200, "her requests are answered")
-        wait_for("the end of his flushes", lambda: ask(his, "/api/top")[0] == 200)
+        with harness.standing_still(c.pid("meta")):
+            wait_for("the limit of a user's requests", is_refused, 20, pause=0)
+        wait_for("the end of these requests", lambda: ask(link, "/api/top")[0] == 200)
 
 
 def test_requests_without_a_valid_token_or_from_other_sites_are_refused():

@@ -126,17 +126,23 @@ def test_a_token_reaches_its_volumes_and_a_wrong_one_is_a_permission_error():
 
 
 OUTAGE = """
-import asyncio, ebbtide, fsspec, os, pytest, signal, sys, time
+import asyncio, ebbtide, fsspec, glob, os, pytest, signal, sys, time
 servers = [int(pid) for pid in sys.argv[1:]]
 client, fs = ebbtide.Client(timeout=2), fsspec.filesystem("ebb", timeout=2)
 other = ebbtide.AsyncClient(timeout=2)
 client.put("a", bytes(8 << 20))
 assert fs.exists("a") and asyncio.run(other.exists("a"))
 
+def stands(pid):
+    return all(") T " in open(stat).read() for stat in glob.glob(f"/proc/{pid}/task/*/stat"))
+
 def outage():
     [os.kill(pid, signal.SIGSTOP) for pid in servers]
     try:
-        for call in client.get, fs.exists, lambda path: asyncio.run(other.put(path, b"")):
+        while not all(map(stands, servers)):
+            time.sleep(0.01)
+        # A put first: until its lease ends, a client may answer a read by itself.
+        for call in lambda path: asyncio.run(other.put(path, b"")), client.get, fs.exists:
             with pytest.raises((TimeoutError, ConnectionError), match="ebb status"):
                 call("b")
     finally:

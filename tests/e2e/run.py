@@ -103,6 +103,15 @@ ALONE = ["benches", "histories"]
 # tests that take more than 15 s.
 LONG = ["shards", "histories", "benches", "suites", "gateway_tools", "packages"]
 LONG_TESTS = {
+    "gateway_users.test_one_users_large_xml_bodies_hold_up_no_other",
+    "links.test_names_survive_the_bucket",
+    "guest.test_changes_that_s3_refuses_are_explained_and_can_be_taken_back",
+    "partitions.test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up",
+    "access.test_a_deleted_owner_object_is_written_again",
+    "operators.test_a_crowd_of_strangers_locks_no_client_out",
+    "through.test_a_file_that_is_not_stored_under_its_name_fails_its_call",
+    "voters.test_a_rolling_restart_of_three_voters_fails_no_call",
+    "python.test_calls_end_with_a_timeout_while_the_cluster_is_away_also_in_a_child",
     "links.test_random_operations_match_a_local_disk",
     "lent.test_an_unlinked_file_does_not_come_back_though_a_dead_mount_had_it_open",
     "guest.test_a_late_copy_or_delete_is_waited_for_and_then_refused",

@@ -93,6 +93,7 @@ struct Standing {
 struct Turns {
     calls: Semaphore,
     listings: Semaphore,
+    parses: Arc<Semaphore>,
     writes: Arc<WriteShare>,
 }
 
@@ -163,6 +164,7 @@ impl Access {
         let new = || Turns {
             calls: Semaphore::new(CALLS_MAX),
             listings: Semaphore::new(LISTINGS_MAX),
+            parses: Arc::new(Semaphore::new(1)),
             writes: Arc::new(WriteShare::of(&client_config())),
         };
         let turns =
@@ -291,6 +293,9 @@ impl S3Access for Gate {
             let known = self.0.rights_of(self.0.fs().await?, &claims).await.map_err(of_client)?;
             self.0.access.caller(&user, Some((claims, known)))
         };
+        if !matches!(cx.s3_op().name(), "PutObject" | "UploadPart") {
+            intake.parses_in_turn(Arc::clone(&caller.turns.parses));
+        }
         cx.extensions_mut().insert(caller);
         Ok(())
     }

@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep};
 
 /// Bytes of one request that s3s may always hold.
@@ -53,6 +54,8 @@ struct IntakeState {
     held: usize,
     beyond: Option<Share>,
     failure: Option<S3Error>,
+    /// The user's turn for a large XML body.
+    parses: Option<Arc<Semaphore>>,
 }
 
 fn too_many() -> S3Error {
@@ -83,6 +86,33 @@ impl Intake {
             let (action, own) = state.told.as_ref().map_or(("request", ""), |(a, p)| (a, p));
             let (user, path) = (user.unwrap_or_default(), path.unwrap_or(own));
             tracing::info!(target: ebb_rpc::AUDIT, user, action, path, source, result, from);
+        }
+    }
+
+    /// Notes that the body, if there is one, is XML.
+    pub(crate) fn parses_in_turn(&self, turn: Arc<Semaphore>) {
+        lock(&self.0).parses = Some(turn);
+    }
+
+    /// Runs the request in s3s, which parses a whole XML body in one poll. So a user's requests
+    /// with large ones are polled one at a time, and each time after all other tasks.
+    async fn in_turns<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            let turns = {
+                let state = lock(&self.0);
+                state.parses.clone().filter(|_| state.held > HELD_BYTES)
+            };
+            let mut turn = None;
+            if let Some(turns) = turns {
+                turn = Some(turns.acquire_owned().await);
+                tokio::task::yield_now().await;
+            }
+            if let Poll::Ready(done) = futures::poll!(work.as_mut()) {
+                return done;
+            }
+            drop(turn);
+            futures::pending!();
         }
     }
 
@@ -277,7 +307,7 @@ impl Front {
                     expects,
                 }),
             });
-            self.service.call(request).await?
+            intake.in_turns(self.service.call(request)).await?
         };
         let (was_asked, failure) = {
             let mut state = lock(&intake.0);
