@@ -3,7 +3,6 @@
 The short form uses the module that cargo has built beside `ebb`. The long form installs a wheel.
 """
 
-import importlib.util
 import json
 import os
 import re
@@ -261,16 +260,15 @@ def test_the_code_of_the_page_runs():
 
 
 def test_a_wheel_works_in_a_new_environment_without_rust():
-    if not importlib.util.find_spec("pip"):
-        raise Skipped("pip is not installed")
+    wheels = Path(os.environ.get("CARGO_TARGET_DIR", pages.ROOT / "target")).resolve() / "wheels"
+    if not (wheel := next(wheels.glob("ebbtide-*"), None)):
+        raise Skipped("needs `pip wheel -w target/wheels client/python/` before it")
     with cluster(nodes=1) as c:
         home = c.dir.parent
-        run(c, "-m", "pip", "wheel", "-q", "-w", home / "wheels", PACKAGE)
-        (wheel,) = home.glob("wheels/ebbtide-*")
         check(re.search(r"-cp311-abi3-", wheel.name), f"one wheel for 3.11 and later: {wheel.name}")
         run(c, "-m", "venv", home / "new")
         new = {"python": home / "new/bin/python", "PATH": str(home / "new/bin")}
-        run(c, "-m", "pip", "install", "-q", "--no-index", "-f", home / "wheels", "ebbtide", **new)
+        run(c, "-m", "pip", "install", "-q", "--no-index", "-f", wheels, "ebbtide", **new)
         use = "import ebbtide, fsspec; ebbtide.Client().put('a', b'1')\n"
         check(
             run(c, "-c", f"{use}print(fsspec.open('ebb://a').open().read())", **new) == "b'1'\n",
