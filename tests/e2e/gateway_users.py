@@ -528,7 +528,7 @@ def test_one_users_large_xml_bodies_hold_up_no_other():
         most, longest = 0, 0
         while before := left():
             began = time.monotonic()
-            check(hers.ask("HEAD", "/ebb") == 200, "her request is answered")
+            check(hers.ask("PUT", "/ebb/users/ada/f", b"x") == 200, "her PUT is answered")
             most, longest = max(most, before - left()), max(longest, time.monotonic() - began)
         check(most <= 8, f"{most} of his bodies were parsed during one of her requests")
         return f"at most {most} bodies and {longest:.2f} s"

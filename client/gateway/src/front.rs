@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tokio::runtime::{Handle, RuntimeFlavor::MultiThread};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep};
 
@@ -95,7 +96,7 @@ impl Intake {
     }
 
     /// Runs the request in s3s, which parses a whole XML body in one poll. So a user's requests
-    /// with large ones are polled one at a time, and each time after all other tasks.
+    /// with large ones are polled one at a time, while another thread runs the other tasks.
     async fn in_turns<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -106,9 +107,13 @@ impl Intake {
             let mut turn = None;
             if let Some(turns) = turns {
                 turn = Some(turns.acquire_owned().await);
-                tokio::task::yield_now().await;
             }
-            if let Poll::Ready(done) = futures::poll!(work.as_mut()) {
+            let blocks = turn.is_some() && Handle::current().runtime_flavor() == MultiThread;
+            let mut poll = |cx: &mut Context<'_>| match blocks {
+                true => tokio::task::block_in_place(|| work.as_mut().poll(cx)),
+                false => work.as_mut().poll(cx),
+            };
+            if let Poll::Ready(done) = std::future::poll_fn(|cx| Poll::Ready(poll(cx))).await {
                 return done;
             }
             drop(turn);
@@ -197,7 +202,7 @@ impl hyper::body::Body for Limited {
 impl Drop for Limited {
     fn drop(&mut self) {
         let rest = self.body.take().filter(|body| !self.expects && !body.is_end_stream());
-        if let (Some(mut rest), Ok(runtime)) = (rest, tokio::runtime::Handle::try_current()) {
+        if let (Some(mut rest), Ok(runtime)) = (rest, Handle::try_current()) {
             let read = async move { while let Some(Ok(_)) = rest.frame().await {} };
             runtime.spawn(async { tokio::time::timeout(LINGER, read).await });
         }
@@ -222,7 +227,7 @@ impl Future for ToTheEnd {
 
 impl Drop for ToTheEnd {
     fn drop(&mut self) {
-        if let (Some(work), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
+        if let (Some(work), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
             runtime.spawn(work);
         }
     }
