@@ -8,6 +8,7 @@ PYTHON has torch, s3fs and boto3. The nodes are warm. Each figure is the median 
 alternate between the sides.
 """
 
+import functools
 import os
 import random
 import statistics
@@ -15,6 +16,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from multiprocessing import resource_tracker
 from pathlib import Path
 
 import harness
@@ -110,26 +112,31 @@ def loaders(c, client, ours, s3, count):
     far, near = [f"ebb/{name}" for name in names], [local / name for name in names]
     for name, files in {
         "ebb://, file by file": Files(names, ours.cat_file),
-        "s3fs, file by file": Files(far[:S3FS_FILES], s3.cat_file),
+        "s3fs, file by file": Files(far[:S3FS_FILES], functools.partial(read_one, s3)),
         "get_many of a batch": Files(names, read_many=client.get_many),
-        "s3fs, cat of a batch": Files(far[: 4 * S3FS_FILES], read_many=Batches(s3)),
+        "s3fs, cat of a batch": Files(
+            far[: 4 * S3FS_FILES], read_many=functools.partial(read_batch, s3)
+        ),
         "a local directory, cached": Files(near, read_local),
     }.items():
         print(f"loader, {name}: {files.rate():.0f} files/s", flush=True)
 
 
-class Batches:
-    def __init__(self, fs):
-        self.fs = fs
+# Methods of s3fs can't be pickled.
+def read_one(fs, path):
+    return fs.cat_file(path)
 
-    def __call__(self, paths):
-        return self.fs.cat_ranges(paths, [None] * len(paths), [None] * len(paths), on_error="raise")
+
+def read_batch(fs, paths):
+    return fs.cat_ranges(paths, [None] * len(paths), [None] * len(paths), on_error="raise")
 
 
 def main(ebb, files=50_000):
     harness.EBB = os.path.abspath(ebb)
     with harness.cluster(s3="minio", nodes=1, size="2GiB", flush_after_ms=1000) as c:
         python.install(c)
+        # Before it could inherit EBB_DIR: the end of the cluster kills all that have that.
+        resource_tracker.ensure_running()
         os.environ |= c.env()
         sys.path.append(os.environ["PYTHONPATH"])
         import fsspec
