@@ -407,3 +407,13 @@ def test_200_uploads_of_1_gib_and_readers_that_stall_need_less_than_512_mib():
         connections.close()
         check(keys(s3) == ["large", "other"], keys(s3))
         return f"{peak} MiB"
+
+
+def test_a_marker_that_is_longer_than_a_key_costs_no_more_than_a_key():
+    with cluster(nodes=1) as c:
+        signer = Signer(c)
+        check(signer.ask("PUT", "/ebb/d/z", b"1") == 200, "a PUT")
+        queries = lambda: dict(c.status()["counters"])["queries"]
+        before = queries()
+        check(signer.ask("GET", f"/ebb?marker=d%2F{'-' * 12_000}") == 200, "the listing")
+        check(queries() - before < 1_100, f"{queries() - before} queries for one listing")

@@ -3,7 +3,7 @@
 
     tests/e2e/run.py --ebb target/debug/ebb [--form short|long] [--only SUBSTRING] [--soak N] [--jobs N]
 
-The short form takes about seven minutes, with two tests at a time. Each change must pass it.
+The short form takes about ten minutes, with two tests at a time. Each change must pass it.
 
 The output of a test is printed when it has ended. Tests mostly wait (for leases, elections, S3), so several can run at a time. A test that
 hangs fails: its output shows where each thread waits, and the next test runs.

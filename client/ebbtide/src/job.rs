@@ -81,6 +81,8 @@ impl Job {
 
     /// Ends the job. When this returns, its path is gone; its files are removed in the background.
     pub async fn end(self) -> Result<()> {
+        // The number alone may be another job's: in a later cluster, or after `Client::job_at`.
+        self.client.stat(&self.dir).await?;
         // Afterwards the names of the last puts would be refused, and count as lost.
         let _ = self.client.fs()?.sync_names().await;
         let ended = self.client.fs()?.cluster().end_job(self.number).await;

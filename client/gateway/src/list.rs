@@ -5,6 +5,7 @@
 //! looks for each folder that an earlier page was holding back. No state stays between pages.
 
 use ebb_client::{Attr, FileKind, InodeId};
+use ebb_dataplane_protocol::ids::NAME_BYTES_MAX;
 use s3s::S3Result;
 use std::collections::VecDeque;
 
@@ -135,7 +136,9 @@ impl<F: Folders + Sync> Walk<'_, F> {
         let from = within.unwrap_or_default().max(least);
         let first = from.split(|byte| *byte == b'/').next().unwrap_or_default();
         let mut held = Vec::new();
-        for end in (least.len().max(1)..first.len()).filter(|end| first[*end] < b'/') {
+        // The client chooses the floor's length, and each end costs a query.
+        let ends = least.len().max(1)..first.len().min(NAME_BYTES_MAX + 1);
+        for end in ends.filter(|end| first[*end] < b'/') {
             let (found, _) =
                 self.folders.entries((&key, dir.inode), &before(&first[..end]), 1).await?;
             let is_it = |(name, attr): &(String, Attr)| {

@@ -2,6 +2,7 @@
 
 import asyncio
 import builtins
+import contextlib
 import itertools
 import os
 import pickle
@@ -231,9 +232,22 @@ class AsyncFiles(Place):
         return await run(_steps.read_into(*self._at(path), buffer, (start, end), meter), meter)
 
     async def get_and_delete(self, path: Path) -> bytes:
-        """Takes a file: see `Client.get_and_delete`."""
+        """Takes a file: see `Client.get_and_delete`. If the task is cancelled, the file is back a
+        moment later, unless a new file has its name by then."""
         connection, path = self._at(path)
-        data: bytes = await wait(connection.get_and_delete(path))
+        call = connection.get_and_delete(path)
+        try:
+            data: bytes = await wait(call)
+        except asyncio.CancelledError:
+            try:
+                data = call.result()
+            except (OSError, RuntimeError):
+                # The call has failed, or had not ended. Then the library puts the file back.
+                raise asyncio.CancelledError from None
+            # This blocks the event loop, so that no second cancel can lose the data.
+            with contextlib.suppress(FileExistsError):
+                connection.put(path, [data], (True, None, True)).wait()
+            raise
         return data
 
     async def put_array(self, path: Path, array: "ArrayLike", *, progress: Progress = None) -> Meta:

@@ -358,7 +358,11 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 if e.errno not in (errno.EXDEV, errno.ENOTEMPTY):
                     raise
         if (kind or self._own_kind(source)) != "directory":
+            version = self.ukey(source)
             self._client.copy(source, target)
+            if self.ukey(source) != version:
+                why = "it has changed during its move, so it stays: move it again"
+                raise ChangedError(errno.ESTALE, f"{source}: {why}")
             self._client.delete(source)
         elif depth != 0:
             self.makedirs(target, exist_ok=True)

@@ -233,13 +233,15 @@ impl Call {
         }
     }
 
-    /// Ends the call. A change that it has sent may still happen.
+    /// Ends the call. A change that it has sent may still happen. A call that has ended keeps its
+    /// result.
     fn cancel(&self) {
         let Some(state) = self.state.get() else { return };
-        let was = std::mem::replace(&mut *lock(state), State::Over);
-        if !matches!(was, State::Over) {
+        let mut state = lock(state);
+        if matches!(*state, State::Running(_)) {
             let _runtime = self.process.runtime().enter();
-            drop(was);
+            *state = State::Over;
+            drop(state);
             if let Some(task) = lock(&self.task).as_ref().and_then(Ours::get) {
                 task.abort();
             }

@@ -97,3 +97,22 @@ def test_a_client_outlives_event_loops_and_they_leave_no_descriptors(client, top
         gc.collect()
         counts.append(len(os.listdir("/proc/self/fd")))
     assert counts[-1] < counts[0] + 10
+
+
+def test_a_take_that_is_cancelled_after_its_end_puts_the_file_back(client, top):
+    client.put(f"{top}/work", b"1")
+
+    async def main():
+        async with ebbtide.AsyncClient() as own:
+            task = asyncio.create_task(own.get_and_delete(f"{top}/work"))
+            await asyncio.sleep(0)
+            # These calls block the event loop, so the task can't learn that its call has ended.
+            while client.list(top):
+                pass
+            for _ in range(50):
+                client.put(f"{top}-other", b"")
+            task.cancel()
+            await asyncio.wait([task])
+            assert task.cancelled() and client.wait_for(f"{top}/work", 20).size == 1
+
+    asyncio.run(main())

@@ -334,3 +334,10 @@ def test_a_file_that_is_cut_short_is_not_downloaded(client, top, tmp_path):
 
 def test_both_clients_have_storage_options(client):
     assert ebbtide.AsyncClient().storage_options == client.storage_options
+
+
+def test_a_wrong_name_with_the_number_of_a_job_does_not_end_it(client):
+    with client.job("theirs") as job:
+        job.put("part", b"1")
+        client.job_at(job.dir.replace("theirs", "mine")).end()
+        assert job.get("part") == b"1"

@@ -14,6 +14,8 @@ import pytest
 import zarr
 from fsspec.tests import abstract
 
+import ebbtide
+
 
 class Fixtures(abstract.AbstractFixtures):
     @pytest.fixture
@@ -249,3 +251,18 @@ def test_zarr_reads_and_writes(top, shards):
     group.create_array("a", shape=data.shape, dtype="f4", chunks=(50, 100), shards=shards)[:] = data
     back = zarr.open_group(f"ebb://{top}", mode="r")
     assert list(back) == ["a"] and np.array_equal(back["a"][30:330, 7:], data[30:330, 7:])
+
+
+def test_a_move_out_of_a_job_leaves_a_version_that_it_has_not_copied(fs, client, top, monkeypatch):
+    copy = ebbtide.Client.copy
+    with client.job() as job:
+        job.put("file", b"old")
+
+        def overtaken(*arguments):
+            copy(*arguments)
+            job.put("file", b"new")
+
+        monkeypatch.setattr(ebbtide.Client, "copy", overtaken)
+        with pytest.raises(ebbtide.ChangedError):
+            fs.mv(f"{job.url}/file", top)
+        assert job.get("file") == b"new"

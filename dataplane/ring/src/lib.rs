@@ -43,7 +43,7 @@
 //! The reactor doesn't retry failed device operations and has no timers: the caller passes its next
 //! deadline to [`Reactor::turn`].
 //!
-//! This is the only crate of the workspace that contains `unsafe`; everything public is safe.
+//! This is the only crate of the program `ebb` that contains `unsafe`; everything public is safe.
 #![allow(unsafe_code)]
 #![warn(missing_docs)]
 
