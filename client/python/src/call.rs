@@ -1,7 +1,7 @@
 //! A call that has not ended: a thread waits for it, or the runtime runs it for an event loop.
 
 use crate::failure::{Failure, Result};
-use crate::process::{Ours, Process, lock};
+use crate::process::{Ours, Process, lock, stop_if_terminating};
 use crate::raw::Lender;
 use ebbtide::{Bytes, Kind, Meta};
 use futures::future::{BoxFuture, FutureExt};
@@ -186,6 +186,7 @@ impl Call {
     /// exception of `tick` or of a signal's handler cancels the call.
     #[pyo3(signature = (tick=None))]
     fn wait(&self, py: Python<'_>, tick: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
+        stop_if_terminating(py);
         loop {
             let state = self.state()?;
             if py.detach(|| self.poll_for_a_tick(state)) {
@@ -201,7 +202,8 @@ impl Call {
     }
 
     /// Lets the runtime run the call. At its end `bell` rings with `number`.
-    fn start(&self, bell: &Bell, number: u64) -> PyResult<()> {
+    fn start(&self, py: Python<'_>, bell: &Bell, number: u64) -> PyResult<()> {
+        stop_if_terminating(py);
         let (state, bell) = (Arc::clone(self.state()?), bell.get()?);
         let task = self.process.runtime().spawn(async move {
             std::future::poll_fn(|cx| lock(&state).poll(cx)).await;
@@ -215,6 +217,7 @@ impl Call {
 
     /// The result of a call that has ended, once.
     fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        stop_if_terminating(py);
         let mut state = lock(self.state()?);
         let result = match std::mem::replace(&mut *state, State::Over) {
             State::Done(result) => result,

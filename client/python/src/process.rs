@@ -6,10 +6,13 @@ use crate::raw;
 use pyo3::prelude::*;
 use std::io::Read;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Most threads of the runtime. They read the sockets, and check and decrypt the data.
 const THREADS_MAX: usize = 4;
+/// The longest time between SIGTERM and the end of the process.
+const TERM_GRACE: Duration = Duration::from_secs(5);
 
 /// A value that only the process that made it may use or drop. In a child its threads are missing,
 /// its locks may be held, and its sockets and epoll instance are still the parent's.
@@ -104,12 +107,20 @@ impl Process {
         std::thread::Builder::new().name("ebb-sigterm".into()).spawn(move || {
             if signals.read_exact(&mut [0]).is_ok() {
                 // The process is ending, so there is no caller to tell.
-                let _ = self.runtime.block_on(self.disconnect());
+                let ending = async { tokio::time::timeout(TERM_GRACE, self.disconnect()).await };
+                let _ = self.runtime.block_on(ending);
                 raw::terminate();
             }
         })?;
         raw::announce_sigterm(pipe.into());
         Ok(())
+    }
+}
+
+/// Never returns after SIGTERM, so that no call begins a session, or fails for a closed one.
+pub(crate) fn stop_if_terminating(py: Python<'_>) {
+    while raw::is_terminating() {
+        py.detach(std::thread::park);
     }
 }
 

@@ -116,8 +116,14 @@ impl Sink {
 /// The process that has installed the handler, and the pipe to its thread.
 static HANDLER_OF: AtomicU32 = AtomicU32::new(0);
 static HANDLER_PIPE: AtomicI32 = AtomicI32::new(-1);
-/// The longest time between SIGTERM and the end of the process, in seconds.
-const TERM_GRACE_S: u32 = 5;
+/// The process that has got SIGTERM.
+static TERMINATING: AtomicU32 = AtomicU32::new(0);
+
+/// Whether SIGTERM has arrived, and the sessions are being ended.
+pub(crate) fn is_terminating() -> bool {
+    let pid = TERMINATING.load(SeqCst);
+    pid != 0 && pid == std::process::id()
+}
 
 /// Ends the process as SIGTERM does without a handler.
 pub(crate) fn terminate() {
@@ -129,20 +135,18 @@ pub(crate) fn terminate() {
 }
 
 extern "C" fn on_sigterm(_: libc::c_int) {
-    // A forked child inherits the handler, but not the thread.
-    if HANDLER_OF.load(SeqCst) == std::process::id() {
-        // SAFETY: both functions are async-signal-safe, and the byte is a constant.
-        unsafe {
-            libc::write(HANDLER_PIPE.load(SeqCst), b"!".as_ptr().cast(), 1);
-            // Python's code must not go on with closed clients.
-            libc::sleep(TERM_GRACE_S);
-        }
+    let pid = std::process::id();
+    // A forked child inherits the handler, but not the thread. A second signal waits for nothing.
+    if HANDLER_OF.load(SeqCst) != pid || TERMINATING.swap(pid, SeqCst) == pid {
+        return terminate();
     }
-    terminate();
+    // The handler must return: its thread may hold a lock that the end of a session needs.
+    // SAFETY: `write` is async-signal-safe, and the byte is a constant.
+    unsafe { libc::write(HANDLER_PIPE.load(SeqCst), b"!".as_ptr().cast(), 1) };
 }
 
-/// From now on SIGTERM writes a byte to `pipe`, and ends the process some seconds later. Does
-/// nothing if the program handles or ignores the signal.
+/// From now on SIGTERM writes a byte to `pipe`, whose reader must end the process. Does nothing if
+/// the program handles or ignores the signal.
 pub(crate) fn announce_sigterm(pipe: OwnedFd) {
     let ours = on_sigterm as extern "C" fn(libc::c_int) as libc::sighandler_t;
     // SAFETY: zeros are a valid `sigaction`, and the handler is async-signal-safe.

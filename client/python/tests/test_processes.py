@@ -9,9 +9,10 @@ import fsspec
 import pytest
 
 
-def has_session(pid):
+def has_session(*pids):
+    """The processes among `pids` that have a session."""
     status = subprocess.run(["ebb", "status", "--json"], capture_output=True, check=True).stdout
-    return f'Python, pid {pid}"' in json.dumps(json.loads(status))
+    return [pid for pid in pids if f'Python, pid {pid}"' in json.dumps(json.loads(status))]
 
 
 def test_the_status_shows_a_session(client):
@@ -91,7 +92,7 @@ def test_workers_that_never_close_lose_no_put_and_leave_no_session(program, clie
         """,
         start,
     ).split()
-    assert len(pids) == 5 and not any(map(has_session, set(pids)))
+    assert len(pids) == 5 and not has_session(*pids)
     assert sum(meta.kind == "file" for meta in client.walk(top)) == 25
 
 
@@ -193,3 +194,31 @@ def test_a_pickle_works_without_the_environment_and_connects_once(program, clien
             counts.append(len(os.listdir("/proc/self/fd")))
         assert counts[-1] < counts[0] + 5
     """)
+
+
+def test_sigterm_in_the_middle_of_a_call_leaves_no_session(program):
+    pids = program("""
+        import multiprocessing, random, time
+        context = multiprocessing.get_context("fork")
+        client = ebbtide.Client()
+        client.put(f"{top}/file", b"x")
+
+        def work(ready):
+            client.get(f"{top}/file")
+            ready.send(None)
+            while True:
+                client.stat(f"{top}/file")
+
+        for _ in range(30):
+            ours, theirs = context.Pipe()
+            worker = context.Process(target=work, args=[theirs])
+            worker.start()
+            ours.recv()
+            # This varies the place at which the signal arrives.
+            time.sleep(random.random() / 100)
+            worker.terminate()
+            worker.join()
+            assert worker.exitcode == -15
+            print(worker.pid)
+    """).split()
+    assert not has_session(*pids)
