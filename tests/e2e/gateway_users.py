@@ -12,7 +12,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from gateway import MIB, Upload, another_gateway, client, code_of, get, keys, put, variables
-from gateway_input import Signer, code_in, peak_mib
+from gateway_input import CHUNKED, Signer, code_in, peak_mib
 from harness import check, cluster, wait_for
 from users import User, team, volumes
 
@@ -349,6 +349,24 @@ def test_a_request_that_waits_or_trickles_ends_with_its_right():
             connection.settimeout(30)
         codes = [code_in(connection) for connection in (*waiting, lost, own)]
         check(codes == ["AccessDenied"] * 4 + [200], f"only that in his volume goes on: {codes}")
+
+
+def test_a_revoked_user_keeps_no_request_by_a_body_that_never_ends():
+    with two_signers() as (c, _, his, held):
+        chunked = CHUNKED | {"x-amz-decoded-content-length": str(MIB), "expect": "100-continue"}
+        heads = [
+            his.head("PUT", "/ebb/users/bob/f", 2 * MIB, chunked),
+            his.head("POST", "/ebb?delete=", MIB, {"expect": "100-continue"}),
+        ]
+        connections = [sent(held, his, head) for head in heads]
+        check(all(b" 100 " in each.recv(1024) for each in connections), "both have begun")
+        c.ebb("user", "revoke", "bob")
+        for connection in connections:
+            # s3s hands out nothing before the end of the chunk, or of the XML.
+            connection.sendall(b"10000\r\nx")
+            connection.settimeout(30)
+        codes = [code_in(connection) for connection in connections]
+        check(codes == ["AccessDenied"] * 2, f"both are refused: {codes}")
 
 
 def test_an_unfinished_upload_ends_with_its_users_right():

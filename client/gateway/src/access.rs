@@ -19,7 +19,7 @@ use hyper::header::AUTHORIZATION;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::path::S3Path;
-use s3s::{S3Result, s3_error};
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -205,6 +205,34 @@ impl Gateway {
         Ok((rights, asked))
     }
 
+    /// Asks for the caller's rights again if they are old, and fails if one that the request has
+    /// used is gone. A request can last for hours.
+    async fn check_again(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
+        let Some((claims, standing)) = caller.token.as_deref() else { return Ok(()) };
+        if lock(standing).known.1.elapsed() < RIGHTS_AGE_MAX {
+            return Ok(());
+        }
+        if claims.until() <= now_s() {
+            return Err(denied(ENDED));
+        }
+        Box::pin(self.renew(fs, caller)).await
+    }
+
+    /// Returns when the caller of a request has lost its right.
+    pub(crate) async fn refusal_of(self: Arc<Self>, intake: Intake) -> S3Error {
+        loop {
+            tokio::time::sleep(RIGHTS_AGE_MAX / 2).await;
+            if let Some(caller) = intake.caller()
+                && let Ok(fs) = self.fs().await
+                && let Err(e) = self.check_again(fs, &caller).await
+                && let refusal = of_client(e)
+                && *refusal.code() == S3ErrorCode::AccessDenied
+            {
+                return refusal;
+            }
+        }
+    }
+
     /// Gives a caller its present rights. `Denied` if one that it has used is gone.
     pub(crate) async fn renew(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
         let Some((claims, standing)) = caller.token.as_deref() else { return Ok(()) };
@@ -219,17 +247,9 @@ impl Gateway {
 }
 
 impl Tree {
-    /// Asks for the caller's rights again if they are old, and fails if one that the request has
-    /// used is gone. A request can last for hours.
+    /// See [`Gateway::check_again`].
     pub(crate) async fn check_again(&self) -> ebb_client::Result<()> {
-        let Some((claims, standing)) = self.caller.token.as_deref() else { return Ok(()) };
-        if lock(standing).known.1.elapsed() < RIGHTS_AGE_MAX {
-            return Ok(());
-        }
-        if claims.until() <= now_s() {
-            return Err(denied(ENDED));
-        }
-        Box::pin(self.gateway.renew(&self.fs, &self.caller)).await
+        self.gateway.check_again(&self.fs, &self.caller).await
     }
 
     /// Makes a call that may wait long at the leader. A user can make calls wait, for example by
@@ -296,6 +316,7 @@ impl S3Access for Gate {
         if !matches!(cx.s3_op().name(), "PutObject" | "UploadPart") {
             intake.parses_in_turn(Arc::clone(&caller.turns.parses));
         }
+        intake.is_of(caller.clone());
         cx.extensions_mut().insert(caller);
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! s3s keeps a whole `aws-chunked` chunk, or a whole XML body, in memory before it hands out a
 //! byte, and the client chooses their sizes. So the bytes that s3s holds are counted here.
 
-use crate::access::Gate;
+use crate::access::{Caller, Gate};
 use crate::server::Gateway;
 use crate::service::Service;
 use crate::shares::Share;
@@ -11,7 +11,7 @@ use crate::{lock, peers, sts};
 use bytes::Bytes;
 use ebb_s3::server::access::{OnProof, is_form};
 use ebb_s3::server::port::Answer;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Fuse, FutureExt};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use hyper::header::{CONNECTION, EXPECT, HeaderValue};
@@ -48,6 +48,7 @@ struct IntakeState {
     from: Option<SocketAddr>,
     /// Who has signed it.
     user: Option<Arc<str>>,
+    caller: Option<Caller>,
     /// For the audit: its action and path.
     told: Option<(String, String)>,
     seat: Option<Share>,
@@ -68,6 +69,15 @@ impl Intake {
     pub(crate) fn names(&self, user: Arc<str>, told: Option<(String, String)>) {
         let mut state = lock(&self.0);
         (state.user, state.told) = (Some(user), told);
+    }
+
+    /// Notes the rights with which the request has begun.
+    pub(crate) fn is_of(&self, caller: Caller) {
+        lock(&self.0).caller = Some(caller);
+    }
+
+    pub(crate) fn caller(&self) -> Option<Caller> {
+        lock(&self.0).caller.clone()
     }
 
     /// Counts the request among those of its user.
@@ -158,6 +168,9 @@ struct Limited {
     intake: Intake,
     idle: Pin<Box<Sleep>>,
     is_waiting: bool,
+    /// Ends when the caller has lost its right. No handler would see that while s3s collects a
+    /// chunk.
+    refusal: Mutex<Fuse<BoxFuture<'static, S3Error>>>,
     /// The client sends the body only when it is asked to.
     expects: bool,
 }
@@ -175,6 +188,9 @@ impl hyper::body::Body for Limited {
         this.expects = false;
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
         let Poll::Ready(next) = Pin::new(body).poll_frame(cx) else {
+            if let Poll::Ready(refusal) = lock(&this.refusal).poll_unpin(cx) {
+                return Poll::Ready(Some(Err(this.intake.fail(refusal))));
+            }
             if !std::mem::replace(&mut this.is_waiting, true) {
                 this.idle.as_mut().reset(Instant::now() + BODY_IDLE);
             }
@@ -297,7 +313,11 @@ impl Front {
                 peers::pass_on(&self.gateway.key, owner, request).await
             };
             match Box::pin(passing).await {
-                Ok(reply) => return Ok(reply),
+                Ok(reply) => {
+                    // The request counts for its user until the reply is sent.
+                    let keep = move |frame| (frame, &intake).0;
+                    return Ok(reply.map(|body| Body::http_body(body.map_frame(keep))));
+                }
                 Err(error) => refusal(error)?,
             }
         } else {
@@ -309,6 +329,11 @@ impl Front {
                     intake: intake.clone(),
                     idle: Box::pin(tokio::time::sleep(BODY_IDLE)),
                     is_waiting: false,
+                    refusal: Arc::clone(&self.gateway)
+                        .refusal_of(intake.clone())
+                        .boxed()
+                        .fuse()
+                        .into(),
                     expects,
                 }),
             });
