@@ -365,18 +365,31 @@ async fn bytes_that_an_old_grant_writes_to_a_deleted_file_are_dropped() {
     team.cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_has_fewer_unconfirmed_replies_than_a_gateway() {
+    let team = Team::start(1).await;
+    let bob = team.liar(team.token("bob").await).await;
+    let changes =
+        futures::stream::iter(0..4_200).map(|_| bob.op(Op::ReleaseMany { handles: vec![] }));
+    let taken = changes.buffer_unordered(200).filter(|done| std::future::ready(done.is_ok()));
+    assert_eq!(taken.count().await, 4_096);
+    team.cluster.stop().await;
+}
+
 /// A gateway has one session for all users.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_waits_for_a_delegation_holds_up_no_other_of_its_session() {
     let team = Team::start(1).await;
     let (other, (_ada, dir)) = (team.inode("users/bob").await, delegated(&team).await);
+    // With the cluster key the same takes 16 times as many changes.
+    let bob = team.fs("bob").await;
     let set = SetAttr { mode: Some(0o700), ..SetAttr::default() };
     // More than the leader remembers replies.
-    let others = futures::stream::iter(0..4_400).map(|_| team.operator.setattr(other, set));
+    let others = futures::stream::iter(0..4_400).map(|_| bob.setattr(other, set));
     let others = others.buffer_unordered(64).all(async |done| done.is_ok());
     tokio::select! {
         biased;
-        made = team.operator.imply(dir, b"e", (0o777, Owner::default())) => panic!("{made:?}"),
+        made = bob.imply(dir, b"e", (0o777, Owner::default())) => panic!("{made:?}"),
         are_done = others => assert!(are_done),
     }
     team.cluster.stop().await;
@@ -463,6 +476,39 @@ async fn sessions_whose_files_are_leased_do_not_hold_up_the_end_of_others() {
     let ends =
         sessions.iter().map(|liar| liar.call(Request::Session(SessionCall::Close(liar.session))));
     tokio::time::timeout(PATIENCE / 2, join_all(ends)).await.expect("they end together");
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_on_one_users_job_holds_up_no_job_of_another() {
+    let team = Team::start(1).await;
+    let (ada, bob) = (team.fs("ada").await, team.fs("bob").await);
+    let begin = async |fs: &FileSystem| {
+        fs.cluster().begin_job("j", JobHints::default(), PATIENCE).await.expect("begun")
+    };
+    // On a slow machine the lease may end before she is done.
+    let mut overtaken = 0;
+    for _ in 0..20 {
+        let (his, mut keeper) = (begin(&bob).await, JoinSet::new());
+        let liar = team.liar(team.token("bob").await).await;
+        keep_lease(liar, team.inode(&his.path()).await, &mut keeper).await;
+        let hers = async {
+            keeper.join_next().await.expect("it ends at the recall").expect("no panic");
+            let job = begin(&ada).await;
+            ada.resolve(job.path().as_bytes()).await.expect("her directory");
+            ada.cluster().end_job(job.number).await.expect("ended");
+        };
+        let cluster = bob.cluster();
+        tokio::select! {
+            biased;
+            ended = cluster.end_job(his.number) => ended.expect("ended"),
+            () = hers => overtaken += 1,
+        }
+        if overtaken == 2 {
+            break;
+        }
+    }
+    assert_eq!(overtaken, 2, "her job waits for his lease");
     team.cluster.stop().await;
 }
 

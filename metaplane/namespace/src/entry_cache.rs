@@ -163,6 +163,9 @@ impl Kv for EntryCache<'_> {
     fn recall(&mut self, inode: InodeId) {
         self.kv.recall(inode);
     }
+    fn set_apart(&mut self, dir: InodeId) {
+        self.kv.set_apart(dir);
+    }
     fn command_done(&mut self) {
         // The next command must read records itself, so that the store sees each read.
         self.memo.inodes.get_mut().clear();

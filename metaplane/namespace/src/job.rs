@@ -232,6 +232,7 @@ impl Jobs<'_, '_> {
                 None => self.ctx.make(jobs, name, FileKind::Directory, (0o755, 0, 0), &[])?.id,
             };
         }
+        self.ctx.kv.set_apart(jobs);
         let number = self.ctx.kv.next(Counter::NextJob)?;
         let name = format!("{label}-{number}");
         // The mode of /tmp: workers of any user may use the directory.
@@ -287,6 +288,7 @@ impl Jobs<'_, '_> {
             if let Some(at) = name.iter().rposition(|b| *b == b'-') {
                 name[at] = ENDED;
             }
+            self.ctx.kv.set_apart(n.parent);
             self.ctx.delete_entry(n.parent, &n.name);
             self.ctx.put_entry(n.parent, &name, n.id);
             self.ctx.touch_dir(n.parent, 0)?;
@@ -310,6 +312,7 @@ impl Jobs<'_, '_> {
             }
             if left > 0 && self.empty(dir, &mut left)? {
                 if let Some(n) = self.ctx.read().find_inode(dir)? {
+                    self.ctx.kv.set_apart(n.parent);
                     self.ctx.remove_name(&n)?;
                 }
                 self.ctx.kv.delete(&key(JOB, &[&be(number)]));

@@ -40,6 +40,8 @@ pub trait Kv: KvRead {
     fn delete(&mut self, key: &[u8]);
     /// Recalls a client's cached data of an inode, although none of the cached records changes.
     fn recall(&mut self, _inode: InodeId) {}
+    /// Names the directory of jobs, before a command changes it. See `Leases::set_apart`.
+    fn set_apart(&mut self, _dir: InodeId) {}
     /// Marks the end of a command, for stores that note reads and changes per command.
     fn command_done(&mut self) {}
 }

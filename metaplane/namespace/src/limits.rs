@@ -6,8 +6,11 @@ pub const LOCKS_PER_INODE_MAX: usize = 4_096;
 pub const HANDLES_PER_SESSION_MAX: u32 = 65_536;
 /// Live sessions.
 pub const SESSIONS_MAX: u64 = 4_096;
-/// Remembered replies of one session; above it the session must first confirm some.
-pub const REPLIES_PER_SESSION_MAX: u64 = 4_096;
+/// Remembered replies of a token's session; above it the session must first confirm some.
+pub const REPLIES_PER_TOKEN_SESSION_MAX: u64 = 4_096;
+/// The same with the cluster key. A gateway has one session for all users, and confirms nothing
+/// while one user's change waits, for up to 2 s. A leader makes fewer changes in that time.
+pub const REPLIES_PER_SESSION_MAX: u64 = 65_536;
 /// How long a session lives without renewal, in nanoseconds.
 pub const SESSION_TTL_NS: i64 = 30_000_000_000;
 /// The same in milliseconds, for replies.

@@ -37,6 +37,12 @@ pub(crate) struct Session {
     pub(crate) handles: u32,
 }
 
+impl Session {
+    fn replies_max(&self) -> u64 {
+        if self.holder.is_some() { REPLIES_PER_TOKEN_SESSION_MAX } else { REPLIES_PER_SESSION_MAX }
+    }
+}
+
 impl Reader<'_> {
     pub(crate) fn session(&self, id: SessionId) -> FsResult<Option<Session>> {
         let memo = self.0.memo();
@@ -251,7 +257,7 @@ impl Ctx<'_> {
             && let Some(reply) = self.read().remembered(session, sequence)?
         {
             Some(reply)
-        } else if s.replies >= REPLIES_PER_SESSION_MAX + u64::from(sequence == s.answered_below) {
+        } else if s.replies >= s.replies_max() + u64::from(sequence == s.answered_below) {
             // The oldest request is taken: the client can confirm nothing before it has that reply.
             Some(Err(crate::again(crate::why::REPLIES)))
         } else {

@@ -125,6 +125,11 @@ impl SharedLeases {
         Some(Keeping(self, (session, sequence)))
     }
 
+    /// See [`Leases::set_apart`].
+    pub fn set_apart(&self, dir: InodeId) {
+        self.state().leases.set_apart(dir);
+    }
+
     /// Records an applied command. `by` is the client's session and the command's number.
     pub fn applied(
         &self,

@@ -62,6 +62,10 @@ impl Kept<'_> {
     }
 }
 
+fn without(left_out: Option<InodeId>, inodes: &[InodeId]) -> impl Iterator<Item = InodeId> {
+    inodes.iter().copied().filter(move |inode| Some(*inode) != left_out)
+}
+
 /// The leader's part.
 #[derive(Default)]
 pub struct Leases {
@@ -72,6 +76,8 @@ pub struct Leases {
     changes: BTreeMap<u64, Change>,
     /// Last number given to an epoch, a lease or a change.
     last: u64,
+    /// See [`Leases::set_apart`].
+    apart: Option<InodeId>,
 }
 
 impl Leases {
@@ -244,6 +250,14 @@ impl Leases {
         }
     }
 
+    /// Names the directory that all users change (R122). Replies that show it wait only for its own
+    /// recalls, and not for those of other inodes that the same or an earlier command has changed.
+    pub fn set_apart(&mut self, dir: InodeId) {
+        if self.apart.replace(dir) != Some(dir) {
+            self.changes.values_mut().for_each(|change| _ = change.looked.remove(&dir));
+        }
+    }
+
     /// Notes a command that changed `written` and read `read`. Returns the changes that its reply
     /// has to wait for: those whose result it has read, and those for which a reader of `written`
     /// still waits. `kept`: what stays in the cache of the command's own session.
@@ -254,19 +268,34 @@ impl Leases {
         kept: Option<Kept<'_>>,
         now: Instant,
     ) -> Vec<u64> {
-        let mut waits = Vec::new();
+        let (mut waits, apart) = (Vec::new(), self.apart);
         for (id, change) in &mut self.changes {
             let after = read.iter().chain(written).any(|i| change.inodes.contains(i))
                 || written.iter().any(|i| change.looked.contains(i));
             if after {
-                change.inodes.extend(written);
-                change.looked.extend(read);
+                change.inodes.extend(without(apart, written));
+                change.looked.extend(without(apart, read));
                 waits.push(*id);
             }
         }
+        let recalls = self.recall(without(apart, written), kept, now);
+        waits.extend(self.begin_change(recalls, read, written, apart));
+        let recalls = self.recall(apart.into_iter().filter(|dir| written.contains(dir)), kept, now);
+        waits.extend(self.begin_change(recalls, read, written, None));
+        waits
+    }
+
+    /// Recalls inodes from all caches, for the change that gets the next number. Returns the number
+    /// of recalls.
+    fn recall(
+        &mut self,
+        inodes: impl Iterator<Item = InodeId>,
+        kept: Option<Kept<'_>>,
+        now: Instant,
+    ) -> usize {
         let number = self.last + 1;
         let mut recalls = 0;
-        for &inode in written {
+        for inode in inodes {
             let Some(holders) = self.holders.remove(&inode) else { continue };
             self.held -= holders.len();
             for session in holders {
@@ -290,14 +319,21 @@ impl Leases {
                 }
             }
         }
-        if recalls > 0 {
-            self.last = number;
-            let (inodes, looked) = (written.iter().copied(), read.iter().copied());
-            let change = Change { inodes: inodes.collect(), looked: looked.collect(), recalls };
-            self.changes.insert(number, change);
-            waits.push(number);
-        }
-        waits
+        recalls
+    }
+
+    /// Begins a change if it has recalls, and returns its number.
+    fn begin_change(
+        &mut self,
+        recalls: usize,
+        read: &[InodeId],
+        written: &[InodeId],
+        left_out: Option<InodeId>,
+    ) -> Option<u64> {
+        let number = (recalls > 0).then(|| self.number())?;
+        let [inodes, looked] = [written, read].map(|inodes| without(left_out, inodes).collect());
+        self.changes.insert(number, Change { inodes, looked, recalls });
+        Some(number)
     }
 
     /// Sessions with unconfirmed recalls.
@@ -311,7 +347,7 @@ impl Leases {
         let mut waits = Vec::new();
         for (id, change) in &mut self.changes {
             if inodes.iter().any(|i| change.inodes.contains(i)) {
-                change.looked.extend(inodes);
+                change.looked.extend(without(self.apart, inodes));
                 waits.push(*id);
             }
         }

@@ -204,6 +204,9 @@ impl Kv for Writer<'_> {
             footprint.written.push(inode);
         }
     }
+    fn set_apart(&mut self, dir: InodeId) {
+        self.leases.set_apart(dir);
+    }
     fn command_done(&mut self) {
         if let Some(footprint) = self.footprint.take() {
             let by = self.senders.get(self.waits.len()).copied().flatten();
