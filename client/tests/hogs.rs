@@ -9,10 +9,10 @@ use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::job::{JOBS_MAX, Purpose};
-use ebb_metaplane_protocol::lease::Watch;
+use ebb_metaplane_protocol::lease::{LEASE, Watch};
 use ebb_metaplane_protocol::lock::{self, LockMode};
 use ebb_metaplane_protocol::op::{CommitWrite, OpenMode};
-use ebb_metaplane_protocol::roster::{Change, Limits};
+use ebb_metaplane_protocol::roster::{Change, Limits, Right};
 use ebb_metaplane_protocol::*;
 use ebb_rpc::{Connection, Frame, Identity};
 use futures::StreamExt;
@@ -369,10 +369,14 @@ async fn bytes_that_an_old_grant_writes_to_a_deleted_file_are_dropped() {
 async fn a_token_has_fewer_unconfirmed_replies_than_a_gateway() {
     let team = Team::start(1).await;
     let bob = team.liar(team.token("bob").await).await;
-    let changes =
-        futures::stream::iter(0..4_200).map(|_| bob.op(Op::ReleaseMany { handles: vec![] }));
-    let taken = changes.buffer_unordered(200).filter(|done| std::future::ready(done.is_ok()));
-    assert_eq!(taken.count().await, 4_096);
+    let op = || Op::ReleaseMany { handles: Vec::new() };
+    let changes = futures::stream::iter(0..4_096).map(|_| bob.op(op())).buffer_unordered(200);
+    assert!(changes.all(async |done| done.is_ok()).await);
+    let (session, sequence, answered_below) = (bob.session, Sequence(4_097), Sequence(0));
+    let (dropped, kept) = (Vec::new(), Vec::new());
+    let one_more = Request::Mutate { session, sequence, answered_below, op: op(), dropped, kept };
+    let reply = bob.meta.call(&one_more, PATIENCE).await.expect("a reply");
+    assert!(matches!(reply.error(), Some(FsError::Again { .. })), "{reply:?}");
     team.cluster.stop().await;
 }
 
@@ -380,6 +384,7 @@ async fn a_token_has_fewer_unconfirmed_replies_than_a_gateway() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_waits_for_a_delegation_holds_up_no_other_of_its_session() {
     let team = Team::start(1).await;
+    team.share(Some(Right::Write)).await;
     let (other, (_ada, dir)) = (team.inode("users/bob").await, delegated(&team).await);
     // With the cluster key the same takes 16 times as many changes.
     let bob = team.fs("bob").await;
@@ -486,29 +491,23 @@ async fn a_lease_on_one_users_job_holds_up_no_job_of_another() {
     let begin = async |fs: &FileSystem| {
         fs.cluster().begin_job("j", JobHints::default(), PATIENCE).await.expect("begun")
     };
-    // On a slow machine the lease may end before she is done.
-    let mut overtaken = 0;
-    for _ in 0..20 {
+    // His lease ends most of a second after the recall. A slow machine needs several tries.
+    for tries in 1.. {
         let (his, mut keeper) = (begin(&bob).await, JoinSet::new());
         let liar = team.liar(team.token("bob").await).await;
         keep_lease(liar, team.inode(&his.path()).await, &mut keeper).await;
-        let hers = async {
-            keeper.join_next().await.expect("it ends at the recall").expect("no panic");
-            let job = begin(&ada).await;
-            ada.resolve(job.path().as_bytes()).await.expect("her directory");
-            ada.cluster().end_job(job.number).await.expect("ended");
-        };
-        let cluster = bob.cluster();
-        tokio::select! {
-            biased;
-            ended = cluster.end_job(his.number) => ended.expect("ended"),
-            () = hers => overtaken += 1,
-        }
-        if overtaken == 2 {
+        bob.cluster().end_job(his.number).await.expect("ended");
+        // The recall comes when the leader removes the directory.
+        keeper.join_next().await.expect("it ends at the recall").expect("no panic");
+        let recalled = Instant::now();
+        let job = begin(&ada).await;
+        ada.resolve(job.path().as_bytes()).await.expect("her directory");
+        ada.cluster().end_job(job.number).await.expect("ended");
+        if recalled.elapsed() < LEASE / 4 {
             break;
         }
+        assert!(tries < 20, "her job waits for his lease");
     }
-    assert_eq!(overtaken, 2, "her job waits for his lease");
     team.cluster.stop().await;
 }
 

@@ -14,6 +14,7 @@ import threading
 import tomllib
 from pathlib import Path
 
+import access
 import harness
 import pages
 from harness import Skipped, check, cluster, wait_for
@@ -122,6 +123,37 @@ def test_a_token_reaches_its_volumes_and_a_wrong_one_is_a_permission_error():
         install(c)
         ada, bob = team(c)
         run(c, "-c", TOKENS, ada.token, bob.token, ada.file)
+
+
+AMONG_OTHERS = """
+import ebbtide, fsspec, pathlib, sys
+one, two = map(pathlib.Path, sys.argv[1:])
+client, fs = ebbtide.Client(), fsspec.filesystem("ebb")
+assert client.get("theirs/a") == b"of boto3"
+for n in range(20):
+    client.put("set/f", b"%d" % n)
+    assert (one / "set/f").read_bytes() == b"%d" % n
+    (two / "set/f").write_bytes(b"mount %d" % n)
+    assert fs.cat("set/f") == client.get("set/f") == b"mount %d" % n
+fs.pipe("set/big", bytes(17 << 20))
+fs.mv("theirs/a", "set/a")
+fs.rm("set/f")
+assert sorted(path.name for path in (two / "set").iterdir()) == ["a", "big"]
+"""
+
+
+def test_it_works_with_the_smallest_key_beside_two_mounts_and_another_tool():
+    need("fsspec")
+    with cluster(start=False, s3="minio", nodes=1, bucket=f"s3://ebb/{access.PREFIX}") as c:
+        c.s3.put(f"{access.PREFIX}theirs/a", b"of boto3")
+        c.extra_env |= c.s3.key_with(access.smallest_policy())
+        c.up()
+        install(c)
+        run(c, "-c", AMONG_OTHERS, c.mount("one"), c.mount("two"))
+        c.down()
+        files = [key for key in c.s3.keys() if ".ebb/" not in key and not key.endswith("/")]
+        check(files == [f"{access.PREFIX}set/{name}" for name in ("a", "big")], files)
+        check(c.s3.get(files[0]) == b"of boto3", "the bytes")
 
 
 OUTAGE = """

@@ -2,7 +2,7 @@
 """Measures the Python package beside Rust, s3fs and the local disk, with MinIO 25 ms away.
 
     cargo build --release -p ebb -p ebb-python -p ebbtide --lib --bins --example get_times
-    PYTHON tests/e2e/python_times.py target/release/ebb [FILES]
+    PYTHON tests/e2e/python_times.py target/release/ebb [gets] [cold] [ranges] [loaders]
 
 PYTHON has torch, s3fs and boto3. The nodes are warm. Each figure is the median of turns that
 alternate between the sides.
@@ -15,6 +15,7 @@ import statistics
 import subprocess
 import sys
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import resource_tracker
 from pathlib import Path
@@ -56,11 +57,32 @@ def gets(client):
                     threads * (count // 2) / seconds(lambda: list(pool.map(work, range(threads))))
                 )
 
-        one, four = in_turns(lambda: rate(1), lambda: rate(4), turns=3)
-        print(f"  1 thread {one:.0f}/s, 4 threads {four:.0f}/s", flush=True)
+        def in_rust(processes):
+            with ThreadPoolExecutor(processes) as pool:
+                work = lambda _: subprocess.check_output([rust, name, str(2 * count)])
+                begun = lambda: list(pool.map(work, range(processes)))
+                return processes * 2 * count / seconds(begun)
+
+        sides = lambda: rate(1), lambda: rate(4), lambda: in_rust(1), lambda: in_rust(4)
+        rates = in_turns(*sides, turns=3)
+        print("  1 and 4 threads {:.0f} and {:.0f}/s".format(*rates[:2]), end=", ")
+        print("processes of Rust {:.0f} and {:.0f}/s".format(*rates[2:]), flush=True)
 
 
-def ranges(c, ours, s3):
+def cold_gets(c, client):
+    """These wait for S3, and so need no processor."""
+    names = [f"cold/{n}" for n in range(360)]
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(lambda name: c.s3.put(name, bytes(4 << 10)), names))
+    harness.wait_for("the folder", lambda: client.exists("cold"))
+    for threads, some in (1, names[:40]), (8, names[40:]):
+        with ThreadPoolExecutor(threads) as pool:
+            rate = len(some) / seconds(lambda: list(pool.map(client.get, some)))
+        print(f"get of 4 KiB from S3, {threads} threads: {rate:.0f}/s", flush=True)
+
+
+def ranges(c, client, ours, s3):
+    client.put("64 MiB", os.urandom(64 << 20))
     starts = random.Random(1).sample(range(0, 64 << 20, 64 << 10), 1000)
     ends = [start + (64 << 10) for start in starts]
     c.ebb("flush", "--wait")
@@ -119,7 +141,17 @@ def loaders(c, client, ours, s3, count):
         ),
         "a local directory, cached": Files(near, read_local),
     }.items():
-        print(f"loader, {name}: {files.rate():.0f} files/s", flush=True)
+        measure(c, name, files)
+    os.setxattr(c.mount() / "data", "user.ebb.outside", b"never")
+    measure(c, "ebb://, file by file, outside=never", Files(names, ours.cat_file))
+    measure(c, "get_many of a batch, outside=never", Files(names, read_many=client.get_many))
+
+
+def measure(c, name, files):
+    before = len(c.s3.front.requests)
+    rate = files.rate()
+    requests = dict(Counter(request.op for request in c.s3.front.requests[before:]))
+    print(f"loader, {name}: {rate:.0f} files/s, requests to S3: {requests}", flush=True)
 
 
 # Methods of s3fs can't be pickled.
@@ -131,7 +163,7 @@ def read_batch(fs, paths):
     return fs.cat_ranges(paths, [None] * len(paths), [None] * len(paths), on_error="raise")
 
 
-def main(ebb, files=50_000):
+def main(ebb, *parts):
     harness.EBB = os.path.abspath(ebb)
     with harness.cluster(s3="minio", nodes=1, size="2GiB", flush_after_ms=1000) as c:
         python.install(c)
@@ -145,9 +177,14 @@ def main(ebb, files=50_000):
 
         client, ours = ebbtide.Client(), fsspec.filesystem("ebb")
         s3 = fsspec.filesystem("s3", endpoint_url=c.s3.front.url)
-        gets(client)
-        ranges(c, ours, s3)
-        loaders(c, client, ours, s3, int(files))
+        every = {
+            "gets": lambda: gets(client),
+            "cold": lambda: cold_gets(c, client),
+            "ranges": lambda: ranges(c, client, ours, s3),
+            "loaders": lambda: loaders(c, client, ours, s3, 50_000),
+        }
+        for part in parts or every:
+            every[part]()
         client.close()
 
 

@@ -212,6 +212,7 @@ LONG_TESTS = {
     "python.test_a_model_is_loaded_with_safetensors",
     "python.test_a_shuffle_on_dask_brings_nodes_and_leaves_nothing_behind",
     "python.test_a_wheel_works_in_a_new_environment_without_rust",
+    "python.test_it_works_with_the_smallest_key_beside_two_mounts_and_another_tool",
     "python.test_dask_datasets_and_a_later_python",
     "python.test_the_package_and_the_examples_have_strict_types",
     "partitions.test_members_that_do_not_reach_each_other_go_on_one_without_the_other",

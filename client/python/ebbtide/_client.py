@@ -11,7 +11,7 @@ from . import _steps
 from ._io import Reader, Reading, TextWriter, Writer, Writing
 from ._session import Place, Session, Settings, duration
 from ._steps import Meter, Range, run
-from ._types import Buffer, Meta, Path, Progress
+from ._types import Buffer, ChangedError, Meta, Path, Progress
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
@@ -59,8 +59,17 @@ class Files(Place):
     ) -> bytes:
         """Reads a file, or the part `[start:end]`. As in a slice, negative offsets count from the
         end, and the result is shorter if the file ends first."""
+        (connection, at), got = self._at(path), None
+        if progress is None or progress is False:
+            # A small file needs no meter and no steps.
+            try:
+                got = connection.get(at, start, end).wait()
+            except ChangedError:
+                pass
+            if type(got) is bytes:
+                return got
         meter = Meter(str(path), progress)
-        return run(_steps.get(*self._at(path), start, end, meter), meter)
+        return run(_steps.get(connection, at, start, end, meter, got), meter)
 
     def get_ranges(self, path: Path, ranges: Iterable[Range]) -> builtins.list[bytes]:
         """Reads several parts `(start, end)` of one version of a file, 64 at a time."""

@@ -145,10 +145,14 @@ def put_many(c: Connection, files: Mapping[str, Buffer], meter: Meter) -> Steps[
     yield c.put_many(sources)
 
 
-def get(c: Connection, path: str, start: int | None, end: int | None, meter: Meter) -> Steps[bytes]:
+def get(
+    c: Connection, path: str, start: int | None, end: int | None, meter: Meter, got: Any = None
+) -> Steps[bytes]:
+    """`got`: the file, if it is open already."""
     for is_last in False, True:
         try:
-            got = yield c.get(path, start, end)
+            if got is None or is_last:
+                got = yield c.get(path, start, end)
             if type(got) is bytes:
                 meter.total = len(got)
                 return got
