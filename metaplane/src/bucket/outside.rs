@@ -26,6 +26,9 @@ pub(super) const OUTSIDE_WAIT: Duration = Duration::from_secs(1);
 const KEEP: Duration = Duration::from_secs(60);
 /// Most looks of one round. Parts beyond that are looked at when clients use them again.
 const LOOKS_MAX: usize = 16;
+/// Most looks that run in the background for clients. A look counts from when it was sent, so looks
+/// that queue at a busy S3 would be too old when they end.
+const AHEAD_MAX: usize = 4;
 /// Keys compared in one read of the state. This takes about a millisecond; then other tasks run.
 const STEP: usize = 200;
 /// Most changed files of one look that are compared at once.
@@ -279,11 +282,13 @@ impl Objects {
         }
     }
 
-    /// Runs [`Self::look_from`] in the background.
+    /// Runs [`Self::look_from`] in the background, unless [`AHEAD_MAX`] looks do.
     fn look_ahead(self: &Arc<Self>, from: &str) {
-        if !self.comparisons.state().ahead.insert(from.to_owned()) {
+        let mut state = self.comparisons.state();
+        if state.ahead.len() >= AHEAD_MAX || !state.ahead.insert(from.to_owned()) {
             return;
         }
+        drop(state);
         let (objects, from) = (Arc::clone(self), from.to_owned());
         tokio::spawn(async move {
             if objects.health.is_worth_trying()

@@ -78,6 +78,33 @@ async fn one_listing_compares_the_files_of_many_directories() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn opens_in_many_directories_queue_few_listings_at_a_slow_s3() {
+    let world = World::new().await;
+    for i in 0..30 {
+        world.put(&format!("d{i}/f"), b"x").await;
+    }
+    let meta = world.start_with(config(&world, 300)).await;
+    let c = meta.session().await;
+    let mut files = Vec::new();
+    for i in 0..30 {
+        files.push(c.resolve(&format!("/d{i}/f")).await.expect("there").inode);
+    }
+    world.s3.faults().add(Fault::every(Operation::List, FaultKind::Delay { ms: 60_000 }));
+    let before = (count(&c, "s3_heads").await, count(&c, "s3_lists").await);
+    seen("a HEAD of each file", async || {
+        for file in &files {
+            open(&c, *file).await;
+        }
+        count(&c, "s3_heads").await >= before.0 + 30
+    })
+    .await;
+    let lists = count(&c, "s3_lists").await - before.1;
+    assert!(lists <= 10, "{lists} LISTs");
+    world.s3.faults().clear();
+    meta.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_same_bytes_written_again_with_another_mode_or_time_are_seen() {
     let world = World::new().await;
     world.put("d/f", b"same").await;
