@@ -24,7 +24,7 @@ import harness
 import python
 
 # s3fs reads only so many files of the loader: all of them would take ten minutes.
-S3FS_FILES = 2_000
+S3FS_FILES = 1_500
 
 
 def seconds(call, count=1):
@@ -46,7 +46,7 @@ def gets(client):
         client.put(name, os.urandom(size))
         ours, theirs = in_turns(
             lambda: seconds(lambda: client.get(name, progress=False), count) * 1e6,
-            lambda: float(subprocess.check_output([rust, name, str(count)])),
+            lambda: float(subprocess.check_output([rust, name, str(count), "1"]).split()[0]),
         )
         print(f"get of {name}: {ours:.0f} µs, in Rust {theirs:.0f} µs", flush=True)
 
@@ -57,16 +57,13 @@ def gets(client):
                     threads * (count // 2) / seconds(lambda: list(pool.map(work, range(threads))))
                 )
 
-        def in_rust(processes):
-            with ThreadPoolExecutor(processes) as pool:
-                work = lambda _: subprocess.check_output([rust, name, str(2 * count)])
-                begun = lambda: list(pool.map(work, range(processes)))
-                return processes * 2 * count / seconds(begun)
+        def in_rust(threads):
+            return float(subprocess.check_output([rust, name, str(count), str(threads)]).split()[1])
 
         sides = lambda: rate(1), lambda: rate(4), lambda: in_rust(1), lambda: in_rust(4)
         rates = in_turns(*sides, turns=3)
         print("  1 and 4 threads {:.0f} and {:.0f}/s".format(*rates[:2]), end=", ")
-        print("processes of Rust {:.0f} and {:.0f}/s".format(*rates[2:]), flush=True)
+        print("in Rust {:.0f} and {:.0f}/s".format(*rates[2:]), flush=True)
 
 
 def cold_gets(c, client):
@@ -132,14 +129,15 @@ def loaders(c, client, ours, s3, count):
             (local / name).write_bytes(data)
     c.ebb("flush", "--wait", timeout=1800)
     far, near = [f"ebb/{name}" for name in names], [local / name for name in names]
+    # Ours come last: the cluster lists the files in use for a minute more.
     for name, files in {
-        "ebb://, file by file": Files(names, ours.cat_file),
+        "a local directory, cached": Files(near, read_local),
         "s3fs, file by file": Files(far[:S3FS_FILES], functools.partial(read_one, s3)),
-        "get_many of a batch": Files(names, read_many=client.get_many),
         "s3fs, cat of a batch": Files(
             far[: 4 * S3FS_FILES], read_many=functools.partial(read_batch, s3)
         ),
-        "a local directory, cached": Files(near, read_local),
+        "ebb://, file by file": Files(names, ours.cat_file),
+        "get_many of a batch": Files(names, read_many=client.get_many),
     }.items():
         measure(c, name, files)
     os.setxattr(c.mount() / "data", "user.ebb.outside", b"never")

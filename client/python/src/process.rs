@@ -23,12 +23,12 @@ pub(crate) struct Ours<T> {
 
 impl<T> Ours<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { pid: std::process::id(), value: Some(value) }
+        Self { pid: raw::pid(), value: Some(value) }
     }
 
     /// `None` in a child.
     pub(crate) fn get(&self) -> Option<&T> {
-        self.value.as_ref().filter(|_| self.pid == std::process::id())
+        self.value.as_ref().filter(|_| self.pid == raw::pid())
     }
 }
 

@@ -1,4 +1,4 @@
-//! All `unsafe` of this crate: Python's memory without the GIL, and a handler of SIGTERM.
+//! All `unsafe` of this crate: Python's memory without the GIL, and handlers of fork and SIGTERM.
 
 #![allow(unsafe_code)]
 
@@ -110,6 +110,26 @@ impl Sink {
             unsafe { self.start.add(self.filled).copy_from_nonoverlapping(piece.as_ptr(), len) };
         }
         self.filled += len;
+    }
+}
+
+static PID: AtomicU32 = AtomicU32::new(0);
+
+/// The ID of this process. A call needs it ten times, so this makes no system call.
+pub(crate) fn pid() -> u32 {
+    PID.load(SeqCst)
+}
+
+/// Sets [`pid`], now and in each forked child.
+pub(crate) fn watch_forks() -> std::io::Result<()> {
+    extern "C" fn note() {
+        PID.store(std::process::id(), SeqCst);
+    }
+    note();
+    // SAFETY: the handler is async-signal-safe, and Python never unloads a module.
+    match unsafe { libc::pthread_atfork(None, None, Some(note)) } {
+        0 => Ok(()),
+        errno => Err(std::io::Error::from_raw_os_error(errno)),
     }
 }
 
