@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::plan::tests::Toy;
-use ebb_dataplane_protocol::seeds::seeds;
+use ebb_dataplane_protocol::seeds::seeds_by_form;
 use ebb_metaplane_protocol::admin::{CutOff, Sizing};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -275,7 +275,7 @@ fn machines_that_cant_be_stopped_count_against_the_maximum() {
 /// `World::call` checks each stop.
 #[test]
 fn a_faulty_program_loses_no_data_and_the_nodes_come_in_the_end() {
-    for seed in seeds(30) {
+    for seed in seeds_by_form(10, 30) {
         println!("EBB_SEED={seed}");
         let mut dice = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let mut below = |end: u64| {

@@ -5,7 +5,7 @@
 
 mod sim;
 
-use ebb_dataplane_protocol::seeds::seeds;
+use ebb_dataplane_protocol::seeds::{seeds, seeds_by_form};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sim::driver::{Break, Counts, World};
@@ -47,7 +47,7 @@ fn guarded<T>(f: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
 
 #[test]
 fn acked_writes_survive_any_crash_and_nothing_wrong_is_read() {
-    let seeds: Vec<u64> = seeds(80).collect();
+    let seeds: Vec<u64> = seeds_by_form(30, 80).collect();
     let mut sum = Counts::default();
     for seed in &seeds {
         match guarded(|| one(*seed, Break::Nothing, 5)) {
