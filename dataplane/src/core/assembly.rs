@@ -4,7 +4,8 @@
 //! use it. So one device piece at a time is read into the target, and the others are read in
 //! parallel into temporary buffers and copied later. Without a free temporary buffer the pieces are
 //! read one after another. That is slower but never stuck, because an assembly waits for its target
-//! only.
+//! only. A client's read that S3 must answer takes its target when the bytes have come. So a slow
+//! S3 holds up no read of cached data.
 //!
 //! Every device block is checked against the index (I10). After a mismatch it is read once more.
 //! Clean data that stays wrong is dropped and fetched from S3; dirty data ends in `Io`.
@@ -107,6 +108,8 @@ pub(crate) struct Assembly<B> {
     then: For,
     guard: Option<ReadGuard>,
     has_target: bool,
+    /// No target was free when a fill's bytes came. The assembly must begin again.
+    has_skipped: bool,
     /// The target, unless the kernel reads into it.
     buf: Option<B>,
     /// Blocks in memory, in place of a target.
@@ -142,6 +145,7 @@ impl<B: Buffer> Core<B> {
             then,
             guard: None,
             has_target: false,
+            has_skipped: false,
             buf: None,
             copies: Vec::new(),
             crcs: vec![zero_block_crc(); blocks],
@@ -195,7 +199,9 @@ impl<B: Buffer> Core<B> {
             return true;
         }
         let Some(a) = self.assemblies.get_mut(&id) else { return true };
-        if !all_zero && !a.has_target {
+        let is_cold = plan.pieces.iter().all(|p| p.source == PieceSource::Miss);
+        let takes_later = is_cold && wanted.purpose == Purpose::Reply && !a.missed;
+        if !all_zero && !a.has_target && !takes_later {
             let Some(buf) = self.buffers.take(wanted.blocks.len() * BLOCK, wanted.purpose) else {
                 // The next try plans again, so that nothing is held back meanwhile.
                 if let Some(guard) = plan.guard {
@@ -321,6 +327,13 @@ impl<B: Buffer> Core<B> {
     ) {
         let Some(a) = self.assemblies.get_mut(&id) else { return };
         a.fills -= 1;
+        if !a.has_target && !a.has_skipped {
+            a.buf = self.buffers.take(a.wanted.blocks.len() * BLOCK, a.wanted.purpose);
+            (a.has_target, a.has_skipped) = (a.buf.is_some(), a.buf.is_none());
+        }
+        if a.has_skipped {
+            return self.pump_assembly(id);
+        }
         let at = (blocks.start - a.wanted.blocks.start) as usize;
         a.crcs[at..at + blocks.len()].copy_from_slice(crcs);
         let source = from..from + blocks.len() * BLOCK;
@@ -426,6 +439,9 @@ impl<B: Buffer> Core<B> {
     fn assembly_ended(&mut self, id: AsmId) {
         let Some(a) = self.assemblies.get_mut(&id) else { return };
         debug_assert!(a.parked.is_empty() && a.temporaries == 0);
+        if std::mem::take(&mut a.has_skipped) && a.failed.is_none() {
+            return self.replan(id);
+        }
         if a.failed.is_none()
             && let Some(dirty) = a.rot
         {

@@ -64,6 +64,9 @@ enum State<B> {
     Coming,
     /// The bytes are here and are being cached.
     Here { buf: Arc<B>, crcs: Vec<u32> },
+    /// The bytes are on the device, and another fill has the buffer. Requests are answered `Busy`
+    /// until the index shows the bytes, so that they aren't fetched twice.
+    Written,
 }
 
 #[derive(Debug)]
@@ -98,9 +101,15 @@ pub(super) enum Progress<B> {
 }
 
 impl<B> FillTask<B> {
-    /// Some of the fill's blocks, if they are here.
+    /// The answer for some of the fill's blocks. `None`: they are not here yet.
     fn serve(&self, blocks: Range<u32>) -> Option<Progress<B>> {
-        let State::Here { buf, crcs } = &self.state else { return None };
+        let (buf, crcs) = match &self.state {
+            State::Coming => return None,
+            State::Written => {
+                return Some(Progress::Failed(Refusal::after(Status::Busy, super::RETRY_BUSY_MS)));
+            }
+            State::Here { buf, crcs } => (buf, crcs),
+        };
         let at = (blocks.start - self.blocks.start) as usize;
         let crcs = crcs[at..at + blocks.len()].to_vec();
         Some(Progress::Served { blocks, buf: Arc::clone(buf), at: at * BLOCK, crcs })
@@ -306,12 +315,13 @@ impl<B: Buffer> Filler<'_, B> {
         let buf = match self.buffers.take(bytes, Purpose::Fill) {
             Some(buf) => buf,
             None => {
-                // Takes the buffer of a fill that only waits for the journal. Its bytes are on the
-                // device; a read before its record is durable fetches them again.
+                // Takes the buffer of a fill that only waits for the journal.
                 let Some(oldest) = self.fills.read_ahead.committed.pop_front() else {
                     return false;
                 };
-                self.end_fill(oldest);
+                if let Some(oldest) = self.fills.tasks.get_mut(&oldest) {
+                    oldest.state = State::Written;
+                }
                 match self.buffers.take(bytes, Purpose::Fill) {
                     Some(buf) => buf,
                     None => return false,
