@@ -27,8 +27,8 @@ const MADE: Time = Time(1_767_225_600_000_000_000);
 struct State {
     rights: Arc<Rights>,
     fetched: Instant,
-    /// The path of each made-up directory. Its inode is its index plus one.
-    paths: Vec<String>,
+    /// The path of each made-up directory.
+    paths: HashMap<InodeId, String>,
     /// The directories of volumes and jobs by path, and the made-up parent of each.
     tops: HashMap<String, InodeId>,
     parents: HashMap<InodeId, InodeId>,
@@ -43,6 +43,31 @@ fn is_made_up(inode: InodeId) -> bool {
     inode.0 >> InodeId::COUNTER_BITS == 0
 }
 
+/// Attributes that are all zero.
+pub(crate) fn blank(inode: InodeId, kind: FileKind) -> Attr {
+    Attr {
+        inode,
+        kind,
+        mode: 0,
+        uid: 0,
+        gid: 0,
+        nlink: 0,
+        size: 0,
+        atime: Time(0),
+        mtime: Time(0),
+        ctime: Time(0),
+        generation: Default::default(),
+        content: Default::default(),
+        lineage: Default::default(),
+        dirty: false,
+        xattrs: false,
+        in_job: false,
+        etag: Default::default(),
+        is_implied: false,
+        volume: Default::default(),
+    }
+}
+
 fn join(dir: &str, name: &str) -> String {
     if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") }
 }
@@ -54,9 +79,19 @@ fn is_above(rights: &Rights, path: &str) -> bool {
 
 impl Above {
     pub(crate) fn new(rights: Rights) -> Self {
-        let (rights, fetched, paths) = (Arc::new(rights), Instant::now(), vec![String::new()]);
-        let (tops, parents) = Default::default();
-        Self(Mutex::new(State { rights, fetched, paths, tops, parents }))
+        let (rights, fetched) = (Arc::new(rights), Instant::now());
+        let (paths, tops, parents) = Default::default();
+        let state = State { rights: Arc::clone(&rights), fetched, paths, tops, parents };
+        let above = Self(Mutex::new(state));
+        // A kernel may have their inodes from an earlier process.
+        let mut paths = vec![String::new(), ".ebb".into(), JOBS_PATH.into()];
+        while let Some(path) = paths.pop() {
+            if is_above(&rights, &path) {
+                above.inode_of(&path);
+                paths.extend(rights.names_in(&path).iter().map(|name| join(&path, name)));
+            }
+        }
+        above
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -66,17 +101,20 @@ impl Above {
     /// The path of a made-up directory.
     pub(crate) fn path_of(&self, inode: InodeId) -> Option<String> {
         let state = is_made_up(inode).then(|| self.state())?;
-        let at = (inode.0 as usize).checked_sub(1).filter(|_| state.rights.everywhere.is_none())?;
-        state.paths.get(at).cloned()
+        state.paths.get(&inode).filter(|_| state.rights.everywhere.is_none()).cloned()
     }
 
+    /// The inode follows from the path, so a successor has the same.
     fn inode_of(&self, path: &str) -> InodeId {
         let paths = &mut self.state().paths;
-        let at = paths.iter().position(|known| known == path).unwrap_or_else(|| {
-            paths.push(path.to_owned());
-            paths.len() - 1
-        });
-        InodeId(at as u64 + 1)
+        let mut inode = match path {
+            "" => InodeId::ROOT,
+            path => InodeId(1 << 32 | u64::from(ebb_dataplane_protocol::crc32c(path.as_bytes()))),
+        };
+        while paths.entry(inode).or_insert_with(|| path.to_owned()) != path {
+            inode.0 += 1;
+        }
+        inode
     }
 
     /// The directory of the volume on a path, if it is known, and how many names lead to it.
@@ -129,28 +167,9 @@ impl Shared {
     fn made_up(&self, above: &Above, path: &str) -> Attr {
         // `ebb job` tells the mounts of two clusters apart by this time.
         let time = Time(MADE.0 + (self.map.get().cluster.0 % 1_000_000_000) as i64);
-        Attr {
-            inode: above.inode_of(path),
-            kind: FileKind::Directory,
-            mode: 0o555,
-            uid: 0,
-            gid: 0,
-            // For `find` and `du`: the number of subdirectories is unknown.
-            nlink: 1,
-            size: 0,
-            atime: time,
-            mtime: time,
-            ctime: time,
-            generation: Default::default(),
-            content: Default::default(),
-            lineage: Default::default(),
-            dirty: false,
-            xattrs: false,
-            in_job: false,
-            etag: Default::default(),
-            is_implied: false,
-            volume: Default::default(),
-        }
+        let blank = blank(above.inode_of(path), FileKind::Directory);
+        // `nlink` is for `find` and `du`: the number of subdirectories is unknown.
+        Attr { mode: 0o555, nlink: 1, atime: time, mtime: time, ctime: time, ..blank }
     }
 
     /// Answers a query about a made-up directory. `None`: the query is for the leader.

@@ -10,7 +10,7 @@ use crate::inode::OpenInode;
 use crate::readahead::{Detector, Pattern};
 use crate::transfer;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::{Arc, PoisonError, Weak};
 
@@ -41,6 +41,11 @@ pub enum Advice {
 }
 
 impl FileSystem {
+    /// A reader of an open file.
+    pub fn reader(&self, handle: FileHandle) -> Result<Reader> {
+        Ok(Reader(Arc::clone(&self.file(handle)?.inode)))
+    }
+
     /// Takes advice for an open file, and returns at once. [`Advice::WillNeed`] and
     /// [`Advice::DontNeed`] apply to `range`, in bytes, up to the end of the file; the others apply
     /// to the whole file.
@@ -71,22 +76,51 @@ impl FileSystem {
     }
 }
 
+/// Reads an open file for a caller that reads ahead itself. It works until the file's last close.
+#[derive(Clone)]
+pub struct Reader(Arc<OpenInode>);
+
+impl std::fmt::Debug for Reader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Reader").field(&self.0.id).finish()
+    }
+}
+
+impl Reader {
+    /// Reads a range; less only at the end of the file.
+    pub async fn read(&self, range: Range<u64>) -> Result<bytes::Bytes> {
+        let detector = Detector::of(Pattern::Own(false)).into();
+        self.0.read(&detector, range.start, range.end.saturating_sub(range.start)).await
+    }
+
+    /// Whether the file has this size, and this client has it open only for reading.
+    pub fn is_unchanged(&self, size: u64) -> bool {
+        let state = self.0.state();
+        state.size() == size && !state.holds.keys().any(|file| FileHandle(*file).writes())
+    }
+
+    /// Returns when the nodes have fetched the whole file from S3.
+    pub async fn prefetch(&self) -> Result<()> {
+        let end = self.0.state().size();
+        prefetch_all(Arc::downgrade(&self.0), 0..end).await
+    }
+}
+
 fn will_need(inode: &Arc<OpenInode>, range: Range<u64>) {
     let end = range.end.min(inode.state().size());
     let Ok(one) = Arc::clone(&inode.shared.advices).try_acquire_owned() else { return };
     let weak = Arc::downgrade(inode);
     inode.shared.runtime.spawn(async move {
-        let mut parts = stream::iter(by_chunk(range.start, end))
-            .map(|part| prefetch(weak.clone(), part))
-            .buffer_unordered(AT_ONCE);
-        while let Some(done) = parts.next().await {
-            if let Err(e) = done {
-                tracing::debug!(error = %e, "could not fetch data that will be needed");
-                break;
-            }
+        if let Err(e) = prefetch_all(weak, range.start..end).await {
+            tracing::debug!(error = %e, "could not fetch data that will be needed");
         }
         drop(one);
     });
+}
+
+async fn prefetch_all(inode: Weak<OpenInode>, range: Range<u64>) -> Result<()> {
+    let parts = stream::iter(by_chunk(range.start, range.end));
+    parts.map(|part| prefetch(inode.clone(), part)).buffer_unordered(AT_ONCE).try_collect().await
 }
 
 /// Fetches a part, unless the file was closed.

@@ -66,6 +66,9 @@ impl State {
 impl OpenInode {
     /// Copies a write to the file's end into the buffer, if that needs no waiting. Never blocks.
     fn try_append(self: &Arc<Self>, data: &[u8]) -> Result<Option<Appended>> {
+        if let Some(offset) = crate::call::written_earlier() {
+            return Ok(Some(Appended { offset, unsent: Unsent::new(self, Vec::new()) }));
+        }
         let (_, epoch) = self.shared.cluster.session.current();
         let mut state = self.state();
         if state.stale {
@@ -76,7 +79,7 @@ impl OpenInode {
         if state.barrier || !state.has_end(epoch) || !self.try_take_room(data.len()) {
             return Ok(None);
         }
-        let ready = self.buffer_write(&mut state, offset, data);
+        let ready = self.buffer_write(&mut state, offset, data)?;
         let mut is_shared = false;
         match &mut state.end {
             Some(claim) => {
@@ -179,7 +182,7 @@ impl FileSystem {
                 changed.await;
             } else {
                 // Waits until there is room. Another write may take it before the next attempt.
-                file.inode.take_room(data.len()).await;
+                file.inode.take_room(data.len()).await?;
                 file.inode.give_room(data.len());
             }
         }

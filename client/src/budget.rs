@@ -30,6 +30,11 @@ impl Budget {
             .is_ok()
     }
 
+    /// Takes bytes that are in memory already, whatever the limit is.
+    pub(crate) fn take(&self, bytes: usize) {
+        self.used.fetch_add(bytes, Ordering::AcqRel);
+    }
+
     /// Returns bytes to the budget.
     pub(crate) fn give(&self, bytes: usize) {
         if bytes == 0 {

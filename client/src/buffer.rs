@@ -1,12 +1,17 @@
-//! The written data of one file that is not acknowledged yet. Does no I/O, and has no clock.
+//! The written data of one file that is not acknowledged yet. Has no clock, and does no I/O
+//! except for its copy in the journal.
 //!
 //! There are two sets of ranges. *Dirty* segments collect writes. They are disjoint, each lies
 //! inside one segment-sized part of the file, and contiguous writes are merged. *Flying* segments
 //! are being sent. They never change and never overlap, because a dirty segment is not sent while
 //! an overlapping one is flying. So writes to one byte keep their order, even after retries.
 
+use crate::journal::{Entry, Extent, Journal};
+use crate::saved::{Record, SavedSegment};
+use crate::sequence::{Sequencer, Ticket};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// A segment's number. Later segments have larger ones.
@@ -21,11 +26,32 @@ struct Dirty {
     id: SegmentId,
     data: Vec<u8>,
     born: Instant,
+    copy: Option<Copy>,
 }
 
 struct Flying {
     id: SegmentId,
     data: Bytes,
+    copy: Option<Copy>,
+    /// The number under which an earlier process may have sent it.
+    inherited: Option<Ticket>,
+}
+
+/// A segment in the journal.
+pub(crate) struct Copy {
+    pub(crate) saved: SavedSegment,
+    pub(crate) entry: Entry,
+    pub(crate) extent: Extent,
+}
+
+impl Copy {
+    fn change(&mut self, change: impl FnOnce(&mut SavedSegment)) {
+        let before = self.saved;
+        change(&mut self.saved);
+        if self.saved != before {
+            self.entry.write(&Record::Segment(self.saved));
+        }
+    }
 }
 
 /// See the head of this file.
@@ -36,11 +62,14 @@ pub(crate) struct WriteBuffer {
     next_id: SegmentId,
     /// Segments up to this number are due, although they are not full.
     due_upto: SegmentId,
+    /// The journal, and the number of the open inode in it.
+    journal: Option<(Arc<Journal>, u64)>,
 }
 
 impl WriteBuffer {
-    pub(crate) fn new(segment_bytes: usize) -> Self {
+    pub(crate) fn new(segment_bytes: usize, journal: Option<(Arc<Journal>, u64)>) -> Self {
         Self {
+            journal,
             segment_bytes: segment_bytes.max(1) as u64,
             dirty: BTreeMap::new(),
             flying: BTreeMap::new(),
@@ -87,6 +116,10 @@ impl WriteBuffer {
                 let inside = (old - from).min(data.len());
                 d.data[from..from + inside].copy_from_slice(&data[..inside]);
                 d.data.extend_from_slice(&data[inside..]);
+                if let Some(copy) = &mut d.copy {
+                    copy.extent.write(from, data);
+                    copy.change(|saved| saved.len = d.data.len() as u32);
+                }
                 d.data.len() - old
             }
             (None, None) => {
@@ -124,6 +157,7 @@ impl WriteBuffer {
                 let at = (start - first) as usize;
                 joined[at..at + data.len()].copy_from_slice(data);
                 let grown = joined.len() - old;
+                // The parts leave the journal only after this.
                 self.insert(first, joined, born);
                 grown
             }
@@ -131,9 +165,81 @@ impl WriteBuffer {
     }
 
     fn insert(&mut self, start: u64, data: Vec<u8>, born: Instant) {
-        let id = self.next_id;
+        let copy = self.journal.as_ref().map(|(journal, number)| {
+            let goes_on = start > 0 && start.is_multiple_of(self.segment_bytes);
+            let extent = journal.new_extent(goes_on || data.len() >= STREAM_BYTES);
+            extent.write(0, &data);
+            let (number, len) = (*number, data.len() as u32);
+            let saved = SavedSegment {
+                number,
+                start,
+                len,
+                extent: extent.number,
+                is_flying: false,
+                sequence: None,
+            };
+            Copy { saved, entry: journal.add(&Record::Segment(saved)), extent }
+        });
+        let id = self.new_id();
+        self.dirty.insert(start, Dirty { id, data, born, copy });
+    }
+
+    fn new_id(&mut self) -> SegmentId {
         self.next_id += 1;
-        self.dirty.insert(start, Dirty { id, data, born });
+        self.next_id - 1
+    }
+
+    /// Takes the segments of an earlier process into an empty buffer. Bytes from `end` on are of a
+    /// write that has not returned, and are dropped. Returns the segments that must be sent now,
+    /// and the bytes of all.
+    pub(crate) fn inherit(
+        &mut self,
+        mut copies: Vec<Copy>,
+        end: u64,
+        sequences: &Sequencer,
+        now: Instant,
+    ) -> std::io::Result<(Vec<(u64, Bytes)>, usize)> {
+        let (mut ready, mut bytes) = (Vec::new(), 0);
+        // The parts of a merge may still be there. They are shorter than its result.
+        copies.sort_by_key(|copy| std::cmp::Reverse(copy.saved.len));
+        let mut kept: Vec<Copy> = Vec::new();
+        for copy in copies {
+            let is_part = |whole: &SavedSegment, part: &SavedSegment| {
+                !part.is_flying
+                    && !whole.is_flying
+                    && (whole.start..whole.start + u64::from(whole.len)).contains(&part.start)
+            };
+            if copy.saved.start < end && !kept.iter().any(|k| is_part(&k.saved, &copy.saved)) {
+                kept.push(copy);
+            }
+        }
+        for mut copy in kept {
+            copy.change(|saved| saved.len = u64::from(saved.len).min(end - saved.start) as u32);
+            let SavedSegment { start, len, is_flying, sequence, .. } = copy.saved;
+            let (id, data, copy) = (self.new_id(), copy.extent.read(len as usize)?, Some(copy));
+            bytes += data.len();
+            if is_flying {
+                let (data, inherited) =
+                    (Bytes::from(data), sequence.map(|s| sequences.inherit(s, None)));
+                ready.push((sequence.is_none(), start, data.clone()));
+                self.flying.insert(start, Flying { id, data, copy, inherited });
+            } else {
+                self.dirty.insert(start, Dirty { id, data, born: now, copy });
+            }
+        }
+        // Those with numbers go first, because a node's window may wait for them.
+        ready.sort_by_key(|(is_new, ..)| *is_new);
+        Ok((ready.into_iter().map(|(_, start, data)| (start, data)).collect(), bytes))
+    }
+
+    /// The number under which a flying segment is sent. It must live until the segment has landed.
+    pub(crate) fn ticket(&mut self, start: u64, sequences: &Sequencer) -> Ticket {
+        let Some(flying) = self.flying.get_mut(&start) else { return sequences.begin() };
+        let ticket = flying.inherited.take().unwrap_or_else(|| sequences.begin());
+        if let Some(copy) = &mut flying.copy {
+            copy.change(|saved| saved.sequence = Some(ticket.sequence()));
+        }
+        ticket
     }
 
     /// Makes the very first segment due at once if it is short. Most new files are written in one
@@ -175,9 +281,12 @@ impl WriteBuffer {
             .map(|(start, _)| *start)
             .collect();
         for start in ready {
-            if let Some(d) = self.dirty.remove(&start) {
-                let data = Bytes::from(d.data);
-                self.flying.insert(start, Flying { id: d.id, data: data.clone() });
+            if let Some(Dirty { id, data, mut copy, .. }) = self.dirty.remove(&start) {
+                let data = Bytes::from(data);
+                if let Some(copy) = &mut copy {
+                    copy.change(|saved| saved.is_flying = true);
+                }
+                self.flying.insert(start, Flying { id, data: data.clone(), copy, inherited: None });
                 out.push((start, data));
             }
         }
@@ -249,7 +358,7 @@ mod tests {
     fn the_file_has_the_written_bytes_in_any_order_of_segments() {
         for seed in 0..200u64 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut buffer = WriteBuffer::new(SEGMENT);
+            let mut buffer = WriteBuffer::new(SEGMENT, None);
             let (mut model, mut node) = (vec![0u8; 1024], vec![0u8; 1024]);
             let mut flights: Vec<(u64, Bytes)> = Vec::new();
             let mut held = 0usize;
@@ -298,9 +407,66 @@ mod tests {
         }
     }
 
+    /// The process dies at a random write to its journal, again and again. Each successor repeats
+    /// the write that had not returned. The node applies each number once.
+    #[test]
+    fn successors_send_each_returned_write_whenever_a_process_dies() {
+        use crate::journal::tests::{again, empty};
+        for seed in 0..200u64 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let (mut model, mut node) = (vec![0u8; 512], vec![0u8; 512]);
+            let (mut journal, mut applied) = (empty(), std::collections::BTreeSet::new());
+            let (mut end, mut unreturned) = (0, None::<(usize, Vec<u8>)>);
+            for life in 1..=6 {
+                let found = again(&journal);
+                journal = found.journal;
+                let copy = |(record, entry)| match record {
+                    Record::Segment(saved) => {
+                        Copy { saved, entry, extent: journal.extent(saved.extent) }
+                    }
+                    other => panic!("{other:?}"),
+                };
+                let copies = found.records.into_iter().map(copy).collect();
+                let (sequences, now) = (Sequencer::after(life << 20), Instant::now());
+                let mut buffer = WriteBuffer::new(SEGMENT, Some((Arc::clone(&journal), 1)));
+                let is_last = life == 6;
+                journal.freeze_after(if is_last { u64::MAX } else { rng.random_range(1..150) });
+                let (mut flights, _) = buffer.inherit(copies, end, &sequences, now).expect("data");
+                while !journal.is_frozen()
+                    && (unreturned.is_some() || !is_last || !buffer.is_empty())
+                {
+                    if unreturned.is_some() || !is_last && rng.random_bool(0.6) {
+                        let (at, data) = unreturned.get_or_insert_with(|| {
+                            let data: Vec<u8> =
+                                (0..rng.random_range(1..40)).map(|_| rng.random()).collect();
+                            (rng.random_range(0..512 - data.len()), data)
+                        });
+                        buffer.write(*at as u64, data, now);
+                        flights.extend(buffer.launch());
+                        if !journal.is_frozen() {
+                            model[*at..*at + data.len()].copy_from_slice(data);
+                            (end, unreturned) = (buffer.end(), None);
+                        }
+                    } else if flights.is_empty() {
+                        buffer.make_due();
+                        flights.extend(buffer.launch());
+                    } else {
+                        let (at, data) = flights.swap_remove(rng.random_range(0..flights.len()));
+                        let ticket = buffer.ticket(at, &sequences);
+                        if !journal.is_frozen() && applied.insert(ticket.sequence()) {
+                            node[at as usize..][..data.len()].copy_from_slice(&data);
+                        }
+                        buffer.landed(at);
+                    }
+                }
+            }
+            assert_eq!(node, model, "seed {seed}");
+        }
+    }
+
     #[test]
     fn contiguous_small_writes_become_one_flight_per_segment() {
-        let mut b = WriteBuffer::new(SEGMENT);
+        let mut b = WriteBuffer::new(SEGMENT, None);
         for i in 0..32u64 {
             b.write(i * 8, &[i as u8; 8], Instant::now());
         }
@@ -311,14 +477,14 @@ mod tests {
 
     #[test]
     fn only_the_first_short_segment_goes_early() {
-        let mut b = WriteBuffer::new(1 << 20);
+        let mut b = WriteBuffer::new(1 << 20, None);
         b.write(0, &[1; 10], Instant::now());
         b.begin_early();
         assert_eq!(b.launch().len(), 1);
         b.write(10, &[2; 10], Instant::now());
         b.begin_early();
         assert!(b.launch().is_empty(), "the second write is collected");
-        let mut stream = WriteBuffer::new(1 << 20);
+        let mut stream = WriteBuffer::new(1 << 20, None);
         stream.write(0, &[1; STREAM_BYTES], Instant::now());
         stream.begin_early();
         assert!(stream.launch().is_empty(), "a long write is sent in whole segments");
@@ -326,7 +492,7 @@ mod tests {
 
     #[test]
     fn a_segment_waits_for_an_overlapping_flight() {
-        let mut b = WriteBuffer::new(SEGMENT);
+        let mut b = WriteBuffer::new(SEGMENT, None);
         b.write(0, &[1; 10], Instant::now());
         b.make_due();
         assert_eq!(b.launch().len(), 1);

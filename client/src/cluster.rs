@@ -2,29 +2,30 @@
 
 use crate::Result;
 use crate::above::Above;
+use crate::call::unless_given_up;
 use crate::config::Config;
 use crate::error::{ClientError, unexpected};
 use crate::figures::Counters;
+use crate::journal::Journal;
 use crate::leased::{self, Leased};
 use crate::map::MapCache;
 use crate::names::Names;
 use crate::pool::Pool;
-use crate::sequence::Sequencer;
+use crate::saved::SavedSession;
+use crate::sequence::{Sequencer, first_number};
 use crate::session::{self, Session};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
 use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
-use ebb_metaplane_protocol::own::DELEGATED;
 use ebb_metaplane_protocol::{
-    AdminCall, AdminReply, FsError, Op, OpReply, Query, QueryReply, Request, Response,
+    AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
 };
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{Credential, Identity, MetaClient};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tracing::Instrument;
 
 /// A client of a cluster. Clones are cheap, and share the session.
 #[derive(Clone)]
@@ -42,7 +43,8 @@ pub(crate) struct Shared {
     pub(crate) session: Session,
     pub(crate) map: MapCache,
     pub(crate) pool: Pool,
-    meta_sequences: Sequencer,
+    pub(crate) journal: Option<Arc<Journal>>,
+    pub(crate) meta_sequences: Sequencer,
     pub(crate) data_sequences: Sequencer,
     /// Names in directories to which only this session adds.
     pub(crate) names: Names,
@@ -51,6 +53,16 @@ pub(crate) struct Shared {
     pub(crate) counters: Counters,
     /// Tasks that renew the session, and watch for recalled leases.
     tasks: std::sync::Mutex<Vec<JoinHandle<()>>>,
+}
+
+/// What a client with a journal begins with.
+#[derive(Clone)]
+pub(crate) struct Kept {
+    pub(crate) journal: Arc<Journal>,
+    /// The session of an earlier process.
+    pub(crate) session: Option<SavedSession>,
+    /// Until then the users of that process's cache may rely on its leases.
+    pub(crate) cached_until: std::time::Instant,
 }
 
 /// The clients of this process, for [`Cluster::close_all`].
@@ -89,16 +101,18 @@ impl Cluster {
         label: &str,
         config: Config,
     ) -> Result<Self> {
-        Self::connect_with(addresses, credential.into(), label, config).await
+        Self::connect_with(addresses, credential.into(), label, config, None).await
     }
 
     #[boxed]
-    async fn connect_with(
+    pub(crate) async fn connect_with(
         addresses: Vec<String>,
         credential: Credential,
         label: &str,
         config: Config,
+        kept: Option<Kept>,
     ) -> Result<Self> {
+        let earlier = kept.as_ref().and_then(|kept| kept.session);
         let meta = MetaClient::new(addresses, Identity::new(credential.clone(), Role::Client));
         let mut above = None;
         if credential.token().is_some() {
@@ -109,10 +123,12 @@ impl Cluster {
                 other => return Err(unexpected(&other)),
             };
         }
-        let session = Session::open(&meta, label, config.patience).await?;
+        let session = Session::open(&meta, earlier, label, config.patience).await?;
         let map = MapCache::default();
         map.refresh(&meta, MapVersion(0), false, Instant::now() + config.patience).await?;
-        let leased = Leased::new(config.lease_metadata);
+        let used = earlier.map(|_| first_number());
+        let until = kept.as_ref().map(|kept| kept.cached_until);
+        let leased = Leased::new(config.lease_metadata, used.zip(until));
         let shared = Arc::new(Shared {
             config,
             credential,
@@ -122,8 +138,9 @@ impl Cluster {
             session,
             map,
             pool: Pool::default(),
-            meta_sequences: Sequencer::default(),
-            data_sequences: Sequencer::default(),
+            journal: kept.map(|kept| kept.journal),
+            meta_sequences: Sequencer::after(used.unwrap_or(0)),
+            data_sequences: Sequencer::after(used.unwrap_or(0)),
             names: Names::default(),
             leased,
             counters: Counters::default(),
@@ -238,7 +255,7 @@ impl Shared {
         loop {
             let asked = self.leased.asks();
             let session = self.session.current().0;
-            if let Some(reply) = self.ask(session, &query, deadline).await? {
+            if let Some(reply) = unless_given_up(self.ask(session, &query, deadline)).await? {
                 return self.leased.store(&asked, &query, reply);
             }
         }
@@ -249,7 +266,7 @@ impl Shared {
     pub(crate) async fn query_as(&self, session: SessionId, query: Query) -> Result<QueryReply> {
         let deadline = self.deadline();
         loop {
-            if let Some(reply) = self.ask(session, &query, deadline).await? {
+            if let Some(reply) = unless_given_up(self.ask(session, &query, deadline)).await? {
                 return Ok(reply);
             }
         }
@@ -279,107 +296,6 @@ impl Shared {
         reply.map_err(|e| e.of_request(id))
     }
 
-    /// Sends a change under the current session, exactly once (I7). After `Again` it is sent again
-    /// with the same sequence number: either it was not done, or its reply is still held back (a
-    /// truncate, R14). If the session has expired, a new one is opened, and the change is sent in
-    /// it, unless it names a handle of the old one (`same_session`). Returns the epoch of the
-    /// session in which the change was made.
-    pub(crate) async fn mutate(&self, op: Op, same_session: Option<u64>) -> Result<(OpReply, u64)> {
-        self.mutate_by(op, same_session, self.deadline()).await
-    }
-
-    /// The same, with a deadline that the caller shares among several calls.
-    pub(crate) async fn mutate_by(
-        &self,
-        op: Op,
-        same_session: Option<u64>,
-        deadline: Instant,
-    ) -> Result<(OpReply, u64)> {
-        self.mutate_until(op, same_session, deadline, None).await
-    }
-
-    /// The same, but returns an `Again` with this `reason` as an error instead of a retry.
-    #[boxed]
-    pub(crate) async fn mutate_until(
-        &self,
-        op: Op,
-        same_session: Option<u64>,
-        deadline: Instant,
-        reason: Option<&str>,
-    ) -> Result<(OpReply, u64)> {
-        if let Some(refusal) = self.above.as_ref().and_then(|above| above.refusal(&op)) {
-            return Err(refusal.into());
-        }
-        let (mut ticket, mut was_in_doubt) = (self.meta_sequences.begin(), false);
-        let forgotten = self.leased.forgets(&op);
-        loop {
-            let (session, epoch) = self.session.current();
-            if same_session.is_some_and(|wanted| wanted != epoch) {
-                return Err(FsError::SessionExpired.into());
-            }
-            let request = Request::Mutate {
-                session,
-                sequence: ticket.sequence(),
-                answered_below: self.meta_sequences.answered_below(),
-                op: op.clone(),
-                dropped: forgotten.dropped.clone(),
-                kept: forgotten.kept.clone(),
-            };
-            let asked = self.leased.asks();
-            let id = RequestId(session, ticket.sequence());
-            let span = tracing::debug_span!(target: RequestId::LOG, "mutate", request = %id);
-            tracing::debug!(target: RequestId::LOG, parent: &span, ?op, "sent");
-            let sent = std::time::Instant::now();
-            let called = self.meta.call_in_doubt(&request, deadline.left()).instrument(span).await;
-            self.counters.leader_changes.add(sent, 0);
-            let (response, doubt) = called.map_err(|e| ClientError::from(e).of_request(id))?;
-            was_in_doubt |= doubt;
-            let reply = match response {
-                Response::Op(reply) => reply,
-                Response::Leased(reply, changed) => {
-                    self.leased.store_changed(&asked, &op, &changed);
-                    Ok(reply)
-                }
-                other => return Err(unexpected(&other)),
-            };
-            match reply {
-                Err(FsError::Again { retry_after_ms, why }) if reason == Some(&why) => {
-                    return Err(FsError::Again { retry_after_ms, why }.into());
-                }
-                // A shutdown may be undone (R38).
-                Err(
-                    e @ (FsError::Again { .. } | FsError::S3Unavailable(_) | FsError::ShuttingDown),
-                ) => {
-                    // The leader keeps all replies after the oldest open number, and then takes no
-                    // more. This change was not made, and may wait long. A rename may have begun
-                    // in another metadata shard.
-                    let is_kept_out = matches!(&e, FsError::Again { why, .. } if why == DELEGATED);
-                    if is_kept_out && !was_in_doubt && !op.touches().is_rename() {
-                        ticket = self.meta_sequences.begin();
-                    }
-                    wait_again(deadline, e).await.map_err(|e| e.of_request(id))?;
-                }
-                // The inode kept moving between metadata shards, and none has made the change.
-                Err(FsError::Elsewhere { .. }) if Instant::now() < deadline => {
-                    ticket = self.meta_sequences.begin();
-                }
-                Err(FsError::SessionExpired) => {
-                    self.reopen_session(epoch, deadline).await?;
-                    // No server remembers whether the change was made, and other clients may have
-                    // used its result.
-                    if doubt && same_session.is_none() && !op.touches().is_private {
-                        return Err(ClientError::OutcomeLost(id));
-                    }
-                    if Instant::now() >= deadline {
-                        return Err(FsError::SessionExpired.into());
-                    }
-                }
-                Err(e) if reason.is_none() => return Err(ClientError::from(e).of_request(id)),
-                reply => return Ok((reply?, epoch)),
-            }
-        }
-    }
-
     /// Replaces the session of `epoch`, unless another task has done so.
     pub(crate) async fn reopen_session(&self, epoch: u64, deadline: Instant) -> Result<()> {
         if self.session.reopen(&self.meta, &self.label, epoch, deadline).await? {
@@ -405,7 +321,7 @@ impl Shared {
 }
 
 /// Pauses before a retry. Returns the refusal if the deadline comes first.
-async fn wait_again(deadline: Instant, refusal: FsError) -> Result<()> {
+pub(crate) async fn wait_again(deadline: Instant, refusal: FsError) -> Result<()> {
     let (pause, attempt) = match refusal {
         FsError::Again { retry_after_ms: ms, .. } => {
             (Duration::from_millis(ms.max(5).into()).min(AGAIN_MAX), Duration::ZERO)

@@ -2,9 +2,12 @@
 //! Also truncates.
 
 use crate::Result;
+use crate::change::Sending;
 use crate::deadline::turn;
 use crate::error::{ClientError, unexpected};
 use crate::inode::OpenInode;
+use crate::saved::Purpose;
+use crate::sequence::Ticket;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::HandleId;
 use ebb_metaplane_protocol::attr::{FileKind, SetAttr, TimeChange};
@@ -33,6 +36,22 @@ impl OpenInode {
         let mut state = self.state();
         state.holds.remove(&local);
         state.pending_commit()
+    }
+
+    /// Sends an operation that commits so many changes, in the session of `epoch`. The ticket must
+    /// live until the state has the result: a successor then learns whether the commit was made.
+    pub(crate) async fn send_commit(
+        &self,
+        op: &Op,
+        changes: u64,
+        epoch: u64,
+        deadline: ebb_rpc::awake::Instant,
+    ) -> (Result<(OpReply, u64)>, Ticket) {
+        let (cluster, purpose) =
+            (&self.shared.cluster, Purpose::Commit { inode: self.number, changes });
+        let mut ticket = cluster.ticket(purpose);
+        let how = Sending { purpose, same_session: Some(epoch), deadline, reason: None };
+        (cluster.send_change(&mut ticket, op, how).await, ticket)
     }
 
     /// The operation for a commit. If only this client knows the file, it also creates the name.
@@ -197,7 +216,8 @@ impl OpenInode {
                 _ => None,
             };
             let sent = Instant::now();
-            match self.shared.cluster.mutate_by(op, Some(remote.epoch), deadline).await {
+            let (reply, _ticket) = self.send_commit(&op, changes, remote.epoch, deadline).await;
+            match reply {
                 Ok((OpReply::Published(done), epoch)) => {
                     self.published(&done, epoch, sent);
                     self.state().see(&done.attr);
@@ -287,6 +307,9 @@ impl OpenInode {
         if !state.may_ride() || !state.holds.values().any(|h| h.handle().is_some()) {
             return false;
         }
+        if crate::call::begin_effect().is_err() {
+            return false;
+        }
         let fixed = |t: TimeChange| match t {
             TimeChange::Now => TimeChange::At(crate::now()),
             at => at,
@@ -300,6 +323,7 @@ impl OpenInode {
         state.set.mtime = set.mtime.map(fixed).or(state.set.mtime);
         state.ctime = Some(crate::now());
         state.note_uncommitted();
+        state.last_set = state.changes;
         if state.fresh && !state.buffer.is_empty() {
             state.buffer.make_due();
             let ready = state.buffer.launch();

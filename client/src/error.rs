@@ -63,7 +63,10 @@ pub enum ClientError {
     /// Larger than the largest possible file.
     #[error("file too large")]
     TooLarge,
-    /// A signal ended a wait for a lock.
+    /// An earlier process of this client had writes that it could not hand over.
+    #[error("unsynced writes were lost with an earlier process of this mount")]
+    UnsyncedLost,
+    /// A signal ended a wait. The call has had no effect.
     #[error("interrupted")]
     Interrupted,
     /// Too many symbolic links.
@@ -79,6 +82,7 @@ impl ClientError {
             Self::Metadata(_)
             | Self::Data { .. }
             | Self::WriteLost { .. }
+            | Self::UnsyncedLost
             | Self::OutcomeLost(_) => libc::EIO,
             Self::WrongKey(_) => libc::EACCES,
             Self::NoSpace(_) => libc::ENOSPC,

@@ -2,13 +2,16 @@
 
 use crate::Result;
 use crate::append::Claim;
+use crate::call::{SystemCall, begin_effect, unless_given_up};
 use crate::deadline::turn;
 use crate::error::ClientError;
 use crate::fs::{FileSystem, Owner};
 use crate::idle::{Kept, is_same};
 use crate::inode::{Hold, OpenInode, Remote};
+use crate::journal::Entry;
 use crate::lent::Taken;
 use crate::readahead::Detector;
+use crate::saved::{Record, SavedFile};
 use crate::unnamed::Which;
 use crate::writer::Unsent;
 use async_recursion::async_recursion as boxed;
@@ -17,14 +20,21 @@ use ebb_dataplane_protocol::{GrantMode, InodeId, Lineage};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, without_privileges};
 use ebb_metaplane_protocol::op::{OpenMode, Opened};
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Query, QueryReply};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 /// An open file of this client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct FileHandle(pub u64);
+
+impl FileHandle {
+    /// Whether the file was opened for writing. A successor without a journal knows only this.
+    pub(crate) fn writes(self) -> bool {
+        self.0 & 1 == 1
+    }
+}
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,9 +67,10 @@ pub(crate) struct OpenFile {
     pub(crate) detector: Mutex<Detector>,
     /// Number of the inode's failed background writes that this handle has reported, or that
     /// happened before its open.
-    seen_failures: AtomicU64,
+    pub(crate) seen_failures: AtomicU64,
     /// Owners that may have a lock through this file.
-    lockers: Mutex<BTreeSet<u64>>,
+    lockers: Mutex<BTreeMap<u64, Option<Entry>>>,
+    pub(crate) entry: OnceLock<Entry>,
 }
 
 impl OpenFile {
@@ -68,7 +79,7 @@ impl OpenFile {
         self.id
     }
 
-    pub(crate) fn lockers(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+    pub(crate) fn lockers(&self) -> MutexGuard<'_, BTreeMap<u64, Option<Entry>>> {
         self.lockers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -111,29 +122,13 @@ impl FileSystem {
         owner: Owner,
         flags: OpenFlags,
     ) -> Result<OpenedFile> {
-        if let Some(made) = self.create_unnamed(parent, name, mode, owner, flags) {
-            return made;
-        }
-        let op = Op::Create {
-            parent,
-            name: name.to_vec(),
-            mode: mode & 0o7777,
-            uid: owner.uid,
-            gid: owner.gid,
-            exclusive: flags.exclusive,
-            open: OpenMode { write: flags.write, truncate: false },
-            delegate: true,
+        let mut file = match self.opened_earlier() {
+            Some(file) => file,
+            None => match self.create_unnamed(parent, name, mode, owner, flags) {
+                Some(made) => return made,
+                None => self.save_file(self.create_named(parent, name, mode, owner, flags).await?),
+            },
         };
-        // First the name is recorded, then unsent creates are looked for: no create comes between.
-        let sent = self.shared.cluster.names.adds(parent, name);
-        let _ = self.publish_pending(Which::Name(parent, name)).await;
-        let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
-        if let OpReply::Opened(opened) = &reply {
-            self.shared.cluster.names.renewed(parent, epoch, sent, opened.names_ms);
-            let (given, attr) = (opened.delegation, opened.parent.as_ref());
-            self.shared.take_names((parent, epoch), given, attr, opened.names_ms == 0);
-        }
-        let mut file = self.opened((reply, epoch), flags)?;
         // The close of a handle for reading doesn't store a new write-through file.
         if !flags.write
             && let Err(e) = self.file(file.handle)?.inode.store_through().await
@@ -158,6 +153,62 @@ impl FileSystem {
         Ok(file)
     }
 
+    async fn create_named(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        mode: u32,
+        owner: Owner,
+        flags: OpenFlags,
+    ) -> Result<OpenedFile> {
+        let op = Op::Create {
+            parent,
+            name: name.to_vec(),
+            mode: mode & 0o7777,
+            uid: owner.uid,
+            gid: owner.gid,
+            exclusive: flags.exclusive,
+            open: OpenMode { write: flags.write, truncate: false },
+            delegate: true,
+        };
+        // First the name is recorded, then unsent creates are looked for: no create comes between.
+        let sent = self.shared.cluster.names.adds(parent, name);
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
+        let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
+        if let OpReply::Opened(opened) = &reply {
+            self.shared.cluster.names.renewed(parent, epoch, sent, opened.names_ms);
+            let (given, attr) = (opened.delegation, opened.parent.as_ref());
+            self.shared.take_names((parent, epoch), given, attr, opened.names_ms == 0);
+        }
+        self.opened((reply, epoch), flags)
+    }
+
+    /// Writes the record of an opened file to the journal.
+    pub(crate) fn save_file(&self, opened: OpenedFile) -> OpenedFile {
+        if let Some(journal) = &self.shared.cluster.journal
+            && let Ok(file) = self.file(opened.handle)
+        {
+            let saved = SavedFile {
+                file: file.id,
+                number: file.inode.number,
+                inode: file.inode.id,
+                lineage: opened.attr.lineage,
+                call: SystemCall::current().map(|call| call.id()),
+                created: opened.created,
+                seen_failures: file.seen_failures.load(Ordering::Acquire),
+            };
+            file.entry.get_or_init(|| journal.add(&Record::File(saved)));
+        }
+        opened
+    }
+
+    /// The file that an earlier process has opened for the current system call.
+    pub(crate) fn opened_earlier(&self) -> Option<OpenedFile> {
+        let (id, created) = SystemCall::current()?.earlier(|earlier| earlier.file.take())?;
+        let attr = self.file(FileHandle(id)).ok()?.inode.state().effective();
+        Some(OpenedFile { handle: FileHandle(id), attr, created, parent: None })
+    }
+
     /// Opens an existing file. Its attributes are new (close-to-open).
     pub async fn open(&self, inode: InodeId, flags: OpenFlags) -> Result<OpenedFile> {
         self.open_at(inode, flags, false).await
@@ -170,6 +221,17 @@ impl FileSystem {
     }
 
     async fn open_at(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
+        match self.opened_earlier() {
+            Some(file) => Ok(file),
+            None => {
+                let file = self.open_now(inode, flags, append).await?;
+                // No kernel would close a file that the mount has opened for itself.
+                Ok(if SystemCall::current().is_some() { self.save_file(file) } else { file })
+            }
+        }
+    }
+
+    async fn open_now(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
         let reads = !flags.write && !flags.truncate;
         if reads
             && let Some(kept) = self.shared.idle.take(inode)
@@ -226,10 +288,14 @@ impl FileSystem {
         result
     }
 
-    pub(crate) fn opened(
+    pub(crate) fn opened(&self, reply: (OpReply, u64), flags: OpenFlags) -> Result<OpenedFile> {
+        self.opened_as(self.shared.new_file(flags.write), reply)
+    }
+
+    pub(crate) fn opened_as(
         &self,
+        file: FileHandle,
         (reply, epoch): (OpReply, u64),
-        flags: OpenFlags,
     ) -> Result<OpenedFile> {
         let OpReply::Opened(opened) = reply else {
             return Err(ClientError::Metadata("no handle in the reply".into()));
@@ -238,9 +304,9 @@ impl FileSystem {
         // If the handle can't be installed (a malformed grant), it ends with the session.
         inode.install(&opened, epoch).inspect_err(|_| self.detach(&inode))?;
         // For a handle that only reads, the close commits nothing.
-        inode.state().fresh |= opened.created && flags.write;
-        let remote = Remote { handle: opened.handle, epoch, write: flags.write };
-        let (handle, attr) = self.enter(inode, Hold::Handle(remote), flags.write);
+        inode.state().fresh |= opened.created && file.writes();
+        let remote = Remote { handle: opened.handle, epoch, write: file.writes() };
+        let (handle, attr) = self.enter(file, inode, Hold::Handle(remote));
         let Opened { created, parent, .. } = *opened;
         Ok(OpenedFile { handle, attr, created, parent })
     }
@@ -286,18 +352,18 @@ impl FileSystem {
         if let Hold::Loan(loan) = hold {
             return Ok(self.enter_lent(inode, loan));
         }
-        let (handle, attr) = self.enter(inode, hold, false);
+        let (handle, attr) = self.enter(self.shared.new_file(false), inode, hold);
         Ok(Some(OpenedFile { handle, attr, created: false, parent: None }))
     }
 
     /// Makes a local file for a handle or a loan.
     pub(crate) fn enter(
         &self,
+        file: FileHandle,
         inode: Arc<OpenInode>,
         hold: Hold,
-        write: bool,
     ) -> (FileHandle, Attr) {
-        let id = self.shared.next_file.fetch_add(1, Ordering::Relaxed);
+        let (id, write) = (file.0, file.writes());
         let (attr, failures) = {
             let mut state = inode.state();
             state.holds.insert(id, hold);
@@ -310,6 +376,7 @@ impl FileSystem {
             detector: Mutex::default(),
             seen_failures: AtomicU64::new(failures),
             lockers: Mutex::default(),
+            entry: OnceLock::new(),
         };
         self.shared.files().insert(id, Arc::new(file));
         (FileHandle(id), attr)
@@ -325,7 +392,8 @@ impl FileSystem {
         let inode = match inodes.get(&attr.inode).filter(|i| same(i, lineage)) {
             Some(inode) => Arc::clone(inode),
             None => {
-                let fresh = OpenInode::new(Arc::clone(&self.shared), attr.clone(), lineage);
+                let number = self.shared.new_number();
+                let fresh = OpenInode::new(Arc::clone(&self.shared), attr.clone(), lineage, number);
                 let fresh = Arc::new(fresh);
                 if let Some(old) = inodes.insert(attr.inode, Arc::clone(&fresh)) {
                     old.mark_stale();
@@ -358,7 +426,7 @@ impl FileSystem {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
     pub async fn read(&self, handle: FileHandle, offset: u64, len: u64) -> Result<Bytes> {
         let file = self.file(handle)?;
-        file.inode.read(&file.detector, offset, len).await
+        unless_given_up(file.inode.read(&file.detector, offset, len)).await
     }
 
     /// The open file, if it is open for writing and has no unreported failed write.
@@ -420,7 +488,11 @@ impl FileSystem {
     pub async fn fsync(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         let committed = Self::settle(&file).await;
-        file.take_failure()?;
+        // The caller of an interrupted fsync would never see the failure.
+        if file.peek_failure().is_err() {
+            begin_effect()?;
+            file.take_failure()?;
+        }
         committed?;
         // `sync FILE` opens the file for reading, and the reply to such an open doesn't say this.
         let must_ask = !file.write && !file.inode.state().is_through;
@@ -524,7 +596,9 @@ impl FileSystem {
             }
             let carried = commit.as_ref().map(|(commit, _)| commit.clone());
             let op = Op::Release { handle: remote.handle, commit: carried };
-            match self.shared.cluster.mutate_by(op, Some(remote.epoch), deadline).await {
+            let changes = commit.as_ref().map_or(0, |(_, changes)| *changes);
+            let (reply, _ticket) = inode.send_commit(&op, changes, remote.epoch, deadline).await;
+            match reply {
                 Ok(_) => {
                     if let Some((done, changes)) = &commit {
                         // The reply has no attributes, so the known ones get the committed changes.

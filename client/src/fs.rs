@@ -5,7 +5,7 @@ use crate::budget::Budget;
 use crate::cluster::{self, Cluster};
 use crate::config::{ATTR_AGE_MAX, READ_AGE_MAX};
 use crate::error::ClientError;
-use crate::files::OpenFile;
+use crate::files::{FileHandle, OpenFile};
 use crate::idle::Idle;
 use crate::inode::{OpenInode, Remote};
 use crate::leased::Why;
@@ -18,7 +18,7 @@ use ebb_metaplane_protocol::op::RELEASES_MAX;
 use ebb_metaplane_protocol::query::{DirEntry, StatFs};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::{FsError, Made, Op, OpReply, Query, QueryReply};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -50,7 +50,10 @@ pub(crate) struct Shared {
     pub(crate) window: Semaphore,
     inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
     files: Mutex<HashMap<u64, Arc<OpenFile>>>,
-    pub(crate) next_file: AtomicU64,
+    /// For files and open inodes.
+    next_number: AtomicU64,
+    /// Files with lower numbers were opened by earlier processes.
+    pub(crate) first_number: u64,
     /// Closed handles that the metadata plane doesn't know of yet. They are sent every [`TURN`], or
     /// when there are many.
     lingering: Mutex<Vec<Remote>>,
@@ -85,6 +88,7 @@ impl FileSystem {
     /// the background work.
     pub fn new(cluster: &Cluster) -> Self {
         let config = &cluster.shared.config;
+        let first_number = crate::first_number() << 1;
         let shared = Arc::new(Shared {
             runtime: Handle::current(),
             write_budget: Budget::new(config.write_buffer_bytes),
@@ -93,7 +97,8 @@ impl FileSystem {
             window: Semaphore::new(config.write_window.max(1)),
             inodes: Mutex::default(),
             files: Mutex::default(),
-            next_file: AtomicU64::new(1),
+            next_number: AtomicU64::new(first_number),
+            first_number,
             lingering: Mutex::default(),
             idle: Idle::default(),
             locks: Locks::default(),
@@ -144,7 +149,7 @@ impl FileSystem {
         let synced = self.sync_all().await;
         let handles: Vec<u64> = self.shared.files().keys().copied().collect();
         for handle in handles {
-            let _ = self.release(crate::FileHandle(handle)).await;
+            let _ = self.release(FileHandle(handle)).await;
         }
         let closed = self.cluster().close().await;
         synced.and(closed)
@@ -426,6 +431,15 @@ fn no_attr() -> ClientError {
 }
 
 impl Shared {
+    /// An even number that no earlier process has used.
+    pub(crate) fn new_number(&self) -> u64 {
+        self.next_number.fetch_add(2, Ordering::Relaxed)
+    }
+
+    pub(crate) fn new_file(&self, write: bool) -> FileHandle {
+        FileHandle(self.new_number() | u64::from(write))
+    }
+
     pub(crate) fn inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<OpenInode>>> {
         lock(&self.inodes)
     }
@@ -560,6 +574,7 @@ async fn look_after(shared: Weak<Shared>) {
             shared.let_go(inode, kept.hold);
         }
         shared.release_lingering();
+        shared.cluster.journal.as_ref().inspect(|journal| journal.look_after());
         let open: Vec<_> = shared.inodes().values().cloned().collect();
         let config = &shared.cluster.config;
         for inode in open {

@@ -7,11 +7,14 @@
 use crate::Result;
 use crate::append::Claim;
 use crate::buffer::WriteBuffer;
+use crate::call::SystemCall;
 use crate::error::ClientError;
 use crate::fs::{Owner, Shared};
 use crate::grant::GrantState;
+use crate::journal::{Entry, Journal};
 use crate::lent::Loan;
 use crate::readahead::Blocks;
+use crate::saved::{Record, SavedInode, SavedPlace};
 use crate::unnamed::Place;
 use crate::writer::WriteShare;
 use bytes::Bytes;
@@ -20,7 +23,8 @@ use ebb_metaplane_protocol::attr::{Attr, SetAttr, Time, TimeChange};
 use ebb_metaplane_protocol::op::CommitWrite;
 use futures::future::{BoxFuture, Shared as SharedFuture};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
@@ -65,6 +69,8 @@ pub(crate) type Fetch = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
 
 pub(crate) struct OpenInode {
     pub(crate) id: InodeId,
+    /// Tells it from other open inodes of the same file, in the journal.
+    pub(crate) number: u64,
     pub(crate) shared: Arc<Shared>,
     state: Mutex<State>,
     /// Notified when a write was acknowledged or has failed, or a barrier was lifted.
@@ -115,6 +121,8 @@ pub(crate) struct State {
     pub(crate) changes: u64,
     /// The number of the last change that was a write.
     pub(crate) last_write: u64,
+    /// The number of the last change of `set`.
+    pub(crate) last_set: u64,
     pub(crate) committed_changes: u64,
     /// The claim to the end of the file ([`crate::append`]).
     pub(crate) end: Option<Claim>,
@@ -134,12 +142,48 @@ pub(crate) struct State {
     /// Set during a truncate. Writes wait.
     pub(crate) barrier: bool,
     pub(crate) blocks: Blocks<Fetch>,
+    /// System calls that have written, and may have no reply yet, each with its id and offset.
+    pub(crate) writers: Vec<(Weak<SystemCall>, u64, u64)>,
+    /// The journal, and the inode's number in it.
+    journal: Option<(Arc<Journal>, u64)>,
+    pub(crate) saved: Option<(SavedInode, Entry)>,
+}
+
+/// The locked state of an inode. The journal has its changes before the lock is released.
+pub(crate) struct Locked<'a> {
+    state: MutexGuard<'a, State>,
+    is_changed: bool,
+}
+
+impl Deref for Locked<'_> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.state
+    }
+}
+
+impl DerefMut for Locked<'_> {
+    fn deref_mut(&mut self) -> &mut State {
+        self.is_changed = true;
+        &mut self.state
+    }
+}
+
+impl Drop for Locked<'_> {
+    fn drop(&mut self) {
+        if self.is_changed {
+            self.state.save();
+        }
+    }
 }
 
 impl OpenInode {
-    pub(crate) fn new(shared: Arc<Shared>, attr: Attr, lineage: Lineage) -> Self {
-        let state = State::new(attr, lineage, shared.cluster.config.segment_bytes);
+    pub(crate) fn new(shared: Arc<Shared>, attr: Attr, lineage: Lineage, number: u64) -> Self {
+        let journal = shared.cluster.journal.clone().map(|journal| (journal, number));
+        let state = State::new(attr, lineage, shared.cluster.config.segment_bytes, journal);
         Self {
+            number,
             id: state.attr.inode,
             shared,
             state: Mutex::new(state),
@@ -150,8 +194,9 @@ impl OpenInode {
         }
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn state(&self) -> Locked<'_> {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        Locked { state, is_changed: false }
     }
 
     /// Whether only this client knows of the file.
@@ -177,7 +222,12 @@ impl Drop for OpenInode {
 }
 
 impl State {
-    fn new(attr: Attr, lineage: Lineage, segment_bytes: usize) -> Self {
+    fn new(
+        attr: Attr,
+        lineage: Lineage,
+        segment_bytes: usize,
+        journal: Option<(Arc<Journal>, u64)>,
+    ) -> Self {
         Self {
             lineage,
             compared: None,
@@ -190,7 +240,7 @@ impl State {
             grant: None,
             stale: false,
             place: None,
-            buffer: WriteBuffer::new(segment_bytes),
+            buffer: WriteBuffer::new(segment_bytes, journal.clone()),
             ends: BTreeMap::new(),
             mtime: None,
             ctime: None,
@@ -198,6 +248,7 @@ impl State {
             uncommitted_since: None,
             changes: 0,
             last_write: 0,
+            last_set: 0,
             committed_changes: 0,
             end: None,
             has_unclaimed_end: false,
@@ -209,7 +260,55 @@ impl State {
             failures: 0,
             barrier: false,
             blocks: Blocks::default(),
+            writers: Vec::new(),
+            journal,
+            saved: None,
             attr,
+        }
+    }
+
+    /// Writes the inode's record, if it has changed.
+    pub(crate) fn save(&mut self) {
+        let Some((journal, number)) = &self.journal else { return };
+        let Attr { mode, uid, gid, .. } = self.attr;
+        let place =
+            |p: &Place| SavedPlace { parent: p.parent, name: p.name.clone(), mode, uid, gid };
+        let now = SavedInode {
+            number: *number,
+            place: self.place.as_ref().map(place),
+            buffer_end: self.buffer.end(),
+            writers: self.writers.iter().map(|(_, call, offset)| (*call, *offset)).collect(),
+            ends: self.ends.iter().map(|(generation, end)| (*generation, *end)).collect(),
+            mtime: self.mtime,
+            ctime: self.ctime,
+            set: self.set,
+            last_write: self.last_write,
+            last_set: self.last_set,
+            locked: self.locked,
+            failures: self.failures,
+            stale: self.stale,
+            is_through: self.is_through,
+        };
+        let record = || Record::Inode(Box::new(now.clone()));
+        match &mut self.saved {
+            Some((saved, _)) if *saved == now => {}
+            Some((saved, entry)) => {
+                entry.write(&record());
+                *saved = now;
+            }
+            None if now == SavedInode { number: *number, ..SavedInode::default() } => {}
+            None => {
+                let entry = journal.add(&record());
+                self.saved = Some((now, entry));
+            }
+        }
+    }
+
+    /// Records that the current system call has written at `offset`.
+    pub(crate) fn note_writer(&mut self, offset: u64) {
+        if let Some(call) = self.journal.as_ref().and_then(|_| SystemCall::current()) {
+            self.writers.retain(|(call, ..)| call.strong_count() > 0);
+            self.writers.push((Arc::downgrade(&call), call.id(), offset));
         }
     }
 
@@ -366,7 +465,7 @@ mod tests {
 
     #[test]
     fn an_older_reply_does_not_undo_the_commit_of_a_close() {
-        let mut state = State::new(told(0, 7), Lineage(1), 4096);
+        let mut state = State::new(told(0, 7), Lineage(1), 4096, None);
         state.ends.insert(Generation(1), 100);
         // The close of a handle commits these changes, and its reply has no attributes.
         state.fold();

@@ -15,6 +15,7 @@ use ebb_metaplane_protocol::{
     FsError, Op, Query, QueryReply, Request, Response, SessionCall, SessionReply,
 };
 use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -61,14 +62,40 @@ pub(crate) struct Leased {
     borrowers: Mutex<Vec<Weak<fs::Shared>>>,
     /// Only one task at a time returns loans.
     giving: Arc<tokio::sync::Mutex<()>>,
+    /// The open files of an earlier process are not restored yet. So no loan and no delegation is
+    /// returned; the leader repeats its recalls.
+    is_taking_over: AtomicBool,
+    /// The session may have delegations that only an earlier process knew of.
+    is_successor: bool,
 }
 
 /// The moment before a request was sent.
 pub(crate) struct Asked(Option<Ticket>);
 
 impl Leased {
-    pub(crate) fn new(on: bool) -> Self {
-        Self { cache: on.then(Mutex::default), ..Self::default() }
+    /// `earlier`, for a successor: the highest number of a watch call that an earlier process may
+    /// have used, and until when its cache may be in use.
+    pub(crate) fn new(on: bool, earlier: Option<(u64, Instant)>) -> Self {
+        let (call, until) = earlier.unzip();
+        Self {
+            cache: on.then(|| Mutex::new(Cache::after(call.unwrap_or(0)))),
+            forgetting: Mutex::new(until),
+            is_taking_over: earlier.is_some().into(),
+            is_successor: earlier.is_some(),
+            ..Self::default()
+        }
+    }
+
+    /// Must be called when the open files of an earlier process are restored.
+    pub(crate) fn taken_over(&self) {
+        self.is_taking_over.store(false, Ordering::SeqCst);
+    }
+
+    /// The loan of a file that an earlier process had open.
+    pub(crate) fn inherit_loan(&self, inode: InodeId, epoch: u64) -> Option<Loan> {
+        let ticket = self.cache()?.asks(Instant::now());
+        self.loans().asks(inode);
+        Some(Loan { epoch, lease: crate::lent::INHERITED, ticket })
     }
 
     pub(crate) fn is_on(&self) -> bool {
@@ -214,13 +241,15 @@ impl Leased {
     }
 
     /// Returns delegated names that the leader recalls.
-    fn return_names(&self, dirs: &[InodeId]) {
+    fn return_names(&self, dirs: &[(InodeId, u64)]) {
         if dirs.is_empty() {
             return;
         }
         let borrowers = self.borrowers.lock().unwrap_or_else(PoisonError::into_inner);
         for files in borrowers.iter().filter_map(Weak::upgrade) {
-            dirs.iter().for_each(|dir| files.names_wanted(*dir));
+            for (dir, stamp) in dirs {
+                files.names_wanted(*dir, self.is_successor.then_some(*stamp));
+            }
         }
     }
 
@@ -393,8 +422,12 @@ async fn once(shared: &Arc<Shared>, shard: u8) -> bool {
         Ok(Response::Session(Ok(SessionReply::Watched(answer)))) => {
             if shared.session.current().1 == epoch {
                 shared.leased.answered(shard, &watch, sent, &answer);
-                shared.leased.return_names(&answer.names);
-                shared.leased.heed(shared, &answer.wanted, answer.epoch);
+                if !shared.leased.is_taking_over.load(Ordering::SeqCst) {
+                    shared.leased.return_names(&answer.names);
+                    shared.leased.heed(shared, &answer.wanted, answer.epoch);
+                } else if !answer.wanted.is_empty() {
+                    tokio::time::sleep(PAUSE).await;
+                }
             }
             let Watched { epoch, lease_ms, .. } = answer;
             epoch != 0 && lease_ms != 0

@@ -17,6 +17,9 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+/// The lease of a loan to an earlier process. No leader has its epoch.
+pub(crate) const INHERITED: Lease = Lease { epoch: u64::MAX, number: 0 };
+
 /// A loan: a file that is open without a handle.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Loan {
@@ -109,7 +112,8 @@ impl FileSystem {
     pub(crate) fn enter_lent(&self, inode: Arc<OpenInode>, loan: Loan) -> Option<OpenedFile> {
         let cluster = &self.shared.cluster;
         let id = inode.id;
-        let (handle, attr) = self.enter(Arc::clone(&inode), Hold::Loan(loan), false);
+        let (handle, attr) =
+            self.enter(self.shared.new_file(false), Arc::clone(&inode), Hold::Loan(loan));
         // First the file is entered, so that a recall finds it, then the loan is checked.
         let same_session = cluster.session.current().1 == loan.epoch;
         if same_session && cluster.leased.may_use(&loan, id) {
@@ -158,7 +162,8 @@ impl Shared {
         wanted: &HashSet<InodeId>,
         epoch: u64,
     ) -> Result<()> {
-        let is_old = |of: u64| of != epoch && shard_of(of) == shard_of(epoch);
+        let is_old =
+            |of: u64| of != epoch && shard_of(of) == shard_of(epoch) || of == INHERITED.epoch;
         let is_one =
             |inode: InodeId, loan: &Loan| is_old(loan.lease.epoch) || wanted.contains(&inode);
         for (inode, kept) in self.idle.drain(|inode, kept| match &kept.hold {

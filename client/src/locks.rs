@@ -6,10 +6,12 @@
 //! closed and opened again.
 
 use crate::Result;
+use crate::call::SystemCall;
 use crate::error::ClientError;
 use crate::files::{FileHandle, OpenFile};
 use crate::fs::FileSystem;
 use crate::inode::OpenInode;
+use crate::saved::Record;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lock::{LOCKED, Lock, LockMode, Locked};
@@ -50,7 +52,7 @@ impl Locks {
     }
 
     /// Counts another lock request.
-    fn asks(&self, (inode, owner): (InodeId, u64)) -> u64 {
+    pub(crate) fn asks(&self, (inode, owner): (InodeId, u64)) -> u64 {
         let mut owners = self.owners();
         let asked = owners.entry(inode).or_default().entry(owner).or_default();
         *asked += 1;
@@ -79,17 +81,11 @@ fn nothing(owner: u64) -> Lock {
 
 impl FileSystem {
     /// Locks or unlocks a range of an open file. Without `wait`, returns [`FsError::Locked`] if
-    /// another owner has a conflicting lock. With `wait`, calls `give_up` about every second, and
-    /// returns [`ClientError::Interrupted`] if that returns true. Returns [`FsError::Deadlock`] if
+    /// another owner has a conflicting lock. With `wait`, an interrupt of the [`crate::SystemCall`]
+    /// ends the wait with [`ClientError::Interrupted`]. Returns [`FsError::Deadlock`] if
     /// the owner of a conflicting lock waits for a lock of this owner, directly or through others.
     /// After a lock, returns the file's current attributes; after an unlock, `None`.
-    pub async fn lock(
-        &self,
-        handle: FileHandle,
-        lock: Lock,
-        wait: bool,
-        mut give_up: impl FnMut() -> bool + Send,
-    ) -> Result<Option<Attr>> {
+    pub async fn lock(&self, handle: FileHandle, lock: Lock, wait: bool) -> Result<Option<Attr>> {
         let file = self.file(handle)?;
         let inode = &file.inode;
         if inode.is_unnamed() {
@@ -108,15 +104,18 @@ impl FileSystem {
         if lock.mode != LockMode::Unlock {
             committed.clone()?;
         }
-        loop {
+        // An earlier process may have got the lock for this call. Then no interrupt may end it.
+        let mut is_held = false;
+        if let Some(call) = SystemCall::current().filter(|call| call.is_repeated) {
+            let once = Box::pin(self.try_lock(&file, lock, false));
+            is_held = SystemCall::new(call.id(), false).run(once).await.is_ok();
+        }
+        while !is_held {
             match self.try_lock(&file, lock, wait).await {
                 Err(ClientError::Fs(FsError::Again { why, .. })) if why == LOCKED => {}
                 Err(ClientError::Fs(FsError::Locked)) if wait => tokio::time::sleep(PAUSE).await,
                 Err(e) => return Err(e),
-                Ok(()) => break,
-            }
-            if give_up() {
-                return Err(ClientError::Interrupted);
+                Ok(()) => is_held = true,
             }
         }
         if lock.mode == LockMode::Unlock {
@@ -139,7 +138,9 @@ impl FileSystem {
         // From here on the lock may exist, whatever the reply is.
         let unlocks = lock.mode == LockMode::Unlock;
         let asked = if unlocks { locks.asked(place) } else { locks.asks(place) };
-        file.lockers().insert(lock.owner);
+        let record = Record::Locker { file: file.id(), owner: lock.owner };
+        let journal = self.shared.cluster.journal.as_ref();
+        file.lockers().entry(lock.owner).or_insert_with(|| journal.map(|j| j.add(&record)));
         let op = Op::Lock { inode: inode.id, lock, wait: permit.is_some() };
         let cluster = &self.shared.cluster;
         let answer = cluster.mutate_until(op, Some(remote.epoch), deadline, Some(LOCKED)).await;
@@ -180,7 +181,7 @@ impl FileSystem {
 
     /// Releases all locks of an owner that closes an open file. Sends nothing if there are none.
     pub async fn unlock_all(&self, handle: FileHandle, owner: u64) -> Result<()> {
-        self.lock(handle, nothing(owner), false, || true).await.map(drop)
+        self.lock(handle, nothing(owner), false).await.map(drop)
     }
 
     /// Reports that a descriptor was closed that may have been the last one of an open file. Its
@@ -190,7 +191,7 @@ impl FileSystem {
         let file = self.file(handle)?;
         let inode = file.inode.id;
         let has_some = |owner: &u64| self.shared.locks.asked((inode, *owner)) > 0;
-        if file.lockers().iter().any(has_some) {
+        if file.lockers().keys().any(has_some) {
             self.shared.cluster.query(Query::Closing(inode)).await?;
         }
         Ok(())
@@ -198,7 +199,7 @@ impl FileSystem {
 
     /// Releases all locks that were made through this handle.
     pub(crate) async fn unlock_everybody(&self, file: &OpenFile) {
-        let lockers = std::mem::take(&mut *file.lockers());
+        let lockers: Vec<u64> = file.lockers().keys().copied().collect();
         for owner in lockers {
             let asked = self.shared.locks.asked((file.inode.id, owner));
             if asked == 0 {

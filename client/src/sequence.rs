@@ -1,5 +1,7 @@
 //! Sequence numbers of a session, and the lowest one without a reply (I7).
 
+use crate::journal::{Entry, Journal};
+use crate::saved::{Purpose, Record};
 use ebb_dataplane_protocol::Sequence;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,20 +23,46 @@ struct State {
 pub(crate) struct Ticket {
     sequence: u64,
     state: Arc<Mutex<State>>,
+    entry: Option<Entry>,
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// A number above all that earlier processes on this machine have used for requests, calls or
+/// files: the µs since its start. No client uses more than one number of a kind in a µs.
+pub fn first_number() -> u64 {
+    let since = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
+    since.map_or(0, |t| std::time::Duration::from(t).as_micros() as u64)
+}
+
 impl Sequencer {
+    /// Returns numbers above `last`.
+    pub(crate) fn after(last: u64) -> Self {
+        Self { state: Arc::new(Mutex::new(State { last, open: BTreeSet::new() })) }
+    }
+
     /// The next number.
     pub(crate) fn begin(&self) -> Ticket {
         let mut s = lock(&self.state);
         s.last += 1;
         let sequence = s.last;
         s.open.insert(sequence);
-        Ticket { sequence, state: Arc::clone(&self.state) }
+        Ticket { sequence, state: Arc::clone(&self.state), entry: None }
+    }
+
+    /// The next number, with a record in the journal.
+    pub(crate) fn begin_for(&self, purpose: Purpose, journal: Option<&Arc<Journal>>) -> Ticket {
+        let mut ticket = self.begin();
+        ticket.entry = journal.map(|j| j.add(&Record::Ticket(ticket.sequence(), purpose)));
+        ticket
+    }
+
+    /// A number of an earlier process. Must come before the first request.
+    pub(crate) fn inherit(&self, sequence: Sequence, entry: Option<Entry>) -> Ticket {
+        lock(&self.state).open.insert(sequence.0);
+        Ticket { sequence: sequence.0, state: Arc::clone(&self.state), entry }
     }
 
     /// Every request below this number has its reply.
@@ -53,6 +81,8 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
+        // The record goes first: a successor that finds it needs the remembered reply.
+        self.entry = None;
         lock(&self.state).open.remove(&self.sequence);
     }
 }

@@ -5,12 +5,17 @@ use crate::Result;
 use crate::cluster::Shared;
 use crate::deadline::turn;
 use crate::error::unexpected;
+use crate::journal::Entry;
+use crate::saved::{Record, SavedSession};
 use ebb_dataplane_protocol::{SessionId, UserId};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
-use std::sync::{Mutex, PoisonError, Weak};
+use std::sync::{Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
+
+/// Room for addresses in the session's record.
+const ADDRESSES_BYTES_MAX: usize = 800;
 
 /// The current session. `epoch` counts the sessions of this client. Handles, grants and connections
 /// contain it, so that those of an expired session are recognised.
@@ -18,26 +23,36 @@ pub(crate) struct Session {
     state: Mutex<State>,
     /// Locked while the session is replaced. `true`: it was closed, and gets no successor.
     closed: tokio::sync::Mutex<bool>,
+    entry: OnceLock<Mutex<Entry>>,
 }
 
 #[derive(Clone, Copy)]
 struct State {
+    client: u128,
     id: SessionId,
     epoch: u64,
     ttl: Duration,
     pass: (UserId, [u8; 32]),
 }
 
-async fn open(meta: &MetaClient, label: &str, patience: Duration) -> Result<State> {
-    let mut client = [0u8; 16];
-    getrandom::fill(&mut client)
+/// Opens a new session, or finds that of `client`.
+async fn open(
+    meta: &MetaClient,
+    client: Option<u128>,
+    label: &str,
+    patience: Duration,
+) -> Result<State> {
+    let mut random = [0u8; 16];
+    getrandom::fill(&mut random)
         .map_err(|e| crate::ClientError::Metadata(format!("no random bytes: {e}")))?;
-    let call = SessionCall::Open { client: u128::from_le_bytes(client), label: label.to_owned() };
+    let client = client.unwrap_or(u128::from_le_bytes(random));
+    let call = SessionCall::Open { client, label: label.to_owned() };
     match meta.call(&Request::Session(call), patience).await? {
         Response::Session(reply) => match reply? {
             SessionReply::Opened { session, ttl_ms, shards, pass } => {
                 meta.set_shard_count(shards);
                 Ok(State {
+                    client,
                     id: session,
                     epoch: 1,
                     ttl: Duration::from_millis(ttl_ms.max(30)),
@@ -53,9 +68,48 @@ async fn open(meta: &MetaClient, label: &str, patience: Duration) -> Result<Stat
 }
 
 impl Session {
-    pub(crate) async fn open(meta: &MetaClient, label: &str, patience: Duration) -> Result<Self> {
-        let state = Mutex::new(open(meta, label, patience).await?);
-        Ok(Self { state, closed: tokio::sync::Mutex::default() })
+    /// Opens a session. Takes the `earlier` one over if it still lives, and then has its epoch.
+    pub(crate) async fn open(
+        meta: &MetaClient,
+        earlier: Option<SavedSession>,
+        label: &str,
+        patience: Duration,
+    ) -> Result<Self> {
+        let mut state = match open(meta, earlier.map(|e| e.client), label, patience).await {
+            // The earlier session is another token's.
+            Err(crate::ClientError::Fs(FsError::Denied(_))) if earlier.is_some() => {
+                open(meta, None, label, patience).await?
+            }
+            opened => opened?,
+        };
+        if let Some(earlier) = earlier {
+            state.epoch = earlier.epoch + u64::from(earlier.id != state.id);
+        }
+        Ok(Self { state: Mutex::new(state), closed: Default::default(), entry: OnceLock::new() })
+    }
+
+    /// The session's record in a journal.
+    pub(crate) fn record(&self, meta: &MetaClient) -> Record {
+        let (State { client, id, epoch, .. }, mut room) = (self.state(), ADDRESSES_BYTES_MAX);
+        let fits = |address: &String| {
+            room.checked_sub(address.len() + 8).map(|left| room = left).is_some()
+        };
+        let addresses = meta.known_addresses().into_iter().take_while(fits).collect();
+        Record::Session(SavedSession { client, id, epoch }, addresses)
+    }
+
+    /// From now on this entry has the current session.
+    pub(crate) fn save_in(&self, entry: Entry, meta: &MetaClient) {
+        self.entry.get_or_init(|| Mutex::new(entry));
+        self.save(meta);
+    }
+
+    fn save(&self, meta: &MetaClient) {
+        if let Some(entry) = self.entry.get() {
+            // The record is made under the lock, so an older one can't be written later.
+            let entry = entry.lock().unwrap_or_else(PoisonError::into_inner);
+            entry.write(&self.record(meta));
+        }
     }
 
     fn state(&self) -> State {
@@ -88,9 +142,10 @@ impl Session {
         if self.state().epoch != epoch {
             return Ok(false);
         }
-        let opened = open(meta, label, deadline.left()).await?;
+        let opened = open(meta, None, label, deadline.left()).await?;
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) =
             State { epoch: epoch + 1, ..opened };
+        self.save(meta);
         Ok(true)
     }
 
@@ -117,6 +172,8 @@ pub(crate) async fn renew(shared: Weak<Shared>) {
         let request = Request::Session(SessionCall::Renew(session));
         let renewed = shared.meta.call(&request, ttl / 3).await;
         has_failed = renewed.is_err();
+        // The voters may have changed.
+        shared.session.save(&shared.meta);
         match renewed {
             Ok(Response::Session(Ok(_))) => {}
             Ok(Response::Session(Err(FsError::SessionExpired))) => {

@@ -12,7 +12,6 @@ use crate::error::ClientError;
 use crate::grant::GrantState;
 use crate::inode::OpenInode;
 use crate::pool::Link;
-use crate::sequence::Ticket;
 use crate::status::{Action, action};
 use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
@@ -21,7 +20,7 @@ use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums, en
 use ebb_dataplane_protocol::header::{FLAG_JOB, FLAG_PREFETCH};
 use ebb_dataplane_protocol::{
     BLOCK_BYTES, CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Generation, Header, Opcode, PgEntry,
-    PgEpoch, PgId, RequestId, Status, crc32c,
+    PgEpoch, PgId, RequestId, Sequence, Status, crc32c,
 };
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use ebb_rpc::awake::Instant;
@@ -72,11 +71,15 @@ pub(crate) async fn prefetch(inode: &OpenInode, start: u64, end: u64) -> Result<
 }
 
 /// Writes `data` at `start`, inside one chunk. Returns the generation under which the node took it.
-pub(crate) async fn write(inode: &OpenInode, start: u64, data: Bytes) -> Result<Generation> {
+pub(crate) async fn write(
+    inode: &OpenInode,
+    start: u64,
+    data: Bytes,
+    sequence: Sequence,
+) -> Result<Generation> {
     let end = start + data.len() as u64;
-    let ticket = inode.shared.cluster.data_sequences.begin();
     let crcs = encode_checksums(&piece_checksums(start % u64::from(CHUNK_BYTES), &data));
-    let mut t = Transfer::new(inode, start, end, Some(Outgoing { data, crcs, ticket }));
+    let mut t = Transfer::new(inode, start, end, Some(Outgoing { data, crcs, sequence }));
     if inode.state().known().in_job {
         t.flags = FLAG_JOB;
     }
@@ -120,7 +123,7 @@ fn check_read(frame: &Frame, start: u64, end: u64) -> std::result::Result<Bytes,
 struct Outgoing {
     data: Bytes,
     crcs: Vec<u8>,
-    ticket: Ticket,
+    sequence: Sequence,
 }
 
 struct Transfer<'a> {
@@ -188,7 +191,7 @@ impl<'a> Transfer<'a> {
         let sent_by = self.unknown_under.as_ref().map(|grant| grant.grant.session);
         let session = sent_by.unwrap_or_else(|| self.shared.session.current().0);
         match &self.outgoing {
-            Some(out) => RequestId(session, out.ticket.sequence()),
+            Some(out) => RequestId(session, out.sequence),
             None => RequestId::of_read(session),
         }
     }
@@ -407,7 +410,7 @@ impl<'a> Transfer<'a> {
         let (body, payload) = match &self.outgoing {
             None => (Bytes::copy_from_slice(&context.encode()), Bytes::new()),
             Some(out) => {
-                context.sequence = out.ticket.sequence();
+                context.sequence = out.sequence;
                 context.answered_below = self.shared.data_sequences.answered_below();
                 let mut body = BytesMut::with_capacity(64 + out.crcs.len());
                 body.extend_from_slice(&context.encode());

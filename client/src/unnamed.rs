@@ -147,6 +147,13 @@ impl Unnamed {
         self.state().files.remove(&(place.parent, place.name.clone()));
     }
 
+    /// Adds a file that an earlier process has created.
+    pub(crate) fn inherit(&self, epoch: u64, place: &Place, file: &Arc<OpenInode>) {
+        if let Some(state) = self.state().of(epoch) {
+            state.files.insert((place.parent, place.name.clone()), Arc::clone(file));
+        }
+    }
+
     /// Number of files that only this client knows of.
     pub(crate) fn len(&self) -> usize {
         self.state().files.len()
@@ -255,7 +262,7 @@ impl FileSystem {
         let mut state = self.shared.unnamed.state();
         let unnamed = state.of(epoch)?;
         let need = self.shared.need(unnamed.held.get(&parent)?.attr.as_ref(), (parent, name));
-        if !flags.write || unnamed.reserve.lacks(need) {
+        if !flags.write || unnamed.reserve.lacks(need) || crate::call::begin_effect().is_err() {
             return None;
         }
         let now = crate::now();
@@ -290,7 +297,8 @@ impl FileSystem {
                 }
                 unnamed.files.insert((parent, name.to_vec()), open);
             }
-            file
+            // Under the lock: the file can't get its name before a successor would know of it.
+            self.save_file(file)
         });
         drop(state);
         self.shared.fill_reserve(need);
@@ -457,12 +465,18 @@ impl FileSystem {
         mode: u32,
         owner: Owner,
     ) -> Result<OpenedFile> {
+        if let Some(file) = self.opened_earlier() {
+            return Ok(file);
+        }
         let need = self.shared.need(Some(&self.getattr(dir).await?), (dir, b""));
         let mut file = self.reserve_one(need).await?;
         let (mode, uid, gid) = (Some(mode), Some(owner.uid), Some(owner.gid));
         let set = SetAttr { mode, uid, gid, ..SetAttr::default() };
-        file.attr = self.setattr(file.attr.inode, set).await?;
-        Ok(file)
+        match self.setattr(file.attr.inode, set).await {
+            Ok(attr) => file.attr = attr,
+            Err(e) => return self.release(file.handle).await.and(Err(e)),
+        }
+        Ok(self.save_file(file))
     }
 
     /// Reports files that the metadata plane doesn't know of yet. If that fails for a file, its own
@@ -624,8 +638,14 @@ impl Shared {
     }
 
     /// Handles a request for the names of a directory, if they are delegated to this client.
-    pub(crate) fn names_wanted(self: &Arc<Self>, dir: InodeId) {
+    /// `stamp`: that of the delegation, if an earlier process may have got it.
+    pub(crate) fn names_wanted(self: &Arc<Self>, dir: InodeId, stamp: Option<u64>) {
         let (_, epoch) = self.cluster.session.current();
+        if let (Some(stamp), Some(state)) = (stamp, self.unnamed.state().of(epoch)) {
+            let (shard, used) = (of_inode(dir, self.cluster.meta.shards()), Instant::now());
+            let held = Held { shard, stamp, name_bytes_max: 0, attr: None, used, recalled: true };
+            state.held.entry(dir).or_insert(held);
+        }
         self.unnamed.take_reply(epoch, dir, None, true);
         self.recalled(dir);
     }

@@ -4,12 +4,14 @@ use crate::Result;
 use crate::begin::begin;
 use crate::budget::Budget;
 use crate::buffer::SegmentId;
+use crate::call::{begin_effect, unless_given_up, written_earlier};
 use crate::config::Config;
 use crate::error::ClientError;
 use crate::inode::{OpenInode, State};
 use crate::transfer;
 use bytes::Bytes;
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;
+use futures::FutureExt;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::Semaphore;
@@ -78,14 +80,15 @@ impl OpenInode {
     }
 
     /// Waits for room in the buffer, and takes it.
-    pub(crate) async fn take_room(&self, bytes: usize) {
+    pub(crate) async fn take_room(&self, bytes: usize) -> Result<()> {
         let own = self.share.get().map(|share| &share.bytes);
         // It has nothing while it waits, because its caller may give up.
         while !self.try_take_room(bytes) {
             for budget in own.into_iter().chain([&self.shared.write_budget]) {
-                budget.wait_for(bytes, || self.shared.make_room()).await;
+                unless_given_up(budget.wait_for(bytes, || self.shared.make_room()).map(Ok)).await?;
             }
         }
+        Ok(())
     }
 
     pub(crate) fn give_room(&self, bytes: usize) {
@@ -97,6 +100,9 @@ impl OpenInode {
     /// FUSE thread may call it and reply at once. `Ok(None)`: use [`Self::write`].
     pub(crate) fn try_write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<Option<Unsent>> {
         check_end(offset, data.len())?;
+        if written_earlier().is_some() {
+            return Ok(Some(Unsent::new(self, Ready::new())));
+        }
         let mut state = self.state();
         if state.stale {
             return Err(ClientError::Stale);
@@ -104,13 +110,16 @@ impl OpenInode {
         if state.barrier || !self.try_take_room(data.len()) {
             return Ok(None);
         }
-        let ready = self.buffer_write(&mut state, offset, data);
+        let ready = self.buffer_write(&mut state, offset, data)?;
         Ok(Some(Unsent::new(self, ready)))
     }
 
     /// Copies a write into the buffer. Waits for room, and for a running truncate.
     pub(crate) async fn write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
         check_end(offset, data.len())?;
+        if written_earlier().is_some() {
+            return Ok(());
+        }
         // In pieces, so that a write can be larger than the buffer.
         for (i, piece) in data.chunks(self.shared.cluster.config.segment_bytes.max(1)).enumerate() {
             let at = offset + (i * self.shared.cluster.config.segment_bytes.max(1)) as u64;
@@ -120,7 +129,7 @@ impl OpenInode {
     }
 
     async fn write_piece(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
-        self.take_room(data.len()).await;
+        self.take_room(data.len()).await?;
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -133,7 +142,7 @@ impl OpenInode {
                     return Err(ClientError::Stale);
                 }
                 if !state.barrier {
-                    let ready = self.buffer_write(&mut state, offset, data);
+                    let ready = self.buffer_write(&mut state, offset, data)?;
                     drop(state);
                     self.send_all(ready);
                     return Ok(());
@@ -144,7 +153,14 @@ impl OpenInode {
     }
 
     /// Copies a write for which the budget was already taken. Returns the segments to send now.
-    pub(crate) fn buffer_write(&self, state: &mut State, offset: u64, data: &[u8]) -> Ready {
+    pub(crate) fn buffer_write(
+        &self,
+        state: &mut State,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<Ready> {
+        begin_effect().inspect_err(|_| self.give_room(data.len()))?;
+        state.note_writer(offset);
         let grown = state.buffer.write(offset, data, Instant::now());
         state.note_write(crate::now());
         // A write after utimes replaces the time that was set.
@@ -153,7 +169,7 @@ impl OpenInode {
             state.buffer.begin_early();
         }
         self.give_room(data.len() - grown);
-        state.buffer.launch()
+        Ok(state.buffer.launch())
     }
 
     /// Sends segments from the buffer. Not under the state's lock, because replies need it.
@@ -171,18 +187,18 @@ impl OpenInode {
 
     async fn send(self: Arc<Self>, start: u64, data: Bytes) {
         let end = start + data.len() as u64;
-        let result = {
+        let (result, ticket) = {
             // The semaphores are never closed, so this can't fail.
             let _own = match self.share.get() {
                 Some(share) => Some(share.window.acquire().await),
                 None => None,
             };
             let _permit = self.shared.window.acquire().await;
-            transfer::write(&self, start, data).await
+            let ticket = self.state().buffer.ticket(start, &self.shared.cluster.data_sequences);
+            (transfer::write(&self, start, data, ticket.sequence()).await, ticket)
         };
         let (landed, freed, ready) = {
             let mut state = self.state();
-            let landed = state.buffer.landed(start);
             // Readahead data lacks these bytes, and from now on the buffer doesn't add them.
             let freed = state.blocks.invalidate(start, end);
             match result {
@@ -196,8 +212,11 @@ impl OpenInode {
                     state.fail(e);
                 }
             }
-            (landed, freed, state.buffer.launch())
+            // The journal gets the result before it loses the segment.
+            state.save();
+            (state.buffer.landed(start), freed, state.buffer.launch())
         };
+        drop(ticket);
         self.send_all(ready);
         self.give_room(landed);
         self.shared.read_budget.give(freed as usize);

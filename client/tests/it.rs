@@ -19,6 +19,7 @@ mod outages;
 mod pocket;
 mod reopen;
 mod shards;
+mod takeover;
 mod tokens;
 mod unnamed;
 mod xattrs;

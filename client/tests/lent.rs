@@ -178,7 +178,7 @@ async fn a_locked_file_has_a_handle_in_the_log() {
     let fs = cluster.leased_fs("borrower").await;
     let (first, second) = (open(&fs, &files).await[0], open(&fs, &files).await[0]);
     let lock = Lock { mode: LockMode::Shared, start: 0, end: u64::MAX, owner: 1, pid: 1 };
-    fs.lock(first, lock, false, || false).await.expect("a lock");
+    fs.lock(first, lock, false).await.expect("a lock");
     let before = cluster.count("mutations").await;
     fs.release(second).await.expect("a close");
     let theirs = other.open(files[0], OpenFlags { write: true, ..READ }).await.expect("an open");
@@ -188,11 +188,9 @@ async fn a_locked_file_has_a_handle_in_the_log() {
     other.setattr(files[0], mode).await.expect("a chmod");
     let closed = || async { (cluster.count("mutations").await >= before + 3).then_some(()) };
     until("an open, a chmod, and a close", closed).await;
-    assert!(other.lock(theirs.handle, write, false, || false).await.is_err(), "it is locked");
+    assert!(other.lock(theirs.handle, write, false).await.is_err(), "it is locked");
     fs.release(first).await.expect("a close");
-    until("the lock is free", || async {
-        other.lock(theirs.handle, write, false, || false).await.ok()
-    })
-    .await;
+    until("the lock is free", || async { other.lock(theirs.handle, write, false).await.ok() })
+        .await;
     cluster.stop().await;
 }

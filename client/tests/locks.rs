@@ -24,7 +24,7 @@ async fn open(fs: &FileSystem, name: &str) -> FileHandle {
 }
 
 async fn tries(fs: &FileSystem, file: FileHandle, lock: Lock) -> bool {
-    match fs.lock(file, lock, false, || true).await {
+    match fs.lock(file, lock, false).await {
         Ok(_) => true,
         Err(ClientError::Fs(FsError::Locked)) => false,
         Err(e) => panic!("{e}"),
@@ -56,7 +56,7 @@ async fn a_locked_range_is_refused_to_other_clients() {
     // The close of the handle releases the remaining locks.
     a.release(fa).await.expect("a close");
     assert!(tries(&b, fb, whole(LockMode::Exclusive)).await);
-    let odd = b.lock(fb, range(5, 4, LockMode::Shared), false, || true).await;
+    let odd = b.lock(fb, range(5, 4, LockMode::Shared), false).await;
     assert!(matches!(odd, Err(ClientError::Fs(FsError::Invalid(_)))), "{odd:?}");
     cluster.stop().await;
 }
@@ -103,26 +103,28 @@ async fn an_unlock_wakes_the_waiting_client() {
         assert!(tries(&a, fa, whole(LockMode::Exclusive)).await);
         let waiter = b.clone();
         let waiting = tokio::spawn(async move {
-            let got = waiter.lock(fb, whole(LockMode::Exclusive), true, || false).await;
+            let got = waiter.lock(fb, whole(LockMode::Exclusive), true).await;
             (got.is_ok(), Instant::now())
         });
         tokio::time::sleep(Duration::from_millis(30)).await;
         assert!(!waiting.is_finished(), "it is locked");
         let unlocked = Instant::now();
-        a.lock(fa, whole(LockMode::Unlock), false, || true).await.expect("an unlock");
+        a.lock(fa, whole(LockMode::Unlock), false).await.expect("an unlock");
         let (got, at) = waiting.await.expect("no panic");
         assert!(got);
         waits.push(at - unlocked);
-        b.lock(fb, whole(LockMode::Unlock), false, || true).await.expect("an unlock");
+        b.lock(fb, whole(LockMode::Unlock), false).await.expect("an unlock");
     }
     waits.sort();
     println!("woken after {:?}, {:?} at the most", waits[10], waits[19]);
     assert!(waits[10] < Duration::from_millis(200), "{waits:?}");
     // The client gives up, and has no lock then.
     assert!(tries(&a, fa, whole(LockMode::Shared)).await);
-    let gave_up = b.lock(fb, whole(LockMode::Exclusive), true, || true).await;
+    let call = ebb_client::SystemCall::new(1, false);
+    let waiting = call.clone().run(b.lock(fb, whole(LockMode::Exclusive), true));
+    let (gave_up, _) = tokio::join!(biased; waiting, async { call.interrupt() });
     assert!(matches!(gave_up, Err(ClientError::Interrupted)), "{gave_up:?}");
-    a.lock(fa, whole(LockMode::Unlock), false, || true).await.expect("an unlock");
+    a.lock(fa, whole(LockMode::Unlock), false).await.expect("an unlock");
     assert!(tries(&a, fa, whole(LockMode::Exclusive)).await);
     cluster.stop().await;
 }
@@ -141,9 +143,9 @@ async fn a_circle_of_waits_is_refused() {
     let waits = |n: usize| {
         let ((fs, file), next) = (clients[n].clone(), (n as u64 + 1) % 3);
         tokio::spawn(async move {
-            let got = fs.lock(file, range(next, next, LockMode::Exclusive), true, || false).await;
+            let got = fs.lock(file, range(next, next, LockMode::Exclusive), true).await;
             // A client that is refused releases its lock, and so does each one that had its turn.
-            fs.lock(file, whole(LockMode::Unlock), false, || true).await.expect("an unlock");
+            fs.lock(file, whole(LockMode::Unlock), false).await.expect("an unlock");
             got.map(drop)
         })
     };
@@ -175,14 +177,14 @@ async fn writes_under_a_lock_are_seen_by_its_next_holder() {
         at_work.push(tokio::spawn(async move {
             let file = open(&fs, "counter").await;
             for _ in 0..ROUNDS {
-                fs.lock(file, whole(LockMode::Exclusive), true, || false).await.expect("a lock");
+                fs.lock(file, whole(LockMode::Exclusive), true).await.expect("a lock");
                 assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "one at a time");
                 let text = fs.read(file, 0, 100).await.expect("a read");
                 let text = String::from_utf8(text.to_vec()).expect("text");
                 let count: u64 = text.trim().parse().unwrap_or(0);
                 fs.write(file, 0, format!("{}\n", count + 1).as_bytes()).await.expect("a write");
                 inside.fetch_sub(1, Ordering::SeqCst);
-                fs.lock(file, whole(LockMode::Unlock), false, || true).await.expect("an unlock");
+                fs.lock(file, whole(LockMode::Unlock), false).await.expect("an unlock");
             }
             fs.release(file).await.expect("a close");
         }));
@@ -213,7 +215,7 @@ async fn a_refused_lock_forgets_no_other_of_its_owner() {
         assert!(!tries(&b, fb, range(105, 105, LockMode::Shared)).await, "round {round}");
         a.unlock_all(fa, ME).await.expect("an unlock");
         assert!(tries(&b, fb, range(105, 105, LockMode::Shared)).await, "round {round}");
-        b.lock(fb, range(100, 110, LockMode::Unlock), false, || true).await.expect("an unlock");
+        b.lock(fb, range(100, 110, LockMode::Unlock), false).await.expect("an unlock");
     }
     cluster.stop().await;
 }
@@ -249,7 +251,7 @@ async fn locks_end_with_their_session_and_the_client_gets_errors() {
     assert!(!tries(&b, fb, whole(LockMode::Shared)).await);
     let session = a.cluster().session();
     cluster.end_session(session).await;
-    let lock = b.lock(fb, whole(LockMode::Exclusive), true, || false);
+    let lock = b.lock(fb, whole(LockMode::Exclusive), true);
     tokio::time::timeout(Duration::from_secs(20), lock).await.expect("in time").expect("a lock");
     b.write(fb, 0, b"b's!").await.expect("a write");
     b.fsync(fb).await.expect("an fsync");
@@ -263,7 +265,7 @@ async fn locks_end_with_their_session_and_the_client_gets_errors() {
     let _ = a.write(fa, 0, b"lost").await;
     assert!(a.fsync(fa).await.is_err(), "what it wrote without its lock is refused");
     assert!(a.read(fa, 0, 4).await.is_err());
-    assert!(a.lock(fa, whole(LockMode::Exclusive), false, || true).await.is_err());
+    assert!(a.lock(fa, whole(LockMode::Exclusive), false).await.is_err());
     assert_eq!(b.read(fb, 0, 10).await.expect("a read"), &b"b's!"[..]);
     // Other files are not affected, and this file can be opened again.
     a.write(free, 0, b"goes on").await.expect("a write");

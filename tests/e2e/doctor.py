@@ -154,7 +154,7 @@ def test_a_narrow_key_another_shell_and_a_user_get_no_false_error():
         check(all(f["level"] == "ok" for f in found if f["check"] == "cluster"), str(found))
         check("1 port of data nodes" in check_sound(found), str(found))
         m = ada.mount()
-        os.kill(json.loads(c.ebb("stats", m, "--json").stdout)["pid"], signal.SIGKILL)
+        harness.kill_mount(m)
         names(ada, "warning", f"{m} has died")
         c.ebb("user", "revoke", "ada")
         names(ada, "error", "revoked")

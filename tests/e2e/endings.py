@@ -8,7 +8,7 @@ import struct
 import subprocess
 
 import harness
-from harness import check, cluster, wait_for
+from harness import check, cluster, kill_mount, wait_for
 from locks import FLOCK
 from semantics import expect
 
@@ -59,8 +59,7 @@ def test_after_a_flush_no_removed_file_has_its_key():
         c.ebb("flush", "--wait")
         for name in "12345":
             (b / "r" / name).read_text()
-        session = next(s for s in c.status()["sessions"] if f"mount on {b}," in s)
-        os.kill(int(session.split("pid ")[1].split()[0].strip(",)")), signal.SIGKILL)
+        kill_mount(b)
         with open(a / "r/open") as file:
             for name in ("open", *"12345"):
                 (a / "r" / name).unlink()

@@ -80,6 +80,51 @@ def standing_still(pid):
         os.kill(pid, signal.SIGCONT)
 
 
+def mount_processes(mount):
+    """The living keepers and servers of a mount, by their names."""
+    found = {"ebb-keeper": [], "ebb": []}
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError, KeyError):
+            words = (process / "cmdline").read_bytes().split(b"\0")
+            if b"mount" in words and bytes(mount) in words and b"--upgrade" not in words:
+                found[(process / "comm").read_text().strip()].append(int(process.name))
+    return found
+
+
+def server_of(mount):
+    """The process that serves a mount."""
+    return wait_for("a server", lambda: mount_processes(mount)["ebb"], pause=0.002)[0]
+
+
+def keeper_of(mount):
+    return wait_for("a keeper", lambda: mount_processes(mount)["ebb-keeper"])[0]
+
+
+def device_holders(mount):
+    """The processes of a mount that have /dev/fuse open."""
+
+    def has_it(pid):
+        with contextlib.suppress(OSError):
+            return "/dev/fuse" in map(os.readlink, Path(f"/proc/{pid}/fd").iterdir())
+
+    return [pid for pids in mount_processes(mount).values() for pid in pids if has_it(pid)]
+
+
+def kill_mount(mount):
+    """Kills a mount's keeper and its server, so that neither replaces the other."""
+    both = keeper_of(mount), server_of(mount)
+    stand_still(both[0])
+    for pid in reversed(both):
+        os.kill(pid, signal.SIGKILL)
+    wait_for("the mount to die", lambda: not any(map(lives, both)), pause=0.001)
+
+
+def waits_for_mount(process):
+    """Whether a program waits for the reply to a request of FUSE."""
+    place = Path(f"/proc/{process.pid}/wchan").read_text()
+    return "request_wait" in place or "fuse_" in place
+
+
 class Cluster:
     """A local cluster in a directory of its own."""
 

@@ -10,8 +10,7 @@ import time
 from pathlib import Path
 
 import harness
-from harness import check, cluster, standing_still, wait_for
-from leases import serving
+from harness import check, cluster, server_of, standing_still, wait_for
 
 # Eight workers write in parallel, each in a directory of its own; then one reads everything.
 WORK = """
@@ -130,7 +129,7 @@ def test_a_jobs_files_go_with_its_command():
 def test_a_mount_that_hangs_does_not_hide_the_jobs_directory():
     """The process of another mount stands still. The look for the right one asks both."""
     with cluster(nodes=1) as c:
-        (hanging,) = serving(c.mount("hangs"))
+        hanging = server_of(c.mount("hangs"))
         m = c.mount()
         with standing_still(hanging):
             shown = c.ebb("job", "run", "--", "sh", "-c", 'echo "$EBB_JOB"').stdout

@@ -6,27 +6,12 @@ import subprocess
 import threading
 import time
 
-from harness import check, cluster, standing_still, wait_for
+from harness import check, cluster, server_of, standing_still, wait_for
 from voters import leader
 
 
 def counters(c):
     return dict(c.status()["counters"])
-
-
-def serving(mount):
-    """Processes that serve a mount."""
-    found = []
-    for entry in os.listdir("/proc"):
-        try:
-            words = (
-                open(f"/proc/{entry}/cmdline", "rb").read().split(b"\0") if entry.isdigit() else []
-            )
-        except OSError:
-            continue
-        if b"mount" in words and str(mount).encode() in words:
-            found.append(int(entry))
-    return found
 
 
 def is_there(path):
@@ -102,7 +87,7 @@ def test_a_mount_that_stands_still_holds_up_others_for_a_second():
     with cluster() as c:
         a, b = c.mount("a"), c.mount("b")
         (a / "f").write_text("x")
-        pids = serving(b)
+        pids = [server_of(b)]
         check(len(pids) == 1, f"one process serves {b}: {pids}")
         slowest, seconds = 0, []
         for n in range(3):

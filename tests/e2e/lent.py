@@ -8,8 +8,8 @@ import subprocess
 import sys
 import time
 
-from harness import check, cluster, stand_still, wait_for
-from leases import counters, serving
+from harness import check, cluster, kill_mount, server_of, stand_still, wait_for
+from leases import counters
 from voters import leader
 
 FILES = 40
@@ -31,7 +31,7 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
     with cluster(meta=3) as c:
         a, b = c.mount("a"), c.mount("b")
         (b / "d").mkdir()
-        pid, first = serving(a)[0], c.status()["inodes"]
+        pid, first = server_of(a), c.status()["inodes"]
         killed, entries = 0, 0
         for n in range(9):
             content = [rng.randbytes(rng.choice([10, 5_000, 300_000])) for _ in range(FILES)]
@@ -100,7 +100,7 @@ def test_an_unlinked_file_does_not_come_back_though_a_dead_mount_had_it_open():
             (b / "kept").write_bytes(b"kept")
             (b / "gone").write_bytes(b"x" * 100_000)
             c.ebb("flush")
-            pid = serving(a)[0]
+            pid = server_of(a)
             # Another process has the file open. If this one had it, each of its children would
             # close it, and wait.
             hold = "import sys; f = open(sys.argv[1], 'rb'); f.read(10); print('open', flush=True); sys.stdin.read()"
@@ -110,7 +110,7 @@ def test_an_unlinked_file_does_not_come_back_though_a_dead_mount_had_it_open():
                 stdout=subprocess.PIPE,
             )
             check(reader.stdout.readline() == b"open\n", "the file is open")
-            os.kill(pid, signum)
+            kill_mount(a) if signum == signal.SIGKILL else os.kill(pid, signum)
             os.unlink(b / "gone")
             c.umount(b)
             began = time.monotonic()

@@ -9,8 +9,7 @@ import subprocess
 import sys
 import time
 
-from harness import check, cluster, wait_for
-from leases import serving
+from harness import check, cluster, kill_mount, wait_for
 from voters import complete, leader
 
 # struct flock on 64-bit Linux: type, whence, start, length, pid.
@@ -167,8 +166,7 @@ def test_locks_outlive_leaders_and_end_with_their_mount():
             wait_for(f"{name} to be back", lambda: c.pid(name) not in (None, old), 30)
             complete(c)
         check(not is_free(b / "f"), "the lock is still there")
-        for pid in serving(a):
-            os.kill(pid, signal.SIGKILL)
+        kill_mount(a)
         begun = time.monotonic()
         wait_for("the lock to end with its session", lambda: is_free(b / "f"), 90)
         took = time.monotonic() - begun

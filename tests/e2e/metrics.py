@@ -122,14 +122,16 @@ def test_the_counters_are_those_of_s3_and_outlast_their_nodes():
         with contextlib.suppress(harness.Failure):
             wait_for("the counters", lambda: not differences(), 20)
         check(not differences(), f"counted, and seen by S3: {differences()}")
+        # A core's counts reach the leader later than those of S3.
+        wait_for("all reads", lambda: c.status()["totals"]["read_bytes"] == 20 * MIB)
         totals = c.status()["totals"]
         check(not totals["s3"]["errors"], f"the probe and missing keys are no errors: {totals}")
         check(totals["misses"] and totals["write_bytes"] == 20 * MIB, totals)
         c.ebb("scale", 0, "--wait")
         wait_for("no node", lambda: scrape(own)['ebb_nodes{state="active"}'] == 0)
         now = scrape(own)
-        check(now['ebb_s3_requests_total{kind="get"}'] >= totals["s3"]["get"], now)
-        check(now["ebb_cache_misses_total"] == totals["misses"], now)
+        check(now['ebb_s3_requests_total{kind="get"}'] >= totals["s3"]["get"], (totals, now))
+        check(now["ebb_cache_misses_total"] == totals["misses"], (totals, now))
         for address in targets(own).values():
             with contextlib.suppress(ConnectionError):  # The node may just be ending.
                 scrape(address), is_ready(address)

@@ -3,21 +3,12 @@
 import json
 import os
 import re
-import signal
-import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 from bad_input import refused
 from front import refuse
-from harness import check, cluster, lives, wait_for
-
-
-def server_of(m):
-    """The process that serves a mount."""
-    return int(
-        subprocess.run(
-            ["pgrep", "-f", f"mount --foreground.*{m}$"], capture_output=True, text=True, check=True
-        ).stdout
-    )
+from harness import check, cluster, kill_mount
 
 
 def test_a_mount_outlives_its_process_and_its_cluster():
@@ -27,9 +18,7 @@ def test_a_mount_outlives_its_process_and_its_cluster():
         m = c.mount()
         (m / "f").write_text("kept")
         os.sync()
-        dead = server_of(m)
-        os.kill(dead, signal.SIGKILL)
-        wait_for("the process to die", lambda: not lives(dead))
+        kill_mount(m)
         c.ebb("mount", m)
         check((m / "f").read_text() == "kept", "the dead mount is replaced")
         check(
@@ -121,3 +110,61 @@ def test_a_request_has_one_id_in_all_logs():
             request and request[1] in ids("meta.log", "failed"),
             f"the leader has logged the id of: {error}",
         )
+
+
+def test_a_directory_that_another_mount_has_moved_just_works():
+    """Files in it are open, and this mount renames other directories all the time."""
+    with cluster(nodes=1) as c:
+        a, b, stop = c.mount("a"), c.mount("b"), threading.Event()
+        for path in ("p/x", "q"):
+            (a / path).mkdir(parents=True)
+
+        def churn():
+            while not stop.is_set():
+                (a / "p/x").rename(a / "q/x").rename(a / "p/x")
+
+        calls = [
+            lambda d: check(sorted(os.listdir(d)) == ["deep"], "its names"),
+            lambda d: check((d / "deep/f").read_text() == "x", "its file"),
+            lambda d: d.rename(d.parent.parent / "done"),
+            lambda d: (d / "deep").rename(d.parent / "deep"),
+        ]
+        renamer = threading.Thread(target=churn)
+        renamer.start()
+        try:
+            for n in range(24):
+                top = a / str(n)
+                (top / "in/d/deep").mkdir(parents=True)
+                (top / "out").mkdir()
+                old = os.open(top / "in/d/deep", os.O_RDONLY)
+                with open(top / "in/d/deep/f", "w") as file:
+                    print("x", end="", file=file, flush=True)
+                    (b / f"{n}/in/d").rename(b / f"{n}/out/d")
+                    calls[n % 4](top / "out/d")
+                    if n % 4 < 2:
+                        new = top / "out/d/deep"
+                        check(os.path.samestat(os.stat(old), new.stat()), "it is one directory")
+                        check((new / "f").exists(), "the file is there")
+                        os.unlink("f", dir_fd=old)
+                        check(not (new / "f").exists(), "both ways to it show the same")
+                os.close(old)
+        finally:
+            stop.set()
+            renamer.join()
+
+
+def test_programs_that_open_a_changed_file_at_once_all_read_the_new_bytes():
+    with cluster(nodes=1) as c, ThreadPoolExecutor(4) as pool:
+        a, b, size, start = c.mount("a"), c.mount("b"), 8 << 20, threading.Barrier(4)
+
+        def last_byte(_):
+            start.wait()
+            with open(a / "f", "rb", 0) as file:
+                return os.pread(file.fileno(), 1, size - 1)[0]
+
+        (b / "f").write_bytes(bytes(size))
+        for n in range(1, 30):
+            (a / "f").read_bytes()
+            with open(b / "f", "r+b") as file:
+                os.pwrite(file.fileno(), bytes([n]), size - 1)
+            check({*pool.map(last_byte, range(4))} == {n}, f"the byte of round {n}")

@@ -35,6 +35,9 @@ MODULES = [
     "full",
     "semantics",
     "mounts",
+    "keeper",
+    "signals",
+    "models",
     "outside",
     "costs",
     "guest",
@@ -103,6 +106,8 @@ ALONE = ["benches", "histories"]
 # tests that take more than 15 s.
 LONG = ["shards", "histories", "benches", "suites", "gateway_tools", "packages"]
 LONG_TESTS = {
+    "keeper.test_programs_notice_none_of_200_kills",
+    "keeper.test_a_keeper_gives_up_if_no_server_stays_alive",
     "gateway_users.test_one_users_large_xml_bodies_hold_up_no_other",
     "links.test_names_survive_the_bucket",
     "guest.test_changes_that_s3_refuses_are_explained_and_can_be_taken_back",

@@ -7,7 +7,7 @@ import os
 import subprocess
 import threading
 
-from harness import check, cluster, digest, same, wait_for
+from harness import check, cluster, digest, kill_mount, same, wait_for
 
 
 def expect(codes, call, what):
@@ -357,7 +357,7 @@ def test_direct_and_synchronous_files():
         # The file isn't closed, and all processes die, also the mount's.
         for server in c.servers():
             c.kill9(server)
-        subprocess.run(["pkill", "-9", "-f", f"mount --foreground.*{m}"], check=True)
+        kill_mount(m)
         # When the mount ends, this call is in flight or hasn't begun.
         expect(
             (errno.ECONNABORTED, errno.ENOTCONN),

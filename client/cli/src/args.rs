@@ -30,6 +30,7 @@ impl Cli {
     pub(crate) fn completed(mut self) -> Self {
         self.target = self.target.completed();
         let Command::Mount(mount) = &mut self.command else { return self };
+        mount.foreground |= !mount.fd.is_empty();
         if mount.target.len() == 2 {
             let source = mount.target.remove(0);
             mount.source = Some(source.clone());
@@ -491,6 +492,13 @@ pub(crate) struct Mount {
     /// Stay in the foreground
     #[arg(long, short)]
     pub foreground: bool,
+    /// Have this program serve the mount at DIR from now on; programs on it notice nothing
+    #[arg(long, conflicts_with_all = ["foreground", "options", "fd"])]
+    pub upgrade: bool,
+    /// Serve a descriptor of /dev/fuse that the caller has mounted at DIR, in the foreground. With
+    /// that of a file for the journal, a later `ebb mount` goes on where this one ends
+    #[arg(long, value_name = "DEVICE[,JOURNAL]", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(3..))]
+    pub fd: Vec<i32>,
     /// Mount options, separated by commas: ro, allow_other, local_locks, metrics=IP:PORT,
     /// token_file=FILE, …
     #[arg(short = 'o', value_name = "OPTIONS", value_delimiter = ',')]

@@ -26,6 +26,7 @@ mod meta_commands;
 mod mount_commands;
 mod mount_helper;
 mod mount_options;
+mod mount_server;
 mod node_commands;
 mod page;
 mod panics;
@@ -49,6 +50,9 @@ use std::sync::Mutex;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
+    if ebb_fuse::Role::own() == ebb_fuse::Role::Keeper {
+        return mount_server::keep();
+    }
     let cli = if mount_helper::is_called() {
         mount_helper::command()
     } else {
@@ -64,6 +68,12 @@ fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
         private::begin();
     }
     init_logging(&cli);
+    if let Command::Mount(mount) = &cli.command
+        && mount.foreground
+        && ebb_fuse::Role::own() == ebb_fuse::Role::First
+    {
+        return Err(mount_server::become_keeper(mount));
+    }
     let has_own_handlers = match &cli.command {
         Command::Up(_) | Command::Down(_) | Command::Serve(_) | Command::Mount(_) => true,
         Command::Stats(_) | Command::Top(_) => true,

@@ -4,7 +4,6 @@ use crate::args::{Cli, Mount, Umount};
 use crate::mount_options::MountOptions;
 use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
-use ebb_client::{Cluster, Config, FileSystem};
 use ebb_fuse::MountError;
 use ebb_rpc::awake::Instant;
 use nix::mount::{MntFlags, umount2};
@@ -31,11 +30,17 @@ pub(crate) async fn mount(cli: &Cli, args: &Mount) -> Result<(), CliError> {
     let [dir] = args.target.as_slice() else {
         return Err(CliError::usage("ebb mount [SOURCE] DIR"));
     };
-    let options = MountOptions::parse(&args.options)?;
-    let dir = prepare(Path::new(dir))?;
+    let (options, dir) = (MountOptions::parse(&args.options)?, Path::new(dir));
     if args.foreground {
-        return foreground(cli, &dir, args.source.as_deref(), options).await;
+        return crate::mount_server::serve(cli, dir, args.source.as_deref(), options).await;
     }
+    if args.upgrade {
+        let failed = |e| CliError::new(format!("cannot upgrade {}: {e}", dir.display()));
+        ebb_fuse::upgrade(dir).map_err(failed)?;
+        let done = format!("{} is served by this program now", dir.display());
+        return if cli.json { Ok(()) } else { output::line(&done) };
+    }
+    let dir = prepare(dir)?;
     // Reports wrong addresses and keys here, not in the mount's log.
     find::meta(cli)?;
     detached(cli, &dir, args.source.as_deref(), &args.options).await?;
@@ -45,38 +50,9 @@ pub(crate) async fn mount(cli: &Cli, args: &Mount) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Runs a mount in this process until it is unmounted or gets a signal.
-async fn foreground(
-    cli: &Cli,
-    dir: &Path,
-    source: Option<&str>,
-    options: MountOptions,
-) -> Result<(), CliError> {
-    let (addresses, key) = find::cluster(cli)?;
-    let stop = ebb_fuse::stop_signal();
-    // As the user wrote it: mount(8) recognises a mounted file system by its source.
-    let source = source.map_or_else(|| addresses.join(","), str::to_owned);
-    let label = format!("mount on {}, pid {}", dir.display(), std::process::id());
-    let MountOptions { read_only, allow_other, local_locks, metrics } = options;
-    let monitor = ebb_metrics::Monitor::open("mount", metrics).await;
-    let monitor = monitor.map_err(|e| CliError::usage(e.to_string()))?;
-    let config = Config { lease_metadata: true, ..Config::default() };
-    let cluster = Cluster::connect(addresses, key, &label, config).await?;
-    let mut config = ebb_fuse::MountConfig::new(FileSystem::new(&cluster), dir);
-    (config.source, config.read_only, config.local_locks) = (source, read_only, local_locks);
-    config.allow_other |= allow_other;
-    let fs = config.fs.clone();
-    let (meter, mount_point) = (config.meter.clone(), dir.to_owned());
-    monitor.watch(crate::watched::WatchedMount { fs: fs.clone(), meter, mount_point });
-    let result = ebb_fuse::mount(config, stop).await;
-    let closed = fs.close().await;
-    result.map_err(|e| CliError::new(e.to_string()))?;
-    Ok(closed?)
-}
-
 /// Mounts in a separate process, for `ebb up --mount`.
 pub(crate) async fn mount_detached(cli: &Cli, dir: &Path) -> Result<(), CliError> {
-    detached(cli, dir, None, &[]).await
+    detached(cli, &prepare(dir)?, None, &[]).await
 }
 
 async fn detached(
@@ -102,16 +78,27 @@ async fn detached(
     if let Some(cluster) = &cli.cluster {
         command.arg("--cluster").arg(cluster);
     }
-    if let Some(key) = &cli.key_file {
-        command.arg("--key-file").arg(key);
+    for (option, file) in [("--key-file", &cli.key_file), ("--token-file", &cli.token_file)] {
+        let Some(file) = file else { continue };
+        let why = || {
+            format!(
+                "{option} {}: a mount needs a file that it can read again, not a pipe",
+                file.display()
+            )
+        };
+        let file = std::path::absolute(file).ok().filter(|file| file.is_file());
+        command.arg(option).arg(file.ok_or_else(|| CliError::usage(why()))?);
     }
-    if let Some(token) = &cli.token_file {
-        command.arg("--token-file").arg(token);
+    // The caller's directory may be on another mount, and would keep that busy.
+    if source.is_none_or(|source| source.starts_with('/') || !source.contains('/')) {
+        command.current_dir("/");
     }
     if !options.is_empty() {
         command.arg("-o").arg(options.join(","));
     }
     command.arg("--").args(source).arg(dir);
+    // This is no service of systemd, even if its caller is one.
+    command.env_remove("NOTIFY_SOCKET");
     if std::env::var_os("EBB_LOG").is_none() {
         command.env("EBB_LOG", "warn");
     }
@@ -133,7 +120,8 @@ async fn detached(
             )));
         }
         if Instant::now() > deadline {
-            let _ = child.kill();
+            let group = nix::unistd::Pid::from_raw(child.id() as i32);
+            let _ = nix::sys::signal::killpg(group, nix::sys::signal::Signal::SIGKILL);
             return Err(CliError::new(format!(
                 "nothing was mounted within 30 s; see {}",
                 log_path.display()

@@ -1,91 +1,105 @@
 //! Replies to the kernel, and records of them ([`crate::known`], [`crate::kernel_cache`]).
 
-use crate::convert::{attr, errno};
+use crate::connection::Reply;
+use crate::convert::{caches, open_flags};
+use crate::kernel::{Body, Entry, open};
 use crate::shim::Shared;
-use ebb_client::{Attr, ClientError, FileKind, InodeId, OpenedFile, Result};
-use fuser::{FopenFlags, Generation, ReplyAttr, ReplyCreate, ReplyEmpty, ReplyEntry};
+use ebb_client::{Attr, ClientError, FileHandle, FileKind, InodeId, OpenedFile, Result};
 use std::time::Duration;
 
-/// Inode ids are never reused, so the kernel needs no generation.
-pub(crate) const NEVER_REUSED: Generation = Generation(0);
-
 impl Shared {
-    /// Records a directory's parent, for the `..` of listings.
-    pub(crate) fn note_parent(&self, found: &Result<Attr>, parent: InodeId, name: &[u8]) {
-        if let Ok(a) = found
-            && a.kind == FileKind::Directory
-        {
-            self.known.found(a.inode, parent, name);
+    /// Records an inode that the kernel gets under a name in the node `parent`, and returns its
+    /// node.
+    pub(crate) fn node_of(&self, a: &Attr, (parent, name): (u64, &[u8])) -> u64 {
+        self.known.record(a);
+        match name {
+            b"." => parent,
+            b".." => self.nodes.of(a.inode).pop().unwrap_or(a.inode.number()),
+            _ if a.kind == FileKind::Directory => {
+                self.known.found(a.inode, InodeId::of_number(parent));
+                self.nodes.look_up(a.inode, parent)
+            }
+            _ => {
+                self.models.found(a, InodeId::of_number(parent), name);
+                a.inode.number()
+            }
         }
     }
 
-    /// The kernel has only one name for a directory. If another client has moved the directory, the
-    /// kernel refuses its new name during a rename (ESTALE). So it drops the old name first.
-    pub(crate) async fn drop_former(&self, found: &Result<Attr>, parent: InodeId) {
-        if let Ok(a) = found
-            && a.kind == FileKind::Directory
-            && let Some((dir, name)) = self.known.former(a.inode, parent)
-        {
-            self.kernel.drop_name(dir, name).await;
-        }
-    }
-
-    /// Replies with an inode that was looked up or created by a name.
+    /// Replies with an inode that was looked up or created by a name in a node.
     pub(crate) fn entry(
         &self,
         what: &str,
-        (dir, name): (InodeId, &[u8]),
+        (parent, name): (u64, &[u8]),
         result: Result<Attr>,
-        reply: ReplyEntry,
+        reply: Reply,
     ) {
         match result {
             Ok(a) => {
-                self.known.record(&a);
+                let node = self.node_of(&a, (parent, name));
                 let sending = self.kernel.begin_reply(&a);
-                let name_ttl = sending.name_ttl(dir, name, a.inode);
-                reply.entry_with_ttls(&sending.ttl, &name_ttl, &attr(&a), NEVER_REUSED);
+                let name_ttl = sending.name_ttl(InodeId::of_number(parent), name, a.inode);
+                reply.ok(&Body::default().entry(&Entry {
+                    node,
+                    attr: &a,
+                    name_ttl,
+                    attr_ttl: sending.ttl,
+                }));
                 self.kernel.end_reply(sending, a.inode);
             }
-            Err(e) => reply.error(errno(what, &e)),
+            Err(e) => reply.fail(what, &e),
         }
     }
 
-    pub(crate) fn attributes(&self, what: &str, result: Result<Attr>, reply: ReplyAttr) {
+    pub(crate) fn attributes(&self, what: &str, result: Result<Attr>, reply: Reply) {
         match result {
             Ok(a) => {
                 self.known.record(&a);
                 let sending = self.kernel.begin_reply(&a);
-                reply.attr(&sending.ttl, &attr(&a));
+                reply.ok(&Body::attributes(&a, sending.ttl));
                 self.kernel.end_reply(sending, a.inode);
             }
-            Err(e) => reply.error(errno(what, &e)),
+            Err(e) => reply.fail(what, &e),
         }
     }
 
-    /// Replies with a new file. `name` is `None` for a file without a name.
-    pub(crate) fn created(
+    /// Replies with a new file that was opened with `flags`. `name` is `None` for a file without a
+    /// name.
+    pub(crate) async fn created(
         &self,
         what: &str,
         name: Option<(InodeId, &[u8])>,
         file: Result<OpenedFile>,
-        (write, caches): (bool, FopenFlags),
-        reply: ReplyCreate,
+        flags: i32,
+        reply: Reply,
     ) {
-        match file {
-            Ok(file) => {
-                let caches = caches | self.at_open(&file.attr, write);
-                self.known.record(&file.attr);
-                let handle = fuser::FileHandle(file.handle.0);
-                let sending = self.kernel.begin_reply(&file.attr);
-                // The reply has one lifetime, for the name and the attributes.
-                let mut ttl = Duration::ZERO;
-                if let Some((dir, name)) = name.filter(|_| !sending.ttl.is_zero()) {
-                    ttl = sending.ttl.min(sending.name_ttl(dir, name, file.attr.inode));
-                }
-                reply.created(&ttl, &attr(&file.attr), NEVER_REUSED, handle, caches);
-                self.kernel.end_reply(sending, file.attr.inode);
+        let OpenedFile { handle, attr, .. } = match file {
+            Ok(file) => file,
+            Err(e) => return reply.fail(what, &e),
+        };
+        let caches = self.at_open(&attr, handle, flags).await;
+        self.known.record(&attr);
+        let is_taken = {
+            let sending = self.kernel.begin_reply(&attr);
+            let mut ttl = Duration::ZERO;
+            if let Some((dir, name)) = name.filter(|_| !sending.ttl.is_zero()) {
+                ttl = sending.ttl.min(sending.name_ttl(dir, name, attr.inode));
             }
-            Err(e) => reply.error(errno(what, &e)),
+            let entry =
+                Entry { node: attr.inode.number(), attr: &attr, name_ttl: ttl, attr_ttl: ttl };
+            let is_taken = reply.ok(&Body::default().entry(&entry).opened(handle.0, caches));
+            self.kernel.end_reply(sending, attr.inode);
+            is_taken
+        };
+        self.release_unless(is_taken, attr.inode, handle).await;
+    }
+
+    /// Closes a file if the kernel has not taken it, because a signal has ended the open.
+    pub(crate) async fn release_unless(&self, is_taken: bool, inode: InodeId, file: FileHandle) {
+        if !is_taken {
+            self.models.closing(inode, file).await;
+            // No program has written to it, so an error doesn't matter.
+            let _ = self.fs.release(file).await;
         }
     }
 
@@ -116,24 +130,20 @@ impl Shared {
         Ok(file)
     }
 
-    /// Whether the kernel may keep its pages of an opened file. Old attributes are dropped.
-    pub(crate) fn at_open(&self, a: &Attr, write: bool) -> FopenFlags {
-        let at = self.known.opened(a, write);
+    /// The flags for the reply to an open with `flags`: whether the kernel uses its pages, and may
+    /// keep them. Old attributes are dropped.
+    pub(crate) async fn at_open(&self, a: &Attr, file: FileHandle, flags: i32) -> u32 {
+        let write = open_flags(flags).write;
+        let at = self.known.opened(a, Some(file), write);
+        self.models.opened(a, file, write, at.keep_cache).await;
         if at.attributes_old {
             self.kernel.forget(a.inode);
         }
-        if at.keep_cache { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() }
+        caches(flags) | if at.keep_cache { open::KEEP_CACHE } else { 0 }
     }
 }
 
 /// The attributes, if the inode has not been removed.
 pub(crate) fn with_a_name(a: Attr) -> Result<Attr> {
     if a.nlink == 0 { Err(ClientError::Stale) } else { Ok(a) }
-}
-
-pub(crate) fn empty(what: &str, result: Result<()>, reply: ReplyEmpty) {
-    match result {
-        Ok(()) => reply.ok(),
-        Err(e) => reply.error(errno(what, &e)),
-    }
 }

@@ -4,65 +4,77 @@
 //! after the last *name* of the page before. So no entry is skipped when others are removed during
 //! the listing (`rm -r`). A seek backwards reads from the start of a page again.
 
+use crate::connection::Reply;
+use crate::kernel::{Entry, Listing};
+use crate::notes::Noted;
 use crate::shim::Shared;
-use ebb_client::{Attr, DirEntry, FileKind, FileSystem, InodeId, KnownPart, Result};
+use crate::stats::Call;
+use ebb_client::{Attr, DirEntry, FileKind, InodeId, KnownPart, Note, Result};
+use std::sync::Arc;
 
 /// Entries of a page.
 const PAGE: u32 = 1000;
 /// Offset of the first entry.
 const FIRST: u64 = 2;
 
+#[derive(Default)]
 pub(crate) struct DirStream {
-    inode: InodeId,
     /// For each page read so far: the position of its first entry, and the name before that entry.
     starts: Vec<(u64, Vec<u8>)>,
-    /// Position of the first entry of `page`.
-    first: u64,
+    /// Position of the first entry of `page`. `None`: no page was read yet.
+    first: Option<u64>,
     page: Vec<DirEntry>,
     end: bool,
-    loaded: bool,
+    /// The names of `page`: a successor goes on after the last one that the kernel has taken.
+    note: Option<Note>,
 }
 
 impl DirStream {
-    pub(crate) fn new(inode: InodeId) -> Self {
-        Self {
-            inode,
-            starts: Vec::new(),
-            first: FIRST,
-            page: Vec::new(),
-            end: false,
-            loaded: false,
-        }
-    }
-
-    /// Starts the stream again (rewinddir), with a new listing.
-    fn rewind(&mut self) {
-        *self = Self::new(self.inode);
+    /// A stream of an earlier process. A page may begin at each name that it had.
+    pub(crate) fn inherited(first: u64, names: &[u8], note: Note) -> Self {
+        let names = names.split_inclusive(|b| *b == 0).map(|name| name[..name.len() - 1].to_vec());
+        Self { starts: (first..).zip(names).collect(), note: Some(note), ..Self::default() }
     }
 
     /// The entries from a position to the end of its page; empty at the end of the directory.
-    async fn from(&mut self, fs: &FileSystem, position: u64) -> Result<&[DirEntry]> {
+    async fn from(&mut self, s: &Shared, of: (InodeId, u64), position: u64) -> Result<&[DirEntry]> {
         let position = position.max(FIRST);
-        if !self.loaded || position < self.first {
-            let at = self.starts.iter().rposition(|(first, _)| *first <= position);
-            let (first, after) = at.map_or((FIRST, Vec::new()), |i| self.starts[i].clone());
-            self.load(fs, first, after).await?;
-        }
-        while position >= self.first + self.page.len() as u64 {
+        let mut first = match self.first.filter(|first| *first <= position) {
+            Some(first) => first,
+            None => {
+                self.starts.retain(|(first, _)| *first <= position);
+                let (first, after) = self.starts.last().cloned().unwrap_or((FIRST, Vec::new()));
+                self.load(s, of, first, after).await?
+            }
+        };
+        while position >= first + self.page.len() as u64 {
             let Some(last) = self.page.last().filter(|_| !self.end) else { return Ok(&[]) };
-            let (first, after) = (self.first + self.page.len() as u64, last.name.clone());
-            self.load(fs, first, after).await?;
+            first = self.load(s, of, first + self.page.len() as u64, last.name.clone()).await?;
         }
-        Ok(&self.page[(position - self.first) as usize..])
+        Ok(&self.page[(position - first) as usize..])
     }
 
-    async fn load(&mut self, fs: &FileSystem, first: u64, after: Vec<u8>) -> Result<()> {
-        let (page, end) = fs.read_names(self.inode, &after, PAGE).await?;
+    async fn load(
+        &mut self,
+        s: &Shared,
+        (inode, stream): (InodeId, u64),
+        first: u64,
+        after: Vec<u8>,
+    ) -> Result<u64> {
+        (self.page, self.end) = s.fs.read_names(inode, &after, PAGE).await?;
+        self.first = Some(first);
+        s.notes.write(&mut self.note, || {
+            let mut names = Vec::new();
+            for name in [&after].into_iter().chain(self.page.iter().map(|e| &e.name)) {
+                names.extend_from_slice(name);
+                names.push(0);
+            }
+            Noted::Page { stream, first, names }
+        });
         if self.starts.last().is_none_or(|(known, _)| *known < first) {
             self.starts.push((first, after));
         }
-        (self.first, self.end, self.page, self.loaded) = (first, end, page, true);
-        Ok(())
+        Ok(first)
     }
 }
 
@@ -74,72 +86,84 @@ impl Shared {
             inode => self.fs.parent(inode).await,
         }
     }
-}
 
-/// Entries for one reply.
-pub(crate) struct Part<'a> {
-    /// `.` and `..`, if they belong to this part. They have no attributes, because the kernel
-    /// ignores those.
-    dots: Vec<(&'static [u8], InodeId)>,
-    entries: &'a [DirEntry],
-    offset: u64,
-}
-
-impl Part<'_> {
-    /// Whether the attributes of some entries are only those of S3's listing.
-    pub(crate) fn lacks_attrs(&self) -> bool {
-        self.entries.iter().any(|e| e.known != KnownPart::Attrs)
-    }
-
-    /// Each entry's offset after it, name and inode, and its kind if that is known.
-    pub(crate) fn names(&self) -> impl Iterator<Item = (u64, &[u8], InodeId, Option<FileKind>)> {
-        let dots = self.dots.iter().map(|(name, inode)| (*name, *inode, Some(FileKind::Directory)));
-        let entries = self.entries.iter().map(|e| {
-            (e.name.as_slice(), e.attr.inode, (e.known != KnownPart::Name).then_some(e.attr.kind))
+    /// Replies with the entries from `offset` on, from one page, in at most `size` bytes.
+    pub(crate) fn readdir(
+        self: &Arc<Self>,
+        node: u64,
+        id: u64,
+        (offset, size): (u64, u32),
+        is_plus: bool,
+        reply: Reply,
+    ) {
+        let (dir, stream) =
+            (InodeId::of_number(node), Arc::clone(self.streams().entry(id).or_default()));
+        let call = if is_plus { Call::Readdirplus } else { Call::Readdir };
+        self.start(call, reply, async move |s, reply| {
+            let mut stream = stream.lock().await;
+            if offset == 0 {
+                // rewinddir(3) begins a new listing.
+                *stream = DirStream::default();
+            }
+            let part = async {
+                Ok((s.dots(dir, offset).await?, stream.from(&s, (dir, id), offset).await?))
+            };
+            match part.await {
+                Ok((dots, entries)) => {
+                    s.list(node, (&dots, entries), offset, Listing::new(size, is_plus), reply)
+                }
+                Err(e) if s.is_removed(dir, &e) => drop(reply.ok(&[])),
+                Err(e) => reply.fail("readdir", &e),
+            }
         });
-        let all = (self.offset + 1..).zip(dots.chain(entries));
-        all.map(|(position, (name, inode, kind))| (position, name, inode, kind))
     }
 
-    /// Adds entries until `add` returns true, which means that the reply is full. `add` gets the
-    /// offset after the entry.
-    pub(crate) fn fill(&self, mut add: impl FnMut(u64, &[u8], InodeId, Option<&Attr>) -> bool) {
-        let dots = self.dots.iter().map(|(name, inode)| (*name, *inode, None));
-        let entries = self.entries.iter();
-        let entries = entries.map(|e| (e.name.as_slice(), e.attr.inode, Some(&e.attr)));
-        for (position, (name, inode, attr)) in (self.offset + 1..).zip(dots.chain(entries)) {
-            if add(position, name, inode, attr) {
-                return;
+    /// `.` and `..`, as far as they come from `offset` on.
+    async fn dots(&self, dir: InodeId, offset: u64) -> Result<Vec<(&'static [u8], InodeId)>> {
+        let parent = match self.known.parent(dir) {
+            _ if offset >= FIRST => return Ok(Vec::new()),
+            _ if dir == InodeId::ROOT => InodeId::ROOT,
+            Some(parent) => parent,
+            None => match self.fs.parent(dir).await {
+                Ok(parent) => parent.inode,
+                // A token can't ask for the parent of its volume.
+                Err(e) if e.errno() == libc::EACCES => dir,
+                Err(e) => return Err(e),
+            },
+        };
+        Ok([(&b"."[..], dir), (b"..", parent)][offset as usize..].to_vec())
+    }
+
+    fn list(
+        &self,
+        node: u64,
+        (dots, entries): (&[(&[u8], InodeId)], &[DirEntry]),
+        offset: u64,
+        mut listing: Listing,
+        reply: Reply,
+    ) {
+        // Keeps notifications back until the kernel has the reply.
+        let (turn, dir, mut next) = (self.kernel.turn(), InodeId::of_number(node), offset + 1..);
+        let mut after = || next.next().unwrap_or_default();
+        for (name, inode) in dots {
+            listing.add((name, after()), (inode.number(), Some(FileKind::Directory)), || None);
+        }
+        for DirEntry { name, attr, known } in entries {
+            // S3's listing shows no attributes, and not always the kind.
+            let kind = (*known != KnownPart::Name).then_some(attr.kind);
+            let entry = || {
+                let node =
+                    (*known == KnownPart::Attrs).then(|| self.node_of(attr, (node, name)))?;
+                let mut ttl = turn.attr_ttl(attr);
+                if !ttl.is_zero() {
+                    ttl = ttl.min(turn.name_ttl(dir, name, attr.inode));
+                }
+                Some(Entry { node, attr, name_ttl: ttl, attr_ttl: ttl })
+            };
+            if !listing.add((name, after()), (attr.inode.number(), kind), entry) {
+                break;
             }
         }
+        reply.ok(&listing.body);
     }
-}
-
-/// The entries for a reply from `offset` on, from one page.
-pub(crate) async fn part<'a>(
-    shared: &Shared,
-    stream: &'a mut DirStream,
-    offset: u64,
-) -> Result<Part<'a>> {
-    let mut dots: Vec<(&'static [u8], InodeId)> = Vec::new();
-    let inode = stream.inode;
-    if offset == 0 {
-        stream.rewind();
-        dots.push((b".", inode));
-    }
-    if offset < FIRST {
-        let parent = match shared.known.parent(inode) {
-            _ if inode == InodeId::ROOT => InodeId::ROOT,
-            Some(parent) => parent,
-            None => shared.fs.parent(inode).await?.inode,
-        };
-        dots.push((b"..", parent));
-    }
-    let entries = stream.from(&shared.fs, offset).await?;
-    for entry in entries.iter().filter(|e| e.attr.kind == FileKind::Directory) {
-        if shared.known.former(entry.attr.inode, inode).is_none() {
-            shared.known.found(entry.attr.inode, inode, &entry.name);
-        }
-    }
-    Ok(Part { dots, entries, offset })
 }

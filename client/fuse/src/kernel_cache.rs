@@ -1,20 +1,18 @@
 //! Decides how long the kernel may cache the attributes and names in replies (docs/PROTOCOL.md, R52
 //! to R54).
 //!
-//! The kernel may use attributes until their lease ends or the leader recalls them; then it is
+//! The kernel may use attributes for a moment, or until the leader recalls them; then it is
 //! notified to drop them. Names can't be recalled like that: to drop a name, the kernel locks the
 //! directory, and the process that has the lock may be waiting for this recall. So a name is valid
 //! for [`NAMES`] only, and the reply to a recall of a directory waits until its last name has
 //! expired. In a directory that other clients change, names get no lifetime, so each use is a
 //! look-up.
 
-use crate::convert::ino;
+use crate::connection::Connection;
+use crate::nodes::Nodes;
 use ebb_client::{Attr, FileSystem, InodeId, Why};
-use fuser::Notifier;
 use std::collections::HashMap;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 /// The kernel rounds lifetimes up to a tick of its clock, which is 10 ms at most.
@@ -25,9 +23,11 @@ const NAMES: Duration = Duration::from_millis(20);
 const LATE_MAX: Duration = Duration::from_millis(30);
 /// After another client has changed a directory, its names get no lifetime for this time.
 const SHARED: Duration = Duration::from_secs(5);
-/// Time limit of a look-up that waits until the kernel has dropped another name. Long enough for
-/// another call in that directory to end. A rename into it waits for itself, and so for all of it.
-const DROP_MAX: Duration = Duration::from_millis(250);
+/// Lifetime of attributes in the kernel. A longer one would save little, because a path's names are
+/// looked up more often. A successor doesn't know what the kernel has, so it waits for this time.
+const ATTRIBUTES: Duration = Duration::from_millis(30);
+/// So long after a reply, the kernel uses nothing of it any more.
+pub(crate) const CACHED_MAX: Duration = ATTRIBUTES.saturating_add(LATE_MAX);
 /// Limit of directories with a record.
 const DIRECTORIES_MAX: usize = 100_000;
 
@@ -94,7 +94,8 @@ impl Directories {
 /// Tracks what the kernel may cache.
 pub(crate) struct KernelCache {
     fs: FileSystem,
-    notifier: Arc<OnceLock<Notifier>>,
+    pub(crate) connection: Arc<Connection>,
+    nodes: Arc<Nodes>,
     /// Locked for reading during a reply, and for writing before a notification. So no reply with
     /// old data arrives after the notification.
     lock: Arc<RwLock<()>>,
@@ -116,12 +117,12 @@ pub(crate) struct AttrReply<'a> {
 }
 
 impl KernelCache {
-    pub(crate) fn new(fs: &FileSystem) -> Self {
-        let notifier: Arc<OnceLock<Notifier>> = Arc::default();
+    pub(crate) fn new(fs: &FileSystem, connection: &Arc<Connection>, nodes: &Arc<Nodes>) -> Self {
         let lock = Arc::<RwLock<()>>::default();
         let directories = Arc::<Directories>::default();
-        let (replies, to_kernel, names) =
-            (Arc::clone(&lock), Arc::clone(&notifier), Arc::clone(&directories));
+        let (replies, names, of) = (Arc::clone(&lock), Arc::clone(&directories), Arc::clone(nodes));
+        // The file system outlives the mount, and must not keep its device open.
+        let to_kernel = Arc::downgrade(connection);
         fs.on_forget(Box::new(move |inodes, why| {
             if why == Why::Own {
                 // The kernel has asked for this change itself, and gets the result in the reply.
@@ -129,17 +130,14 @@ impl KernelCache {
             }
             // Waits until running replies have reached the kernel.
             drop(replies.write().unwrap_or_else(PoisonError::into_inner));
+            let connection = to_kernel.upgrade()?;
             for inode in inodes {
-                forget(&to_kernel, *inode);
+                forget(&connection, &of, *inode);
             }
             names.forget(inodes, why == Why::Others, Instant::now())
         }));
-        Self { fs: fs.clone(), notifier, lock, directories }
-    }
-
-    /// Takes the notifier once the session exists.
-    pub(crate) fn notifier_slot(&self) -> Arc<OnceLock<Notifier>> {
-        Arc::clone(&self.notifier)
+        let (connection, nodes) = (Arc::clone(connection), Arc::clone(nodes));
+        Self { fs: fs.clone(), connection, nodes, lock, directories }
     }
 
     /// Begins a reply.
@@ -166,48 +164,32 @@ impl KernelCache {
 
     /// Makes the kernel drop an inode's attributes.
     pub(crate) fn forget(&self, inode: InodeId) {
-        forget(&self.notifier, inode);
+        forget(&self.connection, &self.nodes, inode);
     }
 
-    /// Makes the kernel drop a name. Waits only for a moment, because the process that has the
-    /// directory locked may be waiting for this client.
-    pub(crate) async fn drop_name(&self, dir: InodeId, name: Vec<u8>) {
-        let notifier = Arc::clone(&self.notifier);
-        let dropping = tokio::task::spawn_blocking(move || {
-            let Some(notifier) = notifier.get() else { return };
-            if let Err(e) = notifier.inval_entry(ino(dir), OsStr::from_bytes(&name)) {
-                tracing::debug!(dir = dir.0, error = %e, "the kernel has no such name");
-            }
-        });
-        let _ = tokio::time::timeout(DROP_MAX, dropping).await;
-    }
-
-    /// Makes the kernel drop an inode's pages.
+    /// Makes the kernel drop a file's pages.
     pub(crate) async fn forget_pages(&self, inode: InodeId) {
-        let notifier = Arc::clone(&self.notifier);
+        let connection = Arc::clone(&self.connection);
         // In a blocking thread: the kernel may wait for reads and writes that this process serves.
-        let done = tokio::task::spawn_blocking(move || {
-            let Some(notifier) = notifier.get() else { return };
-            if let Err(e) = notifier.inval_inode(ino(inode), 0, 0) {
-                tracing::debug!(inode = inode.0, error = %e, "the kernel has no pages");
-            }
-        });
-        let _ = done.await;
+        let forget = move || connection.device.invalidate(inode.number(), true);
+        let _ = tokio::task::spawn_blocking(forget).await;
     }
 }
 
 impl Turn<'_> {
     /// Lifetime of attributes that the kernel gets now.
     pub(crate) fn attr_ttl(&self, a: &Attr) -> Duration {
-        let left = self.kernel.fs.lease_on(a);
-        left.and_then(|left| left.checked_sub(KERNEL_TICK)).unwrap_or_default()
+        let left = self.kernel.fs.lease_on(a).filter(|_| !self.kernel.nodes.are_several(a.inode));
+        left.and_then(|left| left.checked_sub(KERNEL_TICK)).unwrap_or_default().min(ATTRIBUTES)
     }
 
     /// Lifetime of a name that the kernel gets now.
     pub(crate) fn name_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
         let left = self.kernel.fs.lease_on_name(dir, name, inode);
         let is_leased = left.is_some_and(|left| left > NAMES + LATE_MAX);
-        let may_use = is_leased && self.kernel.directories.may_cache(dir, Instant::now());
+        let may_use = is_leased
+            && !self.kernel.nodes.are_several(dir)
+            && self.kernel.directories.may_cache(dir, Instant::now());
         if may_use { NAMES } else { Duration::ZERO }
     }
 }
@@ -219,13 +201,9 @@ impl AttrReply<'_> {
     }
 }
 
-fn forget(notifier: &OnceLock<Notifier>, inode: InodeId) {
-    let Some(notifier) = notifier.get() else { return };
-    // A negative offset means attributes only. It takes no page lock, so it can't wait for a read
-    // that this process serves.
-    if let Err(e) = notifier.inval_inode(ino(inode), -1, 0) {
-        tracing::debug!(inode = inode.0, error = %e, "the kernel did not drop the attributes, or has none");
-    }
+/// It takes no page lock, so it can't wait for a read that this process serves.
+fn forget(connection: &Connection, nodes: &Nodes, inode: InodeId) {
+    nodes.of(inode).into_iter().for_each(|node| connection.device.invalidate(node, false));
 }
 
 #[cfg(test)]

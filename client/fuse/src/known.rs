@@ -3,13 +3,16 @@
 //! At an open, the kernel may keep its cached pages only if the file has not changed since they
 //! were read. If another client has changed the file, the kernel must also drop the old attributes.
 
-use ebb_client::{Attr, FileKind, InodeId, Time};
+use ebb_client::{Attr, FileHandle, FileKind, InodeId, Time};
+use ebb_dataplane_protocol::{ContentId, Generation, Lineage};
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 /// Limit of recorded inodes. Beyond it all records are dropped, which costs a few cache misses.
 const KNOWN_MAX: usize = 100_000;
+/// Limit of recorded opens of one file. A read through an earlier one doesn't count.
+const OPENS_MAX: usize = 16;
 
 /// Two equal keys mean the same bytes. Each commit, truncate and change by another tool changes the
 /// ctime or the lineage; a flush to S3 changes neither.
@@ -19,16 +22,44 @@ fn key(a: &Attr) -> Key {
     (a.lineage.0, a.size, a.mtime, a.ctime)
 }
 
+/// Attributes that are made up.
+fn attr(inode: InodeId, kind: FileKind) -> Attr {
+    Attr {
+        inode,
+        kind,
+        mode: 0o755,
+        uid: 0,
+        gid: 0,
+        nlink: 1,
+        size: 0,
+        atime: Time(0),
+        mtime: Time(0),
+        ctime: Time(0),
+        etag: Default::default(),
+        is_implied: false,
+        generation: Generation(0),
+        content: ContentId(0),
+        lineage: Lineage(0),
+        dirty: false,
+        xattrs: false,
+        in_job: false,
+        volume: Default::default(),
+    }
+}
+
 #[derive(Default)]
 struct Entry {
     told: Option<Key>,
     /// The version of the kernel's cached pages; `None` if this client wrote to the file.
     pages: Option<Key>,
+    /// The version that they have when the old ones are gone, and the opens that drop those. The
+    /// kernel does that only after the reply, so another open must not keep them before.
+    next_pages: Option<(Key, Vec<FileHandle>)>,
     /// The last attributes of a directory. The kernel may ask for them while it uses the directory,
     /// even after it was removed.
     last: Option<Attr>,
-    /// The parent in which a directory was found, its name there, and when.
-    parent: Option<(InodeId, Vec<u8>, Instant)>,
+    /// The parent in which a directory was found, and when.
+    parent: Option<(InodeId, Instant)>,
 }
 
 /// What the kernel's caches may keep at an open.
@@ -68,20 +99,50 @@ impl Known {
         });
     }
 
-    /// Records a write of this client. The kernel's pages then match no known version.
-    pub(crate) fn written(&self, inode: InodeId) {
-        self.with(inode, |e| e.pages = None);
+    /// Records a directory that the kernel has from an earlier process. It may be removed already.
+    pub(crate) fn inherit(&self, directory: InodeId) {
+        self.with(directory, |e| e.last = Some(attr(directory, FileKind::Directory)));
     }
 
-    /// Records an open, at which the file has the attributes `a`.
-    pub(crate) fn opened(&self, a: &Attr, write: bool) -> AtOpen {
+    /// Records a write of this client. The kernel's pages then match no known version.
+    pub(crate) fn written(&self, inode: InodeId) {
+        self.with(inode, |e| (e.pages, e.next_pages) = (None, None));
+    }
+
+    /// Records an open, at which the file has the attributes `a`. Or a lock, without `file`: then
+    /// the caller drops the pages.
+    pub(crate) fn opened(&self, a: &Attr, file: Option<FileHandle>, write: bool) -> AtOpen {
         self.with(a.inode, |e| {
             let now = key(a);
             let keep_cache = e.pages == Some(now);
             let attributes_old = e.told.is_some_and(|told| told != now);
-            e.pages = (!write).then_some(now);
+            e.pages.take_if(|_| write || !keep_cache);
+            e.next_pages.take_if(|(next, _)| write || *next != now);
+            if !write && !keep_cache {
+                let (_, opens) = e.next_pages.get_or_insert((now, Vec::new()));
+                opens.extend(file);
+                opens.drain(..opens.len().saturating_sub(OPENS_MAX));
+            }
             AtOpen { keep_cache, attributes_old }
         })
+    }
+
+    /// Records a read. It shows that the kernel has completed the open of that file.
+    pub(crate) fn read(&self, inode: InodeId, file: FileHandle) {
+        self.old_pages_are_gone(inode, |(_, opens)| opens.contains(&file));
+    }
+
+    /// Records that the kernel has dropped the pages, after a lock with these attributes.
+    pub(crate) fn dropped(&self, a: &Attr) {
+        self.old_pages_are_gone(a.inode, |(next, _)| *next == key(a));
+    }
+
+    fn old_pages_are_gone(&self, inode: InodeId, is_so: impl Fn(&(Key, Vec<FileHandle>)) -> bool) {
+        if let Some(e) = self.entries().get_mut(&inode)
+            && let Some((next, _)) = e.next_pages.take_if(|next| is_so(next))
+        {
+            e.pages = Some(next);
+        }
     }
 
     /// Records that this client renamed something, perhaps a directory.
@@ -90,24 +151,13 @@ impl Known {
     }
 
     /// Records the parent in which a directory was found.
-    pub(crate) fn found(&self, directory: InodeId, parent: InodeId, name: &[u8]) {
-        self.with(directory, |e| e.parent = Some((parent, name.to_vec(), Instant::now())));
-    }
-
-    /// The parent and name that the kernel may still have for a directory, if that is not `parent`.
-    pub(crate) fn former(&self, directory: InodeId, parent: InodeId) -> Option<(InodeId, Vec<u8>)> {
-        let entries = self.entries();
-        let (former, name, _) = entries.get(&directory)?.parent.as_ref()?;
-        (*former != parent).then(|| (*former, name.clone()))
+    pub(crate) fn found(&self, directory: InodeId, parent: InodeId) {
+        self.with(directory, |e| e.parent = Some((parent, Instant::now())));
     }
 
     /// The recorded parent of a directory, unless this client has renamed something since.
     pub(crate) fn parent(&self, directory: InodeId) -> Option<InodeId> {
-        let (parent, since) = {
-            let entries = self.entries();
-            let (parent, _, since) = entries.get(&directory)?.parent.as_ref()?;
-            (*parent, *since)
-        };
+        let (parent, since) = self.entries().get(&directory)?.parent?;
         let renamed = *self.renamed.lock().unwrap_or_else(PoisonError::into_inner);
         renamed.is_none_or(|renamed| since > renamed).then_some(parent)
     }
@@ -128,61 +178,44 @@ impl Known {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-    use ebb_dataplane_protocol::{ContentId, Generation, Lineage};
 
     fn file(size: u64, ctime: i64) -> Attr {
         Attr { size, ctime: Time(ctime), ..attr(InodeId(5), FileKind::File) }
     }
 
-    pub(crate) fn attr(inode: InodeId, kind: FileKind) -> Attr {
-        Attr {
-            inode,
-            kind,
-            mode: 0o644,
-            uid: 0,
-            gid: 0,
-            nlink: 1,
-            size: 0,
-            atime: Time(0),
-            mtime: Time(1),
-            ctime: Time(1),
-            etag: Default::default(),
-            is_implied: false,
-            generation: Generation(1),
-            content: ContentId(1),
-            lineage: Lineage(1),
-            dirty: false,
-            xattrs: false,
-            in_job: false,
-            volume: Default::default(),
-        }
-    }
-
     #[test]
     fn pages_are_kept_only_while_the_file_is_the_same() {
         let k = Known::default();
-        assert!(!k.opened(&file(10, 1), false).keep_cache, "never seen");
-        assert!(k.opened(&file(10, 1), false).keep_cache);
-        assert!(!k.opened(&file(10, 2), false).keep_cache, "changed elsewhere");
-        assert!(k.opened(&file(10, 2), true).keep_cache);
-        assert!(!k.opened(&file(10, 2), false).keep_cache, "was open for writing here");
+        let keeps =
+            |ctime, n, write| k.opened(&file(10, ctime), Some(FileHandle(n)), write).keep_cache;
+        let read = |n| k.read(InodeId(5), FileHandle(n));
+        assert!(!keeps(1, 1, false), "never seen");
+        read(1);
+        assert!(keeps(1, 2, false));
+        assert!(!keeps(2, 3, false), "changed elsewhere");
+        read(2);
+        assert!(!keeps(2, 4, false), "the kernel may not have dropped the old pages yet");
+        read(3);
+        assert!(keeps(2, 5, true));
+        assert!(!keeps(2, 6, false), "was open for writing here");
         k.written(InodeId(5));
-        assert!(!k.opened(&file(10, 2), false).keep_cache, "written here");
+        read(6);
+        assert!(!keeps(2, 7, false), "written here");
+        k.dropped(&file(10, 2));
+        assert!(keeps(2, 8, false));
     }
 
     #[test]
     fn a_parent_is_known_until_something_is_renamed() {
         let k = Known::default();
         assert_eq!(k.parent(InodeId(5)), None);
-        k.found(InodeId(5), InodeId(1), b"d");
-        assert_eq!(k.former(InodeId(5), InodeId(1)), None);
+        k.found(InodeId(5), InodeId(1));
         assert_eq!(k.parent(InodeId(5)), Some(InodeId(1)));
         k.renamed();
         assert_eq!(k.parent(InodeId(5)), None);
-        assert_eq!(k.former(InodeId(5), InodeId(2)), Some((InodeId(1), b"d".to_vec())));
-        k.found(InodeId(5), InodeId(2), b"d");
+        k.found(InodeId(5), InodeId(2));
         assert_eq!(k.parent(InodeId(5)), Some(InodeId(2)));
     }
 
@@ -201,9 +234,9 @@ pub(crate) mod tests {
     #[test]
     fn old_attributes_are_noticed() {
         let k = Known::default();
-        assert!(!k.opened(&file(10, 1), false).attributes_old, "the kernel has none");
+        assert!(!k.opened(&file(10, 1), None, false).attributes_old, "the kernel has none");
         k.record(&file(10, 1));
-        assert!(!k.opened(&file(10, 1), false).attributes_old);
-        assert!(k.opened(&file(20, 2), false).attributes_old);
+        assert!(!k.opened(&file(10, 1), None, false).attributes_old);
+        assert!(k.opened(&file(20, 2), None, false).attributes_old);
     }
 }

@@ -6,23 +6,33 @@
 //!
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
+//!
+//! [`mount`] serves a mount in this process. With a keeper ([`keep`], [`ToKeeper`]) the mount
+//! outlives the process that serves it.
 
 mod answer;
+mod connection;
 mod convert;
 mod directory;
 mod filesystem;
+mod keeper;
+mod kernel;
 mod kernel_cache;
 mod known;
 mod locks;
+mod models;
 mod mount;
 mod mountinfo;
-mod names_only;
+mod nodes;
+mod notes;
 mod privileges;
+mod session;
 mod shim;
 mod stale;
 mod stats;
 mod xattr;
 
+pub use keeper::{Handed, Role, ToKeeper, become_keeper, keep, upgrade};
 pub use mount::{
     MountConfig, MountError, check_device, is_mounted, mount, mounts, prepare, remount,
     stop_signal, unmount,

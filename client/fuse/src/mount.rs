@@ -4,11 +4,10 @@
 //! [`mount`] also ends when any process unmounts the file system. At `shutdown` it unmounts first,
 //! so that no write can follow the last flush.
 
-use crate::mountinfo::{self, Mounted};
-use crate::shim::Shim;
+use crate::mountinfo::{self, Mounted, Place};
+use crate::session::{Left, Session};
 use crate::stats::Meter;
-use ebb_client::FileSystem;
-use fuser::{Config, MountOption, Session, SessionACL};
+use ebb_client::{ClientError, FileSystem};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
 use std::ffi::OsStr;
@@ -19,14 +18,10 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::Handle;
 
 /// Settings of a mount.
 #[derive(Clone, Debug)]
 pub struct MountConfig {
-    /// The file system. The kernel caches attributes and names only if it has leases on metadata
-    /// ([`ebb_client::Config::lease_metadata`]).
-    pub fs: FileSystem,
     /// An existing directory.
     pub mount_point: PathBuf,
     /// The source in the mount table.
@@ -39,24 +34,20 @@ pub struct MountConfig {
     pub local_locks: bool,
     /// Threads that read requests from the kernel.
     pub threads: usize,
-    /// The kernel's readahead in KiB. Only root can change it; otherwise it is 128.
-    pub read_ahead_kib: u32,
     /// Counts the kernel's calls.
     pub meter: Arc<Meter>,
 }
 
 impl MountConfig {
     /// The defaults.
-    pub fn new(fs: FileSystem, mount_point: impl Into<PathBuf>) -> Self {
+    pub fn new(mount_point: impl Into<PathBuf>) -> Self {
         Self {
-            fs,
             mount_point: mount_point.into(),
             source: "ebb".to_owned(),
             read_only: false,
             allow_other: nix::unistd::geteuid().is_root(),
             local_locks: false,
             threads: 4,
-            read_ahead_kib: 1024,
             meter: Arc::default(),
         }
     }
@@ -125,6 +116,9 @@ pub enum MountError {
         /// The cause.
         error: io::Error,
     },
+    /// The cluster refuses, or doesn't answer.
+    #[error(transparent)]
+    Client(#[from] ClientError),
     /// The file system cannot be unmounted.
     #[error("cannot unmount {path}: {error}")]
     Unmount {
@@ -137,86 +131,81 @@ pub enum MountError {
 
 /// The file system's type in the mount table.
 const KIND: &str = "fuse.ebb";
+/// The kernel's readahead. Only root can change it; otherwise it is 128 KiB.
+const READ_AHEAD_KIB: u32 = 1024;
+/// A living server gives its figures sooner, even without its cluster.
+const STUCK_AFTER: Duration = Duration::from_secs(3);
 /// Time limit for calls in flight when the mount stops.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
 
-/// Resolves at SIGTERM or SIGINT. For the `shutdown` of [`mount`].
-pub async fn stop_signal() {
+/// Resolves at SIGTERM or SIGINT, from this call on. For the `shutdown` of [`mount`].
+pub fn stop_signal() -> impl Future<Output = ()> {
     use tokio::signal::unix::{SignalKind, signal};
-    let (Ok(mut term), Ok(mut int)) =
-        (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
+    let signals = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()));
+    async {
         // Without handlers, the signals end the process by default.
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = term.recv() => {}
-        _ = int.recv() => {}
+        let (Ok(mut term), Ok(mut int)) = signals else { return std::future::pending().await };
+        tokio::select! {
+            _ = term.recv() => {}
+            _ = int.recv() => {}
+        }
     }
 }
 
 /// Mounts and serves until `shutdown` resolves or the mount is removed. Then flushes everything
-/// that was written, and logs a failure of that. The file system can still be used afterwards.
+/// that was written, and logs a failure of that. The file system can still be used afterwards. The
+/// kernel caches attributes and names only if `fs` has leases on metadata
+/// ([`ebb_client::Config::lease_metadata`]).
 pub async fn mount(
+    fs: FileSystem,
     config: MountConfig,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MountError> {
-    let fs = config.fs.clone();
     let path = prepare(&config.mount_point)?;
-    let runtime = Handle::current();
-    let begin = {
-        let (config, path) = (config.clone(), path.clone());
-        move || begin(config, &path, runtime)
-    };
-    let mount_error = |error| MountError::Mount { path: path.clone(), error };
-    let session = tokio::task::spawn_blocking(begin)
-        .await
-        .map_err(|e| mount_error(io::Error::other(e)))?
-        .map_err(mount_error)?;
-    let (tx, mut ended) = tokio::sync::oneshot::channel();
-    std::thread::Builder::new()
-        .name("ebb-fuse".to_owned())
-        .spawn(move || {
-            // If the receiver is gone, the result isn't needed.
-            let _ = tx.send(session.run());
-        })
-        .map_err(mount_error)?;
-    raise_read_ahead(&path, config.read_ahead_kib);
-    tracing::info!(path = %path.display(), "mounted");
+    let mut session =
+        Session::begin(attach(&config, &path)?, &config, Left::default()).map_err(|error| {
+            let _ = unmount(&path);
+            MountError::Mount { path: path.clone(), error }
+        })?;
+    session.open(&fs);
+    finish(session, &fs, &Place::of(&path), shutdown).await
+}
 
+/// The part of [`mount`] after the start.
+pub(crate) async fn finish(
+    mut session: Session,
+    fs: &FileSystem,
+    place: &Place,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), MountError> {
+    let path = place.path();
+    let failed = |error| MountError::Serve { path: path.to_owned(), error };
+    raise_read_ahead(&place.device);
+    tracing::info!(path = %path.display(), "mounted");
     tokio::select! {
-        end = &mut ended => {
-            sync(&fs).await;
-            return match end {
-                Ok(Err(error)) => Err(MountError::Serve { path, error }),
-                _ => Ok(()),
-            };
+        end = session.ended() => {
+            sync(fs).await;
+            return end.map_err(failed);
         }
         () = shutdown => {}
     }
-    let target = path.clone();
-    let unmounted = tokio::task::spawn_blocking(move || unmount(&target)).await;
-    sync(&fs).await;
-    match unmounted {
-        Ok(Ok(())) => {}
-        Ok(Err(e)) => return Err(e),
-        Err(e) => {
-            return Err(MountError::Unmount { path, error: io::Error::other(e) });
-        }
-    }
+    let target = place.clone();
+    let unmounted = tokio::task::spawn_blocking(move || unmount_own(&target)).await;
+    sync(fs).await;
+    unmounted
+        .map_err(|e| MountError::Unmount { path: path.to_owned(), error: io::Error::other(e) })??;
     // An open file keeps the connection. Its program gets ENOTCONN when this process ends.
-    match tokio::time::timeout(STOP_PATIENCE, &mut ended).await {
-        Ok(Ok(Err(error))) => return Err(MountError::Serve { path, error }),
-        Ok(_) => {}
+    match tokio::time::timeout(STOP_PATIENCE, session.ended()).await {
+        Ok(end) => end.map_err(failed)?,
         Err(_) => {
             tracing::warn!(path = %path.display(), "files are still open; their programs get ENOTCONN from now on")
         }
     }
-    sync(&fs).await;
+    sync(fs).await;
     Ok(())
 }
 
-async fn sync(fs: &FileSystem) {
+pub(crate) async fn sync(fs: &FileSystem) {
     if let Err(e) = fs.sync_all().await {
         tracing::error!(error = %e, "some written data could not be flushed");
     }
@@ -240,6 +229,13 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
         Some(libc::ENOTDIR) => MountError::NotDirectory(point.to_owned()),
         _ => MountError::Look { path: point.to_owned(), error },
     };
+    if let Ok(path) = std::path::absolute(point)
+        && mounts().contains(&path)
+        && is_stuck(&path)
+    {
+        tracing::info!(path = %path.display(), "ending the mount of a process that died");
+        abort(&Place::of(&path));
+    }
     let path = point.canonicalize().map_err(look)?;
     // The kernel may still have the attributes of a dead mount in its cache, but never a listing.
     let is_dead = || {
@@ -262,6 +258,29 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
     check_device().map(|()| path)
 }
 
+/// Whether a mount has no keeper, and doesn't answer. A thread of its dead server then waits in the
+/// kernel, and keeps the connection open.
+fn is_stuck(path: &Path) -> bool {
+    let ((answer, answered), own) = (std::sync::mpsc::channel(), path.to_owned());
+    crate::keeper::find(path).is_none() && {
+        std::thread::spawn(move || answer.send(crate::MountStats::read(&own).is_ok()));
+        answered.recv_timeout(STUCK_AFTER).is_err()
+    }
+}
+
+/// Ends a mount's connection, whichever process has its device: all calls fail from now on.
+pub(crate) fn abort(place: &Place) {
+    let (path, number) = (place.path(), place.device.trim_start_matches("0:"));
+    if std::fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").is_err()
+        && place.is_there()
+        && mountinfo::at(path).is_some_and(|mounted| mounted.kind == KIND)
+    {
+        // An open directory keeps the mount in its place, so that no program writes below it.
+        let _open = rustix::fs::open(path, rustix::fs::OFlags::PATH, rustix::fs::Mode::empty());
+        let _ = nix::mount::umount2(path, MntFlags::MNT_FORCE);
+    }
+}
+
 /// Checks that this user can open /dev/fuse.
 pub fn check_device() -> Result<(), MountError> {
     match std::fs::metadata("/dev/fuse") {
@@ -274,30 +293,33 @@ pub fn check_device() -> Result<(), MountError> {
     }
 }
 
-fn begin(config: MountConfig, path: &Path, runtime: Handle) -> io::Result<Session<Shim>> {
-    let mut options = Config::default();
-    options.n_threads = Some(config.threads.clamp(1, 16));
-    options.acl = if config.allow_other { SessionACL::All } else { SessionACL::Owner };
-    let shim = Shim::new(&config, runtime);
-    let (notifier, device) = (shim.notifier_slot(), shim.shared.device.clone());
-    let session = if nix::unistd::geteuid().is_root() {
-        let device = mount_directly(&config, path)?;
-        Session::from_fd(shim, device, options.acl, options).inspect_err(|_| {
-            let _ = unmount(path);
-        })?
-    } else {
-        let mode = if config.read_only { MountOption::RO } else { MountOption::RW };
-        options.mount_options = vec![
-            MountOption::FSName(config.source.clone()),
-            MountOption::Subtype("ebb".to_owned()),
-            MountOption::DefaultPermissions,
-            mode,
-        ];
-        Session::new(shim, path, &options)?
+/// Mounts a new connection to the kernel at an absolute path, and returns its device.
+pub(crate) fn attach(config: &MountConfig, path: &Path) -> Result<OwnedFd, MountError> {
+    let mounted = match nix::unistd::geteuid().is_root() {
+        true => mount_directly(config, path),
+        false => mount_as_user(config, path),
     };
-    let _ = notifier.set(session.notifier());
-    let _ = device.0.set(session.as_fd().try_clone_to_owned()?.into());
-    Ok(session)
+    mounted.map_err(|error| MountError::Mount { path: path.to_owned(), error })
+}
+
+/// Has fusermount3 call mount(2). It sends the device over the socket that `_FUSE_COMMFD` names.
+fn mount_as_user(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
+    let (own, other) = std::os::unix::net::UnixStream::pair()?;
+    let source = config.source.replace('\\', "\\\\").replace(',', "\\,");
+    let mode = if config.read_only { "ro" } else { "rw" };
+    let others = if config.allow_other { ",allow_other" } else { "" };
+    let options = format!("fsname={source},subtype=ebb,default_permissions,{mode}{others}");
+    let out = std::process::Command::new("fusermount3")
+        .args(["-o", &options, "--"])
+        .arg(path)
+        .env("_FUSE_COMMFD", "0")
+        .stdin(OwnedFd::from(other))
+        .output()
+        .map_err(|e| {
+            io::Error::other(format!("cannot run fusermount3, of the package fuse3: {e}"))
+        })?;
+    let device = crate::keeper::receive(own.as_fd())?.1.pop();
+    device.ok_or_else(|| io::Error::other(String::from_utf8_lossy(&out.stderr).trim().to_owned()))
 }
 
 /// Calls mount(2) with a new connection to /dev/fuse.
@@ -334,6 +356,11 @@ pub fn remount(path: &Path, read_only: bool) -> Result<(), MountError> {
         .map_err(|e| MountError::Remount { path: path.to_owned(), error: e.into() })
 }
 
+/// Unmounts a mount, unless it was detached.
+pub(crate) fn unmount_own(place: &Place) -> Result<(), MountError> {
+    if place.is_there() { unmount(place.path()) } else { Ok(()) }
+}
+
 /// Unmounts `path`. A mount in use is detached: it disappears from the tree at once, and ends when
 /// its last file is closed.
 pub fn unmount(path: &Path) -> Result<(), MountError> {
@@ -361,10 +388,9 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
 
 /// Sets a larger readahead, as root, in the kernel's settings of the mount. Through FUSE itself 128
 /// KiB is the maximum. If this fails, reads are only smaller.
-fn raise_read_ahead(path: &Path, kib: u32) {
-    let Some(m) = mountinfo::at(path) else { return };
-    let file = format!("/sys/class/bdi/{}/read_ahead_kb", m.device);
-    if let Err(e) = std::fs::write(&file, kib.to_string()) {
+fn raise_read_ahead(device: &str) {
+    let file = format!("/sys/class/bdi/{device}/read_ahead_kb");
+    if let Err(e) = std::fs::write(&file, READ_AHEAD_KIB.to_string()) {
         tracing::debug!(file, error = %e, "cannot change the kernel's readahead");
     }
 }

@@ -1,5 +1,6 @@
 //! Reads /proc/self/mountinfo (proc(5)), which works even if a mounted file system hangs.
 
+use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -11,6 +12,32 @@ pub(crate) struct Mounted {
     pub(crate) device: String,
     pub(crate) kind: String,
     pub(crate) source: String,
+    /// The user who has mounted a file system of FUSE.
+    pub(crate) user: Option<u32>,
+}
+
+/// Where a mount was made. Another one may be there by now.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Place {
+    path: OsString,
+    /// As in [`Mounted`]. Empty if this process doesn't see the mount.
+    pub(crate) device: String,
+}
+
+impl Place {
+    /// The place of the mount that is at an absolute path now.
+    pub(crate) fn of(path: &Path) -> Self {
+        Self { path: path.into(), device: at(path).map(|m| m.device).unwrap_or_default() }
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.path.as_ref()
+    }
+
+    /// Whether the path still leads to the mount.
+    pub(crate) fn is_there(&self) -> bool {
+        at(self.path()).is_some_and(|mounted| mounted.device == self.device)
+    }
 }
 
 /// The topmost mount at exactly this (absolute) path.
@@ -41,7 +68,10 @@ fn all(text: &[u8]) -> Vec<(Vec<u8>, Mounted)> {
             continue;
         };
         let text = |f: &[u8]| String::from_utf8_lossy(&unescape(f)).into_owned();
-        let mounted = Mounted { device: text(device), kind: text(kind), source: text(source) };
+        let options = fields.get(dash + 3).map(|options| text(options)).unwrap_or_default();
+        let user = options.split(',').find_map(|o| o.strip_prefix("user_id=")?.parse().ok());
+        let mounted =
+            Mounted { device: text(device), kind: text(kind), source: text(source), user };
         found.push((unescape(point), mounted));
     }
     found

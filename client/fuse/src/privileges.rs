@@ -2,13 +2,6 @@
 
 use crate::shim::Shared;
 use ebb_client::{FileHandle, InodeId, Result};
-use fuser::Request;
-
-/// Whether a truncate by this process removes the file's set-user-ID and set-group-ID bits. The
-/// kernel reports that only for writes. Here root stands for CAP_FSETID.
-pub(crate) fn may_not_keep_privileges(req: &Request) -> bool {
-    req.uid() != Some(0)
-}
 
 impl Shared {
     /// fallocate(2).

@@ -1,17 +1,19 @@
 //! The state of a mount, and how the work for a call of the kernel starts.
 
+use crate::connection::{Connection, Reply};
 use crate::directory::DirStream;
 use crate::kernel_cache::KernelCache;
 use crate::known::Known;
+use crate::models::Models;
 use crate::mount::MountConfig;
-use crate::names_only::Device;
+use crate::nodes::Nodes;
+use crate::notes::{Noted, Notes};
 use crate::stats::{Begun, Call, Meter};
-use ebb_client::{FileSystem, InodeId};
-use fuser::Notifier;
+use ebb_client::{FileSystem, InodeId, Note};
 use futures::FutureExt;
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use tokio::runtime::Handle;
 
 /// Work that may go on as a task.
@@ -20,66 +22,104 @@ impl<F: Future<Output = ()> + Send + 'static> Work for F {}
 
 type Streams = HashMap<u64, Arc<tokio::sync::Mutex<DirStream>>>;
 
-/// Receives the kernel's requests.
-pub(crate) struct Shim {
-    pub(crate) shared: Arc<Shared>,
-    runtime: Handle,
-}
-
 pub(crate) struct Shared {
     pub(crate) fs: FileSystem,
     pub(crate) known: Known,
+    pub(crate) models: Models,
+    pub(crate) nodes: Arc<Nodes>,
     /// Threads whose write to a file without a name was refused, with that file.
     pub(crate) refused: Mutex<HashMap<u32, InodeId>>,
     streams: Mutex<Streams>,
     pub(crate) next_stream: AtomicU64,
-    pub(crate) local_locks: bool,
     pub(crate) kernel: KernelCache,
-    pub(crate) device: Device,
     pub(crate) meter: Arc<Meter>,
+    pub(crate) notes: Notes,
+    /// Locked while a file of an earlier process is opened again.
+    pub(crate) adopting: tokio::sync::Mutex<()>,
+    pub(crate) runtime: Handle,
 }
 
 impl Shared {
+    pub(crate) fn new(
+        fs: &FileSystem,
+        connection: &Arc<Connection>,
+        config: &MountConfig,
+        runtime: &Handle,
+        notes: &Notes,
+    ) -> Self {
+        let nodes = Arc::new(Nodes::new(notes.clone()));
+        Self {
+            fs: fs.clone(),
+            known: Known::default(),
+            models: Models::default(),
+            refused: Mutex::default(),
+            streams: Mutex::default(),
+            next_stream: AtomicU64::new(ebb_client::first_number()),
+            kernel: KernelCache::new(fs, connection, &nodes),
+            nodes,
+            meter: Arc::clone(&config.meter),
+            notes: notes.clone(),
+            adopting: tokio::sync::Mutex::default(),
+            runtime: runtime.clone(),
+        }
+    }
+
+    /// Takes the notes of an earlier process.
+    pub(crate) fn inherit(&self, noted: Vec<(Noted, Note)>) {
+        for (noted, note) in noted {
+            match noted {
+                Noted::Nodes(nodes) => {
+                    nodes
+                        .iter()
+                        .for_each(|(node, _)| self.known.inherit(InodeId::of_number(*node)));
+                    self.nodes.inherit(&nodes, note);
+                }
+                Noted::Page { stream, first, names } => {
+                    let inherited = DirStream::inherited(first, &names, note);
+                    self.streams().insert(stream, Arc::new(inherited.into()));
+                }
+                Noted::Requests { .. } => {}
+            }
+        }
+    }
+
     pub(crate) fn streams(&self) -> std::sync::MutexGuard<'_, Streams> {
         self.streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-impl Shim {
-    pub(crate) fn new(config: &MountConfig, runtime: Handle) -> Self {
-        let shared = Shared {
-            fs: config.fs.clone(),
-            known: Known::default(),
-            refused: Mutex::default(),
-            streams: Mutex::default(),
-            next_stream: AtomicU64::new(1),
-            kernel: KernelCache::new(&config.fs),
-            device: Device::default(),
-            meter: Arc::clone(&config.meter),
-            local_locks: config.local_locks,
-        };
-        Self { shared: Arc::new(shared), runtime }
-    }
-
-    /// Takes the notifier once the session exists.
-    pub(crate) fn notifier_slot(&self) -> Arc<OnceLock<Notifier>> {
-        self.shared.kernel.notifier_slot()
+    /// The kernel has dropped so many look-ups of these nodes.
+    pub(crate) fn forget(&self, nodes: &[(u64, u64)]) {
+        for (node, lookups) in nodes {
+            if self.nodes.forget(*node, *lookups) {
+                self.known.forget(InodeId::of_number(*node));
+            }
+        }
     }
 
     /// Starts to answer a call.
-    pub(crate) fn start<F: Work>(&self, call: Call, f: impl FnOnce(Arc<Shared>) -> F) {
-        self.resume(self.shared.meter.begin(call), f);
+    pub(crate) fn start<F: Work>(
+        self: &Arc<Self>,
+        call: Call,
+        reply: Reply,
+        f: impl FnOnce(Arc<Self>, Reply) -> F,
+    ) {
+        self.resume(self.meter.begin(call), reply, f);
     }
 
     /// Goes on with a call that could not be answered at once.
-    pub(crate) fn resume<F: Work>(&self, call: Begun, f: impl FnOnce(Arc<Shared>) -> F) {
-        let meter = Arc::clone(&self.shared.meter);
+    pub(crate) fn resume<F: Work>(
+        self: &Arc<Self>,
+        call: Begun,
+        reply: Reply,
+        f: impl FnOnce(Arc<Self>, Reply) -> F,
+    ) {
+        let (meter, system_call) = (Arc::clone(&self.meter), Arc::clone(&reply.call));
         // Not an async block, which would have room for the future twice.
-        self.spawn(|shared| f(shared).map(move |()| meter.end(call)));
+        self.spawn(|shared| system_call.run(f(shared, reply)).map(move |()| meter.end(call)));
     }
 
     /// Starts work that is no call of its own.
-    pub(crate) fn spawn<F: Work>(&self, f: impl FnOnce(Arc<Shared>) -> F) {
-        ebb_client::begin(&self.runtime, f(Arc::clone(&self.shared)));
+    pub(crate) fn spawn<F: Work>(self: &Arc<Self>, f: impl FnOnce(Arc<Self>) -> F) {
+        ebb_client::begin(&self.runtime, f(Arc::clone(self)));
     }
 }

@@ -1,12 +1,9 @@
 //! Handles inodes that other clients have changed or removed while the kernel still uses them.
 
-use crate::convert::errno;
-use crate::shim::{Shared, Shim};
+use crate::shim::Shared;
 use ebb_client::{
-    Attr, ClientError, FileHandle, FileKind, InodeId, OpenFlags, OpenedFile, Result, SetAttr, Time,
-    TimeChange,
+    Attr, ClientError, FileKind, InodeId, OpenFlags, OpenedFile, Result, SetAttr, Time, TimeChange,
 };
-use fuser::ReplyWrite;
 use std::collections::HashMap;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::SystemTime;
@@ -90,7 +87,8 @@ fn change(a: &mut Attr, set: &SetAttr) {
     if *set == SetAttr::default() {
         return;
     }
-    let now = crate::convert::time(SystemTime::now());
+    let now =
+        SystemTime::UNIX_EPOCH.elapsed().map_or(a.ctime, |since| Time(since.as_nanos() as i64));
     let at = |t: TimeChange| match t {
         TimeChange::Now => now,
         TimeChange::At(t) => t,
@@ -99,46 +97,4 @@ fn change(a: &mut Attr, set: &SetAttr) {
     (a.uid, a.gid) = (set.uid.unwrap_or(a.uid), set.gid.unwrap_or(a.gid));
     (a.atime, a.mtime) = (set.atime.map_or(a.atime, at), set.mtime.map_or(a.mtime, at));
     a.ctime = now.max(Time(a.ctime.0.saturating_add(1)));
-}
-
-impl Shim {
-    /// Writes at the end of a file. `offset` is the end as the kernel knows it, which may be old.
-    pub(crate) fn append(
-        &self,
-        call: crate::stats::Begun,
-        inode: InodeId,
-        handle: FileHandle,
-        offset: u64,
-        data: &[u8],
-        reply: ReplyWrite,
-    ) {
-        let len = data.len() as u32;
-        match self.shared.fs.try_append(handle, data) {
-            Ok(Some(appended)) => {
-                reply.written(len);
-                self.shared.meter.end(call);
-                // The caller already has its reply while this thread sends the bytes.
-                drop(appended.unsent);
-                if appended.offset != offset {
-                    self.spawn(async move |s| s.kernel.forget_pages(inode).await);
-                }
-            }
-            Ok(None) => {
-                let data = data.to_vec();
-                self.resume(call, async move |s| match s.fs.append(handle, &data).await {
-                    Ok(at) => {
-                        reply.written(len);
-                        if at != offset {
-                            s.kernel.forget_pages(inode).await;
-                        }
-                    }
-                    Err(e) => reply.error(errno("write", &e)),
-                });
-            }
-            Err(e) => {
-                reply.error(errno("write", &e));
-                self.shared.meter.end(call);
-            }
-        }
-    }
 }

@@ -2,15 +2,12 @@
 //! permissions, `trusted.` and `security.` by capabilities. Only one rule is checked here: users
 //! other than root don't see names in `trusted.`.
 
-use crate::answer::empty;
-use crate::convert::errno;
-use crate::shim::Shim;
+use crate::connection::Reply;
+use crate::kernel::Body;
+use crate::shim::Shared;
 use crate::stats::{self, Call};
-use ebb_client::HEADERS;
-use ebb_client::{InodeId, Result, XattrMode};
-use fuser::{Errno, ReplyEmpty, ReplyXattr};
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
+use ebb_client::{HEADERS, InodeId, Result, XattrMode};
+use std::sync::Arc;
 
 /// Converts the flags of setxattr(2).
 fn mode(flags: i32) -> Option<XattrMode> {
@@ -23,60 +20,73 @@ fn mode(flags: i32) -> Option<XattrMode> {
 }
 
 /// Replies with the bytes, or with their number if `size` is 0.
-fn answer(what: &str, bytes: Result<Vec<u8>>, size: u32, reply: ReplyXattr) {
+fn answer(what: &str, bytes: Result<Vec<u8>>, size: u32, reply: Reply) {
     match bytes {
-        Ok(bytes) if size == 0 => reply.size(bytes.len() as u32),
-        Ok(bytes) if bytes.len() > size as usize => reply.error(Errno::ERANGE),
-        Ok(bytes) => reply.data(&bytes),
-        Err(e) => reply.error(errno(what, &e)),
+        Ok(bytes) if size == 0 => drop(reply.ok(&Body::size(bytes.len() as u32))),
+        Ok(bytes) if bytes.len() > size as usize => reply.error(libc::ERANGE),
+        bytes => reply.with(what, bytes),
     }
 }
 
-impl Shim {
+impl Shared {
     pub(crate) fn set_xattr(
-        &self,
+        self: &Arc<Self>,
         inode: InodeId,
-        name: &OsStr,
+        name: &[u8],
         value: &[u8],
         flags: i32,
-        reply: ReplyEmpty,
+        reply: Reply,
     ) {
-        let Some(how) = mode(flags) else { return reply.error(Errno::EINVAL) };
-        let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
-        self.start(Call::Setxattr, async move |s| {
+        let Some(how) = mode(flags) else { return reply.error(libc::EINVAL) };
+        let (name, value) = (name.to_vec(), value.to_vec());
+        self.start(Call::Setxattr, reply, async move |s, reply| {
             let changed = s.fs.set_xattr(inode, &name, &value, how).await;
             match changed {
-                Err(e) if s.is_removed(inode, &e) => reply.error(Errno::ENOENT),
-                changed => empty("setxattr", changed.map(drop), reply),
+                Err(e) if s.is_removed(inode, &e) => reply.error(libc::ENOENT),
+                changed => reply.done("setxattr", changed.map(drop)),
             }
         });
     }
 
-    pub(crate) fn remove_xattr(&self, inode: InodeId, name: &OsStr, reply: ReplyEmpty) {
-        let name = name.as_bytes().to_vec();
-        self.start(Call::Removexattr, async move |s| {
+    pub(crate) fn remove_xattr(self: &Arc<Self>, inode: InodeId, name: &[u8], reply: Reply) {
+        let name = name.to_vec();
+        self.start(Call::Removexattr, reply, async move |s, reply| {
             let changed = s.fs.remove_xattr(inode, &name).await;
             match changed {
-                Err(e) if s.is_removed(inode, &e) => reply.error(Errno::ENOENT),
-                changed => empty("removexattr", changed.map(drop), reply),
+                Err(e) if s.is_removed(inode, &e) => reply.error(libc::ENOENT),
+                changed => reply.done("removexattr", changed.map(drop)),
             }
         });
     }
 
-    pub(crate) fn get_xattr(&self, inode: InodeId, name: &OsStr, size: u32, reply: ReplyXattr) {
-        if name == stats::XATTR {
-            let text = serde_json::to_vec(&self.shared.meter.stats(&self.shared.fs));
+    pub(crate) fn get_xattr(
+        self: &Arc<Self>,
+        inode: InodeId,
+        name: &[u8],
+        size: u32,
+        reply: Reply,
+    ) {
+        if name == stats::XATTR.as_bytes() {
+            let text = serde_json::to_vec(&self.meter.stats(&self.fs));
             return answer("getxattr", Ok(text.unwrap_or_default()), size, reply);
         }
-        let name = name.as_bytes().to_vec();
-        self.start(Call::Getxattr, async move |s| match s.fs.xattr(inode, &name).await {
-            Err(e) if s.is_removed(inode, &e) => reply.error(Errno::ENODATA),
-            value => answer("getxattr", value, size, reply),
+        let name = name.to_vec();
+        self.start(Call::Getxattr, reply, async move |s, reply| {
+            match s.fs.xattr(inode, &name).await {
+                Err(e) if s.is_removed(inode, &e) => reply.error(libc::ENODATA),
+                value => answer("getxattr", value, size, reply),
+            }
         });
     }
 
-    pub(crate) fn list_xattrs(&self, inode: InodeId, is_root: bool, size: u32, reply: ReplyXattr) {
-        self.start(Call::Listxattr, async move |s| {
+    pub(crate) fn list_xattrs(
+        self: &Arc<Self>,
+        inode: InodeId,
+        is_root: bool,
+        size: u32,
+        reply: Reply,
+    ) {
+        self.start(Call::Listxattr, reply, async move |s, reply| {
             let names = s.fs.xattrs(inode).await.map(|xattrs| {
                 // The headers of an object are no attribute that `cp -a` should copy.
                 let shown =

@@ -47,9 +47,9 @@ impl Mounted {
     async fn new(cluster: &TestCluster, name: &str) -> Self {
         let path = cluster.path(name);
         fs::create_dir(&path).expect("a mount point");
-        let config = MountConfig::new(cluster.leased_fs(name).await, &path);
+        let fs = cluster.leased_fs(name).await;
         let (stop, stopped) = oneshot::channel::<()>();
-        let served = tokio::spawn(mount(config, async {
+        let served = tokio::spawn(mount(fs, MountConfig::new(&path), async {
             let _ = stopped.await;
         }));
         let device = fs::metadata(cluster.dir()).expect("the directory").dev();
@@ -465,7 +465,7 @@ async fn mounts_end_cleanly_and_bad_mount_points_are_named() {
     }
     let cluster = TestCluster::start(1).await;
     let fs_ = cluster.fs("bad").await;
-    let try_at = |path: PathBuf| mount(MountConfig::new(fs_.clone(), path), std::future::pending());
+    let try_at = |path: PathBuf| mount(fs_.clone(), MountConfig::new(path), std::future::pending());
     assert!(matches!(try_at(cluster.path("absent")).await, Err(MountError::Missing(_))));
     let file = cluster.path("file");
     fs::write(&file, "x").expect("write");

@@ -214,6 +214,23 @@ impl InodeId {
         upper << Self::ORIGIN_BITS | self.origin() as u64
     }
 
+    /// Further numbers that [`Self::of_number`] turns into this id. They store the incarnation in
+    /// more bits than it needs, or have bits above the counter. The root has none.
+    pub fn other_numbers(self) -> impl Iterator<Item = u64> {
+        let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
+        let lengths = significant(self.incarnation())..=Self::INCARNATION_BITS;
+        let numbers = lengths.flat_map(move |bits| {
+            let spare = (u64::BITS - Self::FIXED_BITS - Self::COUNTER_BITS).saturating_sub(bits);
+            (0..1 << spare).map(move |above: u64| {
+                let upper = (above << Self::COUNTER_BITS | counter) << bits | self.incarnation();
+                (upper << 4 | u64::from(bits - 1)) << Self::ORIGIN_BITS | u64::from(self.origin())
+            })
+        });
+        numbers.filter(move |n| {
+            self != Self::ROOT && *n != self.number() && Self::of_number(*n) == self
+        })
+    }
+
     /// The id with this number. If no id has it, an arbitrary id.
     pub const fn of_number(number: u64) -> Self {
         if number == Self::ROOT.0 {

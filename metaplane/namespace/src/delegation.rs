@@ -39,10 +39,14 @@ impl Reader<'_> {
         }
     }
 
+    /// The holder and the stamp of a directory's last delegation. That session may have ended.
+    pub fn delegation(&self, dir: InodeId) -> FsResult<Option<(SessionId, u64)>> {
+        Ok(self.find_inode(dir)?.and_then(|n| n.dir.as_ref()?.delegation))
+    }
+
     /// The holder and the stamp of a directory's delegation, if a token's session has it.
     pub fn delegation_of_token(&self, dir: InodeId) -> FsResult<Option<(SessionId, u64)>> {
-        let held = self.find_inode(dir)?.and_then(|n| n.dir.as_ref()?.delegation);
-        let Some((session, stamp)) = held else { return Ok(None) };
+        let Some((session, stamp)) = self.delegation(dir)? else { return Ok(None) };
         Ok(self.holder_of(session)?.map(|_| (session, stamp)))
     }
 

@@ -5,6 +5,7 @@ use crate::counters::Counter;
 use crate::limits::HANDLES_PER_SESSION_MAX;
 use crate::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, Lineage, SessionId, codec};
+use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -31,6 +32,24 @@ impl Reader<'_> {
         let Some(bytes) = self.0.get(&key(HANDLE, &[&be(id.0)])) else { return Ok(None) };
         let handle: Handle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
         Ok((handle.session == session).then_some(handle))
+    }
+    /// A page of a session's handles.
+    pub fn handles(
+        &self,
+        session: SessionId,
+        last: Option<(InodeId, HandleId)>,
+    ) -> FsResult<Vec<OpenHandle>> {
+        let prefix = key(SESSION_HANDLE, &[&be(session.0)]);
+        let from = last.map(|(inode, handle)| {
+            after(&key(SESSION_HANDLE, &[&be(session.0), &be(inode.0), &be(handle.0)]))
+        });
+        let page = self.scan_prefix(&prefix, from.as_deref(), PAGE_ENTRIES_MAX as usize);
+        let open = |(k, _): &(Vec<u8>, Vec<u8>)| {
+            let handle = HandleId(u64_at(k, 17)?);
+            let h = self.handle(session, handle)?.ok_or_else(|| corrupt("handle"))?;
+            Ok(OpenHandle { inode: h.inode, handle, lineage: h.lineage, write: h.write })
+        };
+        page.iter().map(open).collect()
     }
     /// Whether any session has the inode open.
     pub(crate) fn is_open(&self, inode: InodeId) -> bool {

@@ -127,6 +127,7 @@ impl Ctx<'_> {
             Op::Reserve { files, purpose, dir, in_pool, .. } => {
                 self.reserve_files(session, *files, *purpose, (*dir, *in_pool))
             }
+            Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
             Op::Publish(p) => self.publish(session, p),
             Op::ReturnNames { dirs } => self.return_names(session, dirs),
             Op::Lock { inode, lock, wait } => {

@@ -39,9 +39,11 @@ impl Machine {
                 Ok(QueryReply::Page { entries, end })
             }
             Query::Lend(_) => Ok(QueryReply::Lent(None)),
-            Query::Locked(..) | Query::Closing(_) | Query::Rights(_) | Query::Held(_) => {
-                Err(FsError::Invalid("this query needs a session".into()))
-            }
+            Query::Locked(..)
+            | Query::Closing(_)
+            | Query::Rights(_)
+            | Query::Held(_)
+            | Query::Handles { .. } => Err(FsError::Invalid("this query needs a session".into())),
             Query::IsThrough(inode) => {
                 r.inode(*inode).and_then(|_| r.is_through(*inode)).map(QueryReply::IsThrough)
             }

@@ -43,6 +43,11 @@ impl Session {
     }
 }
 
+/// A label as operators read it, in a terminal.
+fn shown(label: &str) -> String {
+    label[..label.floor_char_boundary(LABEL_BYTES_MAX)].replace(char::is_control, "?")
+}
+
 impl Reader<'_> {
     pub(crate) fn session(&self, id: SessionId) -> FsResult<Option<Session>> {
         let memo = self.0.memo();
@@ -167,7 +172,8 @@ impl Ctx<'_> {
         Time(self.now.0.saturating_add(SESSION_TTL_NS))
     }
 
-    /// Opens a session for a client. A retry finds the session that it opened.
+    /// Opens a session for a client. A retry finds the session that it opened, and so does a
+    /// process that takes the session over.
     pub(crate) fn open_session(
         &mut self,
         client: u128,
@@ -182,7 +188,7 @@ impl Ctx<'_> {
             if principal(self.read().holder_of(id)?) != principal(holder) {
                 return Err(FsError::Denied("this client has a session of another token".into()));
             }
-            self.update_session(id, |s| s.expires = expires)?;
+            self.update_session(id, |s| (s.expires, s.label) = (expires, shown(label)))?;
             return Ok(id);
         }
         if self.read().counter(Counter::ShuttingDown)? != 0 {
@@ -206,14 +212,9 @@ impl Ctx<'_> {
         holder: Option<Holder>,
     ) -> FsResult<()> {
         let expires = self.lease_end();
-        let mut end = label.len().min(LABEL_BYTES_MAX);
-        while !label.is_char_boundary(end) {
-            end -= 1;
-        }
         let session = Session {
             client,
-            // Operators read it in a terminal.
-            label: label[..end].replace(char::is_control, "?"),
+            label: shown(label),
             holder,
             expires,
             answered_below: Sequence(0),

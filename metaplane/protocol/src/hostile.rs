@@ -157,7 +157,7 @@ fn responses() -> Vec<Vec<u8>> {
     };
     let recalled = vec![InodeId(4), InodeId(5)];
     let wanted = vec![(InodeId(8), 9)];
-    let names = vec![InodeId(6)];
+    let names = vec![(InodeId(6), 3)];
     let watched = Watched { epoch: 1, lease_ms: 1_000, recalled, through: 7, wanted, names };
     let link = QueryReply::Link(b"target".to_vec());
     let xattrs = QueryReply::Xattrs(vec![(b"user.a".to_vec(), b"value".to_vec())]);

@@ -285,6 +285,13 @@ pub enum Op {
         /// What the name must be.
         what: Deleted,
     },
+    /// Takes the place of another operation with the same sequence number (docs/PROTOCOL.md, R131).
+    /// The reply is that operation's, if this metadata shard has decided it. Otherwise the reply is
+    /// `Invalid`, and the shard will never carry it out.
+    Cancel {
+        /// The metadata shard.
+        shard: u8,
+    },
 }
 
 /// Files of one [`Op::Reserve`] at most.

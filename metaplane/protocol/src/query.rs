@@ -7,7 +7,7 @@ use crate::lock::{Lock, Locked};
 use crate::op::Name;
 use crate::rights::Rights;
 use crate::xattr::Xattrs;
-use ebb_dataplane_protocol::{ClusterMap, InodeId, MapVersion, SignedGrant};
+use ebb_dataplane_protocol::{ClusterMap, HandleId, InodeId, Lineage, MapVersion, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of entries in one page of a directory.
@@ -90,6 +90,27 @@ pub enum Query {
     /// Where a file's data is. Asks data nodes, but starts none, and sends nothing to S3. Reply
     /// [`QueryReply::Held`].
     Held(InodeId),
+    /// A page of the session's handles in one metadata shard, by inode and handle. Reply
+    /// [`QueryReply::Handles`].
+    Handles {
+        /// The metadata shard.
+        shard: u8,
+        /// The last one of the page before.
+        after: Option<(InodeId, HandleId)>,
+    },
+}
+
+/// A handle of a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct OpenHandle {
+    /// The file.
+    pub inode: InodeId,
+    /// The handle.
+    pub handle: HandleId,
+    /// The file's lineage at the open.
+    pub lineage: Lineage,
+    /// Whether it has had a grant for writing.
+    pub write: bool,
 }
 
 /// How much of a [`DirEntry`] is certain. S3's listing shows only an object's size and time; the
@@ -164,6 +185,8 @@ pub enum QueryReply {
     Rights(Rights),
     /// Attributes, and the bytes of the file that data nodes have. `None`: a node doesn't answer.
     Held(Attr, Option<u64>),
+    /// Handles. A page with fewer than [`PAGE_ENTRIES_MAX`] is the last one.
+    Handles(Vec<OpenHandle>),
 }
 
 /// A file that is open for reading without a handle.

@@ -230,7 +230,8 @@ impl Op {
             // These only give up what the session has.
             Self::Release { commit: None, .. }
             | Self::ReleaseMany { .. }
-            | Self::ReturnNames { .. } => Vec::new(),
+            | Self::ReturnNames { .. }
+            | Self::Cancel { .. } => Vec::new(),
         }
     }
 
@@ -271,7 +272,7 @@ impl Query {
             Self::Rights(Some(_)) => Some(Need::Operator("the rights of another token")),
             // The leader answers these with the token's part only.
             Self::Resolve { .. } | Self::Jobs | Self::Rights(None) => None,
-            Self::Map { .. } | Self::StatFs => None,
+            Self::Map { .. } | Self::StatFs | Self::Handles { .. } => None,
         }
     }
 }

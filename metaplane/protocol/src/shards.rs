@@ -112,7 +112,7 @@ fn of_op(op: &Op, count: u8) -> u8 {
         (None, Some(handle), _) => of_handle(handle, count),
         (None, None, Some(inode)) => of_inode(inode, count),
         (None, None, None) => match op {
-            Op::Reserve { shard, .. } if *shard < count => *shard,
+            Op::Reserve { shard, .. } | Op::Cancel { shard } if *shard < count => *shard,
             Op::ReturnNames { dirs } => dirs.first().map_or(0, |(dir, _)| of_inode(*dir, count)),
             _ => 0,
         },
@@ -139,7 +139,7 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::Open { .. } | Op::Append { .. } | Op::Regrant { .. } | Op::Release { .. } => None,
         Op::Commit(_) | Op::Publish(_) | Op::Reserve { .. } | Op::Lock { .. } => None,
         Op::SetAttr { .. } | Op::SetXattr { .. } | Op::Extend { .. } => None,
-        Op::Imply { .. } | Op::Delete { .. } => None,
+        Op::Imply { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
     }
 }
@@ -166,6 +166,7 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
             | Query::Held(inode)
             | Query::Lend(inode) => of_inode(*inode, count),
             Query::Jobs => of_name(RESERVED, count),
+            Query::Handles { shard, .. } => *shard % count,
             Query::Map { .. } | Query::StatFs | Query::Rights(_) => 0,
         },
         Request::Session(_) | Request::Node(_) | Request::Admin(_) | Request::Shard(_) => 0,

@@ -169,7 +169,7 @@ impl Op {
                 Touches { inode: Some(*inode), waits: true, is_private: true, ..none }
             }
             Self::Reserve { .. } => Touches { grows: true, is_private: true, ..none },
-            Self::ReturnNames { .. } => Touches { is_private: true, ..none },
+            Self::ReturnNames { .. } | Self::Cancel { .. } => Touches { is_private: true, ..none },
             // If its session has ended, so has the first job, unless it is held for longer.
             Self::BeginJob { hold_ms, .. } => Touches {
                 adds: place(InodeId::ROOT, RESERVED),

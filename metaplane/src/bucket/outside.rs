@@ -26,8 +26,8 @@ pub(super) const OUTSIDE_WAIT: Duration = Duration::from_secs(1);
 const KEEP: Duration = Duration::from_secs(60);
 /// Most looks of one round. Parts beyond that are looked at when clients use them again.
 const LOOKS_MAX: usize = 16;
-/// Most looks that run in the background for clients. A look counts from when it was sent, so looks
-/// that queue at a busy S3 would be too old when they end.
+/// Most looks that run in the background for clients. A look's age counts from its request. With
+/// more, they would wait at a busy S3, and be too old when they end.
 const AHEAD_MAX: usize = 4;
 /// Keys compared in one read of the state. This takes about a millisecond; then other tasks run.
 const STEP: usize = 200;

@@ -43,6 +43,7 @@ fn name_of(op: &Op) -> (&'static str, bool) {
         Op::BeginJob { .. } => "job-begin",
         Op::EndJob { .. } => "job-end",
         Op::HoldJob { .. } => return ("job-hold", true),
+        Op::Cancel { .. } => return ("cancel", true),
         Op::Lock { .. } => return ("lock", true),
         Op::Regrant { .. } | Op::Reserve { .. } => return ("grant", true),
         Op::Release { .. } | Op::ReleaseMany { .. } | Op::ReturnNames { .. } => {

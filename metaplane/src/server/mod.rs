@@ -189,7 +189,10 @@ fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Semaphore, u3
         Request::Query { query: Query::Jobs | Query::Compare(_), .. }
         | Request::Mutate { op: Op::BeginJob { .. }, .. }
         | Request::Admin(AdminCall::Volumes | AdminCall::Change(_)) => 128,
-        Request::Query { query: Query::Locked(..) | Query::Held(_), .. }
+        Request::Query {
+            query: Query::Locked(..) | Query::Held(_) | Query::Handles { .. },
+            ..
+        }
         | Request::Mutate {
             op: Op::Reserve { .. } | Op::ReleaseMany { .. } | Op::Lock { .. },
             ..

@@ -164,7 +164,9 @@ impl Service {
     fn recall(&self, dir: InodeId, holder: SessionId) {
         self.note_recall(dir);
         self.names.owners().recall(dir, holder);
-        self.voter.leases().want_names(holder, dir);
+        if let Ok(Ok(Some((holder, stamp)))) = self.voter.peek(|_, r| r.delegation(dir)) {
+            self.voter.leases().want_names(holder, dir, stamp);
+        }
     }
 
     fn lend(&self, lend: impl FnOnce(&mut Owners, Instant) -> Duration) -> u32 {

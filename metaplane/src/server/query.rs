@@ -83,6 +83,10 @@ impl Service {
                 let jobs = self.voter.read(|_, r| r.jobs_at(ebb_voter::raft::clock::now())).await;
                 Ok(QueryReply::Jobs(jobs.map_err(fs_error)??))
             }
+            Query::Handles { after, .. } => {
+                let page = self.voter.read(|_, r| r.handles(session, *after)).await;
+                Ok(QueryReply::Handles(page.map_err(fs_error)??))
+            }
             Query::Held(inode) => Box::pin(self.held(*inode)).await,
             Query::Lend(inode) => Ok(QueryReply::Lent(self.lend_file(session, *inode).await?)),
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {

@@ -34,8 +34,8 @@ struct State {
     closed: bool,
     /// Sessions that get no lease and no loan, because their user has too many (R122).
     withheld: HashSet<SessionId>,
-    /// Directories whose delegated names are recalled, by their holder.
-    names: HashMap<SessionId, HashSet<InodeId>>,
+    /// Directories whose delegated names are recalled, with the stamps, by their holder.
+    names: HashMap<SessionId, HashMap<InodeId, u64>>,
     /// The directory entries that clients keep cached, by the command that changes the directory.
     kept: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
 }
@@ -275,10 +275,10 @@ impl SharedLeases {
 
     /// Recalls delegated names for which another session waits (R49). A client with a cache gets
     /// the recall at once.
-    pub fn want_names(&self, session: SessionId, dir: InodeId) {
+    pub fn want_names(&self, session: SessionId, dir: InodeId, stamp: u64) {
         let mut state = self.state();
         if state.leases.has_client(session) {
-            state.names.entry(session).or_default().insert(dir);
+            state.names.entry(session).or_default().insert(dir, stamp);
             if let Some(call) = state.calls.get(&session) {
                 call.notify_one();
             }

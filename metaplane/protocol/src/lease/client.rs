@@ -97,14 +97,21 @@ pub struct Cache {
     /// Replies to requests from before this time aren't cached.
     floor: u64,
     counts: Counts,
+    /// Numbers of calls are above this one.
+    calls_above: u64,
 }
 
 impl Cache {
+    /// An empty cache for a session whose earlier calls had no higher number than `call`.
+    pub fn after(call: u64) -> Self {
+        Self { calls_above: call, ..Self::default() }
+    }
+
     /// Makes the next [`Watch`] call to a metadata shard. One at a time; its reply goes to
     /// [`Self::answered`].
     pub fn watch(&mut self, shard: u8) -> Watch {
         let of = self.grantors.entry(shard).or_default();
-        of.call += 1;
+        of.call = of.call.max(self.calls_above) + 1;
         let (epoch, call, forgotten) = (of.epoch, of.call, of.forgotten);
         Watch { epoch, call, forgotten, returned: Vec::new(), settled: 0 }
     }

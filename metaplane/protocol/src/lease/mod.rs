@@ -108,6 +108,7 @@ pub struct Watched {
     pub through: u64,
     /// Files to return, each with the number to return it under.
     pub wanted: Vec<(InodeId, u64)>,
-    /// Directories whose delegated names (docs/PROTOCOL.md, R49) the session has to return.
-    pub names: Vec<InodeId>,
+    /// Directories whose delegated names (docs/PROTOCOL.md, R49) the session has to return, each
+    /// with the stamp of its delegation.
+    pub names: Vec<(InodeId, u64)>,
 }

@@ -1,0 +1,242 @@
+//! The requests that have no reply yet, and the signals that end them (docs/PROTOCOL.md, R131).
+//!
+//! The kernel reports only that some signal has come, and only the first one. Few programs expect
+//! EINTR from a call on a file, and many get SIGCHLD or SIGURG all the time. So the caller's
+//! pending signals are read from /proc, until the request has its reply.
+
+use crate::convert::{caches, errno};
+use crate::kernel::{Device, Operation, RESENT, Request};
+use ebb_client::{ClientError, SystemCall};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+/// Interval at which the signals of an interrupted caller are read.
+const LOOK: Duration = Duration::from_millis(20);
+/// Interval at which the callers of direct reads and writes are looked at.
+const LOOK_AT_DIRECT: Duration = Duration::from_millis(250);
+/// A signal that asks a program to stop ends only a call that is so old.
+const STOP_AFTER: Duration = Duration::from_millis(100);
+/// The same for an alarm, a user's signal, and an unknown one; and for a close with any signal,
+/// because a killed program's writes should be committed when its parent learns of its end.
+const OTHER_AFTER: Duration = Duration::from_secs(1);
+/// How long an interrupted call waits to learn whether its change was made. Then it gets EIO.
+const CANCEL_PATIENCE: Duration = Duration::from_millis(500);
+
+/// What a request waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Wait {
+    /// The kernel starts this call again if the program wants that.
+    Lock,
+    Close,
+    /// A read into the kernel's pages. Its failure would be a bad address for a mapping's user.
+    Pages,
+    /// With O_DIRECT. The kernel reports no signal, and not even SIGKILL ends its wait.
+    Direct,
+    Other,
+}
+
+#[derive(Clone, Debug)]
+struct Pending {
+    call: Arc<SystemCall>,
+    thread: u32,
+    began: Instant,
+    wait: Wait,
+}
+
+/// The device, and its requests without a reply, by their numbers.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) device: Device,
+    pending: Mutex<HashMap<u64, Pending>>,
+}
+
+/// The duty to answer a request. If it is dropped, the request gets EIO.
+#[derive(Debug)]
+pub(crate) struct Reply {
+    connection: Arc<Connection>,
+    unique: u64,
+    pub(crate) call: Arc<SystemCall>,
+    is_sent: bool,
+}
+
+impl Connection {
+    pub(crate) fn new(device: Device) -> Arc<Self> {
+        Arc::new(Self { device, pending: Mutex::default() })
+    }
+
+    fn pending(&self) -> MutexGuard<'_, HashMap<u64, Pending>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a request.
+    pub(crate) fn begin(self: &Arc<Self>, request: &Request<'_>) -> Reply {
+        let (unique, thread) = (request.unique, request.thread);
+        let call = SystemCall::new(unique & !RESENT, request.is_resent());
+        let wait = match request.operation {
+            Operation::Setlk { waits: true, .. } => Wait::Lock,
+            Operation::Flush(..) => Wait::Close,
+            Operation::Read(io) | Operation::Write(io, _) if io.flags & libc::O_DIRECT != 0 => {
+                Wait::Direct
+            }
+            Operation::Read(io) if caches(io.flags) == 0 => Wait::Pages,
+            _ => Wait::Other,
+        };
+        let pending = Pending { call: Arc::clone(&call), thread, began: Instant::now(), wait };
+        self.pending().insert(unique, pending);
+        Reply { connection: Arc::clone(self), unique, call, is_sent: false }
+    }
+
+    /// The numbers and calls of the requests without a reply.
+    pub(crate) fn unanswered(&self) -> Vec<(u64, Arc<SystemCall>)> {
+        self.pending().iter().map(|(unique, p)| (*unique, Arc::clone(&p.call))).collect()
+    }
+
+    /// Interrupts direct reads and writes in place of the kernel, as long as the connection exists.
+    pub(crate) async fn interrupt_direct(connection: Weak<Self>) {
+        loop {
+            tokio::time::sleep(LOOK_AT_DIRECT).await;
+            let Some(own) = connection.upgrade() else { return };
+            let waits = |p: &Pending| p.wait == Wait::Direct && p.began.elapsed() >= STOP_AFTER;
+            let waiting: Vec<_> = own
+                .pending()
+                .iter()
+                .filter(|(_, p)| waits(p))
+                .map(|(n, p)| (*n, p.thread))
+                .collect();
+            for (unique, thread) in waiting {
+                let signals = signals_of(thread);
+                if signals.is_some() && ends_after(signals, Wait::Other).is_some() {
+                    own.pending().entry(unique).and_modify(|p| p.wait = Wait::Other);
+                    own.interrupt(unique).map(tokio::spawn);
+                }
+            }
+        }
+    }
+
+    /// Takes the interrupt of a request, and returns the work that may end it. `None`: the request
+    /// has its reply, or another thread is about to record it.
+    pub(crate) fn interrupt(
+        self: &Arc<Self>,
+        unique: u64,
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let Pending { call, thread, began, wait } = self.pending().get(&unique)?.clone();
+        let (connection, call) = (Arc::clone(self), Arc::downgrade(&call));
+        Some(async move {
+            let is_pending = || connection.pending().contains_key(&unique);
+            let mut is_ended = wait == Wait::Lock;
+            while !is_ended {
+                tokio::time::sleep(LOOK).await;
+                if !is_pending() {
+                    return;
+                }
+                is_ended =
+                    ends_after(signals_of(thread), wait).is_some_and(|age| began.elapsed() >= age);
+            }
+            let Some(had_no_effect) = call.upgrade().map(|call| call.interrupt()) else { return };
+            if !had_no_effect {
+                // The kernel starts a wait for a lock again, so its result can be waited for.
+                while is_pending() && {
+                    tokio::time::sleep(CANCEL_PATIENCE).await;
+                    wait == Wait::Lock && ends_after(signals_of(thread), Wait::Other).is_none()
+                } {}
+            }
+            let errno = if had_no_effect { libc::EINTR } else { libc::EIO };
+            if is_pending() && connection.device.reply(unique, Err(errno)) && !had_no_effect {
+                tracing::warn!(thread, "a signal has ended a call whose change may be made or not");
+            }
+        })
+    }
+}
+
+/// The signals that wait for a thread, each as the bit of its number minus one. `None` if the
+/// thread is in another namespace.
+fn signals_of(thread: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
+    let mask = |name: &str| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+        u64::from_str_radix(line.trim(), 16).ok()
+    };
+    Some((mask("SigPnd:")? | mask("ShdPnd:")?) & !mask("SigBlk:")?)
+}
+
+/// The age from which these signals end a call. `None`: they don't. A signal that ends its process
+/// is pending as SIGKILL.
+fn ends_after(signals: Option<u64>, wait: Wait) -> Option<Duration> {
+    use libc::{SIGALRM, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+    let Some(signals) = signals else { return Some(OTHER_AFTER) };
+    let has = |numbers: &[i32]| numbers.iter().any(|n| signals >> (n - 1) & 1 == 1);
+    let stops = has(&[SIGKILL, SIGINT, SIGTERM, SIGHUP, SIGQUIT]);
+    match wait {
+        Wait::Close => stops.then_some(OTHER_AFTER),
+        _ if has(&[SIGKILL]) => Some(Duration::ZERO),
+        Wait::Pages => None,
+        _ if stops => Some(STOP_AFTER),
+        _ => has(&[SIGALRM, SIGUSR1, SIGUSR2]).then_some(OTHER_AFTER),
+    }
+}
+
+impl Reply {
+    /// `false`: the kernel doesn't wait for this reply any more.
+    pub(crate) fn send(&mut self, result: Result<&[u8], i32>) -> bool {
+        self.is_sent = true;
+        self.connection.device.reply(self.unique, result)
+    }
+
+    pub(crate) fn ok(mut self, body: &[u8]) -> bool {
+        self.send(Ok(body))
+    }
+
+    pub(crate) fn error(mut self, errno: i32) {
+        self.send(Err(errno));
+    }
+
+    /// Replies with an error's number. `what` is the request, for the log.
+    pub(crate) fn fail(self, what: &str, e: &ClientError) {
+        self.error(errno(what, e));
+    }
+
+    /// Replies with a body, or with an error.
+    pub(crate) fn with(
+        self,
+        what: &str,
+        result: ebb_client::Result<impl std::ops::Deref<Target = [u8]>>,
+    ) {
+        match result {
+            Ok(body) => drop(self.ok(&body)),
+            Err(e) => self.fail(what, &e),
+        }
+    }
+
+    /// Replies without a body, or with an error.
+    pub(crate) fn done(self, what: &str, result: ebb_client::Result<()>) {
+        self.with(what, result.map(|()| Vec::new()));
+    }
+}
+
+impl Drop for Reply {
+    fn drop(&mut self) {
+        if !self.is_sent {
+            self.send(Err(libc::EIO));
+        }
+        self.connection.pending().remove(&self.unique);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_that_programs_get_all_the_time_end_no_call() {
+        let only = |signal: i32| Some(1 << (signal - 1));
+        for signal in [libc::SIGCHLD, libc::SIGURG, libc::SIGWINCH, libc::SIGPROF, libc::SIGTSTP] {
+            assert_eq!(ends_after(only(signal), Wait::Other), None);
+        }
+        assert_eq!(ends_after(only(libc::SIGKILL), Wait::Other), Some(Duration::ZERO));
+        assert_eq!(ends_after(only(libc::SIGALRM), Wait::Close), None);
+        assert_eq!(ends_after(only(libc::SIGTERM), Wait::Pages), None);
+        assert_eq!(signals_of(nix::unistd::gettid().as_raw() as u32), Some(0));
+        assert_eq!(signals_of(0), None);
+    }
+}

@@ -1,0 +1,163 @@
+//! Messages with descriptors, over a Unix socket: between a keeper and its server, from
+//! `ebb mount --upgrade`, and to systemd. Later versions must still understand these messages,
+//! because an upgrade leaves the keeper as it is.
+
+use crate::mountinfo::Place;
+use rustix::net::{
+    self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType,
+};
+use serde::{Deserialize, Serialize};
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::time::Duration;
+
+/// Limit of a message.
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+/// Who gave the keeper its descriptors.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Origin {
+    /// A server, which has mounted the file system.
+    #[default]
+    Server,
+    /// The same, and systemd has copies.
+    Systemd,
+    /// The caller, which mounts and unmounts. It may also keep the journal.
+    Caller { has_journal: bool },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Message {
+    /// A server asks for the mount. It can read journals of this format.
+    Take { format: String },
+    /// The reply, with the device and the journal if they exist.
+    Taken { origin: Origin, memo: Option<String>, place: Option<Place> },
+    /// The device and the journal, and a text for the successors.
+    Keep { format: String, place: Place, memo: String },
+    /// The server has answered the requests that it found. Also the reply to an upgrade.
+    Serving,
+    /// The server ends, and needs no successor.
+    Ending,
+    /// Why an upgrade has failed.
+    Failed(String),
+    /// Asks for an upgrade to the program that comes with it.
+    Upgrade,
+}
+
+/// One end of a socket that keeps the borders of messages.
+#[derive(Debug)]
+pub(crate) struct Link(pub(crate) OwnedFd);
+
+impl Link {
+    pub(crate) fn pair() -> io::Result<(Self, Self)> {
+        let (a, b) = net::socketpair(
+            AddressFamily::UNIX,
+            SocketType::SEQPACKET,
+            SocketFlags::CLOEXEC,
+            None,
+        )?;
+        Ok((Self(a), Self(b)))
+    }
+
+    /// A link that is not connected yet.
+    pub(crate) fn socket() -> io::Result<Self> {
+        Ok(Self(net::socket_with(
+            AddressFamily::UNIX,
+            SocketType::SEQPACKET,
+            SocketFlags::CLOEXEC,
+            None,
+        )?))
+    }
+
+    /// The link that this process was started with.
+    pub(crate) fn standard_input() -> io::Result<Self> {
+        io::stdin().as_fd().try_clone_to_owned().map(Self)
+    }
+
+    pub(crate) fn send(&self, message: &Message, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+        send(self.0.as_fd(), &serde_json::to_vec(message)?, descriptors)
+    }
+
+    /// The next message. `None`: the other end is closed, or has sent something else.
+    pub(crate) fn receive(&self) -> Option<(Message, Vec<OwnedFd>)> {
+        let (bytes, descriptors) = receive(self.0.as_fd()).ok()?;
+        Some((serde_json::from_slice(&bytes).ok()?, descriptors))
+    }
+
+    /// From now on [`Self::receive`] gives up after this time.
+    pub(crate) fn set_patience(&self, patience: Option<Duration>) -> io::Result<()> {
+        Ok(net::sockopt::set_socket_timeout(&self.0, net::sockopt::Timeout::Recv, patience)?)
+    }
+
+    /// The user at the other end.
+    pub(crate) fn peer(&self) -> io::Result<u32> {
+        Ok(net::sockopt::socket_peercred(&self.0)?.uid.as_raw())
+    }
+}
+
+fn send(socket: BorrowedFd<'_>, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !descriptors.is_empty() {
+        control.push(SendAncillaryMessage::ScmRights(descriptors));
+    }
+    let send = || net::sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL);
+    Ok(rustix::io::retry_on_intr(send).map(drop)?)
+}
+
+/// One message, and the descriptors that came with it.
+pub(crate) fn receive(socket: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
+    let mut bytes = vec![0; MESSAGE_BYTES_MAX];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received = rustix::io::retry_on_intr(|| {
+        net::recvmsg(
+            socket,
+            &mut [IoSliceMut::new(&mut bytes)],
+            &mut control,
+            RecvFlags::CMSG_CLOEXEC,
+        )
+    })?;
+    bytes.truncate(received.bytes);
+    let descriptors = control.drain().filter_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
+        _ => None,
+    });
+    Ok((bytes, descriptors.flatten().collect()))
+}
+
+/// Takes a descriptor that this process was started with. It goes through a socket, because only
+/// `unsafe` code can own a bare number.
+pub(crate) fn take_descriptor(number: RawFd) -> io::Result<OwnedFd> {
+    use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+    // Otherwise one of the sockets could get this number.
+    std::fs::read_link(format!("/proc/self/fd/{number}"))?;
+    let (a, b) = Link::pair()?;
+    let rights = [ControlMessage::ScmRights(&[number])];
+    sendmsg::<()>(a.0.as_raw_fd(), &[IoSlice::new(b"-")], &rights, MsgFlags::empty(), None)?;
+    let copy = receive(b.0.as_fd())?.1.pop().ok_or(io::ErrorKind::NotFound)?;
+    nix::unistd::close(number)?;
+    Ok(copy)
+}
+
+/// The socket on which systemd takes messages of this process (sd_notify(3)).
+pub(crate) const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+
+/// Sends lines to systemd, if it has started this process.
+pub(crate) fn notify(lines: &str, descriptors: &[BorrowedFd<'_>]) {
+    let Ok(name) = std::env::var(NOTIFY_SOCKET) else { return };
+    let sent = || {
+        let address = match name.strip_prefix('@') {
+            Some(name) => SocketAddrUnix::new_abstract_name(name.as_bytes()),
+            None => SocketAddrUnix::new(&name),
+        };
+        let socket = std::os::unix::net::UnixDatagram::unbound()?;
+        net::connect(&socket, &address?)?;
+        send(socket.as_fd(), lines.as_bytes(), descriptors)
+    };
+    if let Err(e) = sent() {
+        tracing::warn!(socket = name, error = %e, "cannot notify systemd");
+    }
+}

@@ -1,0 +1,485 @@
+//! The keeper: a small process that holds a mount's device and journal open, and starts a new
+//! server when the old one has died (docs/adr/0019-keeper.md).
+//!
+//! The kernel ends a mount only when the last descriptor of its device is closed. The keeper reads
+//! no request, has one thread, and never uses the mount. Both processes run the same command line;
+//! a variable tells them their roles. If only the keeper dies, the server starts a new one.
+
+mod link;
+mod server;
+
+pub(crate) use link::receive;
+pub use server::{Handed, ToKeeper};
+
+use crate::mountinfo::{self, Place};
+use link::{Link, Message, NOTIFY_SOCKET, Origin, notify, take_descriptor};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::stat::{major, makedev, minor};
+use nix::unistd::{Pid, geteuid, getppid};
+use rustix::net::{self, SocketAddrUnix};
+use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, Read};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+/// The variable with a process's role.
+const ROLE: &str = "EBB_MOUNT_ROLE";
+/// The allocator's switch for them.
+const HUGE_PAGES: &str = "MIMALLOC_ALLOW_THP";
+/// The role of a keeper that a server has started.
+const LATER_KEEPER: &str = "keeper-of-parent";
+/// The keeper gives up when so many servers in a row have died before they served, and for so long.
+const FAILURES_MAX: u32 = 5;
+const FAILING_MAX: Duration = Duration::from_secs(10);
+/// Interval at which the keeper looks for a dead server whose link is still open, in ms.
+const LOOK_MS: u8 = 100;
+/// How long a new program may take until it asks for the mount.
+const UPGRADE_PATIENCE: Duration = Duration::from_secs(15);
+/// The names of the device and the journal in systemd's store.
+const STORED: [&str; 2] = ["fuse", "journal"];
+/// The number of the device /dev/fuse.
+const FUSE: u64 = makedev(10, 229);
+
+/// What a process of `ebb mount --foreground` does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// The user has started it. It checks its arguments, and calls [`become_keeper`].
+    First,
+    /// It calls [`keep`], before all else: each page of the program that it runs is its memory.
+    Keeper,
+    /// It serves the mount ([`ToKeeper`]).
+    Server,
+    /// The same, but an older server is still running. It should first check that it can serve.
+    Upgrade,
+}
+
+impl Role {
+    /// The role of this process.
+    pub fn own() -> Self {
+        match std::env::var(ROLE).as_deref() {
+            Ok("server") => Self::Server,
+            Ok("upgrade") => Self::Upgrade,
+            Ok(role) if role.starts_with("keeper") => Self::Keeper,
+            _ => Self::First,
+        }
+    }
+}
+
+/// A command for `program`, with this process's arguments.
+fn command(program: &str, role: &str) -> Command {
+    let (mut command, mut args) = (Command::new(program), std::env::args_os());
+    command.arg0(args.next().unwrap_or_default()).args(args).env(ROLE, role);
+    // With huge pages, the heap of a keeper would have 6 MiB.
+    match role.starts_with("keeper") {
+        true => command.env(HUGE_PAGES, "0"),
+        false => command.env_remove(HUGE_PAGES),
+    };
+    command
+}
+
+/// Starts a program with a link. An open file is still the same program after a package has
+/// replaced it.
+fn start(program: &File, role: &str) -> io::Result<(Child, Link)> {
+    let (own, other) = Link::pair()?;
+    let program = format!("/proc/self/fd/{}", program.as_raw_fd());
+    Ok((command(&program, role).stdin(other.0).spawn()?, own))
+}
+
+/// Runs this program again in this process, as [`Role::Keeper`]. Returns only if that fails.
+/// `passed`: the descriptors of a mounted /dev/fuse and of a file for the journal, or only the
+/// first, or none.
+pub fn become_keeper(passed: &[RawFd]) -> io::Error {
+    let role = passed.iter().fold("keeper".to_owned(), |role, number| format!("{role} {number}"));
+    command("/proc/self/exe", &role).exec()
+}
+
+/// Whether a process runs no code any more. One of its threads may still wait in the kernel, for a
+/// request that only a successor can answer. Then its descriptors stay open.
+fn has_died(pid: Pid) -> bool {
+    let state = |dir: &Path| {
+        let stat = std::fs::read_to_string(dir.join("stat")).unwrap_or_default();
+        stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).unwrap_or('X')
+    };
+    let dir = Path::new("/proc").join(pid.to_string());
+    let threads = || std::fs::read_dir(dir.join("task")).into_iter().flatten().flatten();
+    "ZX".contains(state(&dir)) && threads().all(|thread| "ZXD".contains(state(&thread.path())))
+}
+
+/// Whether the device belongs to a mount.
+fn is_mounted(device: &OwnedFd) -> bool {
+    let mut asked = [PollFd::new(device.as_fd(), PollFlags::empty())];
+    poll(&mut asked, PollTimeout::ZERO) == Ok(0)
+}
+
+/// How the name of a keeper's socket begins. Each user can take any name, so its end is random.
+fn socket_prefix(device: &str) -> String {
+    format!("ebb-keeper-{device}-")
+}
+
+/// A link to the keeper of the mount at an absolute path, if it is in this network namespace.
+pub(crate) fn find(path: &Path) -> Option<Link> {
+    let (mounted, sockets) = (mountinfo::at(path)?, std::fs::read("/proc/net/unix").ok()?);
+    let (prefix, sockets) = (socket_prefix(&mounted.device), String::from_utf8_lossy(&sockets));
+    let connect = |name: &str| -> io::Result<(Link, u32)> {
+        let socket = Link::socket()?;
+        rustix::io::ioctl_fionbio(&socket.0, true)?;
+        net::connect(&socket.0, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
+        rustix::io::ioctl_fionbio(&socket.0, false)?;
+        socket.peer().map(|user| (socket, user))
+    };
+    let names = sockets.lines().filter_map(|line| Some(line.split_once(" @")?.1));
+    let mut links = names.filter(|name| name.starts_with(&prefix)).filter_map(|n| connect(n).ok());
+    let trusted = [Some(0), Some(geteuid().as_raw()), mounted.user];
+    links.find(|(_, user)| trusted.contains(&Some(*user))).map(|(link, _)| link)
+}
+
+struct Server {
+    pid: Pid,
+    /// `None`: it has started this keeper.
+    child: Option<Child>,
+    link: Link,
+    is_serving: bool,
+    is_ending: bool,
+}
+
+impl Server {
+    fn of(pid: Pid, child: Option<Child>, link: Link) -> Self {
+        Self { pid, child, link, is_serving: false, is_ending: false }
+    }
+
+    fn start(program: &File, role: &str) -> io::Result<Self> {
+        let (child, link) = start(program, role)?;
+        Ok(Self::of(Pid::from_raw(child.id() as i32), Some(child), link))
+    }
+}
+
+struct Keeper {
+    program: File,
+    server: Server,
+    origin: Origin,
+    /// The device, and then the journal.
+    kept: Vec<OwnedFd>,
+    /// From the last [`Message::Keep`].
+    format: String,
+    memo: Option<String>,
+    place: Option<Place>,
+    upgrades: Option<Link>,
+    /// During an upgrade: its caller, and the program to go back to.
+    upgrading: Option<(Link, File)>,
+    /// Dead servers with a thread in the kernel.
+    dying: Vec<Child>,
+    /// Servers in a row that have not served, and when the first one died.
+    failures: Option<(u32, Instant)>,
+    has_served: bool,
+    is_stopping: bool,
+}
+
+/// Runs the keeper until the mount ends, and returns the last server's exit code.
+///
+/// # Errors
+/// A passed descriptor is wrong, or no server stays alive.
+pub fn keep() -> io::Result<u8> {
+    let role = std::env::var(ROLE).unwrap_or_default();
+    let passed: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
+    let (origin, kept) = descriptors(&passed)?;
+    let _ = nix::sys::prctl::set_name(c"ebb-keeper");
+    let (mut signals, signalled) = UnixStream::pair()?;
+    for signal in [libc::SIGTERM, libc::SIGINT] {
+        signal_hook::low_level::pipe::register(signal, signalled.try_clone()?)?;
+    }
+    let program = File::open("/proc/self/exe")?;
+    let server = match role.as_str() {
+        LATER_KEEPER => Server::of(getppid(), None, Link::standard_input()?),
+        _ => Server::start(&program, "server")?,
+    };
+    let mut keeper = Keeper {
+        program,
+        server,
+        origin,
+        kept,
+        format: String::new(),
+        memo: None,
+        place: None,
+        upgrades: None,
+        upgrading: None,
+        dying: Vec::new(),
+        failures: None,
+        has_served: false,
+        is_stopping: false,
+    };
+    let ended = keeper.run(&mut signals);
+    if ended.is_err() && (!keeper.dying.is_empty() || matches!(origin, Origin::Caller { .. })) {
+        // Another process has the device, too.
+        keeper.place.iter().for_each(crate::mount::abort);
+    }
+    // With systemd's copy of the device, calls would hang.
+    STORED.iter().for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
+    ended
+}
+
+/// The descriptors from the caller, or from systemd's store (sd_listen_fds(3)).
+fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
+    let wrong = |number, why: &str| io::Error::other(format!("--fd {number}: {why}"));
+    if let [device, journal @ ..] = passed {
+        if let Some(closed) =
+            passed.iter().find(|n| std::fs::read_link(format!("/proc/self/fd/{n}")).is_err())
+        {
+            return Err(wrong(closed, "this descriptor is not open"));
+        }
+        let kept: Vec<_> = passed.iter().map(|n| take_descriptor(*n)).collect::<io::Result<_>>()?;
+        let kind = |at: usize| File::from(kept[at].try_clone()?).metadata();
+        return match journal.first() {
+            _ if !kind(0)?.file_type().is_char_device() || kind(0)?.rdev() != FUSE => {
+                Err(wrong(device, "this is no descriptor of /dev/fuse"))
+            }
+            _ if !is_mounted(&kept[0]) => {
+                Err(wrong(device, "this descriptor is not mounted: call mount(2) with it first"))
+            }
+            Some(journal) if !kind(1)?.is_file() => {
+                Err(wrong(journal, "a journal must be a file, such as one of memfd_create(2)"))
+            }
+            journal => Ok((Origin::Caller { has_journal: journal.is_some() }, kept)),
+        };
+    }
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    if variable(NOTIFY_SOCKET).is_empty() {
+        return Ok((Origin::Server, Vec::new()));
+    }
+    let names = variable("LISTEN_FDNAMES");
+    let is_ours = variable("LISTEN_PID") == std::process::id().to_string();
+    let number =
+        |wanted: &&str| names.split(':').zip(3..).find(|(name, _)| is_ours && name == wanted);
+    let stored = STORED.iter().map_while(number).map(|(_, number)| take_descriptor(number));
+    let mut kept: Vec<_> = stored.collect::<io::Result<_>>()?;
+    if !kept.first().is_some_and(is_mounted) {
+        STORED.iter().for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
+        kept.clear();
+    }
+    Ok((Origin::Systemd, kept))
+}
+
+impl Keeper {
+    fn run(&mut self, signals: &mut UnixStream) -> io::Result<u8> {
+        loop {
+            let sockets = [
+                Some(signals.as_fd()),
+                Some(self.server.link.0.as_fd()),
+                self.upgrades.as_ref().map(|l| l.0.as_fd()),
+            ];
+            let mut asked: Vec<_> =
+                sockets.into_iter().flatten().map(|s| PollFd::new(s, PollFlags::POLLIN)).collect();
+            let _ = poll(&mut asked, LOOK_MS);
+            let ready = |at: usize| asked.get(at).and_then(|fd| fd.any()) == Some(true);
+            let (is_signalled, has_message, has_caller) = (ready(0), ready(1), ready(2));
+            if is_signalled {
+                signals.read_exact(&mut [0])?;
+                self.is_stopping = true;
+                let _ = kill(self.server.pid, Signal::SIGTERM);
+            }
+            self.dying.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+            match has_message.then(|| self.server.link.receive()) {
+                Some(Some((message, descriptors))) => self.take(message, descriptors),
+                None if !has_died(self.server.pid) => {
+                    if has_caller && self.upgrading.is_none() {
+                        self.accept_upgrade();
+                    } else if has_caller {
+                        std::thread::sleep(Duration::from_millis(LOOK_MS.into()));
+                    }
+                }
+                _ => {
+                    if let Some(code) = self.replace_server(has_message)? {
+                        return Ok(code);
+                    }
+                }
+            }
+        }
+    }
+
+    fn taken(&self) -> Message {
+        Message::Taken { origin: self.origin, memo: self.memo.clone(), place: self.place.clone() }
+    }
+
+    /// Takes a message of the server.
+    fn take(&mut self, message: Message, descriptors: Vec<OwnedFd>) {
+        match message {
+            Message::Take { .. } => {
+                let kept: Vec<BorrowedFd<'_>> = self.kept.iter().map(AsFd::as_fd).collect();
+                // If the server has died, its link says so next.
+                let _ = self.server.link.send(&self.taken(), &kept);
+                if self.is_stopping {
+                    let _ = kill(self.server.pid, Signal::SIGTERM);
+                }
+            }
+            Message::Keep { format, place, memo } => {
+                if self.origin == Origin::Systemd {
+                    for (name, new) in STORED.iter().zip(&descriptors).skip(self.kept.len()) {
+                        notify(&format!("FDSTORE=1\nFDNAME={name}"), &[new.as_fd()]);
+                    }
+                }
+                (self.kept, self.format, self.memo) = (descriptors, format, Some(memo));
+                if self.upgrades.is_none() {
+                    let listening = listen(&place.device);
+                    let warn = |e: &_| tracing::warn!(error = %e, "`ebb mount --upgrade` will not find this mount");
+                    self.upgrades = listening.inspect_err(warn).ok();
+                }
+                self.place = Some(place);
+            }
+            Message::Serving => {
+                (self.server.is_serving, self.has_served, self.failures) = (true, true, None);
+                notify("READY=1", &[]);
+                if let Some((caller, _)) = self.upgrading.take() {
+                    let _ = caller.send(&Message::Serving, &[]);
+                }
+            }
+            Message::Ending => self.server.is_ending = true,
+            Message::Taken { .. } | Message::Failed(_) | Message::Upgrade => {}
+        }
+    }
+
+    /// Starts a successor of the dead server. Returns its exit code if it needs none.
+    fn replace_server(&mut self, has_closed: bool) -> io::Result<Option<u8>> {
+        let status = match self.server.child.take() {
+            Some(mut child) if has_closed => Some(child.wait()?),
+            child => {
+                self.dying.extend(child);
+                None
+            }
+        };
+        let code = status.and_then(|status| status.code()).map(|code| code as u8);
+        let how = status.map_or("ended".to_owned(), |status| status.to_string());
+        // Such a server has printed its own error.
+        let has_refused = !self.has_served && code.is_some();
+        if self.server.is_ending || has_refused || !self.kept.first().is_some_and(is_mounted) {
+            return Ok(Some(code.unwrap_or((!self.server.is_ending).into())));
+        }
+        if let Some((caller, program)) = self.upgrading.take() {
+            let why = format!(
+                "the new program has died ({how}), and the old one serves again: see the mount's log"
+            );
+            let _ = caller.send(&Message::Failed(why), &[]);
+            self.program = program;
+        }
+        if !self.server.is_serving {
+            let (count, since) = self.failures.get_or_insert((0, Instant::now()));
+            *count += 1;
+            if *count >= FAILURES_MAX && since.elapsed() >= FAILING_MAX {
+                return Err(io::Error::other(format!(
+                    "giving up: {count} servers in a row have died before they served (the last one: {how}). \
+                     Calls get ENOTCONN, and unsynced writes are lost. Mend the cause, and run `ebb mount` again"
+                )));
+            }
+            std::thread::sleep(Duration::from_millis(20) * count.saturating_sub(2).min(25));
+        }
+        tracing::error!(
+            pid = self.server.pid.as_raw(),
+            how,
+            "the mount's server has died: a successor takes over"
+        );
+        self.server = Server::start(&self.program, "server")?;
+        Ok(None)
+    }
+
+    fn accept_upgrade(&mut self) {
+        let accept = |socket: &Link| net::accept_with(&socket.0, net::SocketFlags::CLOEXEC).ok();
+        let Some(caller) = self.upgrades.as_ref().and_then(accept).map(Link) else { return };
+        match self.upgrade(&caller) {
+            Ok(old) => self.upgrading = Some((caller, old)),
+            Err(e) => {
+                drop(caller.send(&Message::Failed(format!("{e}; the old program goes on")), &[]))
+            }
+        }
+    }
+
+    /// Starts the caller's program, and kills the server when the new one is ready. Returns the old
+    /// program.
+    fn upgrade(&mut self, caller: &Link) -> io::Result<File> {
+        if ![0, geteuid().as_raw()].contains(&caller.peer()?) {
+            return Err(io::Error::other(
+                "only root and the user who has mounted may upgrade a mount",
+            ));
+        }
+        caller.set_patience(Some(Duration::from_secs(1)))?;
+        let program = match caller.receive() {
+            Some((Message::Upgrade, mut descriptors)) => descriptors.pop().map(File::from),
+            _ => None,
+        };
+        let program = program.ok_or_else(|| io::Error::other("the request has no program"))?;
+        let mut new = Server::start(&program, "upgrade")?;
+        new.link.set_patience(Some(UPGRADE_PATIENCE))?;
+        let _ = new.link.send(&self.taken(), &[]);
+        let refusal = match new.link.receive() {
+            Some((Message::Take { format }, _)) if format == self.format => None,
+            Some((Message::Take { format }, _)) => Some(format!(
+                "the new program reads {format}, and the mount has {}: unmount, and mount again",
+                self.format
+            )),
+            Some((Message::Failed(why), _)) => Some(why),
+            _ => {
+                Some("the new program has not asked for the mount: see the mount's log".to_owned())
+            }
+        };
+        if let Some(why) = refusal {
+            let _ = kill(new.pid, Signal::SIGKILL);
+            self.dying.extend(new.child.take());
+            return Err(io::Error::other(why));
+        }
+        // An upgrade is a crash, so there is only one way to hand over.
+        let old = std::mem::replace(&mut self.server, new);
+        let _ = kill(old.pid, Signal::SIGKILL);
+        while !has_died(old.pid) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        self.dying.extend(old.child);
+        self.take(Message::Take { format: String::new() }, Vec::new());
+        Ok(std::mem::replace(&mut self.program, program))
+    }
+}
+
+fn listen(device: &str) -> io::Result<Link> {
+    let name = format!("{}{:x}", socket_prefix(device), RandomState::new().hash_one(device));
+    let socket = Link::socket()?;
+    net::bind(&socket.0, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
+    net::listen(&socket.0, 8)?;
+    Ok(socket)
+}
+
+/// Has this program serve the mount at `path` from now on. Returns when it does.
+///
+/// # Errors
+/// There is no such mount, or this program can't serve it. Then the old one goes on.
+pub fn upgrade(path: &Path) -> io::Result<()> {
+    // A path with links is resolved only if it must be: that waits for a mount that hangs.
+    let absolute = std::path::absolute(path)?.components().collect::<PathBuf>();
+    let path = if crate::mounts().contains(&absolute) { absolute } else { path.canonicalize()? };
+    if !crate::mounts().contains(&path) {
+        return Err(io::Error::other("this is no mount of Ebbtide"));
+    }
+    let program = File::open("/proc/self/exe")?;
+    let device = program.metadata()?.dev();
+    if Place::of(&path).device == format!("{}:{}", major(device), minor(device)) {
+        // Its successor could never start.
+        return Err(io::Error::other(
+            "this program is on the mount: copy it to a local disk first",
+        ));
+    }
+    let keeper = find(&path).ok_or_else(|| {
+        io::Error::other(
+            "its keeper is dead, or in another network namespace: unmount, and mount again",
+        )
+    })?;
+    // A keeper that refuses this user doesn't read the request.
+    let _ = keeper.send(&Message::Upgrade, &[program.as_fd()]);
+    keeper.set_patience(Some(ebb_client::Config::default().patience))?;
+    match keeper.receive().or_else(|| keeper.receive()) {
+        Some((Message::Serving, _)) => Ok(()),
+        Some((Message::Failed(why), _)) => Err(io::Error::other(why)),
+        _ => Err(io::Error::other("its keeper has not answered: see the mount's log")),
+    }
+}

@@ -1,0 +1,242 @@
+//! The server's side of a kept mount: takes the device and the journal, goes on with them, and
+//! replaces a keeper that has died.
+
+use super::link::{Link, Message, Origin};
+use super::{LATER_KEEPER, has_died, start};
+use crate::kernel_cache::CACHED_MAX;
+use crate::mount::{MountConfig, MountError, attach, finish, prepare, sync, unmount_own};
+use crate::mountinfo::Place;
+use crate::notes::Notes;
+use crate::session::{Left, Session, answered};
+use ebb_client::{ClientError, FileSystem, JOURNAL_FORMAT, Journal, Takeover};
+use ebb_dataplane_protocol::codec;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::unistd::Pid;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long a server waits before it replaces a dead keeper. A signal for both may be on its way.
+const KEEPER_PAUSE: Duration = Duration::from_millis(300);
+/// How long a server waits for the end of another one that has the same journal.
+const JOURNAL_PATIENCE: Duration = Duration::from_secs(5);
+
+/// A server's link to its keeper.
+#[derive(Debug)]
+pub struct ToKeeper(Mutex<Arc<Link>>);
+
+/// What a keeper hands to a server.
+#[derive(Debug)]
+pub struct Handed {
+    origin: Origin,
+    device: Option<OwnedFd>,
+    journal: Option<OwnedFd>,
+    place: Option<Place>,
+    /// The text that an earlier server has left.
+    pub memo: Option<String>,
+}
+
+impl Handed {
+    /// Whether the file system is mounted already. Then this process must not use the mount point:
+    /// it would wait for itself.
+    pub fn is_mounted(&self) -> bool {
+        self.device.is_some()
+    }
+}
+
+impl ToKeeper {
+    /// The link that this process was started with. From now on a file size limit doesn't end the
+    /// process: it only makes the journal fail.
+    pub fn new() -> io::Result<Arc<Self>> {
+        let _ = nix::sys::prctl::set_name(c"ebb");
+        // The keeper's allocator has turned them off, also for its children.
+        let _ = nix::sys::prctl::set_thp_disable(false);
+        signal_hook::flag::register(libc::SIGXFSZ, Arc::default())?;
+        Ok(Arc::new(Self(Mutex::new(Arc::new(Link::standard_input()?)))))
+    }
+
+    fn link(&self) -> Arc<Link> {
+        Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn handed(&self) -> io::Result<Handed> {
+        let Some((Message::Taken { origin, memo, place }, descriptors)) = self.link().receive()
+        else {
+            return Err(io::Error::other("the mount's keeper has died"));
+        };
+        let mut descriptors = descriptors.into_iter();
+        Ok(Handed { origin, device: descriptors.next(), journal: descriptors.next(), place, memo })
+    }
+
+    /// For [`super::Role::Upgrade`], before all else: the text that the running server has left.
+    pub fn memo(&self) -> io::Result<Option<String>> {
+        Ok(self.handed()?.memo)
+    }
+
+    /// For [`super::Role::Upgrade`]: this program can't serve the mount.
+    pub fn refuse(&self, why: String) {
+        let _ = self.link().send(&Message::Failed(why), &[]);
+    }
+
+    /// Asks for the mount. When it returns, the earlier server is dead.
+    pub fn take(&self) -> io::Result<Handed> {
+        self.link().send(&Message::Take { format: JOURNAL_FORMAT.to_owned() }, &[])?;
+        self.handed()
+    }
+
+    /// Gives the descriptors to the keeper, and to each later one.
+    fn hand_over(
+        self: &Arc<Self>,
+        origin: Origin,
+        keep: Message,
+        device: OwnedFd,
+        journal: Arc<Journal>,
+    ) -> io::Result<()> {
+        // If the keeper has died, its link says so next.
+        let _ = self.link().send(&keep, &[device.as_fd(), journal.as_fd()]);
+        let own = Arc::clone(self);
+        let replace = move || -> io::Result<()> {
+            let mut child: Option<std::process::Child> = None;
+            loop {
+                while own.link().receive().is_some() {}
+                if origin != Origin::Server {
+                    // The keeper's caller has the descriptors, and starts both again.
+                    journal.freeze();
+                    let _ = signal_hook::low_level::raise(libc::SIGKILL);
+                }
+                child.take().map(|mut child| child.wait());
+                std::thread::sleep(KEEPER_PAUSE);
+                tracing::error!("the mount's keeper has died: a new one starts");
+                let (keeper, link) = start(&File::open("/proc/self/exe")?, LATER_KEEPER)?;
+                // If this one is dead already, its link says so next.
+                let _ = link.send(&keep, &[device.as_fd(), journal.as_fd()]);
+                let _ = link.send(&Message::Serving, &[]);
+                *own.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(link);
+                child = Some(keeper);
+            }
+        };
+        let watch = move || {
+            if let Err(e) = replace() {
+                tracing::error!(error = %e, "cannot start a keeper: the mount ends with this process");
+            }
+        };
+        std::thread::Builder::new().name("ebb-watch".to_owned()).spawn(watch).map(drop)
+    }
+
+    /// Serves a mount as [`crate::mount`] does, and then closes the session. Mounts first, unless
+    /// that was done. `connect` calls [`FileSystem::take_over`]. Successors get `memo`.
+    pub async fn serve(
+        self: &Arc<Self>,
+        handed: Handed,
+        config: MountConfig,
+        memo: String,
+        connect: impl AsyncFnOnce(Takeover) -> Result<FileSystem, ClientError>,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<(), MountError> {
+        let Handed { origin, device, journal, place, .. } = handed;
+        let path = config.mount_point.clone();
+        let failed = |error| MountError::Serve { path: path.clone(), error };
+        let file = journal.map_or_else(Journal::new_file, Ok).map_err(failed)?;
+        let is_locked = lock(&file).map_err(failed)?;
+        let mut inherited = Journal::open(file).map_err(failed)?;
+        let journal = Arc::clone(inherited.journal());
+        // Values that are dropped at an error would erase what the next server needs.
+        let frozen = |error| {
+            journal.freeze();
+            failed(error)
+        };
+        if !is_locked {
+            let journal = Arc::clone(&journal);
+            std::thread::spawn(move || fcntl(&*journal, FcntlArg::F_SETLKW(&whole())));
+        }
+        let noted = inherited.take_notes().map_err(frozen)?.into_iter();
+        let noted = noted.filter_map(|(bytes, note)| Some((codec::decode(&bytes).ok()?, note)));
+        let (notes, has_session) = (Notes(Some(Arc::clone(&journal))), inherited.has_session());
+        let left = Left { notes, noted: noted.collect(), has_session };
+        let mut takeover =
+            Takeover { inherited, repeated: Vec::new(), cached_until: Instant::now() + CACHED_MAX };
+        let begin = |device: OwnedFd| {
+            let place = place.unwrap_or_else(|| Place::of(&path));
+            let keep =
+                Message::Keep { format: JOURNAL_FORMAT.to_owned(), place: place.clone(), memo };
+            self.hand_over(origin, keep, device.try_clone()?, Arc::clone(&journal))?;
+            Session::begin(device, &config, left).map(|session| (session, place))
+        };
+        let is_ours = !matches!(origin, Origin::Caller { .. });
+        let ending = |result| {
+            let _ = self.link().send(&Message::Ending, &[]);
+            result
+        };
+        tokio::pin!(shutdown);
+        let ((mut session, place), fs, repeated) = match device {
+            // The mount appears only if the cluster has answered.
+            None => {
+                let fs = tokio::select! { fs = connect(takeover) => fs?, () = &mut shutdown => return Ok(()) };
+                (begin(attach(&config, &prepare(&path)?)?).map_err(failed)?, fs, Vec::new())
+            }
+            Some(device) => {
+                let (mut session, place) = begin(device).map_err(frozen)?;
+                takeover.repeated = session.repeated();
+                let repeated = takeover.repeated.iter().map(Arc::downgrade).collect();
+                let mut connecting = Box::pin(connect(takeover));
+                let fs = tokio::select! {
+                    fs = &mut connecting => fs?,
+                    end = session.ended() => return ending(end.map_err(frozen)),
+                    () = &mut shutdown => {
+                        journal.freeze();
+                        let unmounted = if is_ours { unmount_own(&place) } else { Ok(()) };
+                        let why = "it was stopped before the cluster answered: unsynced writes may be lost";
+                        return ending(unmounted.and(Err(failed(io::Error::other(why)))));
+                    }
+                };
+                ((session, place), fs, repeated)
+            }
+        };
+        session.open(&fs);
+        answered(repeated).await;
+        let _ = self.link().send(&Message::Serving, &[]);
+        let result = if is_ours {
+            finish(session, &fs, &place, shutdown).await
+        } else {
+            tokio::select! {
+                end = session.ended() => end.map_err(failed),
+                () = shutdown => {
+                    sync(&fs).await;
+                    // The caller may start a successor. Without the journal, that one gets a new
+                    // session.
+                    journal.freeze();
+                    if origin == (Origin::Caller { has_journal: true }) {
+                        return ending(Ok(()));
+                    }
+                    return ending(Ok(fs.cluster().close().await?));
+                }
+            }
+        };
+        let result = ending(result);
+        let closed = fs.close().await;
+        result.and(Ok(closed?))
+    }
+}
+
+fn whole() -> libc::flock {
+    libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
+}
+
+/// Waits until no other process writes the journal. `false`: a dead one still has its lock.
+fn lock(journal: &OwnedFd) -> io::Result<bool> {
+    let began = Instant::now();
+    while fcntl(journal, FcntlArg::F_SETLK(&whole())).is_err() {
+        let mut other = whole();
+        fcntl(journal, FcntlArg::F_GETLK(&mut other))?;
+        if other.l_pid > 0 && has_died(Pid::from_raw(other.l_pid)) {
+            return Ok(false);
+        }
+        if began.elapsed() >= JOURNAL_PATIENCE {
+            return Err(io::Error::other(format!("process {} still serves it", other.l_pid)));
+        }
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    Ok(true)
+}

@@ -1,0 +1,96 @@
+//! A connection to the kernel: an open /dev/fuse.
+
+use super::REQUEST_BYTES;
+use super::reply::Body;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use std::fs::File;
+use std::io::{self, IoSlice, Read, Write};
+use std::os::fd::OwnedFd;
+
+const NOTIFY_INVAL_INODE: i32 = 2;
+const NOTIFY_STORE: i32 = 4;
+const NOTIFY_RESEND: i32 = 7;
+
+/// See the head of this file. Threads may share it.
+#[derive(Debug)]
+pub(crate) struct Device(File);
+
+impl Device {
+    pub(crate) fn new(device: OwnedFd) -> Self {
+        Self(device.into())
+    }
+
+    /// Room for any request. It is not zeros, so it has all its pages: if the process is killed
+    /// while the kernel waits for a page, the request fails, and is not sent again.
+    pub(crate) fn buffer() -> Vec<u8> {
+        vec![1; REQUEST_BYTES as usize + 4096]
+    }
+
+    /// Sets whether [`Self::read`] waits for a request, or fails with `WouldBlock`.
+    pub(crate) fn set_waiting(&self, waits: bool) -> io::Result<()> {
+        let flags = if waits { OFlag::empty() } else { OFlag::O_NONBLOCK };
+        Ok(fcntl(&self.0, FcntlArg::F_SETFL(flags)).map(drop)?)
+    }
+
+    /// The next request. `None`: the file system is not mounted any more.
+    pub(crate) fn read<'b>(&self, buffer: &'b mut [u8]) -> io::Result<Option<&'b [u8]>> {
+        loop {
+            match (&self.0).read(buffer) {
+                Ok(0) => return Ok(None),
+                Ok(len) => return Ok(Some(&buffer[..len])),
+                Err(e) => match e.raw_os_error() {
+                    // ENOENT: the request was interrupted before it was read.
+                    Some(libc::EINTR | libc::ENOENT) => {}
+                    Some(libc::ENODEV | libc::ECONNABORTED) => return Ok(None),
+                    _ => return Err(e),
+                },
+            }
+        }
+    }
+
+    /// The device takes a message whole, or not at all.
+    fn write(&self, unique: u64, code: i32, body: &[u8], data: &[u8]) -> io::Result<()> {
+        let mut header = [0; 16];
+        header[..4].copy_from_slice(&((16 + body.len() + data.len()) as u32).to_ne_bytes());
+        header[4..8].copy_from_slice(&code.to_ne_bytes());
+        header[8..].copy_from_slice(&unique.to_ne_bytes());
+        (&self.0).write_vectored(&[&header, body, data].map(IoSlice::new)).map(drop)
+    }
+
+    /// Answers a request. `false`: it has had a reply already, or the mount has ended.
+    pub(crate) fn reply(&self, unique: u64, result: Result<&[u8], i32>) -> bool {
+        let written = match result {
+            Ok(body) => self.write(unique, 0, body, &[]),
+            Err(errno) => self.write(unique, -errno, &[], &[]),
+        };
+        if let Err(e) = &written
+            && e.raw_os_error() != Some(libc::ENOENT)
+        {
+            tracing::warn!(unique, error = %e, "the kernel refuses a reply");
+        }
+        written.is_ok()
+    }
+
+    /// Makes the kernel send all requests again that were read and have no reply. `false`: it is
+    /// older than Linux 6.9.
+    pub(crate) fn resend(&self) -> bool {
+        self.write(0, NOTIFY_RESEND, &[], &[]).is_ok()
+    }
+
+    /// Puts bytes of a file into the kernel's pages. It waits for reads and writes of these pages,
+    /// and makes the file longer if it ends before them. `false`: the kernel has no such node.
+    pub(crate) fn store(&self, node: u64, offset: u64, data: &[u8]) -> bool {
+        let body = Body::default().u64(node).u64(offset).u32(data.len() as u32).u32(0);
+        self.write(0, NOTIFY_STORE, &body, data).is_ok()
+    }
+
+    /// Makes the kernel drop a node's attributes. With `pages` also its pages: then this waits for
+    /// the node's reads and writes.
+    pub(crate) fn invalidate(&self, node: u64, pages: bool) {
+        let from: i64 = if pages { 0 } else { -1 };
+        let body = Body::default().u64(node).u64(from as u64).u64(0);
+        if let Err(e) = self.write(0, NOTIFY_INVAL_INODE, &body, &[]) {
+            tracing::debug!(node, error = %e, "the kernel has no such node");
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Writes the bodies of replies.
+
+use super::REQUEST_BYTES;
+use super::request::{Init, OFFSET_MAX};
+use ebb_client::{Attr, FileKind, Locked, StatFs};
+use std::time::Duration;
+
+/// Flags of the reply to an open.
+pub(crate) mod open {
+    /// Reads and writes bypass the kernel's pages.
+    pub(crate) const DIRECT_IO: u32 = 1;
+    /// The kernel keeps the pages that it has.
+    pub(crate) const KEEP_CACHE: u32 = 2;
+}
+
+/// The versions of the protocol: that of Linux 4.20, and the one that this code speaks.
+const MINOR_MIN: u32 = 28;
+const MINOR: u32 = 40;
+/// Limit of background requests (such as readahead) in flight.
+const BACKGROUND_MAX: u16 = 64;
+/// Unit of `st_blocks`.
+const SECTOR_BYTES: u64 = 512;
+/// Shown in `st_blksize`, and the unit of statfs(2).
+const BLOCK_BYTES: u32 = 4096;
+/// Free space and free inodes that `df` shows. S3 has no size.
+const FREE_BYTES: u64 = 1 << 50;
+const FREE_INODES: u64 = 1 << 36;
+/// Size of `fuse_entry_out`, and of `fuse_dirent` without its name.
+const ENTRY_BYTES: usize = 128;
+const DIRENT_BYTES: usize = 24;
+
+/// The features that every mount asks for, by their bits.
+const FEATURES: [u32; 13] = [
+    0,  // ASYNC_READ
+    3,  // ATOMIC_O_TRUNC
+    4,  // EXPORT_SUPPORT
+    5,  // BIG_WRITES
+    13, // DO_READDIRPLUS
+    14, // READDIRPLUS_AUTO
+    15, // ASYNC_DIO
+    18, // PARALLEL_DIROPS
+    22, // MAX_PAGES
+    23, // CACHE_SYMLINKS
+    28, // HANDLE_KILLPRIV_V2: the kernel needn't read the attributes before each chown
+    30, // INIT_EXT
+    36, // DIRECT_IO_ALLOW_MMAP: appended files can be mapped
+];
+/// POSIX_LOCKS and FLOCK_LOCKS.
+const LOCKS: u64 = 1 << 1 | 1 << 10;
+const HAS_RESEND: u64 = 1 << 39;
+
+/// The body of a reply.
+#[derive(Debug, Default)]
+pub(crate) struct Body(Vec<u8>);
+
+impl std::ops::Deref for Body {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// An inode under a name.
+pub(crate) struct Entry<'a> {
+    pub(crate) node: u64,
+    pub(crate) attr: &'a Attr,
+    /// How long the kernel may use the name, and the attributes.
+    pub(crate) name_ttl: Duration,
+    pub(crate) attr_ttl: Duration,
+}
+
+impl Init {
+    /// The reply. `None`: the kernel is too old.
+    pub(crate) fn reply(&self, with_locks: bool) -> Option<Body> {
+        let wanted =
+            FEATURES.iter().fold(if with_locks { LOCKS } else { 0 }, |all, bit| all | 1 << bit);
+        let features = wanted & self.features;
+        let pages = (REQUEST_BYTES as usize / rustix::param::page_size()) as u16;
+        let body =
+            Body::default().u32(7).u32(MINOR).u32(self.read_ahead_bytes).u32(features as u32);
+        let body = body.u16(BACKGROUND_MAX).u16(BACKGROUND_MAX * 3 / 4).u32(REQUEST_BYTES).u32(1);
+        let body = body.u16(pages).u16(0).u32((features >> 32) as u32).bytes(&[0; 28]);
+        (self.version >= (7, MINOR_MIN)).then_some(body)
+    }
+
+    /// Whether the kernel can send requests again.
+    pub(crate) fn can_resend(&self) -> bool {
+        self.features & HAS_RESEND != 0
+    }
+}
+
+fn type_bits(kind: FileKind) -> u32 {
+    match kind {
+        FileKind::File | FileKind::HardLink => libc::S_IFREG,
+        FileKind::Directory => libc::S_IFDIR,
+        FileKind::Symlink => libc::S_IFLNK,
+        FileKind::Fifo => libc::S_IFIFO,
+        FileKind::Socket => libc::S_IFSOCK,
+        FileKind::CharDevice => libc::S_IFCHR,
+        FileKind::BlockDevice => libc::S_IFBLK,
+    }
+}
+
+impl Body {
+    fn bytes(mut self, bytes: &[u8]) -> Self {
+        self.0.reserve(ENTRY_BYTES.saturating_sub(self.0.len()));
+        self.0.extend_from_slice(bytes);
+        self
+    }
+
+    fn u16(self, n: u16) -> Self {
+        self.bytes(&n.to_ne_bytes())
+    }
+
+    pub(crate) fn u32(self, n: u32) -> Self {
+        self.bytes(&n.to_ne_bytes())
+    }
+
+    pub(crate) fn u64(self, n: u64) -> Self {
+        self.bytes(&n.to_ne_bytes())
+    }
+
+    /// `fuse_attr`.
+    fn attr(self, a: &Attr) -> Self {
+        let (size, device) = match a.kind {
+            FileKind::CharDevice | FileKind::BlockDevice => (0, a.size as u32),
+            _ => (a.size, 0),
+        };
+        let times = [a.atime.0, a.mtime.0, a.ctime.0];
+        let body = self.u64(a.inode.number()).u64(size).u64(size.div_ceil(SECTOR_BYTES));
+        let body = times.iter().fold(body, |body, t| body.u64(t.div_euclid(1_000_000_000) as u64));
+        let body = times.iter().fold(body, |body, t| body.u32(t.rem_euclid(1_000_000_000) as u32));
+        let body = body.u32(type_bits(a.kind) | a.mode & 0o7777).u32(a.nlink).u32(a.uid).u32(a.gid);
+        body.u32(device).u32(BLOCK_BYTES).u32(0)
+    }
+
+    /// `fuse_attr_out`.
+    pub(crate) fn attributes(a: &Attr, ttl: Duration) -> Self {
+        Self::default().u64(ttl.as_secs()).u32(ttl.subsec_nanos()).u32(0).attr(a)
+    }
+
+    /// Adds a `fuse_entry_out`. Inode numbers are never used again, so the generation is 0.
+    pub(crate) fn entry(self, e: &Entry<'_>) -> Self {
+        let body = self.u64(e.node).u64(0).u64(e.name_ttl.as_secs()).u64(e.attr_ttl.as_secs());
+        body.u32(e.name_ttl.subsec_nanos()).u32(e.attr_ttl.subsec_nanos()).attr(e.attr)
+    }
+
+    /// Adds a `fuse_open_out`.
+    pub(crate) fn opened(self, handle: u64, flags: u32) -> Self {
+        self.u64(handle).u32(flags).u32(0)
+    }
+
+    /// `fuse_write_out`, or `fuse_getxattr_out`.
+    pub(crate) fn size(bytes: u32) -> Self {
+        Self::default().u32(bytes).u32(0)
+    }
+
+    /// `fuse_lk_out`: the lock that is in the way, if any.
+    pub(crate) fn locked(lock: Option<Locked>) -> Self {
+        let kind = |l: &Locked| if l.exclusive { libc::F_WRLCK } else { libc::F_RDLCK };
+        let (start, end, kind, pid) =
+            lock.map_or((0, 0, libc::F_UNLCK, 0), |l| (l.start, l.end, kind(&l), l.pid));
+        Self::default().u64(start).u64(end.min(OFFSET_MAX)).u32(kind as u32).u32(pid)
+    }
+
+    /// `fuse_statfs_out`.
+    pub(crate) fn statfs(s: &StatFs) -> Self {
+        let block = u64::from(BLOCK_BYTES);
+        let (used, free) = (s.used_bytes.div_ceil(block), FREE_BYTES / block);
+        let name_bytes = ebb_dataplane_protocol::NAME_BYTES_MAX as u32;
+        let body = Self::default().u64(used + free).u64(free).u64(free);
+        let body = body.u64(s.inodes + FREE_INODES).u64(FREE_INODES);
+        body.u32(BLOCK_BYTES).u32(name_bytes).u32(BLOCK_BYTES).bytes(&[0; 28])
+    }
+}
+
+/// The reply to READDIR or READDIRPLUS.
+pub(crate) struct Listing {
+    pub(crate) body: Body,
+    room: usize,
+    is_plus: bool,
+}
+
+impl Listing {
+    pub(crate) fn new(room: u32, is_plus: bool) -> Self {
+        Self { body: Body::default(), room: room as usize, is_plus }
+    }
+
+    /// Adds a name, and the offset after it. `false`: the reply is full. `entry` is called only if
+    /// the kernel gets its result.
+    pub(crate) fn add<'a>(
+        &mut self,
+        (name, offset): (&[u8], u64),
+        (number, kind): (u64, Option<FileKind>),
+        entry: impl FnOnce() -> Option<Entry<'a>>,
+    ) -> bool {
+        let before = if self.is_plus { ENTRY_BYTES } else { 0 };
+        let end = self.body.len() + (before + DIRENT_BYTES + name.len()).next_multiple_of(8);
+        if end > self.room {
+            return false;
+        }
+        let body = std::mem::take(&mut self.body);
+        let body = match self.is_plus.then(entry).flatten() {
+            Some(entry) => body.entry(&entry),
+            // The node 0 means a name without attributes.
+            None => body.bytes(&[0; ENTRY_BYTES][..before]),
+        };
+        let d_type = kind.map_or(libc::DT_UNKNOWN.into(), |kind| type_bits(kind) >> 12);
+        self.body = body.u64(number).u64(offset).u32(name.len() as u32).u32(d_type).bytes(name);
+        self.body.0.resize(end, 0);
+        true
+    }
+}

@@ -1,0 +1,385 @@
+//! Reads the kernel's requests.
+
+use ebb_client::{FileHandle, Lock, LockMode, Owner, SetAttr, Time, TimeChange};
+
+/// In the number of a request that the kernel sends again.
+pub(crate) const RESENT: u64 = 1 << 63;
+/// The kernel's largest offset; in a lock it means the end of the file.
+pub(super) const OFFSET_MAX: u64 = i64::MAX as u64;
+
+/// A request.
+#[derive(Debug)]
+pub(crate) struct Request<'a> {
+    /// Its number, which the reply repeats.
+    pub(crate) unique: u64,
+    /// The inode, or the directory of the name, by its number in the kernel.
+    pub(crate) node: u64,
+    /// The caller's user and group.
+    pub(crate) owner: Owner,
+    /// The calling thread; 0 if it is in another namespace.
+    pub(crate) thread: u32,
+    pub(crate) operation: Operation<'a>,
+}
+
+/// What the kernel offers in its first request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Init {
+    pub(crate) version: (u32, u32),
+    pub(crate) read_ahead_bytes: u32,
+    pub(crate) features: u64,
+}
+
+/// The arguments of a read or a write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Io {
+    pub(crate) file: FileHandle,
+    pub(crate) offset: u64,
+    pub(crate) size: u32,
+    /// A write of a mapping's pages.
+    pub(crate) is_of_cache: bool,
+    /// A write that must remove the set-user-ID and set-group-ID bits.
+    pub(crate) ends_privileges: bool,
+    /// The flags of the open file.
+    pub(crate) flags: i32,
+}
+
+/// The requests that a mount answers.
+#[derive(Debug)]
+pub(crate) enum Operation<'a> {
+    Init(Init),
+    Destroy,
+    /// A signal has come for the caller of this request.
+    Interrupt(u64),
+    /// Nodes, each with the number of look-ups that the kernel has dropped. It gets no reply.
+    Forget(Vec<(u64, u64)>),
+    Lookup(&'a [u8]),
+    Getattr,
+    Setattr {
+        set: SetAttr,
+        is_by_path: bool,
+        ends_privileges: bool,
+    },
+    Readlink,
+    Symlink {
+        name: &'a [u8],
+        target: &'a [u8],
+    },
+    Mknod {
+        mode: u32,
+        device: u32,
+        name: &'a [u8],
+    },
+    Mkdir {
+        mode: u32,
+        name: &'a [u8],
+    },
+    Unlink(&'a [u8]),
+    Rmdir(&'a [u8]),
+    Rename {
+        to: u64,
+        flags: u32,
+        name: &'a [u8],
+        new_name: &'a [u8],
+    },
+    Link {
+        file: u64,
+        name: &'a [u8],
+    },
+    Open {
+        flags: i32,
+        ends_privileges: bool,
+    },
+    /// Without a name: O_TMPFILE.
+    Create {
+        flags: i32,
+        mode: u32,
+        ends_privileges: bool,
+        name: Option<&'a [u8]>,
+    },
+    Read(Io),
+    Write(Io, &'a [u8]),
+    /// The close of a descriptor, with the owner of its locks.
+    Flush(FileHandle, u64),
+    Fsync(FileHandle),
+    Release(FileHandle),
+    Fallocate {
+        file: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: u32,
+    },
+    Getlk(FileHandle, Lock),
+    Setlk {
+        file: FileHandle,
+        lock: Lock,
+        waits: bool,
+    },
+    Opendir,
+    Readdir {
+        stream: u64,
+        offset: u64,
+        size: u32,
+        is_plus: bool,
+    },
+    Releasedir(u64),
+    Fsyncdir,
+    Statfs,
+    Setxattr {
+        flags: i32,
+        name: &'a [u8],
+        value: &'a [u8],
+    },
+    Getxattr {
+        size: u32,
+        name: &'a [u8],
+    },
+    Listxattr {
+        size: u32,
+    },
+    Removexattr(&'a [u8]),
+    /// The request gets this error. After ENOSYS the kernel does without such requests.
+    Refused(i32),
+}
+
+/// The bytes that are not read yet.
+struct Fields<'a>(&'a [u8]);
+
+impl<'a> Fields<'a> {
+    fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
+        self.0.split_off(..len)
+    }
+
+    fn u32(&mut self) -> Option<u32> {
+        Some(u32::from_ne_bytes(self.bytes(4)?.try_into().ok()?))
+    }
+
+    fn u64(&mut self) -> Option<u64> {
+        Some(u64::from_ne_bytes(self.bytes(8)?.try_into().ok()?))
+    }
+
+    fn skip(&mut self, len: usize) -> Option<&mut Self> {
+        self.bytes(len).map(|_| self)
+    }
+
+    fn file(&mut self) -> Option<FileHandle> {
+        self.u64().map(FileHandle)
+    }
+
+    fn name(&mut self) -> Option<&'a [u8]> {
+        let name = self.bytes(self.0.iter().position(|b| *b == 0)?);
+        self.skip(1).and(name)
+    }
+
+    /// `fuse_read_in` or `fuse_write_in`.
+    fn io(&mut self) -> Option<Io> {
+        let (file, offset, size, how) = (self.file()?, self.u64()?, self.u32()?, self.u32()?);
+        let flags = self.skip(8)?.u32()? as i32;
+        self.skip(4)?;
+        Some(Io {
+            file,
+            offset,
+            size,
+            is_of_cache: how & 1 != 0,
+            ends_privileges: how & 4 != 0,
+            flags,
+        })
+    }
+
+    /// `fuse_lk_in`, after the handle.
+    fn lock(&mut self) -> Option<Lock> {
+        let (owner, start, end) = (self.u64()?, self.u64()?, self.u64()?);
+        let mode = match self.u32()? as i32 {
+            libc::F_RDLCK => LockMode::Shared,
+            libc::F_WRLCK => LockMode::Exclusive,
+            libc::F_UNLCK => LockMode::Unlock,
+            _ => return None,
+        };
+        let end = if end >= OFFSET_MAX { u64::MAX } else { end };
+        Some(Lock { owner, start, end, mode, pid: self.u32()? })
+    }
+
+    /// `fuse_setattr_in`.
+    fn setattr(&mut self) -> Option<Operation<'a>> {
+        let valid = self.u32()?;
+        let has = |bit: u32| valid >> bit & 1 == 1;
+        let size = self.skip(12)?.u64()?;
+        let (atime, mtime) = (self.skip(8)?.u64()?, self.u64()?);
+        let (atime_ns, mtime_ns) = (self.skip(8)?.u32()?, self.u32()?);
+        let mode = self.skip(4)?.u32()? & 0o7777;
+        let (uid, gid) = (self.skip(4)?.u32()?, self.u32()?);
+        let time = |is_now, seconds: u64, nanos: u32| {
+            let nanos = i128::from(seconds as i64) * 1_000_000_000 + i128::from(nanos);
+            let at = Time(nanos.clamp((-i64::MAX).into(), i64::MAX.into()) as i64);
+            if is_now { TimeChange::Now } else { TimeChange::At(at) }
+        };
+        let set = SetAttr {
+            mode: has(0).then_some(mode),
+            uid: has(1).then_some(uid),
+            gid: has(2).then_some(gid),
+            size: has(3).then_some(size),
+            atime: has(4).then(|| time(has(7), atime, atime_ns)),
+            mtime: has(5).then(|| time(has(8), mtime, mtime_ns)),
+        };
+        Some(Operation::Setattr { set, is_by_path: !has(6), ends_privileges: has(11) })
+    }
+
+    /// The fields of a struct are read in the order in which they are written here.
+    fn operation(&mut self, opcode: u32, node: u64) -> Option<Operation<'a>> {
+        use Operation::*;
+        Some(match opcode {
+            1 => Lookup(self.name()?),
+            2 => Forget(vec![(node, self.u64()?)]),
+            3 => Getattr,
+            4 => self.setattr()?,
+            5 => Readlink,
+            6 => Symlink { name: self.name()?, target: self.name()? },
+            8 => Mknod { mode: self.u32()?, device: self.u32()?, name: self.skip(8)?.name()? },
+            9 => Mkdir { mode: self.u32()?, name: self.skip(4)?.name()? },
+            10 => Unlink(self.name()?),
+            11 => Rmdir(self.name()?),
+            12 => Rename { to: self.u64()?, flags: 0, name: self.name()?, new_name: self.name()? },
+            13 => Link { file: self.u64()?, name: self.name()? },
+            14 => Open { flags: self.u32()? as i32, ends_privileges: self.u32()? & 1 != 0 },
+            15 => Read(self.io()?),
+            16 => {
+                let io = self.io()?;
+                Write(io, self.bytes(io.size as usize)?)
+            }
+            17 => Statfs,
+            18 => Release(self.file()?),
+            20 => Fsync(self.file()?),
+            21 => {
+                let (size, flags) = (self.u32()? as usize, self.u32()? as i32);
+                Setxattr { flags, name: self.name()?, value: self.bytes(size)? }
+            }
+            22 => Getxattr { size: self.u32()?, name: self.skip(4)?.name()? },
+            23 => Listxattr { size: self.u32()? },
+            24 => Removexattr(self.name()?),
+            25 => Flush(self.file()?, self.skip(8)?.u64()?),
+            26 => {
+                let (version, read_ahead_bytes) = ((self.u32()?, self.u32()?), self.u32()?);
+                let features = u64::from(self.u32()?) | u64::from(self.u32().unwrap_or(0)) << 32;
+                Init(self::Init { version, read_ahead_bytes, features })
+            }
+            27 => Opendir,
+            28 | 44 => Readdir {
+                stream: self.u64()?,
+                offset: self.u64()?,
+                size: self.u32()?,
+                is_plus: opcode == 44,
+            },
+            29 => Releasedir(self.u64()?),
+            30 => Fsyncdir,
+            31 => Getlk(self.file()?, self.lock()?),
+            32 | 33 => Setlk { file: self.file()?, lock: self.lock()?, waits: opcode == 33 },
+            35 | 51 => Create {
+                flags: self.u32()? as i32,
+                mode: self.u32()?,
+                ends_privileges: self.skip(4)?.u32()? & 1 != 0,
+                name: if opcode == 35 { Some(self.name()?) } else { None },
+            },
+            36 => Interrupt(self.u64()?),
+            38 => Destroy,
+            // Programs ask this of every file (isatty). ENOTTY is the answer that ioctl(2) names.
+            39 => Refused(libc::ENOTTY),
+            42 => {
+                let count = self.u32()?;
+                self.skip(4)?;
+                Forget((0..count).map(|_| Some((self.u64()?, self.u64()?))).collect::<Option<_>>()?)
+            }
+            43 => Fallocate {
+                file: self.file()?,
+                offset: self.u64()?,
+                length: self.u64()?,
+                mode: self.u32()?,
+            },
+            45 => Rename {
+                to: self.u64()?,
+                flags: self.u32()?,
+                name: self.skip(4)?.name()?,
+                new_name: self.name()?,
+            },
+            _ => Refused(libc::ENOSYS),
+        })
+    }
+}
+
+impl<'a> Request<'a> {
+    /// `None`: the bytes are shorter than a header.
+    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let mut fields = Fields(bytes);
+        let (opcode, unique, node) = (fields.skip(4)?.u32()?, fields.u64()?, fields.u64()?);
+        let (owner, thread) = (Owner { uid: fields.u32()?, gid: fields.u32()? }, fields.u32()?);
+        let operation = fields.skip(4)?.operation(opcode, node);
+        let operation = operation.unwrap_or(Operation::Refused(libc::EINVAL));
+        Some(Self { unique, node, owner, thread, operation })
+    }
+
+    /// Whether an earlier process has read this request.
+    pub(crate) fn is_resent(&self) -> bool {
+        self.unique & RESENT != 0
+    }
+}
+
+impl Operation<'_> {
+    /// The open file that it needs.
+    pub(crate) fn file(&self) -> Option<FileHandle> {
+        match self {
+            Self::Read(io) | Self::Write(io, _) => Some(io.file),
+            Self::Flush(file, _) | Self::Fsync(file) | Self::Getlk(file, _) => Some(*file),
+            Self::Fallocate { file, .. } | Self::Setlk { file, .. } => Some(*file),
+            _ => None,
+        }
+    }
+
+    /// Whether it may have another result if it is carried out twice.
+    pub(crate) fn changes(&self) -> bool {
+        use Operation::*;
+        match self {
+            Open { flags, .. } => flags & libc::O_TRUNC != 0,
+            Setattr { .. } | Symlink { .. } | Mknod { .. } | Mkdir { .. } | Unlink(_) => true,
+            Rmdir(_) | Rename { .. } | Link { .. } | Create { .. } | Write(..) => true,
+            Setxattr { .. } | Removexattr(_) => true,
+            _ => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::Body;
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    fn header(opcode: u32) -> Body {
+        Body::default().u32(0).u32(opcode).u64(2).u64(1).u64(0).u64(0)
+    }
+
+    #[test]
+    fn no_bytes_make_the_parser_panic() {
+        let mut rng = StdRng::seed_from_u64(1);
+        for opcode in (0..60).cycle().take(60_000) {
+            let mut bytes = header(opcode).to_vec();
+            bytes.extend(
+                (0..rng.random_range(0..100)).map(|_| rng.random::<u8>() & rng.random::<u8>()),
+            );
+            assert!(Request::parse(&bytes).is_some());
+            assert!(Request::parse(&bytes[..rng.random_range(0..40)]).is_none());
+        }
+    }
+
+    #[test]
+    fn a_lock_to_the_end_has_none() {
+        let lock = |end, kind: i32| {
+            let bytes = header(31).u64(1).u64(3).u64(7).u64(end).u32(kind as u32).u32(4);
+            match Request::parse(&bytes).expect("a request").operation {
+                Operation::Getlk(_, lock) => Some((lock.start, lock.end)),
+                _ => None,
+            }
+        };
+        assert_eq!(lock(OFFSET_MAX, libc::F_WRLCK), Some((7, u64::MAX)));
+        assert_eq!(lock(9, libc::F_RDLCK), Some((7, 9)));
+        assert_eq!(lock(9, 77), None);
+    }
+}

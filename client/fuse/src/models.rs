@@ -1,0 +1,416 @@
+//! Reads models ahead, whole and in order, into the kernel's pages (docs/PROTOCOL.md, R135).
+//!
+//! A model's loader maps its file and touches it in leaps. The kernel then asks for one piece at a
+//! time, and each waits for a node or for S3. So a *stream* fetches all blocks of such a file over
+//! many connections, and stores them in the kernel. A read that comes first gets its bytes from the
+//! stream, so each block is fetched once. Then the nodes fetch the model's next shard.
+
+use crate::connection::Connection;
+use crate::shim::Shared;
+use bytes::Bytes;
+use ebb_client::{Attr, FileHandle, InodeId, OpenFlags, Reader, Result};
+use futures::future::{BoxFuture, FutureExt, Shared as SharedFuture, try_join_all};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::{OwnedSemaphorePermit, RwLock, Semaphore};
+
+/// A smaller file has no stream.
+const FILE_BYTES_MIN: u64 = 16 << 20;
+const BLOCK_BYTES: u64 = 1 << 20;
+/// Blocks that all streams together have in flight. Each may be a connection to S3.
+const BLOCKS_MAX: usize = 48;
+/// A mapped file of another format gets a stream after so many large reads out of order.
+const LEAPS: u32 = 8;
+/// The kernel reads at least so much around a touched page, unless the program says that its
+/// accesses are random, as databases do.
+const LEAP_BYTES_MIN: u32 = 64 << 10;
+/// Limit of remembered names of shards.
+const SHARDS_MAX: usize = 4_096;
+
+/// A large file that is open for reading.
+struct Watched {
+    size: u64,
+    handles: Vec<FileHandle>,
+    /// The end of the last read, and the number of leaps so far.
+    next: u64,
+    leaps: u32,
+    /// It gets one stream, until it is opened with other bytes.
+    is_tried: bool,
+    stream: Option<Arc<Stream>>,
+}
+
+/// The streams of a mount.
+pub(crate) struct Models {
+    files: Mutex<HashMap<InodeId, Watched>>,
+    /// By file: the directory and the name of the shard after it.
+    next_shards: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
+    window: Arc<Semaphore>,
+    /// The sizes of the files whose streams run.
+    streamed_bytes: AtomicU64,
+}
+
+struct Block {
+    fetch: SharedFuture<BoxFuture<'static, Result<Bytes>>>,
+    /// The kernel has asked for these ranges itself, and has their pages locked.
+    asked: Vec<Range<u64>>,
+}
+
+#[derive(Default)]
+struct Blocks {
+    in_flight: BTreeMap<u64, Block>,
+    /// All blocks below this one were begun, and so were those in the set.
+    next: u64,
+    begun: BTreeSet<u64>,
+}
+
+struct Stream {
+    inode: InodeId,
+    size: u64,
+    reader: Reader,
+    connection: Arc<Connection>,
+    blocks: Mutex<Blocks>,
+    is_stopped: AtomicBool,
+    /// Locked for reading while pages are stored.
+    storing: Arc<RwLock<()>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Default for Models {
+    fn default() -> Self {
+        let (files, next_shards, streamed_bytes) = Default::default();
+        Self { files, next_shards, streamed_bytes, window: Arc::new(Semaphore::new(BLOCKS_MAX)) }
+    }
+}
+
+impl Models {
+    /// Takes the name under which the kernel has found a file.
+    pub(crate) fn found(&self, a: &Attr, dir: InodeId, name: &[u8]) {
+        if let Some(next) = (a.size >= FILE_BYTES_MIN).then(|| next_shard(name)).flatten() {
+            let mut shards = lock(&self.next_shards);
+            if shards.len() >= SHARDS_MAX {
+                shards.clear();
+            }
+            shards.insert(a.inode, (dir, next));
+        }
+    }
+
+    /// Must come before the reply to an open. `is_same`: the kernel keeps its pages.
+    pub(crate) async fn opened(&self, a: &Attr, file: FileHandle, writes: bool, is_same: bool) {
+        if writes || !is_same {
+            self.stop(a.inode).await;
+        }
+        if !writes && a.size >= FILE_BYTES_MIN {
+            let new = || Watched {
+                size: 0,
+                handles: Vec::new(),
+                next: 0,
+                leaps: 0,
+                is_tried: false,
+                stream: None,
+            };
+            let mut files = lock(&self.files);
+            let watched = files.entry(a.inode).or_insert_with(new);
+            watched.handles.push(file);
+            watched.size = a.size;
+            watched.is_tried &= is_same;
+        }
+    }
+
+    /// Must come before a file is released.
+    pub(crate) async fn closing(&self, inode: InodeId, file: FileHandle) {
+        let is_last = lock(&self.files).get_mut(&inode).is_some_and(|watched| {
+            watched.handles.retain(|other| *other != file);
+            watched.handles.is_empty()
+        });
+        if is_last {
+            self.stop(inode).await;
+            lock(&self.files)
+                .retain(|_, watched| !watched.handles.is_empty() || watched.stream.is_some());
+        }
+    }
+
+    /// When this returns, no bytes that were fetched before it reach the kernel any more.
+    pub(crate) async fn stop(&self, inode: InodeId) {
+        let Some(stream) = lock(&self.files).get(&inode).and_then(|w| w.stream.clone()) else {
+            return;
+        };
+        stream.is_stopped.store(true, SeqCst);
+        drop(stream.storing.write().await);
+        if let Some(watched) = lock(&self.files).get_mut(&inode) {
+            watched.stream.take_if(|now| Arc::ptr_eq(now, &stream));
+        }
+    }
+}
+
+impl Shared {
+    /// Reads for the kernel, and begins a stream if the file is a model.
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        inode: InodeId,
+        io: crate::kernel::Io,
+        thread: u32,
+    ) -> Result<Bytes> {
+        let range = io.offset..io.offset.saturating_add(io.size.into());
+        // These reads bypass the kernel's pages.
+        let is_direct = io.flags & libc::O_DIRECT != 0;
+        let (mut stream, mut is_watched, mut leaps) = (None, false, false);
+        if let Some(watched) = lock(&self.models.files).get_mut(&inode).filter(|_| !is_direct) {
+            let is_leap =
+                io.size >= LEAP_BYTES_MIN && io.offset.abs_diff(watched.next) > 4 * BLOCK_BYTES;
+            (watched.next, watched.leaps) =
+                (range.end, watched.leaps.saturating_add(is_leap.into()));
+            (stream, is_watched) = (watched.stream.clone(), !watched.is_tried);
+            leaps = is_watched && is_leap && watched.leaps == LEAPS;
+        }
+        if let Some(stream) = stream
+            && let Some(bytes) = stream.read(range).await
+        {
+            return Ok(bytes);
+        }
+        if leaps {
+            let s = Arc::clone(self);
+            // It may wait for the page fault that this read is for.
+            tokio::task::spawn_blocking(move || {
+                is_mapped(thread, inode).then(|| s.begin_stream(inode, io.file))
+            });
+        }
+        let bytes = self.fs.read(io.file, io.offset, io.size.into()).await?;
+        if is_watched && io.offset == 0 && is_model(&bytes) {
+            self.begin_stream(inode, io.file);
+        }
+        Ok(bytes)
+    }
+
+    fn begin_stream(self: &Arc<Self>, inode: InodeId, file: FileHandle) {
+        let (Ok(reader), room) = (self.fs.reader(file), available_bytes() / 5 * 4) else { return };
+        let mut files = lock(&self.models.files);
+        let Some(watched) = files.get_mut(&inode).filter(|w| !w.is_tried && w.stream.is_none())
+        else {
+            return;
+        };
+        watched.is_tried = true;
+        // A larger file would push its own first pages out of the memory.
+        let size = watched.size;
+        let fits = |streamed: u64| streamed.checked_add(size).filter(|all| *all <= room);
+        // Under the lock: a later open for writing finds the stream, and stops it.
+        if !reader.is_unchanged(size)
+            || self.models.streamed_bytes.fetch_update(SeqCst, SeqCst, fits).is_err()
+        {
+            return;
+        }
+        let (blocks, is_stopped, storing) = Default::default();
+        let connection = Arc::clone(&self.kernel.connection);
+        let stream =
+            Arc::new(Stream { inode, size, reader, connection, blocks, is_stopped, storing });
+        watched.stream = Some(Arc::clone(&stream));
+        let s = Arc::clone(self);
+        self.runtime.spawn(async move {
+            stream.run(&s.models.window).await;
+            s.models.streamed_bytes.fetch_sub(size, SeqCst);
+            let next = lock(&s.models.next_shards).get(&inode).cloned();
+            if let Some((dir, name)) = next.filter(|_| !stream.is_stopped.load(SeqCst))
+                && let Err(e) = s.prefetch(dir, &name).await
+            {
+                tracing::debug!(error = %e, "could not fetch a model's next shard");
+            }
+        });
+    }
+
+    /// Has the nodes fetch a file. The kernel can't take pages of a file that it doesn't know.
+    async fn prefetch(&self, dir: InodeId, name: &[u8]) -> Result<()> {
+        let inode = self.fs.lookup(dir, name).await?.inode;
+        if lock(&self.models.files).get(&inode).is_some_and(|watched| watched.is_tried) {
+            return Ok(());
+        }
+        let file = self.fs.open(inode, OpenFlags::default()).await?.handle;
+        let fetched = async { self.fs.reader(file)?.prefetch().await }.await;
+        self.fs.release(file).await.and(fetched)
+    }
+}
+
+impl Stream {
+    /// Returns when all blocks were begun.
+    async fn run(self: &Arc<Self>, window: &Arc<Semaphore>) {
+        for number in 0..self.size.div_ceil(BLOCK_BYTES) {
+            let Ok(permit) = Arc::clone(window).acquire_owned().await else { return };
+            if self.is_stopped.load(SeqCst) {
+                return;
+            }
+            let mut blocks = lock(&self.blocks);
+            if !blocks.begun.remove(&number) {
+                self.begin(&mut blocks, number, Some(permit));
+            }
+            blocks.next = number + 1;
+        }
+    }
+
+    fn range_of(&self, number: u64) -> Range<u64> {
+        number * BLOCK_BYTES..self.size.min((number + 1) * BLOCK_BYTES)
+    }
+
+    /// Fetches a block, and stores the parts that the kernel has not asked for.
+    fn begin(
+        self: &Arc<Self>,
+        blocks: &mut Blocks,
+        number: u64,
+        permit: Option<OwnedSemaphorePermit>,
+    ) {
+        let (reader, range, stream) =
+            (self.reader.clone(), self.range_of(number), Arc::clone(self));
+        let fetch = {
+            let range = range.clone();
+            async move { reader.read(range).await }.boxed().shared()
+        };
+        blocks.in_flight.insert(number, Block { fetch: fetch.clone(), asked: Vec::new() });
+        tokio::spawn(async move {
+            let bytes =
+                fetch.await.ok().filter(|bytes| bytes.len() as u64 == range.end - range.start);
+            let storing = Arc::clone(&stream.storing).read_owned().await;
+            // In a blocking thread: the kernel may wait for a read that this process serves.
+            tokio::task::spawn_blocking(move || {
+                let asked =
+                    lock(&stream.blocks).in_flight.get(&number).map(|block| block.asked.clone());
+                let store = |bytes: Bytes| {
+                    without(range.clone(), asked.unwrap_or_default()).into_iter().all(|part| {
+                        let bytes = &bytes[(part.start - range.start) as usize
+                            ..(part.end - range.start) as usize];
+                        stream.connection.device.store(stream.inode.number(), part.start, bytes)
+                    })
+                };
+                if stream.is_stopped.load(SeqCst) || !bytes.is_some_and(store) {
+                    stream.is_stopped.store(true, SeqCst);
+                }
+                lock(&stream.blocks).in_flight.remove(&number);
+                drop((storing, permit));
+            });
+        });
+    }
+
+    /// The bytes of a read. `None`: the stream has passed them, or has failed.
+    async fn read(self: &Arc<Self>, range: Range<u64>) -> Option<Bytes> {
+        if self.is_stopped.load(SeqCst)
+            || range.end > self.size.next_multiple_of(BLOCK_BYTES)
+            || range.start >= self.size
+        {
+            return None;
+        }
+        let mut parts = Vec::new();
+        {
+            let mut blocks = lock(&self.blocks);
+            for number in range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES) {
+                let whole = self.range_of(number);
+                let part = range.start.max(whole.start)..range.end.min(whole.end);
+                if number >= blocks.next && blocks.begun.insert(number) {
+                    self.begin(&mut blocks, number, None);
+                }
+                let fetch = blocks.in_flight.get_mut(&number).map(|block| {
+                    block.asked.push(part.clone());
+                    block.fetch.clone()
+                });
+                parts.push(async move {
+                    let Some(fetch) = fetch else { return self.reader.read(part).await };
+                    let bytes = fetch.await?;
+                    let at = |offset: u64| bytes.len().min((offset - whole.start) as usize);
+                    Ok(bytes.slice(at(part.start)..at(part.end)))
+                });
+            }
+        }
+        let mut parts = try_join_all(parts).await.ok()?;
+        let bytes = if parts.len() == 1 { parts.pop()? } else { parts.concat().into() };
+        // A short read would tell the kernel that the file ends there.
+        let is_whole = bytes.len() as u64 == range.end - range.start;
+        (is_whole
+            || range.start + bytes.len() as u64 == self.size && self.reader.is_unchanged(self.size))
+        .then_some(bytes)
+    }
+}
+
+/// The parts of a range that are in none of the others.
+fn without(range: Range<u64>, mut others: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    others.sort_by_key(|other| other.start);
+    let (mut parts, mut at) = (Vec::new(), range.start);
+    for other in others.into_iter().chain(std::iter::once(range.end..range.end)) {
+        parts.extend((at < other.start).then_some(at..other.start));
+        at = at.max(other.end);
+    }
+    parts
+}
+
+/// Whether a file begins like one of safetensors, GGUF, or `torch.save`.
+fn is_model(head: &[u8]) -> bool {
+    let has_json = head.get(4..10) == Some(b"\0\0\0\0{\"");
+    let has_pickle = || head[..head.len().min(256)].windows(9).any(|name| name == b"/data.pkl");
+    has_json || head.starts_with(b"GGUF") || head.starts_with(b"PK\x03\x04") && has_pickle()
+}
+
+/// Whether a thread's process has mapped a file with this inode number (proc_pid_maps(5)).
+fn is_mapped(thread: u32, inode: InodeId) -> bool {
+    let (maps, number) =
+        (std::fs::read(format!("/proc/{thread}/maps")), inode.number().to_string());
+    let names_it = |line: &[u8]| line.split(|b| *b == b' ').nth(4) == Some(number.as_bytes());
+    maps.is_ok_and(|maps| maps.split(|b| *b == b'\n').any(names_it))
+}
+
+/// The name after one such as `model-00001-of-00004.safetensors`.
+fn next_shard(name: &[u8]) -> Option<Vec<u8>> {
+    let (before, after) = str::from_utf8(name).ok()?.rsplit_once("-of-")?;
+    let stem = before.trim_end_matches(|c: char| c.is_ascii_digit());
+    let (digits, all) = (&before[stem.len()..], after.split(|c: char| !c.is_ascii_digit()).next()?);
+    let next = digits
+        .parse::<u64>()
+        .ok()?
+        .checked_add(1)
+        .filter(|next| all.parse().is_ok_and(|all| *next <= all))?;
+    Some(format!("{stem}{next:0width$}-of-{after}", width = digits.len()).into())
+}
+
+/// Memory for pages: what the machine has free, and at most the limit of this process's cgroup.
+fn available_bytes() -> u64 {
+    let read = |path: &std::path::Path| std::fs::read_to_string(path).unwrap_or_default();
+    let machine = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
+        line.strip_prefix("MemAvailable:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
+    });
+    let groups = read("/proc/self/cgroup".as_ref());
+    let limits = groups.lines().filter_map(|line| {
+        let (root, file, group) = match line.split_once(':')?.1.split_once(":/")? {
+            ("", group) => ("/sys/fs/cgroup", "memory.max", group),
+            ("memory", group) => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+            _ => return None,
+        };
+        let own = std::path::Path::new(root).join(group);
+        own.ancestors().filter_map(|group| read(&group.join(file)).trim().parse().ok()).min()
+    });
+    limits.fold(machine.unwrap_or(0) << 10, u64::min)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shard_is_followed_by_the_next_number() {
+        let next =
+            |name: &str| next_shard(name.as_bytes()).map(|n| String::from_utf8(n).expect("text"));
+        assert_eq!(
+            next("model-00009-of-00012.safetensors").as_deref(),
+            Some("model-00010-of-00012.safetensors")
+        );
+        assert_eq!(next("a-of-b-1-of-2.gguf").as_deref(), Some("a-of-b-2-of-2.gguf"));
+        for name in
+            ["model-00004-of-00004.bin", "model.safetensors", "-of-", "18446744073709551615-of-1"]
+        {
+            assert_eq!(next(name), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_block_is_stored_without_the_ranges_that_the_kernel_reads() {
+        assert_eq!(without(10..90, vec![50..60, 20..30, 25..40]), [10..20, 40..50, 60..90]);
+        assert!(without(10..90, vec![50..90, 10..50]).is_empty());
+    }
+}

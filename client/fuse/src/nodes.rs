@@ -1,0 +1,177 @@
+//! The numbers under which the kernel knows directories (docs/PROTOCOL.md, R134).
+//!
+//! The kernel has one name for each node of a directory. If a look-up finds the node in another
+//! parent, the kernel moves it there, but only if no rename runs; else the call fails with ESTALE.
+//! So a directory that another client has moved gets a further node. Programs see the same inode
+//! number, and files that are open below the old node stay valid.
+
+use crate::notes::{Noted, Notes};
+use ebb_client::{InodeId, Note};
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Directories are in 2,048 groups by a hash. Each group has one note in the journal.
+const GROUP_BITS: u32 = 11;
+/// Limit of a group's nodes. Beyond it the oldest directory with only its usual node is dropped.
+const GROUP_NODES_MAX: usize = 50;
+/// Limit of a directory's nodes. Beyond it the kernel has to move the oldest one.
+const NODES_MAX: usize = 32;
+
+#[derive(Clone, Copy, Debug)]
+struct Node {
+    inode: InodeId,
+    number: u64,
+    /// The node of its parent; 0 if a rename has replaced it.
+    parent: u64,
+    /// Replies with this node that the kernel has not forgotten.
+    lookups: u64,
+}
+
+#[derive(Debug, Default)]
+struct Group {
+    /// The oldest one first.
+    nodes: Vec<Node>,
+    note: Option<Note>,
+}
+
+/// See the head of this file.
+#[derive(Debug, Default)]
+pub(crate) struct Nodes {
+    groups: Mutex<HashMap<u64, Group>>,
+    notes: Notes,
+}
+
+/// A successor must find the same group.
+fn group_of(inode: InodeId) -> u64 {
+    inode.number().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - GROUP_BITS)
+}
+
+impl Group {
+    fn of(&self, inode: InodeId) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().filter(move |node| node.inode == inode)
+    }
+
+    fn take_oldest(&mut self, is_wanted: impl Fn(&Self, &Node) -> bool) -> Option<Node> {
+        let at = self.nodes.iter().position(|node| is_wanted(self, node))?;
+        Some(self.nodes.remove(at))
+    }
+
+    fn save(&mut self, notes: &Notes) {
+        let nodes = self.nodes.iter().map(|node| (node.number, node.parent));
+        notes.write(&mut self.note, || Noted::Nodes(nodes.collect()));
+        self.note.take_if(|_| self.nodes.is_empty());
+    }
+}
+
+impl Nodes {
+    pub(crate) fn new(notes: Notes) -> Self {
+        Self { groups: Mutex::default(), notes }
+    }
+
+    fn all(&self) -> MutexGuard<'_, HashMap<u64, Group>> {
+        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the nodes of a group from an earlier process.
+    pub(crate) fn inherit(&self, nodes: &[(u64, u64)], note: Note) {
+        let node = |&(number, parent): &(u64, u64)| Node {
+            inode: InodeId::of_number(number),
+            number,
+            parent,
+            lookups: 1,
+        };
+        let nodes: Vec<_> = nodes.iter().map(node).collect();
+        if let Some(group) = nodes.first().map(|node| group_of(node.inode)) {
+            self.all().insert(group, Group { nodes, note: Some(note) });
+        }
+    }
+
+    /// The node for a reply that shows a directory in the node `parent`.
+    pub(crate) fn look_up(&self, inode: InodeId, parent: u64) -> u64 {
+        let mut all = self.all();
+        let group = all.entry(group_of(inode)).or_default();
+        if let Some(node) = group.nodes.iter_mut().find(|n| (n.inode, n.parent) == (inode, parent))
+        {
+            node.lookups += 1;
+            return node.number;
+        }
+        if group.nodes.len() >= GROUP_NODES_MAX {
+            let is_usual = |node: &Node| node.number == node.inode.number();
+            group.take_oldest(|all, node| node.inode != inode && all.of(node.inode).all(is_usual));
+        }
+        let mut numbers = [inode.number()].into_iter().chain(inode.other_numbers()).take(NODES_MAX);
+        let free = numbers.find(|number| group.of(inode).all(|node| node.number != *number));
+        let oldest = group.take_oldest(|_, node| free.is_none() && node.inode == inode);
+        let (number, lookups) =
+            oldest.map_or((free.unwrap_or(inode.number()), 0), |old| (old.number, old.lookups));
+        group.nodes.push(Node { inode, number, parent, lookups: lookups + 1 });
+        group.save(&self.notes);
+        number
+    }
+
+    /// Records that the kernel has moved a directory from one node to another, in a rename.
+    pub(crate) fn moved(&self, inode: InodeId, from: u64, to: u64) {
+        let mut all = self.all();
+        let Some(group) = all.get_mut(&group_of(inode)) else { return };
+        for node in group.nodes.iter_mut().filter(|node| node.inode == inode) {
+            node.parent = match node.parent {
+                parent if parent == from => to,
+                parent if parent == to => 0,
+                parent => parent,
+            };
+        }
+        group.save(&self.notes);
+    }
+
+    /// The kernel has dropped so many look-ups of a node. Returns whether the inode has no node
+    /// left.
+    pub(crate) fn forget(&self, number: u64, lookups: u64) -> bool {
+        let (mut all, inode) = (self.all(), InodeId::of_number(number));
+        let Some(group) = all.get_mut(&group_of(inode)) else { return true };
+        if let Some(node) = group.nodes.iter_mut().find(|node| node.number == number) {
+            node.lookups = node.lookups.saturating_sub(lookups);
+            group.nodes.retain(|node| node.lookups > 0);
+            group.save(&self.notes);
+        }
+        group.of(inode).next().is_none()
+    }
+
+    /// The nodes that the kernel may have of an inode, the newest one last.
+    pub(crate) fn of(&self, inode: InodeId) -> Vec<u64> {
+        let all = self.all();
+        let nodes = all.get(&group_of(inode)).into_iter().flat_map(|group| group.of(inode));
+        let numbers: Vec<_> = nodes.map(|node| node.number).collect();
+        if numbers.is_empty() { vec![inode.number()] } else { numbers }
+    }
+
+    /// Whether a change through one node of a directory leaves another one as it was.
+    pub(crate) fn are_several(&self, inode: InodeId) -> bool {
+        self.all().get(&group_of(inode)).is_some_and(|group| group.of(inode).count() > 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_dataplane_protocol::Incarnation;
+
+    #[test]
+    fn a_node_has_one_parent_until_the_kernel_moves_or_forgets_it() {
+        for incarnation in [1, 2, 1_000, 20_000] {
+            let (nodes, dir) =
+                (Nodes::default(), InodeId::new(7, Incarnation(incarnation), 12_345));
+            assert_eq!([nodes.look_up(dir, 10), nodes.look_up(dir, 10)], [dir.number(); 2]);
+            nodes.moved(dir, 10, 20);
+            assert_eq!(nodes.look_up(dir, 20), dir.number(), "this mount has moved it");
+            let other = nodes.look_up(dir, 30);
+            assert!(
+                other != dir.number() && InodeId::of_number(other) == dir && nodes.are_several(dir)
+            );
+            assert!(!nodes.forget(dir.number(), 2) && nodes.are_several(dir));
+            assert!(!nodes.forget(dir.number(), 1) && nodes.of(dir) == [other]);
+            (100..200)
+                .for_each(|parent| assert_eq!(InodeId::of_number(nodes.look_up(dir, parent)), dir));
+            assert!(nodes.of(dir).len() <= NODES_MAX);
+        }
+    }
+}

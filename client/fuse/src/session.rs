@@ -1,0 +1,234 @@
+//! Reads the kernel's requests, also before the cluster has answered.
+//!
+//! A successor first has the kernel send again what its predecessor had read. These requests, and
+//! new ones, wait until the session at the metadata plane is taken over. They can be interrupted
+//! meanwhile, and have the usual timeout.
+
+use crate::connection::{Connection, Reply};
+use crate::kernel::{Device, Operation, RESENT, Request};
+use crate::mount::MountConfig;
+use crate::notes::{Noted, Notes};
+use crate::shim::Shared;
+use ebb_client::{FileSystem, InodeId, Note, SystemCall};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::{SetOnce, mpsc};
+
+/// Without resend, a note is written when the numbers of requests have grown by this much.
+const NOTE_EVERY: u64 = 1 << 14;
+/// For tests: with this variable the mount behaves as on a kernel without resend.
+const NO_RESEND: &str = "EBB_FUSE_NO_RESEND";
+
+/// What an earlier process has left for the mount.
+#[derive(Default)]
+pub(crate) struct Left {
+    pub(crate) notes: Notes,
+    pub(crate) noted: Vec<(Noted, Note)>,
+    /// The journal says which requests have had their effects.
+    pub(crate) has_session: bool,
+}
+
+/// A connection to the kernel that is being served.
+pub(crate) struct Session {
+    server: Arc<Server>,
+    noted: Vec<(Noted, Note)>,
+    /// Each thread reports its end here.
+    ends: mpsc::Receiver<io::Result<()>>,
+}
+
+struct Server {
+    connection: Arc<Connection>,
+    config: MountConfig,
+    runtime: Handle,
+    shared: SetOnce<Arc<Shared>>,
+    notes: Notes,
+    has_session: bool,
+    can_resend: AtomicBool,
+    /// The number of the request at which `requests` was written.
+    noted_at: AtomicU64,
+    requests: Mutex<Option<Note>>,
+}
+
+impl Session {
+    /// Starts the threads. When it returns, all requests of an earlier process wait here.
+    pub(crate) fn begin(device: OwnedFd, config: &MountConfig, left: Left) -> io::Result<Self> {
+        let Left { notes, mut noted, has_session } = left;
+        let device = Device::new(device);
+        let can_resend = std::env::var_os(NO_RESEND).is_none() && device.resend();
+        let requests = noted.extract_if(.., |(n, _)| matches!(n, Noted::Requests { .. })).next();
+        let (requests, note) = requests.unzip();
+        if !can_resend && has_session {
+            fail_unanswered(&device, requests);
+        }
+        let server = Arc::new(Server {
+            connection: Connection::new(device),
+            config: config.clone(),
+            runtime: Handle::current(),
+            shared: SetOnce::new(),
+            notes,
+            has_session,
+            can_resend: can_resend.into(),
+            noted_at: 0.into(),
+            requests: Mutex::new(note),
+        });
+        tokio::spawn(Connection::interrupt_direct(Arc::downgrade(&server.connection)));
+        let device = &server.connection.device;
+        device.set_waiting(false)?;
+        match server.read_requests() {
+            Err(e) if e.kind() != io::ErrorKind::WouldBlock => return Err(e),
+            _ => device.set_waiting(true)?,
+        }
+        let threads = config.threads.clamp(1, 16);
+        let (end, ends) = mpsc::channel(threads);
+        for _ in 0..threads {
+            let (server, end) = (Arc::clone(&server), end.clone());
+            let serve = move || drop(end.try_send(server.read_requests()));
+            std::thread::Builder::new().name("ebb-fuse".to_owned()).spawn(serve)?;
+        }
+        Ok(Self { server, noted, ends })
+    }
+
+    /// The calls that an earlier process has read, and that have no reply.
+    pub(crate) fn repeated(&self) -> Vec<Arc<SystemCall>> {
+        let all = self.server.connection.unanswered().into_iter();
+        all.filter(|(unique, _)| unique & RESENT != 0).map(|(_, call)| call).collect()
+    }
+
+    /// From now on `fs` answers the requests.
+    pub(crate) fn open(&mut self, fs: &FileSystem) {
+        let Server { connection, config, runtime, notes, .. } = &*self.server;
+        let shared = Shared::new(fs, connection, config, runtime, notes);
+        shared.inherit(std::mem::take(&mut self.noted));
+        let _ = self.server.shared.set(Arc::new(shared));
+    }
+
+    /// Returns when the file system is not mounted any more.
+    pub(crate) async fn ended(&mut self) -> io::Result<()> {
+        self.ends.recv().await.unwrap_or(Ok(()))
+    }
+}
+
+/// Answers each request that an earlier process may have read with EIO. The kernel ignores numbers
+/// that wait for no reply. It counts them up by two.
+fn fail_unanswered(device: &Device, requests: Option<Noted>) {
+    let (recent, unanswered) = match requests {
+        Some(Noted::Requests { recent, unanswered }) => (recent, unanswered),
+        _ => (0, Vec::new()),
+    };
+    let near = (recent.saturating_sub(NOTE_EVERY).max(2)..recent + 2 * NOTE_EVERY).step_by(2);
+    let failed = near.chain(unanswered).filter(|n| device.reply(*n, Err(libc::EIO))).count();
+    tracing::warn!(
+        failed,
+        "this kernel can't send requests again (Linux 6.9 can): calls that were under way get EIO"
+    );
+}
+
+impl Server {
+    fn read_requests(self: &Arc<Self>) -> io::Result<()> {
+        let mut buffer = Device::buffer();
+        while let Some(bytes) = self.connection.device.read(&mut buffer)? {
+            let Some(request) = Request::parse(bytes) else {
+                return Err(io::Error::other("the descriptor is not one of /dev/fuse"));
+            };
+            self.receive(bytes, request);
+        }
+        Ok(())
+    }
+
+    fn receive(self: &Arc<Self>, bytes: &[u8], request: Request<'_>) {
+        let device = &self.connection.device;
+        if !self.can_resend.load(Relaxed) {
+            self.note_requests(request.unique & !1);
+        }
+        match &request.operation {
+            Operation::Init(init) => {
+                self.can_resend
+                    .store(init.can_resend() && std::env::var_os(NO_RESEND).is_none(), Relaxed);
+                let reply = init.reply(!self.config.local_locks);
+                if reply.is_none() {
+                    tracing::error!(version = ?init.version, "this kernel's FUSE is too old: a mount needs Linux 4.20");
+                }
+                device.reply(request.unique, reply.as_deref().ok_or(libc::EPROTO));
+            }
+            Operation::Destroy => drop(device.reply(request.unique, Ok(&[]))),
+            Operation::Interrupt(unique) => match self.connection.interrupt(*unique) {
+                Some(watch) => drop(self.runtime.spawn(watch)),
+                // The kernel repeats the interrupt if the request still waits.
+                None => drop(device.reply(request.unique, Err(libc::EAGAIN))),
+            },
+            Operation::Forget(nodes) => {
+                self.shared.get().inspect(|shared| shared.forget(nodes));
+            }
+            // Without a journal, the first attempt may have had its effect.
+            operation if request.is_resent() && !self.has_session && operation.changes() => {
+                device.reply(request.unique, Err(libc::EIO));
+            }
+            operation => {
+                let reply = self.connection.begin(&request);
+                match self.shared.get() {
+                    Some(s) if !operation.file().is_some_and(|file| s.fs.is_orphan(file)) => {
+                        s.answer(request, reply);
+                    }
+                    _ => drop(
+                        self.runtime.spawn(Arc::clone(self).answer_later(bytes.to_vec(), reply)),
+                    ),
+                }
+            }
+        }
+    }
+
+    fn note_requests(&self, recent: u64) {
+        if recent >= self.noted_at.load(Relaxed) + NOTE_EVERY {
+            let mut note = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+            let recent = self.noted_at.fetch_max(recent, Relaxed).max(recent);
+            let unanswered = self.connection.unanswered().into_iter().map(|(unique, _)| unique);
+            self.notes
+                .write(&mut note, || Noted::Requests { recent, unanswered: unanswered.collect() });
+        }
+    }
+
+    /// Answers a request when the file system is there, and has the request's file.
+    async fn answer_later(self: Arc<Self>, bytes: Vec<u8>, mut reply: Reply) {
+        let Some(request) = Request::parse(&bytes) else { return };
+        // These leave something to clean up, even if no caller waits for them.
+        let must_run = request.is_resent()
+            || matches!(request.operation, Operation::Flush(..) | Operation::Release(_));
+        let (call, patience) = (Arc::clone(&reply.call), ebb_client::Config::default().patience);
+        tokio::select! {
+            biased;
+            _ = self.shared.wait() => {}
+            () = call.interrupted(), if !must_run => return reply.error(libc::EINTR),
+            () = tokio::time::sleep(patience) => {
+                tracing::error!("a call has failed: the cluster has not answered this mount's new process yet");
+                call.interrupt();
+                reply.send(Err(libc::EIO));
+                if !must_run {
+                    return;
+                }
+            }
+        }
+        drop(call);
+        let shared = self.shared.wait().await;
+        if let Some(file) = request.operation.file().filter(|file| shared.fs.is_orphan(*file)) {
+            let _one = shared.adopting.lock().await;
+            if let Err(e) = shared.fs.adopt(file, InodeId::of_number(request.node)).await {
+                return reply.fail("reopen", &e);
+            }
+        }
+        shared.answer(request, reply);
+    }
+}
+
+/// Returns when these calls have ended, or after a second: a lock may be waited for long.
+pub(crate) async fn answered(calls: Vec<std::sync::Weak<SystemCall>>) {
+    for _ in 0..200 {
+        if calls.iter().all(|call| call.strong_count() == 0) {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}

@@ -1,0 +1,485 @@
+"""A mount outlives its server: kills, upgrades, passed descriptors, and systemd's store."""
+
+import collections
+import contextlib
+import ctypes
+import errno
+import fcntl
+import itertools
+import json
+import os
+import random
+import resource
+import shutil
+import signal
+import socket
+import sqlite3
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import harness
+import keeper_work
+from bad_input import refused
+from harness import Skipped, check, cluster, keeper_of, lives, server_of, standing_still, wait_for
+from locks import HOLD, holder, is_free
+from semantics import expect
+from users import team
+
+
+def replace_server(m):
+    """Kills a mount's server. Returns the seconds until the mount has answered a call again."""
+    pid, began = server_of(m), time.monotonic()
+    os.kill(pid, signal.SIGKILL)
+    wait_for("the server to die", lambda: not lives(pid), pause=0.001)
+    os.statvfs(m)
+    return time.monotonic() - began
+
+
+def python(code, *arguments):
+    """Starts a program, which prints a line when it is ready, and goes on after `finish`. A file
+    that this process had open would be closed, and so synced, by each of its children."""
+    start = "import os, sys\ndef wait(): print(flush=True); sys.stdin.readline()\n"
+    command = [sys.executable, "-c", start + code, *map(str, arguments)]
+    p = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    check(p.stdout.readline() == "\n", "the program is ready")
+    return p
+
+
+def finish(p):
+    said = p.communicate("\n", timeout=100)[0].strip()
+    check(p.returncode == 0, f"the program has ended with {p.returncode}")
+    return said
+
+
+# Leaves a write unsynced, and says what its fsync and a later read return.
+UNSYNCED = """
+fd = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+os.write(fd, b"synced"); os.fsync(fd); os.write(fd, b" and not")
+wait()
+try: os.fsync(fd); print(open(sys.argv[1]).read())
+except OSError as e: print(e.errno, os.pread(fd, 6, 0).decode())
+"""
+
+
+def work_under_kills(c, kills, more=()):
+    seed = int(os.environ.get("EBB_SEED", random.randrange(1 << 30)))
+    print(f"EBB_SEED={seed}")
+    rng, stop, a, b = random.Random(seed), c.dir.parent / "stop", c.mount("a"), c.mount("b")
+    (a / "w").mkdir()
+    (a / "w/counter").write_bytes(bytes(8))
+    (a / "w/mapped").write_bytes(bytes(keeper_work.PAGE * keeper_work.PAGES))
+    with contextlib.closing(sqlite3.connect(a / "w/bank.db")) as db, db:
+        db.executescript("create table accounts (id, sum); create table moves (note)")
+        db.executemany("insert into accounts values (?, 0)", zip(range(500)))
+    here = ["names", "appends", "appends", "database", "mapping", "counter", *more]
+    started = [(name, a) for name in here] + [("appends", b), ("counter", b)]
+    programs = [
+        (
+            name,
+            subprocess.Popen(
+                [sys.executable, keeper_work.__file__, name, m / "w", stop, str(rng.random())],
+                stdout=subprocess.PIPE,
+            ),
+        )
+        for name, m in started
+    ]
+    locker, stalls = holder(a / "locked"), []
+    for n in range(kills):
+        time.sleep(rng.uniform(0, 0.6))
+        if n % 5 == 4:
+            # Its successor dies during the takeover.
+            os.kill(server_of(a), signal.SIGKILL)
+            time.sleep(rng.uniform(0.01, 0.08))
+        stalls.append(replace_server(a))
+        check(all(p.poll() is None for _, p in programs), f"a program has failed after kill {n}")
+    stop.touch()
+    rounds, appended = collections.Counter(), {}
+    for name, p in programs:
+        done = p.communicate(timeout=120)[0]
+        check(p.returncode == 0, f"{name} has failed")
+        rounds[name] += int(done)
+        appended |= {p.pid: list(range(int(done)))} if name == "appends" else {}
+    found = collections.defaultdict(list)
+    for line in (b / "w/log").read_text().splitlines():
+        pid, n, _ = line.split(" ")
+        found[int(pid)].append(int(n))
+    for pid, lines in appended.items():
+        wrong = [pair for pair in itertools.zip_longest(found[pid], lines) if pair[0] != pair[1]]
+        check(not wrong, f"each appended line is there once, in its order: {wrong[:3]}")
+    check(int.from_bytes((b / "w/counter").read_bytes()) == rounds["counter"], "the lock has held")
+    mapped = (b / "w/mapped").read_bytes()
+    changes = sum(
+        int.from_bytes(mapped[at : at + 8]) for at in range(0, len(mapped), keeper_work.PAGE)
+    )
+    check(changes == rounds["mapping"], "each change of the mapping is there")
+    with contextlib.closing(sqlite3.connect(b / "w/bank.db")) as db:
+        asked = [
+            "pragma integrity_check",
+            "select sum(sum) from accounts",
+            "select count(*) from moves",
+        ]
+        said = [db.execute(query).fetchone()[0] for query in asked]
+    check(said == ["ok", 0, rounds["database"]], f"the database says {said}")
+    check(not is_free(b / "locked"), "a lock that was held all the time is still there")
+    locker.kill()
+    wait_for("the lock to end with its program", lambda: is_free(b / "locked"), 20)
+    check(sum(f"mount on {a}," in s for s in c.status()["sessions"]) == 1, "it is one session")
+    # A handle that a dead server has left would keep its file.
+    before = len([*(b / "w").rglob("*")])
+    shutil.rmtree(b / "w")
+    wait_for("the removed files to go", lambda: c.status()["inodes"] <= 2, 30)
+    stalls.sort()
+    return (
+        f"{kills + kills // 5} kills, the next reply after {stalls[len(stalls) // 2]:.2f} s (at most "
+        f"{stalls[-1]:.2f}); rounds: {dict(rounds)}; {before} files"
+    )
+
+
+def test_programs_notice_no_kill_of_the_server():
+    with cluster(flush_after_ms=2000) as c:
+        return work_under_kills(c, 15)
+
+
+def test_programs_notice_none_of_200_kills():
+    """Also fio and cargo, with two metadata shards and S3 far away."""
+    if not shutil.which("fio") or not shutil.which("cargo"):
+        raise Skipped("fio or cargo is not installed")
+    with cluster(s3="any", flush_after_ms=2000, meta_shards=2, size="1GiB") as c:
+        return work_under_kills(c, 170, ["fio", "cargo"])
+
+
+def test_open_things_outlive_the_server_and_others_wait_for_nothing():
+    """With a token: a working directory above its volume, a removed file, a file that only the
+    server knew of, and a listing whose names are removed."""
+    with cluster(nodes=1) as c:
+        ada, _ = team(c)
+        m, other = ada.mount(), c.mount("other")
+        p = python(
+            """
+os.chdir(sys.argv[1]); above = os.open("..", os.O_RDONLY)
+os.mkdir("many"); [open(f"many/{i:04}", "w").close() for i in range(300)]
+listing = os.scandir("many"); os.unlink(next(listing).path)
+open("read", "w").write("lent"); lent = open("read")
+gone = open("gone", "w+"); gone.write("gone"); gone.flush(); os.unlink("gone")
+os.mkdir("new"); new = [open(f"new/{i}", "w") for i in range(20)]
+[(file.write("new"), file.flush()) for file in new]
+wait()
+[os.unlink(entry.path) for entry in listing]; os.rmdir("many"); [file.close() for file in new]
+print(lent.read(), os.pread(gone.fileno(), 9, 0).decode(), *os.listdir(above))
+""",
+            m / "users/ada",
+        )
+        replace_server(m)
+        home = other / "users/ada"
+        check(len(os.listdir(home / "new")) == 20, "another mount finds the new files")
+        (home / "read").unlink()
+        c.ebb("flush", "--wait")
+        check(finish(p) == "lent gone ada", "the open files and directories work")
+        check((home / "new/19").read_text() == "new", "the unsynced bytes are there")
+        check(
+            f"pid {server_of(m)}" in str(c.status()["sessions"]), "the label names the new server"
+        )
+        status = Path(f"/proc/{keeper_of(m)}/status").read_text()
+        own, shared = (int(status.split(n)[1].split()[0]) for n in ("RssAnon:", "RssFile:"))
+        check(own < 5 << 10, f"the keeper has {own} KiB of its own")
+        return f"the keeper has {own} KiB, and {shared} KiB of the program's file"
+
+
+def test_a_successor_knows_directories_that_are_removed_or_moved():
+    with cluster(nodes=1) as c:
+        a, b = c.mount("a"), c.mount("b")
+        for path in ("x/d", "y", "z", "gone"):
+            (a / path).mkdir(parents=True)
+        p = python(
+            """
+os.chdir(sys.argv[1]); file = open("x/d/f", "w"); gone = os.open("gone", os.O_RDONLY)
+os.rmdir("gone"); wait(); os.rename("y/d", "z/d"); print(os.fstat(gone).st_nlink, os.listdir(gone))
+""",
+            a,
+        )
+        replace_server(a)
+        (b / "x/d").rename(b / "y/d")
+        check(finish(p) == "0 []" and (b / "z/d/f").exists(), "they work as without the kill")
+
+
+def test_a_lock_that_a_dead_server_has_got_is_not_reported_as_interrupted():
+    with cluster(nodes=1) as c:
+        a, b = c.mount("a"), c.mount("b")
+        first = holder(b / "locked")
+        p = python(
+            """
+import ctypes, signal
+signal.signal(signal.SIGALRM, lambda *_: None); fd = os.open(sys.argv[1], os.O_RDWR)
+print(flush=True); print(ctypes.CDLL(None).flock(fd, 2))
+""",
+            a / "locked",
+        )
+        wait_for("it to wait for the lock", lambda: calls(c, a, "setlk") == 1)
+        harness.stand_still(server_of(a))
+        before = calls(c, b, "release")
+        first.kill()
+        p.send_signal(signal.SIGALRM)
+        wait_for("the first lock to end", lambda: calls(c, b, "release") > before)
+        replace_server(a)
+        check(finish(p) == "0", "the call has its lock")
+
+
+def test_a_detached_mount_leaves_the_next_one_at_its_place_alone():
+    with cluster(nodes=1) as c:
+        m = c.mount()
+        old, p = (keeper_of(m), server_of(m)), python(UNSYNCED, m / "f")
+        c.ebb("umount", "--lazy", m)
+        c.ebb("mount", m)
+        os.kill(old[1], signal.SIGKILL)
+        children = Path(f"/proc/{old[0]}/task/{old[0]}/children")
+        wait_for("a successor", lambda: {*children.read_text().split()} - {str(old[1])})
+        os.kill(old[0], signal.SIGTERM)
+        wait_for("it to end", lambda: not lives(old[0]))
+        p.kill()
+        check(os.path.ismount(m), "the new mount is still there")
+
+
+def test_a_dead_keeper_is_replaced_and_the_death_of_both_ends_the_mount():
+    with cluster(nodes=1) as c:
+        m = c.mount()
+        first, p = keeper_of(m), python(UNSYNCED, m / "f")
+        os.kill(first, signal.SIGKILL)
+        wait_for("a new keeper", lambda: keeper_of(m) != first)
+        wait_for("it to have the device", lambda: len(harness.device_holders(m)) == 2)
+        replace_server(m)
+        check(finish(p) == "synced and not", "the new keeper hands the mount over")
+        harness.kill_mount(m)
+        expect(
+            (errno.ENOTCONN, errno.ECONNABORTED), lambda: os.listdir(m), "a call after both died"
+        )
+        c.ebb("mount", m)
+        check((m / "f").read_text() == "synced and not", "the dead mount is replaced")
+        both = keeper_of(m), server_of(m)
+        os.kill(both[0], signal.SIGTERM)
+        wait_for("both to end at SIGTERM", lambda: not any(map(lives, both)))
+        check(not os.path.ismount(m), "it is unmounted")
+        c.mounts.clear()
+
+
+def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
+    with cluster(nodes=1) as c:
+        m = c.mount()
+        p = python(UNSYNCED, m / "f")
+        with standing_still(c.pid("meta")):
+            first = server_of(m)
+            os.kill(first, signal.SIGKILL)
+            wait_for("a successor", lambda: server_of(m) != first)
+            waiting, killed = (subprocess.Popen(["mkdir", m / name]) for name in ("d", "never"))
+            wait_for("both to wait", lambda: all(map(harness.waits_for_mount, (waiting, killed))))
+            killed.kill()
+            killed.wait(10)
+        check(waiting.wait(60) == 0 and finish(p) == "synced and not", "the calls go on")
+        check(sorted(os.listdir(m)) == ["d", "f"], "the killed program's call has had no effect")
+
+
+def test_a_keeper_gives_up_if_no_server_stays_alive():
+    with cluster(nodes=1) as c:
+        ada, _ = team(c)
+        m = ada.mount()
+        log = Path(os.readlink(f"/proc/{keeper_of(m)}/fd/2"))
+        ada.file.unlink()
+        os.kill(server_of(m), signal.SIGKILL)
+        expect((errno.ENOTCONN, errno.ECONNABORTED), lambda: os.listdir(m), "a call that waited")
+        wait_for("the reason in the log", lambda: "giving up" in log.read_text())
+
+
+def test_lost_writes_are_reported_if_the_journal_has_failed():
+    """A limit of file sizes also holds for the journal."""
+    with cluster(nodes=1) as c:
+        m = c.mount("m", inside=["prlimit", f"--fsize={1 << 20}:{resource.RLIM_INFINITY}"])
+        p = python(UNSYNCED, m / "f")
+        replace_server(m)
+        check(finish(p) == f"{errno.EIO} synced", "fsync says EIO, and the synced bytes are there")
+
+
+def test_calls_under_way_fail_on_a_kernel_without_resend():
+    with cluster(nodes=1) as c:
+        c.extra_env["EBB_FUSE_NO_RESEND"] = "1"
+        m = c.mount()
+        first, p = holder(m / "locked"), python(UNSYNCED, m / "f")
+        waiting = subprocess.Popen(
+            [sys.executable, "-c", HOLD, m / "locked"], stderr=subprocess.PIPE
+        )
+        wait_for("it to wait for the lock", lambda: calls(c, m, "setlk") == 2)
+        # Many later requests: the wait is far behind the last one.
+        for _ in range(15_000):
+            os.close(os.open(m, os.O_RDONLY))
+        replace_server(m)
+        check(b"Input/output error" in waiting.communicate(timeout=30)[1], "the call fails")
+        check(finish(p) == "synced and not" and not is_free(m / "locked"), "all else goes on")
+        first.kill()
+
+
+def calls(c, m, name):
+    return json.loads(c.ebb("stats", m, "--json").stdout)["calls"].get(name, {}).get("count", 0)
+
+
+def copy_of_ebb(c, name, old=b"", new=b""):
+    """Another version of the program, in which some bytes differ."""
+    path = c.dir.parent / name
+    path.write_bytes(Path(shutil.which(harness.EBB)).read_bytes().replace(old, new))
+    path.chmod(0o755)
+    return path
+
+
+def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
+    with cluster(nodes=1) as c:
+        port = harness.free_port()
+        m = c.mount("m", "-o", f"metrics=127.0.0.1:{port}")
+        p, first = python(UNSYNCED, m / "f"), server_of(m)
+
+        def upgrade(program, *before):
+            command = [*before, program, "mount", "--upgrade", m]
+            return subprocess.run(command, env=c.env(), text=True, capture_output=True)
+
+        other = copy_of_ebb(c, "other", b"ebb-journal-1", b"ebb-journal-2")
+        refused(upgrade(other), 1, "ebb-journal-2", "the old program goes on")
+        other.unlink()
+        new = copy_of_ebb(c, "new")
+        for above in c.dir.parents[:2]:
+            above.chmod(above.stat().st_mode | 0o011)
+        refused(upgrade(new, "setpriv", "--reuid=65534"), 1, "only root and the user")
+        with standing_still(c.pid("meta")):
+            refused(upgrade(new), 1, "the old program goes on")
+        refused(c.ebb("mount", "--upgrade", c.dir, ok=False), 1, "no mount")
+        refused(upgrade(shutil.copy(new, m)), 1, "copy it to a local disk")
+        check(server_of(m) == first, "a refused upgrade changes nothing")
+        check(upgrade(new).returncode == 0, "the upgrade")
+        new.unlink()
+        replace_server(m)
+        check(
+            os.readlink(f"/proc/{server_of(m)}/exe").startswith(str(new)), "successors are new, too"
+        )
+        check(finish(p) == "synced and not", "the open file goes on")
+        wait_for("the metrics' port", lambda: socket.socket().connect_ex(("127.0.0.1", port)) == 0)
+
+
+def test_another_user_cannot_stand_in_for_a_keeper():
+    with cluster(nodes=1) as c:
+        m = c.mount()
+        pretend = """
+import socket
+os.setuid(65534); names = [f"\\0ebb-keeper-0:{sys.argv[1]}-{n}" for n in range(100)]
+sockets = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in names]
+[(s.bind(name), s.listen()) for s, name in zip(sockets, names)]; wait()
+"""
+        first, p = server_of(m), python(pretend, os.minor(m.stat().st_dev))
+        c.ebb("mount", "--upgrade", m, timeout=30)
+        check(server_of(m) != first and finish(p) == "", "the real keeper has made the upgrade")
+
+
+def test_a_passed_descriptor_is_served_by_one_command_after_another():
+    with cluster(nodes=1) as c, contextlib.ExitStack() as stack:
+        m = c.dir.parent / "m"
+        m.mkdir()
+        device, journal = os.open("/dev/fuse", os.O_RDWR), os.memfd_create("journal")
+        for fd in (device, journal):
+            stack.callback(os.close, fd)
+
+        def start(*fds, **more):
+            command = [harness.EBB, "mount", "--fd", ",".join(map(str, fds)), m]
+            return subprocess.Popen(
+                command, env=c.env(), pass_fds=(device, journal), text=True, **more
+            )
+
+        for fd, why in ((device, "not mounted"), (journal, "/dev/fuse"), (99, "not open")):
+            check(
+                why in start(fd, stderr=subprocess.PIPE).communicate()[1], f"the error says: {why}"
+            )
+        options = f"fd={device},rootmode=40000,user_id=0,group_id=0,default_permissions"
+        check(
+            ctypes.CDLL(None).mount(b"ebb", bytes(m), b"fuse.ebb", 0, options.encode()) == 0,
+            "mount",
+        )
+        c.mounts.append(m)
+        command = start(device, journal)
+        for end in (signal.SIGKILL, signal.SIGTERM):
+            first, p = holder(m / "locked"), python(UNSYNCED, m / f"f{end}")
+            command.send_signal(end)
+            command.wait(30)
+            command = start(device, journal)
+            check(
+                finish(p) == "synced and not" and not is_free(m / "locked"), "the next one goes on"
+            )
+            first.kill()
+            wait_for("the lock to end", lambda: is_free(m / "locked"))
+        p = python(UNSYNCED, m / "without")
+        harness.kill_mount(m)
+        command = start(device)
+        check(finish(p) == f"{errno.EIO} synced", "without the journal, fsync says EIO")
+        c.umount(m)
+        check(command.wait(30) == 0, "it ends with the mount")
+
+
+def test_descriptors_come_back_from_the_store_of_systemd():
+    """This test has systemd's part: sd_notify(3) and sd_listen_fds(3)."""
+    with cluster(nodes=1) as c, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        m, store = c.dir.parent / "m", {}
+        m.mkdir()
+        manager.bind(str(c.dir.parent / "notify"))
+        manager.settimeout(60)
+
+        def take_until(last):
+            while True:
+                text, fds, _, _ = socket.recv_fds(manager, 4096, 2)
+                said = dict(line.split("=") for line in text.decode().splitlines())
+                if "FDSTORE" in said:
+                    store[said["FDNAME"]] = fcntl.fcntl(fds[0], fcntl.F_DUPFD, 10)
+                    os.close(fds[0])
+                elif "FDSTOREREMOVE" in said and said["FDNAME"] in store:
+                    os.close(store.pop(said["FDNAME"]))
+                if last(said):
+                    return
+
+        def start():
+            env = {"NOTIFY_SOCKET": manager.getsockname(), "LISTEN_FDNAMES": ":".join(store)}
+            moved = " ".join(f"{new}<&{old}" for new, old in enumerate(store.values(), 3))
+            line = (
+                f'LISTEN_PID=$$ LISTEN_FDS={len(store)} exec "$0" mount --foreground "$1" {moved}'
+            )
+            p = subprocess.Popen(
+                ["bash", "-c", line, harness.EBB, m], env=c.env() | env, pass_fds=[*store.values()]
+            )
+            take_until(lambda said: "READY" in said)
+            return p
+
+        start()
+        c.mounts.append(m)
+        p = python(UNSYNCED, m / "f")
+        harness.kill_mount(m)
+        service = start()
+        check(finish(p) == "synced and not", "the restarted service goes on")
+        service.terminate()
+        take_until(lambda _: not store)
+        check(service.wait(30) == 0 and not os.path.ismount(m), "a stopped service unmounts")
+        c.mounts.clear()
+
+
+def test_a_user_other_than_root_has_a_keeper_too():
+    if not os.stat("/dev/fuse").st_mode & 0o002:
+        raise Skipped("only root may open /dev/fuse")
+    with cluster(nodes=1) as c:
+        ada, _ = team(c)
+        m, nobody = (
+            c.dir.parent / "m",
+            ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"],
+        )
+        m.mkdir()
+        os.chown(m, 65534, 65534)
+        for above in c.dir.parents[:2]:
+            above.chmod(above.stat().st_mode | 0o011)
+        command = [*nobody, copy_of_ebb(c, "ebb"), "mount", "--foreground", "--dir", m, m]
+        mount = subprocess.Popen([*ada.env(), f"EBB_TOKEN={ada.token}", *command], env=c.env())
+        c.mounts.append(m)
+        wait_for("the mount", lambda: f" {m} fuse.ebb " in Path("/proc/mounts").read_text())
+        os.kill(server_of(m), signal.SIGKILL)
+        check(subprocess.check_output([*nobody, "ls", m / "users"]) == b"ada\n", "it goes on")
+        mount.terminate()
+        check(mount.wait(30) == 0, "it unmounts at SIGTERM")

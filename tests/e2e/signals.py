@@ -1,0 +1,101 @@
+"""Signals end the waits of a mount's calls, and a call that was ended has no later effect."""
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+from harness import check, cluster, server_of, standing_still, wait_for, waits_for_mount
+
+# Calls the C library, which doesn't repeat a call after EINTR.
+CALL = """
+import ctypes, errno, signal, sys
+signal.signal(int(sys.argv[1]), lambda *_: None)
+result = getattr(ctypes.CDLL(None, use_errno=True), sys.argv[2])(sys.argv[3].encode(), 0)
+print("ok" if result >= 0 else errno.errorcode[ctypes.get_errno()])
+"""
+
+
+def waiting(*command):
+    p = subprocess.Popen([*map(str, command)], stdout=subprocess.PIPE, text=True)
+    # A call that is answered also waits for a moment, but then the program runs again.
+    seen = []
+
+    def stands():
+        seen.append(waits_for_mount(p) and Path(f"/proc/{p.pid}/schedstat").read_text())
+        return seen[-1] and seen[-5:] == seen[-1:] * 5
+
+    wait_for(f"{command[-2:]} to wait", stands)
+    return p
+
+
+def caught(number, call, path):
+    p = waiting(sys.executable, "-c", CALL, int(number), call, path)
+    p.send_signal(number)
+    return p
+
+
+def killed(p):
+    """The seconds in which a waiting program dies."""
+    began = time.monotonic()
+    p.kill()
+    p.wait(10)
+    return time.monotonic() - began
+
+
+def test_signals_end_waits_for_s3():
+    with cluster(s3="any", nodes=1) as c:
+        for key in ("listed/f", "opened/f", "harmless/f", "cold", "full/f"):
+            c.s3.put(key, b"x" * 100_000)
+        m, back = c.mount(), threading.Event()
+        for name in ("listed", "opened", "harmless", "cold", "full"):
+            os.stat(m / name)
+        c.s3.front.rule = lambda _: back.wait(100) and None
+        try:
+            harmless = caught(signal.SIGCHLD, "access", m / "harmless/f")
+            took = [
+                killed(waiting("ls", m / "listed")),
+                killed(waiting("dd", f"if={m}/cold", "iflag=direct")),
+            ]
+            for number in (signal.SIGINT, signal.SIGALRM):
+                said = caught(number, "access", m / "opened/f").communicate(timeout=10)[0]
+                check(said == "EINTR\n", f"after {number!r} the call says {said}")
+            check(harmless.poll() is None, "SIGCHLD ends no call")
+        finally:
+            back.set()
+        check(harmless.communicate(timeout=60)[0] == "ok\n", "that call ends when S3 is back")
+        return f"a killed program is gone after {max(took):.2f} s"
+
+
+def test_an_interrupted_change_is_never_made_later():
+    """The change waits at the leader, for another mount that has the directory's names."""
+    with cluster(nodes=1) as c:
+        a, b = c.mount("a"), c.mount("b")
+        (b / "d").mkdir()
+        fill = "import itertools, sys\nfor n in itertools.count(): open(f'{sys.argv[1]}/{n}', 'w')"
+        (b / "d/e").mkdir()
+        filler = subprocess.Popen([sys.executable, "-c", fill, b / "d/e"])
+        made = c.status()["inodes"]
+        wait_for("some files", lambda: c.status()["inodes"] > made + 100)
+        with standing_still(server_of(b)):
+            said = caught(signal.SIGINT, "rmdir", a / "d/e").communicate(timeout=20)[0]
+            check(said == "EINTR\n", f"the change is cancelled: {said}")
+        killed(filler)
+        for name in os.listdir(a / "d/e"):
+            (a / "d/e" / name).unlink()
+        # The leader has given the change up by the end of this.
+        c.ebb("flush", "--wait")
+        (a / "d/e").rmdir()
+
+
+def test_a_killed_writer_dies_while_the_nodes_are_away():
+    with cluster(nodes=1) as c:
+        m = c.mount()
+        (m / "f").touch()
+        with standing_still(c.pid("node-1")):
+            took = killed(waiting("dd", "if=/dev/zero", f"of={m}/f", "bs=1M", "count=200"))
+        check(set((m / "f").read_bytes()) <= {0}, "the file can be read")
+        return f"it is gone after {took:.1f} s"
