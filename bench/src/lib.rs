@@ -16,6 +16,7 @@ pub mod index;
 pub mod journal;
 pub mod memory;
 pub mod meta;
+pub mod model;
 pub mod mount;
 pub mod recovery;
 pub mod report;

@@ -5,6 +5,7 @@ import json
 import shutil
 
 from harness import check, cluster, wait_for
+from python import LARGE, need
 
 
 def test_engines_are_compared_or_the_build_command_is_printed():
@@ -247,3 +248,26 @@ def test_the_gateway_and_a_token_are_measured_beside_a_baseline_and_leave_nothin
         check(len(rows) == 6 and all(min(r["per_s"]) > 0 for r in rows), p.stdout)
         c.ebb("flush", "/", "--wait")
         check(not [key for key in c.s3.keys() if "bench" in key], "the objects are removed")
+
+
+def test_a_model_answers_the_same_through_a_mount_and_after_a_copy():
+    """The model has random weights, in two shards."""
+    need("transformers", python=LARGE)
+    with cluster(nodes=1) as c:
+        model = c.mount() / "model"
+        make = """
+import sys, transformers as t
+t.logging.disable_progress_bar()
+config = t.GPT2Config(n_layer=2, n_embd=128, n_head=4, vocab_size=50_257, tie_word_embeddings=False)
+t.GPT2LMHeadModel(config).save_pretrained(sys.argv[1], max_shard_size="30MB")
+"""
+        c.run([LARGE, "-c", make, model], check=True)
+        c.ebb("flush", "--wait")
+        c.extra_env |= {k: v for k, v in c.s3_env().items() if k.startswith(("AWS_", "S3_"))}
+        bench = ["--json", "bench", "model", model, "s3://ebb/model", "--runs", 1, "--servers", 2]
+        rows = json.loads(c.ebb(*bench, "--python", LARGE).stdout)["model"]
+        check([row["loader"] for row in rows] == ["cat", "load_file", "from_pretrained"], rows)
+        check(all(row[k] > 0 for row in rows for k in ("copy", "cold", "warm", "cached")), rows)
+        said = c.ebb(*bench, "--python", "false", ok=False).stderr
+        check("it needs torch" in said, said)
+        check(not (c.dir / "bench-model").exists(), "the copy is removed")

@@ -25,6 +25,8 @@ pub(crate) enum What {
     Chunk(Chunk),
     /// Whole jobs through a mount point, and on a plain directory
     Mount(Mount),
+    /// Time until a model answers: through a mount, and after a copy from S3
+    Model(Model),
     /// Creates, stats, listings, renames and unlinks by many clients of the metadata servers
     Meta(Meta),
     /// Whole files through the client library
@@ -107,6 +109,26 @@ pub(crate) struct Mount {
     /// Seconds of random reads
     #[arg(long, value_name = "S", default_value_t = 3)]
     pub seconds: u64,
+}
+
+/// `ebb bench model`
+#[derive(Args, Debug)]
+pub(crate) struct Model {
+    /// Directory of a language model with .safetensors files, on a mount; it is evicted
+    #[arg(value_name = "DIR")]
+    pub model: PathBuf,
+    /// The same directory in the bucket, for s5cmd; `ebb env --bucket` sets its variables
+    #[arg(value_name = "s3://BUCKET/PREFIX")]
+    pub url: String,
+    /// A Python with torch, transformers and safetensors
+    #[arg(long, value_name = "PROGRAM", default_value = "python3")]
+    pub python: PathBuf,
+    /// Servers that start at once
+    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1u32, 8], value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub servers: Vec<u32>,
+    /// Number of runs; figures are their medians
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub runs: u32,
 }
 
 /// `ebb bench sort`

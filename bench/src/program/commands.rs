@@ -1,10 +1,13 @@
 //! Turns the arguments into plans, and prints the results. The library has the measurements.
 
-use crate::args::{Chunk, Cli, Files, Gateway, Memory, Meta, Mount, Recovery, Sort, Token, What};
+use crate::args::{
+    Chunk, Cli, Files, Gateway, Memory, Meta, Model, Mount, Recovery, Sort, Token, What,
+};
 use crate::{engines as engines_command, history};
 use ebb_bench::memory::{Kind, Subject};
 use ebb_bench::{
-    BenchError, chunk, engines, files, gateway, index, memory, meta, mount, recovery, sort, token,
+    BenchError, chunk, engines, files, gateway, index, memory, meta, model, mount, recovery, sort,
+    token,
 };
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
@@ -16,6 +19,7 @@ use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
 use ebb_rpc::Credential;
 use ebb_rpc::{Identity, MetaClient};
 use ebb_s3::BucketConfig;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -40,6 +44,11 @@ pub(crate) async fn bench(cli: &Cli) -> Result<(), CliError> {
         What::Mount(a) => {
             let outcome = run_mount(target, a).await?;
             print(target, &outcome, || mount::table(&outcome))
+        }
+        What::Model(a) => {
+            let (machine, rows) = (machine(), run_model(target, a).await?);
+            let document = serde_json::json!({ "machine": machine, "model": rows });
+            print(target, &document, || format!("{machine}\n\n{}", model::table(&rows)))
         }
         What::Meta(a) => {
             let machine = machine();
@@ -210,6 +219,29 @@ async fn run_mount(target: &Target, args: &Mount) -> Result<mount::Outcome, CliE
     let settle = move || runtime.block_on(flush(&meta));
     let work = tokio::task::spawn_blocking(move || mount::run(&plan, settle, say));
     Ok(work.await.map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??)
+}
+
+async fn run_model(target: &Target, args: &Model) -> Result<Vec<model::Row>, CliError> {
+    check_mounted(&args.model)?;
+    let number = std::fs::metadata(&args.model).map_err(|e| CliError::usage(e.to_string()))?.ino();
+    let plan = model::Plan {
+        dir: args.model.clone(),
+        url: args.url.clone(),
+        scratch: own_directory(target, "the copy goes beside the cluster's own files")?
+            .join("bench-model"),
+        python: args.python.clone(),
+        servers: args.servers.clone(),
+        runs: args.runs,
+    };
+    let (fs, say) = (connect(find::cluster(target)?, 1).await?, say(target));
+    let (cluster, runtime) = (fs.cluster(), tokio::runtime::Handle::current());
+    let evict = move || {
+        let call = AdminCall::Evict { inode: InodeId::of_number(number) };
+        Ok(runtime.block_on(cluster.admin(call, FLUSH_PATIENCE)).map(drop)?)
+    };
+    let rows = tokio::task::spawn_blocking(move || model::run(&plan, evict, say)).await;
+    fs.close().await?;
+    Ok(rows.map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??)
 }
 
 fn library_config(target: &Target) -> Result<ebbtide::Config, CliError> {
@@ -406,7 +438,9 @@ fn mounts(dir: &Path) -> Vec<Subject> {
             .windows(2)
             .find(|w| w[0] == "--dir")
             .is_none_or(|w| std::path::absolute(&w[1]).is_ok_and(|d| d == dir));
-        if ours && of_this {
+        let is_keeper =
+            std::fs::read(entry.path().join("comm")).is_ok_and(|n| n == b"ebb-keeper\n");
+        if ours && of_this && !is_keeper {
             let point = words.last().cloned().unwrap_or_default();
             found.push(Subject { name: format!("mount on {point}"), pid, kind: Kind::Mount });
         }
