@@ -180,7 +180,7 @@ impl<B: Buffer> Core<B> {
     /// Plans the reads and starts them. `false`: no buffer is free; try again later.
     pub(crate) fn start_assembly(&mut self, id: AsmId) -> bool {
         let Some(a) = self.assemblies.get(&id) else { return true };
-        let wanted = a.wanted.clone();
+        let (wanted, then) = (a.wanted.clone(), a.then);
         let current = wanted.pinned.is_none() && !wanted.remnant;
         if current && !self.is_current(wanted.inode, &wanted.view) {
             self.fail_assembly(id, Refusal::of(Status::StaleView));
@@ -256,7 +256,7 @@ impl<B: Buffer> Core<B> {
         // Counts one fill too many: fills that answer immediately must not end the assembly.
         a.fills += 1;
         for blocks in misses {
-            let to = Target::Assembly(id);
+            let to = Target::Assembly(id, matches!(then, For::Read(_)));
             let seq = wanted.sequential;
             self.with_filler(|filler| {
                 filler.want_fill(wanted.inode, wanted.chunk, &wanted.view, blocks, seq, to)

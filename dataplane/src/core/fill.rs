@@ -53,7 +53,8 @@ pub(crate) type FillKey = (InodeId, ChunkIndex, ContentId);
 /// A task that waits for blocks of a fill.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
-    Assembly(AsmId),
+    /// With `true` it is for a client's read.
+    Assembly(AsmId, bool),
     Edge(WriteKey, usize),
     Warm(WarmId),
 }
@@ -64,8 +65,8 @@ enum State<B> {
     Coming,
     /// The bytes are here and are being cached.
     Here { buf: Arc<B>, crcs: Vec<u32> },
-    /// The bytes are on the device, and another fill has the buffer. Requests are answered `Busy`
-    /// until the index shows the bytes, so that they aren't fetched twice.
+    /// The bytes are on the device, and another fill has the buffer. Clients' reads are answered
+    /// `Busy` until the index shows the bytes. Other work can't try again, and fetches them twice.
     Written,
 }
 
@@ -180,7 +181,15 @@ impl<B: Buffer> Filler<'_, B> {
         let mut at = blocks.start;
         while at < blocks.end {
             let granule = at / GRANULE_BLOCKS;
-            let covering = self.fills.granules.get(&key).and_then(|g| g[granule as usize]);
+            let mut covering = self.fills.granules.get(&key).and_then(|g| g[granule as usize]);
+            let is_written = |no: &mut FillNo| {
+                self.fills.tasks.get(no).is_some_and(|fill| matches!(fill.state, State::Written))
+            };
+            if !matches!(to, Target::Assembly(_, true))
+                && let Some(no) = covering.take_if(is_written)
+            {
+                self.end_fill(no);
+            }
             let no = match covering {
                 Some(no) => no,
                 None => {

@@ -118,11 +118,11 @@ impl<B: Buffer> Core<B> {
 
     fn fill_progressed(&mut self, target: Target, progress: Progress<B>) {
         match (target, progress) {
-            (Target::Assembly(id), Progress::Waits) => self.assembly_waits(id),
-            (Target::Assembly(id), Progress::Served { blocks, buf, at, crcs }) => {
+            (Target::Assembly(id, _), Progress::Waits) => self.assembly_waits(id),
+            (Target::Assembly(id, _), Progress::Served { blocks, buf, at, crcs }) => {
                 self.assembly_filled(id, blocks, &buf, at, &crcs);
             }
-            (Target::Assembly(id), Progress::Failed(why)) => self.assembly_fill_failed(id, why),
+            (Target::Assembly(id, _), Progress::Failed(why)) => self.assembly_fill_failed(id, why),
             (Target::Edge(..), Progress::Waits) => {}
             (Target::Edge(key, edge), Progress::Served { buf, at, .. }) => {
                 self.merge_edge(key, edge, &buf.bytes()[at..at + BLOCK]);
