@@ -10,6 +10,7 @@ import pathlib
 import pickle
 import random
 import threading
+import time
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -282,7 +283,10 @@ def test_a_closed_client_says_so_and_its_jobs_have_ended(client, top):
         with pytest.raises(ValueError, match="client is closed"):
             call()
     assert [m.path for m in client.list(top)] == [f"{top}/lazy"]
-    assert not client.exists(job.dir)
+    # The leader ends the job after its session (R87). Without the close that takes 30 s.
+    deadline = time.monotonic() + 10
+    while client.exists(job.dir):
+        assert time.monotonic() < deadline
 
 
 def test_no_text_has_the_secret(client, top):
