@@ -205,6 +205,8 @@ impl FileSystem {
         // Only now: a write says that all with lower numbers have their replies.
         for (inode, ready) in restored {
             inode.send_all(ready);
+            // A claim that each successor renews would never be old enough to be returned.
+            inode.return_end_soon();
         }
         cluster.leased.taken_over();
     }

@@ -137,3 +137,21 @@ need_fuse() {
   [ -e /dev/fuse ] || as_root modprobe fuse 2>/dev/null || true
   [ -e /dev/fuse ] || fail "/dev/fuse is missing: load the fuse module (modprobe fuse), or pass the device into the container (--device /dev/fuse --cap-add SYS_ADMIN)"
 }
+
+# need_go PROGRAM:MODULE@VERSION …   builds cmd/PROGRAM of Go modules below target/. `go install`
+# refuses a module that replaces others, so each one is built in a copy of its source.
+need_go() {
+  local wanted source copy
+  for wanted in "$@"; do
+    [ ! -x "$ebb_tools/bin/${wanted%%:*}" ] || continue
+    command -v go >/dev/null || need_conda go:go
+    say "building ${wanted#*:} (Go)"
+    source=$(go mod download -json "${wanted#*:}" | sed -n 's/^\t"Dir": "\(.*\)",$/\1/p')
+    copy=$(mktemp -d)
+    cp -r --no-preserve=mode "${source:?cannot download ${wanted#*:}}/." "$copy"
+    # Without optimisation, because they mostly wait.
+    CGO_ENABLED=0 go -C "$copy" build -mod=mod -trimpath -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w' \
+      -o "$ebb_tools/bin/${wanted%%:*}" "./cmd/${wanted%%:*}"
+    rm -rf "$copy"
+  done
+}

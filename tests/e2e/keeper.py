@@ -142,6 +142,25 @@ def test_programs_notice_no_kill_of_the_server():
         return work_under_kills(c, 15)
 
 
+def test_a_mount_whose_servers_die_young_lets_others_append():
+    """No server lives so long that its claim to the file's end would be due."""
+    with cluster() as c:
+        a, b, stop = c.mount("a"), c.mount("b"), c.dir.parent / "stop"
+        (a / "log").touch()
+        first = subprocess.Popen([sys.executable, keeper_work.__file__, "appends", a, stop, "1"])
+        wait_for("the first line", lambda: (a / "log").stat().st_size > 0)
+        replace_server(a)
+        second = subprocess.Popen(["sh", "-c", f"echo second >> {b}/log"])
+        kills = 0
+        while second.poll() is None and kills < 30:
+            time.sleep(0.1)
+            replace_server(a)
+            kills += 1
+        stop.touch()
+        check(kills < 30, "the second program has appended meanwhile")
+        check(first.wait(60) == second.wait(60) == 0, "no call has failed")
+
+
 def test_programs_notice_none_of_200_kills():
     """Also fio and cargo, with two metadata shards and S3 far away."""
     if not shutil.which("fio") or not shutil.which("cargo"):

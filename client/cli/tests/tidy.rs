@@ -265,6 +265,14 @@ fn no_file_is_too_long() {
 }
 
 #[test]
+fn no_file_is_too_large() {
+    let root = root();
+    let is_large = |path: &String| root.join(path).metadata().is_ok_and(|m| m.len() > 1 << 20);
+    let offenders: Vec<_> = tracked(&root).into_iter().flatten().filter(is_large).collect();
+    none("a file has at most 1 MiB: is this the output of a build?", &offenders);
+}
+
+#[test]
 fn unsafe_code_is_in_two_places_only() {
     let keyword = concat!("un", "safe");
     let lint = concat!("un", "safe_code");

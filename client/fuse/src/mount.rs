@@ -258,11 +258,12 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
     check_device().map(|()| path)
 }
 
-/// Whether a mount has no keeper, and doesn't answer. A thread of its dead server then waits in the
-/// kernel, and keeps the connection open.
+/// Whether a mount has no keeper, and doesn't answer, because a thread of its dead server waits in
+/// the kernel and keeps the connection open. Silence alone proves nothing: the keeper may be in
+/// another namespace, and its server may wait for the cluster.
 fn is_stuck(path: &Path) -> bool {
     let ((answer, answered), own) = (std::sync::mpsc::channel(), path.to_owned());
-    crate::keeper::find(path).is_none() && {
+    crate::keeper::find(path).is_none() && crate::keeper::has_dead_orphan() && {
         std::thread::spawn(move || answer.send(crate::MountStats::read(&own).is_ok()));
         answered.recv_timeout(STUCK_AFTER).is_err()
     }

@@ -112,6 +112,21 @@ fn has_died(pid: Pid) -> bool {
     "ZX".contains(state(&dir)) && threads().all(|thread| "ZXD".contains(state(&thread.path())))
 }
 
+/// Whether this process sees a dead server that still has a thread, and no keeper.
+pub(crate) fn has_dead_orphan() -> bool {
+    let field = |pid: &str, name: &str| {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
+    };
+    let is_one = |pid: &str| {
+        let is_server = field(pid, "Name:")? == "ebb" && field(pid, "Threads:")? != "1";
+        let is_kept = field(&field(pid, "PPid:")?, "Name:").is_some_and(|n| n == "ebb-keeper");
+        Some(is_server && !is_kept && has_died(Pid::from_raw(pid.parse().ok()?)))
+    };
+    let mut all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    all.any(|entry| is_one(&entry.file_name().to_string_lossy()) == Some(true))
+}
+
 /// Whether the device belongs to a mount.
 fn is_mounted(device: &OwnedFd) -> bool {
     let mut asked = [PollFd::new(device.as_fd(), PollFlags::empty())];
