@@ -1,4 +1,4 @@
-//! The controller: decides which nodes run and which groups they have, and starts and stops
+//! The controller: decides which nodes run, and starts and stops
 //! processes.
 //!
 //! The controller has no state of its own. The wanted number of nodes (`ebb scale N`), the cluster
@@ -17,6 +17,7 @@
 //! * [`voters`]: the metadata servers of this machine.
 //! * [`machines`]: data nodes on other machines, and what a program is to do for them.
 //! * [`exec`]: calls that program.
+//! * [`pods`]: data nodes that are the pods of a StatefulSet.
 //! * [`run`]: the loop that uses all of these.
 
 pub mod error;
@@ -26,6 +27,7 @@ pub mod local;
 pub mod machines;
 pub mod memory;
 pub mod plan;
+pub mod pods;
 pub mod process;
 pub mod room;
 pub mod run;

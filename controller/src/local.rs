@@ -227,7 +227,7 @@ impl<L: Launch> LocalCluster<L> {
                 let mut former = Record::ids(&self.layout, p.name());
                 former.retain(|id| Some(*id) != node);
                 let has_failed = p.pid().is_none() && p.restarts() > 0;
-                NodeProcess { name: p.name().to_owned(), node, former, has_failed }
+                NodeProcess { name: p.name().to_owned(), node, former, has_failed, rank: 0 }
             })
             .collect()
     }

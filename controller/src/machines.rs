@@ -190,6 +190,7 @@ impl Machines {
             node: m.node(status),
             former: lost.clone(),
             has_failed: false,
+            rank: 0,
         });
         let is_other = |p: &NodeProcess| {
             p.node.is_some_and(|node| {

@@ -8,27 +8,22 @@
 //!   groups, dirty data and pins becomes `Gone`, and only then its process stops.
 //! * **Zero and back**: without active nodes no group has a primary. A client that needs data sets
 //!   `wake_wanted`, and the cluster gets as many nodes as it had before.
-//! * **Copies**: with several members in a group, the metadata leader plans the moves
-//!   (docs/DECISIONS.md): a copy is cheaper than a flush, and a fail-over must not wait for a
-//!   controller.
-//! * **Lost nodes**: the groups of a node that is cut off go to other nodes at once if S3 has all
-//!   of their data (R24). The others wait for the node, or for `ebb node abandon`. A lost node
-//!   without groups leaves the map when its process has registered with a new store.
+//! * **Groups** are placed by the metadata leader, on the active nodes: a fail-over or a hand-over
+//!   must not wait for a controller.
+//! * **Lost nodes**: a lost node without groups leaves the map when its process has registered with
+//!   a new store.
 //! * **Memory nodes** (R92) come and go in the same steps, but are counted apart.
 //!
 //! Actions are idempotent. The planner repeats each one until the status shows its effect.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use ebb_dataplane_protocol::{CoreRef, Medium, NodeId, NodeInfo, NodeState, PgId};
+use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
 use ebb_metaplane_protocol::admin::CutOff;
 use ebb_metaplane_protocol::job::CUT_OFF_WAIT_MS;
-use ebb_metaplane_protocol::placement::{members_of, spread};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::cmp::Reverse;
 
-/// Group moves at the same time. Each move freezes its group for a moment.
-pub const MOVES_MAX: usize = 16;
 /// A node whose last heartbeat is older than this gets no groups.
 pub const SILENT_MS_MAX: u64 = 5_000;
 /// A node of an operator that isn't active leaves the map when it has been cut off for so long.
@@ -45,6 +40,8 @@ pub struct NodeProcess {
     pub former: Vec<NodeId>,
     /// The process ends again and again, and doesn't run now.
     pub has_failed: bool,
+    /// Nodes of a lower rank join first, and leave last.
+    pub rank: u32,
 }
 
 /// The nodes that run on other machines: all registered ones, except nodes that are cut off.
@@ -53,8 +50,9 @@ pub fn registered(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
     let process = |n: &NodeInfo| NodeProcess {
         name: format!("{}:{}", n.host, n.id),
         node: Some(n.id),
-        former: Vec::new(),
+        former: status.named(status.name_of(n.id)).into_iter().filter(|id| *id < n.id).collect(),
         has_failed: false,
+        rank: 0,
     };
     let is_lost = |n: &NodeInfo| {
         cut_off(status, n.id).is_some_and(|c| match n.state {
@@ -100,7 +98,7 @@ pub fn plan(status: &ClusterStatus, devices: &[NodeProcess]) -> Vec<Action> {
 
 /// The node that an action sends away before it was active. A node that an operator started stays:
 /// it would be started again.
-fn drained_spare(status: &ClusterStatus, action: &Action) -> Option<NodeId> {
+pub(crate) fn drained_spare(status: &ClusterStatus, action: &Action) -> Option<NodeId> {
     let Action::Admin(AdminCall::SetNodeState { node, state: NodeState::Draining }) = action else {
         return None;
     };
@@ -143,7 +141,6 @@ pub fn plan_with_memory(
         memory,
         if wish == 0 { 0 } else { memory_wish },
     ));
-    groups(status, &mut actions);
     actions
 }
 
@@ -151,7 +148,7 @@ fn age_ms(status: &ClusterStatus, node: NodeId) -> Option<u64> {
     status.nodes.iter().find(|n| n.node == node).and_then(|n| n.heartbeat_age_ms)
 }
 
-fn cut_off(status: &ClusterStatus, node: NodeId) -> Option<&CutOff> {
+pub(crate) fn cut_off(status: &ClusterStatus, node: NodeId) -> Option<&CutOff> {
     status.cut_off.iter().find(|c| c.node == node)
 }
 
@@ -170,6 +167,7 @@ fn node_set(
     let state = |n: NodeId| status.map.node(n).map(|n| n.state);
     let set = |node, state| Action::Admin(AdminCall::SetNodeState { node, state });
     let has_process = |node: NodeId| processes.iter().any(|p| p.node == Some(node));
+    let rank = |node: NodeId| processes.iter().find(|p| p.node == Some(node)).map(|p| p.rank);
     let is_cut_off = |node: NodeId| cut_off(status, node).is_some();
 
     // R100: only nodes that serve count against other nodes. If too few do, draining nodes are
@@ -181,8 +179,10 @@ fn node_set(
     let mut draining = nodes_in(status, NodeState::Draining);
     let mut joining = nodes_in(status, NodeState::Joining);
     joining.retain(|node| has_process(*node));
-    let ready = draining.iter().chain(&joining).copied().filter(|node| alive(status, *node));
-    let taken: Vec<NodeId> = ready.take(missing).collect();
+    let mut taken = [&draining[..], &joining[..]].concat();
+    taken.retain(|node| alive(status, *node));
+    taken.sort_by_key(|node| rank(*node));
+    taken.truncate(missing);
     actions.extend(taken.iter().map(|node| set(*node, NodeState::Active)));
     draining.retain(|node| !taken.contains(node));
 
@@ -191,7 +191,7 @@ fn node_set(
     if active.iter().all(is_known) {
         // Dead nodes leave first, then those without groups. Then the youngest have the least data.
         let has_groups = |node| status.map.groups_of(node).next().is_some();
-        active.sort_by_key(|node| (alive(status, *node), has_groups(*node), Reverse(*node)));
+        active.sort_by_key(|&n| (alive(status, n), Reverse(rank(n)), has_groups(n), Reverse(n)));
         let surplus = active.iter().take(active.len().saturating_sub(wish));
         let needless = joining.iter().filter(|_| missing == 0);
         actions.extend(surplus.chain(needless).map(|node| set(*node, NodeState::Draining)));
@@ -217,12 +217,13 @@ fn node_set(
             Some((node, Some(NodeState::Draining))) => {
                 staying += usize::from(taken.contains(&node) || !is_known(&node));
             }
+            Some((_, Some(NodeState::Leaving))) => {}
             // `Gone` nodes leave the map, so the process isn't needed any more.
             Some((_, Some(NodeState::Gone) | None)) => actions.push(stop()),
         }
     }
     actions.extend((staying..wish).map(|_| Action::StartNode(medium)));
-    for node in draining {
+    for node in draining.into_iter().chain(nodes_in(status, NodeState::Leaving)) {
         if retired(status, node) {
             actions.push(set(node, NodeState::Gone));
         }
@@ -246,7 +247,7 @@ fn node_set(
 /// stopped for good).
 fn forgotten(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
     let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
-    let draining = is(NodeState::Draining);
+    let draining = is(NodeState::Draining) || is(NodeState::Leaving);
     // A process that hasn't registered yet may be this node.
     let nobodys = is(NodeState::Joining)
         && processes.iter().all(|p| p.node.is_some_and(|registered| registered != node));
@@ -266,74 +267,6 @@ fn retired(status: &ClusterStatus, node: NodeId) -> bool {
                 && r.heartbeat_age_ms.is_some_and(|age| age <= SILENT_MS_MAX)
                 && r.cores.iter().all(|c| c.dirty_bytes == 0 && c.pins == 0)
         })
-}
-
-/// Moves groups to the nodes that should have them.
-fn groups(status: &ClusterStatus, actions: &mut Vec<Action>) {
-    let takers: Vec<&NodeInfo> = status
-        .map
-        .nodes
-        .iter()
-        .filter(|n| n.state == NodeState::Active && alive(status, n.id))
-        .collect();
-    // A silent node keeps its groups: it may have dirty data, and its process is restarted.
-    let holders: Vec<&NodeInfo> =
-        status.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
-    let (among_takers, among_holders) = (primaries(status, &takers), primaries(status, &holders));
-    let mut room = MOVES_MAX.saturating_sub(status.moves.len());
-    for (pg, entry) in status.map.groups() {
-        if status.moves.contains(&pg) {
-            continue;
-        }
-        if entry.primary().is_some()
-            && (status.map.replicas(pg, status.replicas) > 1 || entry.has_backups())
-        {
-            // The leader moves groups with several members. But this planner moves a group when no
-            // node is to hold it, or when all its members are cut off.
-            let lost = entry.members.iter().all(|m| cut_off(status, m.node).is_some());
-            if !lost && among_holders(pg).is_some() {
-                continue;
-            }
-        }
-        if let Some(lost) = entry.primary().and_then(|p| cut_off(status, p.node)) {
-            // This move freezes nothing, so it doesn't count against MOVES_MAX.
-            if !lost.waiting.contains(&pg)
-                && let Some(to) = among_takers(pg)
-            {
-                actions.push(Action::Admin(AdminCall::MovePg { pg, to: vec![to] }));
-            }
-            continue;
-        }
-        if room == 0 {
-            continue;
-        }
-        let to = match (among_holders(pg), entry.primary()) {
-            (wanted, now) if wanted == now => continue,
-            (None, _) => Vec::new(),
-            (Some(wanted), _) if alive(status, wanted.node) => vec![wanted],
-            // The wanted node is silent: the group stays, unless it has no primary.
-            (Some(_), None) if let Some(other) = among_takers(pg) => vec![other],
-            (Some(_), _) => continue,
-        };
-        // Data that doesn't fit into memory waits for S3. It must leave room for other moves.
-        if room <= MOVES_MAX / 2 && to.iter().any(|core| status.map.is_in_memory(core.node)) {
-            continue;
-        }
-        // A group without a primary gets one at once; only real moves count against MOVES_MAX.
-        if !entry.members.is_empty() {
-            room -= 1;
-        }
-        actions.push(Action::Admin(AdminCall::MovePg { pg, to }));
-    }
-}
-
-/// The core that should be the primary of a group, among these nodes.
-fn primaries(status: &ClusterStatus, nodes: &[&NodeInfo]) -> impl Fn(PgId) -> Option<CoreRef> {
-    let spread = spread(&status.map, nodes);
-    move |pg| match status.map.replicas(pg, status.replicas) {
-        0 | 1 => spread.get(&pg).copied(),
-        _ => members_of(pg, nodes, 1).pop(),
-    }
 }
 
 fn nodes_in(status: &ClusterStatus, state: NodeState) -> Vec<NodeId> {

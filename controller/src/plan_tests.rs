@@ -2,9 +2,10 @@
 
 use super::*;
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::{ClusterMap, MapVersion, PgEntry, PgEpoch};
+use ebb_dataplane_protocol::{ClusterMap, MapVersion, PgEntry, PgId};
 use ebb_metaplane_protocol::JobTotals;
 use ebb_metaplane_protocol::admin::{GroupStates, NodeStatus};
+use ebb_metaplane_protocol::placement::spread;
 
 const GROUPS: usize = 64;
 
@@ -82,6 +83,7 @@ impl Toy {
         });
         self.status.nodes.push(NodeStatus {
             node: id,
+            name: format!("node-{id}"),
             heartbeat_age_ms: Some(0),
             clock_ahead_ms: 0,
             acked_map: 0,
@@ -103,18 +105,6 @@ impl Toy {
                         n.state = state;
                     }
                 }
-                self.status.map.version.0 += 1;
-            }
-            AdminCall::MovePg { pg, to } => {
-                let map = &self.status.map;
-                assert!(
-                    map.is_for_memory(pg) || !to.iter().any(|m| map.is_in_memory(m.node)),
-                    "R92"
-                );
-                let entry = &mut self.status.map.pgs[usize::from(pg.0)];
-                assert_ne!(entry.members, to);
-                *entry =
-                    PgEntry { epoch: PgEpoch(entry.epoch.0 + 1), members: to, ..entry.clone() };
                 self.status.map.version.0 += 1;
             }
             AdminCall::SetDesired { nodes } => {
@@ -150,6 +140,7 @@ impl Toy {
                         node: Some(id),
                         former: vec![],
                         has_failed: false,
+                        rank: 0,
                     });
                 }
                 Action::StopNode(name) => {
@@ -171,8 +162,31 @@ impl Toy {
         self.acknowledge();
     }
 
-    /// All nodes know the newest map.
+    /// The leader moves up to 16 groups, as `members::plan` would in several steps. Returns whether
+    /// there was one.
+    fn place(&mut self) -> bool {
+        let status = &self.status;
+        let is_taker = |n: &&NodeInfo| n.state == NodeState::Active && alive(status, n.id);
+        let spread = spread(&status.map, &Vec::from_iter(status.map.nodes.iter().filter(is_taker)));
+        let target = |(pg, entry): (PgId, &PgEntry)| {
+            let to = Vec::from_iter(spread.get(&pg).copied());
+            let may_move = entry.primary().is_none_or(|p| match cut_off(status, p.node) {
+                Some(lost) => !lost.waiting.contains(&pg) && !to.is_empty(),
+                None => alive(status, p.node),
+            });
+            (may_move && to != entry.members && !status.shutting_down).then_some((pg, to))
+        };
+        let moves = Vec::from_iter(status.map.groups().filter_map(target).take(16));
+        for (pg, to) in &moves {
+            self.status.map.pgs[usize::from(pg.0)].members.clone_from(to);
+            self.status.map.version.0 += 1;
+        }
+        !moves.is_empty()
+    }
+
+    /// Some groups move, and all nodes know the newest map.
     pub(crate) fn acknowledge(&mut self) {
+        self.place();
         for n in &mut self.status.nodes {
             n.acked_map = self.status.map.version.0;
         }
@@ -180,7 +194,7 @@ impl Toy {
 
     fn settle(&mut self) {
         for _ in 0..100 {
-            if self.plan().is_empty() {
+            if self.plan().is_empty() && !self.place() {
                 return;
             }
             self.turn();
@@ -269,38 +283,24 @@ fn a_shrink_taken_back_keeps_its_nodes() {
 }
 
 #[test]
-fn a_silent_node_keeps_its_groups_and_gets_none() {
-    let mut toy = Toy::new(2);
+fn a_silent_node_stays_in_the_map() {
+    let mut toy = Toy::new(3);
     toy.settle();
-    let held = toy.held_by(2);
     toy.status.nodes[1].heartbeat_age_ms = Some(SILENT_MS_MAX + 1);
-    assert!(plan(&toy.status, &toy.processes).is_empty());
-    assert_eq!(toy.held_by(2), held);
+    assert_eq!(toy.plan(), []);
+    toy.status.cut_off = vec![CutOff { node: NodeId(2), since_ms: 1, waiting: vec![] }];
+    toy.settle();
+    assert_eq!((toy.held_by(2), toy.status.map.nodes.len()), (0, 3), "it may come back");
 }
 
 #[test]
-fn groups_of_a_node_that_is_cut_off_go_to_others_unless_they_wait() {
-    let mut toy = Toy::new(3);
+fn a_node_that_was_told_to_leave_is_replaced_and_not_taken_back() {
+    let mut toy = Toy::new(2);
     toy.settle();
-    let lost = NodeId(2);
-    let groups: Vec<PgId> = toy.status.map.groups_of(lost).map(|(pg, _)| pg).collect();
-    let waiting = groups[..3].to_vec();
-    // Its last heartbeat is recent, but its lease has ended.
-    toy.status.cut_off = vec![CutOff { node: lost, since_ms: 1, waiting: waiting.clone() }];
+    toy.carry_out(set(1, NodeState::Leaving));
+    assert_eq!(toy.plan(), [Action::StartNode(Medium::Device)]);
     toy.settle();
-    let held =
-        |toy: &Toy| -> Vec<PgId> { toy.status.map.groups_of(lost).map(|(pg, _)| pg).collect() };
-    assert_eq!(held(&toy), waiting);
-    assert!(toy.status.map.node(lost).is_some(), "it may come back");
-    // The waiting groups were given up, or flushed elsewhere.
-    toy.status.cut_off[0].waiting.clear();
-    toy.settle();
-    assert_eq!(held(&toy), []);
-    assert_eq!(toy.status.map.nodes.len(), 3, "its process may still have the store");
-    // The node is back, and gets its share of the groups.
-    toy.status.cut_off.clear();
-    toy.settle();
-    assert_eq!(held(&toy).len(), groups.len());
+    assert_eq!(Vec::from_iter(toy.status.map.nodes.iter().map(|n| n.id.0)), [2, 3]);
 }
 
 #[test]
@@ -449,7 +449,7 @@ fn a_process_that_never_came_up_is_stopped_when_it_is_not_needed() {
     let mut toy = Toy::new(1);
     toy.settle();
     let name = "node-2".to_owned();
-    toy.processes.push(NodeProcess { name, node: None, former: vec![], has_failed: true });
+    toy.processes.push(NodeProcess { name, node: None, former: vec![], has_failed: true, rank: 0 });
     assert_eq!(toy.plan(), [Action::StopNode("node-2".into())]);
     toy.status.desired_nodes = 2;
     assert_eq!(toy.plan(), []);

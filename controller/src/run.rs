@@ -333,7 +333,7 @@ async fn turn_elsewhere(
 
 /// Sets the number of nodes that automatic sizing wants, and tells people why. The next status has
 /// it, unless a person set a number at the same moment.
-async fn resize(meta: &MetaClient, status: &ClusterStatus, wish: Wish) -> Result<(), Error> {
+pub async fn resize(meta: &MetaClient, status: &ClusterStatus, wish: Wish) -> Result<(), Error> {
     let Some((sizing, known)) = &status.sizing else { return Ok(()) };
     let (nodes, before, reason) = (wish.nodes, status.desired_nodes, wish.reason.to_string());
     if nodes == before && *known == reason {

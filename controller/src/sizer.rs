@@ -235,7 +235,7 @@ impl Sizer {
             s3_bytes_per_s: if is_away { 0 } else { self.s3_bytes_per_s },
             wish: status.desired_nodes,
             active,
-            leaving: count(NodeState::Draining),
+            leaving: count(NodeState::Draining) + count(NodeState::Leaving),
         };
         self.readings.push_back(reading);
         sample
@@ -358,6 +358,7 @@ mod tests {
                     capacity_bytes: NODE,
                 });
                 self.status.nodes.push(NodeStatus {
+                    name: String::new(),
                     node: NodeId(id),
                     heartbeat_age_ms: Some(0),
                     // Wrong clocks of nodes change nothing.

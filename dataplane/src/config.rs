@@ -12,6 +12,13 @@ pub const INDEX_BYTES_MIN: u64 = 16 << 20;
 /// The least buffer memory of a core: one buffer per size and pool, and some to work with.
 pub const ARENA_BYTES_MIN: u64 = 48 << 20;
 
+/// Memory for upload bodies, shared by all cores of a node.
+pub(crate) const FLUSH_BYTES: u64 = 48 << 20;
+/// The least part that one core gets of `FLUSH_BYTES` and of the memory for its index.
+pub(crate) const SHARE_MIN: u64 = 16 << 20;
+/// Memory of a busy node beside its budgets: the program, connections, replies of S3.
+const UNBUDGETED_BYTES: u64 = 112 << 20;
+
 /// The default buffer memory of a core.
 const ARENA_BYTES_DEFAULT: u64 = 128 << 20;
 /// The default RAM for copies of blocks.
@@ -19,6 +26,8 @@ pub const DRAM_BYTES_DEFAULT: u64 = 32 << 20;
 
 /// How many bytes a core scrubs per second by default: 1 TiB in three days.
 pub const SCRUB_BYTES_PER_S: u64 = 4 << 20;
+/// The default limit of a hand-over: less than the 90 s after which systemd kills.
+const HAND_OVER_S: u64 = 60;
 /// The default pause between two scrubs: a day.
 pub const SCRUB_REST_S: u64 = 24 * 3600;
 
@@ -36,6 +45,14 @@ pub struct NodeConfig {
     /// the device files are made.
     #[serde(default)]
     pub memory: bool,
+    /// The node's name, at most 253 bytes; by default its address. A node with an empty directory
+    /// replaces the one that had its name.
+    #[serde(default)]
+    pub name: Option<String>,
+    /// Seconds for which a node that is told to stop hands its groups over, at most. 0: it stops at
+    /// once, and keeps its groups and its cache.
+    #[serde(default = "hand_over_default")]
+    pub hand_over_s: u64,
     /// Address to listen on.
     #[serde(default = "localhost")]
     pub listen: String,
@@ -99,6 +116,9 @@ fn yes() -> bool {
 fn one() -> u16 {
     1
 }
+fn hand_over_default() -> u64 {
+    HAND_OVER_S
+}
 fn capacity_default() -> u64 {
     10 << 30
 }
@@ -139,6 +159,17 @@ pub enum ConfigError {
         /// The allowed values.
         rule: &'static str,
     },
+    /// The control group allows too little memory.
+    #[error(
+        "the memory limit is {} MiB, and a data node needs {} MiB at least: raise the limit of its \
+         container or unit, or give it fewer `cores`", limit >> 20, least >> 20
+    )]
+    Memory {
+        /// The limit, in bytes.
+        limit: u64,
+        /// The node's needs with the smallest budgets, in bytes.
+        least: u64,
+    },
     /// The key file holds no key.
     #[error("{path}: {source}")]
     Key {
@@ -175,10 +206,43 @@ impl NodeConfig {
         if self.index_bytes < INDEX_BYTES_MIN {
             return bad("index_bytes", self.index_bytes.to_string(), "at least 16 MiB");
         }
+        if let Some(name) = self.name.as_ref().filter(|name| !(1..=253).contains(&name.len())) {
+            return bad("name", format!("{name:?}"), "1 to 253 bytes long");
+        }
         if self.meta.is_empty() {
             return bad("meta", "empty".into(), "at least one host:port");
         }
         self.cluster_id()?;
+        Ok(())
+    }
+
+    /// Lowers the budgets until the node needs at most `limit` bytes of memory.
+    pub fn fit(&mut self, limit: u64) -> Result<(), ConfigError> {
+        let cores = u64::from(self.cores.max(1));
+        let fixed = UNBUDGETED_BYTES + FLUSH_BYTES.max(cores * SHARE_MIN);
+        let least = fixed + cores * (ARENA_BYTES_MIN + SHARE_MIN);
+        let room = limit.checked_sub(least).ok_or(ConfigError::Memory { limit, least })?;
+        let budgets = [
+            (&mut self.arena_bytes, ARENA_BYTES_MIN, cores),
+            (&mut self.index_bytes, cores * SHARE_MIN, 1),
+            (&mut self.dram_bytes, 0, 1),
+        ];
+        let above = |bytes: u64, least: u64| u128::from(bytes.saturating_sub(least));
+        let wanted: u128 = budgets.iter().map(|b| above(*b.0, b.1) * u128::from(b.2)).sum();
+        if wanted > room.into() {
+            for (bytes, least, _) in budgets {
+                let share = (above(*bytes, least) * u128::from(room) / wanted) as u64;
+                *bytes = (least + (share >> 20 << 20)).min(*bytes);
+            }
+            let Self { arena_bytes, index_bytes, dram_bytes, .. } = *self;
+            tracing::warn!(
+                limit,
+                arena_bytes,
+                index_bytes,
+                dram_bytes,
+                "the memory limit lowers the budgets"
+            );
+        }
         Ok(())
     }
 
@@ -230,6 +294,22 @@ mod tests {
         assert_eq!(c.cluster_id().expect("valid"), ClusterId(15));
         let text = toml::to_string(&c).expect("serialises");
         assert_eq!(toml::from_str::<NodeConfig>(&text).expect("reads back"), c);
+    }
+
+    #[test]
+    fn budgets_fit_each_memory_limit_or_the_limit_is_refused() {
+        let usual: NodeConfig = toml::from_str(LEAST).expect("valid");
+        for (cores, mib) in (1..5).flat_map(|cores| (0..2_048).map(move |mib| (cores, mib))) {
+            let mut c = NodeConfig { cores, ..usual.clone() };
+            if let Err(e) = c.fit(mib << 20) {
+                assert!(mib < 448 && e.to_string().contains(&format!("is {mib} MiB")), "{e}");
+                continue;
+            }
+            c.check().expect("sensible");
+            let budgets = u64::from(cores) * c.arena_bytes + c.index_bytes + c.dram_bytes;
+            assert!(budgets + FLUSH_BYTES + UNBUDGETED_BYTES <= mib << 20, "{cores}, {mib}");
+            assert!(mib < 1_024 || c == NodeConfig { cores, ..usual.clone() });
+        }
     }
 
     #[test]

@@ -11,7 +11,9 @@ use crate::reactor_glue::Mail;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::replica::{WISHES_MAX, Wishes};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, PgId};
-use ebb_metaplane_protocol::{FsError, NodeCall, NodeReply, Request, Response};
+use ebb_metaplane_protocol::{
+    AdminCall, AdminReply, FsError, NodeCall, NodeReply, Request, Response,
+};
 use ebb_ring::SendRefused;
 use ebb_rpc::{MetaClient, RpcError};
 use std::collections::BTreeSet;
@@ -28,12 +30,17 @@ const BEAT_MIN: Duration = Duration::from_millis(10);
 const PATIENCE: Duration = Duration::from_secs(1);
 /// The timeout of one attempt to register.
 const REGISTER_PATIENCE: Duration = Duration::from_secs(5);
+/// A leaving node stops when no leader has answered for so long: the cluster is stopping, too.
+const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
+/// The pause between two of its requests to be removed.
+const LEAVE_PAUSE: Duration = Duration::from_millis(100);
 
 /// How this process registers with the metadata plane.
 #[derive(Clone, Debug)]
 pub(crate) struct Registration {
     pub(crate) store: u128,
     pub(crate) known_as: Option<NodeId>,
+    pub(crate) name: String,
     pub(crate) host: String,
     pub(crate) ports: Vec<u16>,
     pub(crate) capacity_bytes: u64,
@@ -55,8 +62,13 @@ pub enum HeartbeatError {
     #[error("the metadata plane refuses this node: {0}")]
     Refused(String),
     /// The node's store is no part of the cluster any more.
-    #[error("the metadata plane refuses this node: {0}")]
-    Removed(String),
+    #[error("the metadata plane refuses this node: {why}")]
+    Removed {
+        /// The reason, and what to do.
+        why: String,
+        /// The store's dirty data may exist nowhere else.
+        may_be_needed: bool,
+    },
     /// Another process serves this store, or the node was removed from the cluster.
     #[error(
         "this node was superseded or removed: another process serves its store, or it left the cluster"
@@ -72,6 +84,7 @@ pub(crate) async fn register(
     let request = Request::Node(NodeCall::Register {
         store: who.store,
         known_as: who.known_as,
+        name: who.name.clone(),
         host: who.host.clone(),
         ports: who.ports.clone(),
         capacity_bytes: who.capacity_bytes,
@@ -89,7 +102,11 @@ pub(crate) async fn register(
             }
             Ok(Response::Node(Err(FsError::Again { .. }))) => tokio::time::sleep(BEAT).await,
             Ok(Response::Node(Err(FsError::NotPermitted(why)))) if who.known_as.is_some() => {
-                return Err(HeartbeatError::Removed(why));
+                return Err(HeartbeatError::Removed { why, may_be_needed: true });
+            }
+            Ok(Response::Node(Err(FsError::Stale))) if who.known_as.is_some() => {
+                let why = "it was removed, and other nodes have its groups".to_owned();
+                return Err(HeartbeatError::Removed { why, may_be_needed: false });
             }
             Ok(Response::Node(Err(e))) => return Err(HeartbeatError::Refused(e.to_string())),
             Ok(other) => return Err(HeartbeatError::Refused(format!("it answered {other:?}"))),
@@ -101,6 +118,37 @@ pub(crate) async fn register(
                 tokio::time::sleep(BEAT).await;
             }
         }
+    }
+}
+
+/// Has the node's groups moved away, and the node removed (R136). Returns after `seconds` at the
+/// latest. Then the node keeps the rest, as after a crash.
+pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, seconds: u64) {
+    if seconds == 0 {
+        return;
+    }
+    let ask = async |call| match meta.call(&Request::Admin(call), LEAVE_PATIENCE).await {
+        Ok(Response::Admin(reply)) => Some(reply.ok()),
+        _ => None,
+    };
+    let set = async |state| ask(AdminCall::SetNodeState { node, state }).await;
+    let leaving = async {
+        tracing::info!(seconds, "handing the groups over; a second signal stops at once");
+        loop {
+            match ask(AdminCall::Status).await? {
+                // `ebb down` has flushed, and moves no group.
+                Some(AdminReply::Status(status)) if status.shutting_down => return Some(()),
+                _ => set(NodeState::Leaving).await?,
+            };
+            refresh.notify_one();
+            if set(NodeState::Gone).await?.is_some() {
+                return Some(());
+            }
+            tokio::time::sleep(LEAVE_PAUSE).await;
+        }
+    };
+    if tokio::time::timeout(Duration::from_secs(seconds), leaving).await != Ok(Some(())) {
+        tracing::warn!("the node stops with its groups: keep its directory, and start it again");
     }
 }
 
@@ -166,7 +214,7 @@ impl Heartbeat {
             tokio::time::sleep(BEAT_MIN).await;
             // The cluster waits until a leaving node has acked the map without it, so that node
             // does not pause. If all nodes did this, there would be too many heartbeats.
-            let leaves = self.map.node(self.node).is_some_and(|n| n.state == NodeState::Draining);
+            let leaves = self.map.node(self.node).is_some_and(|n| n.state.drains());
             if !leaves || self.map.version == known {
                 let _ = tokio::time::timeout(BEAT - BEAT_MIN, self.refresh.notified()).await;
             }

@@ -2,11 +2,11 @@
 //!
 //! The start: try a ring, open the stores, bind ports, register with the metadata plane, format new
 //! files, start the cores. So a node that can't serve doesn't register (R100). Nothing is served
-//! before the first lease. The end: take no new frames, finish the requests in progress, stop the
-//! rings.
+//! before the first lease. The end: hand the groups over (R136), take no new frames, finish the
+//! requests in progress, stop the rings.
 
 use crate::clock;
-use crate::config::{ConfigError, NodeConfig};
+use crate::config::{ConfigError, FLUSH_BYTES, NodeConfig, SHARE_MIN};
 use crate::core::{CoreLimits, Report};
 use crate::device_files::{DeviceFileError, DirectoryLock, Unopened};
 use crate::heartbeat::{self, Heartbeat, HeartbeatError, Registration};
@@ -29,10 +29,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use tokio::sync::{Notify, mpsc, watch};
 
-/// Memory for upload bodies, shared by all cores of a node.
-const FLUSH_BYTES: u64 = 48 << 20;
-/// The least part that one core gets of `FLUSH_BYTES` and of the memory for its index.
-const SHARE_MIN: u64 = 16 << 20;
 /// How often a port in use is tried again, and the pause between two tries.
 const BIND_TRIES: u32 = 100;
 const BIND_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
@@ -152,6 +148,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         let who = Registration {
             store: known.map_or(medium.new_store(random()?), |known| known.store),
             known_as: known.map(|known| known.node).filter(|node| *node != NodeId(0)),
+            name: config.name.clone().unwrap_or_else(|| format!("{}:{}", config.host(), ports[0])),
             host: config.host().to_owned(),
             ports,
             capacity_bytes: files.iter().map(Unopened::capacity_bytes).sum(),
@@ -162,8 +159,10 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
             () = &mut shutdown => return Ok(()),
         };
         match registered {
-            Err(HeartbeatError::Removed(_)) if files.iter().all(Unopened::is_clean) => {
-                tracing::info!("this node was removed, and has only a cache: it begins anew");
+            Err(HeartbeatError::Removed { may_be_needed, .. })
+                if !may_be_needed || files.iter().all(Unopened::is_clean) =>
+            {
+                tracing::info!("this node was removed, and has only copies: it begins anew");
                 blocking(0, move || files.into_iter().try_for_each(Unopened::erase)).await??;
             }
             registered => break (files, listeners, who, registered?),
@@ -253,6 +252,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         reports: reports.clone(),
         lease_until_ms: Arc::clone(&lease_until_ms),
     });
+    let leaving = heartbeat::leave(meta.clone(), node, Arc::clone(&refresh), config.hand_over_s);
     let beat = Heartbeat {
         lease_until_ms,
         sessions: None,
@@ -274,6 +274,10 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     }
     tracing::info!(%node, now_ms = clock::now_ms(), "serving");
 
+    let shutdown = std::pin::pin!(async {
+        shutdown.await;
+        leaving.await;
+    });
     let outcome = serve_until(shutdown, beat, &mut ended).await;
     if let Some(path) = &config.ready_file {
         let _ = std::fs::remove_file(path);

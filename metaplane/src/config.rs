@@ -16,6 +16,9 @@ use std::time::Duration;
 /// Decides the next admin calls for the data nodes. A pure function of the cluster's status.
 pub type Planner = fn(&ClusterStatus) -> Vec<AdminCall>;
 
+/// The least memory limit for each metadata shard of a server. A quarter is for the cache.
+const SHARD_BYTES_MIN: u64 = 256 << 20;
+
 /// The configuration of one metadata server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -37,6 +40,10 @@ pub struct MetaConfig {
     /// This voter joins an existing group (`ebb meta add`) and founds none.
     #[serde(default)]
     pub join: bool,
+    /// In place of `node_id`, `members` and `join`: host:port of all metadata servers, in the same
+    /// order everywhere. A server with an empty directory then replaces the voter at its address.
+    #[serde(default)]
+    pub servers: Vec<String>,
     /// The cluster's id, 32 hexadecimal digits. Empty: the id that belongs to the key.
     #[serde(default)]
     pub cluster: String,
@@ -188,6 +195,7 @@ impl MetaConfig {
             node_id: one(),
             members: BTreeMap::new(),
             join: false,
+            servers: Vec::new(),
             cluster: cluster.to_string(),
             key_file: key_file.into(),
             shards: one_shard(),
@@ -247,6 +255,25 @@ impl MetaConfig {
         own
     }
 
+    /// Lowers the caches until they leave the server room in `limit` bytes of memory.
+    pub fn fit(&mut self, limit: u64) -> Result<(), MetaError> {
+        let shards = u64::from(self.shards.max(1));
+        if limit < shards * SHARD_BYTES_MIN {
+            return Err(MetaError::Config(format!(
+                "the memory limit is {} MiB, and this metadata server needs {} MiB at least: raise \
+                 the limit of its container or unit",
+                limit >> 20,
+                (shards * SHARD_BYTES_MIN) >> 20
+            )));
+        }
+        let most = usize::try_from(limit / shards / 4).unwrap_or(usize::MAX);
+        if self.cache_bytes > most {
+            tracing::warn!(limit, cache_bytes = most, "the memory limit lowers the cache");
+            self.cache_bytes = most;
+        }
+        Ok(())
+    }
+
     /// The cluster's id.
     pub fn cluster_id(&self) -> Result<ClusterId, MetaError> {
         if self.cluster.is_empty() {
@@ -281,6 +308,11 @@ impl MetaConfig {
                 "min_in_sync ({}) must be 1 to replicas ({})",
                 self.min_in_sync, self.replicas
             )));
+        }
+        let is_numbered = self.node_id != 1 || !self.members.is_empty() || self.join;
+        if !self.servers.is_empty() && (is_numbered || self.shards > 1) {
+            let why = "servers can't be used together with node_id, members, join or shards";
+            return Err(MetaError::Config(why.into()));
         }
         if !self.join
             && !self.members.is_empty()

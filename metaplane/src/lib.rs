@@ -19,6 +19,7 @@ mod bucket;
 mod flush;
 mod leader;
 mod nodes;
+mod numbering;
 mod peers;
 mod room;
 mod s3_health;

@@ -14,6 +14,7 @@ use crate::config::MetaConfig;
 use crate::error::MetaError;
 use crate::flush::Flusher;
 use crate::nodes::Nodes;
+use crate::numbering;
 use crate::peers::Peers;
 use crate::server::Port;
 use crate::service::Service;
@@ -63,12 +64,15 @@ fn boxed(config: MetaConfig, shutdown: Boxed<()>) -> Boxed<Result<(), MetaError>
     Box::pin(serve(config, shutdown))
 }
 
-async fn serve(config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaError> {
+async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaError> {
     config.validate()?;
     let key = config.key()?;
     let cluster = config.cluster_id()?;
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
     let _lock = lock(&config.dir)?;
+    let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Meta) };
+    // Before the port is bound: servers that start together would wait for each other's greeting.
+    numbering::choose(&mut config, &identity).await?;
     let listener = TcpListener::bind(&config.listen)
         .await
         .map_err(|source| MetaError::Listen { address: config.listen.clone(), source })?;
@@ -76,11 +80,13 @@ async fn serve(config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaError>
     let address = config.advertise.clone().unwrap_or_else(|| local.to_string());
     let monitor = Monitor::open("meta", config.metrics).await?;
 
-    let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Meta) };
     let bucket = Bucket::connect(config.bucket.clone()).await;
     let background = Arc::new(Background::start().map_err(MetaError::Threads)?);
     let port = Arc::new(ebb_rpc::server::Counters::default());
     let mut servers: Vec<String> = config.members.values().cloned().collect();
+    if servers.is_empty() {
+        servers.clone_from(&config.servers);
+    }
     if servers.is_empty() {
         servers.push(address.clone());
     }
@@ -180,6 +186,11 @@ async fn serve_shards(
         Arc::clone(&shared.port),
         stop.clone(),
     ));
+    if !service.config.servers.is_empty() {
+        let leader = ebb_rpc::LeaderClient::new(shared.servers.clone(), shared.identity.clone());
+        let seated = numbering::take_seat(leader, service.config.node_id, address.clone());
+        tokio::spawn(stop.clone().run_until_cancelled_owned(seated));
+    }
     let ending = CancellationToken::new();
     let told = ending.clone();
     let asked = tokio::spawn(async move {
@@ -271,7 +282,10 @@ async fn others_are_formatted(shards: &[Arc<Service>]) {
 async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), MetaError> {
     let config = &service.config;
     let is_new = service.found().await?;
-    if (config.join || config.members.len() > 1) && !is_new {
+    // A group that has never served may have a wrong bucket. Its servers end with that error.
+    let has_served = matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true)));
+    let is_first_start = !config.servers.is_empty() && !config.join && !has_served;
+    if (config.join || config.members.len() > 1) && !is_new && !is_first_start {
         // An existing group with other voters: they continue meanwhile and need this vote, even if
         // S3 is unavailable. Its leader takes ownership of the bucket when S3 replies.
         let service = Arc::clone(service);
@@ -317,8 +331,15 @@ impl Service {
     async fn probe_some_time(&self, stop: CancellationToken) {
         while !stop.is_cancelled() {
             match probe(self).await {
-                Ok(conditions) => return note(self, conditions),
-                Err(error) => tracing::error!(%error, "S3 is not usable yet; trying again"),
+                Ok(conditions) => {
+                    self.objects.health.answered();
+                    return note(self, conditions);
+                }
+                Err(error) => {
+                    tracing::error!(%error, "S3 is not usable yet; trying again");
+                    // For `ebb status`.
+                    self.objects.health.failed(&error.to_string());
+                }
             }
             let _ = stop.run_until_cancelled(tokio::time::sleep(Duration::from_secs(1))).await;
         }

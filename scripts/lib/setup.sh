@@ -4,6 +4,8 @@
 ebb_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 ebb_tools="${EBB_TOOLS:-$ebb_root/target/tools}"
 export PATH="$ebb_tools/venv/bin:$ebb_tools/bin:$HOME/.cargo/bin:$PATH"
+# All crates but the two for Kubernetes, whose dependencies take minutes to build.
+ebb_crates=(--workspace --exclude ebb-csi --exclude ebb-kubernetes)
 
 say()  { printf '\033[1m==> %s\033[0m\n' "$*"; }
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
@@ -154,4 +156,21 @@ need_go() {
       -o "$ebb_tools/bin/${wanted%%:*}" "./cmd/${wanted%%:*}"
     rm -rf "$copy"
   done
+}
+
+# pack_image NAME FOLDER [JSON]   prints an image with FOLDER as its layer, as `docker save` would.
+# JSON: further members of its configuration.
+pack_image() {
+  local work sum
+  work=$(mktemp -d)
+  tar -C "$2" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -cf "$work/layer.tar" .
+  sum=$(sha256sum "$work/layer.tar" | cut -d' ' -f1)
+  cat >"$work/config.json" <<END
+{"architecture": "$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')", "os": "linux",
+ "config": {"Env": ["PATH=/bin", "HOME=/"]${3:+, $3}},
+ "rootfs": {"type": "layers", "diff_ids": ["sha256:$sum"]}}
+END
+  echo "[{\"Config\": \"config.json\", \"RepoTags\": [\"$1\"], \"Layers\": [\"layer.tar\"]}]" >"$work/manifest.json"
+  tar -C "$work" -c manifest.json config.json layer.tar
+  rm -r "$work"
 }

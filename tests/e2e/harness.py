@@ -5,6 +5,7 @@ programs of other projects.
 """
 
 import contextlib
+import glob
 import hashlib
 import json
 import os
@@ -56,8 +57,9 @@ def state(stat):
 
 
 def lives(pid):
-    """Whether a process runs. A zombie doesn't count."""
-    return state(f"/proc/{pid}/stat") not in ("Z", "")
+    """Whether a thread of a process runs. A zombie doesn't count. The first thread may be one
+    while another still holds the process's files, and takes a request from /dev/fuse."""
+    return any(state(t) not in ("Z", "") for t in glob.glob(f"/proc/{pid}/task/*/stat"))
 
 
 def stand_still(pid):

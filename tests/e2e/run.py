@@ -86,6 +86,8 @@ MODULES = [
     "alerts",
     "foreign_s3",
     "benches",
+    "names",
+    "kubernetes",
 ]
 # The tests of flushes, outside changes and faults. Their clusters use a real S3 server, 25 ms away,
 # as does each test that asks for one.
@@ -255,6 +257,8 @@ def tests():
 
 
 def form_of(name):
+    if name.startswith("kubernetes."):
+        return "kubernetes"
     return "long" if name.split(".")[0] in LONG or name in LONG_TESTS else "short"
 
 
@@ -306,7 +310,8 @@ def run(name, limit):
     with tempfile.TemporaryFile("w+", errors="replace") as said:
         process = subprocess.Popen(
             command,
-            env={**os.environ, **mark.env},
+            # A later run of the test removes a cluster that a killed one has left.
+            env={"KUBE_TEST_DIR": f"/var/tmp/ebb-{name[:30]}", **os.environ, **mark.env},
             start_new_session=True,
             stdout=said,
             stderr=said,
@@ -372,7 +377,7 @@ def main():
         help="tests whose name contains one of these; real-s3: those of ON_REAL_S3",
     )
     parser.add_argument(
-        "--form", choices=["short", "long"], help="only what the short form has, or only the rest"
+        "--form", choices=["short", "long", "kubernetes"], help="only what this form has"
     )
     parser.add_argument(
         "--share",

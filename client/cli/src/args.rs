@@ -253,6 +253,14 @@ pub(crate) struct Node {
 pub(crate) enum NodeWhat {
     /// List the nodes: state, groups, dirty data, and how long each has been cut off
     List,
+    /// Move a node's groups to other nodes, or to S3, and remove it; then its process ends
+    Drain {
+        /// The node's name or number in `ebb node list`
+        node: String,
+        /// Return when the node has left
+        #[arg(long)]
+        wait: bool,
+    },
     /// Show the files at risk on a node that never comes back; with --yes, give the node up
     Abandon(NodeAbandon),
 }

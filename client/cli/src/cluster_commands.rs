@@ -317,7 +317,7 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
         let held = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
         let groups = if nodes == 0 { 0 } else { s.map.groups().count() };
         // Spares don't count.
-        let settled = s.map.nodes.iter().all(|n| n.state != NodeState::Draining);
+        let settled = s.map.nodes.iter().all(|n| !n.state.drains());
         let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_in_memory(n.id);
         let devices = s.map.nodes.iter().filter(serves).count();
         if devices == nodes as usize && settled && held == groups && s.moves.is_empty() {

@@ -216,6 +216,9 @@ fn data_config(
         scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
         scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
         encrypt: true,
+        name: Some(name.to_owned()),
+        // The controller stops a node after its drain, or together with all others.
+        hand_over_s: 0,
         metrics: metrics(config),
         ready_file: Some(ready),
     };

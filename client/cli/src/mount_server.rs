@@ -116,7 +116,9 @@ pub(crate) async fn serve(
     };
     let memo = Memo { mount_point: dir.clone().into(), addresses: addresses.clone(), key };
     let memo = serde_json::to_string(&memo).map_err(|e| failed(e.into()))?;
-    let label = format!("mount on {}, pid {}", dir.display(), std::process::id());
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let label =
+        format!("mount on {}, pid {} of {}", dir.display(), std::process::id(), host.trim());
     let meter = Arc::clone(&config.meter);
     let connect = async move |takeover| {
         let config = Config {

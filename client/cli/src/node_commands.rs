@@ -1,10 +1,10 @@
-//! `ebb node`: lists data nodes, and gives up one that never comes back (PROTOCOL R24).
+//! `ebb node`: lists and drains data nodes, and gives up one that never comes back (PROTOCOL R24).
 
 use crate::args::{Cli, Node, NodeAbandon, NodeWhat};
 use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
 use ebb_controller::run::status_within;
-use ebb_dataplane_protocol::NodeId;
+use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::AbandonReport;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Request, Response};
 use serde::Serialize;
@@ -12,12 +12,15 @@ use std::time::Duration;
 
 /// Time limit of a call. It waits for running uploads to S3.
 const PATIENCE: Duration = Duration::from_secs(120);
+/// Pause between two looks at a node that drains.
+const POLL: Duration = Duration::from_millis(100);
 
 /// A node in the JSON output.
 #[derive(Serialize)]
 struct Listed {
     node: u32,
-    state: ebb_dataplane_protocol::NodeState,
+    name: String,
+    state: NodeState,
     address: String,
     groups: usize,
     dirty_bytes: u64,
@@ -32,6 +35,7 @@ struct Listed {
 pub(crate) async fn node(cli: &Cli, args: &Node) -> Result<(), CliError> {
     match &args.what {
         NodeWhat::List => list(cli).await,
+        NodeWhat::Drain { node, wait } => drain(cli, node, *wait).await,
         NodeWhat::Abandon(args) => abandon(cli, args).await,
     }
 }
@@ -47,6 +51,7 @@ fn listed(s: &ClusterStatus) -> Vec<Listed> {
             let ports = n.ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
             Listed {
                 node: n.id.0,
+                name: s.name_of(n.id).to_owned(),
                 state: n.state,
                 address: format!("{}:{ports}", n.host),
                 groups: s.map.groups_of(n.id).count(),
@@ -73,8 +78,10 @@ async fn list(cli: &Cli) -> Result<(), CliError> {
                 format!(", CUT OFF for {}, {} groups wait", output::age(ms), n.waiting_groups)
             }
         };
+        let name =
+            if n.address.starts_with(&n.name) { String::new() } else { format!("{} at ", n.name) };
         output::line(&format!(
-            "node {:<3} {:<9} {} {} groups, {} dirty, heartbeat {}{cut_off}",
+            "node {:<3} {:<9} {name}{} {} groups, {} dirty, heartbeat {}{cut_off}",
             n.node,
             format!("{:?}", n.state).to_lowercase(),
             n.address,
@@ -84,6 +91,45 @@ async fn list(cli: &Cli) -> Result<(), CliError> {
         ))?;
     }
     Ok(())
+}
+
+async fn drain(cli: &Cli, name: &str, wait: bool) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let mut status = status_within(&meta, crate::cluster_commands::PATIENCE).await?;
+    let by_number = || Some(status.map.node(NodeId(name.parse().ok()?))?.id);
+    let Some(node) = status.named(name).pop().or_else(by_number) else {
+        return Err(CliError::usage(format!("there is no node {name}: see `ebb node list`")));
+    };
+    let spinner = output::spinner("draining", cli.json);
+    while let Some(own) = listed(&status).into_iter().find(|n| n.node == node.0) {
+        if own.waiting_groups > 0 {
+            return Err(CliError::new(format!(
+                "node {name} is cut off, and may have the only copy of some files: start it, or \
+                 see `ebb node abandon {node}`"
+            )));
+        }
+        if status.shutting_down {
+            return Err(CliError::new("the cluster is shutting down, and moves no group"));
+        }
+        if own.state != NodeState::Leaving {
+            let call = AdminCall::SetNodeState { node, state: NodeState::Leaving };
+            crate::user_commands::admin(&meta, call).await?;
+        }
+        if !wait {
+            break;
+        }
+        let (groups, dirty) = (own.groups, output::bytes(own.dirty_bytes));
+        let s3 = if status.s3_failing { "; S3 fails, see `ebb status`" } else { "" };
+        spinner.set_message(format!("node {name} still has {groups} groups, {dirty} dirty{s3}"));
+        tokio::time::sleep(POLL).await;
+        status = status_within(&meta, PATIENCE).await?;
+    }
+    spinner.finish_and_clear();
+    match cli.json {
+        true => output::json(&serde_json::json!({ "node": node.0, "has_left": wait })),
+        false if wait => output::line(&format!("node {name} has left")),
+        false => output::line(&format!("node {name} is leaving")),
+    }
 }
 
 async fn abandon(cli: &Cli, args: &NodeAbandon) -> Result<(), CliError> {

@@ -77,12 +77,13 @@ fn strip(path: &Path, bits: u32) -> Result<(), CliError> {
     match change() {
         // The file isn't made yet, or was a temporary file of a server that is just ending.
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        changed => changed.map_err(|e| {
+        // Such as a Secret of Kubernetes, or the root of a volume. Only its owner could mend that.
+        Err(e) if path.exists() => {
             let path = path.display();
-            CliError::new(format!(
-                "other users can read {path}, and its mode can't be changed: {e}. Run `chmod go= {path}`"
-            ))
-        }),
+            tracing::warn!(error = %e, "other users can read {path}, and its mode can't be changed");
+            Ok(())
+        }
+        changed => changed.map_err(|e| CliError::new(format!("{}: {e}", path.display()))),
     }
 }
 

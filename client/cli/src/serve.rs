@@ -9,6 +9,7 @@ use ebb_controller::Layout;
 use ebb_controller::layout::write_atomically;
 use ebb_dataplane::{HeartbeatError, NodeError};
 use ebb_metrics::Monitor;
+use ebb_metrics::memory_limit;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use tokio::signal::unix::{SignalKind, signal};
@@ -34,15 +35,21 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
             private::check_secret(&config.key_file)?;
             private::close_servers(&config.dir)?;
             let ready = config.ready_file.clone();
+            if let Some(Err(e)) = memory_limit().map(|limit| config.fit(limit)) {
+                return record_failure(ready, Err(of_meta(e)));
+            }
             let result = ebb_metaplane::run(config, stop()?).await;
             record_failure(ready, result.map_err(of_meta))
         }
         ServeWhat::Data(file) => {
-            let config: ebb_dataplane::NodeConfig = read(file)?;
+            let mut config: ebb_dataplane::NodeConfig = read(file)?;
             private::check_secret(&config.key_file)?;
             private::close_servers(&config.dir)?;
             let ready = config.ready_file.clone();
-            let result = ebb_dataplane::run(config, stop()?).await;
+            if let Some(Err(e)) = memory_limit().map(|limit| config.fit(limit)) {
+                return record_failure(ready, Err(CliError::new(e.to_string())));
+            }
+            let result = ebb_dataplane::run(config, stop_and_then_exit()?).await;
             if let Err(NodeError::Heartbeat(why @ HeartbeatError::Superseded)) = result {
                 // This is the normal end of a replaced node, and must not cause a restart.
                 tracing::info!(%why, "another process has replaced this node, which ends now");
@@ -103,7 +110,45 @@ fn read<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, CliError
     let text = std::fs::read_to_string(&file.config)
         .map_err(|e| CliError::usage(format!("{}: {e}", file.config.display())))?;
     private::check_secret(&file.config)?;
-    toml::from_str(&text).map_err(|e| CliError::usage(format!("{}: {e}", file.config.display())))
+    let wrong = |why: String| CliError::usage(format!("{}: {why}", file.config.display()));
+    let text = with_variables(&text, |name| std::env::var(name).ok()).map_err(wrong)?;
+    toml::from_str(&text).map_err(|e| wrong(e.to_string()))
+}
+
+/// Replaces each `${NAME}` outside of comment lines by a variable, escaped as for a string of TOML.
+/// `$${` stands for `${`.
+fn with_variables(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, String> {
+    let mut done = String::new();
+    for mut line in text.split_inclusive('\n') {
+        let is_comment = line.trim_start().starts_with('#');
+        while let Some((before, after)) = line.split_once("${").filter(|_| !is_comment) {
+            done += before;
+            if before.ends_with('$') {
+                done.push('{');
+                line = after;
+                continue;
+            }
+            let (name, rest) = after.split_once('}').ok_or("a `${` has no `}`; write `$${`")?;
+            let value = variable(name).ok_or(format!("the variable {name} is not set"))?;
+            done += &value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            line = rest;
+        }
+        done += line;
+    }
+    Ok(done)
+}
+
+/// Like [`stop`]. A second signal ends the process, which loses no acknowledged write.
+fn stop_and_then_exit() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
+    let first = stop()?;
+    Ok(async {
+        first.await;
+        let Ok(second) = stop() else { return };
+        tokio::spawn(async {
+            second.await;
+            std::process::exit(0);
+        });
+    })
 }
 
 /// Resolves at SIGTERM or SIGINT.
@@ -157,4 +202,22 @@ fn write_ready(
 ) -> Result<(), CliError> {
     let value = serde_json::json!({ "address": address, "metrics": metrics, "page": page });
     Ok(write_atomically(path, value.to_string().as_bytes())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_become_values_also_with_quotes() {
+        let odd = "a\"b\\c\n${D}";
+        let variable =
+            |name: &str| Some([("A", odd), ("N", "7")].iter().find(|v| v.0 == name)?.1.to_owned());
+        let text = "# ${NONE}\na = \"<${A}>\"\nn = ${N}${N}\nb = \"$${A}$\"";
+        let table: toml::Table =
+            with_variables(text, variable).expect("set").parse().expect("TOML");
+        assert_eq!(table["a"].as_str(), Some(&*format!("<{odd}>")));
+        assert_eq!((table["n"].as_integer(), table["b"].as_str()), (Some(77), Some("${A}$")));
+        assert!(with_variables("a = \"${B}\"", variable).expect_err("not set").contains("B is"));
+    }
 }

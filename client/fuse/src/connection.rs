@@ -17,9 +17,12 @@ const LOOK: Duration = Duration::from_millis(20);
 const LOOK_AT_DIRECT: Duration = Duration::from_millis(250);
 /// A signal that asks a program to stop ends only a call that is so old.
 const STOP_AFTER: Duration = Duration::from_millis(100);
-/// The same for an alarm, a user's signal, and an unknown one; and for a close with any signal,
+/// The same for an alarm and a user's signal; and for a close with any signal,
 /// because a killed program's writes should be committed when its parent learns of its end.
 const OTHER_AFTER: Duration = Duration::from_secs(1);
+/// The same for a caller in another PID namespace, such as a pod. Its signal may be harmless, so a
+/// call outlasts a fail-over and the start of a node.
+const UNKNOWN_AFTER: Duration = Duration::from_secs(20);
 /// How long an interrupted call waits to learn whether its change was made. Then it gets EIO.
 const CANCEL_PATIENCE: Duration = Duration::from_millis(500);
 
@@ -164,7 +167,7 @@ fn signals_of(thread: u32) -> Option<u64> {
 /// is pending as SIGKILL.
 fn ends_after(signals: Option<u64>, wait: Wait) -> Option<Duration> {
     use libc::{SIGALRM, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
-    let Some(signals) = signals else { return Some(OTHER_AFTER) };
+    let Some(signals) = signals else { return Some(UNKNOWN_AFTER) };
     let has = |numbers: &[i32]| numbers.iter().any(|n| signals >> (n - 1) & 1 == 1);
     let stops = has(&[SIGKILL, SIGINT, SIGTERM, SIGHUP, SIGQUIT]);
     match wait {

@@ -38,3 +38,10 @@ pub use mount::{
     stop_signal, unmount,
 };
 pub use stats::{BOUNDS_US, Calls, Meter, MountStats};
+
+/// For a program that mounts, keeps the descriptors, and starts `ebb mount --fd` with them.
+pub mod driver {
+    pub use crate::keeper::{Link, UNSEEN_IS_DEAD, is_connected};
+    pub use crate::mount::{attach, mount_table, raise_read_ahead};
+    pub use crate::mountinfo::Mounted;
+}

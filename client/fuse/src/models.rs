@@ -375,17 +375,7 @@ fn available_bytes() -> u64 {
     let machine = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
         line.strip_prefix("MemAvailable:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
     });
-    let groups = read("/proc/self/cgroup".as_ref());
-    let limits = groups.lines().filter_map(|line| {
-        let (root, file, group) = match line.split_once(':')?.1.split_once(":/")? {
-            ("", group) => ("/sys/fs/cgroup", "memory.max", group),
-            ("memory", group) => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
-            _ => return None,
-        };
-        let own = std::path::Path::new(root).join(group);
-        own.ancestors().filter_map(|group| read(&group.join(file)).trim().parse().ok()).min()
-    });
-    limits.fold(machine.unwrap_or(0) << 10, u64::min)
+    ebb_metrics::memory_limit().unwrap_or(u64::MAX).min(machine.unwrap_or(0) << 10)
 }
 
 #[cfg(test)]

@@ -218,6 +218,11 @@ pub fn is_mounted(point: &Path) -> bool {
 
 /// The mount points of all Ebbtide file systems, of any cluster.
 pub fn mounts() -> Vec<PathBuf> {
+    mount_table().into_iter().map(|(path, _)| path).collect()
+}
+
+/// The same with the kernel's records. It sends no request to a mount.
+pub fn mount_table() -> Vec<(PathBuf, Mounted)> {
     mountinfo::of_kind(KIND)
 }
 
@@ -295,7 +300,7 @@ pub fn check_device() -> Result<(), MountError> {
 }
 
 /// Mounts a new connection to the kernel at an absolute path, and returns its device.
-pub(crate) fn attach(config: &MountConfig, path: &Path) -> Result<OwnedFd, MountError> {
+pub fn attach(config: &MountConfig, path: &Path) -> Result<OwnedFd, MountError> {
     let mounted = match nix::unistd::geteuid().is_root() {
         true => mount_directly(config, path),
         false => mount_as_user(config, path),
@@ -389,7 +394,7 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
 
 /// Sets a larger readahead, as root, in the kernel's settings of the mount. Through FUSE itself 128
 /// KiB is the maximum. If this fails, reads are only smaller.
-fn raise_read_ahead(device: &str) {
+pub fn raise_read_ahead(device: &str) {
     let file = format!("/sys/class/bdi/{device}/read_ahead_kb");
     if let Err(e) = std::fs::write(&file, READ_AHEAD_KIB.to_string()) {
         tracing::debug!(file, error = %e, "cannot change the kernel's readahead");

@@ -7,9 +7,11 @@ use std::path::{Path, PathBuf};
 
 /// A mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Mounted {
+pub struct Mounted {
     /// major:minor of the device, as in /sys/class/bdi.
-    pub(crate) device: String,
+    pub device: String,
+    /// The directory of the file system that it shows; `/`, unless it is a bind mount.
+    pub root: String,
     pub(crate) kind: String,
     pub(crate) source: String,
     /// The user who has mounted a file system of FUSE.
@@ -46,11 +48,11 @@ pub(crate) fn at(path: &Path) -> Option<Mounted> {
     find(&text, path.as_os_str().as_bytes())
 }
 
-/// The paths of all mounts of a kind.
-pub(crate) fn of_kind(kind: &str) -> Vec<PathBuf> {
+/// All mounts of a kind, with their paths.
+pub(crate) fn of_kind(kind: &str) -> Vec<(PathBuf, Mounted)> {
     let text = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     let mounts = all(&text).into_iter().filter(|(_, m)| m.kind == kind);
-    mounts.map(|(path, _)| PathBuf::from(OsString::from_vec(path))).collect()
+    mounts.map(|(path, mounted)| (OsString::from_vec(path).into(), mounted)).collect()
 }
 
 fn find(text: &[u8], path: &[u8]) -> Option<Mounted> {
@@ -63,15 +65,20 @@ fn all(text: &[u8]) -> Vec<(Vec<u8>, Mounted)> {
     for line in text.split(|b| *b == b'\n') {
         let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
         let Some(dash) = fields.iter().position(|f| *f == b"-") else { continue };
-        let (Some(device), Some(point)) = (fields.get(2), fields.get(4)) else { continue };
+        let [_, _, device, root, point, ..] = fields[..] else { continue };
         let (Some(kind), Some(source)) = (fields.get(dash + 1), fields.get(dash + 2)) else {
             continue;
         };
         let text = |f: &[u8]| String::from_utf8_lossy(&unescape(f)).into_owned();
         let options = fields.get(dash + 3).map(|options| text(options)).unwrap_or_default();
         let user = options.split(',').find_map(|o| o.strip_prefix("user_id=")?.parse().ok());
-        let mounted =
-            Mounted { device: text(device), kind: text(kind), source: text(source), user };
+        let mounted = Mounted {
+            device: text(device),
+            root: text(root),
+            kind: text(kind),
+            source: text(source),
+            user,
+        };
         found.push((unescape(point), mounted));
     }
     found

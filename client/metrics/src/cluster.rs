@@ -82,7 +82,7 @@ impl ClusterFigures {
         let states = [
             ("joining", count(NodeState::Joining)),
             ("active", count(NodeState::Active)),
-            ("draining", count(NodeState::Draining)),
+            ("draining", count(NodeState::Draining) + count(NodeState::Leaving)),
         ];
         sheet.gauge("ebb_nodes", "Data nodes.").by("state", states);
         sheet.gauge("ebb_nodes_wanted", "Data nodes that are wanted.").is(s.desired_nodes);

@@ -38,3 +38,19 @@ pub fn replies(sheet: &mut Sheet, replies: &Replies) {
         .counter("ebb_http_wait_seconds", "Time until the head of a reply, summed over replies.")
         .is(replies.waited().as_secs_f64());
 }
+
+/// The lowest memory limit of this process's control groups and those above them, in bytes.
+pub fn memory_limit() -> Option<u64> {
+    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let limits = groups.lines().filter_map(|line| {
+        let (root, file, group) = match line.split_once(':')?.1.split_once(":/")? {
+            ("", group) => ("/sys/fs/cgroup", "memory.max", group),
+            ("memory", group) => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+            _ => return None,
+        };
+        let read = |dir: &std::path::Path| std::fs::read_to_string(dir.join(file)).ok();
+        let own = std::path::Path::new(root).join(group);
+        own.ancestors().filter_map(|group| read(group)?.trim().parse().ok()).min()
+    });
+    limits.min()
+}

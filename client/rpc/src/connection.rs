@@ -92,6 +92,16 @@ impl std::fmt::Debug for Connection {
     }
 }
 
+/// Connects to one of a name's addresses. Each call begins with another one, by chance: the first
+/// that accepts may be a server that can't help.
+async fn connect_to_any(address: &str) -> std::io::Result<TcpStream> {
+    use std::hash::{BuildHasher, RandomState};
+    let (mut all, dice) =
+        (Vec::from_iter(tokio::net::lookup_host(address).await?), RandomState::new());
+    all.sort_by_key(|one| dice.hash_one(one));
+    TcpStream::connect(&all[..]).await
+}
+
 impl Connection {
     /// Connects, and runs the handshake that proves both sides (I12). `timeout` covers both steps.
     #[boxed]
@@ -101,7 +111,7 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Self, RpcError> {
         let opening = async {
-            let stream = TcpStream::connect(address)
+            let stream = connect_to_any(address)
                 .await
                 .map_err(|source| RpcError::Connect { address: address.to_owned(), source })?;
             // Requests are whole frames. Waiting for more bytes would only add 40 ms.

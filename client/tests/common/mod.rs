@@ -177,6 +177,8 @@ impl TestCluster {
                 scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
                 metrics: None,
                 encrypt: true,
+                name: None,
+                hand_over_s: 0,
                 ready_file: Some(dir.path().join(format!("node{n}.ready"))),
             }));
         }

@@ -79,6 +79,8 @@ pub enum Control {
     /// Asks how much of a file the core has in the groups that it leads, from this chunk on. Clean
     /// data of another content doesn't count. Reply [`ControlReply::Held`].
     Held(InodeId, ContentId, ChunkIndex),
+    /// Has the node fetch this map, unless it has it. Reply `Done`, when it has.
+    AwaitMap(MapVersion),
 }
 
 /// One inode of a [`Control::Seal`].

@@ -29,6 +29,15 @@ pub enum NodeState {
     Draining,
     /// Acknowledged an epoch without groups and reported dirty = pins = 0. It never returns.
     Gone,
+    /// Drains, even if the cluster then has too few nodes (PROTOCOL R136).
+    Leaving,
+}
+
+impl NodeState {
+    /// Whether the node's groups are being moved away.
+    pub const fn drains(self) -> bool {
+        matches!(self, Self::Draining | Self::Leaving)
+    }
 }
 
 /// A data node.

@@ -58,7 +58,8 @@ pub enum SetupError {
     #[error(
         "{what}: io_uring is forbidden here (EPERM). {sysctl}. In a container the default seccomp \
          profile blocks io_uring: allow io_uring_setup, io_uring_enter and io_uring_register in \
-         the profile, or run with `--security-opt seccomp=unconfined`"
+         the profile. In Kubernetes use the `Localhost` profile that the Helm chart installs \
+         (docs/KUBERNETES.md), with Docker `--security-opt seccomp=unconfined`"
     )]
     Forbidden {
         /// The step that failed.
@@ -136,7 +137,7 @@ pub enum SetupWarning {
     #[error(
         "the buffer arena of {bytes} bytes could not be registered ({errno}); direct I/O costs more \
          CPU. The memlock limit is {limit}: raise it with `ulimit -l unlimited` or \
-         LimitMEMLOCK=infinity"
+         LimitMEMLOCK=infinity; a pod has the limit of its container runtime's unit"
     )]
     ArenaUnregistered {
         /// Bytes that were to be registered.

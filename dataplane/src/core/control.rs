@@ -154,6 +154,7 @@ impl<B: Buffer> Core<B> {
             Control::Seal(v, _)
             | Control::FlushDone(v, _)
             | Control::FlushAborted(v, _)
+            | Control::AwaitMap(v)
             | Control::DropInodes(v, _) => Some(*v),
             _ => None,
         };
@@ -270,6 +271,7 @@ impl<B: Buffer> Core<B> {
                 let step = Step::TakeWindows(pg, epoch, entries);
                 self.run_control(owed, vec![step], Finish::Done);
             }
+            Control::AwaitMap(_) => self.control_reply(owed, &ControlReply::Done),
             Control::PgStatus(pg) => {
                 let held = self.store.pg_status(pg);
                 self.control_reply(owed, &ControlReply::Pg(held));

@@ -236,6 +236,8 @@ impl World {
             scrub_rest_s: 0,
             metrics: None,
             encrypt: true,
+            name: None,
+            hand_over_s: 0,
             ready_file: Some(dir.path().join("ready.json")),
         };
         Self { dir, s3, bucket, meta, config, stop }

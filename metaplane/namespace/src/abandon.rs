@@ -54,9 +54,9 @@ impl Reader<'_> {
         }))
     }
 
-    /// Whether a store belonged to an abandoned node.
-    pub(crate) fn is_abandoned(&self, store: u128) -> bool {
-        self.0.get(&key(ABANDONED, &[&store.to_be_bytes()])).is_some()
+    /// If a store belonged to an abandoned node: whether that was the only member of a group.
+    pub(crate) fn abandoned(&self, store: u128) -> Option<bool> {
+        self.0.get(&key(ABANDONED, &[&store.to_be_bytes()])).map(|groups| *groups != be(0))
     }
 
     /// Groups whose only in-sync member is on this node.
@@ -209,7 +209,7 @@ impl Ctx<'_> {
             entry.leave(node, version);
         }
         self.maps().put_map(&map);
-        self.kv.put(&key(ABANDONED, &[&store.to_be_bytes()]), &be(u64::from(node.0)));
+        self.kv.put(&key(ABANDONED, &[&store.to_be_bytes()]), &be(groups.len() as u64));
         self.kv.delete(&key(NODE_BOOT, &[&be(u64::from(node.0))]));
         Ok(())
     }

@@ -61,8 +61,15 @@ impl Reader<'_> {
         let Some(v) = self.0.get(&key(NODE_BOOT, &[&be(u64::from(node.0))])) else {
             return Ok(None);
         };
-        let bytes = v.as_slice().try_into().map_err(|_| corrupt("boot id"))?;
-        Ok(Some(u128::from_be_bytes(bytes)))
+        let bytes = v.first_chunk().ok_or_else(|| corrupt("boot id"))?;
+        Ok(Some(u128::from_be_bytes(*bytes)))
+    }
+
+    /// The name of that process. It follows the boot id in the record.
+    pub fn node_name(&self, node: NodeId) -> String {
+        let record = self.0.get(&key(NODE_BOOT, &[&be(u64::from(node.0))]));
+        let name = record.as_ref().and_then(|v| v.get(size_of::<u128>()..));
+        String::from_utf8_lossy(name.unwrap_or_default()).into_owned()
     }
 }
 
@@ -88,10 +95,14 @@ impl Maps<'_> {
     }
 
     pub(crate) fn register_node(&mut self, call: &NodeCall) -> FsResult<NodeId> {
-        let NodeCall::Register { store, known_as, host, ports, capacity_bytes, boot } = call else {
+        let NodeCall::Register { store, known_as, name, host, ports, capacity_bytes, boot } = call
+        else {
             return refused("not a registration");
         };
-        if self.read().is_abandoned(*store) {
+        if let Some(had_groups) = self.read().abandoned(*store) {
+            if !had_groups {
+                return Err(FsError::Stale);
+            }
             return Err(FsError::NotPermitted(
                 "this node was abandoned (`ebb node abandon`) and what it held was given up: wipe its \
                  directory, then it joins as a new one"
@@ -136,19 +147,34 @@ impl Maps<'_> {
         }
         if self.read().node_boot(id)?.is_some_and(|known| known != *boot) {
             self.restarted(id)?;
+            // R136: the process that was to leave has ended, and the cluster may need this one.
+            if map.node(id).is_some_and(|n| n.state == NodeState::Leaving) {
+                self.change_node_state(id, NodeState::Draining)?;
+            }
         }
-        self.kv.put(&key(NODE_BOOT, &[&be(u64::from(id.0))]), &boot.to_be_bytes());
+        let record = [&boot.to_be_bytes(), name.as_bytes()].concat();
+        self.kv.put(&key(NODE_BOOT, &[&be(u64::from(id.0))]), &record);
         Ok(id)
     }
 
     pub(crate) fn set_node_state(&mut self, node: NodeId, state: NodeState) -> FsResult<()> {
+        // R136: the planner may have decided before the node was told to leave.
+        let leaves = self.read().map()?.node(node).is_some_and(|n| n.state == NodeState::Leaving);
+        if leaves && state != NodeState::Gone {
+            return Ok(());
+        }
+        self.change_node_state(node, state)
+    }
+
+    fn change_node_state(&mut self, node: NodeId, state: NodeState) -> FsResult<()> {
         let mut map = self.read().map()?;
         if state == NodeState::Gone && map.groups_of(node).next().is_some() {
             return refused(format!("node {node} still holds placement groups"));
         }
         let Some(at) = map.nodes.iter().position(|n| n.id == node) else {
             // Removed nodes aren't in the map: a repeated command has nothing to do.
-            return if state == NodeState::Gone { Ok(()) } else { refused("no such node") };
+            let is_done = matches!(state, NodeState::Gone | NodeState::Leaving);
+            return if is_done { Ok(()) } else { refused("no such node") };
         };
         if state == NodeState::Gone {
             map.nodes.remove(at);

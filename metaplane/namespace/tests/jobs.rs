@@ -31,8 +31,15 @@ pub(crate) fn begin_in_memory(w: &mut World, s: SessionId) -> InodeId {
 
 fn register(w: &mut World, store: u128) -> CoreRef {
     let (host, ports) = ("h".into(), vec![1]);
-    let call =
-        NodeCall::Register { store, known_as: None, host, ports, capacity_bytes: 1 << 30, boot: 1 };
+    let call = NodeCall::Register {
+        name: String::new(),
+        store,
+        known_as: None,
+        host,
+        ports,
+        capacity_bytes: 1 << 30,
+        boot: 1,
+    };
     match w.apply(Command::RegisterNode(call)) {
         CommandReply::Node(Ok(node)) => CoreRef { node, core: CoreId(0) },
         other => panic!("{other:?}"),

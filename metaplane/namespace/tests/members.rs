@@ -9,6 +9,7 @@ const PG: PgId = PgId(3);
 
 pub(crate) fn register(w: &mut World, store: u128, boot: u128) -> CoreRef {
     let call = NodeCall::Register {
+        name: String::new(),
         store,
         known_as: None,
         host: "h".into(),
@@ -255,4 +256,38 @@ fn an_abandoned_node_takes_nothing_along_that_others_have() {
     assert_eq!((e.since_map_version, e.windows_since), (map.version, PgEpoch(0)), "a take-over");
     assert!(map.pgs[4].members.is_empty());
     assert_eq!((&map.pgs[5].members[..], &map.pgs[5].syncing[..]), (&[c][..], &[][..]));
+}
+
+#[test]
+fn a_leaving_node_is_taken_back_only_after_a_restart() {
+    let (mut w, _) = pair();
+    let node = register(&mut w, 77, 1).node;
+    let set = |w: &mut World, state| {
+        w.done(Command::SetNodeState(node, state));
+        w.read().map().expect("readable").node(node).map(|n| n.state)
+    };
+    for state in [NodeState::Leaving, NodeState::Active, NodeState::Draining] {
+        assert_eq!(set(&mut w, state), Some(NodeState::Leaving), "R136");
+    }
+    register(&mut w, 77, 2);
+    assert_eq!(set(&mut w, NodeState::Active), Some(NodeState::Active));
+}
+
+#[test]
+fn a_node_that_was_removed_without_groups_may_erase_its_store() {
+    let (mut w, _) = pair();
+    let (node, cut_off) = (register(&mut w, 77, 1).node, w.read().sequence().expect("readable"));
+    w.done(Command::RemoveNode { node, cut_off });
+    let (name, host, known_as) = (String::new(), "h".into(), Some(node));
+    let call = NodeCall::Register {
+        name,
+        store: 77,
+        known_as,
+        host,
+        ports: vec![1],
+        capacity_bytes: 1,
+        boot: 2,
+    };
+    let stale = CommandReply::Node(Err(ebb_metaplane_protocol::FsError::Stale));
+    assert_eq!(w.apply(Command::RegisterNode(call)), stale);
 }

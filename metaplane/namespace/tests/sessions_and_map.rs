@@ -93,6 +93,7 @@ fn a_clock_that_jumps_back_changes_nothing() {
 
 fn register(store: u128, ports: Vec<u16>) -> Command {
     Command::RegisterNode(NodeCall::Register {
+        name: String::new(),
         store,
         known_as: None,
         host: "h".into(),

@@ -60,8 +60,9 @@ pub enum AdminCall {
         /// The state.
         state: NodeState,
     },
-    /// Moves a group: flush its dirty data, freeze, flush the rest, new epoch, release at the
-    /// donor. The reply comes when the move has begun; the status shows its progress. Reply `Done`.
+    /// Moves a group by hand, for tests. If the cluster wants nodes, the leader then places it as
+    /// it sees fit. The reply comes when the move has begun; the status shows its progress. Reply
+    /// `Done`.
     MovePg {
         /// The group.
         pg: PgId,
@@ -298,6 +299,8 @@ pub struct CutOff {
 pub struct NodeStatus {
     /// The node.
     pub node: NodeId,
+    /// Its name. A later node of the same name replaces it (PROTOCOL R100).
+    pub name: String,
     /// Age of its last heartbeat, in ms; `None`: none since the leader started.
     pub heartbeat_age_ms: Option<u64>,
     /// How far its clock is ahead of the leader's, in ms, as of that heartbeat.
@@ -420,6 +423,19 @@ impl ClusterStatus {
                     || entry.members.len() > 1 && is_copying(primary))
         };
         self.map.groups().filter(is_unsynced).count()
+    }
+
+    /// The nodes that have registered under a name, the oldest first.
+    pub fn named(&self, name: &str) -> Vec<NodeId> {
+        let mut ids = Vec::from_iter(self.nodes.iter().filter(|n| n.name == name).map(|n| n.node));
+        ids.retain(|id| self.map.node(*id).is_some());
+        ids.sort_unstable();
+        ids
+    }
+
+    /// The name of a node; empty if there is no such node.
+    pub fn name_of(&self, node: NodeId) -> &str {
+        self.nodes.iter().find(|n| n.node == node).map_or("", |n| &n.name)
     }
 
     /// The status with only the nodes of one medium. All groups stay as they are.

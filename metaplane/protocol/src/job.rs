@@ -18,6 +18,8 @@ pub const JOBS_MAX: usize = 1_024;
 pub const CUT_OFF_WAIT_MS: u64 = 6_500;
 /// Maximum length of a label in bytes. A label has letters, digits, `.`, `_` and `-`.
 pub const LABEL_BYTES_MAX: usize = 64;
+/// How the label of a pod's inline volume begins.
+pub const POD_LABEL: &str = "pod.";
 /// Maximum time for which a job lives without its holder, in ms: 30 days.
 pub const HOLD_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 

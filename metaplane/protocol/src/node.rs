@@ -16,7 +16,10 @@ pub enum NodeCall {
         /// Identity of its store, made when it was formatted.
         store: u128,
         /// The id that its store has; `None`: a new store. `NotPermitted` unless the map agrees.
+        /// `Stale`: the node was removed, and the cluster needs nothing of its store.
         known_as: Option<NodeId>,
+        /// The platform's name for it, which stays when its store or its address changes.
+        name: String,
         /// Host that clients connect to.
         host: String,
         /// One port per core.

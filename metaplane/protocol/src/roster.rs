@@ -207,6 +207,8 @@ pub enum Change {
     },
     /// Makes the volume of this path an ordinary directory. Its files stay.
     RemoveVolume(String),
+    /// The same for a volume whose files the caller deletes. So no session has to end (R118).
+    DeleteVolume(String),
     /// Sets what a user may do in a volume.
     Share {
         /// The volume's path.
@@ -273,7 +275,9 @@ impl Roster {
             let was_admin = self.user_of(user.id).is_some_and(|before| before.is_admin);
             let after = |v: &Volume| next.volumes.iter().find(|n| n.id == v.id)?.right_of(user.id);
             let loses = |v: &Volume| v.right_of(user.id).is_some_and(|r| Some(r) > after(v));
-            if was_admin && !user.is_admin || self.volumes.iter().any(loses) {
+            let loses =
+                self.volumes.iter().any(loses) && !matches!(change, Change::DeleteVolume(_));
+            if was_admin && !user.is_admin || loses {
                 user.lost_at = version;
             }
         }
@@ -327,7 +331,9 @@ impl Roster {
                     }
                 }
             }
-            Change::RemoveVolume(path) => drop(self.volumes.remove(self.volume_index(path)?)),
+            Change::RemoveVolume(path) | Change::DeleteVolume(path) => {
+                self.volumes.remove(self.volume_index(path)?);
+            }
             Change::Share { path, user, right } => {
                 let (id, at) = (self.user(user)?.id, self.volume_index(path)?);
                 let volume = &mut self.volumes[at];

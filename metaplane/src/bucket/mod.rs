@@ -103,7 +103,8 @@ impl Objects {
         if self.config.bucket.read_only {
             return Vec::new();
         }
-        lacks(&self.conditions())
+        // Before S3 has answered the probe, nothing is known to lack.
+        self.conditions.get().map(lacks).unwrap_or_default()
     }
 
     pub(crate) fn owns_bucket(&self) -> bool {

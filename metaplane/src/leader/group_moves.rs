@@ -1,26 +1,33 @@
-//! Moves placement groups with one copy to other nodes (PROTOCOL §6). A clean group is frozen, its
-//! session windows are handed over, the new epoch is committed, and the donor releases it. A group
-//! with dirty data is copied first. Only a group that no node is to hold is flushed.
-//!
-//! The map records that a group moves, but not its target: after a new election the controller asks
-//! again. A donor that doesn't reply keeps its group while it may have the only copy of some data.
-//! Otherwise the group gets a stand-in (`stand_in`).
+//! Changes the members of placement groups (PROTOCOL §6): carries out the steps that
+//! [`crate::nodes::members`] plans. Each step is valid only for the epoch that it was planned for
+//! (R43). All lasting state is in the map, so a new leader plans again and goes on.
 
-use crate::base::{Stop, again, count};
+use crate::base::{Stop, again, count, fs_error};
+use crate::nodes::members::{Known, Step, Targets, plan};
 use crate::nodes::move_queue::Leave;
 use crate::service::Service;
 use ebb_dataplane_protocol::control::{Control, PgHolding};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, PgEntry, PgId};
+use ebb_metaplane_protocol::admin::CutOff;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
+use ebb_namespace::MachineCounts;
+use futures::future::join_all;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// Rounds of flushing before the freeze. Data that is written faster is flushed after it.
+/// Pause between two plans unless something happens: a lost node must be replaced soon.
+const LOOK: Duration = Duration::from_millis(200);
+/// Shortest pause between two plans: many heartbeats bring requests at the same time.
+const LOOK_MIN: Duration = Duration::from_millis(5);
+/// Rounds of flushing before a freeze. Data that is written faster is flushed after it.
 const ROUNDS_BEFORE_FREEZE: usize = 3;
-/// Pause between two checks of a group.
+/// Pause between two checks of a frozen group.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Pause after a failure.
 const PAUSE_FAILED: Duration = Duration::from_millis(500);
+/// The same for a hand-over that only spreads the primaries: writers wait for each attempt.
+const HAND_OVER_AGAIN: Duration = Duration::from_secs(30);
 
 /// Whether S3 has everything that a core holds of a group.
 fn is_clean(holding: &PgHolding) -> bool {
@@ -42,205 +49,274 @@ pub(crate) fn are_there(map: &ClusterMap, to: &[CoreRef]) -> FsResult<()> {
 impl Service {
     /// The leader's loop.
     pub(crate) async fn run_groups(self: &Arc<Self>, stop: Stop) {
-        self.nodes.group_moves.clear();
-        while let Err(e) = self.forget_old_moves().await {
-            tracing::debug!(error = %e, "cancelling moves of the last leader failed");
-            if stop.sleep(PAUSE_FAILED).await {
+        *self.nodes.group_moves.state() = Default::default();
+        while !stop.wait(&self.wakes.members, LOOK).await {
+            if let Err(e) = self.see_to_groups(&stop).await {
+                tracing::debug!(error = %e, "planning the groups' members failed");
+            }
+            if stop.sleep(LOOK_MIN).await {
                 return;
             }
         }
-        let tick = self.config.timings.tick();
-        while !stop.wait(&self.wakes.groups, tick).await {
-            while let Some(pg) = self.nodes.group_moves.begin() {
-                let (service, stop) = (Arc::clone(self), stop.clone());
-                tokio::spawn(async move {
-                    service.move_group(pg, &stop).await;
-                    service.nodes.group_moves.end(pg);
-                    service.wakes.groups.notify_one();
-                });
-            }
-            self.release_groups().await;
-        }
     }
 
-    /// Cancels moves whose target only the last leader knew. The controller requests them again.
-    async fn forget_old_moves(&self) -> FsResult<()> {
-        for (pg, _) in self.map()?.groups().filter(|(_, group)| group.moving) {
-            self.stay(pg).await?;
-        }
-        Ok(())
-    }
-
-    /// Keeps the group where it is. If it was frozen, it takes writes again in its new epoch.
-    async fn stay(&self, pg: PgId) -> FsResult<()> {
-        let map = self.map()?;
-        let group = entry(&map, pg)?;
-        if group.moving {
-            self.submit_internal(Command::Stay { pg, from: group.epoch }).await?;
-        }
-        Ok(())
-    }
-
-    async fn move_group(&self, pg: PgId, stop: &Stop) {
-        while !stop.is_set() {
-            let wish = self.nodes.group_moves.wish(pg);
-            let done = match &wish {
-                Some(to) => self.move_once(pg, to, stop).await,
-                None => self.stay(pg).await,
-            };
-            match (done, wish) {
-                (Ok(()), None) => return,
-                (Ok(()), Some(to)) => {
-                    count(&self.counts.pg_moves);
-                    self.nodes.group_moves.fulfilled(pg, &to);
-                }
-                (Err(FsError::Invalid(why)), Some(to)) => {
-                    tracing::warn!(%pg, why, "the group can't move there");
-                    self.nodes.group_moves.fulfilled(pg, &to);
-                }
-                (Err(e), _) => {
-                    tracing::debug!(%pg, error = %e, "moving a group failed; retrying");
-                    if stop.sleep(PAUSE_FAILED).await {
-                        return;
-                    }
-                }
-            }
-        }
-    }
-
-    async fn move_once(&self, pg: PgId, to: &[CoreRef], stop: &Stop) -> FsResult<()> {
-        let map = self.map()?;
-        let group = entry(&map, pg)?.clone();
-        if group.members == to {
-            return self.stay(pg).await;
-        }
-        are_there(&map, to)?;
-        let Some(donor) = group.primary() else {
-            self.nodes.clear_for(&map, pg, &group, to).await?;
-            self.nodes.hand_windows_over(&map, pg, &group, to).await?;
-            return self.set_group(pg, &group, to).await;
+    /// The targets of the groups that are not where they should be, and their next steps.
+    pub(crate) fn plan_groups(
+        &self,
+        map: &ClusterMap,
+        counts: &MachineCounts,
+        cut_offs: &[CutOff],
+    ) -> (Targets, Vec<(PgId, Step)>) {
+        let (liveness, lease) =
+            (&self.nodes.liveness, Duration::from_millis(self.config.timings.lease_ms));
+        let mut moves = self.nodes.group_moves.state();
+        moves.paused.retain(|_, until| *until > Instant::now());
+        let known = Known {
+            map,
+            replicas: self.config.replicas,
+            alive: &map
+                .nodes
+                .iter()
+                .map(|n| n.id)
+                .filter(|n| liveness.is_alive(*n, lease))
+                .collect(),
+            cut_off: &cut_offs.iter().map(|c| c.node).collect(),
+            wishes: &liveness.wishes(),
+            waiting: &cut_offs.iter().flat_map(|c| &c.waiting).copied().collect(),
+            by_hand: &moves.by_hand,
+            busy: &moves.running.iter().chain(moves.paused.keys()).copied().collect(),
+            whole: &liveness.whole(),
+            running: moves.running.len(),
+            wants_nodes: counts.desired_nodes > 0,
+            still: counts.shutting_down,
         };
-        if self.nodes.is_cut_off(donor.node) {
-            return self.nodes.stand_in(&map, pg, &group, to).await;
+        let targets = known.targets();
+        let steps = plan(&known, &targets);
+        (targets, steps)
+    }
+
+    /// The nodes that are cut off. A take-over doesn't wait until a silent metadata shard has said
+    /// which groups may get a stand-in: then none may.
+    async fn lost_nodes(&self, map: &ClusterMap) -> Vec<CutOff> {
+        if let Ok(Ok(known)) = tokio::time::timeout(LOOK * 5, self.nodes.cut_offs(map)).await {
+            return known;
         }
-        if !to.is_empty() && map.replicas(pg, self.config.replicas) > 1 {
-            return Err(FsError::Invalid(
-                "replicated groups can't be moved by hand: `replicas` places them".into(),
-            ));
+        let lost = map.nodes.iter().map(|n| n.id).filter(|node| self.nodes.is_cut_off(*node));
+        let waiting = |node| map.groups_of(node).map(|(pg, _)| pg).collect();
+        lost.map(|node| CutOff { node, since_ms: 0, waiting: waiting(node) }).collect()
+    }
+
+    /// One plan, and its steps.
+    async fn see_to_groups(self: &Arc<Self>, stop: &Stop) -> FsResult<()> {
+        let asked = self.nodes.group_moves.state().by_hand.clone();
+        let look = self
+            .voter
+            .peek(|_, r| -> FsResult<_> { Ok((r.replication()?, r.map()?, r.counts()?)) });
+        let (now, map, counts) = look.map_err(fs_error)??;
+        if map.pgs.is_empty() {
+            return Ok(());
         }
-        // Another core of the same node can't have a copy beside this one.
-        let copied_to = to.first().copied().filter(|to| to.node != donor.node);
-        if let Some(to) = copied_to
-            && (group.has_backups() || !is_clean(&self.nodes.holding(&map, donor, pg).await?))
+        let (replicas, min_in_sync) = (self.config.replicas, self.config.min_in_sync);
+        if now != (replicas, min_in_sync) {
+            self.submit_internal(Command::SetReplication { replicas, min_in_sync }).await?;
+        }
+        let mut new_leads = self.nodes.liveness.wishes().into_iter().flat_map(|(_, w)| w.new_leads);
+        if let Some((core, from)) = new_leads.find(|(_, from)| *from == map.version) {
+            self.submit_internal(Command::LeadAnew(core, from)).await?;
+            tracing::info!(?core, "a core leads its groups anew, to make room in its index");
+            return Ok(());
+        }
+        let (targets, steps) = self.plan_groups(&map, &counts, &self.lost_nodes(&map).await);
         {
-            return self.move_by_copy(pg, to, stop).await;
+            let mut moves = self.nodes.group_moves.state();
+            let is_done = |pg: &PgId, to: &[CoreRef]| {
+                !targets.contains_key(pg) || are_there(&map, to).is_err()
+            };
+            moves.by_hand.retain(|pg, to| asked.get(pg) != Some(to) || !is_done(pg, to));
+            moves.targets = targets;
         }
-        self.nodes.clear_for(&map, pg, &group, to).await?;
+        let map = Arc::new(map);
+        let taken = join_all(steps.iter().map(|(pg, step)| self.take_step(&map, *pg, *step, stop)));
+        let mut copying = BTreeSet::new();
+        for ((pg, step), result) in steps.iter().zip(taken.await) {
+            match result {
+                Ok(()) if matches!(step, Step::Add(_)) => {
+                    copying.extend(entry(&map, *pg)?.primary())
+                }
+                Ok(()) => {}
+                Err(e) => {
+                    tracing::debug!(%pg, ?step, error = %e, "changing a group's members failed")
+                }
+            }
+        }
+        for primary in copying {
+            // It would begin to copy after its next heartbeat.
+            let (nodes, map) = (Arc::clone(&self.nodes), self.map()?);
+            tokio::spawn(async move {
+                nodes.order(&map, primary, &Control::AwaitMap(map.version)).await
+            });
+        }
+        Ok(())
+    }
+
+    /// Steps that wait for nodes or for S3 go on in the background.
+    async fn take_step(
+        self: &Arc<Self>,
+        map: &Arc<ClusterMap>,
+        pg: PgId,
+        step: Step,
+        stop: &Stop,
+    ) -> FsResult<()> {
+        let group = entry(map, pg)?;
+        let from = group.epoch;
+        let (command, counter) = match step {
+            Step::TakeOver(to) => return self.nodes.take_over(pg, group, to).await,
+            Step::HandOver(_) | Step::Replace(_) => {
+                self.begin_step(map, pg, step, stop);
+                return Ok(());
+            }
+            Step::Stay => (Command::Stay { pg, from }, None),
+            Step::Add(member) => {
+                (Command::AddMember { pg, from, member }, Some(&self.counts.members_added))
+            }
+            Step::InSync(member) => {
+                (Command::MemberInSync { pg, from, member }, Some(&self.counts.members_in_sync))
+            }
+            Step::Lost(member) | Step::Surplus(member) => {
+                let planned = matches!(step, Step::Surplus(_));
+                (
+                    Command::DropMember { pg, from, member, planned },
+                    Some(&self.counts.members_dropped),
+                )
+            }
+        };
+        self.submit_internal(command).await?;
+        counter.map(count);
+        match step {
+            Step::Surplus(old) => {
+                let how = Leave::Discard { was_in_sync: group.members.contains(&old) };
+                self.nodes.group_moves.state().releases.push((pg, old, how));
+                self.wakes.groups.notify_one();
+            }
+            Step::Lost(_) if map.replicas(pg, self.config.replicas) <= 1 => {
+                self.begin_step(map, pg, step, stop)
+            }
+            Step::Lost(_) => tracing::warn!(%pg, ?step, "the group lost a member"),
+            _ => tracing::debug!(%pg, ?step, "the group's members change"),
+        }
+        self.wakes.members.notify_one();
+        Ok(())
+    }
+
+    fn begin_step(self: &Arc<Self>, map: &Arc<ClusterMap>, pg: PgId, step: Step, stop: &Stop) {
+        if !self.nodes.group_moves.state().running.insert(pg) {
+            return;
+        }
+        let (service, map, stop) = (Arc::clone(self), Arc::clone(map), stop.clone());
+        tokio::spawn(async move {
+            let result = service.long_step(&map, pg, step, &stop).await;
+            match &result {
+                Ok(()) => count(&service.counts.pg_moves),
+                Err(FsError::Invalid(why)) => {
+                    tracing::warn!(%pg, ?step, why, "the group can't move there")
+                }
+                Err(error) => tracing::debug!(%pg, ?step, %error, "moving a group failed"),
+            }
+            if result.is_err() && stop.sleep(PAUSE_FAILED).await || stop.is_set() {
+                return;
+            }
+            let primary = map.group(pg).and_then(|group| map.node(group.primary()?.node));
+            let is_urgent = map.replicas(pg, service.config.replicas) <= 1
+                || primary.is_none_or(|n| n.state.drains());
+            let mut moves = service.nodes.group_moves.state();
+            match result {
+                Err(_) if matches!(step, Step::HandOver(_)) && !is_urgent => {
+                    moves.paused.insert(pg, Instant::now() + HAND_OVER_AGAIN);
+                }
+                Err(FsError::Invalid(_)) => drop(moves.by_hand.remove(&pg)),
+                _ => {}
+            }
+            moves.running.remove(&pg);
+            service.wakes.members.notify_one();
+        });
+    }
+
+    async fn long_step(&self, map: &ClusterMap, pg: PgId, step: Step, stop: &Stop) -> FsResult<()> {
+        let group = entry(map, pg)?;
+        if !matches!(step, Step::Lost(_)) && entry(&self.map()?, pg)?.epoch != group.epoch {
+            // The plan is older than the end of the step before.
+            return Ok(());
+        }
+        match (step, group.primary()) {
+            (Step::HandOver(to), _) => self.nodes.hand_over(map, pg, group, to).await,
+            (Step::Replace(to), None) => {
+                self.nodes.clear_for(map, pg, group, to.as_slice()).await?;
+                self.nodes.hand_windows_over(map, pg, group, to.as_slice()).await?;
+                self.set_group(pg, group, to.as_slice()).await
+            }
+            (Step::Replace(to), Some(lost)) if self.nodes.is_cut_off(lost.node) => {
+                self.nodes.stand_in(map, pg, group, to.as_slice()).await
+            }
+            (Step::Replace(to), Some(donor)) => {
+                self.replace(map, (pg, donor), to.as_slice(), stop).await
+            }
+            // The target had no room for the copy, or wasn't reached. Flushed data needs no copy.
+            (_, Some(primary)) => {
+                self.flush_holding(&self.nodes.holding(map, primary, pg).await?).await;
+                Err(again("the target did not take the copy"))
+            }
+            (_, None) => Ok(()),
+        }
+    }
+
+    /// Flushes a group, freezes it, flushes the rest, and hands its session windows over.
+    async fn replace(
+        &self,
+        map: &ClusterMap,
+        (pg, donor): (PgId, CoreRef),
+        to: &[CoreRef],
+        stop: &Stop,
+    ) -> FsResult<()> {
+        let group = entry(map, pg)?;
+        let is_wanted = || match self.nodes.group_moves.state().targets.get(&pg) {
+            Some(target) if target == to && !stop.is_set() => Ok(()),
+            _ => Err(again("the group has a new target, or the leader is changing")),
+        };
+        self.nodes.clear_for(map, pg, group, to).await?;
         if !group.moving {
             self.submit_internal(Command::PgMoving(pg, true)).await?;
         }
         for _ in 0..ROUNDS_BEFORE_FREEZE {
-            let holding = self.nodes.holding(&map, donor, pg).await?;
-            if is_clean(&holding) || copied_to.is_some() || stop.is_set() {
-                break;
-            }
-            self.flush_holding(&holding).await;
-        }
-        // From here on the donor refuses writes: its journaled freeze is its ack of the new epoch.
-        self.nodes.order(&map, donor, &Control::Freeze(pg, group.epoch)).await?;
-        loop {
-            if stop.is_set() {
-                return Err(again("the leader is changing"));
-            }
-            if self.nodes.group_moves.wish(pg).is_none_or(|now| now != to) {
-                return Err(again("the group has a new target by now"));
-            }
-            are_there(&self.map()?, to)?;
-            let holding = self.nodes.holding(&map, donor, pg).await?;
+            let holding = self.nodes.holding(map, donor, pg).await?;
             if is_clean(&holding) {
                 break;
             }
-            if let Some(to) = copied_to {
-                // A client wrote before the freeze.
-                self.stay(pg).await?;
-                return self.move_by_copy(pg, to, stop).await;
+            self.flush_holding(&holding).await;
+            is_wanted()?;
+        }
+        // From here on the donor refuses writes: its journaled freeze is its ack of the new epoch.
+        self.nodes.order(map, donor, &Control::Freeze(pg, group.epoch)).await?;
+        loop {
+            is_wanted()?;
+            let holding = self.nodes.holding(map, donor, pg).await?;
+            if is_clean(&holding) {
+                break;
             }
             self.flush_holding(&holding).await;
             // Notices of the flushes remove the pins.
             self.wakes.notices.notify_one();
             tokio::time::sleep(PAUSE).await;
         }
-        self.nodes.hand_windows_over(&map, pg, &group, to).await?;
-        self.set_group(pg, &group, to).await?;
+        self.nodes.hand_windows_over(map, pg, group, to).await?;
+        self.set_group(pg, group, to).await?;
         // The other members applied the same flushes as the primary: their copies are clean.
-        group
-            .members
-            .iter()
-            .for_each(|m| self.nodes.group_moves.owe_release(pg, *m, Leave::Release));
-        group
-            .syncing
-            .iter()
-            .for_each(|m| self.nodes.group_moves.owe_release(pg, *m, Leave::Discard));
+        let how = |m| match group.members.contains(&m) {
+            true => Leave::Release,
+            false => Leave::Discard { was_in_sync: false },
+        };
+        self.nodes.group_moves.state().releases.extend(group.holders().map(|m| (pg, m, how(m))));
+        self.wakes.groups.notify_one();
         Ok(())
-    }
-
-    /// Moves a group that has dirty data: copies it to the new primary, hands over, and drops the
-    /// old member. Needs no S3, and writers wait only for the hand-over (PROTOCOL R43 to R48). Each
-    /// step is found from the map, so this continues what was begun before.
-    async fn move_by_copy(&self, pg: PgId, to: CoreRef, stop: &Stop) -> FsResult<()> {
-        let mut was_added = false;
-        loop {
-            if stop.is_set() {
-                return Err(again("the leader is changing"));
-            }
-            if self.nodes.group_moves.wish(pg).is_none_or(|now| now != [to]) {
-                return Err(again("the group has a new target by now"));
-            }
-            let map = self.map()?;
-            are_there(&map, &[to])?;
-            let group = entry(&map, pg)?.clone();
-            let Some(primary) = group.primary() else { return Err(again("it has no primary")) };
-            if self.nodes.is_cut_off(primary.node) {
-                return Err(again("its primary is cut off"));
-            }
-            let from = group.epoch;
-            if primary == to {
-                let Some(old) = group.holders().find(|m| *m != to) else { return Ok(()) };
-                let drop = Command::DropMember { pg, from, member: old, planned: true };
-                self.submit_internal(drop).await?;
-                self.leave(pg, old, group.members.contains(&old)).await;
-            } else if group.members.contains(&to) {
-                self.nodes.hand_over(&map, pg, &group, to).await?;
-            } else if group.syncing.contains(&to) {
-                was_added = true;
-                // The request tells the primary of the newest map.
-                self.nodes.holding(&map, primary, pg).await?;
-                tokio::time::sleep(PAUSE).await;
-            } else if was_added {
-                // The target had no room, or wasn't reached. Flushed data needs no copy.
-                self.flush_holding(&self.nodes.holding(&map, primary, pg).await?).await;
-                return Err(again("the target did not take the copy"));
-            } else if let Some(other) = group.holders().find(|m| *m != primary) {
-                // Left over from another move.
-                let drop = Command::DropMember { pg, from, member: other, planned: true };
-                self.submit_internal(drop).await?;
-            } else {
-                self.submit_internal(Command::AddMember { pg, from, member: to }).await?;
-                self.wakes.members.notify_one();
-                was_added = true;
-            }
-        }
-    }
-
-    /// Tells a dropped member to drop its data. If the member can't be reached, its next report
-    /// shows the data, and `discard_left_overs` tells it again.
-    async fn leave(&self, pg: PgId, old: CoreRef, was_in_sync: bool) {
-        let Ok(map) = self.map() else { return };
-        let Ok(group) = entry(&map, pg) else { return };
-        let discard = Control::DiscardPg(pg, group.epoch, was_in_sync);
-        if let Err(error) = self.nodes.order(&map, old, &discard).await {
-            tracing::debug!(%pg, %error, "a dropped member keeps its data for now");
-        }
     }
 
     async fn set_group(&self, pg: PgId, was: &PgEntry, to: &[CoreRef]) -> FsResult<()> {
@@ -258,26 +334,31 @@ impl Service {
         }
     }
 
-    /// Makes donors drop the data of groups that they lost. A donor that is away does so when it
-    /// reads the map after its return.
-    async fn release_groups(&self) {
-        let Ok(map) = self.map() else { return };
-        self.nodes.discard_left_overs(&map).await;
-        for (pg, donor, how) in self.nodes.group_moves.take_releases() {
-            let Ok(group) = entry(&map, pg) else { continue };
-            if map.node(donor.node).is_none() || group.holders().any(|m| m == donor) {
-                continue;
-            }
-            let release = match how {
-                Leave::Release => Control::ReleasePg(pg, group.epoch),
-                Leave::Discard => Control::DiscardPg(pg, group.epoch, false),
-            };
-            if let Err(e) = self.nodes.order(&map, donor, &release).await {
-                tracing::debug!(%pg, error = %e, "releasing a group failed");
-                let lease = Duration::from_millis(self.config.timings.lease_ms);
-                if self.nodes.liveness.is_alive(donor.node, lease * 10) {
-                    self.nodes.group_moves.owe_release(pg, donor, how);
-                }
+    /// The leader's loop that makes old members drop the data of their groups. One that is away
+    /// does so when it reads the map after its return.
+    pub(crate) async fn run_releases(self: &Arc<Self>, stop: Stop) {
+        while !stop.wait(&self.wakes.groups, self.config.timings.tick()).await {
+            let releases = std::mem::take(&mut self.nodes.group_moves.state().releases);
+            let Ok(map) = self.map() else { continue };
+            join_all(releases.into_iter().map(|release| self.release(&map, release))).await;
+            self.nodes.discard_left_overs(&map).await;
+        }
+    }
+
+    async fn release(&self, map: &ClusterMap, (pg, donor, how): (PgId, CoreRef, Leave)) {
+        let Ok(group) = entry(map, pg) else { return };
+        if map.node(donor.node).is_none() || group.holders().any(|m| m == donor) {
+            return;
+        }
+        let release = match how {
+            Leave::Release => Control::ReleasePg(pg, group.epoch),
+            Leave::Discard { was_in_sync } => Control::DiscardPg(pg, group.epoch, was_in_sync),
+        };
+        if let Err(e) = self.nodes.order(map, donor, &release).await {
+            tracing::debug!(%pg, error = %e, "releasing a group failed");
+            let lease = Duration::from_millis(self.config.timings.lease_ms);
+            if self.nodes.liveness.is_alive(donor.node, lease * 10) {
+                self.nodes.group_moves.state().releases.push((pg, donor, how));
             }
         }
     }

@@ -27,9 +27,10 @@ impl Service {
         loop {
             if let Ok(status) = Box::pin(self.status()).await {
                 let serves = |node: &&NodeInfo| {
-                    matches!(node.state, NodeState::Active | NodeState::Draining)
-                        && !status.map.is_in_memory(node.id)
-                        && status.cut_off.iter().all(|cut| cut.node != node.id)
+                    node.state == NodeState::Active
+                        || node.state.drains()
+                            && !status.map.is_in_memory(node.id)
+                            && status.cut_off.iter().all(|cut| cut.node != node.id)
                 };
                 self.history().sample(Sample {
                     at_ms: now_ms(),

@@ -137,7 +137,7 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
         task!(run_shutdown_lease);
         task!(objects.run_owner);
         task!(run_groups);
-        task!(nodes.run_replicas);
+        task!(run_releases);
         task!(flusher.run_spills);
         task!(nodes.run_job_losses);
         let (planning, stop) = (Arc::clone(service), stop.clone());

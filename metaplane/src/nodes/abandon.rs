@@ -129,7 +129,7 @@ impl Nodes {
         }
         tracing::warn!(%node, lost = report.lost, reverted = report.reverted, "the node was abandoned");
         self.wakes.notices.notify_one();
-        self.wakes.groups.notify_one();
+        self.wakes.members.notify_one();
         report.done = true;
         Ok(report)
     }

@@ -318,12 +318,13 @@ impl Liveness {
     }
 
     /// A node's state, for `ebb status`.
-    pub(crate) fn status(&self, node: NodeId) -> NodeStatus {
+    pub(crate) fn status(&self, node: NodeId, name: String) -> NodeStatus {
         match self.table().heard.get(&node) {
             Some(h) => {
                 let age = h.at.elapsed().as_millis() as u64;
                 NodeStatus {
                     node,
+                    name,
                     heartbeat_age_ms: Some(age),
                     clock_ahead_ms: h.clock_ahead_ms,
                     acked_map: h.map_version.0,
@@ -333,6 +334,7 @@ impl Liveness {
             }
             None => NodeStatus {
                 node,
+                name,
                 heartbeat_age_ms: None,
                 clock_ahead_ms: 0,
                 acked_map: 0,

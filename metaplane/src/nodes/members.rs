@@ -8,19 +8,23 @@
 //! nodes for a group become its members, and the best of them its primary. New members are copied
 //! to before old ones leave, so the number of copies never drops. Nothing has to be flushed.
 //!
-//! `group_moves` and `stand_in` move the groups with one wanted and one actual member.
+//! A group with one copy moves in the same steps, and a clean group is an empty copy. Only where no
+//! copy can be made is the primary replaced: see [`Step::Replace`].
 
 use ebb_dataplane_protocol::replica::{Wish, Wishes};
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };
-use ebb_metaplane_protocol::placement::members_of;
+use ebb_metaplane_protocol::placement::{members_of, spread};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most members that are being copied to at once, in the whole cluster.
 pub(crate) const COPIES_MAX: usize = 16;
-/// Most groups whose primaries hand over at once.
-pub(crate) const HAND_OVERS_MAX: usize = 4;
+/// Most groups that may be frozen at once.
+pub(crate) const FROZEN_MAX: usize = 16;
+
+/// The members that groups should have, the primary first.
+pub(crate) type Targets = BTreeMap<PgId, Vec<CoreRef>>;
 
 /// The state that a plan is based on.
 #[derive(Debug)]
@@ -34,14 +38,20 @@ pub(crate) struct Known<'a> {
     pub(crate) cut_off: &'a BTreeSet<NodeId>,
     /// The requests that primaries sent.
     pub(crate) wishes: &'a [(NodeId, Wishes)],
-    /// Groups that are moving: only their failures are handled.
+    /// Groups of which a node that is cut off may have the only copy of some data (R24).
+    pub(crate) waiting: &'a BTreeSet<PgId>,
+    /// Targets that an operator has asked for.
+    pub(crate) by_hand: &'a Targets,
+    /// Groups whose last step is under way, or has just failed: only their failures are handled.
     pub(crate) busy: &'a BTreeSet<PgId>,
     /// Cores whose groups have complete copies, as of these maps. At other cores a freeze would
     /// wait for the copying, and writers for the freeze.
     pub(crate) whole: &'a BTreeMap<CoreRef, MapVersion>,
-    /// Number of groups that are handing over.
-    pub(crate) handing: usize,
-    /// Only failures are handled.
+    /// Number of groups whose step is under way.
+    pub(crate) running: usize,
+    /// The cluster wants nodes. Otherwise groups only leave them.
+    pub(crate) wants_nodes: bool,
+    /// The cluster is shutting down: only failures are handled.
     pub(crate) still: bool,
 }
 
@@ -60,39 +70,36 @@ pub(crate) enum Step {
     Lost(CoreRef),
     /// This member is no longer wanted.
     Surplus(CoreRef),
+    /// This core, or none, replaces all members, without a copy. There are none, or they are cut
+    /// off, or it is on the primary's node. The group's data must be in S3 by then.
+    Replace(Option<CoreRef>),
+    /// A step has failed, or its leader has: the group takes writes again.
+    Stay,
 }
 
 /// The next steps: failures first, then new members where most are missing, then the rest.
-pub(crate) fn plan(known: &Known<'_>) -> Vec<(PgId, Step)> {
-    let mut steps = Vec::new();
-    let mut missing = Vec::new();
-    let mut handing = known.handing;
-    let eligible: Vec<&NodeInfo> = known
-        .map
-        .nodes
-        .iter()
-        .filter(|n| n.state == NodeState::Active && !known.cut_off.contains(&n.id))
-        .collect();
+pub(crate) fn plan(known: &Known<'_>, targets: &Targets) -> Vec<(PgId, Step)> {
+    let (mut steps, mut missing) = (Vec::new(), Vec::new());
+    let mut running = known.running;
     for (pg, entry) in known.map.groups() {
-        let Some(primary) = entry.primary() else { continue };
-        if known.replicas(pg) <= 1 && !entry.has_backups() {
-            continue;
-        }
-        if let Some(step) = known.failed(pg, entry, primary) {
+        let failure = entry.primary().and_then(|primary| known.failed(pg, entry, primary));
+        if let Some(step) = failure {
             steps.push((pg, step));
             continue;
         }
-        let settled = !known.still && !known.busy.contains(&pg);
-        if !settled || !known.alive.contains(&primary.node) {
+        if known.busy.contains(&pg) && !known.is_lost(entry) {
             continue;
         }
-        match known.wanted(pg, entry, primary, &eligible) {
-            Some(Step::Add(who)) => missing.push((entry.members.len(), pg, who)),
-            Some(Step::HandOver(to)) if handing < HAND_OVERS_MAX => {
-                handing += 1;
-                steps.push((pg, Step::HandOver(to)));
+        match targets.get(&pg).and_then(|want| known.wanted(pg, entry, want)) {
+            // The members freeze nothing, so any number of such groups may get new ones.
+            Some(step) if known.is_lost(entry) => steps.push((pg, step)),
+            Some(step @ (Step::HandOver(_) | Step::Replace(_))) if running < FROZEN_MAX => {
+                running += 1;
+                steps.push((pg, step));
             }
-            Some(Step::HandOver(_)) | None => {}
+            _ if entry.moving && !known.busy.contains(&pg) => steps.push((pg, Step::Stay)),
+            Some(Step::Add(who)) => missing.push((entry.members.len(), pg, who)),
+            Some(Step::HandOver(_) | Step::Replace(_)) | None => {}
             Some(step) => steps.push((pg, step)),
         }
     }
@@ -110,6 +117,42 @@ impl Known<'_> {
 
     fn in_contact(&self, node: NodeId) -> bool {
         self.alive.contains(&node) && !self.cut_off.contains(&node)
+    }
+
+    /// Whether all members are cut off, or there is none.
+    fn is_lost(&self, entry: &PgEntry) -> bool {
+        entry.members.iter().all(|m| self.cut_off.contains(&m.node))
+    }
+
+    /// The groups that should have other members than they have.
+    pub(crate) fn targets(&self) -> Targets {
+        let is_eligible =
+            |n: &&NodeInfo| n.state == NodeState::Active && !self.cut_off.contains(&n.id);
+        let eligible = Vec::from_iter(self.map.nodes.iter().filter(is_eligible));
+        let spread = spread(self.map, &eligible);
+        let target = |pg: PgId, entry: &PgEntry| {
+            if let Some(by_hand) = self.by_hand.get(&pg) {
+                return Some(by_hand.clone());
+            }
+            if self.still || self.waiting.contains(&pg) {
+                return None;
+            }
+            let want = match self.replicas(pg) {
+                0 | 1 => Vec::from_iter(spread.get(&pg).copied()),
+                n => members_of(pg, &eligible, usize::from(n)),
+            };
+            // A silent node keeps its groups if there is no other: its process is restarted.
+            let leaves = self.map.node(entry.primary().map_or(NodeId(0), |p| p.node));
+            let leaves = leaves.is_some_and(|n| n.state.drains()) && !self.is_lost(entry);
+            if want.is_empty() { leaves } else { self.wants_nodes }.then_some(want)
+        };
+        let differs = |(pg, entry): (PgId, &PgEntry)| {
+            let want = target(pg, entry)?;
+            let has = |m: &CoreRef| entry.members.contains(m);
+            let is_there = entry.primary() == want.first().copied() && want.iter().all(has);
+            (!is_there || entry.holders().count() > want.len()).then_some((pg, want))
+        };
+        self.map.groups().filter_map(differs).collect()
     }
 
     /// The step for a failure, or for a request of the primary.
@@ -137,18 +180,22 @@ impl Known<'_> {
     }
 
     /// A step towards the members that the group should have.
-    fn wanted(
-        &self,
-        pg: PgId,
-        entry: &PgEntry,
-        primary: CoreRef,
-        eligible: &[&NodeInfo],
-    ) -> Option<Step> {
-        let want = match self.replicas(pg) {
-            0 | 1 => vec![primary],
-            n => members_of(pg, eligible, usize::from(n)),
+    fn wanted(&self, pg: PgId, entry: &PgEntry, want: &[CoreRef]) -> Option<Step> {
+        let Some(&first) = want.first() else { return Some(Step::Replace(None)) };
+        let replace = self.in_contact(first.node).then_some(Step::Replace(Some(first)));
+        let Some(primary) = entry.primary().filter(|_| !self.is_lost(entry)) else {
+            return replace;
         };
-        let first = *want.first()?;
+        if !self.in_contact(primary.node) {
+            return None;
+        }
+        if want.len() == 1
+            && self.replicas(pg) <= 1
+            && first != primary
+            && first.node == primary.node
+        {
+            return replace;
+        }
         if let Some(late) = entry.syncing.iter().find(|m| !want.contains(m)) {
             return Some(Step::Surplus(*late));
         }
@@ -164,7 +211,9 @@ impl Known<'_> {
             return free.then_some(Step::Add(*new));
         }
         if first != primary {
-            let whole = self.whole.get(&primary).is_some_and(|v| *v >= entry.since_map_version);
+            // The backup of a group with one copy has just got it, whatever other groups lack.
+            let whole = self.whole.get(&primary).is_some_and(|v| *v >= entry.since_map_version)
+                || self.replicas(pg) <= 1;
             return (whole && self.in_contact(first.node)).then_some(Step::HandOver(first));
         }
         let surplus = entry.members[1..].iter().rev().find(|m| !want.contains(m));

@@ -12,6 +12,7 @@ struct Toy {
     cut_off: BTreeSet<NodeId>,
     wishes: Vec<(NodeId, Wishes)>,
     busy: BTreeSet<PgId>,
+    waiting: BTreeSet<PgId>,
     whole: BTreeMap<CoreRef, MapVersion>,
     copies_seen: usize,
     least: usize,
@@ -31,6 +32,7 @@ impl Toy {
             cut_off: BTreeSet::new(),
             wishes: Vec::new(),
             busy: BTreeSet::new(),
+            waiting: BTreeSet::new(),
             whole: BTreeMap::new(),
             copies_seen: 0,
             least: usize::MAX,
@@ -60,7 +62,7 @@ impl Toy {
     }
 
     fn plan(&self) -> Vec<(PgId, Step)> {
-        plan(&Known {
+        let known = Known {
             map: &self.map,
             replicas: self.replicas,
             alive: &self.alive,
@@ -68,9 +70,13 @@ impl Toy {
             wishes: &self.wishes,
             busy: &self.busy,
             whole: &self.whole,
-            handing: 0,
+            waiting: &self.waiting,
+            by_hand: &Targets::new(),
+            running: 0,
+            wants_nodes: true,
             still: false,
-        })
+        };
+        plan(&known, &known.targets())
     }
 
     /// Executes the plan. Then primaries ask to make their syncing members in-sync.
@@ -99,6 +105,13 @@ impl Toy {
                     e.syncing.retain(|m| *m != who);
                     e.members.push(who);
                 }
+                Step::Replace(to) => {
+                    let can_copy = |p: CoreRef| self.alive.contains(&p.node) && to.is_some();
+                    assert!(!e.primary().is_some_and(can_copy), "it needs S3, and a copy doesn't");
+                    assert!(!self.waiting.contains(pg), "R24");
+                    (e.members, e.syncing) = (Vec::from_iter(to), Vec::new());
+                }
+                Step::Stay => e.moving = false,
                 Step::Lost(who) | Step::Surplus(who) => {
                     assert_ne!(e.primary(), Some(who), "R43");
                     e.members.retain(|m| *m != who);
@@ -197,6 +210,8 @@ fn a_takeover_needs_an_expired_lease_and_a_member_in_contact() {
     // Groups whose primary and successor are both lost wait, and keep their members.
     toy.lose(2);
     toy.lose(3);
+    let is_lost = |(_, e): &(PgId, &PgEntry)| !e.members.contains(&on(1));
+    toy.waiting = before.groups().filter(is_lost).map(|(pg, _)| pg).collect();
     for (pg, step) in toy.plan() {
         let e = &before.pgs[usize::from(pg.0)];
         assert!(e.members.contains(&on(1)), "{pg} {step:?}");
@@ -230,6 +245,7 @@ fn a_syncing_member_never_takes_over_and_goes_when_it_is_lost() {
     toy.turn();
     let pg = toy.map.pgs.iter().position(|e| !e.syncing.is_empty()).expect("added");
     toy.wishes.clear();
+    toy.waiting = (0..GROUPS).map(PgId).collect();
     toy.lose(1);
     assert!(toy.plan().is_empty(), "R44");
     toy.cut_off.clear();
@@ -264,11 +280,39 @@ fn only_the_primarys_wishes_of_this_epoch_count() {
 }
 
 #[test]
-fn with_one_member_wanted_nothing_happens_but_that_others_leave() {
-    let mut toy = Toy::new(3, 1);
-    assert!(toy.plan().is_empty());
+fn groups_with_one_copy_move_by_copies_unless_there_is_no_node() {
+    let mut toy = Toy::new(4, 1);
+    let shares = |toy: &Toy| [1, 2, 3, 4].map(|n| toy.map.groups_of(NodeId(n)).count());
+    toy.settle();
+    assert_eq!((shares(&toy), toy.least), ([16; 4], 1));
+    toy.map.nodes[3].state = NodeState::Leaving;
+    toy.settle();
+    assert_eq!((shares(&toy), toy.least), ([22, 21, 21, 0], 1));
+    // A lost node keeps only the groups that wait for it, and holds up no other move.
+    toy.waiting = toy.map.groups_of(NodeId(1)).map(|(pg, _)| pg).take(3).collect();
     toy.lose(1);
-    assert!(toy.plan().is_empty(), "`stand_in` handles this");
+    toy.map.nodes[2].state = NodeState::Draining;
+    toy.settle();
+    assert_eq!(shares(&toy), [3, 61, 0, 0]);
+    toy.map.nodes[1].state = NodeState::Draining;
+    toy.settle();
+    assert_eq!(shares(&toy), [3, 0, 0, 0]);
+    toy.join(5);
+    toy.settle();
+    assert_eq!(toy.map.groups_of(NodeId(5)).count(), 61);
+}
+
+#[test]
+fn a_frozen_group_without_a_step_takes_writes_again() {
+    let mut toy = Toy::new(1, 1);
+    toy.map.pgs[3].moving = true;
+    assert_eq!(toy.plan(), [(PgId(3), Step::Stay)]);
+    toy.busy.insert(PgId(3));
+    assert_eq!(toy.plan(), []);
+}
+
+#[test]
+fn with_one_member_wanted_the_others_leave() {
     let mut toy = Toy::new(3, 2);
     toy.settle();
     toy.replicas = 1;

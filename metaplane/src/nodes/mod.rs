@@ -36,7 +36,6 @@ pub(crate) struct Nodes {
     /// A client asked for data that no node holds.
     pub(crate) wake_wanted: AtomicBool,
     pub(crate) group_moves: move_queue::MoveQueue,
-    hand_overs: replicas::HandOvers,
 }
 
 impl std::ops::Deref for Nodes {
@@ -49,9 +48,9 @@ impl std::ops::Deref for Nodes {
 
 impl Nodes {
     pub(crate) fn new(base: Arc<Base>, identity: Identity) -> Self {
-        let (liveness, tally, wake_wanted, group_moves, hand_overs) = Default::default();
+        let (liveness, tally, wake_wanted, group_moves) = Default::default();
         let cores = Cores::new(identity);
-        Self { base, cores, liveness, tally, wake_wanted, group_moves, hand_overs }
+        Self { base, cores, liveness, tally, wake_wanted, group_moves }
     }
 
     /// Whether nodes must be started. The wish ends when each group has a member.

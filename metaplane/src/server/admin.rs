@@ -147,8 +147,8 @@ impl Service {
                     return Err(FsError::Invalid(format!("there is no placement group {pg}")));
                 }
                 are_there(&map, &to)?;
-                self.nodes.group_moves.want(pg, to);
-                self.wakes.groups.notify_one();
+                self.nodes.group_moves.state().by_hand.insert(pg, to);
+                self.wakes.members.notify_one();
                 Ok(AdminReply::Done)
             }
             AdminCall::Flush { inode, wait } => {
@@ -282,7 +282,8 @@ impl Service {
             }
         }
         self.submit_internal(Command::SetNodeState(node, state)).await?;
-        if state == NodeState::Draining {
+        self.wakes.members.notify_one();
+        if state.drains() {
             self.wakes.flush.notify_one();
         }
         Ok(())

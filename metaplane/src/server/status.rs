@@ -110,7 +110,13 @@ impl Service {
         });
         let is_wanted_elsewhere = others.iter().any(|shard| shard.wake_wanted);
         let oldest = counts.dirty_oldest.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
-        let mut moves = self.nodes.group_moves.wanted();
+        let cut_off = self.nodes.cut_offs(&map).await?;
+        // A group with several copies serves as ever while it gets other members.
+        let moves = self.plan_groups(&map, &counts, &cut_off).0.into_iter().filter(|(pg, to)| {
+            let is_unheld = map.group(*pg).is_some_and(|group| group.members.is_empty());
+            is_unheld || to.is_empty() || map.replicas(*pg, self.config.replicas) <= 1
+        });
+        let mut moves = Vec::from_iter(moves.map(|(pg, _)| pg));
         moves.extend(map.groups().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
         moves.sort_unstable();
         moves.dedup();
@@ -130,7 +136,6 @@ impl Service {
             warnings.push("the cluster doesn't own the bucket now: nothing is stored".into());
         }
         warnings.extend(self.room_warning());
-        let cut_off = self.nodes.cut_offs(&map).await?;
         for c in &cut_off {
             warnings.push(cut_off_text(c, map.groups_of(c.node).count()));
         }
@@ -141,8 +146,11 @@ impl Service {
                 counts.lost_files
             ));
         }
-        let nodes: Vec<NodeStatus> =
-            map.nodes.iter().map(|n| self.nodes.liveness.status(n.id)).collect();
+        let nodes = self.voter.peek(|_, r| {
+            let ids = map.nodes.iter().map(|n| n.id);
+            ids.map(|id| self.nodes.liveness.status(id, r.node_name(id))).collect()
+        });
+        let nodes: Vec<NodeStatus> = nodes.map_err(fs_error)?;
         // The leader's clock jumped, or the clock of an earlier leader was ahead.
         let jumped_ms = (day().0 - now().0) / 1_000_000;
         if jumped_ms.abs() > CLOCKS_DIFFER_MS {

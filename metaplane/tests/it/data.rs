@@ -49,6 +49,8 @@ impl Nodes {
                 scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
                 metrics: None,
                 encrypt: true,
+                name: None,
+                hand_over_s: 0,
                 ready_file: None,
             };
             let mut stopped = stopped.clone();

@@ -46,6 +46,7 @@ async fn one_scrape_of_the_leader_has_the_figures_of_100_nodes() {
     for n in 1..=NODES {
         let boot = n.into();
         let register = NodeCall::Register {
+            name: String::new(),
             store: boot,
             known_as: None,
             host: "127.0.0.1".into(),

@@ -69,6 +69,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
         other => panic!("not a reply to a node: {other:?}"),
     };
     let register = NodeCall::Register {
+        name: String::new(),
         store: 1,
         known_as: None,
         host: "127.0.0.1".into(),

@@ -133,16 +133,16 @@ impl Voter {
         there: &Greeting,
         founds: bool,
     ) -> Result<(), VoterError> {
+        let another = there.yours.as_ref().is_some_and(|store| *store != self.own.store);
+        // Only the founding voter can have begun a group.
+        if another || founds && there.initialized {
+            return Err(VoterError::LostDirectory { id: self.own.id, dir: config.dir.clone() });
+        }
         if there.id != id {
             return Err(VoterError::Config(format!(
                 "members: the address of voter {id} belongs to voter {}",
                 there.id
             )));
-        }
-        let another = there.yours.as_ref().is_some_and(|store| *store != self.own.store);
-        // Only the founding voter can have begun a group.
-        if another || founds && there.initialized {
-            return Err(VoterError::LostDirectory { id: self.own.id, dir: config.dir.clone() });
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use rustix::net::{
     self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -48,7 +49,7 @@ pub(crate) enum Message {
 
 /// One end of a socket that keeps the borders of messages.
 #[derive(Debug)]
-pub(crate) struct Link(pub(crate) OwnedFd);
+pub struct Link(pub(crate) OwnedFd);
 
 impl Link {
     pub(crate) fn pair() -> io::Result<(Self, Self)> {
@@ -62,7 +63,7 @@ impl Link {
     }
 
     /// A link that is not connected yet.
-    pub(crate) fn socket() -> io::Result<Self> {
+    fn socket() -> io::Result<Self> {
         Ok(Self(net::socket_with(
             AddressFamily::UNIX,
             SocketType::SEQPACKET,
@@ -76,18 +77,47 @@ impl Link {
         io::stdin().as_fd().try_clone_to_owned().map(Self)
     }
 
-    pub(crate) fn send(&self, message: &Message, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    /// A link that takes connections.
+    pub fn listen(address: &SocketAddrUnix) -> io::Result<Self> {
+        let socket = Self::socket()?;
+        net::bind(&socket.0, address)?;
+        net::listen(&socket.0, 8)?;
+        Ok(socket)
+    }
+
+    /// The next connection.
+    pub fn accept(&self) -> io::Result<Self> {
+        Ok(Self(net::accept_with(&self.0, SocketFlags::CLOEXEC)?))
+    }
+
+    /// Connects, or fails at once.
+    pub fn connect(address: &SocketAddrUnix) -> io::Result<Self> {
+        let socket = Self::socket()?;
+        rustix::io::ioctl_fionbio(&socket.0, true)?;
+        net::connect(&socket.0, address)?;
+        rustix::io::ioctl_fionbio(&socket.0, false)?;
+        Ok(socket)
+    }
+
+    /// Waits for a message, a connection or the end, at most for so many ms.
+    pub fn is_ready(&self, ms: u8) -> bool {
+        use nix::poll::{PollFd, PollFlags, poll};
+        poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], ms) == Ok(1)
+    }
+
+    /// Sends a message of at most 64 KiB as JSON, with at most two descriptors.
+    pub fn send(&self, message: &impl Serialize, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         send(self.0.as_fd(), &serde_json::to_vec(message)?, descriptors)
     }
 
     /// The next message. `None`: the other end is closed, or has sent something else.
-    pub(crate) fn receive(&self) -> Option<(Message, Vec<OwnedFd>)> {
+    pub fn receive<M: DeserializeOwned>(&self) -> Option<(M, Vec<OwnedFd>)> {
         let (bytes, descriptors) = receive(self.0.as_fd()).ok()?;
         Some((serde_json::from_slice(&bytes).ok()?, descriptors))
     }
 
     /// From now on [`Self::receive`] gives up after this time.
-    pub(crate) fn set_patience(&self, patience: Option<Duration>) -> io::Result<()> {
+    pub fn set_patience(&self, patience: Option<Duration>) -> io::Result<()> {
         Ok(net::sockopt::set_socket_timeout(&self.0, net::sockopt::Timeout::Recv, patience)?)
     }
 

@@ -8,16 +8,17 @@
 mod link;
 mod server;
 
+pub use link::Link;
 pub(crate) use link::receive;
-pub use server::{Handed, ToKeeper};
+pub use server::{Handed, ToKeeper, UNSEEN_IS_DEAD};
 
 use crate::mountinfo::{self, Place};
-use link::{Link, Message, NOTIFY_SOCKET, Origin, notify, take_descriptor};
+use link::{Message, NOTIFY_SOCKET, Origin, notify, take_descriptor};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{major, makedev, minor};
 use nix::unistd::{Pid, geteuid, getppid};
-use rustix::net::{self, SocketAddrUnix};
+use rustix::net::SocketAddrUnix;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read};
@@ -128,7 +129,7 @@ pub(crate) fn has_dead_orphan() -> bool {
 }
 
 /// Whether the device belongs to a mount.
-fn is_mounted(device: &OwnedFd) -> bool {
+pub fn is_connected(device: &OwnedFd) -> bool {
     let mut asked = [PollFd::new(device.as_fd(), PollFlags::empty())];
     poll(&mut asked, PollTimeout::ZERO) == Ok(0)
 }
@@ -143,10 +144,7 @@ pub(crate) fn find(path: &Path) -> Option<Link> {
     let (mounted, sockets) = (mountinfo::at(path)?, std::fs::read("/proc/net/unix").ok()?);
     let (prefix, sockets) = (socket_prefix(&mounted.device), String::from_utf8_lossy(&sockets));
     let connect = |name: &str| -> io::Result<(Link, u32)> {
-        let socket = Link::socket()?;
-        rustix::io::ioctl_fionbio(&socket.0, true)?;
-        net::connect(&socket.0, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
-        rustix::io::ioctl_fionbio(&socket.0, false)?;
+        let socket = Link::connect(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
         socket.peer().map(|user| (socket, user))
     };
     let names = sockets.lines().filter_map(|line| Some(line.split_once(" @")?.1));
@@ -254,7 +252,7 @@ fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
             _ if !kind(0)?.file_type().is_char_device() || kind(0)?.rdev() != FUSE => {
                 Err(wrong(device, "this is no descriptor of /dev/fuse"))
             }
-            _ if !is_mounted(&kept[0]) => {
+            _ if !is_connected(&kept[0]) => {
                 Err(wrong(device, "this descriptor is not mounted: call mount(2) with it first"))
             }
             Some(journal) if !kind(1)?.is_file() => {
@@ -273,7 +271,7 @@ fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
         |wanted: &&str| names.split(':').zip(3..).find(|(name, _)| is_ours && name == wanted);
     let stored = STORED.iter().map_while(number).map(|(_, number)| take_descriptor(number));
     let mut kept: Vec<_> = stored.collect::<io::Result<_>>()?;
-    if !kept.first().is_some_and(is_mounted) {
+    if !kept.first().is_some_and(is_connected) {
         STORED.iter().for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
         kept.clear();
     }
@@ -371,7 +369,7 @@ impl Keeper {
         let how = status.map_or("ended".to_owned(), |status| status.to_string());
         // Such a server has printed its own error.
         let has_refused = !self.has_served && code.is_some();
-        if self.server.is_ending || has_refused || !self.kept.first().is_some_and(is_mounted) {
+        if self.server.is_ending || has_refused || !self.kept.first().is_some_and(is_connected) {
             return Ok(Some(code.unwrap_or((!self.server.is_ending).into())));
         }
         if let Some((caller, program)) = self.upgrading.take() {
@@ -402,8 +400,7 @@ impl Keeper {
     }
 
     fn accept_upgrade(&mut self) {
-        let accept = |socket: &Link| net::accept_with(&socket.0, net::SocketFlags::CLOEXEC).ok();
-        let Some(caller) = self.upgrades.as_ref().and_then(accept).map(Link) else { return };
+        let Some(Ok(caller)) = self.upgrades.as_ref().map(Link::accept) else { return };
         match self.upgrade(&caller) {
             Ok(old) => self.upgrading = Some((caller, old)),
             Err(e) => {
@@ -459,10 +456,7 @@ impl Keeper {
 
 fn listen(device: &str) -> io::Result<Link> {
     let name = format!("{}{:x}", socket_prefix(device), RandomState::new().hash_one(device));
-    let socket = Link::socket()?;
-    net::bind(&socket.0, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
-    net::listen(&socket.0, 8)?;
-    Ok(socket)
+    Link::listen(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)
 }
 
 /// Has this program serve the mount at `path` from now on. Returns when it does.

@@ -22,6 +22,11 @@ use std::time::{Duration, Instant};
 const KEEPER_PAUSE: Duration = Duration::from_millis(300);
 /// How long a server waits for the end of another one that has the same journal.
 const JOURNAL_PATIENCE: Duration = Duration::from_secs(5);
+/// A variable with which the caller of `ebb mount --fd` says: an earlier server in another PID
+/// namespace has got SIGKILL. The new server can't see that itself.
+pub const UNSEEN_IS_DEAD: &str = "EBB_MOUNT_UNSEEN_IS_DEAD";
+/// How long such a server may take to finish a write to the journal.
+const UNSEEN_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A server's link to its keeper.
 #[derive(Debug)]
@@ -100,7 +105,7 @@ impl ToKeeper {
         let replace = move || -> io::Result<()> {
             let mut child: Option<std::process::Child> = None;
             loop {
-                while own.link().receive().is_some() {}
+                while own.link().receive::<Message>().is_some() {}
                 if origin != Origin::Server {
                     // The keeper's caller has the descriptors, and starts both again.
                     journal.freeze();
@@ -230,7 +235,11 @@ fn lock(journal: &OwnedFd) -> io::Result<bool> {
     while fcntl(journal, FcntlArg::F_SETLK(&whole())).is_err() {
         let mut other = whole();
         fcntl(journal, FcntlArg::F_GETLK(&mut other))?;
-        if other.l_pid > 0 && has_died(Pid::from_raw(other.l_pid)) {
+        let is_dead = match other.l_pid {
+            0 => std::env::var_os(UNSEEN_IS_DEAD).is_some() && began.elapsed() >= UNSEEN_PATIENCE,
+            pid => has_died(Pid::from_raw(pid)),
+        };
+        if is_dead {
             return Ok(false);
         }
         if began.elapsed() >= JOURNAL_PATIENCE {

@@ -46,6 +46,7 @@ pub(crate) struct Run {
 
 pub(crate) fn register(store: u128) -> Command {
     Command::RegisterNode(NodeCall::Register {
+        name: String::new(),
         store,
         known_as: None,
         host: "h".into(),

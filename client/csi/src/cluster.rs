@@ -1,0 +1,126 @@
+//! Calls to the Ebbtide cluster, with errors as gRPC has them.
+
+use crate::grpc::Result;
+use ebb_client::{ClientError, Config, Credential, FileSystem};
+use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::token::{Caveat, Token};
+use ebb_metaplane_protocol::roster::{Change, User, VolumeStatus};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_rpc::{Identity, MetaClient};
+use std::time::{Duration, Instant};
+use tonic::Status;
+
+/// Time limit of a call. The kubelet and the sidecars repeat theirs.
+const PATIENCE: Duration = Duration::from_secs(15);
+const PAUSE: Duration = Duration::from_millis(100);
+/// Users that are added for one namespace. They stay, and the roster has room for some thousands.
+const ACCOUNTS_MAX: usize = 64;
+
+/// The cluster, as its operator.
+pub(crate) struct Cluster {
+    /// With commas.
+    pub(crate) addresses: String,
+    key: ClusterKey,
+    meta: MetaClient,
+}
+
+/// A session, which ends in the background when this is dropped.
+pub(crate) struct Files(pub(crate) FileSystem);
+
+impl Drop for Files {
+    fn drop(&mut self) {
+        let fs = self.0.clone();
+        tokio::spawn(async move { fs.close().await });
+    }
+}
+
+pub(crate) fn failed(e: impl Into<ClientError>) -> Status {
+    match e.into() {
+        ClientError::Fs(FsError::Invalid(why)) => Status::invalid_argument(why),
+        e @ ClientError::Fs(FsError::NotFound) => Status::not_found(e.to_string()),
+        e => Status::unavailable(format!("Ebbtide: {e}")),
+    }
+}
+
+fn unexpected<T>() -> Result<T> {
+    Err(Status::internal("the metadata leader has sent an unexpected reply"))
+}
+
+impl Cluster {
+    pub(crate) fn new(addresses: &str, key: ClusterKey) -> Self {
+        let list = addresses.split(',').map(str::to_owned).collect();
+        let meta = MetaClient::new(list, Identity::new(key.clone(), Role::Controller));
+        Self { addresses: addresses.to_owned(), key, meta }
+    }
+
+    async fn admin(&self, call: AdminCall) -> Result<AdminReply> {
+        let (request, began) = (Request::Admin(call), Instant::now());
+        loop {
+            match self.meta.call(&request, PATIENCE).await.map_err(failed)? {
+                Response::Admin(Err(FsError::Again { .. })) if began.elapsed() < PATIENCE => {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                Response::Admin(reply) => return reply.map_err(failed),
+                _ => return unexpected(),
+            }
+        }
+    }
+
+    pub(crate) async fn change(&self, change: Change) -> Result<()> {
+        self.admin(AdminCall::Change(change)).await.map(drop)
+    }
+
+    pub(crate) async fn volumes(&self) -> Result<Vec<VolumeStatus>> {
+        let AdminReply::Volumes(all) = self.admin(AdminCall::Volumes).await? else {
+            return unexpected();
+        };
+        Ok(all)
+    }
+
+    /// Adds a user, unless it exists. Fails for a revoked one.
+    pub(crate) async fn add_user(&self, name: &str) -> Result<()> {
+        let AdminReply::Users(all) = self.admin(AdminCall::Users).await? else {
+            return unexpected();
+        };
+        let home = |name: &str| name.rsplit_once('@').map(|(_, namespace)| namespace.to_owned());
+        match all.iter().find(|user| user.name == name) {
+            Some(User { is_revoked: true, .. }) => Err(Status::permission_denied(format!(
+                "the user {name} is revoked: `ebb user add {name}` takes that back"
+            ))),
+            Some(_) => Ok(()),
+            None if all.iter().filter(|user| home(&user.name) == home(name)).count()
+                >= ACCOUNTS_MAX =>
+            {
+                Err(Status::resource_exhausted(format!(
+                    "{ACCOUNTS_MAX} service accounts of this namespace are users already: use one \
+                     of them, or run `ebb user add {name}`"
+                )))
+            }
+            None => {
+                let (name, logins) = (name.to_owned(), Vec::new());
+                self.change(Change::AddUser { name, is_admin: None, logins, job_limits: None })
+                    .await
+            }
+        }
+    }
+
+    /// A user's token for one volume.
+    pub(crate) async fn token(&self, user: &str, volume: &str, read_only: bool) -> Result<Token> {
+        let AdminReply::Token(text) = self.admin(AdminCall::Token(user.to_owned())).await? else {
+            return unexpected();
+        };
+        let caveats =
+            [Some(Caveat::Volumes(vec![volume.to_owned()])), read_only.then_some(Caveat::ReadOnly)];
+        let narrow = |token| caveats.into_iter().flatten().try_fold(token, Token::narrow);
+        Token::of_text(&text).and_then(narrow).map_err(|e| Status::internal(e.to_string()))
+    }
+
+    /// A session of the token's user, or of the operator.
+    pub(crate) async fn files(&self, token: Option<Token>) -> Result<Files> {
+        let credential = token.map_or_else(|| self.key.clone().into(), Credential::from);
+        let (addresses, config) =
+            (self.meta.addresses().to_vec(), Config { patience: PATIENCE, ..Config::default() });
+        let cluster = ebb_client::Cluster::connect(addresses, credential, "ebb-csi", config).await;
+        Ok(Files(FileSystem::new(&cluster.map_err(failed)?)))
+    }
+}

@@ -1,0 +1,174 @@
+//! The service `Controller`: a claim gets a volume of Ebbtide, whose quota is its capacity. The
+//! volume's path is its id, so the driver has no state.
+
+use crate::cluster::{Cluster, failed};
+use crate::grpc::{Busy, Result, required};
+use crate::messages::{
+    CapacityRange, Confirmed, CreateVolume, Created, DeleteVolume, Expand, Expanded, Validate,
+    Validated, Volume,
+};
+use crate::rights;
+use crate::settings::{self, Options};
+use ebb_client::{ClientError, FileSystem, InodeId, Owner, XattrMode};
+use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::roster::{Change, Limits, VolumeStatus};
+use ebb_metaplane_protocol::xattr::{DURABILITY, REPLICAS};
+use tonic::Status;
+
+/// A longer name is replaced by its digest: an id should have at most 128 bytes.
+const NAME_BYTES_MAX: usize = 48;
+
+pub(crate) struct Controller {
+    cluster: Cluster,
+    busy: Busy,
+}
+
+/// The quota for a range. `u64::MAX`: none.
+fn quota(range: &CapacityRange) -> Result<u64> {
+    match (u64::try_from(range.required_bytes), u64::try_from(range.limit_bytes)) {
+        (Ok(0), Ok(0)) => Ok(u64::MAX),
+        (Ok(0), Ok(most)) => Ok(most),
+        (Ok(least), Ok(most)) if most == 0 || least <= most => Ok(least),
+        _ => Err(Status::invalid_argument("the range of the capacity is empty")),
+    }
+}
+
+/// The capacity for a quota. 0: unknown.
+fn capacity(quota: u64) -> i64 {
+    i64::try_from(quota).unwrap_or(0)
+}
+
+impl Controller {
+    pub(crate) fn new(cluster: Cluster) -> Self {
+        Self { cluster, busy: Busy::default() }
+    }
+
+    /// The volume of an id, if this driver has made it.
+    async fn find(&self, id: &str) -> Result<Option<VolumeStatus>> {
+        let is_claimed = |v: &VolumeStatus| v.owner.as_ref().is_some_and(|o| o.starts_with('@'));
+        Ok(self.cluster.volumes().await?.into_iter().find(|v| v.path == id && is_claimed(v)))
+    }
+
+    async fn existing(&self, id: &str) -> Result<VolumeStatus> {
+        self.find(id).await?.ok_or_else(|| Status::not_found(format!("no claim has made /{id}")))
+    }
+
+    pub(crate) async fn create(&self, request: CreateVolume) -> Result<Created> {
+        let CreateVolume { name, capacity: range, capabilities, parameters, content_source } =
+            request;
+        required("name", &name)?;
+        if capabilities.is_empty() || content_source.is_some() {
+            return Err(Status::invalid_argument(
+                "a new volume needs capabilities, and has no source",
+            ));
+        }
+        capabilities.iter().try_for_each(|c| Options::of(c).map(drop))?;
+        let [folder, replicas, durability] =
+            settings::only("parameter", &parameters, ["path", "replicas", "durability"])?;
+        let namespace = settings::added(&parameters, "pvc/namespace").unwrap_or_default();
+        required("namespace: start the provisioner with --extra-create-metadata", namespace)?;
+        let is_plain = name.len() <= NAME_BYTES_MAX
+            && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+        let name = if is_plain { name } else { settings::digest(&name) };
+        let path = format!("{}/{namespace}/{name}", settings::folder(folder.unwrap_or("volumes"))?);
+        let bytes = quota(&range.unwrap_or_default())?;
+
+        let _turn = self.busy.turn(&path)?;
+        let there = self.find(&path).await?;
+        if there.as_ref().is_some_and(|there| there.limits.bytes != bytes) {
+            return Err(Status::already_exists(format!("/{path} exists with another capacity")));
+        }
+        if there.is_none() {
+            let (owner, limits) = (rights::owner(namespace), Limits { bytes, ..Limits::default() });
+            self.cluster.add_user(&owner).await?;
+            let change = Change::CreateVolume { path: path.clone(), owner: Some(owner), limits };
+            self.cluster.change(change).await?;
+        }
+        let files = self.cluster.files(None).await?;
+        let made = make(&files.0, &path, [(REPLICAS, replicas), (DURABILITY, durability)]).await;
+        if let Err(e) = made.map_err(failed) {
+            // After this code the provisioner forgets the volume.
+            if e.code() == tonic::Code::InvalidArgument && there.is_none() {
+                self.remove(&files.0, &path).await?;
+            }
+            return Err(e);
+        }
+        let context = [(rights::NAMESPACES.to_owned(), namespace.to_owned())].into();
+        let volume = Volume { capacity_bytes: capacity(bytes), volume_id: path, context };
+        Ok(Created { volume: Some(volume) })
+    }
+
+    pub(crate) async fn delete(&self, request: DeleteVolume) -> Result<()> {
+        let id = required("volume", &request.volume_id)?;
+        let _turn = self.busy.turn(id)?;
+        match self.find(id).await? {
+            Some(_) => self.remove(&self.cluster.files(None).await?.0, id).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The files go first, so that a repeated call still finds the volume.
+    async fn remove(&self, fs: &FileSystem, path: &str) -> Result<()> {
+        remove_tree(fs, path).await?;
+        self.cluster.change(Change::DeleteVolume(path.to_owned())).await?;
+        remove_tree(fs, path).await
+    }
+
+    pub(crate) async fn expand(&self, request: Expand) -> Result<Expanded> {
+        let id = required("volume", &request.volume_id)?;
+        let range = request.capacity.ok_or_else(|| Status::invalid_argument("no capacity"))?;
+        let _turn = self.busy.turn(id)?;
+        let bytes = quota(&range)?.max(self.existing(id).await?.limits.bytes);
+        let change = Change::Limit { path: id.to_owned(), bytes: Some(bytes), names: None };
+        self.cluster.change(change).await?;
+        Ok(Expanded { capacity_bytes: capacity(bytes).max(range.required_bytes) })
+    }
+
+    pub(crate) async fn validate(&self, request: Validate) -> Result<Validated> {
+        let (id, capabilities) = (required("volume", &request.volume_id)?, request.capabilities);
+        if capabilities.is_empty() {
+            return Err(Status::invalid_argument("the request has no capabilities"));
+        }
+        self.existing(id).await?;
+        Ok(match capabilities.iter().find_map(|c| Options::of(c).err()) {
+            Some(why) => Validated { confirmed: None, message: why.message().to_owned() },
+            None => {
+                Validated { confirmed: Some(Confirmed { capabilities }), message: String::new() }
+            }
+        })
+    }
+}
+
+/// Makes a volume's directory, which each user of a pod may write.
+async fn make(
+    fs: &FileSystem,
+    path: &str,
+    attributes: [(&[u8], Option<&str>); 2],
+) -> std::result::Result<(), ClientError> {
+    let (mut dir, names) = (InodeId::ROOT, Vec::from_iter(path.split('/')));
+    for (at, name) in names.iter().enumerate() {
+        let mode = if at + 1 == names.len() { 0o777 } else { 0o755 };
+        dir = match fs.mkdir(dir, name.as_bytes(), mode, Owner::default()).await {
+            Err(ClientError::Fs(FsError::Exists)) => fs.lookup(dir, name.as_bytes()).await?.inode,
+            made => made?.inode,
+        };
+    }
+    for (name, value) in attributes {
+        if let Some(value) = value {
+            fs.set_xattr(dir, name, value.as_bytes(), XattrMode::Any).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes a directory. That of a volume stays, empty.
+async fn remove_tree(fs: &FileSystem, path: &str) -> Result<()> {
+    let removed = match fs.resolve_parent(path.as_bytes()).await {
+        Ok((parent, name)) => fs.remove_tree(parent.inode, &name).await,
+        Err(e) => Err(e),
+    };
+    match removed {
+        Err(ClientError::Fs(FsError::NotFound | FsError::Busy)) => Ok(()),
+        removed => removed.map_err(failed),
+    }
+}

@@ -1,0 +1,169 @@
+//! Serves gRPC on a Unix socket, and leads each call to its function.
+
+use crate::controller::Controller;
+use crate::messages::{self, Capabilities, Capability, Kind, NodeInfo, PluginInfo};
+use crate::node::Node;
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use tonic::Status;
+
+pub(crate) type Result<T> = std::result::Result<T, Status>;
+type Response = hyper::Response<tonic::body::Body>;
+
+/// What a socket serves beside the service `Identity`.
+pub(crate) enum Service {
+    Controller(Box<Controller>),
+    Node(Arc<Node>),
+}
+
+/// Listens, and serves in the background.
+pub(crate) fn serve(socket: &Path, name: String, service: Service) -> std::io::Result<()> {
+    let _ = std::fs::remove_file(socket);
+    let (listener, served) = (tokio::net::UnixListener::bind(socket)?, Arc::new((name, service)));
+    tokio::spawn(async move {
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+                continue;
+            };
+            let served = Arc::clone(&served);
+            let calls = hyper::service::service_fn(move |request| {
+                let served = Arc::clone(&served);
+                // A call runs to its end, also after its caller's timeout.
+                let call = tokio::spawn(async move { route(&served.0, &served.1, request).await });
+                let failed =
+                    |e: tokio::task::JoinError| Status::internal(e.to_string()).into_http();
+                async move { Ok::<_, Infallible>(call.await.unwrap_or_else(failed)) }
+            });
+            let http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            tokio::spawn(http.serve_connection(TokioIo::new(stream), calls));
+        }
+    });
+    Ok(())
+}
+
+async fn route(name: &str, service: &Service, request: hyper::Request<Incoming>) -> Response {
+    use Service::{Controller, Node};
+    let able = |numbers: &[i32]| {
+        let one = |&number| Capability { service: Some(Kind { number }), expansion: None };
+        Capabilities { all: numbers.iter().map(one).collect() }
+    };
+    let path = request.uri().path().to_owned();
+    match (path.trim_start_matches("/csi.v1."), service) {
+        ("Identity/Probe", _) => constant(request, ()).await,
+        ("Identity/GetPluginInfo", _) => {
+            let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
+            constant(request, PluginInfo { name: name.to_owned(), vendor_version }).await
+        }
+        ("Identity/GetPluginCapabilities", _) => {
+            let mut plugin = able(&[messages::CONTROLLER_SERVICE]);
+            let expansion = Some(Kind { number: messages::ONLINE_EXPANSION });
+            plugin.all.push(Capability { service: None, expansion });
+            constant(request, plugin).await
+        }
+        ("Controller/ControllerGetCapabilities", Controller(_)) => {
+            let all = able(&[messages::CREATE_DELETE_VOLUME, messages::EXPAND_VOLUME]);
+            constant(request, all).await
+        }
+        ("Controller/CreateVolume", Controller(c)) => unary(request, |r| c.create(r)).await,
+        ("Controller/DeleteVolume", Controller(c)) => unary(request, |r| c.delete(r)).await,
+        ("Controller/ControllerExpandVolume", Controller(c)) => {
+            unary(request, |r| c.expand(r)).await
+        }
+        ("Controller/ValidateVolumeCapabilities", Controller(c)) => {
+            unary(request, |r| c.validate(r)).await
+        }
+        ("Node/NodeGetCapabilities", Node(_)) => {
+            constant(request, able(&[messages::GET_VOLUME_STATS])).await
+        }
+        ("Node/NodeGetInfo", Node(n)) => {
+            constant(request, NodeInfo { node_id: n.machine.clone() }).await
+        }
+        ("Node/NodePublishVolume", Node(n)) => unary(request, |r| n.publish(r)).await,
+        ("Node/NodeUnpublishVolume", Node(n)) => unary(request, |r| n.unpublish(r)).await,
+        ("Node/NodeGetVolumeStats", Node(n)) => unary(request, |r| n.stats(r)).await,
+        _ => Status::unimplemented(path).into_http(),
+    }
+}
+
+async fn constant(
+    request: hyper::Request<Incoming>,
+    reply: impl Message + 'static + Clone,
+) -> Response {
+    unary(request, |(): ()| std::future::ready(Ok(reply.clone()))).await
+}
+
+async fn unary<Q, R, F>(request: hyper::Request<Incoming>, call: impl Fn(Q) -> F) -> Response
+where
+    Q: Message + Default + 'static,
+    R: Message + 'static,
+    F: Future<Output = Result<R>>,
+{
+    let mut grpc = tonic::server::Grpc::new(tonic_prost::ProstCodec::<R, Q>::default());
+    grpc.unary(Unary(call), request).await
+}
+
+struct Unary<C>(C);
+
+impl<Q, R, F: Future<Output = Result<R>>, C: Fn(Q) -> F> tonic::server::UnaryService<Q>
+    for Unary<C>
+{
+    type Response = R;
+    type Future = Reply<F>;
+
+    fn call(&mut self, request: tonic::Request<Q>) -> Reply<F> {
+        Reply(Box::pin(self.0(request.into_inner())))
+    }
+}
+
+/// A call whose failure is logged.
+struct Reply<F>(Pin<Box<F>>);
+
+impl<R, F: Future<Output = Result<R>>> Future for Reply<F> {
+    type Output = Result<tonic::Response<R>>;
+
+    fn poll(
+        mut self: Pin<&mut Self>,
+        cx: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<Self::Output> {
+        let log = |e: &Status| tracing::warn!(code = ?e.code(), "{}", e.message());
+        self.0.as_mut().poll(cx).map(|reply| reply.inspect_err(log).map(tonic::Response::new))
+    }
+}
+
+/// Fails for an empty field.
+pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
+    match value {
+        "" => Err(Status::invalid_argument(format!("the request has no {field}"))),
+        _ => Ok(value),
+    }
+}
+
+/// The volumes or targets on which a call works.
+#[derive(Default)]
+pub(crate) struct Busy(Mutex<HashSet<String>>);
+
+/// Ends such work when it is dropped.
+pub(crate) struct Turn<'a>(&'a Busy, String);
+
+impl Busy {
+    /// Fails if another call works on the same.
+    pub(crate) fn turn(&self, name: &str) -> Result<Turn<'_>> {
+        match self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned()) {
+            true => Ok(Turn(self, name.to_owned())),
+            false => Err(Status::aborted(format!("an earlier call still works on {name}"))),
+        }
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+    }
+}

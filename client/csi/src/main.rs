@@ -1,0 +1,140 @@
+//! `ebb-csi`: the driver that gives pods their volumes (docs/adr/0020-kubernetes.md).
+//!
+//! * [`controller`] makes, grows and deletes volumes, for the standard sidecars.
+//! * [`node`], the *plugin*, is privileged. It mounts for the kubelet, and [`keeper`] holds the
+//!   descriptors.
+//! * [`mounter`] has no privilege and no key. It runs the [`servers`] of one machine's mounts.
+
+mod cluster;
+mod controller;
+mod grpc;
+mod keeper;
+mod messages;
+mod mounter;
+mod node;
+mod rights;
+mod servers;
+mod settings;
+
+use clap::{Args, Parser};
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// Ebbtide's driver for the Container Storage Interface. The Helm chart starts it.
+#[derive(Parser)]
+#[command(version)]
+enum Command {
+    /// Make, grow and delete volumes
+    Controller(Common),
+    /// Mount volumes on this machine; needs root
+    Node {
+        #[command(flatten)]
+        common: Common,
+        /// This machine's name in Kubernetes
+        #[arg(long)]
+        machine: String,
+        /// The kubelet's directory, at the same path as on the host
+        #[arg(long, default_value = "/var/lib/kubelet")]
+        kubelet: PathBuf,
+        /// File with the secret by which the mounter is known
+        #[arg(long)]
+        secret_file: PathBuf,
+        /// A seccomp profile to install for the kubelet, under its own name
+        #[arg(long)]
+        seccomp: Option<PathBuf>,
+    },
+    /// Serve the mounts that the plugin hands over
+    Mounter {
+        /// This pod's emptyDir volume, whose name must be `ebb-mounter`
+        #[arg(long)]
+        directory: PathBuf,
+        /// File with the secret by which the plugin knows this program
+        #[arg(long)]
+        secret_file: PathBuf,
+    },
+}
+
+#[derive(Args)]
+struct Common {
+    /// The driver's name
+    #[arg(long, default_value = "csi.ebbtide.dev")]
+    name: String,
+    /// The Unix socket to listen on
+    #[arg(long)]
+    socket: PathBuf,
+    /// The metadata servers, with commas
+    #[arg(long, env = "EBB_CLUSTER")]
+    cluster: String,
+    /// File with the cluster key
+    #[arg(long, env = "EBB_KEY_FILE")]
+    key_file: PathBuf,
+}
+
+impl Common {
+    fn cluster(&self) -> Result<cluster::Cluster, Box<dyn Error>> {
+        let key = ebb_dataplane_protocol::auth::ClusterKey::from_hex(&secret(&self.key_file)?)?;
+        Ok(cluster::Cluster::new(&self.cluster, key))
+    }
+}
+
+fn secret(file: &Path) -> Result<String, String> {
+    match std::fs::read_to_string(file) {
+        Ok(text) if text.trim().len() >= 16 => Ok(text.trim().to_owned()),
+        Ok(_) => Err(format!("{}: a secret has 16 characters at least", file.display())),
+        Err(e) => Err(format!("{}: {e}", file.display())),
+    }
+}
+
+/// A pod that starts meanwhile finds the old profile or the new one.
+fn install(profile: &Path, directory: &Path) -> std::io::Result<()> {
+    let place = directory.join(profile.file_name().unwrap_or_default());
+    std::fs::create_dir_all(directory)?;
+    std::fs::write(place.with_extension("new"), std::fs::read(profile)?)?;
+    std::fs::rename(place.with_extension("new"), place)
+}
+
+fn run(command: Command) -> Result<(), Box<dyn Error>> {
+    let is_stopping = Arc::new(AtomicBool::new(false));
+    for signal in [signal_hook::consts::SIGTERM, signal_hook::consts::SIGINT] {
+        signal_hook::flag::register(signal, Arc::clone(&is_stopping))?;
+    }
+    let runtime =
+        || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    match command {
+        Command::Mounter { directory, secret_file } => {
+            Ok(mounter::run(&directory, &secret(&secret_file)?, &is_stopping)?)
+        }
+        Command::Controller(common) => runtime()?.block_on(async {
+            let service =
+                grpc::Service::Controller(Box::new(controller::Controller::new(common.cluster()?)));
+            grpc::serve(&common.socket, common.name.clone(), service)?;
+            ebb_fuse::stop_signal().await;
+            Ok(())
+        }),
+        Command::Node { common, machine, kubelet, secret_file, seccomp } => {
+            let kubelet =
+                kubelet.canonicalize().map_err(|e| format!("{}: {e}", kubelet.display()))?;
+            seccomp.map(|profile| install(&profile, &kubelet.join("seccomp"))).transpose()?;
+            let (runtime, keeper) = (runtime()?, Arc::new(keeper::Keeper::default()));
+            let _inside = runtime.enter();
+            let mounts = kubelet.join("plugins").join(&common.name).join("mounts");
+            let node = node::Node::start(common.cluster()?, Arc::clone(&keeper), machine, mounts)?;
+            grpc::serve(&common.socket, common.name.clone(), grpc::Service::Node(node))?;
+            keeper.run(&kubelet.join("pods"), &secret(&secret_file)?, &is_stopping)
+        }
+    }
+}
+
+fn main() -> ExitCode {
+    tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
+    run(Command::parse()).map_or_else(
+        |e| {
+            eprintln!("ebb-csi: {e}");
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    )
+}

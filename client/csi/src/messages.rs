@@ -1,0 +1,122 @@
+//! The messages of the Container Storage Interface 1.12, with the fields that this driver uses. The
+//! numbers are those of the specification's `csi.proto`. Protocol Buffers skip all other fields.
+
+use std::collections::HashMap;
+
+pub(crate) type Texts = HashMap<String, String>;
+
+macro_rules! messages {
+    ($($(#[$doc:meta])* $name:ident { $($field:ident: $type:ty = ($($how:tt)*),)* })*) => {$(
+        $(#[$doc])*
+        #[derive(Clone, PartialEq, prost::Message)]
+        pub(crate) struct $name {
+            $(#[prost($($how)*)] pub(crate) $field: $type,)*
+        }
+    )*};
+}
+
+messages! {
+    PluginInfo {
+        name: String = (string, tag = "1"),
+        vendor_version: String = (string, tag = "2"),
+    }
+    /// The reply to each of the three calls for capabilities.
+    Capabilities {
+        all: Vec<Capability> = (message, repeated, tag = "1"),
+    }
+    /// One of both.
+    Capability {
+        service: Option<Kind> = (message, optional, tag = "1"),
+        expansion: Option<Kind> = (message, optional, tag = "2"),
+    }
+    /// A message with one value of an enum.
+    Kind {
+        number: i32 = (int32, tag = "1"),
+    }
+    VolumeCapability {
+        mount: Option<MountVolume> = (message, optional, tag = "2"),
+        access_mode: Option<Kind> = (message, optional, tag = "3"),
+    }
+    MountVolume {
+        fs_type: String = (string, tag = "1"),
+        mount_flags: Vec<String> = (string, repeated, tag = "2"),
+    }
+    CapacityRange {
+        required_bytes: i64 = (int64, tag = "1"),
+        limit_bytes: i64 = (int64, tag = "2"),
+    }
+    CreateVolume {
+        name: String = (string, tag = "1"),
+        capacity: Option<CapacityRange> = (message, optional, tag = "2"),
+        capabilities: Vec<VolumeCapability> = (message, repeated, tag = "3"),
+        parameters: Texts = (map = "string, string", tag = "4"),
+        content_source: Option<Vec<u8>> = (bytes = "vec", optional, tag = "6"),
+    }
+    Created {
+        volume: Option<Volume> = (message, optional, tag = "1"),
+    }
+    Volume {
+        capacity_bytes: i64 = (int64, tag = "1"),
+        volume_id: String = (string, tag = "2"),
+        context: Texts = (map = "string, string", tag = "3"),
+    }
+    DeleteVolume {
+        volume_id: String = (string, tag = "1"),
+    }
+    Validate {
+        volume_id: String = (string, tag = "1"),
+        capabilities: Vec<VolumeCapability> = (message, repeated, tag = "3"),
+    }
+    Validated {
+        confirmed: Option<Confirmed> = (message, optional, tag = "1"),
+        message: String = (string, tag = "2"),
+    }
+    Confirmed {
+        capabilities: Vec<VolumeCapability> = (message, repeated, tag = "2"),
+    }
+    Expand {
+        volume_id: String = (string, tag = "1"),
+        capacity: Option<CapacityRange> = (message, optional, tag = "2"),
+    }
+    Expanded {
+        capacity_bytes: i64 = (int64, tag = "1"),
+    }
+    NodeInfo {
+        node_id: String = (string, tag = "1"),
+    }
+    Publish {
+        volume_id: String = (string, tag = "1"),
+        target_path: String = (string, tag = "4"),
+        capability: Option<VolumeCapability> = (message, optional, tag = "5"),
+        readonly: bool = (bool, tag = "6"),
+        context: Texts = (map = "string, string", tag = "8"),
+    }
+    /// The request of NodeUnpublishVolume and of NodeGetVolumeStats.
+    Published {
+        volume_id: String = (string, tag = "1"),
+        target_path: String = (string, tag = "2"),
+    }
+    Stats {
+        usage: Vec<Usage> = (message, repeated, tag = "1"),
+    }
+    Usage {
+        available: i64 = (int64, tag = "1"),
+        total: i64 = (int64, tag = "2"),
+        used: i64 = (int64, tag = "3"),
+        unit: i32 = (int32, tag = "4"),
+    }
+}
+
+/// Capabilities of the plugin.
+pub(crate) const CONTROLLER_SERVICE: i32 = 1;
+pub(crate) const ONLINE_EXPANSION: i32 = 1;
+/// Of the controller.
+pub(crate) const CREATE_DELETE_VOLUME: i32 = 1;
+pub(crate) const EXPAND_VOLUME: i32 = 9;
+/// Of a node.
+pub(crate) const GET_VOLUME_STATS: i32 = 2;
+/// Access modes: SINGLE_NODE_READER_ONLY and MULTI_NODE_READER_ONLY.
+pub(crate) const READER_ONLY: [i32; 2] = [2, 3];
+/// Units.
+pub(crate) const BYTES: i32 = 1;
+pub(crate) const INODES: i32 = 2;

@@ -1,0 +1,46 @@
+//! The mounter: serves the mounts that the plugin sends, and holds their descriptors while there is
+//! no plugin (R139). It never closes a link while it lives: the plugin takes that for its death.
+
+use crate::servers::{LOOK_MS, Message, SOCKET, Servers};
+use ebb_fuse::driver::Link;
+use rustix::net::SocketAddrUnix;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Returns when it was told to stop, and the plugin has all mounts.
+pub(crate) fn run(directory: &Path, secret: &str, is_stopping: &AtomicBool) -> io::Result<()> {
+    std::env::set_current_dir(directory)?;
+    let _ = std::fs::remove_file(SOCKET);
+    let listener = Link::listen(&SocketAddrUnix::new(SOCKET)?)?;
+    let (mut servers, mut plugin) = (Servers::default(), None::<Link>);
+    loop {
+        let is_stopping = is_stopping.load(Ordering::Relaxed);
+        if is_stopping && servers.is_empty() {
+            return Ok(());
+        }
+        let failed = servers.tend(true);
+        let Some(link) = &plugin else {
+            plugin = listener.is_ready(LOOK_MS).then(|| listener.accept().ok()).flatten();
+            if let Some(link) = &plugin {
+                // If the plugin has died, the link says so next.
+                let _ = link.send(&Message::Hello(secret.to_owned()), &[]);
+                servers.send(&servers.ids(), link);
+                let _ = link.send(&Message::Listed, &[]);
+            }
+            continue;
+        };
+        let said =
+            failed.into_iter().map(Message::Failed).chain(is_stopping.then_some(Message::MayIGo));
+        said.for_each(|message| drop(link.send(&message, &[])));
+        match link.is_ready(LOOK_MS).then(|| link.receive()) {
+            Some(Some((Message::Mount(mount), descriptors))) => servers.add(mount, descriptors),
+            Some(Some((Message::Go, _))) => {
+                servers.stop();
+                return Ok(());
+            }
+            Some(None) => plugin = None,
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! The service `Node`: gives a pod its volume, as a bind mount of a directory of a mount.
+//!
+//! Pods of one user share a volume's mount, and so its pages. The kernel's table of mounts is the
+//! only state: it says which pods use a mount, and which jobs they have.
+
+use crate::cluster::{Cluster, failed};
+use crate::grpc::{Busy, Result, required};
+use crate::keeper::Keeper;
+use crate::messages::{self, Publish, Published, Stats, Usage};
+use crate::rights::{self, Access};
+use crate::servers::Mount;
+use crate::settings::{self, Options, added, digest};
+use ebb_client::{JobInfo, Journal, SetAttr};
+use ebb_fuse::MountConfig;
+use ebb_fuse::driver::{Mounted, attach, mount_table, raise_read_ahead};
+use ebb_metaplane_protocol::job::POD_LABEL;
+use ebb_metaplane_protocol::rights::JOBS_PATH;
+use ebb_metaplane_protocol::roster::{Right, is_within};
+use nix::mount::{MntFlags, MsFlags, umount2};
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+use std::fs::DirBuilder;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use tonic::Status;
+
+/// A job outlives the last word of its machine for so long.
+const JOB_HOLD: Duration = Duration::from_secs(3_600);
+/// The same until its pod has it.
+const NEW_JOB_HOLD: Duration = Duration::from_secs(300);
+/// Pause between two renewals of the jobs, and two looks for unused mounts.
+const RENEW_EVERY: Duration = Duration::from_secs(60);
+/// The size that a volume without a quota shows.
+const UNLIMITED: u64 = 1 << 50;
+
+pub(crate) struct Node {
+    pub(crate) machine: String,
+    cluster: Cluster,
+    keeper: Arc<Keeper>,
+    /// The directory of the mount points.
+    mounts: PathBuf,
+    busy: Busy,
+    /// Mount points that calls are about to use. Mounts are made and removed under this lock.
+    wanted: Mutex<Vec<Weak<PathBuf>>>,
+}
+
+fn broken(e: impl std::fmt::Display) -> Status {
+    Status::internal(e.to_string())
+}
+
+/// The mount of Ebbtide at a path. A `stat` would wait for a cluster that is away.
+fn mounted_at(path: &Path) -> Option<Mounted> {
+    mount_table().into_iter().rfind(|(at, _)| at == path).map(|(_, mounted)| mounted)
+}
+
+/// The number of the job whose directory a mount shows.
+fn job_of(root: &str) -> Option<u64> {
+    // The kubelet's mount of a `subPath` shows a directory below it, whose name the pod chooses.
+    let below = root.strip_prefix('/')?.strip_prefix(JOBS_PATH)?.strip_prefix('/')?;
+    below.split('/').next()?.rsplit_once('-')?.1.parse().ok()
+}
+
+/// A target as the kernel's table has it.
+fn target_of(volume_id: &str, path: &str) -> Result<PathBuf> {
+    required("volume", volume_id)?;
+    let path = Path::new(required("path", path)?);
+    let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
+    Ok(parent.zip(path.file_name()).map_or(path.to_owned(), |(parent, name)| parent.join(name)))
+}
+
+fn detach(path: &Path) -> Result<()> {
+    while mounted_at(path).is_some() {
+        umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).map_err(broken)?;
+    }
+    Ok(())
+}
+
+/// Binds a directory of a mount to the target. It waits for the mount's server. A user can make
+/// symbolic links, so none is followed: it could lead to a directory of the host.
+fn bind(source: &Path, folder: &str, target: &Path) -> io::Result<()> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let root = rustix::fs::open(source, flags, Mode::empty())?;
+    let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    let directory = rustix::fs::openat2(root, folder, flags, Mode::empty(), inside)?;
+    // Only now: the kernel sets the readahead when the server has answered its first request.
+    mounted_at(source).inspect(|mounted| raise_read_ahead(&mounted.device));
+    DirBuilder::new().recursive(true).mode(0o750).create(target)?;
+    let directory = format!("/proc/self/fd/{}", directory.as_raw_fd());
+    Ok(nix::mount::mount(Some(&*directory), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
+}
+
+impl Node {
+    pub(crate) fn start(
+        cluster: Cluster,
+        keeper: Arc<Keeper>,
+        machine: String,
+        mounts: PathBuf,
+    ) -> io::Result<Arc<Self>> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&mounts)?;
+        let (busy, wanted) = Default::default();
+        let node = Arc::new(Self { machine, cluster, keeper, mounts, busy, wanted });
+        let own = Arc::clone(&node);
+        tokio::spawn(async move {
+            loop {
+                own.renew_jobs().await;
+                own.remove_unused();
+                tokio::time::sleep(RENEW_EVERY).await;
+            }
+        });
+        Ok(node)
+    }
+
+    fn wanted(&self) -> MutexGuard<'_, Vec<Weak<PathBuf>>> {
+        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The kubelet repeats this call as long as the pod runs.
+    pub(crate) async fn publish(&self, request: Publish) -> Result<()> {
+        let target = target_of(&request.volume_id, &request.target_path)?;
+        let mut options = Options::of(&request.capability.clone().unwrap_or_default())?;
+        options.read_only |= request.readonly;
+        let _turn = self.busy.turn(&request.target_path)?;
+        let (there, ids) = (mounted_at(&target), self.keeper.ids());
+        let device = |id: &String| Some(mounted_at(&self.mounts.join(id))?.device);
+        if let Some(there) = &there
+            && ids.iter().all(|ids| ids.iter().any(|id| device(id).as_ref() == Some(&there.device)))
+        {
+            return Ok(());
+        }
+        if ids.is_none() {
+            let why = format!("no mounter runs on {}: see the pods of Ebbtide", self.machine);
+            return Err(Status::unavailable(why));
+        }
+        let access = match added(&request.context, "ephemeral") {
+            Some("true") => self.job(&request).await?,
+            _ => {
+                let needed = if options.read_only { Right::Read } else { Right::Write };
+                rights::admit(&self.cluster, &request.volume_id, &request.context, needed).await?
+            }
+        };
+        let token = self.cluster.token(&access.user, &access.volume, options.read_only).await?;
+        let source = self.source(&access, token.text(), options)?;
+        // If there is a mount, it has lost its descriptors. A container gets the new one when it
+        // restarts.
+        detach(&target)?;
+        if let Some((dead, pod)) = there.zip(target.ancestors().nth(4)) {
+            // The kubelet makes its mounts of a `subPath` again only if they are gone.
+            let is_dead = |at: &Path, m: &Mounted| {
+                m.device == dead.device && at.starts_with(pod.join("volume-subpaths"))
+            };
+            mount_table()
+                .iter()
+                .filter(|(at, m)| is_dead(at, m))
+                .try_for_each(|(at, _)| detach(at))?;
+        }
+        let folder = access.folder.clone();
+        let bound = tokio::task::spawn_blocking(move || bind(&source, &folder, &target)).await;
+        bound.map_err(broken)?.map_err(|e| {
+            self.remove_unused();
+            broken(format!("cannot mount /{}: {e}; see the mounter's log", access.folder))
+        })
+    }
+
+    /// Begins the job of an inline volume, unless it has one.
+    async fn job(&self, request: &Publish) -> Result<Access> {
+        let hints = settings::hints(&request.context)?;
+        let user = rights::user(&request.context);
+        let user = user.ok_or_else(|| Status::invalid_argument("the request names no pod"))?;
+        self.cluster.add_user(&user).await?;
+        let token = self.cluster.token(&user, JOBS_PATH, false).await?;
+        let files = self.cluster.files(Some(token)).await?;
+        // The volume's id is another for each pod, and the same after a reboot.
+        let (pod, id) =
+            (added(&request.context, "pod.name").unwrap_or_default(), digest(&request.volume_id));
+        let label = format!("{POD_LABEL}{}.{}", pod.get(..40).unwrap_or(pod), &id[..12]);
+        let (cluster, is_it) =
+            (files.0.cluster(), |job: &JobInfo| job.label == label && !job.has_ended);
+        let job = match cluster.jobs().await.map_err(failed)?.into_iter().find(is_it) {
+            Some(job) => cluster.hold_job(job.number, JOB_HOLD).await,
+            None => cluster.begin_job(&label, hints, NEW_JOB_HOLD).await,
+        };
+        let job = job.map_err(failed)?;
+        let open = SetAttr { mode: Some(0o777), ..SetAttr::default() };
+        files.0.setattr(job.dir, open).await.map_err(failed)?;
+        let folder = job.path().trim_start_matches('/').to_owned();
+        Ok(Access { user, volume: JOBS_PATH.to_owned(), folder })
+    }
+
+    /// The point of a mount with this token and these options. It stays while the value lives.
+    fn source(&self, access: &Access, token: String, options: Options) -> Result<Arc<PathBuf>> {
+        let (mut wanted, kind) = (self.wanted(), digest(&format!("{token} {options:?}")));
+        let ids = self.keeper.ids().unwrap_or_default().into_iter();
+        let mut points = ids.filter(|id| id.starts_with(&kind)).map(|id| self.mounts.join(id));
+        let point = match points.find(|point| mounted_at(point).is_some()) {
+            Some(point) => point,
+            None => {
+                let id = format!("{kind}-{}", ebb_client::first_number());
+                let point = self.mounts.join(&id);
+                let (journal, config) =
+                    (Journal::new_file().map_err(broken)?, MountConfig::new(&point));
+                std::fs::create_dir(&point).map_err(broken)?;
+                let config = MountConfig { read_only: options.read_only, ..config };
+                let device = attach(&config, &point).map_err(broken)?;
+                let name = format!("/{}/{}", self.machine, access.volume);
+                let (cluster, options) = (self.cluster.addresses.clone(), options.text());
+                self.keeper.add(Mount { id, name, cluster, token, options }, device, journal);
+                point
+            }
+        };
+        let point = Arc::new(point);
+        wanted.push(Arc::downgrade(&point));
+        Ok(point)
+    }
+
+    /// Unmounts the mounts that no pod has. Their servers then end by themselves.
+    fn remove_unused(&self) {
+        let mut wanted = self.wanted();
+        wanted.retain(|point| point.strong_count() > 0);
+        // In this order: a call that ends meanwhile has made its bind mount.
+        let (pinned, table) =
+            (Vec::from_iter(wanted.iter().filter_map(Weak::upgrade)), mount_table());
+        for point in
+            std::fs::read_dir(&self.mounts).into_iter().flatten().flatten().map(|e| e.path())
+        {
+            let device = table.iter().find(|(at, _)| *at == point).map(|(_, m)| &m.device);
+            let is_used = table.iter().any(|(at, m)| Some(&m.device) == device && *at != point);
+            if !is_used && pinned.iter().all(|pinned| **pinned != point) && detach(&point).is_ok() {
+                let _ = std::fs::remove_dir(point);
+            }
+        }
+    }
+
+    pub(crate) async fn unpublish(&self, request: Published) -> Result<()> {
+        let target = target_of(&request.volume_id, &request.target_path)?;
+        let _turn = self.busy.turn(&request.target_path)?;
+        let job = mounted_at(&target).and_then(|there| job_of(&there.root));
+        detach(&target)?;
+        match std::fs::remove_dir(&target) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(broken(e)),
+            _ => self.remove_unused(),
+        }
+        // If the cluster is away, the pod goes anyway, and the job ends with its hold.
+        if let Some(job) = job
+            && let Ok(files) = self.cluster.files(None).await
+            && let Err(error) = files.0.cluster().end_job(job).await
+        {
+            tracing::warn!(job, %error, "cannot end a pod's job");
+        }
+        Ok(())
+    }
+
+    /// The jobs that pods of this machine have. Only an operator's session may hold them all.
+    async fn renew_jobs(&self) {
+        let table = mount_table();
+        let own = table.iter().filter(|(at, _)| at.starts_with(&self.mounts));
+        let own = Vec::from_iter(own.map(|(_, mounted)| &mounted.device));
+        let jobs = table
+            .iter()
+            .filter(|(_, m)| own.contains(&&m.device))
+            .filter_map(|(_, m)| job_of(&m.root));
+        let jobs = Vec::from_iter(jobs);
+        if !jobs.is_empty()
+            && let Ok(files) = self.cluster.files(None).await
+        {
+            for job in jobs {
+                if let Err(error) = files.0.cluster().hold_job(job, JOB_HOLD).await {
+                    tracing::warn!(job, %error, "cannot hold a pod's job");
+                }
+            }
+        }
+    }
+
+    pub(crate) async fn stats(&self, request: Published) -> Result<Stats> {
+        let target = target_of(&request.volume_id, &request.target_path)?;
+        let missing = || Status::not_found(format!("no volume is at {}", request.target_path));
+        let there = mounted_at(&target).ok_or_else(missing)?;
+        let usage = |unit, used: u64, most: u64| {
+            let [used, total] = [used, most].map(|n| n.min(UNLIMITED) as i64);
+            Usage { available: (total - used).max(0), total, used, unit }
+        };
+        if let Some(number) = job_of(&there.root) {
+            let jobs = self.cluster.files(None).await?.0.cluster().jobs().await.map_err(failed)?;
+            let job = jobs.iter().find(|job| job.number == number).ok_or_else(missing)?;
+            return Ok(Stats { usage: vec![usage(messages::BYTES, job.peak_bytes, UNLIMITED)] });
+        }
+        let (all, folder) = (self.cluster.volumes().await?, there.root.trim_start_matches('/'));
+        let volume =
+            all.iter().find(|volume| is_within(folder, &volume.path)).ok_or_else(missing)?;
+        let bytes = usage(messages::BYTES, volume.bytes, volume.limits.bytes);
+        Ok(Stats { usage: vec![bytes, usage(messages::INODES, volume.names, volume.limits.names)] })
+    }
+}
+
+#[test]
+fn only_a_jobs_own_name_has_its_number() {
+    let roots = ["/.ebb/jobs/pod-1-5", "/.ebb/jobs/pod-5/x-7", "/volumes/a-5", "/.ebb/jobs-5"];
+    assert_eq!(roots.map(job_of), [Some(5), Some(5), None, None]);
+}

@@ -1,0 +1,128 @@
+//! Who a pod is, and which volumes it may use (docs/PROTOCOL-USERS.md, R140).
+//!
+//! A pod is the user `SERVICE-ACCOUNT@NAMESPACE`. The user `@NAMESPACE` owns the volumes that
+//! were made for a namespace's claims. A pod may use a volume if its PersistentVolume names the
+//! pod's namespace; or, if it names none, if the volume is shared with its user. Only
+//! administrators write either.
+
+use crate::cluster::{Cluster, failed};
+use crate::grpc::Result;
+use crate::messages::Texts;
+use crate::settings::{self, added, digest};
+use ebb_client::FileKind;
+use ebb_dataplane_protocol::token::USER_BYTES_MAX;
+use ebb_metaplane_protocol::roster::{Change, Limits, Right, is_within};
+use tonic::Status;
+
+/// The attribute of a PersistentVolume with the namespaces that may use it.
+pub(crate) const NAMESPACES: &str = "namespaces";
+
+/// The owner of a namespace's volumes.
+pub(crate) fn owner(namespace: &str) -> String {
+    format!("@{namespace}")
+}
+
+/// The user of the pod that the kubelet names. Digests stand for the parts of a long name.
+pub(crate) fn user(context: &Texts) -> Option<String> {
+    let short = |name: &str, most: usize| match name.len() <= most {
+        true => Some(name.to_owned()),
+        false => Some(format!("{}_{}", name.get(..most - 21)?, &digest(name)[..20])),
+    };
+    let namespace = short(added(context, "pod.namespace")?, 40)?;
+    let account =
+        short(added(context, "serviceAccount.name")?, USER_BYTES_MAX - 1 - namespace.len())?;
+    Some(format!("{account}@{namespace}"))
+}
+
+/// What a pod gets.
+pub(crate) struct Access {
+    pub(crate) user: String,
+    /// The volume of Ebbtide, for the token.
+    pub(crate) volume: String,
+    /// The directory that the pod sees: the volume's, or one below it.
+    pub(crate) folder: String,
+}
+
+/// Checks that a pod may use a PersistentVolume, and gives its user the right. A folder that is in
+/// no volume becomes one.
+pub(crate) async fn admit(
+    cluster: &Cluster,
+    id: &str,
+    context: &Texts,
+    needed: Right,
+) -> Result<Access> {
+    let [path, namespaces] =
+        settings::only("attribute of a volume", context, ["path", NAMESPACES])?;
+    let folder = settings::folder(path.unwrap_or(id))?.to_owned();
+    let found = cluster.volumes().await?.into_iter().find(|v| is_within(&folder, &v.path));
+    let owner = found.as_ref().and_then(|volume| volume.owner.clone());
+    // Only a caller other than the kubelet names no pod, such as csi-sanity.
+    let user = user(context).or(owner.clone());
+    let user =
+        user.ok_or_else(|| Status::not_found(format!("/{folder} is no volume with an owner")))?;
+    let shared = found.iter().flat_map(|v| &v.shares).find(|(name, _)| *name == user);
+    let has = if owner.as_ref() == Some(&user) { Some(Right::Write) } else { shared.map(|s| s.1) };
+    let volume = found.as_ref().map_or(&folder, |volume| &volume.path).clone();
+    let namespace = added(context, "pod.namespace");
+    match (namespaces, namespace) {
+        (Some(list), Some(own)) if list.split(',').all(|one| ![own, "*"].contains(&one.trim())) => {
+            return Err(Status::permission_denied(format!(
+                "{user} may not use /{folder}: the PersistentVolume is for the namespaces {list}"
+            )));
+        }
+        _ if has >= Some(needed) => {
+            cluster.add_user(&user).await?;
+            return Ok(Access { user, volume, folder });
+        }
+        (Some(_), Some(_)) => {}
+        _ => {
+            let (what, flag) =
+                if needed == Right::Write { ("write", " --write") } else { ("read", "") };
+            return Err(Status::permission_denied(format!(
+                "{user} may not {what} /{folder}: name its namespace in the PersistentVolume's \
+                 attribute `{NAMESPACES}`, or run `ebb volume share /{volume} {user}{flag}`"
+            )));
+        }
+    }
+    let files = cluster.files(None).await?;
+    match files.0.resolve(folder.as_bytes()).await.map_err(failed) {
+        Ok(attr) if attr.kind == FileKind::Directory => {}
+        Err(e) if e.code() != tonic::Code::NotFound => return Err(e),
+        _ => return Err(Status::not_found(format!("the bucket has no folder /{folder}"))),
+    }
+    cluster.add_user(&user).await?;
+    let path = volume.clone();
+    if found.is_none() {
+        let (path, limits) = (path.clone(), Limits::default());
+        let made = cluster.change(Change::CreateVolume { path, owner: None, limits }).await;
+        made.map_err(|e| match e.code() {
+            tonic::Code::InvalidArgument => Status::failed_precondition(format!(
+                "{}. `ebb volume remove` makes the inner one an ordinary folder, unless a claim has it",
+                e.message()
+            )),
+            _ => e,
+        })?;
+    }
+    cluster.change(Change::Share { path, user: user.clone(), right: Some(needed) }).await?;
+    Ok(Access { user, volume, folder })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_dataplane_protocol::token::is_user_name;
+
+    #[test]
+    fn long_names_of_accounts_are_different_users() {
+        let of = |account: &str, namespace: &str| {
+            let entries = [("serviceAccount.name", account), ("pod.namespace", namespace)];
+            let entry =
+                |(name, value): (&str, &str)| (format!("csi.storage.k8s.io/{name}"), value.into());
+            user(&entries.map(entry).into()).expect("a pod")
+        };
+        assert_eq!(of("default", "team"), "default@team");
+        let long = "a".repeat(253);
+        assert!(is_user_name(&of(&long, "one")) && of(&long, "one") != of(&long[1..], "one"));
+        assert!(is_user_name(&of(&long, &long[..63])) && of(&long, "one").ends_with("@one"));
+    }
+}

@@ -1,0 +1,140 @@
+//! Checks what people write into a StorageClass, a PersistentVolume or a pod. An unknown name is
+//! refused, and the error lists the known ones.
+
+use crate::grpc::Result;
+use crate::messages::{READER_ONLY, Texts, VolumeCapability};
+use ebb_client::JobHints;
+use ebb_dataplane_protocol::token::is_volume_path;
+use sha2::{Digest, Sha256};
+use tonic::Status;
+
+/// Kubernetes adds entries with these prefixes itself.
+const ADDED: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
+
+/// The values of the known names, in their order. `what` is for the error.
+pub(crate) fn only<'a, const N: usize>(
+    what: &str,
+    given: &'a Texts,
+    known: [&str; N],
+) -> Result<[Option<&'a str>; N]> {
+    let is_known = |name: &str| known.contains(&name) || ADDED.iter().any(|p| name.starts_with(p));
+    match given.keys().find(|name| !is_known(name)) {
+        None => Ok(known.map(|name| given.get(name).map(String::as_str))),
+        Some(name) => Err(Status::invalid_argument(format!(
+            "unknown {what} {name:?}; the known ones are {}",
+            known.join(", ")
+        ))),
+    }
+}
+
+/// An entry that Kubernetes has added.
+pub(crate) fn added<'a>(given: &'a Texts, name: &str) -> Option<&'a str> {
+    given.get(&format!("{}{name}", ADDED[0])).map(String::as_str)
+}
+
+/// A path from the root, without a slash at either end.
+pub(crate) fn folder(path: &str) -> Result<&str> {
+    Some(path.trim_matches('/')).filter(|path| is_volume_path(path)).ok_or_else(|| {
+        Status::invalid_argument(format!("{path:?} is no folder below the root, such as /models"))
+    })
+}
+
+/// 32 hexadecimal digits that stand for a text.
+pub(crate) fn digest(text: &str) -> String {
+    hex::encode(&Sha256::digest(text)[..16])
+}
+
+/// The options of a mount.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Options {
+    pub(crate) read_only: bool,
+    pub(crate) local_locks: bool,
+}
+
+impl Options {
+    pub(crate) fn of(capability: &VolumeCapability) -> Result<Self> {
+        let (Some(mount), Some(mode)) = (&capability.mount, &capability.access_mode) else {
+            return Err(Status::invalid_argument(
+                "a volume needs an access mode, and is no block device",
+            ));
+        };
+        let mut options =
+            Self { read_only: READER_ONLY.contains(&mode.number), local_locks: false };
+        for flag in mount.mount_flags.iter().flat_map(|flags| flags.split(',')) {
+            match flag {
+                "ro" => options.read_only = true,
+                "local_locks" => options.local_locks = true,
+                "rw" | "nosuid" | "nodev" | "noatime" => {}
+                _ => {
+                    return Err(Status::invalid_argument(format!(
+                        "unknown mount option {flag:?}; the known ones are ro, rw, local_locks, \
+                         nosuid, nodev, noatime"
+                    )));
+                }
+            }
+        }
+        Ok(options)
+    }
+
+    /// As `ebb mount -o` takes them.
+    pub(crate) fn text(self) -> String {
+        let mode = if self.read_only { "ro" } else { "rw" };
+        format!("{mode}{}", if self.local_locks { ",local_locks" } else { "" })
+    }
+}
+
+/// The hints in the attributes of an inline volume.
+pub(crate) fn hints(given: &Texts) -> Result<JobHints> {
+    let known = ["capacity", "peak", "concurrency", "latencySensitive"];
+    let [capacity, peak, concurrency, latency] =
+        only("attribute of an inline volume", given, known)?;
+    let wrong = |name: &str, rule: &str| Status::invalid_argument(format!("{name} must be {rule}"));
+    let bytes = |name, text: Option<&str>| {
+        text.map_or(Some(0), quantity)
+            .ok_or_else(|| wrong(name, "a number of bytes, such as 500Mi"))
+    };
+    let (concurrency, latency) = (concurrency.unwrap_or("0"), latency.unwrap_or("false"));
+    Ok(JobHints {
+        capacity_bytes: bytes("capacity", capacity)?,
+        peak_bytes_per_s: bytes("peak", peak)?,
+        concurrency: concurrency.parse().map_err(|_| wrong("concurrency", "a number"))?,
+        latency_sensitive: latency
+            .parse()
+            .map_err(|_| wrong("latencySensitive", "true or false"))?,
+    })
+}
+
+/// A whole number with a suffix of Kubernetes.
+fn quantity(text: &str) -> Option<u64> {
+    let (number, suffix) =
+        text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let power =
+        |suffixes: [&str; 6]| (0..).zip(suffixes).find(|(_, s)| *s == suffix).map(|(n, _)| n);
+    let binary = power(["", "Ki", "Mi", "Gi", "Ti", "Pi"]).map(|n| 1024_u64.pow(n));
+    let factor = binary.or(power(["", "k", "M", "G", "T", "P"]).map(|n| 1000_u64.pow(n)))?;
+    number.parse::<u64>().ok()?.checked_mul(factor)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hints_are_read_or_refused() {
+        let of = |name: &str, value: &str| hints(&Texts::from([(name.into(), value.into())]));
+        assert_eq!(of("capacity", "3Gi").expect("bytes").capacity_bytes, 3 << 30);
+        assert_eq!(of("peak", "5M").expect("bytes").peak_bytes_per_s, 5_000_000);
+        assert_eq!(of("csi.storage.k8s.io/pod.name", "a").expect("added"), JobHints::default());
+        for (name, value) in
+            [("peak", "fast"), ("peak", "99999Pi"), ("concurrency", "-1"), ("path", "/")]
+        {
+            assert!(of(name, value).expect_err(name).message().contains(name));
+        }
+    }
+
+    #[test]
+    fn a_folder_is_below_the_root() {
+        assert_eq!(folder("/a/b/").expect("a folder"), "a/b");
+        assert!(["/", "", "a/../b", "a//b"].iter().all(|path| folder(path).is_err()));
+    }
+}

@@ -1,0 +1,64 @@
+//! `ebb-kubernetes`: the controller of a cluster whose data nodes are the pods of a StatefulSet
+//! (docs/adr/0020-kubernetes.md). [`ebb_controller::pods`] decides. [`api`] has all requests to
+//! Kubernetes, [`run`] the loop, and [`uninstall`] the hook of Helm.
+
+mod api;
+mod run;
+mod uninstall;
+
+use clap::{Parser, Subcommand};
+use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_rpc::{Identity, MetaClient};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+/// Ebbtide's controller for Kubernetes. The Helm chart starts it.
+#[derive(Parser)]
+#[command(version)]
+struct Cli {
+    /// The StatefulSet of the data nodes, in this pod's namespace; also the Lease's name
+    #[arg(long)]
+    set: String,
+    /// The metadata servers, with commas
+    #[arg(long, env = "EBB_CLUSTER")]
+    cluster: String,
+    /// File with the cluster key
+    #[arg(long, env = "EBB_KEY_FILE")]
+    key_file: PathBuf,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Resize the StatefulSet, until SIGTERM
+    Run(run::Settings),
+    /// Write everything to the bucket and delete the servers' volumes, or fail and change nothing
+    Uninstall(uninstall::Settings),
+}
+
+async fn start(cli: Cli) -> Result<()> {
+    let key = std::fs::read_to_string(&cli.key_file);
+    let key = ClusterKey::from_hex(&key.map_err(|e| format!("{}: {e}", cli.key_file.display()))?)?;
+    let addresses = cli.cluster.split(',').map(str::to_owned).collect();
+    let meta = MetaClient::new(addresses, Identity::new(key, Role::Controller));
+    let api = api::Api::new(cli.set).await?;
+    match cli.command {
+        Command::Run(settings) => run::run(api, meta, settings).await,
+        Command::Uninstall(settings) => uninstall::uninstall(&api, &meta, &settings).await,
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
+    match start(Cli::parse()).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(e) => {
+            eprintln!("ebb-kubernetes: {e}");
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Helm's hook before an uninstall: `ebb down`, and then the servers' volumes go. If it fails, Helm
+//! removes nothing, and the cluster goes on.
+
+use crate::Result;
+use crate::api::{Api, UNINSTALLING};
+use clap::Args;
+use ebb_controller::run::status_within;
+use ebb_metaplane_protocol::job::POD_LABEL;
+use ebb_rpc::MetaClient;
+use std::time::{Duration, Instant};
+
+/// How long the mounts of pods that have just ended may take to go.
+const MOUNTS_PATIENCE: Duration = Duration::from_secs(5);
+
+#[derive(Args)]
+pub(crate) struct Settings {
+    /// The labels of the servers' claims
+    #[arg(long)]
+    selector: String,
+    /// Seconds without progress after which it fails
+    #[arg(long)]
+    patience: u64,
+    /// Seconds after which it fails in any case: it must not succeed after Helm has given up
+    #[arg(long)]
+    deadline: u64,
+}
+
+pub(crate) async fn uninstall(api: &Api, meta: &MetaClient, settings: &Settings) -> Result<()> {
+    // From here on no controller resumes the cluster, whose volumes may be about to go.
+    api.annotate(UNINSTALLING, Some("true")).await?;
+    let deadline = Duration::from_secs(settings.deadline);
+    let late = "the flush takes longer than uninstall.deadlineSeconds: run `helm uninstall` again";
+    let ended = tokio::time::timeout(deadline, shut_down(meta, settings.patience)).await;
+    if let Err(e) = ended.unwrap_or_else(|_| Err(late.into())) {
+        api.annotate(UNINSTALLING, None).await?;
+        return Err(format!("nothing is removed: {e}").into());
+    }
+    api.delete_claims(&settings.selector).await
+}
+
+fn ebb() -> Result<tokio::process::Command> {
+    let mut command = tokio::process::Command::new(std::env::current_exe()?.with_file_name("ebb"));
+    command.kill_on_drop(true);
+    Ok(command)
+}
+
+async fn shut_down(meta: &MetaClient, patience_s: u64) -> Result<()> {
+    let began = Instant::now();
+    loop {
+        let status = status_within(meta, Duration::from_secs(patience_s)).await;
+        let status =
+            status.map_err(|e| format!("{e}. If the release has never worked, use --no-hooks"))?;
+        let mounts =
+            Vec::from_iter(status.sessions.into_iter().filter(|s| s.contains("mount on ")));
+        if mounts.is_empty() && status.is_down {
+            return Ok(());
+        } else if mounts.is_empty() {
+            break;
+        } else if began.elapsed() >= MOUNTS_PATIENCE {
+            let mounts = mounts.join("\n");
+            return Err(
+                format!("volumes are still mounted; delete their pods first:\n{mounts}").into()
+            );
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    // No pod has a volume. Its job stays if the cluster was away when the pod ended.
+    let jobs = ebb()?.args(["--json", "job", "list"]).output().await?.stdout;
+    for job in serde_json::from_slice::<Vec<serde_json::Value>>(&jobs)? {
+        if let Some(name) = job["name"].as_str().filter(|name| name.starts_with(POD_LABEL)) {
+            // If this fails, `ebb down` names the job.
+            ebb()?.args(["job", "end", name]).status().await?;
+        }
+    }
+    // If it is killed, the leader undoes the shutdown (R102).
+    let mut down = ebb()?;
+    down.args(["down", "--patience", &patience_s.to_string()]);
+    match down.status().await?.success() {
+        true => Ok(()),
+        false => Err("the bucket doesn't have everything".into()),
+    }
+}

@@ -1,0 +1,153 @@
+//! The plan with a simulated StatefulSet, whose pods come and go late, crash, and are scaled by
+//! hand.
+
+use super::*;
+use crate::plan::tests::Toy;
+use ebb_metaplane_protocol::admin::CutOff;
+use proptest::prelude::*;
+
+struct World {
+    toy: Toy,
+    set: Set,
+    /// The node whose store is on each volume.
+    stores: BTreeMap<u32, NodeId>,
+}
+
+impl World {
+    fn new(nodes: u32) -> Self {
+        let set = Set { name: "data".into(), replicas: 1, ..Set::default() };
+        let mut world = Self { toy: Toy::new(nodes), set, stores: BTreeMap::new() };
+        world.settle();
+        world
+    }
+
+    fn turn(&mut self) {
+        for step in self.set.plan(&self.toy.status) {
+            match step {
+                Step::Admin(call) => self.toy.carry_out(call),
+                Step::Scale(n) => {
+                    for at in n..self.set.replicas {
+                        assert!(!self.holds(at), "I8: pod {at} goes before its drain");
+                    }
+                    (self.set.replicas, self.set.written) = (n, Some(n));
+                }
+                Step::DeleteClaim(at) => {
+                    assert!(!self.holds(at), "I8: the volume {at} has groups");
+                    self.set.claims.insert(at, Claim::Deleted);
+                }
+                Step::DeletePod(at) => self.kill(at),
+            }
+        }
+        self.toy.acknowledge();
+    }
+
+    fn holds(&self, at: u32) -> bool {
+        self.stores.get(&at).is_some_and(|node| has_groups(&self.toy.status, *node))
+    }
+
+    /// The pod ends without a hand-over, and all its groups are dirty.
+    fn kill(&mut self, at: u32) {
+        let status = &mut self.toy.status;
+        let node = self.set.pods.remove(&at).and(self.stores.get(&at));
+        if let Some(&node) = node.filter(|node| status.map.node(**node).is_some()) {
+            let waiting = status.map.groups_of(node).map(|(pg, _)| pg).collect();
+            status.cut_off.retain(|c| c.node != node);
+            status.cut_off.push(CutOff { node, since_ms: 0, waiting });
+        }
+    }
+
+    /// Kubernetes sees to one ordinal.
+    fn tend(&mut self, at: u32) {
+        if at >= self.set.replicas {
+            self.kill(at);
+        }
+        if !self.set.pods.contains_key(&at) && self.set.claims.get(&at) == Some(&Claim::Deleted) {
+            self.set.claims.remove(&at);
+            self.stores.remove(&at);
+        }
+        if at < self.set.replicas {
+            self.set.pods.insert(at, Pod::default());
+            self.set.claims.entry(at).or_insert(Claim::Old);
+            match self.stores.get(&at).filter(|node| self.toy.status.map.node(**node).is_some()) {
+                Some(node) => self.toy.status.cut_off.retain(|c| c.node != *node),
+                None => {
+                    self.stores.insert(at, self.toy.join(1));
+                    self.toy.status.nodes.last_mut().expect("joined").name = format!("data-{at}");
+                }
+            }
+        }
+    }
+
+    fn wait(&mut self, ms: u64) {
+        self.toy.status.cut_off.iter_mut().for_each(|c| c.since_ms += ms);
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..60 {
+            self.turn();
+            (0..10).for_each(|at| self.tend(at));
+            self.wait(1_000);
+        }
+        let (status, wish) = (&self.toy.status, self.toy.status.desired_nodes);
+        assert_eq!(self.set.plan(status), []);
+        assert_eq!((self.set.replicas, self.set.claims.len() as u32), (wish, wish));
+        assert!(status.map.nodes.len() as u32 == wish && (0..wish).all(|at| self.holds(at)));
+    }
+}
+
+proptest! {
+    #[test]
+    fn no_volume_goes_with_groups_and_the_lowest_ordinals_serve_in_the_end(
+        events in prop::collection::vec((0..12, 0..5_u32), 0..80),
+    ) {
+        let mut world = World::new(2);
+        for (what, n) in events {
+            match what {
+                0 => world.toy.status.desired_nodes = n,
+                1 => world.set.replicas = n,
+                2 => world.kill(n),
+                3 => world.wait(u64::from(n) * 10_000),
+                4..8 => world.tend(n),
+                _ => world.turn(),
+            }
+        }
+        world.settle();
+    }
+}
+
+#[test]
+fn a_lost_pod_gets_a_substitute_and_takes_its_place_again() {
+    let mut world = World::new(2);
+    world.kill(0);
+    world.toy.status.cut_off[0].waiting.clear();
+    world.turn();
+    assert_eq!(world.set.replicas, 2, "it may come back");
+    world.wait(LOST_MS);
+    world.turn();
+    world.tend(2);
+    (0..20).for_each(|_| world.turn());
+    assert!(world.set.replicas == 3 && world.holds(2) && !world.holds(0));
+    world.settle();
+}
+
+#[test]
+fn a_pod_that_no_machine_takes_gets_a_new_volume_unless_groups_wait_for_the_old_one() {
+    let mut world = World::new(2);
+    world.kill(0);
+    world.set.pods.insert(0, Pod { unscheduled_ms: UNSCHEDULED_MS, ..Pod::default() });
+    (0..20).for_each(|_| world.turn());
+    assert_eq!(world.set.claims[&0], Claim::Old);
+    world.toy.status.cut_off[0].waiting.clear();
+    (0..20).for_each(|_| world.turn());
+    assert!(world.set.claims[&0] == Claim::Deleted && !world.set.pods.contains_key(&0));
+    world.settle();
+}
+
+#[test]
+fn a_leaving_node_whose_copies_are_promised_gets_a_substitute() {
+    let mut world = World::new(2);
+    world.toy.status.map.nodes[0].state = NodeState::Leaving;
+    assert_eq!(world.set.plan(&world.toy.status), []);
+    world.toy.status.map.pgs[0].min_in_sync = 2;
+    assert_eq!(world.set.plan(&world.toy.status), [Step::Scale(3)]);
+}

@@ -1,0 +1,159 @@
+{{/* The labels of a part. Takes (list $ PART). */}}
+{{- define "ebbtide.labels" -}}
+{{- $ := first . -}}
+app.kubernetes.io/name: ebbtide
+app.kubernetes.io/instance: {{ $.Release.Name }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* The name, namespace and labels of a part. Takes (list $ PART). */}}
+{{- define "ebbtide.metadata" -}}
+{{- $ := first . -}}
+name: {{ $.Release.Name }}-{{ last . }}
+namespace: {{ $.Release.Namespace }}
+labels: {{- include "ebbtide.labels" . | nindent 2 }}
+{{- end }}
+
+{{/* A Service for each voter: its address outlives the pod's, so no cache of DNS gets old. */}}
+{{- define "ebbtide.voters" -}}
+{{- $all := list }}
+{{- range until (int .Values.meta.voters) }}
+{{- $host := printf "%s-meta-%d.%s.svc.%s" $.Release.Name . $.Release.Namespace $.Values.clusterDomain }}
+{{- $all = append $all (printf "%s:7400" $host) }}
+{{- end }}
+{{- join "," $all }}
+{{- end }}
+
+{{- define "ebbtide.secret" -}}
+{{ .Values.secret | default (printf "%s-%s-key" .Release.Namespace .Release.Name) }}
+{{- end }}
+
+{{/* The bytes of a node's store. The rest of its volume is for the file system and the reserve. */}}
+{{- define "ebbtide.nodeBytes" -}}
+{{- $size := .Values.data.size }}
+{{- $unit := get (dict "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776) (trunc -2 $size) }}
+{{- sub (mul (div (mul (regexFind "[0-9]+" $size) $unit) 100) 85) 268435456 }}
+{{- end }}
+
+{{/* What Kubernetes lets no upgrade change in a StatefulSet. Takes the part's values. */}}
+{{- define "ebbtide.volume" -}}
+{{ .size }},{{ .storageClass }}
+{{- end }}
+
+{{/* TOML, with whole numbers as such: Helm reads all numbers as floats. */}}
+{{- define "ebbtide.toml" -}}
+{{ regexReplaceAll "(?m)= ([0-9]+)\\.0$" (toToml .) "= ${1}" }}
+{{- end }}
+
+{{/* What all pods have. Takes (list $ VALUES). */}}
+{{- define "ebbtide.placement" -}}
+{{- $ := first . -}}
+enableServiceLinks: false
+imagePullSecrets: {{ toJson $.Values.imagePullSecrets }}
+{{- range $name, $value := omit (last .).pod "resources" }}
+{{ $name }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+
+{{/* The Pod Security level `restricted`, for a pod. Takes the seccomp profile, or nothing. */}}
+{{- define "ebbtide.restricted" -}}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 7400
+  runAsGroup: 7400
+  fsGroup: 7400
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {{ . | default (dict "type" "RuntimeDefault") | toJson }}
+{{- end }}
+
+{{/* The same for a container. An error's text is then in `kubectl describe`. Takes the image. */}}
+{{- define "ebbtide.container" -}}
+image: {{ quote . }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  readOnlyRootFilesystem: true
+  allowPrivilegeEscalation: false
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* With these, `kubectl exec POD -- ebb status` works. */}}
+{{- define "ebbtide.env" -}}
+- {name: EBB_CLUSTER, value: {{ include "ebbtide.voters" . | quote }}}
+- {name: EBB_KEY_FILE, value: /secret/key}
+- {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+- {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+{{- end }}
+
+{{- define "ebbtide.keyVolume" -}}
+- {name: secret, secret: {secretName: {{ include "ebbtide.secret" . }}, defaultMode: 0440}}
+{{- end }}
+
+{{/* Spreads a part's pods over the machines. Takes (list $ PART). */}}
+{{- define "ebbtide.spread" -}}
+{{- $isStrict := and (eq (last .) "data") (first .).Values.data.onePerMachine -}}
+topologySpreadConstraints:
+- maxSkew: 1
+  topologyKey: kubernetes.io/hostname
+  whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" $isStrict }}
+  {{- if $isStrict }}
+  minDomains: 1000000
+  {{- end }}
+  labelSelector:
+    matchLabels: {{- include "ebbtide.labels" . | nindent 6 }}
+{{- end }}
+
+{{/* The pod of `ebb serve PART`. Takes (list $ PART SECCOMP-PROFILE). */}}
+{{- define "ebbtide.server" -}}
+{{- $ := first . }}{{ $part := index . 1 }}{{ $values := get $.Values $part -}}
+metadata:
+  labels: {{- include "ebbtide.labels" (list $ $part) | nindent 4 }}
+  annotations:
+    ebbtide.dev/config: {{ include (print "ebbtide." $part ".toml") $ | sha256sum }}
+spec:
+  {{- include "ebbtide.placement" (list $ $values) | nindent 2 }}
+  {{- include "ebbtide.restricted" (last .) | nindent 2 }}
+  {{- include "ebbtide.spread" (list $ $part) | nindent 2 }}
+  serviceAccountName: {{ $.Release.Name }}-servers
+  automountServiceAccountToken: false
+  terminationGracePeriodSeconds: {{ add 30 ($values.handOverSeconds | default 0) }}
+  containers:
+  - name: {{ $part }}
+    {{- include "ebbtide.container" $.Values.image | nindent 4 }}
+    command: [ebb, serve, {{ $part }}, --config, /config/{{ $part }}.toml]
+    env: {{- include "ebbtide.env" $ | nindent 4 }}
+    {{- if and $.Values.s3.secret (ne $part "gateway") }}
+    envFrom: [{secretRef: {name: {{ quote $.Values.s3.secret }}}}]
+    {{- end }}
+    resources: {{ toJson $values.pod.resources }}
+    ports: [{name: metrics, containerPort: 7410}]
+    readinessProbe: {httpGet: {path: /readyz, port: metrics}, periodSeconds: 2, timeoutSeconds: 5}
+    livenessProbe: {httpGet: {path: /livez, port: metrics}, failureThreshold: 12, timeoutSeconds: 5}
+    volumeMounts:
+    - {name: secret, mountPath: /secret}
+    - {name: config, mountPath: /config}
+    {{- if $values.size }}
+    - {name: state, mountPath: /state}
+    {{- end }}
+  volumes:
+  {{- include "ebbtide.keyVolume" $ | nindent 2 }}
+  - {name: config, configMap: {name: {{ $.Release.Name }}-config, defaultMode: 0440}}
+{{- end }}
+
+{{/* The StatefulSet's part for `meta` or `data`. Takes (list $ PART). */}}
+{{- define "ebbtide.stateful" -}}
+{{- $ := first . }}{{ $values := get $.Values (last .) -}}
+serviceName: {{ $.Release.Name }}-metrics
+# Founders wait for each other, and nodes needn't wait at all.
+podManagementPolicy: Parallel
+minReadySeconds: 2
+selector:
+  matchLabels: {{- include "ebbtide.labels" . | nindent 4 }}
+volumeClaimTemplates:
+- metadata: {name: state}
+  spec:
+    accessModes: [ReadWriteOnce]
+    resources: {requests: {storage: {{ $values.size }}}}
+    {{- with $values.storageClass }}
+    storageClassName: {{ quote . }}
+    {{- end }}
+{{- end }}

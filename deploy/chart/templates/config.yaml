@@ -1,0 +1,72 @@
+{{- define "ebbtide.meta.toml" -}}
+{{- $place := splitn "/" 2 (trimPrefix "s3://" .Values.bucket) }}
+{{- $bucket := dict "bucket" $place._0 "prefix" (trimAll "/" ($place._1 | default "")) }}
+{{- range $name, $value := pick .Values.s3 "endpoint" "region" }}
+{{- if $value }}{{ $_ := set $bucket $name $value }}{{ end }}
+{{- end }}
+{{- include "ebbtide.toml" (mergeOverwrite (dict
+  "dir" "/state/meta" "key_file" "/secret/key" "listen" "0.0.0.0:7400" "metrics" "0.0.0.0:7410"
+  "advertise" (printf "${POD_NAME}.%s.svc.%s:7400" .Release.Namespace .Values.clusterDomain)
+  "servers" (splitList "," (include "ebbtide.voters" .)) "replicas" (int .Values.data.copies)
+  "bucket" $bucket) .Values.meta.config) }}
+{{- end }}
+
+{{- define "ebbtide.data.toml" -}}
+{{- $cores := int (.Values.data.config.cores | default 1) }}
+{{- include "ebbtide.toml" (mergeOverwrite (dict
+  "dir" "/state/data" "key_file" "/secret/key" "listen" "0.0.0.0" "metrics" "0.0.0.0:7410"
+  "name" "${POD_NAME}" "advertise" "${POD_IP}" "ports" (untilStep 7500 (int (add 7500 $cores)) 1)
+  "meta" (splitList "," (include "ebbtide.voters" .)) "hand_over_s" (int .Values.data.handOverSeconds)
+  "capacity_bytes" (int64 (include "ebbtide.nodeBytes" .))) .Values.data.config) }}
+{{- end }}
+
+{{- define "ebbtide.gateway.toml" -}}
+{{- $host := printf "%s-gateway.%s" .Release.Name .Release.Namespace }}
+{{- include "ebbtide.toml" (mergeOverwrite (dict
+  "key_file" "/secret/key" "listen" "0.0.0.0:9000" "page" "0.0.0.0:9001" "metrics" "0.0.0.0:7410"
+  "advertise" "${POD_IP}" "peer_port" 7403 "meta" (splitList "," (include "ebbtide.voters" .))
+  "page_hosts" (list $host (print $host ".svc") (print $host ".svc." .Values.clusterDomain))
+  "bucket" .Values.bucket) .Values.gateway.config) }}
+{{- end }}
+
+{{- $before := lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-meta") }}
+{{- if gt (int (dig "spec" "replicas" 0 $before)) (int .Values.meta.voters) }}
+{{- fail "meta.voters can't be lowered: uninstall, which flushes, and install again" }}
+{{- end }}
+{{- range $part := list "meta" "data" }}
+{{- $set := lookup "apps/v1" "StatefulSet" $.Release.Namespace (print $.Release.Name "-" $part) }}
+{{- $volume := dig "metadata" "annotations" "ebbtide.dev/volume" "" $set }}
+{{- if and $volume (ne $volume (include "ebbtide.volume" (get $.Values $part))) }}
+{{- fail (print $part ".size and .storageClass can't be changed: uninstall, which flushes, and install again") }}
+{{- end }}
+{{- end }}
+{{- $most := ternary .Values.data.max .Values.data.nodes (eq (toString .Values.data.nodes) "auto") }}
+{{- if gt (int .Values.data.min) (int .Values.data.max) }}
+{{- fail "data.min is larger than data.max" }}
+{{- else if and $most (lt (int $most) (int .Values.data.copies)) }}
+{{- fail "each of data.copies needs a node: allow more nodes, or set data.copies=1" }}
+{{- end }}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "ebbtide.metadata" (list $ "config") | nindent 2 }}
+data:
+  {{- range list "meta.toml" "data.toml" "gateway.toml" }}
+  {{ . }}: {{ include (print "ebbtide." .) $ | quote }}
+  {{- end }}
+
+{{- if not .Values.secret }}
+{{- $secret := lookup "v1" "Secret" .Release.Namespace (include "ebbtide.secret" .) }}
+{{- $new := dict "key" (randBytes 32 | sha256sum | b64enc) "mounter" (randBytes 32 | sha256sum | b64enc) }}
+{{- range uniq (list .Release.Namespace .Values.driver.pluginNamespace) }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "ebbtide.secret" $ }}
+  namespace: {{ . }}
+  labels: {{- include "ebbtide.labels" (list $ "key") | nindent 4 }}
+  # Users' tokens need this key, and so do volumes that an uninstall without its hook has left.
+  annotations: {helm.sh/resource-policy: keep}
+data: {{ $secret.data | default $new | toJson }}
+{{- end }}
+{{- end }}

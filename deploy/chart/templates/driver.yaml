@@ -1,0 +1,192 @@
+{{- $driver := .Values.driver }}
+{{- $unique := printf "%s-%s" .Release.Namespace .Release.Name }}
+{{- $account := print .Release.Name "-provisioner" }}
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: {{ $driver.name }}
+  labels: {{- include "ebbtide.labels" (list $ "driver") | nindent 4 }}
+spec:
+  attachRequired: false
+  # The pod's service account is its user.
+  podInfoOnMount: true
+  # A recursive chown would rewrite each object.
+  fsGroupPolicy: None
+  # So a mount that was lost is made again.
+  requiresRepublish: true
+  volumeLifecycleModes: [Persistent, Ephemeral]
+{{- with $driver.storageClass }}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: {{ . }}
+  labels: {{- include "ebbtide.labels" (list $ "driver") | nindent 4 }}
+provisioner: {{ $driver.name }}
+reclaimPolicy: {{ $driver.reclaimPolicy }}
+allowVolumeExpansion: true
+{{- end }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- include "ebbtide.metadata" (list $ "provisioner") | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: {{ $unique }}-provisioner}
+rules:
+- {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
+- {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update]}
+- {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
+- {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+- {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
+- apiGroups: [storage.k8s.io]
+  resources: [storageclasses, csinodes, volumeattributesclasses]
+  verbs: [get, list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: {{ $unique }}-provisioner}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $unique }}-provisioner}
+subjects: [{kind: ServiceAccount, name: {{ $account }}, namespace: {{ .Release.Namespace }}}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "ebbtide.metadata" (list $ "provisioner") | nindent 2 }}
+rules:
+- {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, update]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- include "ebbtide.metadata" (list $ "provisioner") | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $account }}}
+subjects: [{kind: ServiceAccount, name: {{ $account }}}]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "ebbtide.metadata" (list $ "provisioner") | nindent 2 }}
+spec:
+  selector:
+    matchLabels: {{- include "ebbtide.labels" (list $ "provisioner") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "ebbtide.labels" (list $ "provisioner") | nindent 8 }}
+    spec:
+      {{- include "ebbtide.placement" (list $ .Values.controller) | nindent 6 }}
+      {{- include "ebbtide.restricted" nil | nindent 6 }}
+      serviceAccountName: {{ $account }}
+      volumes:
+      {{- include "ebbtide.keyVolume" . | nindent 6 }}
+      - {name: socket, emptyDir: {}}
+      containers:
+      - name: driver
+        {{- include "ebbtide.container" .Values.image | nindent 8 }}
+        command: [ebb-csi, controller, --name={{ $driver.name }}, --socket=/csi/socket]
+        env: {{- include "ebbtide.env" . | nindent 8 }}
+        resources: {{ toJson .Values.controller.pod.resources }}
+        volumeMounts: [{name: secret, mountPath: /secret}, {name: socket, mountPath: /csi}]
+      {{- range $name, $flag := dict "provisioner" "--extra-create-metadata" "resizer" "--handle-volume-inuse-error=false" }}
+      - name: {{ $name }}
+        {{- include "ebbtide.container" (get $driver.sidecars $name | default $.Values.image) | nindent 8 }}
+        command: [/csi-{{ $name }}, --csi-address=/csi/socket, --leader-election, --timeout=60s, {{ $flag }}]
+        resources: {requests: {cpu: 10m, memory: 64Mi}}
+        volumeMounts: [{name: socket, mountPath: /csi}]
+      {{- end }}
+---
+# The plugin and the mounter each keep the mounts while the other one is replaced. One that is told
+# to stop waits for that, within its grace period.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {{- include "ebbtide.metadata" (list $ "mounter") | nindent 2 }}
+spec:
+  selector:
+    matchLabels: {{- include "ebbtide.labels" (list $ "mounter") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "ebbtide.labels" (list $ "mounter") | nindent 8 }}
+    spec:
+      {{- include "ebbtide.placement" (list $ $driver) | nindent 6 }}
+      {{- include "ebbtide.restricted" nil | nindent 6 }}
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 3600
+      volumes:
+      - {name: ebb-mounter, emptyDir: {}}
+      - name: secret
+        secret: {secretName: {{ include "ebbtide.secret" . }}, defaultMode: 0440, items: [{key: mounter, path: mounter}]}
+      containers:
+      - name: mounter
+        {{- include "ebbtide.container" .Values.image | nindent 8 }}
+        command: [ebb-csi, mounter, --directory=/link, --secret-file=/secret/mounter]
+        resources: {{ toJson $driver.pod.resources }}
+        volumeMounts: [{name: secret, mountPath: /secret}, {name: ebb-mounter, mountPath: /link}]
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $unique }}-seccomp
+  namespace: {{ $driver.pluginNamespace }}
+  labels: {{- include "ebbtide.labels" (list $ "plugin") | nindent 4 }}
+data:
+  {{ $driver.name }}.json: {{ .Files.Get "seccomp.json" | quote }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ $unique }}-plugin
+  namespace: {{ $driver.pluginNamespace }}
+  labels: {{- include "ebbtide.labels" (list $ "plugin") | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "ebbtide.labels" (list $ "plugin") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "ebbtide.labels" (list $ "plugin") | nindent 8 }}
+      annotations:
+        ebbtide.dev/config: {{ .Files.Get "seccomp.json" | sha256sum }}
+    spec:
+      {{- include "ebbtide.placement" (list $ $driver) | nindent 6 }}
+      {{- if and (eq $driver.pluginNamespace "kube-system") (not $driver.pod.priorityClassName) }}
+      priorityClassName: system-node-critical
+      {{- end }}
+      securityContext: {runAsUser: 0, runAsGroup: 0, seccompProfile: {type: RuntimeDefault}}
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 3600
+      {{- $socket := printf "%s/plugins/%s/socket" $driver.kubelet $driver.name }}
+      volumes:
+      {{- include "ebbtide.keyVolume" . | nindent 6 }}
+      - {name: seccomp, configMap: {name: {{ $unique }}-seccomp}}
+      - {name: kubelet, hostPath: {path: {{ $driver.kubelet }}, type: Directory}}
+      - {name: registry, hostPath: {path: {{ $driver.kubelet }}/plugins_registry, type: Directory}}
+      - {name: socket, hostPath: {path: {{ $socket }}, type: DirectoryOrCreate}}
+      containers:
+      - name: plugin
+        image: {{ quote .Values.image }}
+        terminationMessagePolicy: FallbackToLogsOnError
+        securityContext: {privileged: true, readOnlyRootFilesystem: true}
+        command:
+        - ebb-csi
+        - node
+        - --name={{ $driver.name }}
+        - --socket=/csi/csi.sock
+        - --machine=$(MACHINE)
+        - --kubelet={{ $driver.kubelet }}
+        - --secret-file=/secret/mounter
+        - --seccomp=/seccomp/{{ $driver.name }}.json
+        env:
+        {{- include "ebbtide.env" . | nindent 8 }}
+        - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+        # No limit: it serves the mounts while the mounter is away.
+        resources: {requests: {cpu: 10m, memory: 32Mi}}
+        volumeMounts:
+        - {name: secret, mountPath: /secret}
+        - {name: seccomp, mountPath: /seccomp}
+        - {name: socket, mountPath: /csi}
+        - {name: kubelet, mountPath: {{ $driver.kubelet }}, mountPropagation: Bidirectional}
+      - name: registrar
+        {{- include "ebbtide.container" ($driver.sidecars.registrar | default .Values.image) | nindent 8 }}
+        command:
+        - /csi-node-driver-registrar
+        - --csi-address=/csi/csi.sock
+        - --kubelet-registration-path={{ $socket }}/csi.sock
+        resources: {requests: {cpu: 10m, memory: 16Mi}}
+        volumeMounts: [{name: socket, mountPath: /csi}, {name: registry, mountPath: /registration}]

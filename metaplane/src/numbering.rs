@@ -1,0 +1,83 @@
+//! Voters that number themselves (`servers` in the configuration, PROTOCOL R137).
+//!
+//! A founder's number is its place in the list. A server whose directory the group doesn't know
+//! takes a higher number with the same last digit, and has the leader replace the voter at its
+//! address. Only the name of its directory protects the group (`ebb_voter::raft::identity`), so a
+//! wrong guess here costs a restart, and no more.
+
+use crate::config::MetaConfig;
+use crate::error::MetaError;
+use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
+use ebb_rpc::{Identity, LeaderClient};
+use ebb_voter::raft::disk::Machine;
+use ebb_voter::raft::identity::VoterIdentity;
+use ebb_voter::raft::network::Network;
+use futures::future::join_all;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The numbers of the voters at one address differ by a multiple of this.
+const STEP: u64 = 10;
+/// Time limit of a call. The other voters may first have to elect a leader.
+const PATIENCE: Duration = Duration::from_secs(20);
+const PAUSE: Duration = Duration::from_millis(200);
+
+async fn voters(leader: &LeaderClient) -> Option<Vec<VoterStatus>> {
+    match leader.call(&Request::Admin(AdminCall::Voters), PATIENCE).await {
+        Ok(Response::Admin(Ok(AdminReply::Voters(voters)))) => Some(voters),
+        _ => None,
+    }
+}
+
+/// Sets `node_id`, `members` and `join` from `servers` and the directory.
+pub(crate) async fn choose(config: &mut MetaConfig, identity: &Identity) -> Result<(), MetaError> {
+    if config.servers.is_empty() {
+        return Ok(());
+    }
+    let address = config.advertise.as_ref().unwrap_or(&config.listen);
+    let place = (1..STEP).zip(&config.servers).find(|(_, server)| *server == address);
+    let (place, _) = place.ok_or_else(|| {
+        MetaError::Config(format!("servers does not name this server, {address}"))
+    })?;
+    let failed = |e| MetaError::io(&config.dir, e);
+    let mut own =
+        VoterIdentity::open(&Machine, &config.dir, place, ebb_voter::random()).map_err(failed)?;
+    if !own.joined && own.id < STEP {
+        let network = Network::new(Arc::new(identity.clone()), own.clone());
+        let others = Vec::from_iter(config.servers.iter().filter(|s| *s != address).cloned());
+        let greetings = join_all(others.iter().map(|other| network.greet(other))).await;
+        let greetings = Vec::from_iter(greetings.into_iter().flatten());
+        let is_known = greetings.iter().any(|there| there.yours.as_ref() == Some(&own.store));
+        if !is_known && greetings.iter().any(|there| there.initialized) {
+            let leader = LeaderClient::new(others, identity.clone());
+            if let Some(voters) = voters(&leader).await {
+                let earlier = voters.iter().map(|v| v.id).filter(|id| id % STEP == place);
+                own.id = earlier.max().unwrap_or(place) + STEP;
+                own.save(&Machine, &config.dir).map_err(failed)?;
+                tracing::warn!(id = own.id, "the directory is empty: this server is a new voter");
+            }
+        }
+    }
+    (config.node_id, config.join) = (own.id, own.id > STEP);
+    if !config.join {
+        config.members = (1..).map(|id: u64| id.to_string()).zip(config.servers.clone()).collect();
+    }
+    Ok(())
+}
+
+/// Returns when this server is the only voter at its address.
+pub(crate) async fn take_seat(leader: LeaderClient, id: u64, address: String) {
+    loop {
+        if let Some(voters) = voters(&leader).await {
+            let call = match voters.iter().find(|v| v.address == address && v.id != id) {
+                Some(old) => AdminCall::RemoveVoter { id: old.id },
+                None if voters.iter().any(|v| v.id == id && v.role != VoterRole::Learner) => return,
+                None => AdminCall::AddVoter { id, address: address.clone() },
+            };
+            let reply = leader.call(&Request::Admin(call.clone()), PATIENCE).await;
+            tracing::info!(?call, ?reply, "changing the voters");
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}

@@ -1,0 +1,126 @@
+"""Servers that a platform starts: they have names, leave when told to, and heal when emptied."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+
+import harness
+from harness import check, cluster, free_port, lives, standing_still, wait_for
+
+
+class Platform:
+    """Three voters and some data nodes, all from the same two files."""
+
+    def __init__(self, c):
+        self.c, self.base, self.running = c, c.dir.parent, {}
+        self.servers = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+        (c.dir / "log").mkdir(parents=True)
+        (self.base / "key").write_text(os.urandom(32).hex())
+        common = 'dir = "${NAME}"\nkey_file = "key"\n'
+        (self.base / "meta.toml").write_text(
+            f'{common}listen = "${{ADDRESS}}"\nservers = {self.servers}\nnodes = 2\n'
+            f'bucket = {{ bucket = "ebb", endpoint = "{c.s3.url}" }}\n'
+            "timings = { flush_after_ms = 600000 }\n"
+        )
+        (self.base / "data.toml").write_text(
+            f'{common}name = "${{NAME}}"\nmeta = {self.servers}\ncapacity_bytes = {256 << 20}\n'
+        )
+        self.flags = ["--cluster", ",".join(self.servers), "--key-file", self.base / "key"]
+        for name in "meta-0", "meta-1", "meta-2", "data-0", "data-1":
+            self.start(name)
+        self.serve("data-0", "data-1")
+
+    def start(self, name):
+        kind, at = name.split("-")
+        with open(self.c.dir / f"log/{name}.log", "a") as log:
+            self.running[name] = subprocess.Popen(
+                [harness.EBB, "serve", kind, "--config", f"{kind}.toml"],
+                env=self.c.env() | {"NAME": name, "ADDRESS": self.servers[int(at)]},
+                cwd=self.base,
+                stderr=log,
+            )
+
+    def kill(self, name, empty=False):
+        self.running[name].kill()
+        self.running[name].wait()
+        if empty:
+            shutil.rmtree(self.base / name)
+
+    def list(self, what):
+        return json.loads(self.c.ebb(*self.flags, "--json", what, "list", ok=None).stdout or "[]")
+
+    def serve(self, *names):
+        """Waits until the map has just these nodes, each with its share of the groups."""
+        wanted = [(name, 64 // len(names), None) for name in names]
+        found = lambda: sorted(
+            (n["name"], n["groups"], n["cut_off_ms"] and 1) for n in self.list("node")
+        )  # noqa: E731
+        wait_for(f"{names} to serve", lambda: found() == wanted, pause=0.2)
+
+    def voters(self):
+        return sorted(v["id"] for v in self.list("meta") if v["role"] != "learner")
+
+
+@contextlib.contextmanager
+def platform():
+    """Also returns a function that checks some files, which the bucket lacks."""
+    with cluster(start=False, s3="any") as c:
+        p = Platform(c)
+        m = c.mount("mnt", *p.flags)
+        files = {m / f"f{n}": os.urandom(5_000) for n in range(100)}
+        for path, data in files.items():
+            path.write_bytes(data)
+
+        def check_files():
+            other = c.mount("other", *p.flags)
+            check(all((other / f.name).read_bytes() == data for f, data in files.items()), "lost")
+            c.umount(other)
+
+        yield p, check_files
+
+
+def test_a_node_hands_its_groups_over_before_it_ends():
+    with platform() as (p, check_files):
+        with standing_still(p.c.pid("s3")):
+            p.running["data-0"].terminate()
+            check(p.running["data-0"].wait(50) == 0, "it ends well")
+            p.serve("data-1")
+            p.start("data-0")
+            p.serve("data-0", "data-1")
+            said = p.c.ebb(*p.flags, "node", "drain", "data-1", "--wait").stdout
+            check("has left" in said and p.running["data-1"].wait(20) == 0, said)
+            # The last node would need S3. A second signal stops it, and it keeps its data.
+            last = p.running["data-0"]
+            last.terminate()
+            wait_for("it to leave", lambda: p.list("node")[0]["state"] == "leaving")
+            wait_for("its end", lambda: last.send_signal(signal.SIGTERM) or not lives(last.pid))
+            p.start("data-0")
+            wait_for("it to stay", lambda: p.list("node")[0]["state"] == "active")
+        check_files()
+        said = p.c.ebb(*p.flags, "node", "drain", "data-7", ok=False).stderr
+        check("there is no node data-7" in said, said)
+
+
+def test_servers_with_empty_directories_replace_their_old_selves():
+    with platform() as (p, check_files):
+        for name, after in ("meta-0", [2, 3, 11]), ("meta-2", [2, 11, 13]), ("meta-0", [2, 13, 21]):
+            p.kill(name, empty=True)
+            p.start(name)
+            wait_for(f"the voters {after}", lambda after=after: p.voters() == after, pause=0.2)
+        check_files()
+        p.c.ebb(*p.flags, "flush", "/", "--wait")
+        p.kill("data-1", empty=True)
+        p.start("data-1")
+        wait_for("a new node", lambda: any(n["node"] == 3 for n in p.list("node")))
+        p.serve("data-0", "data-1")
+        check_files()
+        # Two empty voters are no majority: they must not found a second cluster.
+        for name in "meta-0", "meta-1":
+            p.kill(name, empty=True)
+        for name in "meta-0", "meta-1":
+            p.start(name)
+        check(p.running["meta-0"].wait(30) != 0, "the first founder refuses")
+        check("if a majority runs" in (p.c.dir / "log/meta-0.log").read_text(), "and says why")
