@@ -94,6 +94,8 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
                 tracing::info!(term = lead.term, "this voter is the leader");
             }
         }
+        // Clients wait for the end of the earlier leader's leases.
+        let left = lead.as_ref().and_then(|lead| LEASE.checked_sub(lead.since.elapsed()));
         tokio::select! {
             () = shutdown.cancelled() => break,
             changed = changes.next() => {
@@ -101,7 +103,7 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
                     break;
                 }
             }
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(left.map_or(LOOK_EVERY, |left| left.min(LOOK_EVERY))) => {}
         }
     }
     if let Some(lead) = lead {

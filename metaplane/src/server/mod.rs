@@ -30,7 +30,7 @@ use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{Opcode, RequestId, SessionId, Status, codec};
-use ebb_metaplane_protocol::lease::{DROPPED_MAX, RETURNED_MAX};
+use ebb_metaplane_protocol::lease::{DROPPED_MAX, LEASE, RETURNED_MAX};
 use ebb_metaplane_protocol::{
     AdminCall, Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
     SessionCall, SessionReply,
@@ -40,6 +40,7 @@ use ebb_rpc::Frame;
 use ebb_rpc::server::{Handler, Peer};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::sync::Semaphore;
 use tracing::Instrument;
 
@@ -89,7 +90,7 @@ impl Handler for Port {
             Opcode::Meta if !self.ready.load(Ordering::Acquire) => {
                 Frame::refusal(&frame.header, Status::NotLeader, "")
             }
-            Opcode::Meta => match service.voter.serves() {
+            Opcode::Meta => match service.voter.serves_soon(patience_of(peer.hello.role)).await {
                 Ok(term) => self.meta(service, &peer, &frame, term).await,
                 Err(hint) => {
                     let hint = match hint {
@@ -178,6 +179,11 @@ impl Port {
         let header = frame.header.reply(Status::Ok).with_membership(service.voter.membership());
         Frame::new(header, body, Bytes::new())
     }
+}
+
+/// How long a request waits for a new leader that waits for the end of earlier leases (R55).
+fn patience_of(role: Role) -> Duration {
+    if role == Role::Client { LEASE + LEASE / 10 } else { Duration::ZERO }
 }
 
 /// Which of its user's turns a request takes, and how many. Some read a whole table, or ask S3.

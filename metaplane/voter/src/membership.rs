@@ -15,7 +15,6 @@ use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use futures::future::join_all;
 use openraft::Instant as _;
-use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use openraft::{ChangeMembers, ReadPolicy};
@@ -53,6 +52,18 @@ fn may_hear(v: &VoterStatus) -> bool {
 /// Whether a voter could take the lead over now.
 pub fn may_lead(v: &VoterStatus) -> bool {
     v.role != VoterRole::Learner && may_hear(v) && v.lag.is_some_and(|lag| lag < LAG_MAX)
+}
+
+/// The voter that gets the lead from this one: the first after it by address that could lead now,
+/// else the replying one with the longest log. A StatefulSet restarts its pods from the last to the
+/// first, so this voter isn't the next to stop, and no call waits for two new leaders (R55).
+fn heir(mut voters: Vec<VoterStatus>) -> Option<u64> {
+    voters.sort_by(|a, b| a.address.cmp(&b.address));
+    let own = voters.iter().position(|v| v.role == VoterRole::Leader)?;
+    voters.rotate_left(own);
+    let others = voters.iter().filter(|v| v.role == VoterRole::Follower && may_hear(v));
+    let longest = || others.clone().min_by_key(|v| v.lag.unwrap_or(u64::MAX));
+    others.clone().find(|v| may_lead(v)).or_else(longest).map(|v| v.id)
 }
 
 fn raft_error(e: impl std::fmt::Display) -> VoterError {
@@ -187,23 +198,9 @@ impl Voter {
         age < QUORUM_AGE_MAX
     }
 
-    /// Hands the lead to the replying voter with the longest log, if this voter leads.
+    /// Hands the lead to another voter, if this voter leads.
     pub async fn hand_over(&self) {
-        let heir = {
-            let metrics = self.raft.metrics();
-            let m = metrics.borrow_watched();
-            if m.state != ServerState::Leader {
-                return;
-            }
-            let lately = |id: &u64| {
-                let at = m.heartbeat.as_ref().and_then(|h| h.get(id).copied().flatten());
-                at.is_some_and(|at| at.elapsed() < HEARD_MAX)
-            };
-            let has = |id: &u64| m.replication.as_ref().and_then(|r| r.get(id).copied().flatten());
-            let voters = m.membership_config.membership().voter_ids();
-            voters.filter(|id| *id != m.id && lately(id)).max_by_key(has)
-        };
-        if let Some(heir) = heir {
+        if let Some(heir) = heir(self.voters()) {
             self.hand_over_to(heir).await;
         }
     }
@@ -380,5 +377,41 @@ impl Voter {
     async fn lead_confirmed(&self) -> FsResult<()> {
         let confirmed = self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
         confirmed.map(drop).map_err(|_| FsError::NotLeader(None))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn voters(leader: u64, count: u64) -> Vec<VoterStatus> {
+        let voter = |id| VoterStatus {
+            id,
+            address: format!("meta-{id}:7400"),
+            role: if id == leader { VoterRole::Leader } else { VoterRole::Follower },
+            lag: Some(0),
+            heard_ms: Some(0),
+        };
+        (0..count).map(voter).collect()
+    }
+
+    #[test]
+    fn a_rolling_restart_never_stops_the_heir_next() {
+        for count in [3, 5] {
+            for leader in 1..count {
+                assert_ne!(heir(voters(leader, count)), Some(leader - 1));
+            }
+        }
+    }
+
+    #[test]
+    fn a_silent_voter_is_no_heir_and_a_lagging_one_is_the_last() {
+        let mut all = voters(0, 3);
+        all[1].lag = Some(LAG_MAX);
+        assert_eq!(heir(all.clone()), Some(2));
+        all[2].heard_ms = None;
+        assert_eq!(heir(all.clone()), Some(1));
+        all[1].heard_ms = None;
+        assert_eq!(heir(all), None);
     }
 }

@@ -61,6 +61,8 @@ pub struct Voter {
     votes_from: Instant,
     /// The term in which this voter serves clients as the leader. 0: it doesn't.
     serving: AtomicU64,
+    /// The last term in which this voter has served.
+    served: watch::Sender<u64>,
     /// Counts leaderships that ended.
     ended: watch::Sender<u64>,
 }
@@ -160,6 +162,7 @@ impl Voter {
             load,
             votes_from: Instant::now() + quiet,
             serving: AtomicU64::new(0),
+            served: watch::Sender::new(0),
             ended: watch::Sender::new(0),
         };
         let (raft, from) = (voter.raft.clone(), voter.votes_from);
@@ -314,6 +317,21 @@ impl Voter {
     /// lead left in memory, and a majority has confirmed this leader.
     pub fn serve_term(&self, term: u64) {
         self.serving.store(term, Ordering::Release);
+        self.served.send_replace(term);
+    }
+
+    /// Like [`Self::serves`], but a voter that was just elected first waits until it serves, at
+    /// most for `patience`. A refusal would send the caller to the other voters, and so to the one
+    /// that has stopped.
+    pub async fn serves_soon(&self, patience: Duration) -> Result<u64, Option<String>> {
+        if self.serves().is_err()
+            && let Some(term) = self.leading_term()
+        {
+            let mut served = self.served.subscribe();
+            let begins = served.wait_for(|served| *served >= term);
+            let _ = Box::pin(tokio::time::timeout(patience, begins)).await;
+        }
+        self.serves()
     }
 
     /// Stops serving, since the lead ended or no majority confirms it. Ends the calls in flight.
