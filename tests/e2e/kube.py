@@ -292,9 +292,8 @@ def report():
     print(kubectl("get", "pods,pvc", "-A", "-o", "wide", ok=None))
     print(kubectl("get", "events", "-A", "--field-selector=type=Warning", ok=None)[-4000:])
     for log in sorted(STATE.glob("node*/var/log/pods/*ebb*/*/*.log")):
-        told = [
-            t for t in log.read_text(errors="replace").splitlines() if " WARN" in t or "ERROR" in t
-        ]
+        lines = log.read_text(errors="replace").splitlines()
+        told = [t for t in lines if " WARN" in t or "ERROR" in t or " F ebb: " in t]
         print(
             *(f"{log.parts[-3][:24]}: {line[41:300]}" for line in told[-3:]),
             sep="\n",

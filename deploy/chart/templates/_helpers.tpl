@@ -40,9 +40,17 @@ labels: {{- include "ebbtide.labels" . | nindent 2 }}
 {{ .size }},{{ .storageClass }}
 {{- end }}
 
-{{/* TOML, with whole numbers as such: Helm reads all numbers as floats. */}}
+{{/* Makes the whole numbers of a dict integers: Helm reads those of files and releases as floats. */}}
+{{- define "ebbtide.integers" -}}
+{{- range $name, $value := . }}
+{{- if kindIs "map" $value }}{{ include "ebbtide.integers" $value }}
+{{- else if and (kindIs "float64" $value) (eq (floor $value) $value) }}{{ $_ := set $ $name (int64 $value) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- define "ebbtide.toml" -}}
-{{ regexReplaceAll "(?m)= ([0-9]+)\\.0$" (toToml .) "= ${1}" }}
+{{- $copy := deepCopy . }}{{ include "ebbtide.integers" $copy }}{{ toToml $copy }}
 {{- end }}
 
 {{/* What all pods have. Takes (list $ VALUES). */}}
