@@ -8,6 +8,9 @@
 //!   close-to-open consistency. It has all that FUSE needs, but none of FUSE's types.
 //! - [`path`]: functions on whole files by path, for the command line.
 //!
+//! Each folder imports only those before it: `base`, `journal`, `known`, `connection`, `open`,
+//! `calls`, `paths`.
+//!
 //! Invariants kept here: I2 and I5 (writes carry the generation of a live grant; refused ones are
 //! repeated only under a new grant), I7 (each change and each data write has one session and
 //! sequence number, and a retry has the same), I9 ([`Config`] limits buffers, readahead and
@@ -15,56 +18,22 @@
 //!
 //! `docs/SEMANTICS.md` says what POSIX keeps here, and what it doesn't.
 
-mod above;
-mod advise;
-mod append;
-mod begin;
-mod budget;
-mod buffer;
-mod call;
-mod change;
-mod cluster;
-mod commit;
-mod config;
-mod copy;
-mod deadline;
-mod error;
-mod figures;
-mod files;
-mod fs;
-mod grant;
-mod idle;
-mod inode;
-mod job;
+mod base;
+mod calls;
+mod connection;
 mod journal;
-mod leased;
-mod lent;
-mod locks;
-mod map;
-mod names;
-mod object;
-pub mod path;
-mod pool;
-mod readahead;
-mod reader;
-mod reserve;
-mod saved;
-mod sequence;
-mod session;
-mod status;
-mod takeover;
-mod transfer;
-mod unnamed;
-mod writer;
-mod xattr;
+mod known;
+mod open;
+mod paths;
 
-pub use advise::{Advice, Reader};
-pub use append::Appended;
-pub use begin::begin;
-pub use call::SystemCall;
-pub use cluster::Cluster;
-pub use config::Config;
-pub use copy::Copied;
+pub use base::begin::begin;
+pub use base::config::Config;
+pub use base::error::ClientError;
+pub use base::figures::{Figures, Requests};
+pub use calls::advise::{Advice, Reader};
+pub use calls::fs::FileSystem;
+pub use calls::takeover::Takeover;
+pub use connection::cluster::Cluster;
 pub use ebb_dataplane_protocol::InodeId;
 pub use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange};
 pub use ebb_metaplane_protocol::job::{JobHints, JobInfo};
@@ -75,22 +44,15 @@ pub use ebb_metaplane_protocol::op::Replace;
 pub use ebb_metaplane_protocol::query::{DirEntry, KnownPart, StatFs};
 pub use ebb_metaplane_protocol::xattr::{XattrMode, Xattrs};
 pub use ebb_rpc::Credential;
-pub use error::ClientError;
-pub use figures::{Figures, Requests};
-pub use files::{FileHandle, OpenFlags, OpenedFile};
-pub use fs::{FileSystem, Owner};
-pub use journal::{Inherited, JOURNAL_FORMAT, Journal, Note};
-pub use leased::{Forget, Why};
-pub use path::WalkEntry;
-pub use sequence::first_number;
-pub use takeover::Takeover;
-pub use writer::{Unsent, WriteShare};
+pub use journal::call::SystemCall;
+pub use journal::file::{Inherited, JOURNAL_FORMAT, Journal, Note};
+pub use journal::sequence::first_number;
+pub use known::leased::{Forget, Why};
+pub use open::append::Appended;
+pub use open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
+pub use open::writer::{Unsent, WriteShare};
+pub use paths::copy::Copied;
+pub use paths::path::{self, WalkEntry};
 
 /// Result of a file-system call.
 pub type Result<T> = std::result::Result<T, ClientError>;
-
-/// The client's clock, in the metadata plane's format.
-pub(crate) fn now() -> Time {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    Time(since.map_or(0, |d| i64::try_from(d.as_nanos()).unwrap_or(i64::MAX)))
-}

@@ -440,6 +440,24 @@ fn the_folders_are_where_the_architecture_says() {
     none("folders of ARCHITECTURE.md's layout", &missing);
 }
 
+#[test]
+fn the_clients_folders_import_one_way() {
+    let order = ["base", "journal", "known", "connection", "open", "calls", "paths"];
+    let mut offenders = Vec::new();
+    for Source { path, text } in sources() {
+        let Some((folder, _)) = path.strip_prefix("client/src/").and_then(|p| p.split_once('/'))
+        else {
+            continue;
+        };
+        let allowed = &order[..order.iter().position(|f| *f == folder).map_or(0, |at| at + 1)];
+        let is_allowed =
+            |rest: &str| allowed.iter().chain(&["Result"]).any(|f| rest.starts_with(f));
+        let is_wrong = |line: &str| !line.split("crate::").skip(1).all(is_allowed);
+        offenders.extend(lines(&path, &code_only(&text), is_wrong));
+    }
+    none(&format!("each folder imports only those before it in {order:?}"), &offenders);
+}
+
 /// The targets of the links in a text.
 fn links(text: &str) -> impl Iterator<Item = &str> {
     text.split("](").skip(1).filter_map(|link| link.split(')').next())

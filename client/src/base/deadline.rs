@@ -1,0 +1,17 @@
+//! Waiting within the deadline of a call.
+
+use crate::Result;
+use crate::base::error::ClientError;
+use ebb_rpc::awake::Instant;
+
+/// Waits for a lock whose owners may be waiting for servers, until `deadline`.
+pub(crate) async fn turn<T>(
+    lock: &tokio::sync::Mutex<T>,
+    deadline: Instant,
+) -> Result<tokio::sync::MutexGuard<'_, T>> {
+    ebb_rpc::awake::timeout_at(deadline, lock.lock()).await.map_err(|_| {
+        ClientError::Metadata(
+            "timeout: earlier calls on the same file still wait for a server".into(),
+        )
+    })
+}

@@ -1,0 +1,117 @@
+//! Counts a client's requests to the leader and to the data nodes, for `ebb stats`.
+//!
+//! Each attempt counts. Requests that only keep the session, its leases and the map alive don't.
+
+use serde::{Deserialize, Serialize};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Instant;
+
+/// Requests of one kind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Requests {
+    /// Their number.
+    pub count: u64,
+    /// The time until their replies, summed, in µs.
+    pub total_us: u64,
+    /// File data that they carried.
+    pub bytes: u64,
+}
+
+impl Requests {
+    fn since(self, earlier: Self) -> Self {
+        Self {
+            count: self.count.saturating_sub(earlier.count),
+            total_us: self.total_us.saturating_sub(earlier.total_us),
+            bytes: self.bytes.saturating_sub(earlier.bytes),
+        }
+    }
+}
+
+/// The requests of a client since it connected, and its buffers now.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Figures {
+    /// Questions to the leader.
+    pub leader_queries: Requests,
+    /// Changes sent to the leader.
+    pub leader_changes: Requests,
+    /// Reads sent to data nodes.
+    pub node_reads: Requests,
+    /// Writes sent to data nodes.
+    pub node_writes: Requests,
+    /// Those of the reads for which the node had to fetch data: from S3, or from the node that had
+    /// it before a resize.
+    pub s3_reads: Requests,
+    /// Waits for S3 to have a file of a write-through directory.
+    pub s3_stores: Requests,
+    /// Look-ups that the cache of names and attributes answered.
+    pub metadata_hits: u64,
+    /// Look-ups that it didn't answer.
+    pub metadata_misses: u64,
+    /// Written bytes that no node has acknowledged yet.
+    pub write_buffer_bytes: u64,
+    /// Bytes that were read ahead.
+    pub read_buffer_bytes: u64,
+}
+
+impl Figures {
+    /// The requests after an earlier reading, and the buffers of this one.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        Self {
+            leader_queries: self.leader_queries.since(earlier.leader_queries),
+            leader_changes: self.leader_changes.since(earlier.leader_changes),
+            node_reads: self.node_reads.since(earlier.node_reads),
+            node_writes: self.node_writes.since(earlier.node_writes),
+            s3_reads: self.s3_reads.since(earlier.s3_reads),
+            s3_stores: self.s3_stores.since(earlier.s3_stores),
+            metadata_hits: self.metadata_hits.saturating_sub(earlier.metadata_hits),
+            metadata_misses: self.metadata_misses.saturating_sub(earlier.metadata_misses),
+            ..*self
+        }
+    }
+
+    /// The requests, each with its receiver and its kind.
+    pub fn requests(&self) -> [(&'static str, &'static str, Requests); 6] {
+        [
+            ("leader", "query", self.leader_queries),
+            ("leader", "change", self.leader_changes),
+            ("nodes", "read", self.node_reads),
+            ("nodes", "write", self.node_writes),
+            ("s3", "read", self.s3_reads),
+            ("s3", "store", self.s3_stores),
+        ]
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Counter {
+    count: AtomicU64,
+    total_us: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl Counter {
+    /// Counts a request that has ended now.
+    pub(crate) fn add(&self, sent: Instant, bytes: u64) {
+        self.count.fetch_add(1, Relaxed);
+        self.total_us.fetch_add(sent.elapsed().as_micros() as u64, Relaxed);
+        self.bytes.fetch_add(bytes, Relaxed);
+    }
+
+    pub(crate) fn read(&self) -> Requests {
+        let [count, total_us, bytes] = [&self.count, &self.total_us, &self.bytes];
+        let (count, total_us) = (count.load(Relaxed), total_us.load(Relaxed));
+        Requests { count, total_us, bytes: bytes.load(Relaxed) }
+    }
+}
+
+/// The counters behind [`Figures`].
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) leader_queries: Counter,
+    pub(crate) leader_changes: Counter,
+    pub(crate) node_reads: Counter,
+    pub(crate) node_writes: Counter,
+    pub(crate) s3_reads: Counter,
+    pub(crate) s3_stores: Counter,
+}

@@ -1,0 +1,153 @@
+//! Advice from a reader about its reads, as in `posix_fadvise(2)`.
+//!
+//! Advice never changes what a read returns. A mount doesn't need it: the kernel takes the advice
+//! of programs, and changes its own readahead.
+
+use crate::Result;
+use crate::calls::fs::FileSystem;
+use crate::open::file::FileHandle;
+use crate::open::inode::OpenInode;
+use crate::open::readahead::{Detector, Pattern};
+use crate::open::transfer;
+use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
+use futures::{StreamExt, TryStreamExt, stream};
+use std::ops::Range;
+use std::sync::{Arc, PoisonError, Weak};
+
+/// Requests in flight for one range. A node's core works on eight of all clients at a time.
+const AT_ONCE: usize = 8;
+
+/// How a file will be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Advice {
+    /// No advice. The client finds the pattern from the handle's reads.
+    Normal,
+    /// This handle reads from lower to higher offsets. Readahead starts with the first read, at any
+    /// offset.
+    Sequential,
+    /// This handle reads at random offsets. The client and the nodes fetch only the requested data
+    /// (the nodes in pieces of 256 KiB).
+    Random,
+    /// This handle reads the range, with several calls at a time. The client doesn't read ahead.
+    Exactly,
+    /// The range will be read soon. The nodes fetch missing data from S3. The call doesn't wait,
+    /// and only the later read reports errors.
+    WillNeed,
+    /// The range was read. The client drops its readahead data; the nodes keep theirs.
+    DontNeed,
+}
+
+impl FileSystem {
+    /// A reader of an open file.
+    pub fn reader(&self, handle: FileHandle) -> Result<Reader> {
+        Ok(Reader(Arc::clone(&self.file(handle)?.inode)))
+    }
+
+    /// Takes advice for an open file, and returns at once. [`Advice::WillNeed`] and
+    /// [`Advice::DontNeed`] apply to `range`, in bytes, up to the end of the file; the others apply
+    /// to the whole file.
+    ///
+    /// # Errors
+    /// [`crate::ClientError::BadHandle`].
+    pub fn advise(&self, handle: FileHandle, range: Range<u64>, advice: Advice) -> Result<()> {
+        let file = self.file(handle)?;
+        let reads = |pattern| {
+            let mut detector = file.detector.lock().unwrap_or_else(PoisonError::into_inner);
+            *detector = Detector::of(pattern);
+        };
+        match advice {
+            Advice::Normal => reads(Pattern::Unknown),
+            Advice::Sequential => reads(Pattern::Sequential),
+            Advice::Random => reads(Pattern::Random),
+            Advice::Exactly => {
+                let is_whole = range.start == 0 && range.end >= file.inode.state().size();
+                reads(Pattern::Own(is_whole));
+            }
+            Advice::WillNeed => will_need(&file.inode, range),
+            Advice::DontNeed => {
+                let freed = file.inode.state().blocks.invalidate(range.start, range.end);
+                self.shared.read_budget.give(freed as usize);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads an open file for a caller that reads ahead itself. It works until the file's last close.
+#[derive(Clone)]
+pub struct Reader(Arc<OpenInode>);
+
+impl std::fmt::Debug for Reader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Reader").field(&self.0.id).finish()
+    }
+}
+
+impl Reader {
+    /// Reads a range; less only at the end of the file.
+    pub async fn read(&self, range: Range<u64>) -> Result<bytes::Bytes> {
+        let detector = Detector::of(Pattern::Own(false)).into();
+        self.0.read(&detector, range.start, range.end.saturating_sub(range.start)).await
+    }
+
+    /// Whether the file has this size, and this client has it open only for reading.
+    pub fn is_unchanged(&self, size: u64) -> bool {
+        let state = self.0.state();
+        state.size() == size && !state.holds.keys().any(|file| FileHandle(*file).writes())
+    }
+
+    /// Returns when the nodes have fetched the whole file from S3.
+    pub async fn prefetch(&self) -> Result<()> {
+        let end = self.0.state().size();
+        prefetch_all(Arc::downgrade(&self.0), 0..end).await
+    }
+}
+
+fn will_need(inode: &Arc<OpenInode>, range: Range<u64>) {
+    let end = range.end.min(inode.state().size());
+    let Ok(one) = Arc::clone(&inode.shared.advices).try_acquire_owned() else { return };
+    let weak = Arc::downgrade(inode);
+    inode.shared.runtime.spawn(async move {
+        if let Err(e) = prefetch_all(weak, range.start..end).await {
+            tracing::debug!(error = %e, "could not fetch data that will be needed");
+        }
+        drop(one);
+    });
+}
+
+async fn prefetch_all(inode: Weak<OpenInode>, range: Range<u64>) -> Result<()> {
+    let parts = stream::iter(by_chunk(range.start, range.end));
+    parts.map(|part| prefetch(inode.clone(), part)).buffer_unordered(AT_ONCE).try_collect().await
+}
+
+/// Fetches a part, unless the file was closed.
+async fn prefetch(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
+    match inode.upgrade() {
+        Some(inode) => transfer::prefetch(&inode, part.start, part.end).await,
+        None => Ok(()),
+    }
+}
+
+fn by_chunk(start: u64, end: u64) -> impl Iterator<Item = Range<u64>> {
+    let mut at = start;
+    std::iter::from_fn(move || {
+        let part = at..end.min(ChunkIndex::of_offset(at).start() + u64::from(CHUNK_BYTES));
+        at = part.end;
+        (part.start < part.end).then_some(part)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::by_chunk;
+
+    const CHUNK: u64 = ebb_dataplane_protocol::CHUNK_BYTES as u64;
+
+    #[test]
+    fn parts_are_in_one_chunk_each_and_cover_the_range() {
+        let parts: Vec<_> = by_chunk(7, 2 * CHUNK + 1).collect();
+        assert_eq!(parts, [7..CHUNK, CHUNK..2 * CHUNK, 2 * CHUNK..2 * CHUNK + 1]);
+        assert_eq!(by_chunk(CHUNK, 2 * CHUNK).count(), 1);
+        assert_eq!(by_chunk(9, 9).count() + by_chunk(9, 3).count(), 0);
+    }
+}

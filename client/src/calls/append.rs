@@ -1,0 +1,36 @@
+//! Calls that write at the current end of a file ([`crate::open::append`]).
+
+use crate::Result;
+use crate::calls::fs::FileSystem;
+use crate::open::append::Appended;
+use crate::open::file::FileHandle;
+
+impl FileSystem {
+    /// Copies a write to the end of a file into the buffer, if that needs no waiting. `Ok(None)`:
+    /// nothing was copied, use [`Self::append`]. Never blocks.
+    pub fn try_append(&self, handle: FileHandle, data: &[u8]) -> Result<Option<Appended>> {
+        self.file_to_write(handle)?.inode.try_append(data)
+    }
+
+    /// Writes `data` at the current end of a file. `data` must fit into the write buffer. Returns
+    /// like [`Self::write`], with the offset of the data.
+    pub async fn append(&self, handle: FileHandle, data: &[u8]) -> Result<u64> {
+        let file = self.file_to_write(handle)?;
+        loop {
+            let changed = file.inode.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            if let Some(appended) = file.inode.try_append(data)? {
+                return Ok(appended.offset);
+            }
+            file.inode.claim_end().await?;
+            if file.inode.state().barrier {
+                changed.await;
+            } else {
+                // Waits until there is room. Another write may take it before the next attempt.
+                file.inode.take_room(data.len()).await?;
+                file.inode.give_room(data.len());
+            }
+        }
+    }
+}

@@ -1,0 +1,631 @@
+//! Open files: create, open, read, write, flush, fsync, release.
+
+use crate::Result;
+use crate::base::deadline::turn;
+use crate::base::error::ClientError;
+use crate::calls::fs::FileSystem;
+use crate::journal::call::{SystemCall, begin_effect, unless_given_up};
+use crate::journal::saved::{Record, SavedFile};
+use crate::open::append::Claim;
+use crate::open::file::{FileHandle, OpenFile, OpenFlags, OpenedFile, Owner};
+use crate::open::idle::{Kept, is_same};
+use crate::open::inode::{Hold, OpenInode, Remote};
+use crate::open::lent::Taken;
+use crate::open::unnamed::Which;
+use crate::open::writer::Unsent;
+use async_recursion::async_recursion as boxed;
+use bytes::Bytes;
+use ebb_dataplane_protocol::{GrantMode, InodeId, Lineage};
+use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, without_privileges};
+use ebb_metaplane_protocol::op::{OpenMode, Opened};
+use ebb_metaplane_protocol::{FsError, Op, OpReply, Query, QueryReply};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Instant;
+
+impl FileSystem {
+    pub(crate) fn file(&self, handle: FileHandle) -> Result<Arc<OpenFile>> {
+        self.shared.files().get(&handle.0).cloned().ok_or(ClientError::BadHandle)
+    }
+
+    /// Creates a file and opens it for writing; opens an existing one unless `exclusive`.
+    pub async fn create(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        mode: u32,
+        owner: Owner,
+        flags: OpenFlags,
+    ) -> Result<OpenedFile> {
+        let mut file = match self.opened_earlier() {
+            Some(file) => file,
+            None => match self.create_unnamed(parent, name, mode, owner, flags) {
+                Some(made) => return made,
+                None => self.save_file(self.create_named(parent, name, mode, owner, flags).await?),
+            },
+        };
+        // The close of a handle for reading doesn't store a new write-through file.
+        if !flags.write
+            && let Err(e) = self.file(file.handle)?.inode.store_through().await
+        {
+            let _ = self.release(file.handle).await;
+            return Err(e);
+        }
+        if flags.truncate && !file.created && file.attr.size > 0 {
+            // The inode was not known before, and this client's earlier writes to it must be sent
+            // before the truncate.
+            let set = SetAttr { size: Some(0), ..SetAttr::default() };
+            match self.setattr(file.attr.inode, set).await {
+                Ok(attr) => file.attr = attr,
+                Err(e) => {
+                    // The caller gets this error, and no handle. An error of the release doesn't
+                    // matter.
+                    let _ = self.release(file.handle).await;
+                    return Err(e);
+                }
+            }
+        }
+        Ok(file)
+    }
+
+    async fn create_named(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        mode: u32,
+        owner: Owner,
+        flags: OpenFlags,
+    ) -> Result<OpenedFile> {
+        let op = Op::Create {
+            parent,
+            name: name.to_vec(),
+            mode: mode & 0o7777,
+            uid: owner.uid,
+            gid: owner.gid,
+            exclusive: flags.exclusive,
+            open: OpenMode { write: flags.write, truncate: false },
+            delegate: true,
+        };
+        // First the name is recorded, then unsent creates are looked for: no create comes between.
+        let sent = self.shared.cluster.names.adds(parent, name);
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
+        let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
+        if let OpReply::Opened(opened) = &reply {
+            self.shared.cluster.names.renewed(parent, epoch, sent, opened.names_ms);
+            let (given, attr) = (opened.delegation, opened.parent.as_ref());
+            self.shared.take_names((parent, epoch), given, attr, opened.names_ms == 0);
+        }
+        self.opened((reply, epoch), flags)
+    }
+
+    /// Writes the record of an opened file to the journal.
+    pub(crate) fn save_file(&self, opened: OpenedFile) -> OpenedFile {
+        if let Some(journal) = &self.shared.cluster.journal
+            && let Ok(file) = self.file(opened.handle)
+        {
+            let saved = SavedFile {
+                file: file.id,
+                number: file.inode.number,
+                inode: file.inode.id,
+                lineage: opened.attr.lineage,
+                call: SystemCall::current().map(|call| call.id()),
+                created: opened.created,
+                seen_failures: file.seen_failures.load(Ordering::Acquire),
+            };
+            file.entry.get_or_init(|| journal.add(&Record::File(saved)));
+        }
+        opened
+    }
+
+    /// The file that an earlier process has opened for the current system call.
+    pub(crate) fn opened_earlier(&self) -> Option<OpenedFile> {
+        let (id, created) = SystemCall::current()?.earlier(|earlier| earlier.file.take())?;
+        let attr = self.file(FileHandle(id)).ok()?.inode.state().effective();
+        Some(OpenedFile { handle: FileHandle(id), attr, created, parent: None })
+    }
+
+    /// Opens an existing file. Its attributes are new (close-to-open).
+    pub async fn open(&self, inode: InodeId, flags: OpenFlags) -> Result<OpenedFile> {
+        self.open_at(inode, flags, false).await
+    }
+
+    /// Opens a file for writes at its end only ([`Self::append`]).
+    pub async fn open_to_append(&self, inode: InodeId) -> Result<OpenedFile> {
+        let flags = OpenFlags { write: true, ..OpenFlags::default() };
+        self.open_at(inode, flags, true).await
+    }
+
+    async fn open_at(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
+        match self.opened_earlier() {
+            Some(file) => Ok(file),
+            None => {
+                let file = self.open_now(inode, flags, append).await?;
+                // No kernel would close a file that the mount has opened for itself.
+                Ok(if SystemCall::current().is_some() { self.save_file(file) } else { file })
+            }
+        }
+    }
+
+    async fn open_now(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
+        let reads = !flags.write && !flags.truncate;
+        if reads
+            && let Some(kept) = self.shared.idle.take(inode)
+            && let Some(file) = self.reopened(kept).await?
+        {
+            return Ok(file);
+        }
+        let OpenFlags { write, truncate, exclusive: _ } = flags;
+        // An earlier close may still be returning the claim to the end.
+        let ending = append.then(|| self.shared.ending(inode));
+        let ending = match &ending {
+            Some(ending) => Some(turn(ending, self.shared.cluster.deadline()).await?),
+            None => None,
+        };
+        let op = match ending {
+            Some(_) => Op::Append { inode, handle: None },
+            None => Op::Open { inode, open: OpenMode { write, truncate } },
+        };
+        if let Some(unnamed) = self.shared.inode(inode).filter(|i| i.is_unnamed()) {
+            unnamed.commit().await?;
+        }
+        if reads && let Some(file) = self.borrow_file(inode).await? {
+            return Ok(file);
+        }
+        let known = self.shared.inode(inode).filter(|_| flags.truncate);
+        let Some(known) = known else {
+            let asked = Instant::now();
+            let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
+            let claim = match &reply {
+                OpReply::Opened(opened) if ending.is_some() => {
+                    Some(Claim::of_open(epoch, opened.has_other_writers))
+                }
+                _ => None,
+            };
+            let file = self.opened((reply, epoch), flags)?;
+            if let Some(inode) = self.shared.inode(inode) {
+                let mut state = inode.state();
+                state.end = claim.or(state.end.take());
+                state.compared = state.compared.max(Some(asked));
+            }
+            return Ok(file);
+        };
+        // O_TRUNC of a file that this client writes: its earlier writes are sent first.
+        known.raise_barrier().await;
+        known.drain().await;
+        let result = self.shared.cluster.mutate(op, None).await;
+        let result = result.and_then(|reply| {
+            if let (OpReply::Opened(opened), _) = &reply {
+                known.cut(&opened.attr);
+            }
+            self.opened(reply, flags)
+        });
+        known.lift_barrier();
+        result
+    }
+
+    pub(crate) fn opened(&self, reply: (OpReply, u64), flags: OpenFlags) -> Result<OpenedFile> {
+        self.opened_as(self.shared.new_file(flags.write), reply)
+    }
+
+    pub(crate) fn opened_as(
+        &self,
+        file: FileHandle,
+        (reply, epoch): (OpReply, u64),
+    ) -> Result<OpenedFile> {
+        let OpReply::Opened(opened) = reply else {
+            return Err(ClientError::Metadata("no handle in the reply".into()));
+        };
+        let inode = self.attach(&opened.attr, opened.lineage);
+        // If the handle can't be installed (a malformed grant), it ends with the session.
+        inode.install(&opened, epoch).inspect_err(|_| self.detach(&inode))?;
+        // For a handle that only reads, the close commits nothing.
+        inode.state().fresh |= opened.created && file.writes();
+        let remote = Remote { handle: opened.handle, epoch, write: file.writes() };
+        let (handle, attr) = self.enter(file, inode, Hold::Handle(remote));
+        let Opened { created, parent, .. } = *opened;
+        Ok(OpenedFile { handle, attr, created, parent })
+    }
+
+    /// Opens a file with the handle that was kept after its last close. `None` if the file has
+    /// changed.
+    async fn reopened(&self, kept: Kept) -> Result<Option<OpenedFile>> {
+        let cluster = &self.shared.cluster;
+        let id = kept.attr.inode;
+        let taken = Taken::new(&self.shared, id, kept.hold);
+        if kept.hold.epoch() != cluster.session.current().1 {
+            return Ok(None);
+        }
+        let mut compared = kept.compared;
+        let leased = cluster.leased.lease_on(&kept.attr).is_some();
+        // Other tools can't change the file of a job.
+        let is_new = kept.attr.in_job || compared.elapsed() < cluster.config.compare_age_max;
+        let attr = if leased && is_new {
+            kept.attr.clone()
+        } else {
+            compared = Instant::now();
+            let QueryReply::Attr(fresh) = cluster.query(Query::Freshen(id)).await? else {
+                return Err(ClientError::Metadata("no attributes in the reply".into()));
+            };
+            if fresh.nlink == 0 {
+                // The file was removed, and exists only for this handle.
+                return Err(ClientError::Stale);
+            }
+            if !is_same(&fresh, &kept.attr) {
+                return Ok(None);
+            }
+            fresh
+        };
+        let Some(hold) = taken.keep() else { return Ok(None) };
+        let inode = self.attach(&attr, attr.lineage);
+        {
+            let mut state = inode.state();
+            state.compared = state.compared.max(Some(compared));
+            if state.grant.as_ref().is_none_or(|old| kept.grant.newer_than(old)) {
+                state.grant = Some(kept.grant);
+            }
+        }
+        if let Hold::Loan(loan) = hold {
+            return Ok(self.enter_lent(inode, loan));
+        }
+        let (handle, attr) = self.enter(self.shared.new_file(false), inode, hold);
+        Ok(Some(OpenedFile { handle, attr, created: false, parent: None }))
+    }
+
+    /// Makes a local file for a handle or a loan.
+    pub(crate) fn enter(
+        &self,
+        file: FileHandle,
+        inode: Arc<OpenInode>,
+        hold: Hold,
+    ) -> (FileHandle, Attr) {
+        let (id, write) = (file.0, file.writes());
+        let (attr, failures) = {
+            let mut state = inode.state();
+            state.holds.insert(id, hold);
+            (state.effective(), state.failures)
+        };
+        let file = OpenFile {
+            id,
+            inode,
+            write,
+            detector: Mutex::default(),
+            seen_failures: AtomicU64::new(failures),
+            lockers: Mutex::default(),
+            entry: OnceLock::new(),
+        };
+        self.shared.files().insert(id, Arc::new(file));
+        (FileHandle(id), attr)
+    }
+
+    /// The open inode of this lineage. Creates it if there is none.
+    pub(crate) fn attach(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
+        let mut inodes = self.shared.inodes();
+        let same = |i: &&Arc<OpenInode>, lineage: Lineage| {
+            let state = i.state();
+            state.lineage == lineage && !state.stale
+        };
+        let inode = match inodes.get(&attr.inode).filter(|i| same(i, lineage)) {
+            Some(inode) => Arc::clone(inode),
+            None => {
+                let number = self.shared.new_number();
+                let fresh = OpenInode::new(Arc::clone(&self.shared), attr.clone(), lineage, number);
+                let fresh = Arc::new(fresh);
+                if let Some(old) = inodes.insert(attr.inode, Arc::clone(&fresh)) {
+                    old.mark_stale();
+                }
+                fresh
+            }
+        };
+        let mut state = inode.state();
+        state.opens += 1;
+        // If the file was changed elsewhere, its readahead data is invalid.
+        let old = state.effective();
+        let changed = (old.size, old.mtime) != (attr.size, attr.mtime);
+        let freed = if changed { state.blocks.clear() } else { 0 };
+        drop(state);
+        self.shared.read_budget.give(freed as usize);
+        inode
+    }
+
+    pub(crate) fn detach(&self, inode: &Arc<OpenInode>) {
+        let mut inodes = self.shared.inodes();
+        let mut state = inode.state();
+        state.opens = state.opens.saturating_sub(1);
+        let last = state.opens == 0;
+        drop(state);
+        if last && inodes.get(&inode.id).is_some_and(|i| Arc::ptr_eq(i, inode)) {
+            inodes.remove(&inode.id);
+        }
+    }
+
+    /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
+    pub async fn read(&self, handle: FileHandle, offset: u64, len: u64) -> Result<Bytes> {
+        let file = self.file(handle)?;
+        unless_given_up(file.inode.read(&file.detector, offset, len)).await
+    }
+
+    /// The open file, if it is open for writing and has no unreported failed write.
+    pub(crate) fn file_to_write(&self, handle: FileHandle) -> Result<Arc<OpenFile>> {
+        let file = self.file(handle)?;
+        if !file.write {
+            return Err(ClientError::BadHandle);
+        }
+        file.peek_failure()?;
+        Ok(file)
+    }
+
+    /// Copies a write into the buffer if that needs no waiting. Never blocks. `Ok(None)`: nothing
+    /// was copied, use [`Self::write`].
+    pub fn try_write(
+        &self,
+        handle: FileHandle,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<Option<Unsent>> {
+        self.file_to_write(handle)?.inode.try_write(offset, data)
+    }
+
+    /// Writes `data` at `offset`. Returns when the data is in the buffer. If it can't be sent, the
+    /// next [`Self::fsync`] or [`Self::flush`] returns the error.
+    pub async fn write(&self, handle: FileHandle, offset: u64, data: &[u8]) -> Result<()> {
+        self.file_to_write(handle)?.inode.write(offset, data).await
+    }
+
+    /// Whether the file has a set-user-ID or set-group-ID bit that a write by a process without
+    /// CAP_FSETID must remove ([`without_privileges`]).
+    pub fn has_privileges(&self, handle: FileHandle) -> Result<bool> {
+        let mode = self.file(handle)?.inode.state().mode();
+        Ok(without_privileges(mode) != mode)
+    }
+
+    /// Removes these bits from a file with these attributes. Returns the new attributes.
+    pub async fn end_privileges(&self, attr: Attr) -> Result<Attr> {
+        let mode = without_privileges(attr.mode);
+        if mode == attr.mode {
+            return Ok(attr);
+        }
+        self.setattr(attr.inode, SetAttr { mode: Some(mode), ..SetAttr::default() }).await
+    }
+
+    /// Closes a descriptor: waits until everything written is acknowledged and committed, so that
+    /// the next open on any client sees it. The handle can still be used (dup'd descriptors, mmap).
+    pub async fn flush(&self, handle: FileHandle) -> Result<()> {
+        let file = self.file(handle)?;
+        if !file.write {
+            return Ok(());
+        }
+        let committed = Self::settle(&file).await;
+        file.peek_failure()?;
+        committed
+    }
+
+    /// Waits until everything written through any handle of the file is durable and committed.
+    pub async fn fsync(&self, handle: FileHandle) -> Result<()> {
+        let file = self.file(handle)?;
+        let committed = Self::settle(&file).await;
+        // The caller of an interrupted fsync would never see the failure.
+        if file.peek_failure().is_err() {
+            begin_effect()?;
+            file.take_failure()?;
+        }
+        committed?;
+        // `sync FILE` opens the file for reading, and the reply to such an open doesn't say this.
+        let must_ask = !file.write && !file.inode.state().is_through;
+        if must_ask && self.is_through(file.inode.id).await? {
+            file.inode.state().is_through = true;
+            file.inode.store_through().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until everything written through any handle of the file is durable on the nodes,
+    /// without a commit. A new file's name, the times and a new length follow with the next commit.
+    pub async fn sync_data(&self, handle: FileHandle) -> Result<()> {
+        let file = self.file(handle)?;
+        file.inode.drain().await;
+        file.take_failure()
+    }
+
+    async fn settle(file: &OpenFile) -> Result<()> {
+        file.inode.drain().await;
+        // Committed data of a job may be given up (R91), so an earlier commit proves nothing.
+        let must_ask = {
+            let state = file.inode.state();
+            state.known().in_job && state.place.is_none() && !state.uncommitted()
+        };
+        file.inode.commit().await?;
+        if must_ask {
+            file.inode.shared.cluster.query(Query::GetAttr(file.inode.id)).await?;
+        }
+        // A file with a failed write must not replace a good object sooner than usual.
+        file.peek_failure()?;
+        file.inode.store_through().await
+    }
+
+    /// Closes a handle, after its last descriptor. Returns an error that no fsync has reported.
+    #[boxed]
+    pub async fn release(&self, handle: FileHandle) -> Result<()> {
+        let file = self.shared.files().remove(&handle.0).ok_or(ClientError::BadHandle)?;
+        let inode = &file.inode;
+        inode.drain().await;
+        if inode.state().end.is_some()
+            && let Err(e) = inode.return_end().await
+        {
+            tracing::debug!(inode = inode.id.0, error = %e, "the claim to the file's end ends with the handle");
+        }
+        let must_store = file.write && {
+            let state = inode.state();
+            state.is_through && state.store_asked != Some(state.changes)
+        };
+        let stored = if must_store { Self::settle(&file).await } else { Ok(()) };
+        let mut committed = Ok(());
+        let has_locked = !file.lockers().is_empty();
+        if has_locked {
+            // The next owner of the lock must see what was written under it.
+            committed = inode.commit().await;
+            self.unlock_everybody(&file).await;
+        }
+        let result = match committed {
+            Ok(()) => self.release_remote(&file).await,
+            Err(e) => {
+                self.abandon(&file);
+                Err(e)
+            }
+        };
+        self.shared.drop_hold(&file);
+        self.detach(inode);
+        file.take_failure()?;
+        result.and(stored)
+    }
+
+    /// Ends a handle at the metadata plane, together with the commit that is still due. A handle of
+    /// an expired session is already gone; then the commit needs a new handle first.
+    async fn release_remote(&self, file: &OpenFile) -> Result<()> {
+        let inode = &file.inode;
+        let deadline = self.shared.cluster.deadline();
+        let live = || {
+            let (_, epoch) = self.shared.cluster.session.current();
+            let hold = inode.state().holds.get(&file.id).copied();
+            hold.and_then(|h| h.handle()).filter(|r| r.epoch == epoch)
+        };
+        if let Some(loan) = self.take_loan(file) {
+            // A loan is only for reading, so there is nothing to commit.
+            self.leave(file, loan);
+            return Ok(());
+        }
+        let _one = turn(&inode.committing, deadline).await.inspect_err(|_| self.abandon(file))?;
+        for _ in 0..3 {
+            if live().is_none() || inode.is_unnamed() {
+                inode.commit_locked(deadline).await.inspect_err(|e| {
+                    tracing::debug!(inode = inode.id.0, error = %e, "a handle was closed without its last commit");
+                    self.abandon(file);
+                })?;
+            }
+            let Some(remote) = live() else { return Ok(()) };
+            // From here on no task may use this handle: the metadata plane may learn of its end
+            // first, and would reply with ESTALE.
+            let commit = inode.last_commit(file.id);
+            if commit.is_none() {
+                self.leave(file, Hold::Handle(remote));
+                return Ok(());
+            }
+            let carried = commit.as_ref().map(|(commit, _)| commit.clone());
+            let op = Op::Release { handle: remote.handle, commit: carried };
+            let changes = commit.as_ref().map_or(0, |(_, changes)| *changes);
+            let (reply, _ticket) = inode.send_commit(&op, changes, remote.epoch, deadline).await;
+            match reply {
+                Ok(_) => {
+                    if let Some((done, changes)) = &commit {
+                        // The reply has no attributes, so the known ones get the committed changes.
+                        inode.state().fold();
+                        inode.committed(done, *changes);
+                    }
+                    return Ok(());
+                }
+                // The commit is still due. The next attempt opens a new handle for it.
+                Err(ClientError::Fs(FsError::SessionExpired)) => {
+                    inode.state().holds.insert(file.id, Hold::Handle(remote));
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        Err(FsError::SessionExpired.into())
+    }
+
+    /// Takes the loan from a local file, if it has one.
+    fn take_loan(&self, file: &OpenFile) -> Option<Hold> {
+        let mut state = file.inode.state();
+        match state.holds.get(&file.id) {
+            Some(Hold::Loan(_)) => state.holds.remove(&file.id),
+            _ => None,
+        }
+    }
+
+    /// Closes a handle that has nothing to commit: keeps it for the next open, or releases it.
+    fn leave(&self, file: &OpenFile, hold: Hold) {
+        match self.to_keep(file, hold) {
+            Some((kept, leased)) => {
+                let instead = self.shared.idle.keep(file.inode.id, kept, leased, Instant::now());
+                if let Some((inode, kept)) = instead {
+                    self.shared.let_go(inode, kept.hold);
+                }
+            }
+            // No caller waits for this: the release is sent later, with others in one log entry.
+            None => self.shared.let_go(file.inode.id, hold),
+        }
+    }
+
+    /// What to keep of a closed handle, and whether the file's attributes are leased. `None` unless
+    /// the handle only read, was the file's last one, and the file is unchanged here.
+    fn to_keep(&self, file: &OpenFile, hold: Hold) -> Option<(Kept, bool)> {
+        let (grant, attr, compared) = {
+            let state = file.inode.state();
+            let clean = !state.stale && !state.uncommitted() && state.buffer.is_empty();
+            if file.write || !clean || !state.holds.is_empty() {
+                return None;
+            }
+            (state.grant.clone()?, state.known().clone(), state.compared?)
+        };
+        // A handle for reading may have got a grant for writing since.
+        let only_read = grant.grant.mode == GrantMode::Read && grant.epoch == hold.epoch();
+        if !only_read || attr.nlink == 0 {
+            return None;
+        }
+        let leased = self.shared.cluster.leased.lease_on(&attr).is_some();
+        Some((Kept { hold, grant, attr, compared }, leased))
+    }
+
+    /// Ends a handle whose last commit got no reply. If it was the last handle of a new file, the
+    /// file's name is given up, because other clients must not wait for it.
+    fn abandon(&self, file: &OpenFile) {
+        let (_, epoch) = self.shared.cluster.session.current();
+        let (hold, last) = {
+            let mut state = file.inode.state();
+            let hold = state.holds.remove(&file.id);
+            (hold, state.holds.is_empty())
+        };
+        match hold {
+            Some(Hold::Handle(remote)) if remote.epoch != epoch => {}
+            Some(hold) => self.shared.let_go(file.inode.id, hold),
+            None => {}
+        }
+        if last {
+            file.inode.stays_unnamed();
+        }
+    }
+
+    /// The inode of an open file.
+    pub fn inode_of(&self, handle: FileHandle) -> Result<InodeId> {
+        Ok(self.file(handle)?.inode.id)
+    }
+
+    /// Grows a file to at least `end` bytes (fallocate without flags).
+    pub async fn extend(&self, handle: FileHandle, end: u64) -> Result<()> {
+        let file = self.file(handle)?;
+        if !file.write {
+            return Err(ClientError::BadHandle);
+        }
+        // The cached size may be old, so the metadata plane decides. It must know this client's
+        // earlier writes first, and a new file's name.
+        file.inode.drain().await;
+        if file.inode.is_unnamed() || file.inode.state().uncommitted() {
+            file.inode.commit().await?;
+        }
+        let extend = Op::Extend { inode: file.inode.id, size: end };
+        if let (OpReply::Attr(attr), _) = self.shared.cluster.mutate(extend, None).await? {
+            file.inode.state().see(&attr);
+        }
+        Ok(())
+    }
+}
+
+/// The error for an open of something that is not a file.
+pub(crate) fn not_a_file(kind: FileKind) -> Option<FsError> {
+    match kind {
+        FileKind::File => None,
+        FileKind::Directory => Some(FsError::IsDirectory),
+        FileKind::Symlink => Some(FsError::Invalid("a symbolic link".into())),
+        FileKind::HardLink => Some(FsError::Stale),
+        _ => Some(FsError::Invalid("a special file".into())),
+    }
+}

@@ -1,0 +1,360 @@
+//! The file system by inode: names, attributes, directories. Open files are in
+//! [`crate::calls::files`].
+
+use crate::Result;
+use crate::base::config::ATTR_AGE_MAX;
+use crate::base::error::ClientError;
+use crate::base::figures::Figures;
+use crate::connection::cluster::Cluster;
+use crate::open::file::{FileHandle, Owner};
+use crate::open::inode::OpenInode;
+use crate::open::shared::{Shared, no_attr};
+use crate::open::unnamed::Which;
+use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
+use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
+use ebb_metaplane_protocol::query::{DirEntry, StatFs};
+use ebb_metaplane_protocol::rights::JOBS_PATH;
+use ebb_metaplane_protocol::{FsError, Op, OpReply, Query, QueryReply};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A file system. Clones are cheap, and share open files and buffers.
+#[derive(Clone)]
+pub struct FileSystem {
+    pub(crate) shared: Arc<Shared>,
+}
+
+/// Limit of a lease on a directory's times while this client creates files in it alone.
+const OWN_TIMES_MAX: Duration = Duration::from_millis(50);
+
+impl std::fmt::Debug for FileSystem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FileSystem").field("open", &self.shared.files().len()).finish()
+    }
+}
+
+impl FileSystem {
+    /// A file system over a cluster's session. Must be called in a tokio runtime, which then does
+    /// the background work.
+    pub fn new(cluster: &Cluster) -> Self {
+        Self { shared: Shared::new(&cluster.shared) }
+    }
+
+    /// The cluster of this file system.
+    pub fn cluster(&self) -> Cluster {
+        Cluster { shared: Arc::clone(&self.shared.cluster) }
+    }
+
+    /// Makes everything that was written durable and committed. Returns the first error.
+    pub async fn sync_all(&self) -> Result<()> {
+        let open: Vec<_> = self.shared.inodes().values().cloned().collect();
+        // New names go first and together, so that they share log entries.
+        let mut first = self.sync_names().await;
+        for inode in open {
+            inode.drain().await;
+            let committed = inode.commit().await;
+            let failure = inode.state().failure.clone();
+            first = first.and(committed).and(failure.map_or(Ok(()), Err));
+        }
+        first
+    }
+
+    /// Flushes, releases every open file, and ends the session.
+    pub async fn close(&self) -> Result<()> {
+        let synced = self.sync_all().await;
+        let handles: Vec<u64> = self.shared.files().keys().copied().collect();
+        for handle in handles {
+            let _ = self.release(FileHandle(handle)).await;
+        }
+        let closed = self.cluster().close().await;
+        synced.and(closed)
+    }
+
+    /// Looks up an entry of a directory.
+    pub async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr> {
+        let cluster = &self.shared.cluster;
+        if name.len() > NAME_BYTES_MAX {
+            return Err(FsError::NameTooLong.into());
+        }
+        if cluster.names.lacks(cluster.session.current().1, parent, name) {
+            return Err(FsError::NotFound.into());
+        }
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
+        let query = Query::Lookup { parent, name: name.to_vec() };
+        self.shared.attr_query(query).await
+    }
+
+    /// Attributes, including this client's own unflushed writes.
+    pub async fn getattr(&self, inode: InodeId) -> Result<Attr> {
+        if let Some(open) = self.shared.inode(inode) {
+            let own = {
+                let state = open.state();
+                let seen = state.attr_at;
+                let rides = state.may_ride()
+                    && !state.attr_is_old
+                    && seen.elapsed() < ATTR_AGE_MAX
+                    && self.shared.names_stayed_since(seen);
+                // While this client writes the file, its own attributes are the right ones.
+                rides.then(|| state.effective())
+            };
+            if let Some(own) = own {
+                return Ok(own);
+            }
+            if open.is_unnamed() {
+                open.commit().await?;
+            }
+        }
+        // A directory's times depend on its names, of which this client may have unreported ones.
+        if let Some(own) = self.own_directory(inode) {
+            let mut attr = self.shared.getattr(inode).await?;
+            (attr.mtime, attr.ctime) = (attr.mtime.max(own.mtime), attr.ctime.max(own.ctime));
+            return Ok(attr);
+        }
+        let _ = self.publish_pending(Which::In(inode)).await;
+        self.shared.getattr(inode).await
+    }
+
+    /// How long these attributes surely stay valid. `None` if they are not leased
+    /// ([`crate::Config::lease_metadata`]), or if this client has the file open. If they become
+    /// invalid earlier, [`Self::on_forget`] reports it.
+    pub fn lease_on(&self, attr: &Attr) -> Option<Duration> {
+        let leased = &self.shared.cluster.leased;
+        if self.shared.cluster.made_up_path(attr.inode).is_some() {
+            return Some(crate::connection::above::AGE_MAX);
+        }
+        if attr.kind == FileKind::Directory && self.own_directory(attr.inode).is_some() {
+            // Its times change with each file that this client creates in it, without a notice.
+            return leased.lease_on_inode(attr.inode).map(|left| left.min(OWN_TIMES_MAX));
+        }
+        if self.shared.inode(attr.inode).is_some() {
+            return None;
+        }
+        leased.lease_on(attr)
+    }
+
+    /// How long a name in a directory surely stays valid, if it belongs to that inode.
+    pub fn lease_on_name(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Option<Duration> {
+        match self.shared.cluster.made_up_path(dir) {
+            Some(path) => (path != JOBS_PATH).then_some(crate::connection::above::AGE_MAX),
+            None => self.shared.cluster.leased.lease_on_name((dir, name), inode),
+        }
+    }
+
+    /// Whether this client caches metadata under leases.
+    pub fn has_leases(&self) -> bool {
+        self.shared.cluster.leased.is_on()
+    }
+
+    /// Sets a function that is called with inodes whose lease ends ([`Self::lease_on`]), before any
+    /// client learns of the change. After it returns, their attributes must not be used. It returns
+    /// until when names in them may be used. It must not call this file system.
+    pub fn on_forget(&self, forget: crate::known::leased::Forget) {
+        self.shared.cluster.leased.on_forget(forget);
+    }
+
+    /// The parent of a directory.
+    pub async fn parent(&self, inode: InodeId) -> Result<Attr> {
+        self.shared.attr_query(Query::Parent(inode)).await
+    }
+
+    /// chmod, chown, utimes, truncate. Returns the new attributes.
+    pub async fn setattr(&self, inode: InodeId, set: SetAttr) -> Result<Attr> {
+        let open = self.shared.inode(inode).filter(|i| !i.state().stale);
+        if let Some(open) = &open {
+            if set.size.is_some() {
+                open.truncate(set).await?;
+                return Ok(open.state().effective());
+            }
+            if open.ride(set) {
+                let (own, seen) = {
+                    let state = open.state();
+                    (state.effective(), state.attr_at)
+                };
+                let stayed = self.shared.names_stayed_since(seen) || open.is_unnamed();
+                return if stayed { Ok(own) } else { self.shared.getattr(inode).await };
+            }
+            if open.is_unnamed() {
+                open.commit().await?;
+            }
+            open.ridden().await?;
+        }
+        match self.shared.cluster.mutate(Op::SetAttr { inode, set }, None).await? {
+            (OpReply::Attr(attr), _) => Ok(self.shared.noticed(attr)),
+            _ => Err(no_attr()),
+        }
+    }
+
+    /// A page of a directory in name order: the entries after `after` (empty: from the start), and
+    /// whether this is the last page.
+    pub async fn readdir(
+        &self,
+        inode: InodeId,
+        after: &[u8],
+        limit: u32,
+    ) -> Result<(Vec<DirEntry>, bool)> {
+        self.page(inode, Query::ReadDir { inode, after: after.to_vec(), limit }).await
+    }
+
+    /// Like [`Self::readdir`], but without a request to S3 for each object of another program.
+    /// [`DirEntry::known`] says which attributes are certain.
+    pub async fn read_names(
+        &self,
+        inode: InodeId,
+        after: &[u8],
+        limit: u32,
+    ) -> Result<(Vec<DirEntry>, bool)> {
+        self.page(inode, Query::ReadNames { inode, after: after.to_vec(), limit }).await
+    }
+
+    async fn page(&self, dir: InodeId, query: Query) -> Result<(Vec<DirEntry>, bool)> {
+        let _ = self.publish_pending(Which::In(dir)).await;
+        match self.shared.cluster.query(query).await? {
+            QueryReply::Page { mut entries, end } => {
+                for entry in &mut entries {
+                    if let Some(open) = self.shared.inode(entry.attr.inode) {
+                        open.state().lay_over(&mut entry.attr);
+                    }
+                }
+                Ok((entries, end))
+            }
+            _ => Err(ClientError::Metadata("no page in the reply".into())),
+        }
+    }
+
+    /// Creates a directory.
+    pub async fn mkdir(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        mode: u32,
+        owner: Owner,
+    ) -> Result<Attr> {
+        let (uid, gid) = (owner.uid, owner.gid);
+        let op = Op::Mkdir { parent, name: name.to_vec(), mode: mode & 0o7777, uid, gid };
+        let making = self.shared.cluster.names.making();
+        let (made, epoch) = self.shared.made(op, parent, name).await?;
+        making.made(made.attr.inode, epoch, made.own_names_ms);
+        Ok(made.attr)
+    }
+
+    /// Creates a symbolic link.
+    pub async fn symlink(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        target: &[u8],
+        owner: Owner,
+    ) -> Result<Attr> {
+        let (uid, gid) = (owner.uid, owner.gid);
+        let op = Op::Symlink { parent, name: name.to_vec(), target: target.to_vec(), uid, gid };
+        Ok(self.shared.made(op, parent, name).await?.0.attr)
+    }
+
+    /// Creates a named pipe, a socket or a device ([`FileKind::is_special`]). `device` is a
+    /// device's number ([`device_of`](ebb_metaplane_protocol::attr::device_of)), otherwise 0.
+    /// EINVAL for other kinds.
+    pub async fn mknod(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        (kind, device): (FileKind, u32),
+        mode: u32,
+        owner: Owner,
+    ) -> Result<Attr> {
+        let (name_, mode, Owner { uid, gid }) = (name.to_vec(), mode & 0o7777, owner);
+        let op = Op::Mknod { parent, name: name_, kind, device, mode, uid, gid };
+        Ok(self.shared.made(op, parent, name).await?.0.attr)
+    }
+
+    /// Gives a file or a symbolic link another name (a hard link), or a file of
+    /// [`Self::create_nameless`] its first one. Returns the file's attributes. EPERM for
+    /// directories, EMLINK past [`LINKS_MAX`](ebb_metaplane_protocol::attr::LINKS_MAX) names. In
+    /// the bucket each name is a separate object.
+    pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<Attr> {
+        // Commits a new file first, so that other clients find it complete under the new name.
+        let is_new = |open: &Arc<OpenInode>| open.is_unnamed() || open.state().known().nlink == 0;
+        if let Some(open) = self.shared.inode(inode).filter(is_new) {
+            open.commit().await?;
+        }
+        self.shared.cluster.names.adds(parent, name);
+        let _ = self.shared.publish_pending(Which::Name(parent, name)).await;
+        let op = Op::Link { inode, parent, name: name.to_vec() };
+        match self.shared.cluster.mutate(op, None).await? {
+            (OpReply::Attr(attr), _) => Ok(self.shared.noticed(attr)),
+            _ => Err(no_attr()),
+        }
+    }
+
+    /// The target of a symbolic link.
+    pub async fn readlink(&self, inode: InodeId) -> Result<Vec<u8>> {
+        match self.shared.cluster.query(Query::ReadLink(inode)).await? {
+            QueryReply::Link(target) => Ok(target),
+            _ => Err(ClientError::Metadata("no target in the reply".into())),
+        }
+    }
+
+    /// Removes a file or a symbolic link. An open file can still be used.
+    pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<()> {
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
+        let removed = self.shared.op(Op::Unlink { parent, name: name.to_vec() }).await;
+        self.shared.names_went();
+        removed
+    }
+
+    /// Removes an empty directory.
+    pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<()> {
+        self.shared.give_back_all().await;
+        self.shared.op(Op::Rmdir { parent, name: name.to_vec() }).await
+    }
+
+    /// Renames; `flags` are `RENAME_NOREPLACE` and `RENAME_EXCHANGE`.
+    pub async fn rename(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        new_parent: InodeId,
+        new_name: &[u8],
+        flags: u32,
+    ) -> Result<()> {
+        // First the name is recorded, then unsent creates are looked for: no create comes between.
+        self.shared.cluster.names.adds(new_parent, new_name);
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
+        let _ = self.publish_pending(Which::Name(new_parent, new_name)).await;
+        let (name, new_name) = (name.to_vec(), new_name.to_vec());
+        let op = Op::Rename { parent, name, new_parent, new_name, flags };
+        let renamed = self.shared.op(op).await;
+        self.shared.names_went();
+        renamed
+    }
+
+    /// Used space, and numbers of files.
+    pub async fn statfs(&self) -> Result<StatFs> {
+        match self.shared.cluster.query(Query::StatFs).await? {
+            QueryReply::StatFs(s) => Ok(s),
+            _ => Err(ClientError::Metadata("no counts in the reply".into())),
+        }
+    }
+
+    /// Bytes buffered for writing, and bytes read ahead. Tests check their limits.
+    pub fn held_bytes(&self) -> (usize, usize) {
+        (self.shared.write_budget.used(), self.shared.read_budget.used())
+    }
+
+    /// The requests so far, and the buffers. Sends nothing.
+    pub fn figures(&self) -> Figures {
+        let cluster = &self.shared.cluster;
+        let (counters, leases) = (&cluster.counters, cluster.leased.counts());
+        Figures {
+            leader_queries: counters.leader_queries.read(),
+            leader_changes: counters.leader_changes.read(),
+            node_reads: counters.node_reads.read(),
+            node_writes: counters.node_writes.read(),
+            s3_reads: counters.s3_reads.read(),
+            s3_stores: counters.s3_stores.read(),
+            metadata_hits: leases.hits,
+            metadata_misses: leases.misses,
+            write_buffer_bytes: self.shared.write_budget.used() as u64,
+            read_buffer_bytes: self.shared.read_budget.used() as u64,
+        }
+    }
+}

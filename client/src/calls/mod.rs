@@ -1,0 +1,12 @@
+//! The calls of [`crate::FileSystem`], by inode and by handle.
+
+pub(crate) mod advise;
+pub(crate) mod append;
+pub(crate) mod borrow;
+pub(crate) mod create;
+pub(crate) mod files;
+pub(crate) mod fs;
+pub(crate) mod locks;
+pub(crate) mod object;
+pub(crate) mod takeover;
+pub(crate) mod xattr;

@@ -1,0 +1,420 @@
+//! A successor takes the session and the open files of a dead process over (docs/PROTOCOL.md, R132
+//! and R133).
+//!
+//! First it only asks: which changes were made, which handles the session has, and the attributes
+//! of the open files. That can be repeated, by this process or by the next one. Then it restores
+//! the files, without a request. Their records stay where they are in the journal.
+
+use crate::Result;
+use crate::base::config::Config;
+use crate::base::error::ClientError;
+use crate::calls::fs::FileSystem;
+use crate::connection::cluster::{Cluster, Kept};
+use crate::journal::call::SystemCall;
+use crate::journal::file::{Entry, Inherited};
+use crate::journal::saved::{Purpose, Record, SavedFile, SavedInode, SavedSession};
+use crate::journal::sequence::Ticket;
+use crate::open::append::Claim;
+use crate::open::buffer::Copy;
+use crate::open::file::FileHandle;
+use crate::open::inode::{Hold, OpenInode, Remote, State};
+use crate::open::unnamed::Place;
+use async_recursion::async_recursion as boxed;
+use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
+use ebb_metaplane_protocol::op::{Naming, OpenMode};
+use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op, OpReply, Query, QueryReply};
+use ebb_rpc::Credential;
+use futures::{StreamExt, TryStreamExt, stream};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// Requests of a takeover that are in flight at once.
+const AT_ONCE: usize = 64;
+/// Pause before a takeover asks again.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// What a client with a journal begins with.
+#[derive(Debug)]
+pub struct Takeover {
+    /// The journal. If it is empty, the client opens a new session.
+    pub inherited: Inherited,
+    /// The system calls that the earlier process has not answered. They must not run yet.
+    pub repeated: Vec<Arc<SystemCall>>,
+    /// Until then a kernel may use attributes and names that the earlier process gave it.
+    pub cached_until: Instant,
+}
+
+/// The records of one open inode.
+#[derive(Default)]
+struct Records {
+    files: Vec<(SavedFile, Entry)>,
+    inode: Option<(SavedInode, Entry)>,
+    copies: Vec<Copy>,
+    /// The changes in a commit that was made, and is not in the inode's record.
+    committed: Option<u64>,
+}
+
+/// The journal's records, sorted.
+#[derive(Default)]
+struct Sorted {
+    session: Option<(SavedSession, Entry)>,
+    addresses: Vec<String>,
+    tickets: Vec<(Sequence, Purpose, Entry)>,
+    /// By number.
+    inodes: BTreeMap<u64, Records>,
+    /// By file.
+    lockers: HashMap<u64, Vec<(u64, Entry)>>,
+}
+
+/// What the metadata plane has said.
+struct Answers {
+    /// For each ticket: the reply, if its change was made. `None`: the session has expired.
+    made: Option<HashMap<Sequence, Option<OpReply>>>,
+    handles: BTreeMap<(InodeId, HandleId), OpenHandle>,
+    /// Of the open files that still exist.
+    attrs: HashMap<InodeId, Attr>,
+}
+
+impl Sorted {
+    fn of(inherited: Inherited) -> Self {
+        let mut all = Self::default();
+        for (record, entry) in inherited.records {
+            match record {
+                Record::Session(saved, addresses) => {
+                    (all.session, all.addresses) = (Some((saved, entry)), addresses)
+                }
+                Record::Ticket(sequence, purpose) => all.tickets.push((sequence, purpose, entry)),
+                Record::File(saved) => all.inode(saved.number).files.push((saved, entry)),
+                Record::Locker { file, owner } => {
+                    all.lockers.entry(file).or_default().push((owner, entry))
+                }
+                Record::Inode(saved) => {
+                    let records = all.inode(saved.number);
+                    records.inode = Some((*saved, entry));
+                }
+                Record::Segment(saved) => {
+                    let extent = inherited.journal.extent(saved.extent);
+                    all.inode(saved.number).copies.push(Copy { saved, entry, extent });
+                }
+                Record::Note(_) | Record::LongNote { .. } => {}
+            }
+        }
+        // Such an inode was closed, or its open had not returned.
+        all.inodes.retain(|_, records| !records.files.is_empty());
+        all
+    }
+
+    fn inode(&mut self, number: u64) -> &mut Records {
+        self.inodes.entry(number).or_default()
+    }
+}
+
+impl FileSystem {
+    /// Like [`Cluster::connect`] and [`Self::new`], for a client that keeps a journal. If the
+    /// journal has a session, this client goes on with it: with its open files, locks and unsynced
+    /// writes. Then it tries until the cluster answers, and fails only for a wrong key or token.
+    /// Before this future is dropped, and after an error, the journal must be frozen.
+    #[boxed]
+    pub async fn take_over(
+        addresses: Vec<String>,
+        credential: Credential,
+        label: &str,
+        config: Config,
+        takeover: Takeover,
+    ) -> Result<Self> {
+        let Takeover { inherited, repeated, cached_until } = takeover;
+        let journal = Arc::clone(&inherited.journal);
+        let sorted = Sorted::of(inherited);
+        let session = sorted.session.as_ref().map(|(saved, _)| *saved);
+        let others = addresses.into_iter().filter(|given| !sorted.addresses.contains(given));
+        let addresses: Vec<String> = sorted.addresses.iter().cloned().chain(others).collect();
+        let kept = Kept { journal: Arc::clone(&journal), session, cached_until };
+        let (cluster, answers) = loop {
+            let (addresses, credential, kept) =
+                (addresses.clone(), credential.clone(), Some(kept.clone()));
+            let asked = async {
+                let cluster =
+                    Cluster::connect_with(addresses, credential, label, config.clone(), kept)
+                        .await?;
+                let answers = ask(&cluster, &sorted).await?;
+                Ok((cluster, answers))
+            };
+            match asked.await {
+                Ok(asked) => break asked,
+                Err(e @ (ClientError::WrongKey(_) | ClientError::Fs(FsError::Denied(_)))) => {
+                    journal.freeze();
+                    return Err(e);
+                }
+                Err(e) if session.is_none() => return Err(e),
+                Err(e) => tracing::warn!(error = %e, "cannot take the session over yet"),
+            }
+            tokio::time::sleep(PAUSE).await;
+        };
+        let fs = Self::new(&cluster);
+        fs.restore(sorted, answers, &repeated);
+        Ok(fs)
+    }
+
+    fn restore(&self, mut sorted: Sorted, mut answers: Answers, repeated: &[Arc<SystemCall>]) {
+        let cluster = &self.shared.cluster;
+        let (_, epoch) = cluster.session.current();
+        let calls: HashMap<u64, &Arc<SystemCall>> = repeated.iter().map(|c| (c.id(), c)).collect();
+        for (saved, _) in sorted.inodes.values().flat_map(|records| &records.files) {
+            if let Some(call) = saved.call.and_then(|id| calls.get(&id)) {
+                call.earlier(|earlier| earlier.file = Some((saved.file, saved.created)));
+            }
+        }
+        // Tickets of commits go when the inodes' records have their results.
+        let mut tickets: Vec<Ticket> = Vec::new();
+        for (sequence, purpose, entry) in sorted.tickets {
+            let ticket = cluster.meta_sequences.inherit(sequence, Some(entry));
+            let made = answers.made.as_mut().map(|made| made.remove(&sequence).flatten());
+            match (purpose, made) {
+                (Purpose::Commit { inode, changes }, Some(Some(_))) => {
+                    sorted.inodes.entry(inode).and_modify(|r| r.committed = Some(changes));
+                    tickets.push(ticket);
+                }
+                (Purpose::Call(id, effect), made @ (None | Some(Some(_)))) => {
+                    let Some(call) = calls.get(&id) else { continue };
+                    call.earlier(|earlier| {
+                        // The call gets this handle with the remembered reply.
+                        if let (Some(Some(OpReply::Opened(opened))), None) = (&made, earlier.file) {
+                            answers.handles.remove(&(opened.attr.inode, opened.handle));
+                        }
+                        earlier.changes.push((effect, made.map(|_| ticket)));
+                    });
+                }
+                _ => {}
+            }
+        }
+        let restore = |(number, records)| {
+            self.restore_inode(number, records, &mut sorted.lockers, &mut answers, &calls)
+        };
+        let restored: Vec<_> = sorted.inodes.into_iter().filter_map(restore).collect();
+        drop(tickets);
+        if let Some(journal) = &cluster.journal {
+            let new = || journal.add(&cluster.session.record(&cluster.meta));
+            cluster
+                .session
+                .save_in(sorted.session.map_or_else(new, |(_, entry)| entry), &cluster.meta);
+        }
+        for OpenHandle { handle, write, .. } in answers.handles.into_values() {
+            self.shared.linger(Remote { handle, epoch, write });
+        }
+        // Only now: a write says that all with lower numbers have their replies.
+        for (inode, ready) in restored {
+            inode.send_all(ready);
+            // A claim that each successor renews would never be old enough to be returned.
+            inode.return_end_soon();
+        }
+        cluster.leased.taken_over();
+    }
+
+    /// Returns the inode, and its segments that were being sent.
+    fn restore_inode(
+        &self,
+        number: u64,
+        records: Records,
+        lockers: &mut HashMap<u64, Vec<(u64, Entry)>>,
+        answers: &mut Answers,
+        calls: &HashMap<u64, &Arc<SystemCall>>,
+    ) -> Option<(Arc<OpenInode>, crate::open::writer::Ready)> {
+        let Records { files, inode: record, mut copies, committed } = records;
+        let cluster = &self.shared.cluster;
+        let (_, epoch) = cluster.session.current();
+        let SavedFile { inode: id, lineage, .. } = files.first()?.0;
+        let mut saved = record.as_ref().map(|(saved, _)| saved.clone()).unwrap_or_default();
+        let found = answers.attrs.get(&id).filter(|attr| attr.lineage == lineage);
+        if let Some(changes) = committed {
+            saved.forget(changes);
+        }
+        saved.stale |= found.is_none();
+        let mut attr =
+            found.cloned().unwrap_or_else(|| crate::connection::above::blank(id, FileKind::File));
+        saved.place.take_if(|_| attr.nlink > 0);
+        if let Some(place) = &saved.place {
+            (attr.mode, attr.uid, attr.gid, attr.nlink) = (place.mode, place.uid, place.gid, 1);
+        }
+        // No node can say whether a write of an expired session was applied (R20).
+        let is_unknown = |copy: &Copy| answers.made.is_none() && copy.saved.sequence.is_some();
+        let has_changes = !copies.is_empty() || !saved.ends.is_empty() || saved.place.is_some();
+        let is_lost = copies.iter().any(is_unknown) || saved.stale && has_changes;
+        if saved.stale {
+            (saved.place, saved.ends, saved.mtime, saved.set) = Default::default();
+        }
+        let inode = Arc::new(OpenInode::new(Arc::clone(&self.shared), attr, lineage, number));
+        let ready = {
+            let mut state = inode.state();
+            state.saved = record;
+            state.restore(&saved, calls);
+            state.opens = files.len();
+            if is_lost {
+                state.fail(ClientError::UnsyncedLost);
+            }
+            let lost: Vec<Copy> = copies.extract_if(.., |c| saved.stale || is_unknown(c)).collect();
+            let (end, now) = (saved.buffer_end, Instant::now());
+            let inherited = state.buffer.inherit(copies, end, &cluster.data_sequences, now);
+            let (ready, bytes) = inherited.unwrap_or_else(|_| {
+                state.fail(ClientError::UnsyncedLost);
+                Default::default()
+            });
+            self.shared.write_budget.take(bytes);
+            state.save();
+            drop(lost);
+            ready
+        };
+        let handles = &mut answers.handles;
+        let of_inode = (id, HandleId(0))..=(id, HandleId(u64::MAX));
+        // The session may have claimed the end of the file. This claim is only there to be
+        // returned.
+        if handles.range(of_inode.clone()).any(|(_, handle)| handle.write) {
+            inode.state().end = Some(Claim::of_open(epoch, true));
+        }
+        let mut files = files;
+        files.sort_by_key(|(saved, _)| !FileHandle(saved.file).writes());
+        for (saved, entry) in files {
+            let file = FileHandle(saved.file);
+            let fitting = handles.range(of_inode.clone()).filter(|(_, h)| h.lineage == lineage);
+            let best = fitting.min_by_key(|(_, h)| h.write != file.writes()).map(|(key, _)| *key);
+            let handle = best.and_then(|key| handles.remove(&key));
+            let may_be_lent = handle.is_none() && answers.made.is_some() && !file.writes();
+            let loan = may_be_lent.then(|| cluster.leased.inherit_loan(id, epoch)).flatten();
+            // No session has the epoch 0, so such a file gets a handle when it needs one.
+            let (handle, epoch) = handle.map_or((HandleId(0), 0), |h| (h.handle, epoch));
+            let hold = loan
+                .map_or(Hold::Handle(Remote { handle, epoch, write: file.writes() }), Hold::Loan);
+            self.enter(file, Arc::clone(&inode), hold);
+            let file = self.file(file).ok()?;
+            file.seen_failures.store(saved.seen_failures, Ordering::Release);
+            file.entry.get_or_init(|| entry);
+            for (owner, entry) in lockers.remove(&saved.file).unwrap_or_default() {
+                self.shared.locks.asks((id, owner));
+                file.lockers().insert(owner, Some(entry));
+            }
+        }
+        let place = inode.state().place.clone();
+        if let Some(place) = place {
+            self.shared.unnamed.inherit(epoch, &place, &inode);
+        }
+        if !saved.stale {
+            self.shared.inodes().insert(id, Arc::clone(&inode));
+        }
+        Some((inode, ready))
+    }
+
+    /// Whether an earlier process has opened this file, and has left no record of it.
+    pub fn is_orphan(&self, file: FileHandle) -> bool {
+        file.0 < self.shared.first_number && self.file(file).is_err()
+    }
+
+    /// Opens such a file again, under its old handle. It has no locks. If it is open for writing,
+    /// it reports lost writes as after a failed one. One call at a time.
+    pub async fn adopt(&self, file: FileHandle, inode: InodeId) -> Result<()> {
+        if !self.is_orphan(file) {
+            return Ok(());
+        }
+        let op = Op::Open { inode, open: OpenMode { write: file.writes(), truncate: false } };
+        let opened = self.opened_as(file, self.shared.cluster.mutate(op, None).await?)?;
+        if file.writes() {
+            self.file(file)?.inode.state().fail(ClientError::UnsyncedLost);
+        }
+        self.save_file(opened);
+        Ok(())
+    }
+}
+
+impl SavedInode {
+    /// Removes what a commit of so many changes has included. Ends may be committed twice.
+    fn forget(&mut self, changes: u64) {
+        self.place = None;
+        if self.last_set <= changes {
+            self.set = Default::default();
+        }
+        if self.last_write <= changes {
+            self.mtime = None;
+        }
+        if self.last_set.max(self.last_write) <= changes {
+            self.ctime = None;
+        }
+    }
+}
+
+impl State {
+    fn restore(&mut self, saved: &SavedInode, calls: &HashMap<u64, &Arc<SystemCall>>) {
+        self.place = saved.place.as_ref().map(|place| Place {
+            parent: place.parent,
+            name: place.name.clone(),
+            how: Naming::Delegated,
+            object: None,
+        });
+        (self.fresh, self.has_unclaimed_end) = (self.place.is_some(), self.place.is_some());
+        self.ends = saved.ends.iter().copied().collect();
+        (self.mtime, self.ctime, self.set) = (saved.mtime, saved.ctime, saved.set);
+        (self.last_write, self.last_set) = (saved.last_write, saved.last_set);
+        self.changes = saved.last_write.max(saved.last_set);
+        (self.locked, self.stale, self.is_through) = (saved.locked, saved.stale, saved.is_through);
+        self.failures = saved.failures;
+        self.failure = (saved.failures > 0).then_some(ClientError::UnsyncedLost);
+        if self.uncommitted() {
+            self.note_uncommitted();
+        }
+        for (id, offset) in &saved.writers {
+            if let Some(call) = calls.get(id) {
+                call.earlier(|earlier| earlier.written = Some(*offset));
+                self.writers.push((Arc::downgrade(call), *id, *offset));
+            }
+        }
+    }
+}
+
+/// Asks the metadata plane. Changes nothing in the journal.
+async fn ask(cluster: &Cluster, sorted: &Sorted) -> Result<Answers> {
+    let shared = &cluster.shared;
+    let (session, epoch) = shared.session.current();
+    let mut answers = Answers { made: None, handles: BTreeMap::new(), attrs: HashMap::new() };
+    if sorted.session.as_ref().is_some_and(|(saved, _)| saved.epoch == epoch) {
+        // While these exist, the metadata plane keeps the replies.
+        let sequences: Vec<Sequence> = sorted.tickets.iter().map(|ticket| ticket.0).collect();
+        let _tickets: Vec<_> =
+            sequences.iter().map(|s| shared.meta_sequences.inherit(*s, None)).collect();
+        let cancel = async |sequence| {
+            Ok::<_, ClientError>((
+                sequence,
+                shared.cancel(session, sequence, shared.deadline()).await?,
+            ))
+        };
+        let cancels = Vec::from_iter(sequences.into_iter().map(cancel));
+        answers.made = Some(stream::iter(cancels).buffer_unordered(AT_ONCE).try_collect().await?);
+        // No request of the earlier process can open or close a handle any more.
+        for shard in 0..shared.meta.shards() {
+            let mut after = None;
+            loop {
+                let QueryReply::Handles(page) =
+                    shared.query_as(session, Query::Handles { shard, after }).await?
+                else {
+                    return Err(ClientError::Metadata("no handles in the reply".into()));
+                };
+                after = page.last().map(|last| (last.inode, last.handle));
+                answers.handles.extend(page.iter().map(|h| ((h.inode, h.handle), *h)));
+                if page.len() < PAGE_ENTRIES_MAX as usize {
+                    break;
+                }
+            }
+        }
+    }
+    let attr = async |inode| match shared.query_as(session, Query::GetAttr(inode)).await {
+        Ok(QueryReply::Attr(attr) | QueryReply::Leased(Some(attr), _)) => Ok(Some((inode, attr))),
+        Err(e) if e.is_outage() => Err(e),
+        _ => Ok(None),
+    };
+    let inodes = sorted.inodes.values().filter_map(|records| Some(records.files.first()?.0.inode));
+    let attrs = stream::iter(Vec::from_iter(inodes.map(attr))).buffer_unordered(AT_ONCE);
+    answers.attrs = attrs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
+    match shared.session.current().1 == epoch {
+        true => Ok(answers),
+        false => Err(FsError::SessionExpired.into()),
+    }
+}

@@ -1,0 +1,93 @@
+//! Extended attributes of files, directories and symbolic links.
+//!
+//! Most files have none, but the kernel asks for them before a write, and `ls` for every file. If
+//! the known attributes of a file say that it has none, no request is sent. Values are not cached.
+
+use crate::Result;
+use crate::base::config::ATTR_AGE_MAX;
+use crate::base::error::ClientError;
+use crate::calls::fs::FileSystem;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::attr::Attr;
+use ebb_metaplane_protocol::xattr::{XattrMode, Xattrs, check_name};
+use ebb_metaplane_protocol::{FsError, Op, OpReply, Query, QueryReply};
+
+impl FileSystem {
+    /// All extended attributes, in the order of their names.
+    pub async fn xattrs(&self, inode: InodeId) -> Result<Xattrs> {
+        if self.is_known_without_xattrs(inode) {
+            return Ok(Xattrs::new());
+        }
+        match self.shared.cluster.query(Query::Xattrs(inode)).await? {
+            QueryReply::Xattrs(xattrs) => Ok(xattrs),
+            _ => Err(ClientError::Metadata("no extended attributes in the reply".into())),
+        }
+    }
+
+    /// Whether changes of an inode are in the bucket when their calls return: a directory above it,
+    /// or itself, has `user.ebb.durability=through`.
+    pub async fn is_through(&self, inode: InodeId) -> Result<bool> {
+        let reply = self.shared.cluster.query(Query::IsThrough(inode)).await?;
+        Ok(reply == QueryReply::IsThrough(true))
+    }
+
+    /// The value of an extended attribute. ENODATA if it doesn't exist.
+    pub async fn xattr(&self, inode: InodeId, name: &[u8]) -> Result<Vec<u8>> {
+        check_name(name)?;
+        let xattrs = self.xattrs(inode).await?;
+        let found = xattrs.into_iter().find(|(n, _)| n == name);
+        found.map(|(_, value)| value).ok_or_else(|| FsError::NoAttribute.into())
+    }
+
+    /// Sets an extended attribute. EEXIST or ENODATA if `how` doesn't allow the change. ENOSPC if
+    /// the inode's attributes would not fit into an object's metadata
+    /// ([`ebb_metaplane_protocol::xattr`]). EOPNOTSUPP for names that are not supported.
+    pub async fn set_xattr(
+        &self,
+        inode: InodeId,
+        name: &[u8],
+        value: &[u8],
+        how: XattrMode,
+    ) -> Result<Attr> {
+        self.change_xattr(inode, name, Some(value.to_vec()), how).await
+    }
+
+    /// Removes an extended attribute. ENODATA if it doesn't exist.
+    pub async fn remove_xattr(&self, inode: InodeId, name: &[u8]) -> Result<Attr> {
+        self.change_xattr(inode, name, None, XattrMode::Any).await
+    }
+
+    async fn change_xattr(
+        &self,
+        inode: InodeId,
+        name: &[u8],
+        value: Option<Vec<u8>>,
+        how: XattrMode,
+    ) -> Result<Attr> {
+        check_name(name)?;
+        if let Some(unnamed) = self.shared.inode(inode).filter(|i| i.is_unnamed()) {
+            unnamed.commit().await?;
+        }
+        let op = Op::SetXattr { inode, name: name.to_vec(), value, how };
+        match self.shared.cluster.mutate(op, None).await? {
+            (OpReply::Attr(attr), _) => Ok(self.shared.noticed(attr)),
+            _ => Err(ClientError::Metadata("no attributes in the reply".into())),
+        }
+    }
+
+    /// Whether the known attributes say that the inode has no extended attributes.
+    fn is_known_without_xattrs(&self, inode: InodeId) -> bool {
+        let cluster = &self.shared.cluster;
+        if let Some(open) = self.shared.inode(inode) {
+            let state = open.state();
+            // Only this client knows the file, or it writes it and uses its own attributes.
+            let own =
+                state.may_ride() && !state.attr_is_old && state.attr_at.elapsed() < ATTR_AGE_MAX;
+            if state.place.is_some() || (own && !state.known().xattrs) {
+                return true;
+            }
+        }
+        let known = cluster.leased.known(&Query::GetAttr(inode));
+        matches!(known, Some(Ok(QueryReply::Attr(attr))) if !attr.xattrs)
+    }
+}

@@ -1,0 +1,209 @@
+//! Sends changes to the metadata plane, each exactly once (I7), and cancels them (R131).
+
+use crate::Result;
+use crate::base::error::{ClientError, unexpected};
+use crate::connection::cluster::{Shared, wait_again};
+use crate::journal::call::{SystemCall, begin_effect, effect_of};
+use crate::journal::saved::Purpose;
+use crate::journal::sequence::Ticket;
+use async_recursion::async_recursion as boxed;
+use ebb_dataplane_protocol::{RequestId, Sequence, SessionId};
+use ebb_metaplane_protocol::lock::LockMode;
+use ebb_metaplane_protocol::own::DELEGATED;
+use ebb_metaplane_protocol::{FsError, Op, OpReply, Request, Response};
+use ebb_rpc::awake::Instant;
+use tracing::Instrument;
+
+/// How a change is sent. The fields are the arguments of [`Shared::mutate_until`].
+#[derive(Clone, Copy)]
+pub(crate) struct Sending {
+    pub(crate) purpose: Purpose,
+    pub(crate) same_session: Option<u64>,
+    pub(crate) deadline: Instant,
+    pub(crate) reason: Option<&'static str>,
+}
+
+impl Shared {
+    /// Sends a change under the current session, exactly once (I7). After `Again` it is sent again
+    /// with the same sequence number: either it was not done, or its reply is still held back (a
+    /// truncate, R14). If the session has expired, a new one is opened, and the change is sent in
+    /// it, unless it names a handle of the old one (`same_session`). Returns the epoch of the
+    /// session in which the change was made.
+    pub(crate) async fn mutate(&self, op: Op, same_session: Option<u64>) -> Result<(OpReply, u64)> {
+        self.mutate_by(op, same_session, self.deadline()).await
+    }
+
+    /// The same, with a deadline that the caller shares among several calls.
+    pub(crate) async fn mutate_by(
+        &self,
+        op: Op,
+        same_session: Option<u64>,
+        deadline: Instant,
+    ) -> Result<(OpReply, u64)> {
+        self.mutate_until(op, same_session, deadline, None).await
+    }
+
+    /// The same, but returns an `Again` with this `reason` as an error instead of a retry.
+    #[boxed]
+    pub(crate) async fn mutate_until(
+        &self,
+        op: Op,
+        same_session: Option<u64>,
+        deadline: Instant,
+        reason: Option<&'static str>,
+    ) -> Result<(OpReply, u64)> {
+        let effect = effect_of(&op);
+        let locks = matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Unlock);
+        let mut how = Sending { purpose: Purpose::Repeatable, same_session, deadline, reason };
+        let Some(call) = SystemCall::current().filter(|_| effect.is_some() || locks) else {
+            return self.send_change(&mut self.ticket(how.purpose), &op, how).await;
+        };
+        how.purpose = effect.map_or(how.purpose, |effect| Purpose::Call(call.id(), effect));
+        let (session, epoch) = self.session.current();
+        let earlier = call.earlier(|earlier| {
+            let at = earlier.changes.iter().position(|(made, _)| Some(*made) == effect)?;
+            Some(earlier.changes.remove(at).1)
+        });
+        let mut ticket = match earlier {
+            None => begin_effect().map(|()| self.ticket(how.purpose))?,
+            Some(ticket) => {
+                how.same_session = Some(epoch);
+                ticket.ok_or(ClientError::OutcomeLost(RequestId::of_read(session)))?
+            }
+        };
+        let sent = tokio::select! {
+            biased;
+            result = self.send_change(&mut ticket, &op, how) => Some(result),
+            () = call.interrupted() => None,
+        };
+        let result = match sent {
+            Some(result) => result,
+            None => match self.cancel(session, ticket.sequence(), deadline).await {
+                Ok(Some(_)) => self.send_change(&mut ticket, &op, how).await,
+                Ok(None) => Err(ClientError::Interrupted),
+                Err(e) => Err(e),
+            },
+        };
+        if effect.is_some() {
+            call.keep(ticket);
+        }
+        result
+    }
+
+    /// The number for a new change.
+    pub(crate) fn ticket(&self, purpose: Purpose) -> Ticket {
+        self.meta_sequences.begin_for(purpose, self.journal.as_ref())
+    }
+
+    /// Returns the reply of a change that was made. `None`: it was not made, and never will be. The
+    /// reply may come before other clients can see the change, so it is not for a program.
+    #[boxed]
+    pub(crate) async fn cancel(
+        &self,
+        session: SessionId,
+        sequence: Sequence,
+        deadline: Instant,
+    ) -> Result<Option<OpReply>> {
+        let mut made = None;
+        for shard in 0..self.meta.shards() {
+            let (answered_below, op) = (self.meta_sequences.answered_below(), Op::Cancel { shard });
+            let (dropped, kept) = Default::default();
+            let request = Request::Mutate { session, sequence, answered_below, op, dropped, kept };
+            let reply = loop {
+                match self.meta.shard(shard).call(&request, deadline.left()).await? {
+                    Response::Op(Ok(reply)) | Response::Leased(reply, _) => break Some(reply),
+                    Response::Op(Err(e @ (FsError::Again { .. } | FsError::ShuttingDown))) => {
+                        wait_again(deadline, e).await?;
+                    }
+                    Response::Op(Err(e @ FsError::SessionExpired)) => return Err(e.into()),
+                    Response::Op(Err(_)) => break None,
+                    other => return Err(unexpected(&other)),
+                }
+            };
+            made = made.or(reply);
+        }
+        Ok(made)
+    }
+
+    /// Sends a change until it is decided. It may get another number on the way.
+    #[boxed]
+    pub(crate) async fn send_change(
+        &self,
+        ticket: &mut Ticket,
+        op: &Op,
+        how: Sending,
+    ) -> Result<(OpReply, u64)> {
+        let Sending { purpose, same_session, deadline, reason } = how;
+        if let Some(refusal) = self.above.as_ref().and_then(|above| above.refusal(op)) {
+            return Err(refusal.into());
+        }
+        let mut was_in_doubt = false;
+        let forgotten = self.leased.forgets(op);
+        loop {
+            let (session, epoch) = self.session.current();
+            if same_session.is_some_and(|wanted| wanted != epoch) {
+                return Err(FsError::SessionExpired.into());
+            }
+            let request = Request::Mutate {
+                session,
+                sequence: ticket.sequence(),
+                answered_below: self.meta_sequences.answered_below(),
+                op: op.clone(),
+                dropped: forgotten.dropped.clone(),
+                kept: forgotten.kept.clone(),
+            };
+            let asked = self.leased.asks();
+            let id = RequestId(session, ticket.sequence());
+            let span = tracing::debug_span!(target: RequestId::LOG, "mutate", request = %id);
+            tracing::debug!(target: RequestId::LOG, parent: &span, ?op, "sent");
+            let sent = std::time::Instant::now();
+            let called = self.meta.call_in_doubt(&request, deadline.left()).instrument(span).await;
+            self.counters.leader_changes.add(sent, 0);
+            let (response, doubt) = called.map_err(|e| ClientError::from(e).of_request(id))?;
+            was_in_doubt |= doubt;
+            let reply = match response {
+                Response::Op(reply) => reply,
+                Response::Leased(reply, changed) => {
+                    self.leased.store_changed(&asked, op, &changed);
+                    Ok(reply)
+                }
+                other => return Err(unexpected(&other)),
+            };
+            match reply {
+                Err(FsError::Again { retry_after_ms, why }) if reason == Some(&why) => {
+                    return Err(FsError::Again { retry_after_ms, why }.into());
+                }
+                // A shutdown may be undone (R38).
+                Err(
+                    e @ (FsError::Again { .. } | FsError::S3Unavailable(_) | FsError::ShuttingDown),
+                ) => {
+                    // The leader keeps all replies after the oldest open number, and then takes no
+                    // more. This change was not made, and may wait long. A rename may have begun
+                    // in another metadata shard.
+                    let is_kept_out = matches!(&e, FsError::Again { why, .. } if why == DELEGATED);
+                    if is_kept_out && !was_in_doubt && !op.touches().is_rename() {
+                        *ticket = self.ticket(purpose);
+                    }
+                    wait_again(deadline, e).await.map_err(|e| e.of_request(id))?;
+                }
+                // The inode kept moving between metadata shards, and none has made the change.
+                Err(FsError::Elsewhere { .. }) if Instant::now() < deadline => {
+                    *ticket = self.ticket(purpose);
+                }
+                Err(FsError::SessionExpired) => {
+                    self.reopen_session(epoch, deadline).await?;
+                    // No server remembers whether the change was made, and other clients may have
+                    // used its result.
+                    if doubt && same_session.is_none() && !op.touches().is_private {
+                        return Err(ClientError::OutcomeLost(id));
+                    }
+                    if Instant::now() >= deadline {
+                        return Err(FsError::SessionExpired.into());
+                    }
+                }
+                Err(e) if reason.is_none() => return Err(ClientError::from(e).of_request(id)),
+                reply => return Ok((reply?, epoch)),
+            }
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! A client's connection to a cluster: its session, its map, its data connections.
+
+use crate::Result;
+use crate::base::config::Config;
+use crate::base::error::{ClientError, unexpected};
+use crate::base::figures::Counters;
+use crate::connection::above::Above;
+use crate::connection::map::MapCache;
+use crate::connection::pool::Pool;
+use crate::connection::session::{self, Session};
+use crate::connection::watch::watch;
+use crate::journal::call::unless_given_up;
+use crate::journal::file::Journal;
+use crate::journal::saved::SavedSession;
+use crate::journal::sequence::{Sequencer, first_number};
+use crate::known::leased::Leased;
+use crate::known::names::Names;
+use async_recursion::async_recursion as boxed;
+use ebb_dataplane_protocol::auth::Role;
+use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
+use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
+use ebb_metaplane_protocol::{
+    AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
+};
+use ebb_rpc::awake::Instant;
+use ebb_rpc::{Credential, Identity, MetaClient};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+
+/// A client of a cluster. Clones are cheap, and share the session.
+#[derive(Clone)]
+pub struct Cluster {
+    pub(crate) shared: Arc<Shared>,
+}
+
+pub(crate) struct Shared {
+    pub(crate) config: Config,
+    credential: Credential,
+    /// Only for a client with a token.
+    pub(crate) above: Option<Above>,
+    pub(crate) label: String,
+    pub(crate) meta: MetaClient,
+    pub(crate) session: Session,
+    pub(crate) map: MapCache,
+    pub(crate) pool: Pool,
+    pub(crate) journal: Option<Arc<Journal>>,
+    pub(crate) meta_sequences: Sequencer,
+    pub(crate) data_sequences: Sequencer,
+    /// Names in directories to which only this session adds.
+    pub(crate) names: Names,
+    /// Attributes and names that are cached under leases.
+    pub(crate) leased: Arc<Leased>,
+    pub(crate) counters: Counters,
+    /// Tasks that renew the session, and watch for recalled leases.
+    tasks: std::sync::Mutex<Vec<JoinHandle<()>>>,
+}
+
+/// What a client with a journal begins with.
+#[derive(Clone)]
+pub(crate) struct Kept {
+    pub(crate) journal: Arc<Journal>,
+    /// The session of an earlier process.
+    pub(crate) session: Option<SavedSession>,
+    /// Until then the users of that process's cache may rely on its leases.
+    pub(crate) cached_until: std::time::Instant,
+}
+
+/// The clients of this process, for [`Cluster::close_all`].
+static ALL: std::sync::Mutex<Vec<std::sync::Weak<Shared>>> = std::sync::Mutex::new(Vec::new());
+
+impl Shared {
+    fn end_tasks(&self) {
+        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        for task in tasks.drain(..) {
+            task.abort();
+        }
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.end_tasks();
+    }
+}
+
+impl std::fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Cluster")
+            .field("metadata", &self.shared.meta.addresses())
+            .field("session", &self.shared.session.current().0)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Cluster {
+    /// Opens a session at one of the metadata servers `addresses` (host:port). `ebb status` shows
+    /// `label`. A wrong key or token fails at once, other errors after `config.patience`.
+    pub async fn connect(
+        addresses: Vec<String>,
+        credential: impl Into<Credential>,
+        label: &str,
+        config: Config,
+    ) -> Result<Self> {
+        Self::connect_with(addresses, credential.into(), label, config, None).await
+    }
+
+    #[boxed]
+    pub(crate) async fn connect_with(
+        addresses: Vec<String>,
+        credential: Credential,
+        label: &str,
+        config: Config,
+        kept: Option<Kept>,
+    ) -> Result<Self> {
+        let earlier = kept.as_ref().and_then(|kept| kept.session);
+        let meta = MetaClient::new(addresses, Identity::new(credential.clone(), Role::Client));
+        let mut above = None;
+        if credential.token().is_some() {
+            let rights = Request::Query { session: SessionId(0), query: Query::Rights(None) };
+            above = match meta.call(&rights, config.patience).await? {
+                Response::Query(Ok(QueryReply::Rights(rights))) => Some(Above::new(rights)),
+                Response::Query(Err(e)) => return Err(e.into()),
+                other => return Err(unexpected(&other)),
+            };
+        }
+        let session = Session::open(&meta, earlier, label, config.patience).await?;
+        let map = MapCache::default();
+        map.refresh(&meta, MapVersion(0), false, Instant::now() + config.patience).await?;
+        let used = earlier.map(|_| first_number());
+        let until = kept.as_ref().map(|kept| kept.cached_until);
+        let leased = Arc::new(Leased::new(config.lease_metadata, used.zip(until)));
+        let shared = Arc::new(Shared {
+            config,
+            credential,
+            above,
+            label: label.to_owned(),
+            meta,
+            session,
+            map,
+            pool: Pool::default(),
+            journal: kept.map(|kept| kept.journal),
+            meta_sequences: Sequencer::after(used.unwrap_or(0)),
+            data_sequences: Sequencer::after(used.unwrap_or(0)),
+            names: Names::default(),
+            leased,
+            counters: Counters::default(),
+            tasks: std::sync::Mutex::default(),
+        });
+        let mut tasks = vec![tokio::spawn(session::renew(Arc::downgrade(&shared)))];
+        if shared.leased.is_on() {
+            tasks.push(tokio::spawn(watch(Arc::downgrade(&shared))));
+        }
+        *shared.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
+        if shared.config.is_listed {
+            let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+            all.retain(|other| other.strong_count() > 0);
+            all.push(Arc::downgrade(&shared));
+        }
+        Ok(Self { shared })
+    }
+
+    /// Ends all sessions of this process, without a flush. For a program that ends at a signal:
+    /// otherwise other clients wait for its directories and locks until the sessions expire.
+    #[boxed]
+    pub async fn close_all() {
+        let all = std::mem::take(&mut *ALL.lock().unwrap_or_else(PoisonError::into_inner));
+        let all: Vec<Self> =
+            all.iter().filter_map(|s| Some(Self { shared: s.upgrade()? })).collect();
+        // A session that can't be closed expires.
+        futures::future::join_all(all.iter().map(Self::close).collect::<Vec<_>>()).await;
+    }
+
+    /// Ends the session: its handles are released, and its grants become invalid. The caller must
+    /// flush before that.
+    pub async fn close(&self) -> Result<()> {
+        self.shared.end_tasks();
+        self.shared.leased.reset();
+        self.shared.session.close(&self.shared.meta, Duration::from_secs(5)).await
+    }
+
+    /// The session's number in `ebb status`. It changes if the session expires.
+    pub fn session(&self) -> SessionId {
+        self.shared.session.current().0
+    }
+
+    /// Whether this is a directory above the volumes of the client's token. The cluster doesn't
+    /// know it under this number.
+    pub fn is_made_up(&self, inode: InodeId) -> bool {
+        self.shared.made_up_path(inode).is_some()
+    }
+
+    /// The last cluster map that this client has seen.
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.shared.map.get()
+    }
+
+    /// Fetches the cluster map if there is a newer one.
+    pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>> {
+        let have = self.map().version;
+        self.shared.map.refresh(&self.shared.meta, have, false, self.shared.deadline()).await
+    }
+
+    /// Sends an operator's call, with the timeout `patience`.
+    pub async fn admin(&self, call: AdminCall, patience: Duration) -> Result<AdminReply> {
+        match self.shared.meta.call(&Request::Admin(call), patience).await? {
+            Response::Admin(reply) => Ok(reply?),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Hits and misses of the metadata cache, with [`Config::lease_metadata`].
+    pub fn lease_counts(&self) -> LeaseCounts {
+        self.shared.leased.counts()
+    }
+
+    /// A linearizable read, repeated while the reply is `Again`.
+    pub async fn query(&self, query: Query) -> Result<QueryReply> {
+        self.shared.query(query).await
+    }
+}
+
+/// Longest pause before a retry after `Again`, and the pause while S3 is unavailable.
+const AGAIN_MAX: Duration = Duration::from_secs(1);
+/// The leader may need so long to find that S3 is still away. A later attempt would end as a
+/// timeout of the leader.
+const S3_ATTEMPT: Duration = Duration::from_secs(14);
+
+impl Shared {
+    /// The deadline of a call that begins now.
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.config.patience
+    }
+
+    /// A linearizable read, repeated while the reply is `Again`. Uses the cache if it can.
+    pub(crate) async fn query(&self, query: Query) -> Result<QueryReply> {
+        if let Some(above) = &self.above
+            && let Some(reply) = self.query_above(above, &query).await?
+        {
+            return Ok(reply);
+        }
+        self.query_leader(query).await
+    }
+
+    /// The path of a directory that this client makes up, above its token's volumes.
+    pub(crate) fn made_up_path(&self, inode: InodeId) -> Option<String> {
+        self.above.as_ref()?.path_of(inode)
+    }
+
+    /// Like [`Self::query`], for a query that isn't about a made-up directory.
+    pub(crate) async fn query_leader(&self, query: Query) -> Result<QueryReply> {
+        if let Some(known) = self.leased.known(&query) {
+            return known;
+        }
+        let deadline = self.deadline();
+        loop {
+            let asked = self.leased.asks();
+            let session = self.session.current().0;
+            if let Some(reply) = unless_given_up(self.ask(session, &query, deadline)).await? {
+                return self.leased.store(&asked, &query, reply);
+            }
+        }
+    }
+
+    /// Like [`Self::query`], with a given session and without the cache.
+    #[boxed]
+    pub(crate) async fn query_as(&self, session: SessionId, query: Query) -> Result<QueryReply> {
+        let deadline = self.deadline();
+        loop {
+            if let Some(reply) = unless_given_up(self.ask(session, &query, deadline)).await? {
+                return Ok(reply);
+            }
+        }
+    }
+
+    /// Sends a query once. `None`: the reply was `Again`, and the pause before a retry is over.
+    async fn ask(
+        &self,
+        session: SessionId,
+        query: &Query,
+        deadline: Instant,
+    ) -> Result<Option<QueryReply>> {
+        let id = RequestId::of_read(session);
+        tracing::debug!(target: RequestId::LOG, request = %id, ?query, "asking");
+        let request = Request::Query { session, query: query.clone() };
+        let sent = std::time::Instant::now();
+        let called = self.meta.call(&request, deadline.left()).await;
+        self.counters.leader_queries.add(sent, 0);
+        let reply = match called {
+            Ok(Response::Query(Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_))))) => {
+                wait_again(deadline, e).await.map(|()| None)
+            }
+            Ok(Response::Query(reply)) => reply.map(Some).map_err(ClientError::from),
+            Ok(other) => Err(unexpected(&other)),
+            Err(e) => Err(e.into()),
+        };
+        reply.map_err(|e| e.of_request(id))
+    }
+
+    /// Replaces the session of `epoch`, unless another task has done so.
+    pub(crate) async fn reopen_session(&self, epoch: u64, deadline: Instant) -> Result<()> {
+        if self.session.reopen(&self.meta, &self.label, epoch, deadline).await? {
+            tracing::warn!(label = self.label, "the session had expired, and a new one was opened");
+            self.map.forget();
+            self.meta.begin_anew();
+            self.pool.clear();
+            self.leased.reset();
+        }
+        Ok(())
+    }
+
+    /// The identity of a data connection. If `session` was just replaced, nodes refuse its pass.
+    pub(crate) fn identity(&self, cluster: ClusterId, session: SessionId, lane: u32) -> Identity {
+        Identity {
+            cluster,
+            session,
+            lane,
+            offers_clear: true,
+            ..Identity::new(self.credential.for_data(self.session.pass()), Role::Client)
+        }
+    }
+}
+
+/// Pauses before a retry. Returns the refusal if the deadline comes first.
+pub(crate) async fn wait_again(deadline: Instant, refusal: FsError) -> Result<()> {
+    let (pause, attempt) = match refusal {
+        FsError::Again { retry_after_ms: ms, .. } => {
+            (Duration::from_millis(ms.max(5).into()).min(AGAIN_MAX), Duration::ZERO)
+        }
+        FsError::S3Unavailable(_) => (AGAIN_MAX, S3_ATTEMPT),
+        _ => (AGAIN_MAX, Duration::ZERO),
+    };
+    if Instant::now() + pause + attempt >= deadline {
+        return Err(refusal.into());
+    }
+    tokio::time::sleep(pause).await;
+    Ok(())
+}

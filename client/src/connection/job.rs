@@ -1,0 +1,48 @@
+//! Jobs: directories that live as long as they are held (docs/JOBS.md).
+
+use crate::Result;
+use crate::base::error::ClientError;
+use crate::connection::cluster::Cluster;
+use ebb_metaplane_protocol::{JobHints, JobInfo, Op, OpReply, Query, QueryReply};
+use std::time::Duration;
+
+impl Cluster {
+    /// Begins a job and makes its directory, [`JobInfo::path`]. The job lives as long as this
+    /// client's session, and at least for `hold` (30 days at most). If the client is cut off for
+    /// longer than both, the job ends. EINVAL for a bad label, EPERM if there are 1,024 jobs.
+    pub async fn begin_job(&self, label: &str, hints: JobHints, hold: Duration) -> Result<JobInfo> {
+        self.held(Op::BeginJob { label: label.to_owned(), hints, hold_ms: ms(hold) }).await
+    }
+
+    /// Makes this client the holder of a live job, instead of the one before. From now on the job
+    /// lives as long as this client's session, and at least for `hold`. ENOENT if it has ended.
+    pub async fn hold_job(&self, number: u64, hold: Duration) -> Result<JobInfo> {
+        self.held(Op::HoldJob { job: number, hold_ms: ms(hold) }).await
+    }
+
+    /// Ends a job, even if another session holds it. When this returns, its path is gone; its files
+    /// are removed in the background. Those that are open stay until they are closed. ENOENT if it
+    /// has ended.
+    pub async fn end_job(&self, number: u64) -> Result<()> {
+        self.shared.mutate(Op::EndJob { job: number }, None).await.map(drop)
+    }
+
+    /// All jobs, oldest first, including those whose files are being removed.
+    pub async fn jobs(&self) -> Result<Vec<JobInfo>> {
+        match self.shared.query(Query::Jobs).await? {
+            QueryReply::Jobs(jobs) => Ok(jobs),
+            _ => Err(ClientError::Metadata("no jobs in the reply".into())),
+        }
+    }
+
+    async fn held(&self, op: Op) -> Result<JobInfo> {
+        match self.shared.mutate(op, None).await? {
+            (OpReply::Job(job), _) => Ok(*job),
+            _ => Err(ClientError::Metadata("no job in the reply".into())),
+        }
+    }
+}
+
+fn ms(hold: Duration) -> u64 {
+    u64::try_from(hold.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,67 @@
+//! The last known cluster map. It is fetched again when a node or a grant has a newer version.
+
+use crate::Result;
+use crate::base::deadline::turn;
+use crate::base::error::{ClientError, unexpected};
+use async_recursion::async_recursion as boxed;
+use ebb_dataplane_protocol::{ClusterMap, MapVersion};
+use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
+use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
+use std::sync::{Arc, PoisonError, RwLock};
+
+/// The newest map that this client has seen.
+#[derive(Default)]
+pub(crate) struct MapCache {
+    map: RwLock<Arc<ClusterMap>>,
+    fetching: tokio::sync::Mutex<()>,
+}
+
+impl MapCache {
+    pub(crate) fn get(&self) -> Arc<ClusterMap> {
+        Arc::clone(&self.map.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Drops the map, because a new cluster may count its versions from the start.
+    pub(crate) fn forget(&self) {
+        *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::default();
+    }
+
+    /// Fetches a map newer than `have`. Only one request is in flight; other callers use its reply.
+    /// With `wake`, the metadata plane starts nodes if the cluster is scaled to zero.
+    #[boxed]
+    pub(crate) async fn refresh(
+        &self,
+        meta: &MetaClient,
+        have: MapVersion,
+        wake: bool,
+        deadline: Instant,
+    ) -> Result<Arc<ClusterMap>> {
+        let _one = turn(&self.fetching, deadline).await?;
+        let current = self.get();
+        if current.version > have {
+            return Ok(current);
+        }
+        let query = Query::Map { have: current.version, wake };
+        match meta
+            .call(
+                &Request::Query { session: ebb_dataplane_protocol::SessionId(0), query },
+                deadline.left(),
+            )
+            .await?
+        {
+            Response::Query(reply) => match reply? {
+                QueryReply::Map(None) => Ok(current),
+                QueryReply::Map(Some(new)) => {
+                    let mut map = self.map.write().unwrap_or_else(PoisonError::into_inner);
+                    if new.version >= map.version {
+                        *map = Arc::new(new);
+                    }
+                    Ok(Arc::clone(&map))
+                }
+                _ => Err(ClientError::Metadata("no map in the reply".into())),
+            },
+            other => Err(unexpected(&other)),
+        }
+    }
+}

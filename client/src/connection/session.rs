@@ -1,0 +1,188 @@
+//! Opens a session, renews it well before its lease ends, and replaces an expired one (PROTOCOL
+//! §5).
+
+use crate::Result;
+use crate::base::deadline::turn;
+use crate::base::error::unexpected;
+use crate::connection::cluster::Shared;
+use crate::journal::file::Entry;
+use crate::journal::saved::{Record, SavedSession};
+use ebb_dataplane_protocol::{SessionId, UserId};
+use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
+use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
+use std::sync::{Mutex, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+/// Room for addresses in the session's record.
+const ADDRESSES_BYTES_MAX: usize = 800;
+
+/// The current session. `epoch` counts the sessions of this client. Handles, grants and connections
+/// contain it, so that those of an expired session are recognised.
+pub(crate) struct Session {
+    state: Mutex<State>,
+    /// Locked while the session is replaced. `true`: it was closed, and gets no successor.
+    closed: tokio::sync::Mutex<bool>,
+    entry: OnceLock<Mutex<Entry>>,
+}
+
+#[derive(Clone, Copy)]
+struct State {
+    client: u128,
+    id: SessionId,
+    epoch: u64,
+    ttl: Duration,
+    pass: (UserId, [u8; 32]),
+}
+
+/// Opens a new session, or finds that of `client`.
+async fn open(
+    meta: &MetaClient,
+    client: Option<u128>,
+    label: &str,
+    patience: Duration,
+) -> Result<State> {
+    let mut random = [0u8; 16];
+    getrandom::fill(&mut random)
+        .map_err(|e| crate::ClientError::Metadata(format!("no random bytes: {e}")))?;
+    let client = client.unwrap_or(u128::from_le_bytes(random));
+    let call = SessionCall::Open { client, label: label.to_owned() };
+    match meta.call(&Request::Session(call), patience).await? {
+        Response::Session(reply) => match reply? {
+            SessionReply::Opened { session, ttl_ms, shards, pass } => {
+                meta.set_shard_count(shards);
+                Ok(State {
+                    client,
+                    id: session,
+                    epoch: 1,
+                    ttl: Duration::from_millis(ttl_ms.max(30)),
+                    pass,
+                })
+            }
+            SessionReply::Done | SessionReply::Watched(_) => {
+                Err(crate::ClientError::Metadata("no session in the reply".into()))
+            }
+        },
+        other => Err(unexpected(&other)),
+    }
+}
+
+impl Session {
+    /// Opens a session. Takes the `earlier` one over if it still lives, and then has its epoch.
+    pub(crate) async fn open(
+        meta: &MetaClient,
+        earlier: Option<SavedSession>,
+        label: &str,
+        patience: Duration,
+    ) -> Result<Self> {
+        let mut state = match open(meta, earlier.map(|e| e.client), label, patience).await {
+            // The earlier session is another token's.
+            Err(crate::ClientError::Fs(FsError::Denied(_))) if earlier.is_some() => {
+                open(meta, None, label, patience).await?
+            }
+            opened => opened?,
+        };
+        if let Some(earlier) = earlier {
+            state.epoch = earlier.epoch + u64::from(earlier.id != state.id);
+        }
+        Ok(Self { state: Mutex::new(state), closed: Default::default(), entry: OnceLock::new() })
+    }
+
+    /// The session's record in a journal.
+    pub(crate) fn record(&self, meta: &MetaClient) -> Record {
+        let (State { client, id, epoch, .. }, mut room) = (self.state(), ADDRESSES_BYTES_MAX);
+        let fits = |address: &String| {
+            room.checked_sub(address.len() + 8).map(|left| room = left).is_some()
+        };
+        let addresses = meta.known_addresses().into_iter().take_while(fits).collect();
+        Record::Session(SavedSession { client, id, epoch }, addresses)
+    }
+
+    /// From now on this entry has the current session.
+    pub(crate) fn save_in(&self, entry: Entry, meta: &MetaClient) {
+        self.entry.get_or_init(|| Mutex::new(entry));
+        self.save(meta);
+    }
+
+    fn save(&self, meta: &MetaClient) {
+        if let Some(entry) = self.entry.get() {
+            // The record is made under the lock, so an older one can't be written later.
+            let entry = entry.lock().unwrap_or_else(PoisonError::into_inner);
+            entry.write(&self.record(meta));
+        }
+    }
+
+    fn state(&self) -> State {
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The session and its epoch.
+    pub(crate) fn current(&self) -> (SessionId, u64) {
+        let s = self.state();
+        (s.id, s.epoch)
+    }
+
+    /// What data nodes ask of a client without the cluster key.
+    pub(crate) fn pass(&self) -> (UserId, [u8; 32]) {
+        self.state().pass
+    }
+
+    /// Replaces the session of `epoch`. `false`: another task has already done so.
+    pub(crate) async fn reopen(
+        &self,
+        meta: &MetaClient,
+        label: &str,
+        epoch: u64,
+        deadline: Instant,
+    ) -> Result<bool> {
+        let closed = turn(&self.closed, deadline).await?;
+        if *closed {
+            return Err(crate::ClientError::Metadata("this client was closed".into()));
+        }
+        if self.state().epoch != epoch {
+            return Ok(false);
+        }
+        let opened = open(meta, None, label, deadline.left()).await?;
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner) =
+            State { epoch: epoch + 1, ..opened };
+        self.save(meta);
+        Ok(true)
+    }
+
+    pub(crate) async fn close(&self, meta: &MetaClient, patience: Duration) -> Result<()> {
+        *turn(&self.closed, Instant::now() + patience).await? = true;
+        let request = Request::Session(SessionCall::Close(self.state().id));
+        match meta.call(&request, patience).await? {
+            Response::Session(Ok(_) | Err(FsError::SessionExpired)) => Ok(()),
+            Response::Session(Err(e)) => Err(e.into()),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+/// Renews the session after each third of its lease, until the client ends. A failed renewal is
+/// repeated soon: a leader that was away must hear it. An expired session is replaced.
+pub(crate) async fn renew(shared: Weak<Shared>) {
+    let mut has_failed = false;
+    loop {
+        let Some(ttl) = shared.upgrade().map(|s| s.session.state().ttl) else { return };
+        tokio::time::sleep(ttl / if has_failed { 30 } else { 3 }).await;
+        let Some(shared) = shared.upgrade() else { return };
+        let (session, epoch) = shared.session.current();
+        let request = Request::Session(SessionCall::Renew(session));
+        let renewed = shared.meta.call(&request, ttl / 3).await;
+        has_failed = renewed.is_err();
+        // The voters may have changed.
+        shared.session.save(&shared.meta);
+        match renewed {
+            Ok(Response::Session(Ok(_))) => {}
+            Ok(Response::Session(Err(FsError::SessionExpired))) => {
+                if let Err(e) = shared.reopen_session(epoch, shared.deadline()).await {
+                    tracing::warn!(error = %e, "could not open a new session yet");
+                }
+            }
+            Ok(other) => tracing::warn!(?other, "unexpected reply to a renewal"),
+            Err(e) => tracing::debug!(error = %e, "renewal failed, trying again"),
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! The call that keeps a client's leases, and brings recalls (docs/PROTOCOL.md, R52).
+
+use crate::connection::cluster::Shared;
+use ebb_metaplane_protocol::lease::{LEASE, Watched};
+use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+
+/// Pause after a call that returned no lease.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Keeps the leases until the client ends. One call is always waiting at the leader of each
+/// metadata shard. The leader replies when it recalls something, or after a while.
+pub(crate) async fn watch(shared: Weak<Shared>) {
+    // These tasks end with this function.
+    let mut others = JoinSet::new();
+    let mut watched = 1;
+    loop {
+        let Some(strong) = shared.upgrade() else { return };
+        let shards = strong.meta.shards();
+        for shard in watched..shards {
+            others.spawn(watch_other(Weak::clone(&shared), shard));
+        }
+        watched = watched.max(shards);
+        if !once(&strong, 0).await {
+            drop(strong);
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+async fn watch_other(shared: Weak<Shared>, shard: u8) {
+    loop {
+        let Some(shared) = shared.upgrade() else { return };
+        // A new cluster may have fewer metadata shards.
+        let is_there = shard < shared.meta.shards();
+        if !is_there || !once(&shared, shard).await {
+            drop(shared);
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+/// Makes one watch call. `false`: the reply had no lease.
+async fn once(shared: &Arc<Shared>, shard: u8) -> bool {
+    // The call says what was dropped, so it must wait until no user of the cache uses it.
+    while let Some(end) = shared.leased.used_until() {
+        tokio::time::sleep_until(end.into()).await;
+    }
+    let (session, epoch) = shared.session.current();
+    // The lease starts before the call is sent.
+    let sent = Instant::now();
+    let Some(watch) = shared.leased.watch(shard) else { return false };
+    let request = Request::Session(SessionCall::Watch(session, watch.clone()));
+    let answer = shared.meta.shard(shard).call(&request, LEASE).await;
+    if !matches!(answer, Ok(Response::Session(Ok(_)))) {
+        shared.leased.loans().not_sent(&watch);
+    }
+    match answer {
+        Ok(Response::Session(Ok(SessionReply::Watched(answer)))) => {
+            if shared.session.current().1 == epoch {
+                shared.leased.answered(shard, &watch, sent, &answer);
+                if !shared.leased.is_taking_over() {
+                    shared.leased.return_names(&answer.names);
+                    shared.leased.heed(&answer.wanted, answer.epoch);
+                } else if !answer.wanted.is_empty() {
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+            let Watched { epoch, lease_ms, .. } = answer;
+            epoch != 0 && lease_ms != 0
+        }
+        Ok(Response::Session(Err(FsError::SessionExpired))) => {
+            if let Err(e) = shared.reopen_session(epoch, shared.deadline()).await {
+                tracing::warn!(error = %e, "could not open a new session yet");
+            }
+            false
+        }
+        Ok(other) => {
+            tracing::debug!(?other, "unexpected reply to a watch call");
+            false
+        }
+        Err(e) => {
+            tracing::debug!(error = %e, "a watch call failed");
+            false
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The system call that a task works for (docs/PROTOCOL.md, R131 and R133). A mount has one for
+//! each request of the kernel. Other users of the library have none.
+//!
+//! It makes an effect happen once: not after an interrupt has ended the call, and not again if the
+//! kernel repeats the call for a successor.
+
+use crate::Result;
+use crate::base::error::ClientError;
+use crate::journal::saved::Effect;
+use crate::journal::sequence::Ticket;
+use ebb_metaplane_protocol::Op;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+
+tokio::task_local! {
+    static CURRENT: Arc<SystemCall>;
+}
+
+/// A system call. It must live until its reply was sent.
+#[derive(Debug)]
+pub struct SystemCall {
+    id: u64,
+    pub(crate) is_repeated: bool,
+    state: Mutex<State>,
+    interrupted: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    is_interrupted: bool,
+    /// An effect has begun, here or in an earlier process.
+    has_effect: bool,
+    /// The metadata plane remembers the replies to these changes while the tickets exist.
+    tickets: Vec<Ticket>,
+    earlier: Earlier,
+}
+
+/// What an earlier process has done for a call.
+#[derive(Debug, Default)]
+pub(crate) struct Earlier {
+    /// Changes that were made. `None`: the session has expired, and the result is unknown.
+    pub(crate) changes: Vec<(Effect, Option<Ticket>)>,
+    /// The file that it opened, and whether it created it.
+    pub(crate) file: Option<(u64, bool)>,
+    /// The offset at which its data was written.
+    pub(crate) written: Option<u64>,
+}
+
+impl SystemCall {
+    /// `id` is the same if the call is repeated for a successor, and then `is_repeated` is true.
+    pub fn new(id: u64, is_repeated: bool) -> Arc<Self> {
+        let state = Mutex::new(State { has_effect: is_repeated, ..State::default() });
+        Arc::new(Self { id, is_repeated, state, interrupted: Notify::new() })
+    }
+
+    /// Runs `work` for this call.
+    pub fn run<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
+    }
+
+    /// The same for work that doesn't wait.
+    pub fn run_here<T>(self: Arc<Self>, work: impl FnOnce() -> T) -> T {
+        CURRENT.sync_scope(self, work)
+    }
+
+    /// Ends the call's waits. `true`: it has had no effect, and will have none. Otherwise a change
+    /// is under way: the work ends with its result, or with [`ClientError::Interrupted`] if the
+    /// change could be cancelled.
+    pub fn interrupt(&self) -> bool {
+        let mut state = self.state();
+        state.is_interrupted = true;
+        self.interrupted.notify_waiters();
+        !state.has_effect
+    }
+
+    /// Returns after [`Self::interrupt`].
+    pub async fn interrupted(&self) {
+        let notified = self.interrupted.notified();
+        if !self.state().is_interrupted {
+            notified.await;
+        }
+    }
+
+    pub(crate) fn current() -> Option<Arc<Self>> {
+        CURRENT.try_with(Arc::clone).ok()
+    }
+
+    pub(crate) fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads or changes what an earlier process has done.
+    pub(crate) fn earlier<T>(&self, with: impl FnOnce(&mut Earlier) -> T) -> T {
+        with(&mut self.state().earlier)
+    }
+
+    pub(crate) fn keep(&self, ticket: Ticket) {
+        self.state().tickets.push(ticket);
+    }
+}
+
+/// Must come before each effect that the caller could notice. Fails after an interrupt.
+pub(crate) fn begin_effect() -> Result<()> {
+    let begin = |call: &Arc<SystemCall>| {
+        let mut state = call.state();
+        state.has_effect |= !state.is_interrupted;
+        if state.is_interrupted { Err(ClientError::Interrupted) } else { Ok(()) }
+    };
+    CURRENT.try_with(begin).unwrap_or(Ok(()))
+}
+
+/// The offset at which an earlier process has written this call's data.
+pub(crate) fn written_earlier() -> Option<u64> {
+    CURRENT.try_with(|call| call.earlier(|earlier| earlier.written)).ok()?
+}
+
+/// Waits for `work`, which may be dropped at any time. Gives up if the call has ended without an
+/// effect.
+pub(crate) async fn unless_given_up<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let given_up = async {
+        if let Some(call) = SystemCall::current() {
+            call.interrupted().await;
+            if !call.state().has_effect {
+                return;
+            }
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        result = work => result,
+        () = given_up => Err(ClientError::Interrupted),
+    }
+}
+
+/// What an operation does for its system call. `None`: it may be made twice, or for an earlier
+/// call.
+pub(crate) fn effect_of(op: &Op) -> Option<Effect> {
+    let touches = op.touches();
+    match op {
+        Op::Commit(_) | Op::Publish(_) => None,
+        _ if touches.is_private => None,
+        _ if touches.names().next().is_some() => Some(Effect::Names),
+        _ if touches.truncates || matches!(op, Op::Extend { .. }) => Some(Effect::Size),
+        _ => Some(Effect::Attributes),
+    }
+}

@@ -1,0 +1,449 @@
+//! The journal: a file in memory with all that a successor needs to go on where this process died
+//! (docs/PROTOCOL.md, R132). Another process holds it open. It doesn't outlive the machine.
+//!
+//! It is a set of records, not a log. A record has a slot inside one page, so it is written whole
+//! or not at all, whenever the process is killed. Longer data is in an extent, which is written
+//! before the record that names it. The owner of an [`Entry`] erases the record by dropping it.
+
+use crate::journal::saved::Record;
+use ebb_dataplane_protocol::codec;
+use nix::fcntl::{FallocateFlags, fallocate};
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::unistd::{Whence, lseek};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+/// The first bytes of a journal. Its version changes with the encoding of any record or note.
+pub const JOURNAL_FORMAT: &str = "ebb-journal-1";
+/// Size of a slot: the length of the record (4 bytes), and the record.
+const SLOT_BYTES: usize = 1 << 10;
+/// Size of an extent. Only the pages that were written take memory.
+pub(crate) const EXTENT_BYTES: usize = 1 << 20;
+/// Where the extents begin.
+const EXTENTS_AT: u64 = 1 << 30;
+/// The first extents are for streams of writes. They keep their pages until the client is idle.
+const STREAM_EXTENTS: u32 = 32;
+/// A longer note is in an extent.
+const INLINE_BYTES_MAX: usize = 900;
+
+/// Numbers of slots or extents. The lowest free one is taken first.
+struct Numbers {
+    next: u32,
+    free: BTreeSet<u32>,
+}
+
+impl Numbers {
+    fn from(first: u32, used: &BTreeSet<u32>) -> Self {
+        let next = used.last().map_or(first, |last| first.max(last + 1));
+        Self { next, free: (first..next).filter(|n| !used.contains(n)).collect() }
+    }
+
+    fn take(&mut self) -> u32 {
+        self.free.pop_first().unwrap_or_else(|| {
+            self.next += 1;
+            self.next - 1
+        })
+    }
+}
+
+struct Space {
+    slots: Numbers,
+    extents: Numbers,
+    /// Free extents for streams, the last used one last.
+    streams: Vec<u32>,
+    /// Looks since an extent for streams was taken. `None`: they have no pages.
+    idle_looks: Option<u32>,
+}
+
+/// See the head of this file.
+pub struct Journal {
+    file: File,
+    space: Mutex<Space>,
+    /// Writes that still reach the file. Tests stop a journal at any write with this.
+    writes_left: AtomicU64,
+    at_frozen_write: OnceLock<Box<dyn Fn() + Send + Sync>>,
+}
+
+impl std::fmt::Debug for Journal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Journal").finish_non_exhaustive()
+    }
+}
+
+impl AsFd for Journal {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
+
+/// The records that an earlier process has left.
+#[derive(Debug)]
+pub struct Inherited {
+    pub(crate) journal: Arc<Journal>,
+    pub(crate) records: Vec<(Record, Entry)>,
+}
+
+impl Journal {
+    /// Makes an empty file for a journal.
+    pub fn new_file() -> io::Result<OwnedFd> {
+        Ok(memfd_create("ebb-journal", MFdFlags::MFD_CLOEXEC)?)
+    }
+
+    /// Reads a journal, or begins one in an empty file. No other process may still write to it. A
+    /// journal of another version, or a damaged one, is logged and begun again. Fails for a file
+    /// with other contents.
+    pub fn open(file: OwnedFd) -> io::Result<Inherited> {
+        let file = File::from(file);
+        let records = match read_records(&file)? {
+            Some(records) => records,
+            None => {
+                file.set_len(0)?;
+                file.write_all_at(JOURNAL_FORMAT.as_bytes(), 0)?;
+                Vec::new()
+            }
+        };
+        let slots = records.iter().map(|(_, slot)| *slot).collect();
+        let extents = records.iter().filter_map(|(record, _)| record.extent()).collect();
+        let space = Space {
+            slots: Numbers::from(1, &slots),
+            extents: Numbers::from(STREAM_EXTENTS, &extents),
+            streams: (0..STREAM_EXTENTS).filter(|n| !extents.contains(n)).collect(),
+            idle_looks: Some(0),
+        };
+        let journal = Arc::new(Self {
+            file,
+            space: Mutex::new(space),
+            writes_left: u64::MAX.into(),
+            at_frozen_write: OnceLock::new(),
+        });
+        let entry = |slot| Entry { journal: Arc::clone(&journal), slot };
+        let records = records.into_iter().map(|(record, slot)| (record, entry(slot))).collect();
+        Ok(Inherited { journal, records })
+    }
+
+    /// Leaves the journal as it is now, for a successor. Must come before the process ends by
+    /// itself, because dropped values erase their records.
+    pub fn freeze(&self) {
+        self.freeze_after(0);
+    }
+
+    /// The same after so many more writes.
+    pub fn freeze_after(&self, writes: u64) {
+        self.writes_left.store(writes, Ordering::SeqCst);
+    }
+
+    /// For tests: sets a function that is called in place of each write to a frozen journal. If it
+    /// doesn't return, the client has died there.
+    pub fn at_frozen_write(&self, die: impl Fn() + Send + Sync + 'static) {
+        let _ = self.at_frozen_write.set(Box::new(die));
+    }
+
+    /// Whether a write may have been left out.
+    pub fn is_frozen(&self) -> bool {
+        self.writes_left.load(Ordering::SeqCst) == 0
+    }
+
+    fn may_write(&self) -> bool {
+        let less = |left: u64| left.checked_sub(1);
+        let left = self.writes_left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
+        left.map_err(|_| self.at_frozen_write.get().map(|die| die())).is_ok()
+    }
+
+    fn space(&self) -> MutexGuard<'_, Space> {
+        self.space.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self, at: u64, bytes: &[u8]) {
+        if self.may_write()
+            && let Err(e) = self.file.write_all_at(bytes, at)
+        {
+            self.give_up(&e.to_string());
+        }
+    }
+
+    /// Empties the file: a successor must not trust a journal that lacks a record.
+    fn give_up(&self, why: &str) {
+        self.freeze();
+        let _ = self.file.set_len(0);
+        tracing::error!(
+            why,
+            "the journal is given up: if this process dies, its unsynced writes are lost"
+        );
+    }
+
+    fn free_pages(&self, extents: std::ops::Range<u32>) {
+        let how = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        let (at, bytes) = (place_of(extents.start), extents.len() * EXTENT_BYTES);
+        if self.may_write() {
+            // If this fails, the pages are used again later.
+            let _ = fallocate(&self.file, how, at as i64, bytes as i64);
+        }
+    }
+
+    /// Frees the pages of the extents for streams, if none was used during the last looks.
+    pub(crate) fn look_after(&self) {
+        let mut space = self.space();
+        space.idle_looks = match space.idle_looks {
+            Some(looks) if looks < 8 || space.streams.len() < STREAM_EXTENTS as usize => {
+                Some(looks.saturating_add(1))
+            }
+            Some(_) => {
+                self.free_pages(0..STREAM_EXTENTS);
+                None
+            }
+            None => None,
+        };
+    }
+
+    /// Writes a new record.
+    pub(crate) fn add(self: &Arc<Self>, record: &Record) -> Entry {
+        let entry = Entry { journal: Arc::clone(self), slot: self.space().slots.take() };
+        entry.write(record);
+        entry
+    }
+
+    /// A new extent. One for a stream has its pages already, if the client was just writing.
+    pub(crate) fn new_extent(self: &Arc<Self>, is_for_stream: bool) -> Extent {
+        let mut space = self.space();
+        let stream = if is_for_stream { space.streams.pop() } else { None };
+        if stream.is_some() {
+            space.idle_looks = Some(0);
+        }
+        let number = stream.unwrap_or_else(|| space.extents.take());
+        self.extent(number)
+    }
+
+    /// The extent that an inherited record names. Only once for each record.
+    pub(crate) fn extent(self: &Arc<Self>, number: u32) -> Extent {
+        Extent { journal: Arc::clone(self), number }
+    }
+
+    /// Keeps bytes of the caller for the successor, at most 1 MiB.
+    pub fn note(self: &Arc<Self>, bytes: &[u8]) -> Note {
+        let (record, extent) = self.note_record(bytes);
+        Note { entry: self.add(&record), extent }
+    }
+
+    fn note_record(self: &Arc<Self>, bytes: &[u8]) -> (Record, Option<Extent>) {
+        if bytes.len() <= INLINE_BYTES_MAX {
+            return (Record::Note(bytes.to_vec()), None);
+        }
+        let extent = self.new_extent(false);
+        extent.write(0, bytes);
+        (Record::LongNote { extent: extent.number, len: bytes.len() as u32 }, Some(extent))
+    }
+}
+
+/// The records of a file, with their slots. `None`: it has no journal that can be used.
+fn read_records(file: &File) -> io::Result<Option<Vec<(Record, u32)>>> {
+    if file.metadata()?.len() == 0 {
+        return Ok(None);
+    }
+    // A slot may have been taken before a higher one, and not written.
+    let (mut end, mut from) = (0, 0);
+    while let Some(data) =
+        lseek(file, from, Whence::SeekData).ok().filter(|at| (*at as u64) < EXTENTS_AT)
+    {
+        from = lseek(file, data, Whence::SeekHole)?;
+        end = EXTENTS_AT.min(from as u64);
+    }
+    let mut slots = vec![0; end as usize];
+    file.read_exact_at(&mut slots, 0)?;
+    let mut slots = slots.chunks(SLOT_BYTES);
+    let format = slots.next().and_then(|head| head.split(|b| *b == 0).next()).unwrap_or_default();
+    if !format.starts_with(b"ebb-journal-") {
+        return Err(io::Error::other("the file is neither empty nor a mount's journal"));
+    }
+    let decode = |(slot, number): (&[u8], u32)| {
+        let (len, rest) = slot.split_first_chunk()?;
+        match u32::from_le_bytes(*len) as usize {
+            0 => Some(None),
+            len => Some(Some((codec::decode(rest.get(..len)?).ok()?, number))),
+        }
+    };
+    let records: Option<Vec<_>> = slots.zip(1..).map(decode).collect();
+    let records = records.filter(|_| format == JOURNAL_FORMAT.as_bytes());
+    if records.is_none() {
+        let found = String::from_utf8_lossy(format);
+        tracing::error!(%found, own = JOURNAL_FORMAT, "the journal is damaged, or of another version: unsynced writes and locks are lost");
+    }
+    Ok(records.map(|records| records.into_iter().flatten().collect()))
+}
+
+fn place_of(extent: u32) -> u64 {
+    EXTENTS_AT + u64::from(extent) * EXTENT_BYTES as u64
+}
+
+impl Inherited {
+    /// The journal.
+    pub fn journal(&self) -> &Arc<Journal> {
+        &self.journal
+    }
+
+    /// Whether an earlier process had a session.
+    pub fn has_session(&self) -> bool {
+        self.records.iter().any(|(record, _)| matches!(record, Record::Session(..)))
+    }
+
+    /// Takes the notes ([`Journal::note`]).
+    pub fn take_notes(&mut self) -> io::Result<Vec<(Vec<u8>, Note)>> {
+        let is_note =
+            |(r, _): &mut (Record, _)| matches!(r, Record::Note(_) | Record::LongNote { .. });
+        let read = |(record, entry)| match record {
+            Record::LongNote { extent, len } => {
+                let extent = self.journal.extent(extent);
+                Ok((extent.read(len as usize)?, Note { entry, extent: Some(extent) }))
+            }
+            Record::Note(bytes) => Ok((bytes, Note { entry, extent: None })),
+            _ => Err(io::Error::other("not a note")),
+        };
+        self.records.extract_if(.., is_note).map(read).collect()
+    }
+}
+
+/// A record in the journal.
+#[derive(Debug)]
+pub(crate) struct Entry {
+    journal: Arc<Journal>,
+    slot: u32,
+}
+
+impl Entry {
+    fn at(&self) -> u64 {
+        u64::from(self.slot) * SLOT_BYTES as u64
+    }
+
+    /// Replaces the record.
+    pub(crate) fn write(&self, record: &Record) {
+        let bytes = codec::encode(record);
+        let slot = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
+        match slot.len() <= SLOT_BYTES && self.at() < EXTENTS_AT {
+            true => self.journal.write(self.at(), &slot),
+            false => self.journal.give_up("a record doesn't fit"),
+        }
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        self.journal.write(self.at(), &[0; 4]);
+        self.journal.space().slots.free.insert(self.slot);
+    }
+}
+
+/// Room for data in the journal. It must be dropped after the record that names it.
+#[derive(Debug)]
+pub(crate) struct Extent {
+    journal: Arc<Journal>,
+    pub(crate) number: u32,
+}
+
+impl Extent {
+    pub(crate) fn write(&self, at: usize, bytes: &[u8]) {
+        match at + bytes.len() <= EXTENT_BYTES {
+            true => self.journal.write(place_of(self.number) + at as u64, bytes),
+            false => self.journal.give_up("data doesn't fit into an extent"),
+        }
+    }
+
+    pub(crate) fn read(&self, len: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; len.min(EXTENT_BYTES)];
+        self.journal.file.read_exact_at(&mut bytes, place_of(self.number))?;
+        Ok(bytes)
+    }
+}
+
+impl Drop for Extent {
+    fn drop(&mut self) {
+        if self.number < STREAM_EXTENTS {
+            return self.journal.space().streams.push(self.number);
+        }
+        self.journal.free_pages(self.number..self.number + 1);
+        self.journal.space().extents.free.insert(self.number);
+    }
+}
+
+/// Bytes that a successor finds, until this is dropped.
+#[derive(Debug)]
+pub struct Note {
+    entry: Entry,
+    extent: Option<Extent>,
+}
+
+impl Note {
+    /// Replaces the bytes. A successor finds the old or the new ones.
+    pub fn write(&mut self, bytes: &[u8]) {
+        let (record, extent) = self.entry.journal.note_record(bytes);
+        self.entry.write(&record);
+        self.extent = extent;
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) fn empty() -> Arc<Journal> {
+        Journal::open(Journal::new_file().expect("a file")).expect("a journal").journal
+    }
+
+    /// What a successor finds.
+    pub(crate) fn again(journal: &Journal) -> Inherited {
+        journal.freeze();
+        Journal::open(journal.as_fd().try_clone_to_owned().expect("a descriptor"))
+            .expect("a journal")
+    }
+
+    fn notes(journal: &Journal) -> Vec<Vec<u8>> {
+        let notes = again(journal).take_notes().expect("notes");
+        notes.into_iter().map(|(bytes, _)| bytes).collect()
+    }
+
+    #[test]
+    fn a_note_is_old_or_new_whenever_the_process_dies() {
+        let versions = [vec![1; 10], vec![2; 5_000], vec![3; 70_000], vec![4; 1]];
+        let mut seen = BTreeSet::new();
+        for writes in 0..10 {
+            let journal = empty();
+            let mut note = journal.note(&versions[0]);
+            journal.freeze_after(writes);
+            versions[1..].iter().for_each(|next| note.write(next));
+            drop(note);
+            let found = notes(&journal).pop();
+            assert!(found.iter().all(|found| versions.contains(found)), "after {writes} writes");
+            seen.insert(found);
+        }
+        assert_eq!(seen.len(), versions.len() + 1);
+    }
+
+    #[test]
+    fn a_journal_of_another_version_is_begun_again_and_another_file_is_left_alone() {
+        let journal = empty();
+        let _note = journal.note(b"old");
+        journal.file.write_all_at(b"ebb-journal-0", 0).expect("a write");
+        assert!(notes(&journal).is_empty());
+        journal.file.write_all_at(b"a letter", 0).expect("a write");
+        assert!(
+            Journal::open(journal.as_fd().try_clone_to_owned().expect("a descriptor")).is_err()
+        );
+        assert!(journal.file.metadata().expect("its size").len() > 0);
+    }
+
+    #[test]
+    fn an_idle_journal_has_no_pages_of_data() {
+        use std::os::unix::fs::MetadataExt;
+        let journal = empty();
+        let bytes = || journal.file.metadata().expect("its size").blocks() * 512;
+        for is_for_stream in [true, false] {
+            journal.new_extent(is_for_stream).write(0, &vec![1; EXTENT_BYTES]);
+        }
+        assert!(bytes() >= EXTENT_BYTES as u64, "a stream's next segment finds its pages");
+        (0..10).for_each(|_| journal.look_after());
+        assert!(bytes() < EXTENT_BYTES as u64);
+    }
+}

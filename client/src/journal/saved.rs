@@ -1,0 +1,183 @@
+//! The records of the journal ([`crate::journal::file`]). A change of their encoding needs a new
+//! [`crate::JOURNAL_FORMAT`].
+
+use ebb_dataplane_protocol::{Generation, InodeId, Lineage, Sequence, SessionId};
+use ebb_metaplane_protocol::attr::{SetAttr, Time};
+use rkyv::{Archive, Deserialize, Serialize};
+
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub(crate) enum Record {
+    /// The session, and the addresses of metadata servers that the client has learned.
+    Session(SavedSession, Vec<String>),
+    /// A change that may be on its way to the metadata plane, or whose reply is still needed.
+    Ticket(Sequence, Purpose),
+    File(SavedFile),
+    /// An owner that may have locks through a file.
+    Locker {
+        file: u64,
+        owner: u64,
+    },
+    Inode(Box<SavedInode>),
+    Segment(SavedSegment),
+    Note(Vec<u8>),
+    LongNote {
+        extent: u32,
+        len: u32,
+    },
+}
+
+impl Record {
+    /// The extent with its data.
+    pub(crate) fn extent(&self) -> Option<u32> {
+        match self {
+            Self::Segment(SavedSegment { extent, .. }) | Self::LongNote { extent, .. } => {
+                Some(*extent)
+            }
+            _ => None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub(crate) struct SavedSession {
+    /// The identity with which it was opened.
+    pub(crate) client: u128,
+    pub(crate) id: SessionId,
+    pub(crate) epoch: u64,
+}
+
+/// Why a change is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub(crate) enum Purpose {
+    /// It may be made twice.
+    Repeatable,
+    /// It is the effect of this system call.
+    Call(u64, Effect),
+    /// It commits so many changes of the open inode with this number.
+    Commit { inode: u64, changes: u64 },
+}
+
+/// What a change does. A system call makes at most one change of each kind.
+#[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub(crate) enum Effect {
+    Names,
+    Size,
+    Attributes,
+}
+
+/// An open file.
+#[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub(crate) struct SavedFile {
+    pub(crate) file: u64,
+    /// The number of its open inode.
+    pub(crate) number: u64,
+    pub(crate) inode: InodeId,
+    pub(crate) lineage: Lineage,
+    /// The system call that opened it.
+    pub(crate) call: Option<u64>,
+    pub(crate) created: bool,
+    /// As at the open. A successor reports later failures again: the reply to the fsync that took
+    /// one may not have been sent.
+    pub(crate) seen_failures: u64,
+}
+
+/// The fields of an open inode's state that the metadata plane doesn't have. An inode for which
+/// they are all empty has no record.
+#[derive(Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
+pub(crate) struct SavedInode {
+    pub(crate) number: u64,
+    pub(crate) place: Option<SavedPlace>,
+    /// One past the last buffered byte. Segments are written before this record, so bytes from here
+    /// on are of a call that has not returned.
+    pub(crate) buffer_end: u64,
+    /// System calls that have written, and may have no reply yet, each with its offset.
+    pub(crate) writers: Vec<(u64, u64)>,
+    pub(crate) ends: Vec<(Generation, u64)>,
+    pub(crate) mtime: Option<Time>,
+    pub(crate) ctime: Option<Time>,
+    pub(crate) set: SetAttr,
+    pub(crate) last_write: u64,
+    pub(crate) last_set: u64,
+    pub(crate) locked: Option<u64>,
+    pub(crate) failures: u64,
+    pub(crate) stale: bool,
+    pub(crate) is_through: bool,
+}
+
+/// The name of a file that only this client knows of, with its mode and owner.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub(crate) struct SavedPlace {
+    pub(crate) parent: InodeId,
+    pub(crate) name: Vec<u8>,
+    pub(crate) mode: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+}
+
+/// A segment of an open inode's buffer.
+#[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub(crate) struct SavedSegment {
+    /// The number of the open inode.
+    pub(crate) number: u64,
+    pub(crate) start: u64,
+    pub(crate) len: u32,
+    pub(crate) extent: u32,
+    pub(crate) is_flying: bool,
+    /// Its number as a write, from before it is sent.
+    pub(crate) sequence: Option<Sequence>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_dataplane_protocol::{codec, crc32c};
+    use ebb_metaplane_protocol::attr::TimeChange;
+
+    #[test]
+    fn the_encoding_of_records_changes_only_with_the_format() {
+        let (inode, lineage, sequence) = (InodeId(2), Lineage(3), Sequence(4));
+        let place = SavedPlace { parent: inode, name: vec![b'n'; 255], mode: 5, uid: 6, gid: 7 };
+        let time = Some(TimeChange::At(Time(8)));
+        let full = SavedInode {
+            place: Some(place),
+            writers: vec![(9, 10); 8],
+            ends: vec![(Generation(11), 12); 8],
+            set: SetAttr { mode: Some(13), uid: Some(14), mtime: time, ..SetAttr::default() },
+            ..SavedInode::default()
+        };
+        let (call, created, is_flying) = (Some(15), true, true);
+        let records = [
+            Record::Session(
+                SavedSession { client: 16, id: SessionId(17), epoch: 18 },
+                vec!["a:1".into()],
+            ),
+            Record::Ticket(sequence, Purpose::Call(19, Effect::Size)),
+            Record::File(SavedFile {
+                file: 20,
+                number: 21,
+                inode,
+                lineage,
+                call,
+                created,
+                seen_failures: 22,
+            }),
+            Record::Locker { file: 23, owner: 24 },
+            Record::Inode(Box::new(full)),
+            Record::Segment(SavedSegment {
+                number: 25,
+                start: 26,
+                len: 27,
+                extent: 28,
+                is_flying,
+                sequence: Some(sequence),
+            }),
+            Record::Note(vec![29; 900]),
+        ];
+        let encoded = records.map(|record| codec::encode(&record));
+        assert!(encoded.iter().all(|bytes| bytes.len() <= 1_020), "each record fits into a slot");
+        assert_eq!(
+            (crate::JOURNAL_FORMAT, crc32c(&encoded.concat())),
+            ("ebb-journal-1", 2_331_153_379)
+        );
+    }
+}

@@ -1,0 +1,108 @@
+//! Sequence numbers of a session, and the lowest one without a reply (I7).
+
+use crate::journal::file::{Entry, Journal};
+use crate::journal::saved::{Purpose, Record};
+use ebb_dataplane_protocol::Sequence;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Returns sequence numbers. Clones are cheap, and share the numbers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sequencer {
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    last: u64,
+    open: BTreeSet<u64>,
+}
+
+/// A number in use. It is dropped when its request has a reply, or was given up for good.
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    sequence: u64,
+    state: Arc<Mutex<State>>,
+    entry: Option<Entry>,
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A number above all that earlier processes on this machine have used for requests, calls or
+/// files: the µs since its start. No client uses more than one number of a kind in a µs.
+pub fn first_number() -> u64 {
+    let since = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
+    since.map_or(0, |t| std::time::Duration::from(t).as_micros() as u64)
+}
+
+impl Sequencer {
+    /// Returns numbers above `last`.
+    pub(crate) fn after(last: u64) -> Self {
+        Self { state: Arc::new(Mutex::new(State { last, open: BTreeSet::new() })) }
+    }
+
+    /// The next number.
+    pub(crate) fn begin(&self) -> Ticket {
+        let mut s = lock(&self.state);
+        s.last += 1;
+        let sequence = s.last;
+        s.open.insert(sequence);
+        Ticket { sequence, state: Arc::clone(&self.state), entry: None }
+    }
+
+    /// The next number, with a record in the journal.
+    pub(crate) fn begin_for(&self, purpose: Purpose, journal: Option<&Arc<Journal>>) -> Ticket {
+        let mut ticket = self.begin();
+        ticket.entry = journal.map(|j| j.add(&Record::Ticket(ticket.sequence(), purpose)));
+        ticket
+    }
+
+    /// A number of an earlier process. Must come before the first request.
+    pub(crate) fn inherit(&self, sequence: Sequence, entry: Option<Entry>) -> Ticket {
+        lock(&self.state).open.insert(sequence.0);
+        Ticket { sequence: sequence.0, state: Arc::clone(&self.state), entry }
+    }
+
+    /// Every request below this number has its reply.
+    pub(crate) fn answered_below(&self) -> Sequence {
+        let s = lock(&self.state);
+        Sequence(s.open.first().copied().unwrap_or(s.last + 1))
+    }
+}
+
+impl Ticket {
+    /// The number.
+    pub(crate) fn sequence(&self) -> Sequence {
+        Sequence(self.sequence)
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        // The record goes first: a successor that finds it needs the remembered reply.
+        self.entry = None;
+        lock(&self.state).open.remove(&self.sequence);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_mark_never_passes_an_unanswered_request() {
+        let s = Sequencer::default();
+        assert_eq!(s.answered_below(), Sequence(1));
+        let (a, b, c) = (s.begin(), s.begin(), s.begin());
+        assert_eq!((a.sequence().0, b.sequence().0, c.sequence().0), (1, 2, 3));
+        drop(b);
+        assert_eq!(s.answered_below(), Sequence(1));
+        drop(a);
+        assert_eq!(s.answered_below(), Sequence(3));
+        drop(c);
+        assert_eq!(s.answered_below(), Sequence(4));
+        assert_eq!(s.begin().sequence(), Sequence(4));
+    }
+}

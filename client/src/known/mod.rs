@@ -1,0 +1,4 @@
+//! What the client knows under leases, and may answer without a request.
+
+pub(crate) mod leased;
+pub(crate) mod names;

@@ -1,0 +1,508 @@
+//! The written data of one file that is not acknowledged yet. Has no clock, and does no I/O
+//! except for its copy in the journal.
+//!
+//! There are two sets of ranges. *Dirty* segments collect writes. They are disjoint, each lies
+//! inside one segment-sized part of the file, and contiguous writes are merged. *Flying* segments
+//! are being sent. They never change and never overlap, because a dirty segment is not sent while
+//! an overlapping one is flying. So writes to one byte keep their order, even after retries.
+
+use crate::journal::file::{Entry, Extent, Journal};
+use crate::journal::saved::{Record, SavedSegment};
+use crate::journal::sequence::{Sequencer, Ticket};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// A segment's number. Later segments have larger ones.
+pub(crate) type SegmentId = u64;
+
+/// Limit of dirty segments in one file. Beyond it all are due, because each has its own overhead.
+const DIRTY_SEGMENTS_MAX: usize = 1024;
+/// A first write of this length means that more will follow. Its segment gets its full capacity.
+const STREAM_BYTES: usize = 256 << 10;
+
+struct Dirty {
+    id: SegmentId,
+    data: Vec<u8>,
+    born: Instant,
+    copy: Option<Copy>,
+}
+
+struct Flying {
+    id: SegmentId,
+    data: Bytes,
+    copy: Option<Copy>,
+    /// The number under which an earlier process may have sent it.
+    inherited: Option<Ticket>,
+}
+
+/// A segment in the journal.
+pub(crate) struct Copy {
+    pub(crate) saved: SavedSegment,
+    pub(crate) entry: Entry,
+    pub(crate) extent: Extent,
+}
+
+impl Copy {
+    fn change(&mut self, change: impl FnOnce(&mut SavedSegment)) {
+        let before = self.saved;
+        change(&mut self.saved);
+        if self.saved != before {
+            self.entry.write(&Record::Segment(self.saved));
+        }
+    }
+}
+
+/// See the head of this file.
+pub(crate) struct WriteBuffer {
+    segment_bytes: u64,
+    dirty: BTreeMap<u64, Dirty>,
+    flying: BTreeMap<u64, Flying>,
+    next_id: SegmentId,
+    /// Segments up to this number are due, although they are not full.
+    due_upto: SegmentId,
+    /// The journal, and the number of the open inode in it.
+    journal: Option<(Arc<Journal>, u64)>,
+}
+
+impl WriteBuffer {
+    pub(crate) fn new(segment_bytes: usize, journal: Option<(Arc<Journal>, u64)>) -> Self {
+        Self {
+            journal,
+            segment_bytes: segment_bytes.max(1) as u64,
+            dirty: BTreeMap::new(),
+            flying: BTreeMap::new(),
+            next_id: 1,
+            due_upto: 0,
+        }
+    }
+
+    /// Copies a write. Returns the bytes by which the buffer grew; overwritten bytes don't count.
+    pub(crate) fn write(&mut self, offset: u64, data: &[u8], now: Instant) -> usize {
+        let mut grown = 0;
+        let mut at = 0usize;
+        while at < data.len() {
+            let start = offset + at as u64;
+            let stretch_end = (start / self.segment_bytes + 1) * self.segment_bytes;
+            let len = ((stretch_end - start) as usize).min(data.len() - at);
+            grown += self.write_within(start, &data[at..at + len], stretch_end, now);
+            at += len;
+        }
+        if self.dirty.len() > DIRTY_SEGMENTS_MAX {
+            self.make_due();
+        }
+        grown
+    }
+
+    /// Copies a write that stays inside one part of the file.
+    fn write_within(&mut self, start: u64, data: &[u8], stretch_end: u64, now: Instant) -> usize {
+        let end = start + data.len() as u64;
+        // The segment that starts at or before the write, if the write overlaps or continues it.
+        let before = self
+            .dirty
+            .range_mut(..=start)
+            .next_back()
+            .filter(|(s, d)| {
+                **s + d.data.len() as u64 >= start && **s + self.segment_bytes >= stretch_end
+            })
+            .map(|(s, _)| *s);
+        let next = self.dirty.range(start..end).find(|(s, _)| Some(**s) != before).map(|(s, _)| *s);
+        match (before, next) {
+            (Some(s), None) => {
+                let d = self.dirty.get_mut(&s).expect("just found");
+                let from = (start - s) as usize;
+                let old = d.data.len();
+                let inside = (old - from).min(data.len());
+                d.data[from..from + inside].copy_from_slice(&data[..inside]);
+                d.data.extend_from_slice(&data[inside..]);
+                if let Some(copy) = &mut d.copy {
+                    copy.extent.write(from, data);
+                    copy.change(|saved| saved.len = d.data.len() as u32);
+                }
+                d.data.len() - old
+            }
+            (None, None) => {
+                let room = (stretch_end - start) as usize;
+                let mut held = Vec::with_capacity(match data.len() {
+                    n if n >= STREAM_BYTES => room,
+                    n => n,
+                });
+                held.extend_from_slice(data);
+                self.insert(start, held, now);
+                data.len()
+            }
+            // The write touches several segments. They are merged into one; this is rare.
+            _ => {
+                let first = before.unwrap_or(start).min(start);
+                let keys: Vec<u64> = before
+                    .into_iter()
+                    .chain(
+                        self.dirty
+                            .range(start..end)
+                            .map(|(s, _)| *s)
+                            .filter(|s| Some(*s) != before),
+                    )
+                    .collect();
+                let parts: Vec<(u64, Dirty)> =
+                    keys.iter().filter_map(|s| self.dirty.remove(s).map(|d| (*s, d))).collect();
+                let old: usize = parts.iter().map(|(_, d)| d.data.len()).sum();
+                let last = parts.iter().map(|(s, d)| s + d.data.len() as u64).fold(end, u64::max);
+                let born = parts.iter().map(|(_, d)| d.born).min().unwrap_or(now);
+                let mut joined = vec![0; (last - first) as usize];
+                for (s, d) in &parts {
+                    let at = (s - first) as usize;
+                    joined[at..at + d.data.len()].copy_from_slice(&d.data);
+                }
+                let at = (start - first) as usize;
+                joined[at..at + data.len()].copy_from_slice(data);
+                let grown = joined.len() - old;
+                // The parts leave the journal only after this.
+                self.insert(first, joined, born);
+                grown
+            }
+        }
+    }
+
+    fn insert(&mut self, start: u64, data: Vec<u8>, born: Instant) {
+        let copy = self.journal.as_ref().map(|(journal, number)| {
+            let goes_on = start > 0 && start.is_multiple_of(self.segment_bytes);
+            let extent = journal.new_extent(goes_on || data.len() >= STREAM_BYTES);
+            extent.write(0, &data);
+            let (number, len) = (*number, data.len() as u32);
+            let saved = SavedSegment {
+                number,
+                start,
+                len,
+                extent: extent.number,
+                is_flying: false,
+                sequence: None,
+            };
+            Copy { saved, entry: journal.add(&Record::Segment(saved)), extent }
+        });
+        let id = self.new_id();
+        self.dirty.insert(start, Dirty { id, data, born, copy });
+    }
+
+    fn new_id(&mut self) -> SegmentId {
+        self.next_id += 1;
+        self.next_id - 1
+    }
+
+    /// Takes the segments of an earlier process into an empty buffer. Bytes from `end` on are of a
+    /// write that has not returned, and are dropped. Returns the segments that must be sent now,
+    /// and the bytes of all.
+    pub(crate) fn inherit(
+        &mut self,
+        mut copies: Vec<Copy>,
+        end: u64,
+        sequences: &Sequencer,
+        now: Instant,
+    ) -> std::io::Result<(Vec<(u64, Bytes)>, usize)> {
+        let (mut ready, mut bytes) = (Vec::new(), 0);
+        // The parts of a merge may still be there. They are shorter than its result.
+        copies.sort_by_key(|copy| std::cmp::Reverse(copy.saved.len));
+        let mut kept: Vec<Copy> = Vec::new();
+        for copy in copies {
+            let is_part = |whole: &SavedSegment, part: &SavedSegment| {
+                !part.is_flying
+                    && !whole.is_flying
+                    && (whole.start..whole.start + u64::from(whole.len)).contains(&part.start)
+            };
+            if copy.saved.start < end && !kept.iter().any(|k| is_part(&k.saved, &copy.saved)) {
+                kept.push(copy);
+            }
+        }
+        for mut copy in kept {
+            copy.change(|saved| saved.len = u64::from(saved.len).min(end - saved.start) as u32);
+            let SavedSegment { start, len, is_flying, sequence, .. } = copy.saved;
+            let (id, data, copy) = (self.new_id(), copy.extent.read(len as usize)?, Some(copy));
+            bytes += data.len();
+            if is_flying {
+                let (data, inherited) =
+                    (Bytes::from(data), sequence.map(|s| sequences.inherit(s, None)));
+                ready.push((sequence.is_none(), start, data.clone()));
+                self.flying.insert(start, Flying { id, data, copy, inherited });
+            } else {
+                self.dirty.insert(start, Dirty { id, data, born: now, copy });
+            }
+        }
+        // Those with numbers go first, because a node's window may wait for them.
+        ready.sort_by_key(|(is_new, ..)| *is_new);
+        Ok((ready.into_iter().map(|(_, start, data)| (start, data)).collect(), bytes))
+    }
+
+    /// The number under which a flying segment is sent. It must live until the segment has landed.
+    pub(crate) fn ticket(&mut self, start: u64, sequences: &Sequencer) -> Ticket {
+        let Some(flying) = self.flying.get_mut(&start) else { return sequences.begin() };
+        let ticket = flying.inherited.take().unwrap_or_else(|| sequences.begin());
+        if let Some(copy) = &mut flying.copy {
+            copy.change(|saved| saved.sequence = Some(ticket.sequence()));
+        }
+        ticket
+    }
+
+    /// Makes the very first segment due at once if it is short. Most new files are written in one
+    /// call and then closed. So their data is sent while the program still sets times and modes.
+    /// Later writes are collected as usual.
+    pub(crate) fn begin_early(&mut self) {
+        let first = self.next_id == 2 && self.due_upto == 0;
+        if first && self.dirty.values().all(|d| d.data.len() < STREAM_BYTES) {
+            self.make_due();
+        }
+    }
+
+    /// Makes all buffered data due. Returns the mark for [`Self::pending_upto`].
+    pub(crate) fn make_due(&mut self) -> SegmentId {
+        self.due_upto = self.next_id - 1;
+        self.due_upto
+    }
+
+    /// Makes everything due if a segment is older than `limit`.
+    pub(crate) fn make_due_if_older(&mut self, limit: Instant) -> bool {
+        let old = self.dirty.values().any(|d| d.born <= limit);
+        if old {
+            self.make_due();
+        }
+        old
+    }
+
+    /// Takes the segments that may be sent now: full or due, and not overlapping a flying one.
+    pub(crate) fn launch(&mut self) -> Vec<(u64, Bytes)> {
+        let mut out = Vec::new();
+        let ready: Vec<u64> = self
+            .dirty
+            .iter()
+            .filter(|(start, d)| {
+                let end = **start + d.data.len() as u64;
+                let full = end.is_multiple_of(self.segment_bytes);
+                (full || d.id <= self.due_upto) && !self.flies_over(**start, end)
+            })
+            .map(|(start, _)| *start)
+            .collect();
+        for start in ready {
+            if let Some(Dirty { id, data, mut copy, .. }) = self.dirty.remove(&start) {
+                let data = Bytes::from(data);
+                if let Some(copy) = &mut copy {
+                    copy.change(|saved| saved.is_flying = true);
+                }
+                self.flying.insert(start, Flying { id, data: data.clone(), copy, inherited: None });
+                out.push((start, data));
+            }
+        }
+        out
+    }
+
+    fn flies_over(&self, start: u64, end: u64) -> bool {
+        self.flying.range(..end).next_back().is_some_and(|(s, f)| s + f.data.len() as u64 > start)
+    }
+
+    /// Removes a flying segment that was acknowledged or has failed. Returns its length.
+    pub(crate) fn landed(&mut self, start: u64) -> usize {
+        self.flying.remove(&start).map_or(0, |f| f.data.len())
+    }
+
+    /// Whether any segment up to `mark` is still in the buffer.
+    pub(crate) fn pending_upto(&self, mark: SegmentId) -> bool {
+        self.dirty.values().any(|d| d.id <= mark) || self.flying.values().any(|f| f.id <= mark)
+    }
+
+    /// Whether nothing is buffered.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.dirty.is_empty() && self.flying.is_empty()
+    }
+
+    /// One past the last buffered byte, 0 for none.
+    pub(crate) fn end(&self) -> u64 {
+        let dirty = self.dirty.last_key_value().map_or(0, |(s, d)| s + d.data.len() as u64);
+        let flying = self.flying.last_key_value().map_or(0, |(s, f)| s + f.data.len() as u64);
+        dirty.max(flying)
+    }
+
+    /// Buffered bytes within a range, to be copied over a node's reply. Later entries win.
+    pub(crate) fn overlay(&self, start: u64, end: u64) -> Vec<(u64, Bytes)> {
+        let mut out = Vec::new();
+        // The segments of each map are disjoint, so the search can stop at the first one that ends
+        // before `start`.
+        for (s, f) in self.flying.range(..end).rev() {
+            let f_end = s + f.data.len() as u64;
+            if f_end <= start {
+                break;
+            }
+            let (from, to) = (start.max(*s), end.min(f_end));
+            out.push((from, f.data.slice((from - s) as usize..(to - s) as usize)));
+        }
+        for (s, d) in self.dirty.range(..end).rev() {
+            let d_end = s + d.data.len() as u64;
+            if d_end <= start {
+                break;
+            }
+            let (from, to) = (start.max(*s), end.min(d_end));
+            let bytes = &d.data[(from - s) as usize..(to - s) as usize];
+            out.push((from, Bytes::copy_from_slice(bytes)));
+        }
+        out
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    const SEGMENT: usize = 64;
+
+    /// A node that applies the segments in any order, and a model of the file as it was written.
+    #[test]
+    fn the_file_has_the_written_bytes_in_any_order_of_segments() {
+        for seed in 0..200u64 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let mut buffer = WriteBuffer::new(SEGMENT, None);
+            let (mut model, mut node) = (vec![0u8; 1024], vec![0u8; 1024]);
+            let mut flights: Vec<(u64, Bytes)> = Vec::new();
+            let mut held = 0usize;
+            for step in 0..300u32 {
+                match rng.random_range(0..10) {
+                    0..6 => {
+                        let len = rng.random_range(1..100);
+                        let at = rng.random_range(0..1024 - len);
+                        let data: Vec<u8> = (0..len).map(|_| rng.random()).collect();
+                        model[at..at + len].copy_from_slice(&data);
+                        held += buffer.write(at as u64, &data, Instant::now());
+                    }
+                    6 => {
+                        buffer.make_due();
+                    }
+                    7 => flights.extend(buffer.launch()),
+                    _ if !flights.is_empty() => {
+                        let (at, data) = flights.swap_remove(rng.random_range(0..flights.len()));
+                        node[at as usize..at as usize + data.len()].copy_from_slice(&data);
+                        held -= buffer.landed(at);
+                    }
+                    _ => {}
+                }
+                // A read through the buffer always shows the writer's own writes.
+                let (a, b) = (rng.random_range(0..1024u64), rng.random_range(0..1024u64));
+                let (a, b) = (a.min(b), a.max(b));
+                let mut seen = node[a as usize..b as usize].to_vec();
+                for (s, bytes) in buffer.overlay(a, b) {
+                    let at = (s - a) as usize;
+                    seen[at..at + bytes.len()].copy_from_slice(&bytes);
+                }
+                assert_eq!(seen, model[a as usize..b as usize], "seed {seed} step {step}");
+                let total: usize = buffer.dirty.values().map(|d| d.data.len()).sum::<usize>()
+                    + buffer.flying.values().map(|f| f.data.len()).sum::<usize>();
+                assert_eq!(total, held, "seed {seed} step {step}: bytes are counted");
+            }
+            let mark = buffer.make_due();
+            while buffer.pending_upto(mark) {
+                flights.extend(buffer.launch());
+                let (at, data) = flights.pop().expect("something flies while something is pending");
+                node[at as usize..at as usize + data.len()].copy_from_slice(&data);
+                buffer.landed(at);
+            }
+            assert!(buffer.is_empty(), "seed {seed}");
+            assert_eq!(node, model, "seed {seed}");
+        }
+    }
+
+    /// The process dies at a random write to its journal, again and again. Each successor repeats
+    /// the write that had not returned. The node applies each number once.
+    #[test]
+    fn successors_send_each_returned_write_whenever_a_process_dies() {
+        use crate::journal::file::tests::{again, empty};
+        for seed in 0..200u64 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let (mut model, mut node) = (vec![0u8; 512], vec![0u8; 512]);
+            let (mut journal, mut applied) = (empty(), std::collections::BTreeSet::new());
+            let (mut end, mut unreturned) = (0, None::<(usize, Vec<u8>)>);
+            for life in 1..=6 {
+                let found = again(&journal);
+                journal = found.journal;
+                let copy = |(record, entry)| match record {
+                    Record::Segment(saved) => {
+                        Copy { saved, entry, extent: journal.extent(saved.extent) }
+                    }
+                    other => panic!("{other:?}"),
+                };
+                let copies = found.records.into_iter().map(copy).collect();
+                let (sequences, now) = (Sequencer::after(life << 20), Instant::now());
+                let mut buffer = WriteBuffer::new(SEGMENT, Some((Arc::clone(&journal), 1)));
+                let is_last = life == 6;
+                journal.freeze_after(if is_last { u64::MAX } else { rng.random_range(1..150) });
+                let (mut flights, _) = buffer.inherit(copies, end, &sequences, now).expect("data");
+                while !journal.is_frozen()
+                    && (unreturned.is_some() || !is_last || !buffer.is_empty())
+                {
+                    if unreturned.is_some() || !is_last && rng.random_bool(0.6) {
+                        let (at, data) = unreturned.get_or_insert_with(|| {
+                            let data: Vec<u8> =
+                                (0..rng.random_range(1..40)).map(|_| rng.random()).collect();
+                            (rng.random_range(0..512 - data.len()), data)
+                        });
+                        buffer.write(*at as u64, data, now);
+                        flights.extend(buffer.launch());
+                        if !journal.is_frozen() {
+                            model[*at..*at + data.len()].copy_from_slice(data);
+                            (end, unreturned) = (buffer.end(), None);
+                        }
+                    } else if flights.is_empty() {
+                        buffer.make_due();
+                        flights.extend(buffer.launch());
+                    } else {
+                        let (at, data) = flights.swap_remove(rng.random_range(0..flights.len()));
+                        let ticket = buffer.ticket(at, &sequences);
+                        if !journal.is_frozen() && applied.insert(ticket.sequence()) {
+                            node[at as usize..][..data.len()].copy_from_slice(&data);
+                        }
+                        buffer.landed(at);
+                    }
+                }
+            }
+            assert_eq!(node, model, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn contiguous_small_writes_become_one_flight_per_segment() {
+        let mut b = WriteBuffer::new(SEGMENT, None);
+        for i in 0..32u64 {
+            b.write(i * 8, &[i as u8; 8], Instant::now());
+        }
+        let flights = b.launch();
+        assert_eq!(flights.iter().map(|(s, _)| *s).collect::<Vec<_>>(), [0, 64, 128, 192]);
+        assert!(flights.iter().all(|(_, d)| d.len() == SEGMENT));
+    }
+
+    #[test]
+    fn only_the_first_short_segment_goes_early() {
+        let mut b = WriteBuffer::new(1 << 20, None);
+        b.write(0, &[1; 10], Instant::now());
+        b.begin_early();
+        assert_eq!(b.launch().len(), 1);
+        b.write(10, &[2; 10], Instant::now());
+        b.begin_early();
+        assert!(b.launch().is_empty(), "the second write is collected");
+        let mut stream = WriteBuffer::new(1 << 20, None);
+        stream.write(0, &[1; STREAM_BYTES], Instant::now());
+        stream.begin_early();
+        assert!(stream.launch().is_empty(), "a long write is sent in whole segments");
+    }
+
+    #[test]
+    fn a_segment_waits_for_an_overlapping_flight() {
+        let mut b = WriteBuffer::new(SEGMENT, None);
+        b.write(0, &[1; 10], Instant::now());
+        b.make_due();
+        assert_eq!(b.launch().len(), 1);
+        b.write(5, &[2; 10], Instant::now());
+        let mark = b.make_due();
+        assert!(b.launch().is_empty(), "the older write is not acknowledged");
+        assert_eq!(b.landed(0), 10);
+        assert_eq!(b.launch().len(), 1);
+        assert!(b.pending_upto(mark));
+        b.landed(5);
+        assert!(!b.pending_upto(mark));
+    }
+}

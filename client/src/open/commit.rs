@@ -1,0 +1,410 @@
+//! Commits: at fsync and close the client reports its writes to the metadata plane (PROTOCOL §4).
+//! Also truncates.
+
+use crate::Result;
+use crate::base::deadline::turn;
+use crate::base::error::{ClientError, unexpected};
+use crate::connection::change::Sending;
+use crate::journal::saved::Purpose;
+use crate::journal::sequence::Ticket;
+use crate::open::inode::OpenInode;
+use async_recursion::async_recursion as boxed;
+use ebb_dataplane_protocol::HandleId;
+use ebb_metaplane_protocol::attr::{FileKind, SetAttr, TimeChange};
+use ebb_metaplane_protocol::op::{CommitWrite, Naming, Publish, Published};
+use ebb_metaplane_protocol::{AdminCall, FsError, Op, OpReply, Query, Request, Response};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Time limit for the store of a write-through file. The leader gives up long before, unless S3
+/// keeps taking data.
+const STORE_PATIENCE: Duration = Duration::from_secs(7 * 86_400);
+/// How often the client checks meanwhile that the metadata plane still answers.
+const STORE_LOOK: Duration = Duration::from_secs(5);
+/// Pause while the file moves between metadata shards.
+const STORE_PAUSE: Duration = Duration::from_millis(50);
+
+impl OpenInode {
+    /// The commit that is due, and the number of changes in it. `None` if there is none.
+    fn pending_commit(&self) -> Option<(CommitWrite, u64)> {
+        self.state().pending_commit()
+    }
+
+    /// The same at the close of a local file, which loses its handle here. After the last close no
+    /// attribute changes may wait, because no later commit would include them.
+    pub(crate) fn last_commit(&self, local: u64) -> Option<(CommitWrite, u64)> {
+        let mut state = self.state();
+        state.holds.remove(&local);
+        state.pending_commit()
+    }
+
+    /// Sends an operation that commits so many changes, in the session of `epoch`. The ticket must
+    /// live until the state has the result: a successor then learns whether the commit was made.
+    pub(crate) async fn send_commit(
+        &self,
+        op: &Op,
+        changes: u64,
+        epoch: u64,
+        deadline: ebb_rpc::awake::Instant,
+    ) -> (Result<(OpReply, u64)>, Ticket) {
+        let (cluster, purpose) =
+            (&self.shared.cluster, Purpose::Commit { inode: self.number, changes });
+        let mut ticket = cluster.ticket(purpose);
+        let how = Sending { purpose, same_session: Some(epoch), deadline, reason: None };
+        (cluster.send_change(&mut ticket, op, how).await, ticket)
+    }
+
+    /// The operation for a commit. If only this client knows the file, it also creates the name.
+    fn op_of(&self, commit: &CommitWrite, handle: HandleId) -> Op {
+        let state = self.state();
+        match &state.place {
+            None => Op::Commit(commit.clone()),
+            Some(place) => {
+                let attr = state.known();
+                Op::Publish(Publish {
+                    how: place.how,
+                    handle,
+                    parent: place.parent,
+                    name: place.name.clone(),
+                    mode: attr.mode,
+                    uid: attr.uid,
+                    gid: attr.gid,
+                    commit: commit.clone(),
+                    object: place.object.clone(),
+                })
+            }
+        }
+    }
+
+    /// Records that a new file now has its name at the metadata plane.
+    fn published(&self, done: &Published, epoch: u64, sent: Instant) {
+        let shared = &self.shared;
+        self.state().is_through |= done.is_through;
+        let Some(place) = self.state().place.take() else { return };
+        shared.unnamed.done(&place);
+        shared.cluster.names.renewed(place.parent, epoch, sent, done.names_ms);
+        let wanted = done.names_ms == 0;
+        let attr = done.parent.as_ref();
+        shared.unnamed.take_reply(epoch, place.parent, attr, wanted);
+        if done.delegation.is_some() {
+            shared.take_names((place.parent, epoch), done.delegation, attr, wanted);
+        } else if wanted {
+            shared.recalled(place.parent);
+        }
+    }
+
+    /// Removes committed changes from the pending ones, unless they have changed again.
+    pub(crate) fn committed(&self, done: &CommitWrite, changes: u64) {
+        self.forget(done, changes);
+        let mut state = self.state();
+        state.committed_changes = state.committed_changes.max(changes);
+    }
+
+    /// The object was replaced, so uncommitted changes are lost. Each handle reports that once.
+    fn lost(&self, commit: &CommitWrite) {
+        self.mark_stale();
+        self.stays_unnamed();
+        self.forget(commit, u64::MAX);
+        self.state().fail(ClientError::Stale);
+    }
+
+    /// Gives up the name of a file that only this client knows of.
+    pub(crate) fn stays_unnamed(&self) {
+        let place = self.state().place.take();
+        if let Some(place) = place {
+            let name = String::from_utf8_lossy(&place.name).into_owned();
+            tracing::warn!(
+                inode = self.id.0,
+                name,
+                "a new file is lost: it could not get its name"
+            );
+            self.shared.unnamed.done(&place);
+        }
+    }
+
+    /// Removes what `done` included. `changes`: the number of changes in it.
+    fn forget(&self, done: &CommitWrite, changes: u64) {
+        let mut state = self.state();
+        for (generation, end) in &done.ends {
+            if state.ends.get(generation).is_some_and(|now| now <= end) {
+                state.ends.remove(generation);
+            }
+        }
+        if state.last_write <= changes {
+            state.mtime = None;
+        }
+        if state.ctime == done.mtime {
+            state.ctime = None;
+        }
+        let forget = |now: &mut Option<u32>, done: Option<u32>| {
+            if *now == done {
+                *now = None;
+            }
+        };
+        forget(&mut state.set.mode, done.set.mode);
+        forget(&mut state.set.uid, done.set.uid);
+        forget(&mut state.set.gid, done.set.gid);
+        if state.set.atime == done.set.atime {
+            state.set.atime = None;
+        }
+        if state.set.mtime == done.set.mtime {
+            state.set.mtime = None;
+        }
+        if !state.uncommitted() {
+            state.ctime = None;
+        }
+        state.fresh = false;
+        state.uncommitted_since = state.uncommitted().then(Instant::now);
+    }
+
+    /// Commits the ends and times of acknowledged writes, and waiting attribute changes: all that
+    /// were recorded before the call. Callers that wait together share one commit, if it began
+    /// after the last of them came.
+    pub(crate) async fn commit(self: &Arc<Self>) -> Result<()> {
+        let wanted = self.state().changes;
+        let deadline = self.shared.cluster.deadline();
+        let _one = turn(&self.committing, deadline).await?;
+        let covered = {
+            let state = self.state();
+            // After a new file's first commit, attribute changes may no longer wait. So that commit
+            // is needed even if it is empty.
+            !state.fresh && state.place.is_none() && state.committed_changes >= wanted
+        };
+        if covered { Ok(()) } else { self.commit_locked(deadline).await }
+    }
+
+    /// The same, for a caller that has locked `committing`.
+    pub(crate) async fn commit_locked(
+        self: &Arc<Self>,
+        deadline: ebb_rpc::awake::Instant,
+    ) -> Result<()> {
+        let was_appended_to = {
+            let state = self.state();
+            state.place.is_some() && state.has_unclaimed_end
+        };
+        if !was_appended_to {
+            return self.commit_pending(deadline).await;
+        }
+        // When the file has a name, other clients may append to it. So the commit that gives it the
+        // name must include all data that was appended here.
+        self.raise_barrier().await;
+        self.drain().await;
+        let committed = self.commit_pending(deadline).await;
+        self.lift_barrier();
+        committed
+    }
+
+    #[boxed]
+    async fn commit_pending(&self, deadline: ebb_rpc::awake::Instant) -> Result<()> {
+        let Some((commit, changes)) = self.pending_commit() else {
+            let mut state = self.state();
+            state.fresh = false;
+            let lost = state.stale && state.uncommitted();
+            return if lost { Err(ClientError::Stale) } else { Ok(()) };
+        };
+        // The commit needs an open handle of the session in which it is sent. If the old session
+        // has expired, a new handle is opened first (PROTOCOL §5).
+        for _ in 0..3 {
+            let remote = self.live_remote(true, deadline).await.inspect_err(|e| {
+                if matches!(e, ClientError::Stale) {
+                    self.lost(&commit);
+                }
+            })?;
+            let op = self.op_of(&commit, remote.handle);
+            let naming = match &op {
+                Op::Publish(p) => Some(p.how),
+                _ => None,
+            };
+            let sent = Instant::now();
+            let (reply, _ticket) = self.send_commit(&op, changes, remote.epoch, deadline).await;
+            match reply {
+                Ok((OpReply::Published(done), epoch)) => {
+                    self.published(&done, epoch, sent);
+                    self.state().see(&done.attr);
+                    self.committed(&commit, changes);
+                    return Ok(());
+                }
+                Ok((ref reply @ (OpReply::Attr(ref attr) | OpReply::Through(ref attr)), _)) => {
+                    self.state().is_through |= matches!(reply, OpReply::Through(_));
+                    // First the new attributes, then the pending changes are removed: no reader
+                    // misses both.
+                    self.state().see(attr);
+                    self.committed(&commit, changes);
+                    return Ok(());
+                }
+                Ok(_) => return Err(ClientError::Metadata("no attributes in the reply".into())),
+                Err(ClientError::Fs(FsError::SessionExpired)) => {}
+                // The caller learns why. The file stays without a name.
+                Err(ClientError::Fs(e))
+                    if matches!(naming, Some(Naming::Added { .. }))
+                        && is_answer(&e)
+                        && e != FsError::Stale =>
+                {
+                    self.state().place = None;
+                    return Err(e.into());
+                }
+                Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
+                    self.lost(&commit);
+                    return Err(ClientError::Stale);
+                }
+                // This refusal is final: the file can't get its name.
+                Err(ClientError::Fs(e)) if naming.is_some() && is_answer(&e) => {
+                    tracing::warn!(inode = self.id.0, error = %e, "a new file could not get its name");
+                    self.lost(&commit);
+                    return Err(ClientError::Stale);
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        Err(FsError::SessionExpired.into())
+    }
+
+    /// If the file is write-through, waits until the bucket has what is committed. That takes as
+    /// long as the upload does, if the metadata plane keeps answering.
+    pub(crate) async fn store_through(&self) -> Result<()> {
+        {
+            let mut state = self.state();
+            if !state.is_through {
+                return Ok(());
+            }
+            state.store_asked = Some(state.committed_changes);
+        }
+        let cluster = &self.shared.cluster;
+        let request = Request::Admin(AdminCall::Store { inode: self.id });
+        let watch = async {
+            loop {
+                tokio::time::sleep(STORE_LOOK).await;
+                cluster.query(Query::IsThrough(self.id)).await?;
+            }
+        };
+        let store = async {
+            loop {
+                let sent = std::time::Instant::now();
+                let called = cluster.meta.call(&request, STORE_PATIENCE).await;
+                cluster.counters.s3_stores.add(sent, 0);
+                match called? {
+                    Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
+                        tokio::time::sleep(STORE_PAUSE).await;
+                    }
+                    Response::Admin(reply) => return Ok(reply.map(drop)?),
+                    other => return Err(unexpected(&other)),
+                }
+            }
+        };
+        Box::pin(async {
+            tokio::select! { end = store => end, end = watch => end }
+        })
+        .await
+    }
+
+    /// Lets attribute changes wait for the next commit, if this client is writing the file.
+    /// `false`: they can't wait, and must be sent now.
+    ///
+    /// If modes and times of a new file are set, its writer is usually done (tar, cp -p, rsync). So
+    /// the buffered data is sent now, and the close has less to wait for.
+    pub(crate) fn ride(self: &Arc<Self>, set: SetAttr) -> bool {
+        let mut state = self.state();
+        if !state.may_ride() || !state.holds.values().any(|h| h.handle().is_some()) {
+            return false;
+        }
+        if crate::journal::call::begin_effect().is_err() {
+            return false;
+        }
+        let fixed = |t: TimeChange| match t {
+            TimeChange::Now => TimeChange::At(crate::base::now()),
+            at => at,
+        };
+        // Applied in their order: a mode that is set after the owner stays as it is.
+        state.set.mode =
+            state.set.mode.map(|mode| set.mode_over(mode, FileKind::File)).or(set.mode);
+        state.set.uid = set.uid.or(state.set.uid);
+        state.set.gid = set.gid.or(state.set.gid);
+        state.set.atime = set.atime.map(fixed).or(state.set.atime);
+        state.set.mtime = set.mtime.map(fixed).or(state.set.mtime);
+        state.ctime = Some(crate::base::now());
+        state.note_uncommitted();
+        state.last_set = state.changes;
+        if state.fresh && !state.buffer.is_empty() {
+            state.buffer.make_due();
+            let ready = state.buffer.launch();
+            drop(state);
+            self.send_all(ready);
+        }
+        true
+    }
+
+    /// Waits until earlier attribute changes have arrived, which the last close may be sending.
+    pub(crate) async fn ridden(&self) -> Result<()> {
+        if self.state().uncommitted() {
+            drop(turn(&self.committing, self.shared.cluster.deadline()).await?);
+        }
+        Ok(())
+    }
+
+    /// Truncates or extends the file. Writes of this client wait meanwhile: earlier ones are
+    /// acknowledged first, later ones get the new generation (PROTOCOL §4).
+    pub(crate) async fn truncate(self: &Arc<Self>, set: SetAttr) -> Result<()> {
+        if self.is_unnamed() {
+            self.commit().await?;
+        }
+        self.raise_barrier().await;
+        self.drain().await;
+        let result = self.shared.cluster.mutate(Op::SetAttr { inode: self.id, set }, None).await;
+        if let Ok((OpReply::Attr(attr), _)) = &result {
+            self.cut(attr);
+        }
+        self.lift_barrier();
+        result.map(|_| ())
+    }
+
+    /// Records that the file was truncated or extended to `attr.size`. Earlier writes of this
+    /// client are included in that size, or gone. The old grant and the readahead data are invalid.
+    pub(crate) fn cut(&self, attr: &ebb_metaplane_protocol::Attr) {
+        let mut state = self.state();
+        state.ends.clear();
+        state.store_asked = None;
+        // The truncate is later than the writes before it, so its time counts.
+        (state.mtime, state.ctime) = (None, None);
+        state.set.mtime = None;
+        state.see(attr);
+        state.grant = None;
+        let freed = state.blocks.clear();
+        drop(state);
+        self.shared.read_budget.give(freed as usize);
+    }
+
+    /// Makes writes wait. First waits for the end of another truncate.
+    pub(crate) async fn raise_barrier(&self) {
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            {
+                let mut state = self.state();
+                if !state.barrier {
+                    state.barrier = true;
+                    return;
+                }
+            }
+            changed.await;
+        }
+    }
+
+    pub(crate) fn lift_barrier(&self) {
+        self.state().barrier = false;
+        self.changed.notify_waiters();
+    }
+}
+
+/// Whether a refusal to name a file is final.
+fn is_answer(e: &FsError) -> bool {
+    !matches!(
+        e,
+        FsError::Again { .. }
+            | FsError::SessionExpired
+            | FsError::NotLeader(_)
+            | FsError::S3Unavailable(_)
+            | FsError::ShuttingDown
+            | FsError::Io(_)
+    )
+}

@@ -1,0 +1,98 @@
+//! An open file: one open of an inode, by one program.
+
+use crate::Result;
+use crate::journal::file::Entry;
+use crate::open::inode::OpenInode;
+use crate::open::readahead::Detector;
+use ebb_metaplane_protocol::attr::Attr;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+/// Owner of a new file or directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Owner {
+    /// User.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+}
+
+/// An open file of this client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct FileHandle(pub u64);
+
+impl FileHandle {
+    /// Whether the file was opened for writing. A successor without a journal knows only this.
+    pub(crate) fn writes(self) -> bool {
+        self.0 & 1 == 1
+    }
+}
+
+/// How a file is opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OpenFlags {
+    /// For writing (O_WRONLY, O_RDWR). The grant then comes with the open.
+    pub write: bool,
+    /// O_TRUNC.
+    pub truncate: bool,
+    /// O_EXCL of a create.
+    pub exclusive: bool,
+}
+
+/// An opened file.
+#[derive(Clone, Debug)]
+pub struct OpenedFile {
+    /// For later calls.
+    pub handle: FileHandle,
+    /// Attributes as of the open, with this client's own unflushed writes.
+    pub attr: Attr,
+    /// Whether the call created the file.
+    pub created: bool,
+    /// For a create: the directory's attributes at the create or later.
+    pub parent: Option<Attr>,
+}
+
+pub(crate) struct OpenFile {
+    /// The file's local number.
+    pub(crate) id: u64,
+    pub(crate) inode: Arc<OpenInode>,
+    pub(crate) write: bool,
+    pub(crate) detector: Mutex<Detector>,
+    /// Number of the inode's failed background writes that this handle has reported, or that
+    /// happened before its open.
+    pub(crate) seen_failures: AtomicU64,
+    /// Owners that may have a lock through this file.
+    pub(crate) lockers: Mutex<BTreeMap<u64, Option<Entry>>>,
+    pub(crate) entry: OnceLock<Entry>,
+}
+
+impl OpenFile {
+    pub(crate) fn lockers(&self) -> MutexGuard<'_, BTreeMap<u64, Option<Entry>>> {
+        self.lockers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The error of a failed background write that this handle has not reported yet. An fsync
+    /// returns it once per handle.
+    pub(crate) fn take_failure(&self) -> Result<()> {
+        let state = self.inode.state();
+        let before = self.seen_failures.swap(state.failures, Ordering::AcqRel);
+        match &state.failure {
+            Some(e) if state.failures > before => Err(e.clone()),
+            _ => Ok(()),
+        }
+    }
+
+    /// The same, but the error counts as not reported. Writes and closes use this. A close isn't
+    /// enough as a report, because a child process also closes its parent's descriptors, and no
+    /// program reads that result.
+    pub(crate) fn peek_failure(&self) -> Result<()> {
+        let state = self.inode.state();
+        match &state.failure {
+            Some(e) if state.failures > self.seen_failures.load(Ordering::Acquire) => {
+                Err(e.clone())
+            }
+            _ => Ok(()),
+        }
+    }
+}

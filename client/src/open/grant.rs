@@ -1,0 +1,201 @@
+//! The grant under which a file's chunks are read and written, and how the client gets a new one.
+
+use crate::Result;
+use crate::base::deadline::turn;
+use crate::base::error::ClientError;
+use crate::open::inode::{Hold, OpenInode, Remote};
+use async_recursion::async_recursion as boxed;
+use ebb_dataplane_protocol::{Grant, GrantMode, HandleId, SignedGrant};
+use ebb_metaplane_protocol::op::{OpenMode, Opened};
+use ebb_metaplane_protocol::{FsError, Op, OpReply};
+use ebb_rpc::awake::Instant;
+use std::sync::Arc;
+
+/// A grant, with its decoded content.
+pub(crate) struct GrantState {
+    pub(crate) signed: SignedGrant,
+    pub(crate) grant: Grant,
+    /// Epoch of the session for which it was issued.
+    pub(crate) epoch: u64,
+}
+
+impl GrantState {
+    pub(crate) fn new(signed: SignedGrant, epoch: u64) -> Result<Self> {
+        let grant = signed.peek().map_err(|e| ClientError::Metadata(e.to_string()))?;
+        Ok(Self { signed, grant, epoch })
+    }
+
+    /// Whether the grant allows a write that ends at `end`, or, for `None`, a read.
+    pub(crate) fn allows(&self, write_end: Option<u64>) -> bool {
+        match write_end {
+            None => true,
+            Some(end) => self.grant.mode == GrantMode::Write && end <= self.grant.alloc_limit,
+        }
+    }
+
+    /// Whether to keep this grant, and not `other`.
+    pub(crate) fn newer_than(&self, other: &Self) -> bool {
+        (self.epoch, self.grant.tag()) >= (other.epoch, other.grant.tag())
+    }
+}
+
+impl OpenInode {
+    /// The current grant if it is sufficient, otherwise a new one. `bad`: a grant that a core
+    /// refused.
+    pub(crate) async fn grant(
+        &self,
+        write_end: Option<u64>,
+        bad: Option<&Arc<GrantState>>,
+        deadline: Instant,
+    ) -> Result<Arc<GrantState>> {
+        match self.usable(write_end, bad)? {
+            Some(grant) => Ok(grant),
+            None => self.regrant(write_end, bad, deadline).await,
+        }
+    }
+
+    #[boxed]
+    async fn regrant(
+        &self,
+        write_end: Option<u64>,
+        bad: Option<&Arc<GrantState>>,
+        deadline: Instant,
+    ) -> Result<Arc<GrantState>> {
+        let _one = turn(&self.granting, deadline).await?;
+        if let Some(grant) = self.usable(write_end, bad)? {
+            return Ok(grant);
+        }
+        let write = write_end.is_some();
+        let regrant =
+            |handle| Op::Regrant { handle, write, write_end: write_end.unwrap_or_default() };
+        let (opened, epoch) = self.ask_for_handle(write, deadline, regrant).await?;
+        let grant = self.install(&opened, epoch)?;
+        if !grant.allows(write_end) {
+            return Err(ClientError::Metadata(
+                "the metadata plane returned a grant with fewer rights than requested".into(),
+            ));
+        }
+        Ok(grant)
+    }
+
+    /// Sends an operation that names a handle of the current session, and whose reply has a grant.
+    pub(crate) async fn ask_for_handle(
+        &self,
+        write: bool,
+        deadline: Instant,
+        op: impl Fn(HandleId) -> Op,
+    ) -> Result<(Box<Opened>, u64)> {
+        // The session may expire during each step. Three attempts are enough for a new one.
+        for _ in 0..3 {
+            let remote = self.live_remote(write, deadline).await?;
+            let op = op(remote.handle);
+            match self.shared.cluster.mutate_by(op, Some(remote.epoch), deadline).await {
+                Ok((OpReply::Opened(opened), epoch)) => return Ok((opened, epoch)),
+                Ok(_) => return Err(ClientError::Metadata("no grant in the reply".into())),
+                Err(ClientError::Fs(FsError::SessionExpired)) => continue,
+                Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
+                    if self.released(&remote) {
+                        continue;
+                    }
+                    self.mark_stale();
+                    return Err(ClientError::Stale);
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        Err(FsError::SessionExpired.into())
+    }
+
+    /// Whether the handle was closed here meanwhile. Then its error says nothing about the file.
+    fn released(&self, remote: &Remote) -> bool {
+        let state = self.state();
+        let mut handles = state.holds.values().filter_map(Hold::handle);
+        !handles.any(|r| r.handle == remote.handle && r.epoch == remote.epoch)
+    }
+
+    fn usable(
+        &self,
+        write_end: Option<u64>,
+        bad: Option<&Arc<GrantState>>,
+    ) -> Result<Option<Arc<GrantState>>> {
+        let (_, epoch) = self.shared.cluster.session.current();
+        self.check_locks(epoch)?;
+        let state = self.state();
+        if state.stale {
+            return Err(ClientError::Stale);
+        }
+        Ok(state
+            .grant
+            .as_ref()
+            .filter(|g| {
+                g.epoch == epoch && g.allows(write_end) && !bad.is_some_and(|b| Arc::ptr_eq(b, g))
+            })
+            .cloned())
+    }
+
+    /// A handle of the current session: an open one, or a new one in place of a handle of an
+    /// expired session. The file must still have the same lineage (PROTOCOL §5).
+    pub(crate) async fn live_remote(&self, write: bool, deadline: Instant) -> Result<Remote> {
+        let (_, epoch) = self.shared.cluster.session.current();
+        self.check_locks(epoch)?;
+        let old = {
+            let state = self.state();
+            let handles = state.holds.values().filter_map(Hold::handle);
+            // With a write grant, a reader's handle would keep the file from S3 (R107).
+            if let Some(r) = handles.filter(|r| r.epoch == epoch).min_by_key(|r| !r.write) {
+                return Ok(r);
+            }
+            state.holds.keys().next_back().copied()
+        };
+        let Some(local) = old else { return Err(ClientError::BadHandle) };
+        let remote = self.open_anew(write, deadline).await?.ok_or(ClientError::Stale)?;
+        let old = self.state().holds.insert(local, Hold::Handle(remote));
+        if let Some(loan @ Hold::Loan(_)) = old {
+            self.shared.let_go(self.id, loan);
+        }
+        Ok(remote)
+    }
+
+    /// Opens another handle of this file. `None`: the file no longer exists, and is marked as
+    /// stale.
+    #[boxed]
+    pub(crate) async fn open_anew(&self, write: bool, deadline: Instant) -> Result<Option<Remote>> {
+        let open = OpenMode { write, truncate: false };
+        let op = Op::Open { inode: self.id, open };
+        let (opened, epoch) = match self.shared.cluster.mutate_by(op, None, deadline).await {
+            Ok((OpReply::Opened(opened), epoch)) => (opened, epoch),
+            Ok(_) => return Err(ClientError::Metadata("no handle in the reply".into())),
+            Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
+                self.mark_stale();
+                return Ok(None);
+            }
+            Err(e) => return Err(e),
+        };
+        let remote = Remote { handle: opened.handle, epoch, write };
+        match self.install(&opened, epoch) {
+            Ok(_) => Ok(Some(remote)),
+            Err(ClientError::Stale) => {
+                self.shared.linger(remote);
+                Ok(None)
+            }
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Takes the attributes and the grant from an `Opened`. If the lineage has changed, the inode's
+    /// handles become stale, so that data of two objects is never mixed (PROTOCOL §9).
+    pub(crate) fn install(&self, opened: &Opened, epoch: u64) -> Result<Arc<GrantState>> {
+        let grant = Arc::new(GrantState::new(opened.grant.clone(), epoch)?);
+        let mut state = self.state();
+        if opened.lineage != state.lineage {
+            state.stale = true;
+            return Err(ClientError::Stale);
+        }
+        state.see(&opened.attr);
+        state.is_through |= opened.is_through;
+        if state.grant.as_ref().is_none_or(|old| grant.newer_than(old)) {
+            state.grant = Some(Arc::clone(&grant));
+        }
+        Ok(grant)
+    }
+}

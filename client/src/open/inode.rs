@@ -1,0 +1,480 @@
+//! An open inode: its attributes, and what this client has not committed yet.
+//!
+//! All handles of a file share it. One lock guards its state, and is never held during I/O. An
+//! inode belongs to one lineage: if another tool replaces the object, a later open gets a new
+//! `OpenInode`, and the old handles return ESTALE (PROTOCOL §9).
+
+use crate::Result;
+use crate::base::error::ClientError;
+use crate::journal::call::SystemCall;
+use crate::journal::file::{Entry, Journal};
+use crate::journal::saved::{Record, SavedInode, SavedPlace};
+use crate::known::leased::Loan;
+use crate::open::append::Claim;
+use crate::open::buffer::WriteBuffer;
+use crate::open::file::Owner;
+use crate::open::grant::GrantState;
+use crate::open::readahead::Blocks;
+use crate::open::shared::Shared;
+use crate::open::unnamed::Place;
+use crate::open::writer::WriteShare;
+use bytes::Bytes;
+use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Lineage};
+use ebb_metaplane_protocol::attr::{Attr, SetAttr, Time, TimeChange};
+use ebb_metaplane_protocol::op::CommitWrite;
+use futures::future::{BoxFuture, Shared as SharedFuture};
+use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Instant;
+use tokio::sync::Notify;
+
+/// A handle at the metadata plane.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Remote {
+    pub(crate) handle: HandleId,
+    /// Epoch of its session.
+    pub(crate) epoch: u64,
+    /// Whether it was opened for writing.
+    pub(crate) write: bool,
+}
+
+/// What keeps a file open at the metadata plane.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Hold {
+    /// A handle in the metadata plane's log.
+    Handle(Remote),
+    /// A record in the leader's memory (docs/PROTOCOL.md, R59). Only for files opened for reading.
+    Loan(Loan),
+}
+
+impl Hold {
+    pub(crate) fn handle(&self) -> Option<Remote> {
+        match self {
+            Self::Handle(remote) => Some(*remote),
+            Self::Loan(_) => None,
+        }
+    }
+
+    /// Epoch of the session.
+    pub(crate) fn epoch(&self) -> u64 {
+        match self {
+            Self::Handle(remote) => remote.epoch,
+            Self::Loan(loan) => loan.epoch,
+        }
+    }
+}
+
+/// A running or finished readahead of one block.
+pub(crate) type Fetch = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
+
+pub(crate) struct OpenInode {
+    pub(crate) id: InodeId,
+    /// Tells it from other open inodes of the same file, in the journal.
+    pub(crate) number: u64,
+    pub(crate) shared: Arc<Shared>,
+    state: Mutex<State>,
+    /// Notified when a write was acknowledged or has failed, or a barrier was lifted.
+    pub(crate) changed: Notify,
+    /// Only one task at a time asks for a grant.
+    pub(crate) granting: tokio::sync::Mutex<()>,
+    /// Only one commit runs at a time.
+    pub(crate) committing: tokio::sync::Mutex<()>,
+    /// Its writes count there, too. It is set before the first one.
+    pub(crate) share: OnceLock<Arc<WriteShare>>,
+}
+
+pub(crate) struct State {
+    attr: Attr,
+    /// `attr` contains changes that the metadata plane has committed without returning the new
+    /// attributes ([`State::fold`]).
+    folded: bool,
+    /// When `attr` last came from the metadata plane.
+    pub(crate) attr_at: Instant,
+    /// Another client has changed the attributes since then.
+    pub(crate) attr_is_old: bool,
+    pub(crate) lineage: Lineage,
+    /// When an open last had the file compared with its object in S3, if that is known.
+    pub(crate) compared: Option<Instant>,
+    /// Epoch of the session in which this client last had locks.
+    pub(crate) locked: Option<u64>,
+    /// By number of the local file.
+    pub(crate) holds: BTreeMap<u64, Hold>,
+    /// Number of local files.
+    pub(crate) opens: usize,
+    pub(crate) grant: Option<Arc<GrantState>>,
+    pub(crate) stale: bool,
+    /// The file's parent and name, while only this client knows of the file.
+    pub(crate) place: Option<Place>,
+    pub(crate) buffer: WriteBuffer,
+    /// Ends of acknowledged writes that are not committed: per generation, one past the last byte.
+    pub(crate) ends: BTreeMap<Generation, u64>,
+    /// Time of the last uncommitted write.
+    pub(crate) mtime: Option<Time>,
+    /// Time of the last uncommitted change of any kind.
+    pub(crate) ctime: Option<Time>,
+    /// Attribute changes that the next commit includes.
+    pub(crate) set: SetAttr,
+    /// When the oldest uncommitted change was made.
+    pub(crate) uncommitted_since: Option<Instant>,
+    /// Number of changes so far, and (below) how many of them are committed. A caller whose changes
+    /// are among these needs no commit.
+    pub(crate) changes: u64,
+    /// The number of the last change that was a write.
+    pub(crate) last_write: u64,
+    /// The number of the last change of `set`.
+    pub(crate) last_set: u64,
+    pub(crate) committed_changes: u64,
+    /// The claim to the end of the file ([`crate::open::append`]).
+    pub(crate) end: Option<Claim>,
+    /// Data was appended without a claim. That is allowed only while the file has no name.
+    pub(crate) has_unclaimed_end: bool,
+    /// This client has created the file, and not committed it yet. Attribute changes may wait.
+    pub(crate) fresh: bool,
+    /// The last failed background write, and (below) their number. Handles remember what they saw.
+    pub(crate) failure: Option<ClientError>,
+    pub(crate) failures: u64,
+    /// When a write last failed for lack of space.
+    pub(crate) lacked_space: Option<Instant>,
+    /// A reply has said that the file is write-through (PROTOCOL R109).
+    pub(crate) is_through: bool,
+    /// The number of changes when its store was last asked for. `None` after a truncate.
+    pub(crate) store_asked: Option<u64>,
+    /// Set during a truncate. Writes wait.
+    pub(crate) barrier: bool,
+    pub(crate) blocks: Blocks<Fetch>,
+    /// System calls that have written, and may have no reply yet, each with its id and offset.
+    pub(crate) writers: Vec<(Weak<SystemCall>, u64, u64)>,
+    /// The journal, and the inode's number in it.
+    journal: Option<(Arc<Journal>, u64)>,
+    pub(crate) saved: Option<(SavedInode, Entry)>,
+}
+
+/// The locked state of an inode. The journal has its changes before the lock is released.
+pub(crate) struct Locked<'a> {
+    state: MutexGuard<'a, State>,
+    is_changed: bool,
+}
+
+impl Deref for Locked<'_> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.state
+    }
+}
+
+impl DerefMut for Locked<'_> {
+    fn deref_mut(&mut self) -> &mut State {
+        self.is_changed = true;
+        &mut self.state
+    }
+}
+
+impl Drop for Locked<'_> {
+    fn drop(&mut self) {
+        if self.is_changed {
+            self.state.save();
+        }
+    }
+}
+
+impl OpenInode {
+    pub(crate) fn new(shared: Arc<Shared>, attr: Attr, lineage: Lineage, number: u64) -> Self {
+        let journal = shared.cluster.journal.clone().map(|journal| (journal, number));
+        let state = State::new(attr, lineage, shared.cluster.config.segment_bytes, journal);
+        Self {
+            number,
+            id: state.attr.inode,
+            shared,
+            state: Mutex::new(state),
+            changed: Notify::new(),
+            granting: tokio::sync::Mutex::default(),
+            committing: tokio::sync::Mutex::default(),
+            share: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn state(&self) -> Locked<'_> {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        Locked { state, is_changed: false }
+    }
+
+    /// Whether only this client knows of the file.
+    pub(crate) fn is_unnamed(&self) -> bool {
+        self.state().place.is_some()
+    }
+
+    pub(crate) fn mark_stale(&self) {
+        self.state().stale = true;
+    }
+
+    /// Drops the readahead data.
+    pub(crate) fn forget_blocks(&self) {
+        let freed = self.state().blocks.clear();
+        self.shared.read_budget.give(freed as usize);
+    }
+}
+
+impl Drop for OpenInode {
+    fn drop(&mut self) {
+        self.forget_blocks();
+    }
+}
+
+impl State {
+    fn new(
+        attr: Attr,
+        lineage: Lineage,
+        segment_bytes: usize,
+        journal: Option<(Arc<Journal>, u64)>,
+    ) -> Self {
+        Self {
+            lineage,
+            compared: None,
+            locked: None,
+            attr_at: Instant::now(),
+            attr_is_old: false,
+            folded: false,
+            holds: BTreeMap::new(),
+            opens: 0,
+            grant: None,
+            stale: false,
+            place: None,
+            buffer: WriteBuffer::new(segment_bytes, journal.clone()),
+            ends: BTreeMap::new(),
+            mtime: None,
+            ctime: None,
+            set: SetAttr::default(),
+            uncommitted_since: None,
+            changes: 0,
+            last_write: 0,
+            last_set: 0,
+            committed_changes: 0,
+            end: None,
+            has_unclaimed_end: false,
+            fresh: false,
+            failure: None,
+            lacked_space: None,
+            is_through: false,
+            store_asked: None,
+            failures: 0,
+            barrier: false,
+            blocks: Blocks::default(),
+            writers: Vec::new(),
+            journal,
+            saved: None,
+            attr,
+        }
+    }
+
+    /// Writes the inode's record, if it has changed.
+    pub(crate) fn save(&mut self) {
+        let Some((journal, number)) = &self.journal else { return };
+        let Attr { mode, uid, gid, .. } = self.attr;
+        let place =
+            |p: &Place| SavedPlace { parent: p.parent, name: p.name.clone(), mode, uid, gid };
+        let now = SavedInode {
+            number: *number,
+            place: self.place.as_ref().map(place),
+            buffer_end: self.buffer.end(),
+            writers: self.writers.iter().map(|(_, call, offset)| (*call, *offset)).collect(),
+            ends: self.ends.iter().map(|(generation, end)| (*generation, *end)).collect(),
+            mtime: self.mtime,
+            ctime: self.ctime,
+            set: self.set,
+            last_write: self.last_write,
+            last_set: self.last_set,
+            locked: self.locked,
+            failures: self.failures,
+            stale: self.stale,
+            is_through: self.is_through,
+        };
+        let record = || Record::Inode(Box::new(now.clone()));
+        match &mut self.saved {
+            Some((saved, _)) if *saved == now => {}
+            Some((saved, entry)) => {
+                entry.write(&record());
+                *saved = now;
+            }
+            None if now == SavedInode { number: *number, ..SavedInode::default() } => {}
+            None => {
+                let entry = journal.add(&record());
+                self.saved = Some((now, entry));
+            }
+        }
+    }
+
+    /// Records that the current system call has written at `offset`.
+    pub(crate) fn note_writer(&mut self, offset: u64) {
+        if let Some(call) = self.journal.as_ref().and_then(|_| SystemCall::current()) {
+            self.writers.retain(|(call, ..)| call.strong_count() > 0);
+            self.writers.push((Arc::downgrade(&call), call.id(), offset));
+        }
+    }
+
+    /// Takes attributes from the metadata plane, unless they are older than the known ones (replies
+    /// may overtake each other), or belong to another object.
+    pub(crate) fn see(&mut self, attr: &Attr) {
+        let rank = |a: &Attr| (a.ctime, a.generation);
+        // Every commit raises the ctime, so an unchanged ctime is from before the last commit.
+        let is_newer = match self.folded {
+            true => rank(attr) > rank(&self.attr),
+            false => rank(attr) >= rank(&self.attr),
+        };
+        if attr.lineage == self.lineage && is_newer {
+            self.folded = false;
+            self.attr = match self.place {
+                None => attr.clone(),
+                // Only this client knows the owner and the mode of a file without a name.
+                Some(_) => Attr { generation: attr.generation, ..self.attr.clone() },
+            };
+            self.attr_at = Instant::now();
+            self.attr_is_old = false;
+        }
+    }
+
+    /// One past the last byte of this client's uncommitted writes.
+    fn local_end(&self) -> u64 {
+        self.ends.values().copied().fold(self.buffer.end(), u64::max)
+    }
+
+    /// The size, including this client's writes.
+    pub(crate) fn size(&self) -> u64 {
+        self.attr.size.max(self.local_end())
+    }
+
+    /// The last attributes from the metadata plane. Of a file that only this client knows of: those
+    /// of its create.
+    pub(crate) fn known(&self) -> &Attr {
+        &self.attr
+    }
+
+    /// Sets the name that the next commit reports, with the file's mode and owner.
+    pub(crate) fn gets_name(&mut self, place: Place, (mode, owner): (u32, Owner), now: Time) {
+        self.place = Some(place);
+        let Owner { uid, gid } = owner;
+        self.attr = Attr { mode, uid, gid, nlink: 1, atime: now, ..self.attr.clone() };
+        self.set.atime.get_or_insert(TimeChange::At(now));
+        self.note_write(now);
+    }
+
+    /// The attributes with this client's uncommitted changes.
+    pub(crate) fn effective(&self) -> Attr {
+        let mut a = self.attr.clone();
+        self.lay_over(&mut a);
+        a
+    }
+
+    /// Applies the uncommitted changes to attributes from the metadata plane.
+    pub(crate) fn lay_over(&self, a: &mut Attr) {
+        a.size = a.size.max(self.local_end());
+        a.mtime = self.mtime.unwrap_or(a.mtime);
+        if let Some(t) = self.ctime {
+            // The metadata plane sets the ctime by the same rule.
+            a.ctime = if t < a.ctime { Time(a.ctime.0.saturating_add(1)) } else { t };
+        }
+        let at = |c: TimeChange| match c {
+            TimeChange::At(t) => t,
+            TimeChange::Now => crate::base::now(),
+        };
+        let SetAttr { mode: _, uid, gid, size: _, atime, mtime } = self.set;
+        a.mode = self.set.mode_over(a.mode, a.kind);
+        a.uid = uid.unwrap_or(a.uid);
+        a.gid = gid.unwrap_or(a.gid);
+        a.atime = atime.map_or(a.atime, at);
+        a.mtime = mtime.map_or(a.mtime, at);
+    }
+
+    /// Permission bits, with uncommitted changes.
+    pub(crate) fn mode(&self) -> u32 {
+        self.set.mode_over(self.attr.mode, self.attr.kind)
+    }
+
+    /// Merges the uncommitted changes into the known attributes, after a commit whose reply has no
+    /// attributes. The ctime stays the leader's, whose clock orders the replies.
+    pub(crate) fn fold(&mut self) {
+        let ctime = self.attr.ctime;
+        self.attr = Attr { ctime, ..self.effective() };
+        self.folded = true;
+    }
+
+    /// Whether there is something to commit.
+    pub(crate) fn uncommitted(&self) -> bool {
+        !self.ends.is_empty()
+            || self.mtime.is_some()
+            || self.set != SetAttr::default()
+            || self.place.is_some()
+    }
+
+    /// The commit that is due, and the number of changes in it. `None` if there is none.
+    pub(crate) fn pending_commit(&self) -> Option<(CommitWrite, u64)> {
+        // Writes to a stale inode went to another object, and must not size the new one.
+        let pending = || {
+            let mut set = self.set;
+            if self.ctime != self.mtime {
+                // A program that changes attributes of a new file may have read its mtime: keep it.
+                let written = self.mtime.or(self.fresh.then_some(self.attr.mtime));
+                set.mtime = set.mtime.or(written.map(TimeChange::At));
+            }
+            CommitWrite {
+                inode: self.attr.inode,
+                ends: self.ends.iter().map(|(g, e)| (*g, *e)).collect(),
+                mtime: set.mtime.and(self.ctime).or(self.mtime),
+                set,
+            }
+        };
+        (self.uncommitted() && !self.stale).then(|| (pending(), self.changes))
+    }
+
+    /// Whether attribute changes may wait for a commit, because this client is writing the file.
+    pub(crate) fn may_ride(&self) -> bool {
+        !self.stale && (self.fresh || self.uncommitted() || !self.buffer.is_empty())
+    }
+
+    /// Records a failed background write.
+    pub(crate) fn fail(&mut self, e: ClientError) {
+        self.failures += 1;
+        if matches!(e, ClientError::NoSpace(_)) {
+            self.lacked_space = Some(Instant::now());
+        }
+        self.failure = Some(e);
+    }
+
+    /// Records a write.
+    pub(crate) fn note_write(&mut self, at: Time) {
+        (self.mtime, self.ctime) = (Some(at), Some(at));
+        self.note_uncommitted();
+        self.last_write = self.changes;
+    }
+
+    pub(crate) fn note_uncommitted(&mut self) {
+        self.changes += 1;
+        self.uncommitted_since.get_or_insert_with(Instant::now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::open::unnamed::tests::directory;
+    use ebb_metaplane_protocol::attr::FileKind;
+
+    fn told(size: u64, ctime: i64) -> Attr {
+        Attr { kind: FileKind::File, size, ctime: Time(ctime), ..directory() }
+    }
+
+    #[test]
+    fn an_older_reply_does_not_undo_the_commit_of_a_close() {
+        let mut state = State::new(told(0, 7), Lineage(1), 4096, None);
+        state.ends.insert(Generation(1), 100);
+        // The close of a handle commits these changes, and its reply has no attributes.
+        state.fold();
+        state.ends.clear();
+        // The reply to an earlier open arrives only now.
+        state.see(&told(0, 7));
+        assert_eq!(state.effective().size, 100);
+        state.see(&told(50, 8));
+        assert_eq!(state.effective().size, 50, "another client has truncated the file since");
+    }
+}

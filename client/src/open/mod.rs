@@ -1,0 +1,19 @@
+//! Open files and their bytes: buffers, grants, transfers and commits.
+
+pub(crate) mod append;
+pub(crate) mod buffer;
+pub(crate) mod commit;
+pub(crate) mod file;
+pub(crate) mod grant;
+pub(crate) mod idle;
+pub(crate) mod inode;
+pub(crate) mod lent;
+pub(crate) mod owners;
+pub(crate) mod readahead;
+pub(crate) mod reader;
+pub(crate) mod reserve;
+pub(crate) mod shared;
+pub(crate) mod status;
+pub(crate) mod transfer;
+pub(crate) mod unnamed;
+pub(crate) mod writer;

@@ -1,0 +1,301 @@
+//! The tables of open files, their budgets, and the background work on them.
+
+use crate::Result;
+use crate::base::budget::Budget;
+use crate::base::config::READ_AGE_MAX;
+use crate::base::error::ClientError;
+use crate::connection::cluster::{self};
+use crate::known::leased::{Borrower, Why};
+use crate::open::file::{FileHandle, OpenFile};
+use crate::open::idle::Idle;
+use crate::open::inode::{OpenInode, Remote};
+use crate::open::owners::Locks;
+use crate::open::unnamed::{Unnamed, Which};
+use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::hash::HashMap;
+use ebb_metaplane_protocol::attr::Attr;
+use ebb_metaplane_protocol::op::RELEASES_MAX;
+use ebb_metaplane_protocol::query::DirEntry;
+use ebb_metaplane_protocol::{Made, Op, OpReply, Query, QueryReply};
+use futures::future::BoxFuture;
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+/// Limit of ranges that one file system fetches into the nodes' caches at the same time. Advice for
+/// further ranges is ignored.
+const RANGES_MAX: usize = 64;
+/// Interval at which buffers are checked for old data.
+const TURN: Duration = Duration::from_millis(250);
+
+fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
+    m.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The state that all clones of a file system share.
+pub(crate) struct Shared {
+    pub(crate) cluster: Arc<cluster::Shared>,
+    pub(crate) runtime: Handle,
+    pub(crate) write_budget: Budget,
+    pub(crate) read_budget: Budget,
+    /// Limits the ranges that are fetched because of advice ([`crate::Advice`]).
+    pub(crate) advices: Arc<Semaphore>,
+    /// Data writes in flight.
+    pub(crate) window: Semaphore,
+    inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
+    files: Mutex<HashMap<u64, Arc<OpenFile>>>,
+    /// For files and open inodes.
+    next_number: AtomicU64,
+    /// Files with lower numbers were opened by earlier processes.
+    pub(crate) first_number: u64,
+    /// Closed handles that the metadata plane doesn't know of yet. They are sent every [`TURN`], or
+    /// when there are many.
+    lingering: Mutex<Vec<Remote>>,
+    /// Handles that are kept after the close, because the file may be opened again soon.
+    pub(crate) idle: Idle,
+    pub(crate) locks: Locks,
+    /// Locks: only one task at a time claims or returns the end of a file.
+    ending: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
+    pub(crate) unnamed: Unnamed,
+    /// When this client last removed a name. Link counts from before are old.
+    names_went: Mutex<Option<Instant>>,
+}
+
+pub(crate) fn no_attr() -> ClientError {
+    ClientError::Metadata("no attributes in the reply".into())
+}
+
+impl Shared {
+    /// Starts the background work on the current runtime.
+    pub(crate) fn new(cluster: &Arc<cluster::Shared>) -> Arc<Self> {
+        let config = &cluster.config;
+        let first_number = crate::journal::sequence::first_number() << 1;
+        let shared = Arc::new(Self {
+            runtime: Handle::current(),
+            write_budget: Budget::new(config.write_buffer_bytes),
+            read_budget: Budget::new(config.read_cache_bytes),
+            advices: Arc::new(Semaphore::new(RANGES_MAX)),
+            window: Semaphore::new(config.write_window.max(1)),
+            inodes: Mutex::default(),
+            files: Mutex::default(),
+            next_number: AtomicU64::new(first_number),
+            first_number,
+            lingering: Mutex::default(),
+            idle: Idle::default(),
+            locks: Locks::default(),
+            ending: Mutex::default(),
+            unnamed: Unnamed::default(),
+            names_went: Mutex::default(),
+            cluster: Arc::clone(cluster),
+        });
+        tokio::spawn(look_after(Arc::downgrade(&shared)));
+        let files = Arc::downgrade(&shared);
+        cluster.leased.on_forget(Box::new(move |inodes, why| {
+            let shared = files.upgrade()?;
+            if why == Why::Others {
+                for open in inodes.iter().filter_map(|inode| shared.inode(*inode)) {
+                    open.state().attr_is_old = true;
+                }
+            }
+            for (inode, kept) in shared.idle.recalled(inodes) {
+                shared.let_go(inode, kept.hold);
+            }
+            None
+        }));
+        cluster.leased.add_borrower(Arc::downgrade(&shared) as Weak<dyn Borrower>);
+        shared
+    }
+
+    /// An even number that no earlier process has used.
+    pub(crate) fn new_number(&self) -> u64 {
+        self.next_number.fetch_add(2, Ordering::Relaxed)
+    }
+
+    pub(crate) fn new_file(&self, write: bool) -> FileHandle {
+        FileHandle(self.new_number() | u64::from(write))
+    }
+
+    pub(crate) fn inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<OpenInode>>> {
+        lock(&self.inodes)
+    }
+
+    pub(crate) fn files(&self) -> MutexGuard<'_, HashMap<u64, Arc<OpenFile>>> {
+        lock(&self.files)
+    }
+
+    pub(crate) fn inode(&self, id: InodeId) -> Option<Arc<OpenInode>> {
+        self.inodes().get(&id).cloned()
+    }
+
+    /// The lock under which the end of a file is claimed or returned.
+    pub(crate) fn ending(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
+        let mut ending = lock(&self.ending);
+        // Removes locks that no task uses.
+        ending.retain(|other, turn| *other == id || Arc::strong_count(turn) > 1);
+        Arc::clone(ending.entry(id).or_default())
+    }
+
+    /// Records new attributes of an open file, and returns them with its uncommitted changes.
+    pub(crate) fn noticed(&self, attr: Attr) -> Attr {
+        match self.inode(attr.inode) {
+            None => attr,
+            Some(open) => {
+                let mut state = open.state();
+                if state.lineage != attr.lineage {
+                    return attr;
+                }
+                state.see(&attr);
+                state.effective()
+            }
+        }
+    }
+
+    pub(crate) async fn attr_query(&self, query: Query) -> Result<Attr> {
+        match self.cluster.query(query).await? {
+            QueryReply::Attr(attr) => Ok(self.noticed(attr)),
+            _ => Err(no_attr()),
+        }
+    }
+
+    pub(crate) async fn getattr(&self, inode: InodeId) -> Result<Attr> {
+        self.attr_query(Query::GetAttr(inode)).await
+    }
+
+    /// Whether this client has removed no name since `seen`.
+    pub(crate) fn names_stayed_since(&self, seen: Instant) -> bool {
+        lock(&self.names_went).is_none_or(|went| went < seen)
+    }
+
+    /// Records that a name was removed or replaced, or may have been.
+    pub(crate) fn names_went(&self) {
+        *lock(&self.names_went) = Some(Instant::now());
+    }
+
+    /// Sends a Mkdir, Symlink or Mknod.
+    pub(crate) async fn made(&self, op: Op, parent: InodeId, name: &[u8]) -> Result<(Made, u64)> {
+        let sent = self.cluster.names.adds(parent, name);
+        let _ = self.publish_pending(Which::Name(parent, name)).await;
+        match self.cluster.mutate(op, None).await? {
+            (OpReply::Made(made), epoch) => {
+                self.cluster.names.renewed(parent, epoch, sent, made.names_ms);
+                Ok((*made, epoch))
+            }
+            _ => Err(no_attr()),
+        }
+    }
+
+    pub(crate) async fn op(&self, op: Op) -> Result<()> {
+        self.cluster.mutate(op, None).await.map(|_| ())
+    }
+
+    /// Sends everything that is buffered, because a writer waits for room.
+    pub(crate) fn make_room(&self) {
+        let open: Vec<_> = self.inodes().values().cloned().collect();
+        for inode in open {
+            let ready = {
+                let mut state = inode.state();
+                state.buffer.make_due();
+                state.buffer.launch()
+            };
+            inode.send_all(ready);
+        }
+    }
+
+    /// Takes a closed handle that has nothing to commit.
+    pub(crate) fn linger(self: &Arc<Self>, remote: Remote) {
+        let many = {
+            let mut lingering = lock(&self.lingering);
+            lingering.push(remote);
+            lingering.len() >= RELEASES_MAX / 2
+        };
+        if many {
+            self.release_lingering();
+        }
+    }
+
+    /// Sends closed handles to the metadata plane. Handles of an expired session are already gone;
+    /// handles that can't be sent end with the session.
+    fn release_lingering(self: &Arc<Self>) {
+        let closed = std::mem::take(&mut *lock(&self.lingering));
+        let (_, epoch) = self.cluster.session.current();
+        let handles: Vec<_> =
+            closed.iter().filter(|r| r.epoch == epoch).map(|r| r.handle).collect();
+        if handles.is_empty() {
+            return;
+        }
+        let shared = Arc::clone(self);
+        self.runtime.spawn(async move {
+            for part in handles.chunks(RELEASES_MAX) {
+                let op = Op::ReleaseMany { handles: part.to_vec() };
+                if let Err(e) = shared.cluster.mutate(op, Some(epoch)).await {
+                    tracing::debug!(error = %e, "closed handles stay at the metadata plane until the session ends");
+                }
+            }
+        });
+    }
+}
+
+/// Sends and commits old changes, and drops old readahead data.
+async fn look_after(shared: Weak<Shared>) {
+    let mut turn = tokio::time::interval(TURN);
+    turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        turn.tick().await;
+        let Some(shared) = shared.upgrade() else { return };
+        shared.look_after_names(TURN);
+        for (inode, kept) in shared.idle.expired(Instant::now()) {
+            shared.let_go(inode, kept.hold);
+        }
+        shared.release_lingering();
+        shared.cluster.journal.as_ref().inspect(|journal| journal.look_after());
+        let open: Vec<_> = shared.inodes().values().cloned().collect();
+        let config = &shared.cluster.config;
+        for inode in open {
+            let (commit_due, ready) = match Instant::now().checked_sub(config.write_age_max) {
+                None => (false, Vec::new()),
+                Some(limit) => {
+                    let mut state = inode.state();
+                    let due = state.buffer.make_due_if_older(limit);
+                    let ready = if due { state.buffer.launch() } else { Vec::new() };
+                    (state.uncommitted_since.is_some_and(|since| since <= limit), ready)
+                }
+            };
+            inode.send_all(ready);
+            shared.look_after_end(&inode, TURN);
+            if let Some(limit) = Instant::now().checked_sub(READ_AGE_MAX) {
+                let freed = inode.state().blocks.expire(limit);
+                shared.read_budget.give(freed as usize);
+            }
+            // A running commit includes these changes. A failed one is repeated next time.
+            if commit_due && inode.committing.try_lock().is_ok() {
+                let inode = Arc::clone(&inode);
+                tokio::spawn(async move {
+                    if let Err(e) = inode.commit().await {
+                        tracing::warn!(inode = inode.id.0, error = %e, "commit failed");
+                    }
+                });
+            }
+        }
+    }
+}
+
+impl Borrower for Shared {
+    fn compared(&self, entries: &[DirEntry], at: Instant) {
+        self.idle.compared(entries, at);
+    }
+
+    fn loans_wanted(
+        self: Arc<Self>,
+        wanted: &HashSet<InodeId>,
+        epoch: u64,
+    ) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.return_loans(wanted, epoch).await })
+    }
+
+    fn delegation_wanted(self: Arc<Self>, dir: InodeId, stamp: Option<u64>) {
+        self.names_wanted(dir, stamp);
+    }
+}

@@ -1,0 +1,583 @@
+//! Sends one range of one chunk to its primary, or fetches it, and handles every kind of refusal.
+//!
+//! A read or a write is repeated until the reply is `Ok`, the reply is a final error, or the
+//! timeout is over. All attempts of a write have the same session and sequence number. While its
+//! result is unknown (the connection broke), the write is repeated under the same grant, so that
+//! the core can recognise it. Only a definite refusal lets it continue under a new grant (I5, I7).
+
+use crate::Result;
+use crate::base::config::{LANES, REQUEST_TIMEOUT, SPACE_PATIENCE};
+use crate::base::error::ClientError;
+use crate::connection::cluster::Shared;
+use crate::connection::pool::Link;
+use crate::open::grant::GrantState;
+use crate::open::inode::OpenInode;
+use crate::open::status::{Action, action};
+use async_recursion::async_recursion as boxed;
+use bytes::{Bytes, BytesMut};
+use ebb_dataplane_protocol::checksum::piece_checksums;
+use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
+use ebb_dataplane_protocol::header::{FLAG_JOB, FLAG_PREFETCH};
+use ebb_dataplane_protocol::{
+    BLOCK_BYTES, CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Generation, Header, Opcode, PgEntry,
+    PgEpoch, PgId, RequestId, Sequence, Status, crc32c,
+};
+use ebb_metaplane_protocol::{FsError, Query, QueryReply};
+use ebb_rpc::awake::Instant;
+use ebb_rpc::{Frame, RpcError};
+use std::sync::Arc;
+use std::time::Duration;
+use tracing::Instrument;
+
+/// Reads up to this size have their own connection.
+const SMALL_READ_BYTES: u64 = 64 << 10;
+/// Attempts after `BackingChanged`, `Forbidden`, `Internal` and `Corrupt`, before EIO.
+const FEW_TRIES: u32 = 6;
+/// Pauses between attempts after a lost connection. Each one is twice as long as the one before.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Longest pause while nodes are being started. All requests of a client share one request for the
+/// map.
+const PAUSE_WAKE_MAX: Duration = Duration::from_millis(50);
+/// Without a reply for this time, the client gets a new map. A node that hangs keeps its
+/// connections, and another node may have its groups by now.
+const SILENCE: Duration = Duration::from_secs(1);
+/// Interval at which a write that waits for space checks whether flushes make progress.
+const SPACE_LOOK: Duration = Duration::from_secs(1);
+
+/// Reads `start..end`, which lies in one chunk. The result has exactly that length, and its
+/// checksums were compared. `hint`: header flags that tell the node of the reads that will follow.
+pub(crate) async fn read(inode: &OpenInode, start: u64, end: u64, hint: u16) -> Result<Bytes> {
+    let mut t = Transfer::new(inode, start, end, None);
+    t.flags = hint;
+    loop {
+        tracing::debug!(target: RequestId::LOG, request = %t.id(), inode = inode.id.0, start, end, "reading");
+        let (frame, _) = t.run().await?;
+        match check_read(&frame, start, end) {
+            Ok(bytes) => return Ok(bytes),
+            Err(why) => {
+                tracing::warn!(inode = inode.id.0, start, end, why, "damaged read reply");
+                t.few(why.to_owned()).await?;
+            }
+        }
+    }
+}
+
+/// Makes the node fetch the missing parts of `start..end`, which lies in one chunk, into its cache.
+pub(crate) async fn prefetch(inode: &OpenInode, start: u64, end: u64) -> Result<()> {
+    let mut t = Transfer::new(inode, start, end, None);
+    t.flags = FLAG_PREFETCH;
+    t.run().await.map(drop)
+}
+
+/// Writes `data` at `start`, inside one chunk. Returns the generation under which the node took it.
+pub(crate) async fn write(
+    inode: &OpenInode,
+    start: u64,
+    data: Bytes,
+    sequence: Sequence,
+) -> Result<Generation> {
+    let end = start + data.len() as u64;
+    let crcs = encode_checksums(&piece_checksums(start % u64::from(CHUNK_BYTES), &data));
+    let mut t = Transfer::new(inode, start, end, Some(Outgoing { data, crcs, sequence }));
+    if inode.state().known().in_job {
+        t.flags = FLAG_JOB;
+    }
+    loop {
+        let span = tracing::debug_span!(target: RequestId::LOG, "write", request = %t.id());
+        tracing::debug!(target: RequestId::LOG, parent: &span, inode = inode.id.0, start, end, "sent");
+        let (frame, grant) = t.run().instrument(span).await?;
+        // Not always the grant's: a repeated write belongs to the generation of its first attempt.
+        // Its end must be reported under that one (R19), or it undoes a truncate that came between.
+        if let Some(reply) = WriteReply::decode(&frame.body) {
+            return Ok(reply.generation);
+        }
+        t.unknown_under = Some(grant);
+        t.unanswered();
+        t.few("the reply to a write has no generation".to_owned()).await?;
+    }
+}
+
+/// The bytes `start..end` from a reply, which has whole blocks.
+fn check_read(frame: &Frame, start: u64, end: u64) -> std::result::Result<Bytes, &'static str> {
+    let chunk = ChunkIndex::of_offset(start).start();
+    let first = chunk + u64::from(frame.header.offset);
+    let last = first + frame.payload.len() as u64;
+    if first > start || last < end || !first.is_multiple_of(u64::from(BLOCK_BYTES)) {
+        return Err("the reply does not cover the range");
+    }
+    let crcs = decode_checksums(&frame.body).ok_or("the reply's checksums are malformed")?;
+    if crcs.len() != frame.payload.len().div_ceil(BLOCK_BYTES as usize) {
+        return Err("the reply's number of checksums differs from its number of blocks");
+    }
+    let sound = match &frame.sums[..] {
+        [] => frame.payload.chunks(BLOCK_BYTES as usize).map(crc32c).eq(crcs),
+        sums => sums == crcs,
+    };
+    if !sound {
+        return Err("a block's checksum does not match");
+    }
+    Ok(frame.payload.slice((start - first) as usize..(end - first) as usize))
+}
+
+struct Outgoing {
+    data: Bytes,
+    crcs: Vec<u8>,
+    sequence: Sequence,
+}
+
+struct Transfer<'a> {
+    inode: &'a OpenInode,
+    shared: &'a Shared,
+    start: u64,
+    end: u64,
+    outgoing: Option<Outgoing>,
+    /// Flags of the request's header.
+    flags: u16,
+    deadline: Instant,
+    /// Set at the first NoSpace. At its end the write fails with ENOSPC.
+    space: Option<Space>,
+    /// A grant that a core has refused.
+    bad: Option<Arc<GrantState>>,
+    /// The grant under which the result of this write is unknown.
+    unknown_under: Option<Arc<GrantState>>,
+    /// The group's epoch at the last attempt.
+    sent_in: PgEpoch,
+    /// The epoch of the first attempt without a reply. If the group's record of applied writes was
+    /// started again since then, the primary can't know whether the write was applied (R27).
+    unanswered_in: Option<PgEpoch>,
+    tries: u32,
+    regrants: u32,
+    pause: Duration,
+}
+
+struct Space {
+    until: Instant,
+    looked: Instant,
+    /// Dirty bytes and upload steps at the last look.
+    seen: Option<(u64, u64)>,
+}
+
+impl<'a> Transfer<'a> {
+    fn new(inode: &'a OpenInode, start: u64, end: u64, outgoing: Option<Outgoing>) -> Self {
+        let shared = &inode.shared.cluster;
+        Self {
+            inode,
+            shared,
+            start,
+            end,
+            outgoing,
+            flags: 0,
+            deadline: Instant::now() + shared.config.patience,
+            space: None,
+            bad: None,
+            unknown_under: None,
+            sent_in: PgEpoch(0),
+            unanswered_in: None,
+            tries: 0,
+            regrants: 0,
+            pause: PAUSE_MIN,
+        }
+    }
+
+    /// Records that the last attempt of a write may have been applied. Refusals of later attempts
+    /// don't change that.
+    fn unanswered(&mut self) {
+        self.unanswered_in.get_or_insert(self.sent_in);
+    }
+
+    /// The request's id. A write without a reply keeps that of its old session.
+    fn id(&self) -> RequestId {
+        let sent_by = self.unknown_under.as_ref().map(|grant| grant.grant.session);
+        let session = sent_by.unwrap_or_else(|| self.shared.session.current().0);
+        match &self.outgoing {
+            Some(out) => RequestId(session, out.sequence),
+            None => RequestId::of_read(session),
+        }
+    }
+
+    fn lost(&self) -> ClientError {
+        ClientError::WriteLost { inode: self.inode.id.0, request: self.id() }
+    }
+
+    fn failed(&self, why: String) -> ClientError {
+        ClientError::Data {
+            what: if self.outgoing.is_some() { "write" } else { "read" },
+            inode: self.inode.id.0,
+            start: self.start,
+            end: self.end,
+            why: format!("{why} (request {})", self.id()),
+        }
+    }
+
+    async fn wait(&self, pause: Duration, why: String) -> Result<()> {
+        if Instant::now() + pause >= self.deadline {
+            return Err(self.failed(why));
+        }
+        tokio::time::sleep(pause).await;
+        Ok(())
+    }
+
+    /// Waits, longer each time (a lost connection, a missing node).
+    async fn wait_longer(&mut self, why: String) -> Result<()> {
+        let pause = self.pause;
+        self.pause = (pause * 2).min(PAUSE_MAX);
+        self.wait(pause, why).await
+    }
+
+    /// Counts an attempt of the [`FEW_TRIES`], and waits.
+    async fn few(&mut self, why: String) -> Result<()> {
+        self.tries += 1;
+        if self.tries >= FEW_TRIES {
+            return Err(self.failed(why));
+        }
+        self.wait(PAUSE_MIN * (1 << self.tries), why).await
+    }
+
+    async fn map_newer_than(&self, map: &ClusterMap, wake: bool) -> Result<Arc<ClusterMap>> {
+        let deadline = self.deadline.max(Instant::now() + PAUSE_MAX);
+        self.shared.map.refresh(&self.shared.meta, map.version, wake, deadline).await
+    }
+
+    /// The connection to use. Small reads have their own, so that none waits behind a large reply,
+    /// and many of them share a system call on both sides.
+    fn lane(&self, chunk: ChunkIndex) -> u32 {
+        let small = self.outgoing.is_none() && self.end - self.start <= SMALL_READ_BYTES;
+        if small { LANES } else { chunk.0 % LANES }
+    }
+
+    /// Sends the request until the reply is `Ok`. Each request allocates and copies this future, so
+    /// its rare steps have boxes of their own.
+    #[boxed]
+    async fn run(&mut self) -> Result<(Frame, Arc<GrantState>)> {
+        loop {
+            let grant = match &self.unknown_under {
+                Some(grant) if grant.epoch == self.shared.session.current().1 => Arc::clone(grant),
+                Some(_) => return Err(self.lost()),
+                None => {
+                    let write_end = self.outgoing.as_ref().map(|_| self.end);
+                    self.inode.grant(write_end, self.bad.as_ref(), self.deadline).await?
+                }
+            };
+            let mut map = self.shared.map.get();
+            if map.version < grant.grant.least_map_version {
+                map = self.map_newer_than(&map, false).await?;
+                if map.version < grant.grant.least_map_version {
+                    self.wait_longer("the cluster map is older than the grant".into()).await?;
+                    continue;
+                }
+            }
+            let chunk = ChunkIndex::of_offset(self.start);
+            let Some((pg, entry)) = map.pg_of(self.inode.id, chunk) else {
+                self.wait_longer("the cluster is not formatted yet".into()).await?;
+                self.map_newer_than(&map, false).await?;
+                continue;
+            };
+            if self.unanswered_in.is_some_and(|sent| entry.windows_since > sent) {
+                return Err(self.lost());
+            }
+            let Some(primary) = entry.primary() else {
+                // The cluster is scaled to zero. This request for the map starts the nodes again.
+                self.map_newer_than(&map, true).await?;
+                self.pause = self.pause.min(PAUSE_WAKE_MAX);
+                self.wait_longer(
+                    "no data node has this part of the file: the cluster may be starting nodes"
+                        .into(),
+                )
+                .await?;
+                continue;
+            };
+            let Some(at) = map.address(primary) else {
+                self.map_newer_than(&map, false).await?;
+                self.wait_longer(format!("node {} is not in the map", primary.node)).await?;
+                continue;
+            };
+            let lane = self.lane(chunk);
+            let (session, epoch) = self.shared.session.current();
+            if epoch != grant.epoch {
+                continue;
+            }
+            let who = || self.shared.identity(map.cluster, session, lane);
+            let link = match self.shared.pool.link(&map, primary, at, lane, epoch, who).await {
+                Ok(link) => link,
+                Err(e @ RpcError::WrongKey { .. }) => return Err(e.into()),
+                Err(e) => {
+                    self.wait_longer(e.to_string()).await?;
+                    self.map_newer_than(&map, false).await?;
+                    continue;
+                }
+            };
+            self.sent_in = entry.epoch;
+            let sent = std::time::Instant::now();
+            let answer = tokio::select! {
+                biased;
+                answer = self.exchange(&link, &grant, &map, pg, entry) => answer,
+                e = self.silence(&link, &map, pg, primary) => Err(e),
+            };
+            self.count(sent, answer.as_ref().ok().map(|(_, frame, _)| &frame.header));
+            match answer {
+                Ok((status, frame, retry)) => {
+                    self.unknown_under = None;
+                    match action(status, retry) {
+                        None => return Ok((frame, grant)),
+                        Some(a) => self.react(a, status, &frame, &link, grant, &map).await?,
+                    }
+                }
+                Err(e) => {
+                    if self.outgoing.is_some() && e.may_have_happened() {
+                        self.unknown_under = Some(grant);
+                        self.unanswered();
+                    }
+                    link.close();
+                    self.wait_longer(e.to_string()).await?;
+                    self.map_newer_than(&map, false).await?;
+                }
+            }
+        }
+    }
+
+    /// Counts an attempt that has ended.
+    fn count(&self, sent: std::time::Instant, reply: Option<&Header>) {
+        let (counters, done) = (&self.shared.counters, reply.filter(|r| r.status == Status::Ok));
+        if self.outgoing.is_some() {
+            return counters.node_writes.add(sent, done.map_or(0, |_| self.end - self.start));
+        }
+        let bytes = done.map_or(0, |reply| reply.payload_bytes.into());
+        counters.node_reads.add(sent, bytes);
+        if done.is_some_and(|reply| reply.has(ebb_dataplane_protocol::header::FLAG_MISSED)) {
+            counters.s3_reads.add(sent, bytes);
+        }
+    }
+
+    /// Returns when an attempt has timed out, or another core is the group's primary. An attempt
+    /// with a quick reply costs only one timer.
+    async fn silence(&self, link: &Link, map: &ClusterMap, pg: PgId, from: CoreRef) -> RpcError {
+        tokio::time::sleep(SILENCE).await;
+        let moved = self.moved(map, pg, from);
+        match ebb_rpc::awake::timeout(REQUEST_TIMEOUT - SILENCE, moved).await {
+            Ok(()) => link.silent(),
+            Err(_) => link.connection.timed_out(REQUEST_TIMEOUT),
+        }
+    }
+
+    /// Returns when another core is the group's primary.
+    #[boxed]
+    async fn moved(&self, map: &ClusterMap, pg: PgId, from: CoreRef) {
+        let mut known = map.version;
+        loop {
+            if let Ok(map) =
+                self.shared.map.refresh(&self.shared.meta, known, false, self.deadline).await
+            {
+                if map.group(pg).and_then(PgEntry::primary) != Some(from) {
+                    return;
+                }
+                known = map.version;
+            }
+            tokio::time::sleep(SILENCE).await;
+        }
+    }
+
+    /// Makes one attempt. If the connection has not carried the grant yet, sends the grant and
+    /// right after it the request, without waiting in between.
+    async fn exchange(
+        &self,
+        link: &Link,
+        grant: &GrantState,
+        map: &ClusterMap,
+        pg: PgId,
+        entry: &PgEntry,
+    ) -> std::result::Result<(Status, Frame, u32), RpcError> {
+        let chunk = ChunkIndex::of_offset(self.start);
+        let opcode = if self.outgoing.is_some() { Opcode::Write } else { Opcode::Read };
+        let header = Header {
+            pg,
+            inode: self.inode.id,
+            chunk,
+            offset: (self.start - chunk.start()) as u32,
+            length: (self.end - self.start) as u32,
+            flags: self.flags,
+            ..Header::request(opcode, 0)
+        };
+        let mut context = DataContext {
+            generation: grant.grant.generation,
+            view_version: grant.grant.view.version,
+            map_version: map.version,
+            pg_epoch: entry.epoch,
+            content: grant.grant.view.content,
+            session: grant.grant.session,
+            ..DataContext::default()
+        };
+        let (body, payload) = match &self.outgoing {
+            None => (Bytes::copy_from_slice(&context.encode()), Bytes::new()),
+            Some(out) => {
+                context.sequence = out.sequence;
+                context.answered_below = self.shared.data_sequences.answered_below();
+                let mut body = BytesMut::with_capacity(64 + out.crcs.len());
+                body.extend_from_slice(&context.encode());
+                body.extend_from_slice(&out.crcs);
+                (body.freeze(), out.data.clone())
+            }
+        };
+        let request = Frame::new(header, body, payload);
+        let tag = grant.grant.tag();
+        if link.was_shown(self.inode.id, tag) {
+            let [frame] = link.connection.call_all([request]).await?;
+            let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
+            return Ok((status, frame, retry));
+        }
+        // Marked before the reply, so that other requests can follow under this grant at once.
+        link.mark_shown(self.inode.id, Some(tag));
+        let [shown, frame] = link.present_and_call(&grant.signed, request).await?;
+        let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
+        if shown.header.status != Status::Ok {
+            link.mark_shown(self.inode.id, None);
+            if status == Status::NeedGrant {
+                return Ok((shown.header.status, frame, shown.header.retry_after_ms));
+            }
+        }
+        Ok((status, frame, retry))
+    }
+
+    /// Carries out an action of the table in `status.rs`, so that the next attempt may succeed.
+    #[boxed]
+    async fn react(
+        &mut self,
+        action: Action,
+        status: Status,
+        frame: &Frame,
+        link: &Link,
+        grant: Arc<GrantState>,
+        map: &ClusterMap,
+    ) -> Result<()> {
+        let said = String::from_utf8_lossy(&frame.body[..frame.body.len().min(200)]).into_owned();
+        let why = format!("{status:?} {said}").trim_end().to_owned();
+        tracing::debug!(target: RequestId::LOG, request = %self.id(), start = self.start, ?status, ?action, "refused");
+        match action {
+            Action::Present => {
+                link.mark_shown(self.inode.id, None);
+                // The core still has another grant than this one: only a newer one replaces it.
+                if self.regrants > 0 {
+                    self.bad = Some(grant);
+                }
+                self.regrant_slowly(why).await?;
+            }
+            Action::Regrant => {
+                self.bad = Some(grant);
+                self.regrant_slowly(why).await?;
+            }
+            Action::MapAndRegrant => {
+                self.map_newer_than(map, false).await?;
+                self.bad = Some(grant);
+                self.regrant_slowly(why).await?;
+            }
+            Action::Wait(pause) => self.wait(pause, why).await?,
+            Action::WaitThenMap(pause) => {
+                self.wait(pause, why).await?;
+                self.map_newer_than(map, false).await?;
+            }
+            Action::WaitForSpace(pause) => self.wait_for_space(pause).await?,
+            Action::BackingChanged => {
+                // If another tool has changed the object, the next grant fails with `Stale`. If it
+                // was a flush or a rename of this cluster, the next grant has a new view.
+                let _ = self.shared.query(Query::Compare(self.inode.id)).await;
+                self.bad = Some(grant);
+                self.few(why).await?;
+            }
+            Action::SendAgain => self.few(why).await?,
+            Action::FewTries => {
+                self.bad = Some(grant);
+                self.few(why).await?;
+            }
+            Action::Reconnect => {
+                link.close();
+                self.wait_longer(why).await?;
+            }
+            Action::Fail => return Err(self.failed(why)),
+            Action::Refused(why) => {
+                return Err(ClientError::from(FsError::S3Refused(why.into())).of_request(self.id()));
+            }
+        }
+        Ok(())
+    }
+
+    /// One or two refusals of a grant are normal. More of them come from a race with seals or
+    /// truncates of other clients; then each pause is longer.
+    async fn regrant_slowly(&mut self, why: String) -> Result<()> {
+        self.regrants += 1;
+        match self.regrants {
+            0..=2 => Ok(()),
+            n => self.wait((PAUSE_MIN * n.min(50)).min(PAUSE_MAX), why).await,
+        }
+    }
+
+    async fn wait_for_space(&mut self, pause: Duration) -> Result<()> {
+        let now = Instant::now();
+        let space = self.space.get_or_insert(Space {
+            until: now + SPACE_PATIENCE,
+            looked: now,
+            seen: None,
+        });
+        // A write that was queued behind a failed write has already waited, and fails at once.
+        let lacked = self.inode.state().lacked_space;
+        if now >= space.until || lacked.is_some_and(|at| at.elapsed() < SPACE_LOOK) {
+            return Err(ClientError::NoSpace(self.id()));
+        }
+        tokio::time::sleep(pause).await;
+        if space.seen.is_none() || space.looked.elapsed() >= SPACE_LOOK {
+            space.looked = Instant::now();
+            if let Ok(QueryReply::StatFs(s)) = self.shared.query(Query::StatFs).await {
+                // Full nodes take no new data, so a change means that flushes make progress.
+                let seen = (s.dirty_bytes, s.upload_steps);
+                if space.seen.replace(seen).is_some_and(|before| before != seen) {
+                    space.until = Instant::now() + SPACE_PATIENCE;
+                    self.deadline = self.deadline.max(space.until + PAUSE_MAX);
+                }
+            }
+        }
+        self.deadline = self.deadline.max(space.until + PAUSE_MAX);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    fn reply(offset: u32, payload: Vec<u8>) -> Frame {
+        let crcs: Vec<u32> = payload.chunks(BLOCK_BYTES as usize).map(crc32c).collect();
+        let header = Header { offset, ..Header::request(Opcode::Read, 1) };
+        Frame::new(header, encode_checksums(&crcs).into(), payload.into())
+    }
+
+    #[test]
+    fn any_flipped_bit_of_a_read_is_noticed() {
+        for seed in 0..50 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let data: Vec<u8> = (0..3 * 4096).map(|_| rng.random()).collect();
+            let base = 2 * u64::from(CHUNK_BYTES) + 4096;
+            let good = reply(4096, data.clone());
+            let (a, b) = (rng.random_range(0..data.len()), rng.random_range(0..data.len()));
+            let (a, b) = (a.min(b), a.max(b) + 1);
+            let got = check_read(&good, base + a as u64, base + b as u64).expect("intact");
+            assert_eq!(got, data[a..b], "seed {seed}");
+            let mut bad = data;
+            let at = rng.random_range(0..bad.len());
+            bad[at] ^= 1 << rng.random_range(0..8);
+            let damaged = Frame { payload: bad.into(), ..good };
+            assert!(check_read(&damaged, base, base + 100).is_err(), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_reply_that_covers_less_than_asked_is_refused() {
+        let frame = reply(4096, vec![7; 4096]);
+        assert!(check_read(&frame, 4096, 8192).is_ok());
+        assert!(check_read(&frame, 4095, 8192).is_err());
+        assert!(check_read(&frame, 4096, 8193).is_err());
+        let mut short = frame.clone();
+        short.body = Bytes::new();
+        assert!(check_read(&short, 4096, 8192).is_err());
+    }
+}

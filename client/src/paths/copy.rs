@@ -1,0 +1,174 @@
+//! Copies within the file system. The bytes pass through this client.
+
+use crate::Result;
+use crate::base::error::ClientError;
+use crate::calls::advise::Advice;
+use crate::calls::fs::FileSystem;
+use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
+use async_recursion::async_recursion as boxed;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange};
+use ebb_metaplane_protocol::op::Replace;
+
+/// What [`FileSystem::copy`] has copied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Copied {
+    /// Files, links and special files.
+    pub files: u64,
+    /// Directories.
+    pub directories: u64,
+    /// Bytes of the files.
+    pub bytes: u64,
+}
+
+/// The temporary name of a copy, which is removed if the call is cancelled.
+struct Unfinished(Option<(FileSystem, InodeId, Vec<u8>)>);
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        let Some((fs, dir, name)) = self.0.take() else { return };
+        fs.shared.runtime.clone().spawn(async move {
+            if let Err(e) = fs.remove_tree(dir, &name).await {
+                tracing::debug!(error = %e, "cannot remove a cancelled copy");
+            }
+        });
+    }
+}
+
+impl FileSystem {
+    /// Copies a file, or a directory with everything below it, also across the border of a job. The
+    /// copy gets its name last: before that, no client sees a part of it, and a file of that name
+    /// stays. EINVAL for a copy of a directory into itself.
+    ///
+    /// If this process dies, a part of the copy may stay beside the target, as `.ebb-copy-…`. Not
+    /// for a single file, where [`Self::names_later_in`] holds.
+    #[boxed]
+    pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<Copied> {
+        let source = self.resolve_following(from).await?;
+        let (parent, name) = self.resolve_parent(to).await?;
+        // The rename at the end would refuse the second case, too, but only after all the work.
+        match self.lookup(parent.inode, &name).await {
+            Ok(old) if old.inode == source.inode => {
+                return Err(FsError::Invalid("they are the same file".into()).into());
+            }
+            Ok(old)
+                if old.kind == FileKind::Directory
+                    && !self.read_names(old.inode, b"", 1).await?.0.is_empty() =>
+            {
+                return Err(FsError::NotEmpty.into());
+            }
+            _ => {}
+        }
+        if source.kind == FileKind::File && self.names_later_in(&parent).await? {
+            let file = self.begin_file(&parent, &name).await?;
+            let bytes = self.copy_file(&source, file, Some((parent.inode, &name))).await?;
+            return Ok(Copied { files: 1, directories: 0, bytes });
+        }
+        let mut random = [0; 8];
+        getrandom::fill(&mut random)
+            .map_err(|e| ClientError::Metadata(format!("no random bytes: {e}")))?;
+        let copy = format!(".ebb-copy-{:016x}", u64::from_le_bytes(random)).into_bytes();
+        let mut unfinished = Unfinished(Some((self.clone(), parent.inode, copy.clone())));
+        let copied = match self.copy_tree(source, parent.inode, &copy).await {
+            Ok(copied) => {
+                let named = self.rename(parent.inode, &copy, parent.inode, &name, 0).await;
+                named.map(|()| copied)
+            }
+            Err(e) => Err(e),
+        };
+        if copied.is_err() {
+            let _ = self.remove_tree(parent.inode, &copy).await;
+        }
+        unfinished.0 = None;
+        copied
+    }
+
+    async fn copy_tree(&self, source: Attr, target: InodeId, name: &[u8]) -> Result<Copied> {
+        let mut copied = Copied::default();
+        let mut left = vec![(source, target, name.to_vec())];
+        let mut times = Vec::new();
+        while let Some((source, dir, name)) = left.pop() {
+            let owner = Owner { uid: source.uid, gid: source.gid };
+            if source.inode == target {
+                return Err(
+                    FsError::Invalid("a directory can't be copied into itself".into()).into()
+                );
+            }
+            copied.files += u64::from(source.kind != FileKind::Directory);
+            match source.kind {
+                FileKind::File | FileKind::HardLink => {
+                    let flags = OpenFlags { write: true, truncate: false, exclusive: true };
+                    let file = self.create(dir, &name, source.mode, owner, flags).await?;
+                    copied.bytes += self.copy_file(&source, file, None).await?;
+                }
+                FileKind::Directory => {
+                    copied.directories += 1;
+                    let made = self.mkdir(dir, &name, source.mode, owner).await?.inode;
+                    times.push((made, mtime_of(&source)));
+                    let entries = self.list(source.inode).await?;
+                    left.extend(entries.into_iter().map(|e| (e.attr, made, e.name)));
+                }
+                FileKind::Symlink => {
+                    let target = self.readlink(source.inode).await?;
+                    self.symlink(dir, &name, &target, owner).await?;
+                }
+                kind => {
+                    // The size of a device is its number.
+                    let special = (kind, source.size as u32);
+                    let made = self.mknod(dir, &name, special, source.mode, owner).await?;
+                    times.push((made.inode, mtime_of(&source)));
+                }
+            }
+        }
+        // Last, because each new name changes the time of its directory.
+        for (inode, set) in times {
+            self.setattr(inode, set).await?;
+        }
+        Ok(copied)
+    }
+
+    /// Writes all bytes of one open file to another. Returns their number.
+    pub async fn copy_content(&self, from: FileHandle, to: FileHandle) -> Result<u64> {
+        self.advise(from, 0..u64::MAX, Advice::Sequential)?;
+        let mut at = 0;
+        loop {
+            let block = self.read(from, at, self.shared.cluster.config.read_block_bytes).await?;
+            if block.is_empty() {
+                return Ok(at);
+            }
+            self.write(to, at, &block).await?;
+            at += block.len() as u64;
+        }
+    }
+
+    /// Fills a new file, and closes it. `place`: the name that it gets, if it has none yet.
+    async fn copy_file(
+        &self,
+        source: &Attr,
+        to: OpenedFile,
+        place: Option<(InodeId, &[u8])>,
+    ) -> Result<u64> {
+        let copied: Result<u64> = async {
+            let from = self.open(source.inode, OpenFlags::default()).await?.handle;
+            let bytes = self.copy_content(from, to.handle).await;
+            let _ = self.release(from).await;
+            let bytes = bytes?;
+            let mut inode = to.attr.inode;
+            if let Some(place) = place {
+                let owner = (source.mode, Owner { uid: source.uid, gid: source.gid });
+                inode = self.name_file(to.handle, place, owner, (Replace::Any, true)).await?.inode;
+            }
+            self.setattr(inode, mtime_of(source)).await?;
+            self.flush(to.handle).await?;
+            Ok(bytes)
+        }
+        .await;
+        let released = self.release(to.handle).await;
+        copied.and_then(|bytes| released.map(|()| bytes))
+    }
+}
+
+fn mtime_of(source: &Attr) -> SetAttr {
+    SetAttr { mtime: Some(TimeChange::At(source.mtime)), ..SetAttr::default() }
+}

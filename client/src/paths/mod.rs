@@ -1,0 +1,4 @@
+//! Calls by path.
+
+pub(crate) mod copy;
+pub mod path;

@@ -1,0 +1,403 @@
+//! Functions on whole files by path, for the command line and the crate `ebbtide`. Paths start at
+//! the root of the file system, with or without a leading slash.
+
+use crate::Result;
+use crate::base::error::ClientError;
+use crate::calls::advise::Advice;
+use crate::calls::files::not_a_file;
+use crate::calls::fs::FileSystem;
+use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
+use crate::open::unnamed::Which;
+use bytes::Bytes;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::attr::{Attr, FileKind};
+use ebb_metaplane_protocol::query::DirEntry;
+use ebb_metaplane_protocol::{FsError, Query, QueryReply};
+use futures::stream::{StreamExt, TryStreamExt};
+use std::ops::Range;
+
+/// Limit of symbolic links in one path.
+const LINKS_MAX: usize = 40;
+/// Entries per request.
+const PAGE: u32 = 1000;
+/// Names that are removed at a time.
+const REMOVED_AT_ONCE: usize = 16;
+/// Attempts to open a path whose file is replaced again and again.
+const ATTEMPTS: usize = 10;
+
+/// An entry that [`FileSystem::walk`] visits.
+#[derive(Clone, Debug)]
+pub struct WalkEntry {
+    /// Path from the root of the walk, components joined by `/`; empty for the root itself.
+    pub path: Vec<u8>,
+    /// The entry's attributes.
+    pub attr: Attr,
+}
+
+/// Components of a path. `.` is dropped, `..` goes up (never above the root).
+pub fn components(path: &[u8]) -> Result<Vec<Vec<u8>>> {
+    let mut out: Vec<Vec<u8>> = Vec::new();
+    for part in path.split(|b| *b == b'/') {
+        match part {
+            b"" | b"." => {}
+            b".." => {
+                out.pop();
+            }
+            name if name.contains(&0) => {
+                return Err(ClientError::Path("a name contains a NUL byte".into()));
+            }
+            name if name.len() > ebb_dataplane_protocol::ids::NAME_BYTES_MAX => {
+                return Err(FsError::NameTooLong.into());
+            }
+            name => out.push(name.to_vec()),
+        }
+    }
+    Ok(out)
+}
+
+/// `None` if another client has removed the name, or the directory.
+fn unless_removed<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(ClientError::Fs(FsError::NotFound)) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl FileSystem {
+    /// The result of a call on names in `dirs`. If one of these was removed, the error is ENOENT,
+    /// as in Linux, and not ESTALE.
+    pub async fn in_dirs<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
+        if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
+            for dir in dirs.iter().filter(|dir| self.shared.cluster.made_up_path(**dir).is_none()) {
+                // Not from the cache: the removal may still be waiting for this client's lease.
+                let cluster = &self.shared.cluster;
+                let found =
+                    cluster.query_as(cluster.session.current().0, Query::GetAttr(*dir)).await;
+                if let Err(ClientError::Fs(FsError::Stale)) = found {
+                    return Err(FsError::NotFound.into());
+                }
+            }
+        }
+        result
+    }
+
+    /// The inode at a path; symbolic links are not followed.
+    pub async fn resolve(&self, path: &[u8]) -> Result<Attr> {
+        self.resolve_components(components(path)?).await
+    }
+
+    async fn resolve_components(&self, path: Vec<Vec<u8>>) -> Result<Attr> {
+        if path.is_empty() {
+            return self.getattr(InodeId::ROOT).await;
+        }
+        if let Some(name) = path.last() {
+            let _ = self.publish_pending(Which::Called(name)).await;
+        }
+        if self.shared.cluster.leased.is_on() {
+            // One look-up per name, so that each is cached.
+            let mut at = InodeId::ROOT;
+            let mut attr = None;
+            for name in &path {
+                let found = self.in_dirs(&[at], self.lookup(at, name).await).await?;
+                at = found.inode;
+                attr = Some(found);
+            }
+            return attr.ok_or_else(|| FsError::NotFound.into());
+        }
+        match self.shared.cluster.query(Query::Resolve { path }).await? {
+            QueryReply::Attr(attr) => match self.shared.inode(attr.inode) {
+                Some(_) => self.getattr(attr.inode).await,
+                None => Ok(attr),
+            },
+            _ => Err(ClientError::Metadata("no attributes in the reply".into())),
+        }
+    }
+
+    /// The inode at a path. Follows symbolic links.
+    pub async fn resolve_following(&self, path: &[u8]) -> Result<Attr> {
+        let mut todo = components(path)?;
+        let mut links = 0;
+        // Most paths have no links, so the first request is for the whole path.
+        match self.resolve_components(todo.clone()).await {
+            Ok(attr) if attr.kind != FileKind::Symlink => return Ok(attr),
+            Err(ClientError::Fs(FsError::NotDirectory)) | Ok(_) => {}
+            Err(e) => return Err(e),
+        }
+        'again: loop {
+            let mut at = self.getattr(InodeId::ROOT).await?;
+            for i in 0..todo.len() {
+                at = self.in_dirs(&[at.inode], self.lookup(at.inode, &todo[i]).await).await?;
+                if at.kind == FileKind::Symlink {
+                    links += 1;
+                    if links > LINKS_MAX {
+                        return Err(ClientError::Loop);
+                    }
+                    let target = self.readlink(at.inode).await?;
+                    let mut text = Vec::new();
+                    if !target.starts_with(b"/") {
+                        for c in &todo[..i] {
+                            text.extend_from_slice(c);
+                            text.push(b'/');
+                        }
+                    }
+                    text.extend_from_slice(&target);
+                    let mut next = components(&text)?;
+                    next.extend_from_slice(&todo[i + 1..]);
+                    todo = next;
+                    continue 'again;
+                }
+            }
+            return Ok(at);
+        }
+    }
+
+    /// The parent directory of a path, and the path's last component.
+    pub async fn resolve_parent(&self, path: &[u8]) -> Result<(Attr, Vec<u8>)> {
+        let mut parts = components(path)?;
+        let Some(name) = parts.pop() else {
+            return Err(ClientError::Path("the root has no parent".into()));
+        };
+        // Each new name drops its directory's attributes from the cache, but a delegation has them.
+        let cluster = &self.shared.cluster;
+        let top = cluster.above.as_ref().and_then(|above| above.top_on(&parts));
+        let (from, depth) = top.unwrap_or((InodeId::ROOT, 0));
+        let known = cluster.leased.inode_at(from, &parts[depth..]);
+        if let Some(parent) = known.and_then(|dir| self.own_directory(dir)) {
+            return Ok((parent, name));
+        }
+        let parent = self.resolve_following(&parts.join(&b'/')).await?;
+        if parent.kind != FileKind::Directory {
+            return Err(FsError::NotDirectory.into());
+        }
+        Ok((parent, name))
+    }
+
+    /// Opens a file for reading. If another file gets its name between the look-up and the open,
+    /// that one is opened.
+    pub async fn open_path(&self, path: &[u8]) -> Result<OpenedFile> {
+        let mut attempt = 1;
+        loop {
+            match self.open_inode(&self.resolve_following(path).await?).await {
+                Err(e) if e.errno() == nix::libc::ESTALE && attempt < ATTEMPTS => attempt += 1,
+                result => return result,
+            }
+        }
+    }
+
+    async fn open_inode(&self, attr: &Attr) -> Result<OpenedFile> {
+        match not_a_file(attr.kind) {
+            Some(e) => Err(e.into()),
+            None => self.open(attr.inode, OpenFlags::default()).await,
+        }
+    }
+
+    /// Reads a whole file into memory. Meant for small files.
+    pub async fn read_file(&self, path: &[u8]) -> Result<Bytes> {
+        match self.read_opened(self.open_path(path).await?).await {
+            // The file was replaced outside, or lost with its node. The path says which.
+            Err(ClientError::Stale) => self.read_opened(self.open_path(path).await?).await,
+            result => result,
+        }
+    }
+
+    /// The same for an inode.
+    pub async fn read_inode(&self, attr: &Attr) -> Result<Bytes> {
+        self.read_opened(self.open_inode(attr).await?).await
+    }
+
+    async fn read_opened(&self, file: OpenedFile) -> Result<Bytes> {
+        if file.attr.size > self.shared.cluster.config.read_block_bytes {
+            self.advise(file.handle, 0..file.attr.size, Advice::Sequential)?;
+        }
+        let result = self.read_range(file.handle, 0..file.attr.size).await;
+        let released = self.release(file.handle).await;
+        let bytes = result?;
+        released.map(|()| bytes)
+    }
+
+    /// Reads a range of any length into one buffer; less at the end of the file.
+    pub async fn read_range(&self, handle: FileHandle, range: Range<u64>) -> Result<Bytes> {
+        let block = self.shared.cluster.config.read_block_bytes;
+        let end = range.end.min(self.file(handle)?.inode.state().size());
+        let length = end.saturating_sub(range.start);
+        if length <= block {
+            return self.read(handle, range.start, length).await;
+        }
+        let mut all = Vec::new();
+        all.try_reserve_exact(length as usize)
+            .map_err(|_| FsError::Invalid(format!("{length} bytes don't fit into memory")))?;
+        self.read_pieces(handle, range.start..end, |piece| all.extend_from_slice(piece)).await?;
+        Ok(all.into())
+    }
+
+    /// Gives the bytes of a range to `take`, in order and piece by piece; fewer at the end of the
+    /// file.
+    pub async fn read_pieces(
+        &self,
+        handle: FileHandle,
+        range: Range<u64>,
+        mut take: impl FnMut(&[u8]),
+    ) -> Result<()> {
+        let block = self.shared.cluster.config.read_block_bytes;
+        let (mut at, end) = (range.start, range.end);
+        while at < end {
+            // A read within one readahead block copies nothing.
+            let piece = self.read(handle, at, (block - at % block).min(end - at)).await?;
+            if piece.is_empty() {
+                break;
+            }
+            take(&piece);
+            at += piece.len() as u64;
+            if at < end {
+                // If readahead is faster than `take`, no read waits.
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a file, or replaces its content. When this returns, it is durable and committed.
+    pub async fn write_file(
+        &self,
+        path: &[u8],
+        data: &[u8],
+        mode: u32,
+        owner: Owner,
+    ) -> Result<Attr> {
+        let (parent, name) = self.resolve_parent(path).await?;
+        let flags = OpenFlags { write: true, truncate: true, exclusive: false };
+        let file = self.create(parent.inode, &name, mode, owner, flags).await?;
+        let written = self.write(file.handle, 0, data).await;
+        let flushed = self.flush(file.handle).await;
+        let attr = self.getattr(file.attr.inode).await;
+        let released = self.release(file.handle).await;
+        written.and(flushed).and(released).and(attr)
+    }
+
+    /// All entries of a directory.
+    pub async fn list(&self, dir: InodeId) -> Result<Vec<DirEntry>> {
+        let mut all: Vec<DirEntry> = Vec::new();
+        loop {
+            let after = all.last().map_or(Vec::new(), |e| e.name.clone());
+            let (page, end) = self.readdir(dir, &after, PAGE).await?;
+            let empty = page.is_empty();
+            all.extend(page);
+            if end || empty {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Removes an entry of a directory, with everything below it. Other clients may remove the
+    /// same tree at the same time.
+    pub async fn remove_tree(&self, parent: InodeId, name: &[u8]) -> Result<()> {
+        let attr = self.in_dirs(&[parent], self.lookup(parent, name).await).await?;
+        if attr.kind != FileKind::Directory {
+            return self.in_dirs(&[parent], self.unlink(parent, name).await).await;
+        }
+        // The deepest entries first, without recursion, and a directory when it is empty.
+        let mut stack = vec![(parent, name.to_vec(), attr.inode)];
+        while let Some((above, name, dir)) = stack.last().cloned() {
+            let listed = self.in_dirs(&[dir], self.read_names(dir, b"", 256).await).await;
+            let (page, _) = unless_removed(listed)?.unwrap_or_default();
+            if page.is_empty() {
+                unless_removed(self.in_dirs(&[above], self.rmdir(above, &name).await).await)?;
+                stack.pop();
+                continue;
+            }
+            let (dirs, files): (Vec<_>, Vec<_>) =
+                page.into_iter().partition(|entry| entry.attr.kind == FileKind::Directory);
+            // Collected: with a closure in it, rustc does not see that the future is `Send`.
+            let removed: Vec<_> =
+                files.iter().map(|entry| self.unlink_if_there(dir, &entry.name)).collect();
+            futures::stream::iter(removed)
+                .buffer_unordered(REMOVED_AT_ONCE)
+                .try_collect::<()>()
+                .await?;
+            stack.extend(dirs.into_iter().next().map(|e| (dir, e.name, e.attr.inode)));
+        }
+        Ok(())
+    }
+
+    async fn unlink_if_there(&self, dir: InodeId, name: &[u8]) -> Result<()> {
+        unless_removed(self.in_dirs(&[dir], self.unlink(dir, name).await).await).map(drop)
+    }
+
+    /// Visits a subtree: each directory before its entries, names in order. Memory is limited to
+    /// one page per level. Stops at the first error of `visit`.
+    pub async fn walk(
+        &self,
+        root: &[u8],
+        mut visit: impl FnMut(WalkEntry) -> Result<()>,
+    ) -> Result<()> {
+        let attr = self.resolve(root).await?;
+        let is_dir = attr.kind == FileKind::Directory;
+        let inode = attr.inode;
+        visit(WalkEntry { path: Vec::new(), attr })?;
+        if !is_dir {
+            return Ok(());
+        }
+        struct Level {
+            inode: InodeId,
+            path: Vec<u8>,
+            page: std::vec::IntoIter<DirEntry>,
+            last: Vec<u8>,
+            end: bool,
+        }
+        let level = |inode, path| Level {
+            inode,
+            path,
+            page: Vec::new().into_iter(),
+            last: Vec::new(),
+            end: false,
+        };
+        let mut stack = vec![level(inode, Vec::new())];
+        while let Some(top) = stack.last_mut() {
+            let Some(entry) = top.page.next() else {
+                if top.end {
+                    stack.pop();
+                    continue;
+                }
+                let (page, end) = self.readdir(top.inode, &top.last, PAGE).await?;
+                top.end = end || page.is_empty();
+                if let Some(last) = page.last() {
+                    top.last.clone_from(&last.name);
+                }
+                top.page = page.into_iter();
+                continue;
+            };
+            let mut path = top.path.clone();
+            if !path.is_empty() {
+                path.push(b'/');
+            }
+            path.extend_from_slice(&entry.name);
+            let below = (entry.attr.kind == FileKind::Directory).then_some(entry.attr.inode);
+            visit(WalkEntry { path: path.clone(), attr: entry.attr })?;
+            if let Some(inode) = below {
+                stack.push(level(inode, path));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_cut_into_names() {
+        let cut = |p: &str| {
+            components(p.as_bytes())
+                .expect("valid")
+                .into_iter()
+                .map(|c| String::from_utf8(c).expect("text"))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(cut("/a//b/./c/"), ["a", "b", "c"]);
+        assert_eq!(cut("a/../../b"), ["b"]);
+        assert!(cut("/").is_empty());
+        assert!(components(b"a\0b").is_err());
+        assert!(components(&[b'x'; 256]).is_err());
+    }
+}
