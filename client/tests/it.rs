@@ -2,6 +2,7 @@
 //! half a minute to build.
 
 mod advice;
+mod ahead;
 mod append;
 mod common;
 mod handles;

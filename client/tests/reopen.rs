@@ -1,5 +1,5 @@
 //! Files that are opened again soon after a close: no entry in the metadata plane's log, no old
-//! data, and no kept handle after an unlink.
+//! data, and no loan after an unlink.
 
 use crate::common::{TestCluster, until};
 use ebb_client::{Config, FileSystem, InodeId, OpenFlags, Owner, XattrMode};
@@ -37,24 +37,21 @@ async fn read(fs: &FileSystem, name: &str) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_quick_reopen_makes_no_log_entry() {
+async fn a_quick_reopen_and_its_read_need_no_request() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     make(&other, "f", b"content").await;
     let count = async |name: &str| cluster.count(name).await;
-    for (who, fs) in clients(&cluster).await {
+    let fs = cluster.leased_fs("reader").await;
+    assert_eq!(read(&fs, "f").await, b"content");
+    let (before, changed) = (fs.figures(), count("mutations").await);
+    for _ in 0..ROUNDS {
         assert_eq!(read(&fs, "f").await, b"content");
-        let (asked, changed) = (count("queries").await, count("mutations").await);
-        for _ in 0..ROUNDS {
-            assert_eq!(read(&fs, "f").await, b"content");
-        }
-        let (asked, changed) = (count("queries").await - asked, count("mutations").await - changed);
-        // If the machine is busy for half a second, one handle expires.
-        assert!(changed <= ROUNDS / 10, "{who}: {changed} changes, {asked} questions");
-        if fs.has_leases() {
-            assert!(asked <= ROUNDS / 2, "{asked} questions");
-        }
     }
+    let (sent, changed) = (fs.figures().since(&before), count("mutations").await - changed);
+    // On a busy machine a lease may end.
+    let requests = sent.leader_queries.count + sent.node_reads.count + changed;
+    assert!(requests <= ROUNDS / 10, "{changed} changes, {sent:?}");
     cluster.stop().await;
 }
 
@@ -154,9 +151,9 @@ async fn a_reopen_sees_a_replaced_object_in_time() {
     cluster.stop().await;
 }
 
-/// A closed handle that only read must not keep the file's space.
+/// A file that was read and closed must not keep its space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_kept_handle_does_not_keep_an_unlinked_file() {
+async fn an_earlier_open_does_not_keep_an_unlinked_file() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     for (who, fs) in clients(&cluster).await {

@@ -250,10 +250,11 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
 }
 
 fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
-    let by_inode = [Query::GetAttr, Query::ReadLink, Query::Parent, Query::Compare, Query::Freshen];
-    let more = [Query::Closing, Query::Xattrs, Query::IsThrough, Query::Lend, Query::Held];
+    let by_inode = [Query::GetAttr, Query::ReadLink, Query::Parent, Query::Compare];
+    let more = [Query::Closing, Query::Xattrs, Query::IsThrough, Query::Held];
     let mut all: Vec<Query> = by_inode.iter().chain(&more).map(|query| query(inode)).collect();
     all.extend([
+        Query::Fetch(inode, Default::default()),
         Query::Lookup { parent: dir, name: b"f".into() },
         Query::ReadDir { inode: dir, after: Vec::new(), limit: 9 },
         Query::ReadNames { inode: dir, after: Vec::new(), limit: 9 },

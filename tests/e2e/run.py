@@ -40,6 +40,7 @@ MODULES = [
     "models",
     "outside",
     "costs",
+    "small_files",
     "guest",
     "through",
     "gateway",

@@ -123,6 +123,7 @@ pub(crate) async fn serve(
     let connect = async move |takeover| {
         let config = Config {
             lease_metadata: true,
+            keeps_small_files: false,
             read_window_bytes: READ_WINDOW_BYTES,
             ..Config::default()
         };

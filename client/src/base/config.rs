@@ -49,6 +49,9 @@ pub struct Config {
     /// If a leased file is opened again within this time, it is not compared with its S3 object
     /// again.
     pub compare_age_max: Duration,
+    /// Whether the bytes of small files stay in memory after their close, while their leases last.
+    /// A mount leaves that to the kernel.
+    pub keeps_small_files: bool,
     /// Whether [`crate::Cluster::close_all`] ends this client. Its list has a lock, which a forked
     /// child could find held for ever.
     pub is_listed: bool,
@@ -67,6 +70,7 @@ impl Default for Config {
             patience: PATIENCE_DEFAULT,
             lease_metadata: false,
             compare_age_max: Duration::from_secs(1),
+            keeps_small_files: true,
             is_listed: true,
         }
     }

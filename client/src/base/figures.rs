@@ -34,7 +34,7 @@ pub struct Figures {
     pub leader_queries: Requests,
     /// Changes sent to the leader.
     pub leader_changes: Requests,
-    /// Reads sent to data nodes.
+    /// Reads sent to data nodes. Those of small files that leave together count as one.
     pub node_reads: Requests,
     /// Writes sent to data nodes.
     pub node_writes: Requests,

@@ -65,6 +65,8 @@ impl FileSystem {
             }
             Advice::WillNeed => will_need(&file.inode, range),
             Advice::DontNeed => {
+                let content = file.inode.state().content.take();
+                content.and_then(|c| self.shared.cluster.leased.contents.take(&c.version));
                 let freed = file.inode.state().blocks.invalidate(range.start, range.end);
                 self.shared.read_budget.give(freed as usize);
             }

@@ -1,81 +1,74 @@
-//! Opens files without a handle in the metadata plane's log ([`crate::open::lent`]).
+//! Opens files without a handle in the metadata plane's log ([`crate::open::lent`]), and mostly
+//! without a request (docs/PROTOCOL.md, R141).
 
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::known::leased::Loan;
+use crate::known::leased::{Loan, Opening};
+use crate::open::ahead::read_ahead;
 use crate::open::file::OpenedFile;
 use crate::open::grant::GrantState;
-use crate::open::inode::{Hold, OpenInode};
-use crate::open::shared::Shared;
+use crate::open::inode::Hold;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::query::LentFile;
+use ebb_metaplane_protocol::lease::Borrowed;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::Ordering::Relaxed;
 
-/// A use of a file that is being requested as a loan. It ends with this value, unless it is kept.
-struct Use<'a> {
-    shared: &'a Shared,
-    inode: InodeId,
-    is_kept: bool,
-}
-
-impl<'a> Use<'a> {
-    fn begin(shared: &'a Shared, inode: InodeId) -> Self {
-        shared.cluster.leased.loans().asks(inode);
-        Self { shared, inode, is_kept: false }
-    }
-}
-
-impl Drop for Use<'_> {
-    fn drop(&mut self) {
-        if !self.is_kept {
-            self.shared.cluster.leased.loans().end(self.inode);
-        }
-    }
-}
+/// After so many opens without a read, no bytes are read ahead: the kernel may have them.
+const UNREAD_MAX: u32 = 4;
 
 impl FileSystem {
     /// Opens a file without an entry in the log. `None`: the file needs a handle.
     pub(crate) async fn borrow_file(&self, inode: InodeId) -> Result<Option<OpenedFile>> {
         let cluster = &self.shared.cluster;
-        let asked = Instant::now();
-        let Some(ticket) = cluster.leased.ticket() else { return Ok(None) };
         let (session, epoch) = cluster.session.current();
-        let mut used = Use::begin(&self.shared, inode);
-        let lent = match cluster.query_as(session, Query::Lend(inode)).await {
-            Ok(QueryReply::Lent(Some(lent))) => *lent,
+        let unread = self.shared.unread_opens.fetch_add(1, Relaxed);
+        let (ticket, ahead) = match cluster.leased.open(inode, cluster.config.compare_age_max) {
+            Opening::Offered(borrowed) => return Ok(self.enter_lent(*borrowed)),
+            Opening::Fetch(ticket, ahead) => (ticket, ahead),
+            Opening::NoLease => return Ok(None),
+        };
+        let mut fetched = match cluster.query_as(session, Query::Fetch(inode, ahead)).await {
+            Ok(QueryReply::Fetched(Some(fetched))) => *fetched,
             Ok(_) | Err(ClientError::Fs(FsError::SessionExpired)) => return Ok(None),
             Err(e) => return Err(e),
         };
-        let LentFile { attr, grant, lease } = lent;
-        let loan = Loan { epoch, lease, ticket };
-        let grant = Arc::new(GrantState::new(grant, epoch)?);
-        let inode = self.attach(&attr, attr.lineage);
-        {
-            let mut state = inode.state();
-            state.see(&attr);
-            state.compared = state.compared.max(Some(asked));
-            if state.grant.as_ref().is_none_or(|old| grant.newer_than(old)) {
-                state.grant = Some(grant);
-            }
+        let borrowed = cluster.leased.store_fetched(ticket, &mut fetched);
+        if !fetched.ahead.is_empty() && unread < UNREAD_MAX {
+            fetched.ahead.splice(..0, borrowed.iter().map(|own| own.file.clone()));
+            read_ahead(&self.shared, &fetched.ahead, epoch);
         }
-        cluster.leased.store_attr(ticket, lease, &attr);
-        cluster.leased.loans().lent(attr.inode, lease.number);
-        used.is_kept = true;
-        Ok(self.enter_lent(inode, loan))
+        Ok(borrowed.and_then(|borrowed| self.enter_lent(borrowed)))
     }
 
     /// Makes a local file for a loan. `None`: the loan was recalled, or there is a new leader.
-    pub(crate) fn enter_lent(&self, inode: Arc<OpenInode>, loan: Loan) -> Option<OpenedFile> {
-        let cluster = &self.shared.cluster;
-        let id = inode.id;
+    fn enter_lent(&self, Borrowed { file, lease, ticket }: Borrowed) -> Option<OpenedFile> {
+        let (cluster, id) = (&self.shared.cluster, file.attr.inode);
+        let (session, epoch) = cluster.session.current();
+        let grant = GrantState::new(file.grant, epoch).ok().filter(|g| g.grant.session == session);
+        let Some(grant) = grant else {
+            cluster.leased.end_loan(id);
+            return None;
+        };
+        let content = match cluster.config.keeps_small_files {
+            true => cluster.leased.contents.of(&file.attr),
+            false => cluster.leased.contents.take(&file.attr),
+        };
+        let inode = self.attach(&file.attr, file.attr.lineage);
+        {
+            let mut state = inode.state();
+            state.see(&file.attr);
+            state.content = content;
+            if state.grant.as_ref().is_none_or(|old| grant.newer_than(old)) {
+                state.grant = Some(Arc::new(grant));
+            }
+        }
+        let loan = Loan { lease, ticket };
         let (handle, attr) =
             self.enter(self.shared.new_file(false), Arc::clone(&inode), Hold::Loan(loan));
         // First the file is entered, so that a recall finds it, then the loan is checked.
-        let same_session = cluster.session.current().1 == loan.epoch;
-        if same_session && cluster.leased.may_use(&loan, id) {
+        if cluster.session.current().1 == epoch && cluster.leased.may_use(&loan, id) {
             return Some(OpenedFile { handle, attr, created: false, parent: None });
         }
         let file = self.shared.files().remove(&handle.0);

@@ -8,20 +8,17 @@ use crate::journal::call::{SystemCall, begin_effect, unless_given_up};
 use crate::journal::saved::{Record, SavedFile};
 use crate::open::append::Claim;
 use crate::open::file::{FileHandle, OpenFile, OpenFlags, OpenedFile, Owner};
-use crate::open::idle::{Kept, is_same};
 use crate::open::inode::{Hold, OpenInode, Remote};
-use crate::open::lent::Taken;
 use crate::open::unnamed::Which;
 use crate::open::writer::Unsent;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
-use ebb_dataplane_protocol::{GrantMode, InodeId, Lineage};
+use ebb_dataplane_protocol::{InodeId, Lineage};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, without_privileges};
 use ebb_metaplane_protocol::op::{OpenMode, Opened};
-use ebb_metaplane_protocol::{FsError, Op, OpReply, Query, QueryReply};
+use ebb_metaplane_protocol::{FsError, Op, OpReply, Query};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Instant;
 
 impl FileSystem {
     pub(crate) fn file(&self, handle: FileHandle) -> Result<Arc<OpenFile>> {
@@ -148,12 +145,6 @@ impl FileSystem {
 
     async fn open_now(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
         let reads = !flags.write && !flags.truncate;
-        if reads
-            && let Some(kept) = self.shared.idle.take(inode)
-            && let Some(file) = self.reopened(kept).await?
-        {
-            return Ok(file);
-        }
         let OpenFlags { write, truncate, exclusive: _ } = flags;
         // An earlier close may still be returning the claim to the end.
         let ending = append.then(|| self.shared.ending(inode));
@@ -173,7 +164,6 @@ impl FileSystem {
         }
         let known = self.shared.inode(inode).filter(|_| flags.truncate);
         let Some(known) = known else {
-            let asked = Instant::now();
             let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
             let claim = match &reply {
                 OpReply::Opened(opened) if ending.is_some() => {
@@ -185,7 +175,6 @@ impl FileSystem {
             if let Some(inode) = self.shared.inode(inode) {
                 let mut state = inode.state();
                 state.end = claim.or(state.end.take());
-                state.compared = state.compared.max(Some(asked));
             }
             return Ok(file);
         };
@@ -224,51 +213,6 @@ impl FileSystem {
         let (handle, attr) = self.enter(file, inode, Hold::Handle(remote));
         let Opened { created, parent, .. } = *opened;
         Ok(OpenedFile { handle, attr, created, parent })
-    }
-
-    /// Opens a file with the handle that was kept after its last close. `None` if the file has
-    /// changed.
-    async fn reopened(&self, kept: Kept) -> Result<Option<OpenedFile>> {
-        let cluster = &self.shared.cluster;
-        let id = kept.attr.inode;
-        let taken = Taken::new(&self.shared, id, kept.hold);
-        if kept.hold.epoch() != cluster.session.current().1 {
-            return Ok(None);
-        }
-        let mut compared = kept.compared;
-        let leased = cluster.leased.lease_on(&kept.attr).is_some();
-        // Other tools can't change the file of a job.
-        let is_new = kept.attr.in_job || compared.elapsed() < cluster.config.compare_age_max;
-        let attr = if leased && is_new {
-            kept.attr.clone()
-        } else {
-            compared = Instant::now();
-            let QueryReply::Attr(fresh) = cluster.query(Query::Freshen(id)).await? else {
-                return Err(ClientError::Metadata("no attributes in the reply".into()));
-            };
-            if fresh.nlink == 0 {
-                // The file was removed, and exists only for this handle.
-                return Err(ClientError::Stale);
-            }
-            if !is_same(&fresh, &kept.attr) {
-                return Ok(None);
-            }
-            fresh
-        };
-        let Some(hold) = taken.keep() else { return Ok(None) };
-        let inode = self.attach(&attr, attr.lineage);
-        {
-            let mut state = inode.state();
-            state.compared = state.compared.max(Some(compared));
-            if state.grant.as_ref().is_none_or(|old| kept.grant.newer_than(old)) {
-                state.grant = Some(kept.grant);
-            }
-        }
-        if let Hold::Loan(loan) = hold {
-            return Ok(self.enter_lent(inode, loan));
-        }
-        let (handle, attr) = self.enter(self.shared.new_file(false), inode, hold);
-        Ok(Some(OpenedFile { handle, attr, created: false, parent: None }))
     }
 
     /// Makes a local file for a handle or a loan.
@@ -490,7 +434,7 @@ impl FileSystem {
         };
         if let Some(loan) = self.take_loan(file) {
             // A loan is only for reading, so there is nothing to commit.
-            self.leave(file, loan);
+            self.shared.let_go(inode.id, loan);
             return Ok(());
         }
         let _one = turn(&inode.committing, deadline).await.inspect_err(|_| self.abandon(file))?;
@@ -506,7 +450,9 @@ impl FileSystem {
             // first, and would reply with ESTALE.
             let commit = inode.last_commit(file.id);
             if commit.is_none() {
-                self.leave(file, Hold::Handle(remote));
+                // No caller waits for this: the release is sent later, with others in one log
+                // entry.
+                self.shared.linger(remote);
                 return Ok(());
             }
             let carried = commit.as_ref().map(|(commit, _)| commit.clone());
@@ -539,40 +485,6 @@ impl FileSystem {
             Some(Hold::Loan(_)) => state.holds.remove(&file.id),
             _ => None,
         }
-    }
-
-    /// Closes a handle that has nothing to commit: keeps it for the next open, or releases it.
-    fn leave(&self, file: &OpenFile, hold: Hold) {
-        match self.to_keep(file, hold) {
-            Some((kept, leased)) => {
-                let instead = self.shared.idle.keep(file.inode.id, kept, leased, Instant::now());
-                if let Some((inode, kept)) = instead {
-                    self.shared.let_go(inode, kept.hold);
-                }
-            }
-            // No caller waits for this: the release is sent later, with others in one log entry.
-            None => self.shared.let_go(file.inode.id, hold),
-        }
-    }
-
-    /// What to keep of a closed handle, and whether the file's attributes are leased. `None` unless
-    /// the handle only read, was the file's last one, and the file is unchanged here.
-    fn to_keep(&self, file: &OpenFile, hold: Hold) -> Option<(Kept, bool)> {
-        let (grant, attr, compared) = {
-            let state = file.inode.state();
-            let clean = !state.stale && !state.uncommitted() && state.buffer.is_empty();
-            if file.write || !clean || !state.holds.is_empty() {
-                return None;
-            }
-            (state.grant.clone()?, state.known().clone(), state.compared?)
-        };
-        // A handle for reading may have got a grant for writing since.
-        let only_read = grant.grant.mode == GrantMode::Read && grant.epoch == hold.epoch();
-        if !only_read || attr.nlink == 0 {
-            return None;
-        }
-        let leased = self.shared.cluster.leased.lease_on(&attr).is_some();
-        Some((Kept { hold, grant, attr, compared }, leased))
     }
 
     /// Ends a handle whose last commit got no reply. If it was the last handle of a new file, the

@@ -281,7 +281,7 @@ impl FileSystem {
             let best = fitting.min_by_key(|(_, h)| h.write != file.writes()).map(|(key, _)| *key);
             let handle = best.and_then(|key| handles.remove(&key));
             let may_be_lent = handle.is_none() && answers.made.is_some() && !file.writes();
-            let loan = may_be_lent.then(|| cluster.leased.inherit_loan(id, epoch)).flatten();
+            let loan = may_be_lent.then(|| cluster.leased.inherit_loan(id)).flatten();
             // No session has the epoch 0, so such a file gets a handle when it needs one.
             let (handle, epoch) = handle.map_or((HandleId(0), 0), |h| (h.handle, epoch));
             let hold = loan

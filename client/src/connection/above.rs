@@ -218,7 +218,7 @@ impl Shared {
             Query::IsThrough(_) => QueryReply::IsThrough(false),
             Query::ReadLink(_) => return Err(FsError::Invalid("not a symbolic link".into()).into()),
             Query::Locked(..) | Query::Closing(_) => QueryReply::Locked(None),
-            Query::Lend(_) => return Err(FsError::IsDirectory.into()),
+            Query::Fetch(..) => return Err(FsError::IsDirectory.into()),
             _ => QueryReply::Attr(self.made_up(above, &dir)),
         }))
     }

@@ -3,7 +3,7 @@
 
 use crate::Result;
 use crate::base::deadline::turn;
-use crate::base::error::unexpected;
+use crate::base::error::{ClientError, unexpected};
 use crate::connection::cluster::Shared;
 use crate::journal::file::Entry;
 use crate::journal::saved::{Record, SavedSession};
@@ -44,7 +44,7 @@ async fn open(
 ) -> Result<State> {
     let mut random = [0u8; 16];
     getrandom::fill(&mut random)
-        .map_err(|e| crate::ClientError::Metadata(format!("no random bytes: {e}")))?;
+        .map_err(|e| ClientError::Metadata(format!("no random bytes: {e}")))?;
     let client = client.unwrap_or(u128::from_le_bytes(random));
     let call = SessionCall::Open { client, label: label.to_owned() };
     match meta.call(&Request::Session(call), patience).await? {
@@ -60,7 +60,7 @@ async fn open(
                 })
             }
             SessionReply::Done | SessionReply::Watched(_) => {
-                Err(crate::ClientError::Metadata("no session in the reply".into()))
+                Err(ClientError::Metadata("no session in the reply".into()))
             }
         },
         other => Err(unexpected(&other)),
@@ -77,7 +77,7 @@ impl Session {
     ) -> Result<Self> {
         let mut state = match open(meta, earlier.map(|e| e.client), label, patience).await {
             // The earlier session is another token's.
-            Err(crate::ClientError::Fs(FsError::Denied(_))) if earlier.is_some() => {
+            Err(ClientError::Fs(FsError::Denied(_))) if earlier.is_some() => {
                 open(meta, None, label, patience).await?
             }
             opened => opened?,
@@ -137,7 +137,7 @@ impl Session {
     ) -> Result<bool> {
         let closed = turn(&self.closed, deadline).await?;
         if *closed {
-            return Err(crate::ClientError::Metadata("this client was closed".into()));
+            return Err(ClientError::Metadata("this client was closed".into()));
         }
         if self.state().epoch != epoch {
             return Ok(false);

@@ -55,7 +55,7 @@ async fn once(shared: &Arc<Shared>, shard: u8) -> bool {
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
     let answer = shared.meta.shard(shard).call(&request, LEASE).await;
     if !matches!(answer, Ok(Response::Session(Ok(_)))) {
-        shared.leased.loans().not_sent(&watch);
+        shared.leased.not_sent(&watch);
     }
     match answer {
         Ok(Response::Session(Ok(SessionReply::Watched(answer)))) => {

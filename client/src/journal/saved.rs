@@ -176,7 +176,7 @@ mod tests {
         let encoded = records.map(|record| codec::encode(&record));
         assert!(encoded.iter().all(|bytes| bytes.len() <= 1_020), "each record fits into a slot");
         assert_eq!(
-            (crate::JOURNAL_FORMAT, crc32c(&encoded.concat())),
+            (crate::journal::file::JOURNAL_FORMAT, crc32c(&encoded.concat())),
             ("ebb-journal-1", 2_331_153_379)
         );
     }

@@ -1,12 +1,13 @@
 //! The cache of names and attributes (docs/PROTOCOL.md, R52 to R55), and the files on loan (R59).
 
 use crate::Result;
+use crate::known::contents::{Content, Contents};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lease::{
-    Cache, Changed, Counts, DROPPED_MAX, Lease, Loans, Ticket, Watch, Watched,
+    Borrowed, Cache, Changed, Counts, DROPPED_MAX, Lease, Ticket, Watch, Watched,
 };
-use ebb_metaplane_protocol::query::DirEntry;
+use ebb_metaplane_protocol::query::{Ahead, Fetched, LeasedPage, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use futures::future::BoxFuture;
@@ -36,18 +37,22 @@ pub(crate) const INHERITED: Lease = Lease { epoch: u64::MAX, number: 0 };
 /// A loan: a file that is open without a handle.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Loan {
-    /// Epoch of the session.
-    pub(crate) epoch: u64,
     pub(crate) lease: Lease,
     /// The moment before the request for it.
     pub(crate) ticket: Ticket,
 }
 
+/// How an open for reading goes on.
+pub(crate) enum Opening {
+    /// Without a request.
+    Offered(Box<Borrowed>),
+    Fetch(Ticket, Ahead),
+    /// No file can be lent now.
+    NoLease,
+}
+
 /// A file system to which files are lent, and names delegated.
 pub(crate) trait Borrower: Send + Sync {
-    /// Notes that a listing has compared these files with their objects.
-    fn compared(&self, entries: &[DirEntry], at: Instant);
-
     /// Returns the loans of these files, and those of other epochs of this epoch's metadata shard.
     fn loans_wanted(
         self: Arc<Self>,
@@ -77,9 +82,8 @@ pub(crate) struct Leased {
     /// Until when names that were dropped may still be used. The lock is held while entries are
     /// dropped, so that the leader doesn't learn of it too early.
     forgetting: Mutex<Option<Instant>>,
-    /// Files that are open without handles.
-    loans: Mutex<Loans>,
-    /// File systems that have such files.
+    pub(crate) contents: Contents,
+    /// File systems that may have files open without handles.
     borrowers: Mutex<Vec<Weak<dyn Borrower>>>,
     /// Only one task at a time returns loans.
     giving: Arc<tokio::sync::Mutex<()>>,
@@ -117,10 +121,11 @@ impl Leased {
     }
 
     /// The loan of a file that an earlier process had open.
-    pub(crate) fn inherit_loan(&self, inode: InodeId, epoch: u64) -> Option<Loan> {
-        let ticket = self.cache()?.asks(Instant::now());
-        self.loans().asks(inode);
-        Some(Loan { epoch, lease: INHERITED, ticket })
+    pub(crate) fn inherit_loan(&self, inode: InodeId) -> Option<Loan> {
+        let mut cache = self.cache()?;
+        cache.begin_loan(inode, 0);
+        let ticket = cache.asks(Instant::now());
+        Some(Loan { lease: INHERITED, ticket })
     }
 
     pub(crate) fn is_on(&self) -> bool {
@@ -138,6 +143,12 @@ impl Leased {
         let attr = match query {
             Query::GetAttr(inode) => Some(cache.attr(*inode, now)?),
             Query::Lookup { parent, name } => cache.lookup(*parent, name, now)?,
+            Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit }
+                if after.is_empty() =>
+            {
+                let entries = cache.listing(*inode, PAGE_ENTRIES_MAX.min(*limit) as usize, now)?;
+                return Some(Ok(QueryReply::Page { entries, end: true }));
+            }
             _ => return None,
         };
         Some(attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into()))
@@ -157,21 +168,16 @@ impl Leased {
     ) -> Result<QueryReply> {
         let (attr, lease) = match reply {
             QueryReply::Leased(attr, lease) => (attr, lease),
-            QueryReply::LeasedPage { entries, end, lease, compared } => {
+            QueryReply::LeasedPage(page) => {
                 if let (
                     Some(mut cache),
                     Some(asked),
-                    Query::ReadDir { inode, .. } | Query::ReadNames { inode, .. },
+                    Query::ReadDir { inode, after, .. } | Query::ReadNames { inode, after, .. },
                 ) = (self.cache(), asked.0, query)
                 {
-                    cache.store_page(asked, lease, *inode, &entries);
+                    cache.store_listed(asked, (*inode, after), &page);
                 }
-                if let Some(asked) = asked.0.filter(|_| compared) {
-                    let borrowers = self.borrowers.lock().unwrap_or_else(PoisonError::into_inner);
-                    for files in borrowers.iter().filter_map(Weak::upgrade) {
-                        files.compared(&entries, asked.at());
-                    }
-                }
+                let LeasedPage { entries, end, .. } = page;
                 return Ok(QueryReply::Page { entries, end });
             }
             QueryReply::LeasedRoot(attr, leases) => {
@@ -209,16 +215,42 @@ impl Leased {
         }
     }
 
-    /// Must be called before a file is borrowed. `None`: no file can be lent now.
-    pub(crate) fn ticket(&self) -> Option<Ticket> {
-        self.cache().filter(|cache| cache.epoch(0) != 0).map(|cache| cache.asks(Instant::now()))
+    /// Begins an open for reading. `age_max`: the greatest age of the file's last comparison with
+    /// its object.
+    pub(crate) fn open(&self, inode: InodeId, age_max: Duration) -> Opening {
+        let Some(mut cache) = self.cache().filter(|cache| cache.epoch(0) != 0) else {
+            return Opening::NoLease;
+        };
+        let now = Instant::now();
+        cache.opens(inode, now);
+        match cache.borrow(inode, now, age_max) {
+            Some(borrowed) => Opening::Offered(Box::new(borrowed)),
+            None => Opening::Fetch(cache.asks(now), cache.ahead_of(inode, now, age_max)),
+        }
     }
 
-    /// Stores the attributes that came with a lent file.
-    pub(crate) fn store_attr(&self, ticket: Ticket, lease: Lease, attr: &Attr) {
+    /// Stores the reply to an open, and returns the open's loan. Leaves in `fetched.ahead` only the
+    /// files that may be used.
+    pub(crate) fn store_fetched(&self, ticket: Ticket, fetched: &mut Fetched) -> Option<Borrowed> {
+        let (mut cache, lease) = (self.cache()?, fetched.lease);
+        fetched.ahead.retain(|file| cache.store_lent(ticket, lease, file));
+        cache.store_listings(ticket, lease, &fetched.listings);
+        let own = cache.store_lent(ticket, lease, &fetched.file).then(|| fetched.file.clone());
+        cache.borrow_fetched(own?, Instant::now())
+    }
+
+    /// Whether a content is of the version that its file has now.
+    pub(crate) fn is_current(&self, content: &Content) -> bool {
+        let Some(cache) = self.cache() else { return false };
+        cache.good_attr(content.version.inode, Instant::now()).is_some_and(|a| content.is_of(a))
+    }
+
+    /// Drops the offer and the content of a file. Its next open and read send requests.
+    pub(crate) fn withdraw(&self, attr: &Attr) {
         if let Some(mut cache) = self.cache() {
-            cache.store(ticket, lease, attr);
+            cache.withdraw(attr.inode);
         }
+        self.contents.take(attr);
     }
 
     /// Whether a loan is still valid: it was not recalled since the request, and its leader still
@@ -227,8 +259,18 @@ impl Leased {
         self.cache().is_some_and(|cache| cache.may_borrow(loan.ticket, loan.lease, inode))
     }
 
-    pub(crate) fn loans(&self) -> MutexGuard<'_, Loans> {
-        self.loans.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Ends a use of a loan.
+    pub(crate) fn end_loan(&self, inode: InodeId) {
+        if let Some(mut cache) = self.cache() {
+            cache.end_loan(inode);
+        }
+    }
+
+    /// Takes the returns of a watch call back: it got no reply.
+    pub(crate) fn not_sent(&self, watch: &Watch) {
+        if let Some(mut cache) = self.cache() {
+            cache.not_sent(watch);
+        }
     }
 
     /// From now on, files can be lent to this file system.
@@ -238,10 +280,12 @@ impl Leased {
 
     /// Returns the recalled loans, and those of an older epoch.
     pub(crate) fn heed(self: &Arc<Self>, wanted: &[(InodeId, u64)], epoch: u64) {
-        self.loans().wanted(wanted);
-        if epoch == 0 || wanted.is_empty() && self.loans().is_settled(epoch) {
+        let Some(mut cache) = self.cache() else { return };
+        cache.wanted(wanted);
+        if epoch == 0 || wanted.is_empty() && cache.is_settled(epoch) {
             return;
         }
+        drop(cache);
         // A running return doesn't include these loans, but the leader names them again.
         let Ok(one) = Arc::clone(&self.giving).try_lock_owned() else { return };
         let files: Vec<_> = {
@@ -259,7 +303,9 @@ impl Leased {
                     return;
                 }
             }
-            leased.loans().settled(epoch);
+            if let Some(mut cache) = leased.cache() {
+                cache.settled(epoch);
+            }
         });
     }
 
@@ -369,9 +415,10 @@ impl Leased {
     /// cache.
     pub(crate) fn watch(&self, shard: u8) -> Option<Watch> {
         let _forgetting = self.forgetting();
-        let mut watch = self.cache()?.watch(shard);
-        self.loans().add_returns(shard, &mut watch);
-        Some(watch)
+        self.contents.expire();
+        let mut cache = self.cache()?;
+        cache.expire(Instant::now());
+        Some(cache.watch(shard))
     }
 
     pub(crate) fn answered(&self, shard: u8, watch: &Watch, sent: Instant, answer: &Watched) {

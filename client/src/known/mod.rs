@@ -1,4 +1,5 @@
 //! What the client knows under leases, and may answer without a request.
 
+pub(crate) mod contents;
 pub(crate) mod leased;
 pub(crate) mod names;

@@ -186,7 +186,10 @@ impl OpenInode {
     /// handles become stale, so that data of two objects is never mixed (PROTOCOL §9).
     pub(crate) fn install(&self, opened: &Opened, epoch: u64) -> Result<Arc<GrantState>> {
         let grant = Arc::new(GrantState::new(opened.grant.clone(), epoch)?);
+        // The handle may be for a lock, after which bytes are read anew, or for a newer grant.
+        self.shared.cluster.leased.withdraw(&opened.attr);
         let mut state = self.state();
+        state.content = None;
         if opened.lineage != state.lineage {
             state.stale = true;
             return Err(ClientError::Stale);

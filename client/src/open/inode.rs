@@ -9,6 +9,7 @@ use crate::base::error::ClientError;
 use crate::journal::call::SystemCall;
 use crate::journal::file::{Entry, Journal};
 use crate::journal::saved::{Record, SavedInode, SavedPlace};
+use crate::known::contents::Content;
 use crate::known::leased::Loan;
 use crate::open::append::Claim;
 use crate::open::buffer::WriteBuffer;
@@ -55,14 +56,6 @@ impl Hold {
             Self::Loan(_) => None,
         }
     }
-
-    /// Epoch of the session.
-    pub(crate) fn epoch(&self) -> u64 {
-        match self {
-            Self::Handle(remote) => remote.epoch,
-            Self::Loan(loan) => loan.epoch,
-        }
-    }
 }
 
 /// A running or finished readahead of one block.
@@ -94,8 +87,8 @@ pub(crate) struct State {
     /// Another client has changed the attributes since then.
     pub(crate) attr_is_old: bool,
     pub(crate) lineage: Lineage,
-    /// When an open last had the file compared with its object in S3, if that is known.
-    pub(crate) compared: Option<Instant>,
+    /// The bytes of a small file, from its last open under a loan.
+    pub(crate) content: Option<Content>,
     /// Epoch of the session in which this client last had locks.
     pub(crate) locked: Option<u64>,
     /// By number of the local file.
@@ -231,7 +224,7 @@ impl State {
     ) -> Self {
         Self {
             lineage,
-            compared: None,
+            content: None,
             locked: None,
             attr_at: Instant::now(),
             attr_is_old: false,

@@ -13,31 +13,6 @@ use ebb_metaplane_protocol::lease::shard_of;
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// A handle or loan taken from the idle ones. It is released with this value, unless it is kept.
-pub(crate) struct Taken<'a> {
-    shared: &'a Arc<Shared>,
-    inode: InodeId,
-    hold: Option<Hold>,
-}
-
-impl<'a> Taken<'a> {
-    pub(crate) fn new(shared: &'a Arc<Shared>, inode: InodeId, hold: Hold) -> Self {
-        Self { shared, inode, hold: Some(hold) }
-    }
-
-    pub(crate) fn keep(mut self) -> Option<Hold> {
-        self.hold.take()
-    }
-}
-
-impl Drop for Taken<'_> {
-    fn drop(&mut self) {
-        if let Some(hold) = self.hold.take() {
-            self.shared.let_go(self.inode, hold);
-        }
-    }
-}
-
 impl Shared {
     /// Releases the handle or loan of a local file.
     pub(crate) fn drop_hold(self: &Arc<Self>, file: &OpenFile) {
@@ -51,7 +26,7 @@ impl Shared {
     pub(crate) fn let_go(self: &Arc<Self>, inode: InodeId, hold: Hold) {
         match hold {
             Hold::Handle(remote) => self.linger(remote),
-            Hold::Loan(_) => self.cluster.leased.loans().end(inode),
+            Hold::Loan(_) => self.cluster.leased.end_loan(inode),
         }
     }
 
@@ -75,12 +50,6 @@ impl Shared {
             |of: u64| of != epoch && shard_of(of) == shard_of(epoch) || of == INHERITED.epoch;
         let is_one =
             |inode: InodeId, loan: &Loan| is_old(loan.lease.epoch) || wanted.contains(&inode);
-        for (inode, kept) in self.idle.drain(|inode, kept| match &kept.hold {
-            Hold::Loan(loan) => is_one(inode, loan),
-            Hold::Handle(_) => false,
-        }) {
-            self.let_go(inode, kept.hold);
-        }
         let deadline = self.cluster.deadline();
         for file in self.lent(is_one) {
             file.inode.take_handle(file.id, deadline).await?;

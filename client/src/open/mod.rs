@@ -1,11 +1,11 @@
 //! Open files and their bytes: buffers, grants, transfers and commits.
 
+pub(crate) mod ahead;
 pub(crate) mod append;
 pub(crate) mod buffer;
 pub(crate) mod commit;
 pub(crate) mod file;
 pub(crate) mod grant;
-pub(crate) mod idle;
 pub(crate) mod inode;
 pub(crate) mod lent;
 pub(crate) mod owners;

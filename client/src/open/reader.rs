@@ -7,13 +7,16 @@
 use crate::Result;
 use crate::base::config::READ_AGE_MAX;
 use crate::base::error::ClientError;
+use crate::known::contents::Content;
 use crate::open::inode::{Fetch, OpenInode, State};
 use crate::open::readahead::{Detector, lay_over};
 use crate::open::transfer;
+use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
 use futures::FutureExt;
 use futures::future::try_join_all;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 use tokio::task::JoinHandle;
@@ -49,6 +52,15 @@ impl OpenInode {
         offset: u64,
         len: u64,
     ) -> Result<Bytes> {
+        self.shared.unread_opens.store(0, Relaxed);
+        if let Some(content) = self.content() {
+            let size = content.version.size;
+            let (start, end) = (offset.min(size), offset.saturating_add(len).min(size));
+            return match start < end {
+                true => Ok(self.read_whole(&content).await?.slice(start as usize..end as usize)),
+                false => Ok(Bytes::new()),
+            };
+        }
         let (overlay, parts, start, end) = {
             let mut state = self.state();
             if state.stale {
@@ -91,6 +103,28 @@ impl OpenInode {
             }
         };
         Ok(lay_over(base, start, &overlay))
+    }
+
+    /// The file's content, if it is current, and this client has written nothing over it.
+    fn content(&self) -> Option<Content> {
+        let content = {
+            let state = self.state();
+            let is_plain = !state.stale && state.changes == 0 && state.locked.is_none();
+            state.content.as_ref().filter(|c| is_plain && c.is_of(state.known()))?.clone()
+        };
+        self.shared.cluster.leased.is_current(&content).then_some(content)
+    }
+
+    /// The bytes of a content. Reads them if no other task has.
+    #[boxed]
+    async fn read_whole(&self, content: &Content) -> Result<Bytes> {
+        let mut bytes = content.bytes.lock().await;
+        if let Some(bytes) = &*bytes {
+            return Ok(bytes.clone());
+        }
+        let read = transfer::read(self, 0, content.version.size, 0).await?;
+        // The reply has whole blocks, and may share its buffer with others.
+        Ok(bytes.insert(Bytes::copy_from_slice(&read)).clone())
     }
 
     async fn fetch(&self, part: Part) -> Result<Bytes> {

@@ -7,7 +7,6 @@ use crate::base::error::ClientError;
 use crate::connection::cluster::{self};
 use crate::known::leased::{Borrower, Why};
 use crate::open::file::{FileHandle, OpenFile};
-use crate::open::idle::Idle;
 use crate::open::inode::{OpenInode, Remote};
 use crate::open::owners::Locks;
 use crate::open::unnamed::{Unnamed, Which};
@@ -15,11 +14,10 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::op::RELEASES_MAX;
-use ebb_metaplane_protocol::query::DirEntry;
 use ebb_metaplane_protocol::{Made, Op, OpReply, Query, QueryReply};
 use futures::future::BoxFuture;
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -54,8 +52,8 @@ pub(crate) struct Shared {
     /// Closed handles that the metadata plane doesn't know of yet. They are sent every [`TURN`], or
     /// when there are many.
     lingering: Mutex<Vec<Remote>>,
-    /// Handles that are kept after the close, because the file may be opened again soon.
-    pub(crate) idle: Idle,
+    /// Opens for reading since the last read.
+    pub(crate) unread_opens: AtomicU32,
     pub(crate) locks: Locks,
     /// Locks: only one task at a time claims or returns the end of a file.
     ending: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
@@ -84,7 +82,7 @@ impl Shared {
             next_number: AtomicU64::new(first_number),
             first_number,
             lingering: Mutex::default(),
-            idle: Idle::default(),
+            unread_opens: AtomicU32::new(0),
             locks: Locks::default(),
             ending: Mutex::default(),
             unnamed: Unnamed::default(),
@@ -99,9 +97,6 @@ impl Shared {
                 for open in inodes.iter().filter_map(|inode| shared.inode(*inode)) {
                     open.state().attr_is_old = true;
                 }
-            }
-            for (inode, kept) in shared.idle.recalled(inodes) {
-                shared.let_go(inode, kept.hold);
             }
             None
         }));
@@ -246,9 +241,6 @@ async fn look_after(shared: Weak<Shared>) {
         turn.tick().await;
         let Some(shared) = shared.upgrade() else { return };
         shared.look_after_names(TURN);
-        for (inode, kept) in shared.idle.expired(Instant::now()) {
-            shared.let_go(inode, kept.hold);
-        }
         shared.release_lingering();
         shared.cluster.journal.as_ref().inspect(|journal| journal.look_after());
         let open: Vec<_> = shared.inodes().values().cloned().collect();
@@ -266,6 +258,7 @@ async fn look_after(shared: Weak<Shared>) {
             inode.send_all(ready);
             shared.look_after_end(&inode, TURN);
             if let Some(limit) = Instant::now().checked_sub(READ_AGE_MAX) {
+                inode.state().content.take_if(|content| content.since < limit);
                 let freed = inode.state().blocks.expire(limit);
                 shared.read_budget.give(freed as usize);
             }
@@ -283,10 +276,6 @@ async fn look_after(shared: Weak<Shared>) {
 }
 
 impl Borrower for Shared {
-    fn compared(&self, entries: &[DirEntry], at: Instant) {
-        self.idle.compared(entries, at);
-    }
-
     fn loans_wanted(
         self: Arc<Self>,
         wanted: &HashSet<InodeId>,

@@ -31,6 +31,8 @@ use tracing::Instrument;
 
 /// Reads up to this size have their own connection.
 const SMALL_READ_BYTES: u64 = 64 << 10;
+/// That connection.
+pub(crate) const SMALL_LANE: u32 = LANES;
 /// Attempts after `BackingChanged`, `Forbidden`, `Internal` and `Corrupt`, before EIO.
 const FEW_TRIES: u32 = 6;
 /// Pauses between attempts after a lost connection. Each one is twice as long as the one before.
@@ -99,7 +101,11 @@ pub(crate) async fn write(
 }
 
 /// The bytes `start..end` from a reply, which has whole blocks.
-fn check_read(frame: &Frame, start: u64, end: u64) -> std::result::Result<Bytes, &'static str> {
+pub(crate) fn check_read(
+    frame: &Frame,
+    start: u64,
+    end: u64,
+) -> std::result::Result<Bytes, &'static str> {
     let chunk = ChunkIndex::of_offset(start).start();
     let first = chunk + u64::from(frame.header.offset);
     let last = first + frame.payload.len() as u64;
@@ -118,6 +124,45 @@ fn check_read(frame: &Frame, start: u64, end: u64) -> std::result::Result<Bytes,
         return Err("a block's checksum does not match");
     }
     Ok(frame.payload.slice((start - first) as usize..(end - first) as usize))
+}
+
+pub(crate) fn context_of(grant: &GrantState, map: &ClusterMap, entry: &PgEntry) -> DataContext {
+    DataContext {
+        generation: grant.grant.generation,
+        view_version: grant.grant.view.version,
+        map_version: map.version,
+        pg_epoch: entry.epoch,
+        content: grant.grant.view.content,
+        session: grant.grant.session,
+        ..DataContext::default()
+    }
+}
+
+/// Sends a request, and returns the status, the reply and its `retry_after_ms`. If the connection
+/// has not carried the grant yet, the grant goes first, without a wait in between.
+pub(crate) async fn exchange(
+    link: &Link,
+    grant: &GrantState,
+    request: Frame,
+) -> std::result::Result<(Status, Frame, u32), RpcError> {
+    let inode = request.header.inode;
+    let tag = grant.grant.tag();
+    if link.was_shown(inode, tag) {
+        let [frame] = link.connection.call_all([request]).await?;
+        let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
+        return Ok((status, frame, retry));
+    }
+    // Marked before the reply, so that other requests can follow under this grant at once.
+    link.mark_shown(inode, Some(tag));
+    let [shown, frame] = link.present_and_call(&grant.signed, request).await?;
+    let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
+    if shown.header.status != Status::Ok {
+        link.mark_shown(inode, None);
+        if status == Status::NeedGrant {
+            return Ok((shown.header.status, frame, shown.header.retry_after_ms));
+        }
+    }
+    Ok((status, frame, retry))
 }
 
 struct Outgoing {
@@ -243,7 +288,7 @@ impl<'a> Transfer<'a> {
     /// and many of them share a system call on both sides.
     fn lane(&self, chunk: ChunkIndex) -> u32 {
         let small = self.outgoing.is_none() && self.end - self.start <= SMALL_READ_BYTES;
-        if small { LANES } else { chunk.0 % LANES }
+        if small { SMALL_LANE } else { chunk.0 % LANES }
     }
 
     /// Sends the request until the reply is `Ok`. Each request allocates and copies this future, so
@@ -377,8 +422,7 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Makes one attempt. If the connection has not carried the grant yet, sends the grant and
-    /// right after it the request, without waiting in between.
+    /// Makes one attempt.
     async fn exchange(
         &self,
         link: &Link,
@@ -398,15 +442,7 @@ impl<'a> Transfer<'a> {
             flags: self.flags,
             ..Header::request(opcode, 0)
         };
-        let mut context = DataContext {
-            generation: grant.grant.generation,
-            view_version: grant.grant.view.version,
-            map_version: map.version,
-            pg_epoch: entry.epoch,
-            content: grant.grant.view.content,
-            session: grant.grant.session,
-            ..DataContext::default()
-        };
+        let mut context = context_of(grant, map, entry);
         let (body, payload) = match &self.outgoing {
             None => (Bytes::copy_from_slice(&context.encode()), Bytes::new()),
             Some(out) => {
@@ -418,24 +454,7 @@ impl<'a> Transfer<'a> {
                 (body.freeze(), out.data.clone())
             }
         };
-        let request = Frame::new(header, body, payload);
-        let tag = grant.grant.tag();
-        if link.was_shown(self.inode.id, tag) {
-            let [frame] = link.connection.call_all([request]).await?;
-            let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
-            return Ok((status, frame, retry));
-        }
-        // Marked before the reply, so that other requests can follow under this grant at once.
-        link.mark_shown(self.inode.id, Some(tag));
-        let [shown, frame] = link.present_and_call(&grant.signed, request).await?;
-        let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
-        if shown.header.status != Status::Ok {
-            link.mark_shown(self.inode.id, None);
-            if status == Status::NeedGrant {
-                return Ok((shown.header.status, frame, shown.header.retry_after_ms));
-            }
-        }
-        Ok((status, frame, retry))
+        exchange(link, grant, Frame::new(header, body, payload)).await
     }
 
     /// Carries out an action of the table in `status.rs`, so that the next attempt may succeed.

@@ -135,7 +135,11 @@ impl Ctx<'_> {
             Command::NoticesDone(ids) => done(self.notices_done(ids)),
             Command::KeyBegin(keys) => or_refused(self.key_begin(keys), CommandReply::Keys),
             Command::LookBegin(keys) => or_refused(self.look_begin(keys), CommandReply::Keys),
-            Command::KeyDone { nonce, result, .. } => done(self.settle(*nonce, result)),
+            Command::KeyDone(results) => {
+                // An error of one key must not leave the others in flight.
+                let all: Vec<_> = results.iter().map(|(nonce, r)| self.settle(*nonce, r)).collect();
+                done(all.into_iter().collect())
+            }
             Command::KeyDoubt { nonce, valid_ms } => done(self.doubt(*nonce, *valid_ms)),
             Command::Ingest { dir, listed_at, entries, page } => {
                 done(self.ingest(*dir, *listed_at, entries, page.as_ref()))

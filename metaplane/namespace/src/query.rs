@@ -31,14 +31,14 @@ impl Machine {
                 }
                 Ok(QueryReply::Attr(n.attr()))
             }
-            Query::GetAttr(inode) | Query::Compare(inode) | Query::Freshen(inode) => {
+            Query::GetAttr(inode) | Query::Compare(inode) => {
                 Ok(QueryReply::Attr(r.inode(*inode)?.attr()))
             }
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
                 let DirPage { entries, end } = r.page(*inode, after, *limit)?;
                 Ok(QueryReply::Page { entries, end })
             }
-            Query::Lend(_) => Ok(QueryReply::Lent(None)),
+            Query::Fetch(..) => Ok(QueryReply::Fetched(None)),
             Query::Locked(..)
             | Query::Closing(_)
             | Query::Rights(_)

@@ -589,10 +589,7 @@ impl World {
                 let there = self.bucket.remove(&w.key).map(|o| o.etag);
                 let meant = there.map(PutCondition::IfMatch);
                 assert_eq!(meant, Some(w.condition), "deletes another shard's object: {}", w.key);
-                self.done(
-                    own,
-                    Command::KeyDone { key: w.key, nonce, result: AttemptResult::Deleted },
-                );
+                self.done(own, Command::KeyDone(vec![(nonce, AttemptResult::Deleted)]));
             }
         }
     }

@@ -218,15 +218,8 @@ pub enum Command {
     KeyBegin(Vec<(String, u128)>),
     /// Begins last looks (R32) at keys whose lost requests have lapsed: as `KeyBegin`.
     LookBegin(Vec<(String, u128)>),
-    /// Result of a delete or a look-up.
-    KeyDone {
-        /// The key.
-        key: String,
-        /// The nonce of KeyBegin.
-        nonce: u128,
-        /// The outcome of the request.
-        result: AttemptResult,
-    },
+    /// Results of deletes and look-ups, each with its nonce.
+    KeyDone(Vec<(u128, AttemptResult)>),
     /// Results of LIST and HEAD (§10).
     Ingest {
         /// The directory.
@@ -265,7 +258,7 @@ pub enum Command {
     /// Whether clients may have leases on metadata ([`crate::lease`]). If so, a new leader first
     /// waits until they have ended.
     SetLeases(bool),
-    /// From now on, files may be lent to this session ([`crate::query::Query::Lend`]). A file that
+    /// From now on, files may be lent to this session ([`crate::query::Query::Fetch`]). A file that
     /// loses its last name then stays until `Reap`.
     Borrow(SessionId),
     /// Deletes nameless files that no session has on loan; those with handles stay until these end.

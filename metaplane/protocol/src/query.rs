@@ -13,6 +13,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Maximum number of entries in one page of a directory.
 pub const PAGE_ENTRIES_MAX: u32 = 1000;
 
+/// Maximum number of files that are fetched with another one.
+pub const AHEAD_MAX: u32 = 64;
+
 /// A read.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Query {
@@ -56,9 +59,6 @@ pub enum Query {
     /// Compares the file with S3 now, because a core found another object at its key than its view
     /// names (PROTOCOL §9, R35). Reply [`QueryReply::Attr`].
     Compare(InodeId),
-    /// Attributes for an open: compared with S3 if the last comparison is too old. Reply
-    /// [`QueryReply::Attr`].
-    Freshen(InodeId),
     /// A lock that conflicts with this one, if any (F_GETLK). Reply [`QueryReply::Locked`].
     Locked(InodeId, Lock),
     /// A descriptor was closed, perhaps the last one of an open file that has locks. For a moment
@@ -70,8 +70,9 @@ pub enum Query {
     /// Whether an inode is write-through (docs/PROTOCOL.md, R109). Reply [`QueryReply::IsThrough`].
     IsThrough(InodeId),
     /// Opens a file for reading without a log entry: the leader notes it in memory
-    /// (docs/PROTOCOL.md, R59). For sessions with leases. Reply [`QueryReply::Lent`].
-    Lend(InodeId),
+    /// (docs/PROTOCOL.md, R59). Also lends the files that may be opened next (R141). For sessions
+    /// with leases. Reply [`QueryReply::Fetched`].
+    Fetch(InodeId, Ahead),
     /// All jobs, oldest first ([`crate::job`]). Reply [`QueryReply::Jobs`].
     Jobs,
     /// Like [`Query::ReadDir`], but sends no HEAD: entries may lack attributes ([`KnownPart`]).
@@ -98,6 +99,16 @@ pub enum Query {
         /// The last one of the page before.
         after: Option<(InodeId, HandleId)>,
     },
+}
+
+/// What a [`Query::Fetch`] asks for beside its file. The leader may send less.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Ahead {
+    /// Files to lend, and directories to list and go through, depth first. At most [`AHEAD_MAX`]
+    /// count.
+    pub next: Vec<InodeId>,
+    /// At most this many files (and [`AHEAD_MAX`]), and as many directories.
+    pub files: u32,
 }
 
 /// A handle of a session.
@@ -154,17 +165,7 @@ pub enum QueryReply {
         end: bool,
     },
     /// A page, with a lease for the client's cache.
-    LeasedPage {
-        /// Entries in name order.
-        entries: Vec<DirEntry>,
-        /// Whether this is the last page.
-        end: bool,
-        /// Covers the directory, the entries and their attributes.
-        lease: Lease,
-        /// The directory's objects were compared with the bucket as lately as an open needs it. So
-        /// the page stands for a [`Query::Freshen`] of each file that has no other name.
-        compared: bool,
-    },
+    LeasedPage(LeasedPage),
     /// Target of a link.
     Link(Vec<u8>),
     /// The map; `None`: the caller's version is current.
@@ -178,7 +179,7 @@ pub enum QueryReply {
     /// Whether the inode is write-through.
     IsThrough(bool),
     /// An open file; `None`: open it with a handle instead.
-    Lent(Option<Box<LentFile>>),
+    Fetched(Option<Box<Fetched>>),
     /// At most [`JOBS_MAX`](crate::job::JOBS_MAX) jobs.
     Jobs(Vec<JobInfo>),
     /// What a token allows.
@@ -189,15 +190,40 @@ pub enum QueryReply {
     Handles(Vec<OpenHandle>),
 }
 
-/// A file that is open for reading without a handle.
+/// A page of a directory that a client may cache.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub struct LeasedPage {
+    /// Entries in name order.
+    pub entries: Vec<DirEntry>,
+    /// Whether this is the last page.
+    pub end: bool,
+    /// Covers the directory, the entries and their attributes.
+    pub lease: Lease,
+    /// The directory's objects were compared with the bucket as lately as an open needs it.
+    pub compared: bool,
+}
+
+/// A file that may be open for reading without a handle.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct LentFile {
     /// Attributes.
     pub attr: Attr,
     /// The grant to read it.
     pub grant: SignedGrant,
-    /// Covers the attributes. Its number is also that of the loan.
+}
+
+/// The reply to [`Query::Fetch`]. All of it is of one state, and was compared with the bucket as
+/// lately as an open needs it.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub struct Fetched {
+    /// Covers all of it. Its number is also that of the loans.
     pub lease: Lease,
+    /// The file of the query.
+    pub file: LentFile,
+    /// Files that may be opened next.
+    pub ahead: Vec<LentFile>,
+    /// Directories, each with all its entries; at most [`PAGE_ENTRIES_MAX`] entries in all.
+    pub listings: Vec<(InodeId, Vec<DirEntry>)>,
 }
 
 /// Space and counts.

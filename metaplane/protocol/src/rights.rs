@@ -262,13 +262,12 @@ impl Query {
             | Self::ReadLink(inode)
             | Self::Parent(inode)
             | Self::Compare(inode)
-            | Self::Freshen(inode)
             | Self::Locked(inode, _)
             | Self::Closing(inode)
             | Self::Xattrs(inode)
             | Self::IsThrough(inode)
             | Self::Held(inode)
-            | Self::Lend(inode) => Some(Need::Inode(*inode, Right::Read)),
+            | Self::Fetch(inode, _) => Some(Need::Inode(*inode, Right::Read)),
             Self::Rights(Some(_)) => Some(Need::Operator("the rights of another token")),
             // The leader answers these with the token's part only.
             Self::Resolve { .. } | Self::Jobs | Self::Rights(None) => None,

@@ -158,13 +158,12 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
             | Query::ReadLink(inode)
             | Query::Parent(inode)
             | Query::Compare(inode)
-            | Query::Freshen(inode)
             | Query::Locked(inode, _)
             | Query::Closing(inode)
             | Query::Xattrs(inode)
             | Query::IsThrough(inode)
             | Query::Held(inode)
-            | Query::Lend(inode) => of_inode(*inode, count),
+            | Query::Fetch(inode, _) => of_inode(*inode, count),
             Query::Jobs => of_name(RESERVED, count),
             Query::Handles { shard, .. } => *shard % count,
             Query::Map { .. } | Query::StatFs | Query::Rights(_) => 0,

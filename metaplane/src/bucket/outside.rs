@@ -13,6 +13,7 @@ use crate::base::{Stop, count, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
+use ebb_namespace::Revalidation;
 use ebb_s3::{ListPage, ListRequest, ListedObject};
 use ebb_voter::raft::clock::now;
 use futures::StreamExt;
@@ -118,28 +119,45 @@ impl Objects {
         policy.filter(|ms| *ms > 0).map_or(self.outside(), Duration::from_millis)
     }
 
-    /// Called before a client gets a file's attributes or bytes: compares the file with its object
-    /// if the last comparison is too old. Returns `true` if it did: attributes may have changed.
-    pub(crate) async fn refresh_file(
-        self: &Arc<Self>,
+    /// Whether a client may get a file, or a directory's names, a second before it asks for them:
+    /// no comparison with the bucket is due, and no policy asks for more than usual.
+    pub(crate) fn is_fresh(&self, inode: InodeId, is_dir: bool) -> bool {
+        let is_usual =
+            |policy: Option<u64>| policy.is_none_or(|ms| ms >= self.config.timings.outside_ms);
+        self.voter.peek(|_, r| r.outside_ms(inode).is_ok_and(is_usual)).unwrap_or(false)
+            && match is_dir {
+                true => !self.is_slow_to_list(inode) && matches!(self.names_due(inode), Ok(None)),
+                false => matches!(self.file_due(inode, true), Ok(None)),
+            }
+    }
+
+    /// Whether a directory is compared less often than usual, because its listing takes long.
+    fn is_slow_to_list(&self, dir: InodeId) -> bool {
+        let took = self.comparisons.state().listed.get(&dir).map(|(_, took)| *took);
+        took.is_some_and(|took| took * REST > self.outside())
+    }
+
+    /// If the last comparison of a file is too old: its object, and the greatest age.
+    fn file_due(
+        &self,
         inode: InodeId,
         is_open: bool,
-    ) -> FsResult<bool> {
+    ) -> FsResult<Option<(Revalidation, Duration)>> {
         let limit = self.outside();
         if self.comparisons.is_new(inode, limit / 2) {
-            return Ok(false);
+            return Ok(None);
         }
         let known = self.voter.peek(|_, r| (r.revalidation(inode), r.outside_ms(inode)));
-        let (Ok(known), Ok(policy)) = known.map_err(fs_error)? else { return Ok(false) };
+        let (Ok(known), Ok(policy)) = known.map_err(fs_error)? else { return Ok(None) };
         let Some(known) = known else {
             // The bucket has no object that could be newer.
             if policy.is_none() {
                 self.comparisons.remember(inode, Instant::now());
             }
-            return Ok(false);
+            return Ok(None);
         };
         let age_max = match policy {
-            Some(NEVER) => return Ok(false),
+            Some(NEVER) => return Ok(None),
             Some(0) if is_open => Duration::ZERO,
             policy => self.age_max(policy),
         };
@@ -153,8 +171,19 @@ impl Objects {
                     self.comparisons.compared(&known.key, at);
                 }
             }
-            return Ok(false);
+            return Ok(None);
         }
+        Ok(Some((known, age_max)))
+    }
+
+    /// Called before a client gets a file's attributes or bytes: compares the file with its object
+    /// if the last comparison is too old. Returns `true` if it did: attributes may have changed.
+    pub(crate) async fn refresh_file(
+        self: &Arc<Self>,
+        inode: InodeId,
+        is_open: bool,
+    ) -> FsResult<bool> {
+        let Some((known, age_max)) = self.file_due(inode, is_open)? else { return Ok(false) };
         let lacks_attrs = self.voter.peek(|_, r| matches!(r.attr(inode), Ok((_, true))));
         if lacks_attrs.map_err(fs_error)? && !age_max.is_zero() && self.health.may_wait() {
             // The listing is enough for this file, and one look serves its neighbours, too.
@@ -168,7 +197,7 @@ impl Objects {
         // A client that opens one file mostly opens its neighbours next.
         let directory = known.key.rfind('/').map_or("", |at| &known.key[..=at]);
         let begun = self.comparisons.since(directory, Some(&after(directory)));
-        let is_begun = begun.is_some_and(|at| at.elapsed() < limit / 2);
+        let is_begun = begun.is_some_and(|at| at.elapsed() < self.outside() / 2);
         self.look_ahead(if is_begun { &known.key } else { directory });
         if !self.health.may_wait() {
             return Ok(false);
@@ -177,26 +206,20 @@ impl Objects {
         Ok(true)
     }
 
-    /// Called before a client learns a directory's names, or that `name` doesn't exist there:
-    /// compares the names with the bucket if the last comparison is too old. Returns `true` if it
-    /// did: names may have changed. Does nothing for a directory that was never listed.
-    pub(crate) async fn refresh_names(
-        self: &Arc<Self>,
-        dir: InodeId,
-        name: Option<&[u8]>,
-    ) -> FsResult<bool> {
+    /// If the last comparison of a directory's names is too old: its prefix, and the greatest age.
+    fn names_due(&self, dir: InodeId) -> FsResult<Option<(String, Duration)>> {
         let limit = self.outside();
         if self.comparisons.is_new(dir, limit / 2) {
-            return Ok(false);
+            return Ok(None);
         }
         let known = self.voter.peek(|_, r| -> FsResult<_> {
             Ok((r.listed(dir)?, r.directory_origin(dir)?.0, r.outside_ms(dir)?))
         });
         let Ok((Some(listed), prefix, policy)) = known.map_err(fs_error)? else {
-            return Ok(false);
+            return Ok(None);
         };
         if policy == Some(NEVER) {
-            return Ok(false);
+            return Ok(None);
         }
         let (from, end) = below(&prefix);
         let mut since = self.comparisons.since(from, end.as_deref()).max(instant(listed));
@@ -208,8 +231,20 @@ impl Objects {
             if let Some(at) = since.filter(|_| policy.is_none()) {
                 self.comparisons.remember(dir, at);
             }
-            return Ok(false);
+            return Ok(None);
         }
+        Ok(Some((prefix, age_max)))
+    }
+
+    /// Called before a client learns a directory's names, or that `name` doesn't exist there:
+    /// compares the names with the bucket if the last comparison is too old. Returns `true` if it
+    /// did: names may have changed. Does nothing for a directory that was never listed.
+    pub(crate) async fn refresh_names(
+        self: &Arc<Self>,
+        dir: InodeId,
+        name: Option<&[u8]>,
+    ) -> FsResult<bool> {
+        let Some((prefix, age_max)) = self.names_due(dir)? else { return Ok(false) };
         let name = name.and_then(|name| std::str::from_utf8(name).ok());
         let name = name.map(|name| format!("{prefix}{name}"));
         if let Some(key) = &name {
@@ -221,7 +256,7 @@ impl Objects {
         }
         if !self.health.may_wait() {
             // One background look serves all callers while S3 is unavailable.
-            self.look_ahead(from);
+            self.look_ahead(&prefix);
             return Ok(false);
         }
         let objects = Arc::clone(self);

@@ -64,6 +64,8 @@ pub(crate) struct Flushes {
     pub(super) failed_changes: Mutex<HashMap<InodeId, Change>>,
     /// Deletes that failed, and requests that are in doubt.
     pub(crate) key_failures: Failures<String>,
+    /// A caller waits for the next round of work on keys.
+    pub(super) keys_are_awaited: AtomicBool,
     pub(super) uploads: Running,
     /// The last conflicts, with their files, and when each was found.
     pub(super) conflicts: Mutex<VecDeque<(Conflict, InodeId, Instant)>>,
@@ -83,6 +85,7 @@ impl Flushes {
             failures: Failures::default(),
             failed_changes: Mutex::default(),
             key_failures: Failures::default(),
+            keys_are_awaited: AtomicBool::new(false),
             uploads: Running::default(),
             conflicts: Mutex::default(),
             batches: Arc::new(Semaphore::new(BATCHES_MAX)),

@@ -8,6 +8,7 @@
 
 use super::Flusher;
 use super::failures::Cause;
+use super::pace::Removals;
 use super::store::{Look, is_fenced};
 use crate::base::{Stop, count, fs_error};
 use crate::bucket::attributes;
@@ -17,14 +18,17 @@ use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::FlushStage;
 use ebb_s3::{BRIEF_LIFE, ErrorKind, Etag, S3Error};
 use ebb_voter::random;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Keys of one page, and of one command.
 const PAGE: usize = 200;
 /// Most calls in flight.
 const CONCURRENCY: usize = 32;
+/// Outcomes of deletes that arrive within this time share a command.
+const GATHER: Duration = Duration::from_millis(250);
 /// After its signature has expired, a request that S3 has accepted may still run for this long. The
 /// clocks of S3's servers may differ a little, too.
 const LANDING: Duration = Duration::from_secs(10);
@@ -99,12 +103,22 @@ impl Flusher {
         self.submit(Command::KeyDoubt { nonce, valid_ms }).await.map(drop)
     }
 
+    /// Makes the loop work on keys now, even while clients remove files: a caller waits for it.
+    pub(crate) fn hurry_keys(&self) {
+        self.flushes.keys_are_awaited.store(true, Ordering::Release);
+        self.wakes.keys.notify_one();
+    }
+
     /// The leader's loop.
     pub(crate) async fn run_keys(&self, stop: Stop) {
         let tick = self.config.timings.tick();
-        let mut doubts = Doubts::default();
-        while !stop.wait(&self.wakes.keys, tick).await {
-            if !self.objects.owns_bucket() {
+        let (mut doubts, mut removals, mut pause) = (Doubts::default(), Removals::default(), tick);
+        while !stop.wait(&self.wakes.keys, pause).await {
+            let is_awaited = self.flushes.keys_are_awaited.swap(false, Ordering::AcqRel);
+            let Ok(Ok(left)) = self.voter.peek(|_, r| r.left()) else { continue };
+            let held = removals.hold(left.pending_keys, is_awaited, Instant::now());
+            pause = held.unwrap_or(tick);
+            if held.is_some() || !self.objects.owns_bucket() {
                 continue;
             }
             let (swept, worked) =
@@ -202,20 +216,33 @@ impl Flusher {
         let begun: HashSet<String> = begun.into_iter().collect();
         let begun = work.iter().filter(|w| begun.contains(&w.key));
         let begun = begun.filter_map(|w| Some((w.clone(), *nonces.get(&w.key)?)));
-        let mut deletes = futures::stream::iter(begun.collect::<Vec<_>>())
+        let (outcomes, mut ended) = tokio::sync::mpsc::unbounded_channel();
+        // Deletes must go on during a commit: one may hold a lock that the commit needs.
+        let delete = futures::stream::iter(begun.collect::<Vec<_>>())
             .map(|(w, nonce)| self.delete_begun(w, nonce))
-            .buffer_unordered(CONCURRENCY);
-        while let Some(ended) = deletes.next().await {
-            ended?;
-        }
-        // Flushes that waited for these keys can continue.
-        self.wakes.flush.notify_one();
-        Ok(())
+            .buffer_unordered(CONCURRENCY)
+            .for_each(move |outcome| {
+                drop(outcomes.send(outcome));
+                std::future::ready(())
+            });
+        let commit = async move {
+            while let Some(first) = ended.recv().await {
+                let (mut some, until) = (vec![first], tokio::time::Instant::now() + GATHER);
+                while let Ok(Some(next)) = tokio::time::timeout_at(until, ended.recv()).await {
+                    some.push(next);
+                }
+                let some = some.into_iter().collect::<FsResult<_>>()?;
+                self.voter.submit(Command::KeyDone(some)).await.map_err(fs_error)?;
+                // Flushes that waited for these keys can continue.
+                self.wakes.flush.notify_one();
+            }
+            Ok(())
+        };
+        tokio::try_join!(delete.map(Ok), commit).map(drop)
     }
 
-    /// Sends a delete that the state machine has recorded, and commits its outcome. Outcomes that
-    /// arrive together share a log entry.
-    async fn delete_begun(&self, w: KeyWork, nonce: u128) -> FsResult<()> {
+    /// Sends a delete that the state machine has recorded, and returns its nonce and its outcome.
+    async fn delete_begun(&self, w: KeyWork, nonce: u128) -> FsResult<(u128, AttemptResult)> {
         let Deleted { result, lost, cause } = self.delete_key(&w, nonce).await;
         if lost {
             self.doubt(nonce, None).await?;
@@ -231,9 +258,7 @@ impl Flusher {
             }
             _ => {}
         }
-        let key = w.key;
-        self.voter.submit(Command::KeyDone { key, nonce, result }).await.map_err(fs_error)?;
-        Ok(())
+        Ok((nonce, result))
     }
 
     /// The last looks (R32) at keys whose lost requests have expired.
@@ -269,7 +294,7 @@ impl Flusher {
             if let AttemptResult::Failed(why) = &result {
                 self.key_failed(&key, Cause::Passing, why.clone());
             }
-            self.submit(Command::KeyDone { key, nonce, result }).await?;
+            self.submit(Command::KeyDone(vec![(nonce, result)])).await?;
             self.wakes.flush.notify_one();
         }
         Ok(())
@@ -386,8 +411,7 @@ impl Flusher {
             if let KeyWorkKind::Resolve { inode: Some(inode), .. } = w.kind {
                 self.flushes.failures.not_later_than(&inode, Instant::now());
             }
-            let key = w.key;
-            self.voter.submit(Command::KeyDone { key, nonce, result }).await.map_err(fs_error)?;
+            self.voter.submit(Command::KeyDone(vec![(nonce, result)])).await.map_err(fs_error)?;
             self.wakes.flush.notify_one();
         }
         Ok(())

@@ -5,11 +5,14 @@
 //! gets a pause after each store, which doubles. Both waits end at `flush_after_max_ms`. Only the
 //! flush loop asks: `ebb flush`, a full node and a group that moves don't wait. Pure: the caller
 //! passes the time. A new leader begins without pauses.
+//!
+//! Deletes wait, too, while a client removes files ([`Removals`]).
 
 use crate::config::Timings;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::Time;
 use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 /// Most files with a pause. When there are more, the half with the shortest pauses is forgotten.
 const PAUSED_MAX: usize = 100_000;
@@ -65,9 +68,55 @@ impl Pace {
     }
 }
 
+/// Deletes begin when no further one has come for this time,
+const REMOVALS_QUIET: Duration = Duration::from_millis(100);
+/// or when they have waited for this time.
+const REMOVALS_HELD_MAX: Duration = Duration::from_secs(5);
+
+/// Holds deletes back while their number grows. They would take the log and the processors from the
+/// program that removes the files.
+#[derive(Debug, Default)]
+pub(super) struct Removals {
+    pending: u64,
+    /// When the number first grew, and when it last did.
+    grew: Option<(Instant, Instant)>,
+}
+
+impl Removals {
+    /// Takes the number of keys that need work. Returns how long to wait before the next call.
+    /// `None`: the work begins now.
+    pub(super) fn hold(
+        &mut self,
+        pending: u64,
+        is_awaited: bool,
+        now: Instant,
+    ) -> Option<Duration> {
+        if pending > std::mem::replace(&mut self.pending, pending) {
+            self.grew.get_or_insert((now, now)).1 = now;
+        }
+        let (first, last) = self.grew?;
+        let end = (last + REMOVALS_QUIET).min(first + REMOVALS_HELD_MAX);
+        self.grew.take_if(|_| is_awaited || end <= now);
+        self.grew.map(|_| end - now)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn deletes_wait_while_more_come_but_not_for_long_and_not_for_a_waiting_caller() {
+        let (mut removals, begun) = (Removals::default(), Instant::now());
+        let mut works = |pending, is_awaited, ms| {
+            removals.hold(pending, is_awaited, begun + Duration::from_millis(ms)).is_none()
+        };
+        assert!(!works(1, false, 0) && works(1, false, 100), "one removal");
+        assert!(works(1, false, 101), "a delete that fails is tried again");
+        let rounds = (2..1_200).filter(|n| works(*n, false, 1_000 + n * 10));
+        assert_eq!(Vec::from_iter(rounds), [502, 1_003], "a removal every 10 ms");
+        assert!(works(1_200, true, 13_000));
+    }
 
     const DAY_S: i64 = 24 * 3_600;
     const FILE: InodeId = InodeId(7);

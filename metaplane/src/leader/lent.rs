@@ -4,12 +4,10 @@
 use crate::base::{Stop, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::hash::HashSet;
-use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
-use ebb_metaplane_protocol::lease::{LEASE, Lease};
-use ebb_metaplane_protocol::query::LentFile;
-use ebb_metaplane_protocol::{Attr, Command, FsError, FsResult};
+use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::lease::LEASE;
+use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::Reader;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -20,55 +18,7 @@ const MOVED_AT_ONCE: usize = 200;
 /// How often to check for sessions that ended.
 const SESSIONS_EVERY: Duration = Duration::from_secs(1);
 
-/// The result of a look at a file to lend.
-enum Look {
-    Lent(Box<(Attr, Grant, Lease)>),
-    /// The log must first record that the session may have lent files.
-    NotYet,
-    /// The file needs a handle in the log.
-    No,
-}
-
 impl Service {
-    /// Opens a file for reading without a log entry. `None`: this file needs one.
-    pub(crate) async fn lend_file(
-        self: &Arc<Self>,
-        session: SessionId,
-        inode: InodeId,
-    ) -> FsResult<Option<Box<LentFile>>> {
-        Box::pin(self.freshen(inode)).await?;
-        for _ in 0..2 {
-            let look = self.voter.read(|_, r| -> FsResult<Look> {
-                let leases = self.voter.leases();
-                if !r.is_borrower(session) {
-                    if !r.session_exists(session)? {
-                        return Err(FsError::SessionExpired);
-                    }
-                    return Ok(if leases.grant(session, &[]).is_some() {
-                        Look::NotYet
-                    } else {
-                        Look::No
-                    });
-                }
-                let Some((attr, grant)) = r.lend(session, inode)? else { return Ok(Look::No) };
-                Ok(match leases.lend(session, inode) {
-                    Some(lease) => Look::Lent(Box::new((attr, grant, lease))),
-                    None => Look::No,
-                })
-            });
-            match look.await.map_err(fs_error)?? {
-                Look::Lent(lent) => {
-                    let (attr, grant, lease) = *lent;
-                    let grant = SignedGrant::sign(&grant, &self.key);
-                    return Ok(Some(Box::new(LentFile { attr, grant, lease })));
-                }
-                Look::NotYet => drop(self.submit(Command::Borrow(session)).await?),
-                Look::No => break,
-            }
-        }
-        Ok(None)
-    }
-
     /// Counts unnamed files that a session may have open without a handle. Stops at `FILES`.
     pub(crate) fn lingering(&self) -> FsResult<u64> {
         Ok(self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)??.len() as u64)

@@ -312,6 +312,10 @@ impl Service {
                     .map_err(|e| if e == FsError::Stale { FsError::NotFound } else { e })?;
                 Ok(QueryReply::Attr(attr))
             }
+            Query::Fetch(inode, ahead) => {
+                crate::base::count(&self.counts.queries);
+                self.fetch(session, inode, &ahead, Some(rights)).await
+            }
             Query::Parent(_) => match self.counted_query(session, query).await? {
                 QueryReply::Attr(parent) => {
                     self.check_all(caller, session, [Need::Inode(parent.inode, Right::Read)])?;

@@ -357,7 +357,7 @@ impl Service {
             if due.is_empty() || Instant::now() >= end {
                 return Ok(due);
             }
-            self.wakes.keys.notify_one();
+            self.flusher.hurry_keys();
             tokio::time::sleep(PAUSE_MIN).await;
         }
     }
@@ -479,7 +479,7 @@ impl Service {
                         FlushStage::Flushing(..) => "its last request got no reply".into(),
                         _ => "a data node doesn't answer".into(),
                     };
-                    self.wakes.keys.notify_one();
+                    self.flusher.hurry_keys();
                 }
             }
             let mut paused = ready.is_empty();
@@ -724,7 +724,7 @@ impl Service {
             self.wakes.transfers.notify_one();
             self.wakes.flush.notify_one();
             self.wakes.notices.notify_one();
-            self.wakes.keys.notify_one();
+            self.flusher.hurry_keys();
             return Ok(rest);
         }
         let since = *stored.since.get_or_insert_with(Instant::now);

@@ -5,7 +5,9 @@ use crate::service::Service;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::rights::Need;
 use ebb_metaplane_protocol::touches::Place;
-use ebb_metaplane_protocol::{AdminCall, FsError, Op, Query, Request, SessionCall};
+use ebb_metaplane_protocol::{
+    AdminCall, FsError, Op, Query, QueryReply, Request, Response, SessionCall,
+};
 use ebb_rpc::server::Peer;
 use ebb_rpc::{AUDIT, AUDIT_ADMIN};
 
@@ -145,7 +147,7 @@ impl Service {
                     }
                 }
             }
-            Request::Query { query: Query::Lend(inode), .. } => {
+            Request::Query { query: Query::Fetch(inode, _), .. } => {
                 Event { path: Some(self.path_text(*inode)), ..event("open", false) }
             }
             Request::Query { query, .. } => match query.needs() {
@@ -157,6 +159,15 @@ impl Service {
             }
             Request::Session(_) | Request::Node(_) | Request::Shard(_) => event("call", true),
         })
+    }
+
+    /// Reports the files that a token has got with another one. It may open them without a request.
+    pub(super) fn audit_ahead(&self, peer: &Peer, event: &Event, response: &Response) {
+        let Response::Query(Ok(QueryReply::Fetched(Some(fetched)))) = response else { return };
+        for file in &fetched.ahead {
+            let (path, detail) = (Some(self.path_text(file.attr.inode)), Some("ahead".into()));
+            report(peer, &Event { path, detail, ..*event }, "ok");
+        }
     }
 
     /// Reports an event with its result.

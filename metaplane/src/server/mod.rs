@@ -10,6 +10,7 @@ pub(crate) mod admin;
 mod audit;
 pub(crate) mod check;
 pub(crate) mod dump;
+mod fetch;
 mod held;
 pub(crate) mod lock_waits;
 mod mutate;
@@ -161,6 +162,7 @@ impl Port {
             Some(Err(e)) => access::failure(&request, e),
         };
         if let Some(event) = event {
+            service.audit_ahead(peer, &event, &response);
             service.audit(peer, event, refusal.as_ref().or(response.error()));
         }
         // This node may have lost the lead and won it again meanwhile. Then it neither knows the
@@ -203,6 +205,7 @@ fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Semaphore, u3
             op: Op::Reserve { .. } | Op::ReleaseMany { .. } | Op::Lock { .. },
             ..
         } => COSTLY,
+        Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => COSTLY,
         Request::Admin(_) | Request::Shard(_) | Request::Session(SessionCall::Watch(..)) => {
             return None;
         }
@@ -353,6 +356,10 @@ impl Service {
                 if answer.epoch != 0 && !noted {
                     // Must be in the log before the client gets its lease (R55).
                     self.submit(Command::SetLeases(true)).await?;
+                }
+                if answer.epoch != watch.epoch {
+                    // The client can't use its cache before it knows the epoch.
+                    return Ok(SessionReply::Watched(answer));
                 }
                 Ok(SessionReply::Watched(leases.hold(session, answer).await))
             }

@@ -7,7 +7,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::Lease;
-use ebb_metaplane_protocol::query::{KnownPart, PAGE_ENTRIES_MAX};
+use ebb_metaplane_protocol::query::{KnownPart, LeasedPage, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Query, QueryReply};
 use ebb_namespace::{DirPage, LookupState, Machine, Origin, Reader};
 use std::sync::Arc;
@@ -52,15 +52,10 @@ impl Service {
                 let rights = self.caller(&claims, claims.principal(), None)?.rights;
                 Ok(QueryReply::Rights(Arc::unwrap_or_clone(rights)))
             }
-            Query::GetAttr(inode) | Query::Freshen(inode) => {
-                if let Query::Freshen(_) = query {
-                    self.freshen(*inode).await?;
-                }
-                Ok(match self.attr_leased(session, *inode).await? {
-                    (attr, Some(lease)) => QueryReply::Leased(Some(attr), lease),
-                    (attr, None) => QueryReply::Attr(attr),
-                })
-            }
+            Query::GetAttr(inode) => Ok(match self.attr_leased(session, *inode).await? {
+                (attr, Some(lease)) => QueryReply::Leased(Some(attr), lease),
+                (attr, None) => QueryReply::Attr(attr),
+            }),
             Query::Compare(inode) => {
                 Box::pin(self.objects.compare(*inode)).await?;
                 Ok(QueryReply::Attr(self.attr(*inode).await?))
@@ -88,7 +83,7 @@ impl Service {
                 Ok(QueryReply::Handles(page.map_err(fs_error)??))
             }
             Query::Held(inode) => Box::pin(self.held(*inode)).await,
-            Query::Lend(inode) => Ok(QueryReply::Lent(self.lend_file(session, *inode).await?)),
+            Query::Fetch(inode, ahead) => self.fetch(session, *inode, ahead, None).await,
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
                 self.own_page(session, *inode, after, *limit, with_attrs).await
@@ -389,7 +384,9 @@ impl Service {
                 due.map(|e| e.attr.inode).filter(|id| !refused.contains(id)).collect();
             if due.is_empty() {
                 return Ok(match lease {
-                    Some(lease) => QueryReply::LeasedPage { entries, end, lease, compared },
+                    Some(lease) => {
+                        QueryReply::LeasedPage(LeasedPage { entries, end, lease, compared })
+                    }
                     None => QueryReply::Page { entries, end },
                 });
             }

@@ -116,12 +116,12 @@ impl Service {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
                 Some(Box::pin(self.root_names(after, *limit, with_attrs)).await)
             }
-            Query::GetAttr(InodeId::ROOT) | Query::Freshen(InodeId::ROOT) => Some(
-                Box::pin(self.root(session)).await.map(|(attr, leases)| match leases.is_empty() {
+            Query::GetAttr(InodeId::ROOT) => Some(Box::pin(self.root(session)).await.map(
+                |(attr, leases)| match leases.is_empty() {
                     true => QueryReply::Attr(attr),
                     false => QueryReply::LeasedRoot(attr, leases),
-                }),
-            ),
+                },
+            )),
             _ => None,
         }
     }

@@ -164,11 +164,19 @@ impl SharedLeases {
         self.with(|s| s.grant(session, inodes))
     }
 
-    /// Grants a lease on a file that has a name, and lends the file to the client.
-    pub fn lend(&self, session: SessionId, inode: InodeId) -> Option<Lease> {
+    /// Grants a lease on inodes, and lends the first `files` of them, which must have names. Also
+    /// returns how many it has lent: the first ones, and at least one.
+    pub fn lend(
+        &self,
+        session: SessionId,
+        inodes: &[InodeId],
+        files: usize,
+    ) -> Option<(Lease, usize)> {
         self.with(|s| {
-            let lease = s.grant(session, &[inode])?;
-            s.lent.lend(session, inode, lease.number).then_some(lease)
+            let lease = s.grant(session, inodes)?;
+            let lend = |file: &&InodeId| s.lent.lend(session, **file, lease.number);
+            Some((lease, inodes.iter().take(files).take_while(lend).count()))
+                .filter(|(_, n)| *n > 0)
         })
     }
 

@@ -58,11 +58,7 @@ impl World {
         if self.doubts {
             self.done(Command::KeyDoubt { nonce, valid_ms: VALID_MS });
         } else {
-            self.done(Command::KeyDone {
-                key: String::new(),
-                nonce,
-                result: AttemptResult::Ambiguous,
-            });
+            self.done(Command::KeyDone(vec![(nonce, AttemptResult::Ambiguous)]));
         }
     }
     /// Handles a changed source of a copy: an outside change, unless the file has dirty data.
@@ -132,7 +128,7 @@ impl World {
                 Some(o) if self.is_given_up(&w.key, o) => AttemptResult::LeftOver(left_over(o)),
                 _ => AttemptResult::Deleted,
             };
-            self.done(Command::KeyDone { key: w.key, nonce, result });
+            self.done(Command::KeyDone(vec![(nonce, result)]));
         }
     }
 }

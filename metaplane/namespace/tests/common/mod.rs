@@ -536,9 +536,7 @@ impl World {
                 nonce: plan.nonce,
                 result,
             }]),
-            Flight::Delete { key, nonce, .. } => {
-                Command::KeyDone { key: key.clone(), nonce: *nonce, result }
-            }
+            Flight::Delete { nonce, .. } => Command::KeyDone(vec![(*nonce, result)]),
         };
         self.done(command);
     }
@@ -587,7 +585,7 @@ impl World {
             if let KeyWorkKind::Resolve { nonces, inode, .. } = &w.kind {
                 let nonce = *nonces.last().expect("a nonce");
                 let result = self.look(&w.key, nonce, &w.condition, inode.is_some());
-                self.done(Command::KeyDone { key: w.key, nonce, result });
+                self.done(Command::KeyDone(vec![(nonce, result)]));
             }
         }
     }

@@ -1,9 +1,11 @@
-//! The client's part: a cache of attributes and names.
+//! The client's part: a cache of attributes, names, listings and lent files.
 
+use super::ahead::Run;
+use super::loans::Loans;
 use super::{DRIFT, Lease, Watch, Watched, shard_of};
 use crate::attr::Attr;
 use crate::op::Name;
-use crate::query::{DirEntry, KnownPart};
+use crate::query::{DirEntry, KnownPart, LeasedPage};
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use std::collections::BTreeMap;
@@ -15,28 +17,38 @@ const NAMES_MAX: usize = 100_000;
 /// How long attributes are used without a request. The leader compares with the bucket only inodes
 /// that clients asked for within the last minute, so clients have to ask for those in use.
 const ASKED_MAX: Duration = Duration::from_secs(30);
-/// How long the absence of a name is cached. The bucket may have got the name meanwhile, and the
-/// leader looks there only for a request.
+/// How long the absence of a name is cached, and so a listing. The bucket may have got the name
+/// meanwhile, and the leader looks there only for a request.
 const ABSENT_MAX: Duration = Duration::from_millis(1_000);
 /// Maximum number of inodes for which the time of their last removal is known.
 const DROPPED_MAX: usize = 65_536;
 
-enum Entry {
+pub(super) enum Entry {
     There(InodeId),
     Absent(Instant),
 }
 
-/// Names in a directory, each with the metadata shard that reported it: the root has names of all
-/// shards.
-#[expect(clippy::disallowed_types, reason = "users choose the keys, and no loop reads the table")]
-type Names = std::collections::HashMap<Name, (Entry, u8)>;
+/// A directory in the cache.
+#[derive(Default)]
+pub(super) struct Dir {
+    /// Each with the metadata shard that reported it: the root has names of all shards.
+    pub(super) names: BTreeMap<Name, (Entry, u8)>,
+    /// Number of the latest lease.
+    number: u64,
+    /// Some of the names came with a page.
+    pub(super) was_listed: bool,
+    /// When these were all names, also in the bucket.
+    complete: Option<Instant>,
+}
 
 /// Attributes in the cache.
-struct Known {
-    attr: Attr,
+pub(super) struct Known {
+    pub(super) attr: Attr,
     /// Number of the lease.
     number: u64,
     asked: Instant,
+    /// The directory and the name under which the inode was last found. Only a hint.
+    pub(super) place: Option<(InodeId, Name)>,
 }
 
 /// State for one metadata shard. Each has its own leader, and so its own lease.
@@ -84,9 +96,10 @@ pub struct Counts {
 pub struct Cache {
     /// By metadata shard.
     grantors: BTreeMap<u8, Grantor>,
-    attrs: HashMap<InodeId, Known>,
-    /// Each with the number of its latest lease.
-    dirs: HashMap<InodeId, (Names, u64)>,
+    pub(super) attrs: HashMap<InodeId, Known>,
+    pub(super) dirs: HashMap<InodeId, Dir>,
+    pub(super) loans: Loans,
+    pub(super) run: Run,
     names: usize,
     /// Number of shards that share the root, if they reported its attributes together.
     root_is_of: u8,
@@ -113,7 +126,9 @@ impl Cache {
         let of = self.grantors.entry(shard).or_default();
         of.call = of.call.max(self.calls_above) + 1;
         let (epoch, call, forgotten) = (of.epoch, of.call, of.forgotten);
-        Watch { epoch, call, forgotten, returned: Vec::new(), settled: 0 }
+        let mut watch = Watch { epoch, call, forgotten, ..Watch::default() };
+        self.loans.add_returns(shard, &mut watch);
+        watch
     }
 
     /// Takes the reply to a call that was sent at `sent`. Removes recalled inodes from the cache
@@ -164,6 +179,7 @@ impl Cache {
     }
 
     fn clear(&mut self) {
+        self.loans.offers.clear().into_iter().for_each(|inode| self.end_loan(inode));
         self.attrs.clear();
         self.dirs.clear();
         self.names = 0;
@@ -191,7 +207,8 @@ impl Cache {
         Some((&known.attr, until?.min(known.asked + ASKED_MAX)))
     }
 
-    fn good_attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
+    /// Like [`Self::attr`], but not counted as a look-up.
+    pub fn good_attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
         self.attr_until(inode).filter(|(_, until)| now < *until).map(|(attr, _)| attr)
     }
 
@@ -219,7 +236,7 @@ impl Cache {
         inode: InodeId,
         now: Instant,
     ) -> Option<Duration> {
-        match self.dirs.get(&dir)?.0.get(name)? {
+        match self.dirs.get(&dir)?.names.get(name)? {
             (Entry::There(there), shard) if *there == inode => {
                 self.until(*shard)?.checked_duration_since(now)
             }
@@ -229,7 +246,7 @@ impl Cache {
 
     /// An entry of a directory, or its absence, if the cache knows it.
     pub fn lookup(&mut self, dir: InodeId, name: &[u8], now: Instant) -> Option<Option<Attr>> {
-        let entry = self.dirs.get(&dir).and_then(|(names, _)| names.get(name));
+        let entry = self.dirs.get(&dir).and_then(|dir| dir.names.get(name));
         let known = entry.filter(|(_, shard)| self.until(*shard).is_some_and(|until| now < until));
         let known = match known.map(|e| &e.0) {
             // The attributes may come from another shard, to which the inode moved.
@@ -256,7 +273,7 @@ impl Cache {
     }
 
     /// Whether a reply may be cached: the inode was not removed from the cache since the request.
-    fn may_keep(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
+    pub(super) fn may_keep(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
         lease.epoch != 0
             && self.grantors.get(&shard_of(lease.epoch)).is_some_and(|of| of.epoch == lease.epoch)
             && ticket.clock >= self.floor
@@ -266,12 +283,6 @@ impl Cache {
     /// The epoch of a shard's new loans; 0: no loans.
     pub fn epoch(&self, shard: u8) -> u64 {
         self.grantors.get(&shard).map_or(0, |of| of.epoch)
-    }
-
-    /// Whether a lent file may be used: the present leader has noted the loan, and has not recalled
-    /// the file since the request.
-    pub fn may_borrow(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
-        self.may_keep(ticket, lease, inode)
     }
 
     /// Caches attributes from a reply.
@@ -288,7 +299,8 @@ impl Cache {
             |known: u64| shard_of(known) != shard_of(lease.number) || known < lease.number;
         if self.attrs.get(&attr.inode).is_none_or(|a| is_newer(a.number)) {
             let (attr, number) = (attr.clone(), lease.number);
-            self.attrs.insert(attr.inode, Known { attr, number, asked: ticket.at });
+            let place = self.attrs.get_mut(&attr.inode).and_then(|known| known.place.take());
+            self.attrs.insert(attr.inode, Known { attr, number, asked: ticket.at, place });
         }
     }
 
@@ -301,7 +313,8 @@ impl Cache {
         if (0..).zip(leases).all(keeps)
             && let (Some(first), Ok(shards)) = (leases.first(), u8::try_from(leases.len()))
         {
-            let known = Known { attr: attr.clone(), number: first.number, asked: ticket.at };
+            let (number, asked) = (first.number, ticket.at);
+            let known = Known { attr: attr.clone(), number, asked, place: None };
             self.attrs.insert(attr.inode, known);
             self.root_is_of = shards;
         }
@@ -326,24 +339,83 @@ impl Cache {
             return;
         }
         let entry = attr.map_or(Entry::Absent(ticket.at), |a| Entry::There(a.inode));
-        let (names, number) = self.dirs.entry(dir).or_default();
+        if let Some(known) = attr.and_then(|attr| self.attrs.get_mut(&attr.inode)) {
+            known.place = Some((dir, name.to_vec()));
+        }
+        let Dir { names, number, .. } = self.dirs.entry(dir).or_default();
         *number = lease.number.max(*number);
         let entry = (entry, shard_of(lease.number));
         self.names += usize::from(names.insert(name.to_vec(), entry).is_none());
     }
 
-    /// Caches the entries of a page, as far as the leases allow.
-    pub fn store_page(&mut self, ticket: Ticket, lease: Lease, dir: InodeId, page: &[DirEntry]) {
-        if self.attrs.len() + page.len() > ATTRS_MAX || self.names + page.len() > NAMES_MAX {
+    /// Caches the entries of a page, as far as the leases allow. `is_all`: they are all entries of
+    /// the directory, and were just compared with the bucket.
+    pub(super) fn store_page(
+        &mut self,
+        ticket: Ticket,
+        lease: Lease,
+        dir: InodeId,
+        page: &[DirEntry],
+        is_all: bool,
+    ) {
+        if self.attrs.len() + page.len() > ATTRS_MAX || self.names + page.len() >= NAMES_MAX {
             return;
         }
         for e in page.iter().filter(|e| e.known == KnownPart::Attrs) {
             self.store_entry(ticket, lease, (dir, &e.name), Some(&e.attr));
         }
+        if self.may_keep(ticket, lease, dir) {
+            // An empty directory counts as a name, so that their number is bounded, too.
+            let cached = self.dirs.entry(dir).or_default();
+            self.names += usize::from(!std::mem::replace(&mut cached.was_listed, true));
+            cached.number = lease.number.max(cached.number);
+            if is_all && page.iter().all(|e| e.known == KnownPart::Attrs) {
+                cached.complete = cached.complete.max(Some(ticket.at));
+            }
+        }
+        if is_all {
+            self.compared(page, ticket.at);
+        }
+    }
+
+    /// Caches the reply to a request for the page after a name.
+    pub fn store_listed(
+        &mut self,
+        ticket: Ticket,
+        (dir, after): (InodeId, &[u8]),
+        page: &LeasedPage,
+    ) {
+        let is_all = page.compared && page.end && after.is_empty();
+        self.store_page(ticket, page.lease, dir, &page.entries, is_all);
+        if page.compared && !is_all {
+            self.compared(&page.entries, ticket.at);
+        }
+    }
+
+    /// Whether the cache has all names of a directory.
+    pub(super) fn is_listed(&self, dir: InodeId, now: Instant) -> bool {
+        self.dirs.get(&dir).is_some_and(|dir| {
+            dir.complete.is_some_and(|at| now.saturating_duration_since(at) < ABSENT_MAX)
+                && self.until(shard_of(dir.number)).is_some_and(|until| now < until)
+        })
+    }
+
+    /// All entries of a directory, if the cache has them, and they are at most `limit`.
+    pub fn listing(&mut self, dir: InodeId, limit: usize, now: Instant) -> Option<Vec<DirEntry>> {
+        let names = self.dirs.get(&dir).filter(|_| self.is_listed(dir, now)).map(|dir| &dir.names);
+        let entry = |(name, (entry, _)): (&Name, &(Entry, u8))| {
+            let Entry::There(inode) = entry else { return None };
+            let known = KnownPart::Attrs;
+            let attr = self.good_attr(*inode, now).cloned();
+            Some(attr.map(|attr| DirEntry { name: name.clone(), attr, known }))
+        };
+        let names = names.filter(|names| names.len() <= limit);
+        let entries = names.and_then(|names| names.iter().filter_map(entry).collect());
+        self.count(entries)
     }
 
     /// Makes sure that replies to earlier requests for this inode aren't cached.
-    fn note_drop(&mut self, inode: InodeId) {
+    pub(super) fn note_drop(&mut self, inode: InodeId) {
         self.clock += 1;
         if self.dropped.len() >= DROPPED_MAX {
             self.dropped.clear();
@@ -355,14 +427,21 @@ impl Cache {
     /// Removes an inode. Returns the number of the latest lease on it.
     fn drop_inode(&mut self, inode: InodeId) -> Option<u64> {
         self.note_drop(inode);
-        let names = self.dirs.remove(&inode);
-        self.names -= names.as_ref().map_or(0, |(names, _)| names.len());
-        self.attrs.remove(&inode).map(|a| a.number).max(names.map(|n| n.1))
+        self.withdraw(inode);
+        let names = self.drop_names(inode);
+        self.attrs.remove(&inode).map(|a| a.number).max(names)
+    }
+
+    /// Removes the names in a directory. Returns the number of the latest lease on them.
+    fn drop_names(&mut self, dir: InodeId) -> Option<u64> {
+        let dir = self.dirs.remove(&dir)?;
+        self.names -= dir.names.len() + usize::from(dir.was_listed);
+        Some(dir.number)
     }
 
     /// The inode of a cached name, even if the name is no longer valid.
     pub fn remembers(&self, dir: InodeId, name: &[u8]) -> Option<InodeId> {
-        match self.dirs.get(&dir)?.0.get(name)?.0 {
+        match self.dirs.get(&dir)?.names.get(name)?.0 {
             Entry::There(inode) => Some(inode),
             Entry::Absent(_) => None,
         }
@@ -380,13 +459,17 @@ impl Cache {
     /// those too if the leader has reported anything about the directory since.
     pub fn forgets_name(&mut self, dir: InodeId, name: &[u8]) -> Option<(u64, bool)> {
         self.note_drop(dir);
+        self.withdraw(dir);
         let number = self.attrs.remove(&dir).map(|a| a.number);
-        let Some((names, latest)) = self.dirs.get_mut(&dir) else { return Some((number?, false)) };
+        let Some(Dir { names, number: latest, complete, .. }) = self.dirs.get_mut(&dir) else {
+            return Some((number?, false));
+        };
+        *complete = None;
         self.names -= usize::from(names.remove(name).is_some());
         *latest = number.unwrap_or(0).max(*latest);
         let (latest, keeps) = (*latest, !names.is_empty());
         if !keeps {
-            self.dirs.remove(&dir);
+            self.drop_names(dir);
         }
         Some((latest, keeps))
     }
@@ -394,7 +477,7 @@ impl Cache {
     /// The number of the latest lease on a cached inode.
     pub fn latest(&self, inode: InodeId) -> Option<u64> {
         let attr = self.attrs.get(&inode).map(|a| a.number);
-        attr.max(self.dirs.get(&inode).map(|names| names.1))
+        attr.max(self.dirs.get(&inode).map(|dir| dir.number))
     }
 
     #[cfg(test)]

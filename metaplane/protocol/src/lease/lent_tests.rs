@@ -3,6 +3,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "a test's own settings, and its first `Instant`")]
 
+use super::ahead_tests::lent;
 use super::*;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::seeds::seeds;
@@ -15,6 +16,7 @@ use std::time::Instant;
 
 const FILES: usize = 4;
 const CLIENTS: usize = 3;
+const AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The part of the rules that a test leaves out.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -32,8 +34,10 @@ enum Break {
     SettledEarly,
     /// A file without a name is lent.
     LentWithoutName,
-    /// A file is returned while another reply that lends it is on its way.
-    AskedIsNoUse,
+    /// A reply is used though the file was returned after its request.
+    UsedAfterReturn,
+    /// An offer doesn't keep its loan.
+    OfferIsNoUse,
     /// A client returns a file before it has a handle.
     HandleComesLater,
     /// Files are deleted while clients have them open.
@@ -42,12 +46,34 @@ enum Break {
 
 #[derive(Clone)]
 enum Message {
-    Lend { file: InodeId, ask: (u64, Ticket) },
-    Lent { file: InodeId, ask: (u64, Ticket), lease: Option<Lease> },
-    Watch { watch: Watch, sent: Instant },
-    Watched { watch: Watch, sent: Instant, answer: Watched },
-    Open { file: InodeId, local: u64 },
-    Opened { file: InodeId, local: u64, exists: bool },
+    /// The first file is that of the open.
+    Lend {
+        files: Vec<InodeId>,
+        ask: (u64, Ticket),
+    },
+    Lent {
+        files: Vec<InodeId>,
+        ask: (u64, Ticket),
+        lease: Option<Lease>,
+    },
+    Watch {
+        watch: Watch,
+        sent: Instant,
+    },
+    Watched {
+        watch: Watch,
+        sent: Instant,
+        answer: Watched,
+    },
+    Open {
+        file: InodeId,
+        local: u64,
+    },
+    Opened {
+        file: InodeId,
+        local: u64,
+        exists: bool,
+    },
 }
 
 #[derive(Clone, Copy)]
@@ -62,7 +88,6 @@ enum Hold {
 #[derive(Default)]
 struct Client {
     cache: Cache,
-    loans: Loans,
     open: BTreeMap<u64, (InodeId, Hold)>,
     wanted: HashSet<InodeId>,
     paused: Option<Instant>,
@@ -92,8 +117,9 @@ struct Sim {
     net: Vec<(Instant, usize, Message)>,
     /// Commands on their way into the log.
     reaps: Vec<(Instant, InodeId)>,
-    /// How often a file was used without a handle, got a handle later, and was deleted.
-    counts: [u64; 3],
+    /// How often a file was used without a handle, got a handle later, was deleted, and was
+    /// opened under an offer.
+    counts: [u64; 4],
 }
 
 fn session(client: usize) -> SessionId {
@@ -116,8 +142,12 @@ impl Sim {
             clients: (0..CLIENTS).map(|_| Client::default()).collect(),
             net: Vec::new(),
             reaps: Vec::new(),
-            counts: [0; 3],
+            counts: [0; 4],
         };
+        for client in &mut sim.clients {
+            client.cache.loans.uses_replies_from_before_a_return =
+                without == Break::UsedAfterReturn;
+        }
         sim.lead();
         sim
     }
@@ -148,19 +178,7 @@ impl Sim {
         self.now += pause;
         let client = self.rng.random_range(0..CLIENTS);
         match self.rng.random_range(0..100) {
-            0..20 => {
-                let files: Vec<InodeId> = self.files.keys().copied().collect();
-                let (file, c) = (files.choose(&mut self.rng), &mut self.clients[client]);
-                if let Some(&file) = file.filter(|_| c.cache.epoch(0) != 0) {
-                    self.last += 1;
-                    let ask = (self.last, c.cache.asks(self.now));
-                    if self.without != Break::AskedIsNoUse {
-                        c.loans.asks(file);
-                    }
-                    c.open.insert(self.last, (file, Hold::Asked));
-                    self.send(client, Message::Lend { file, ask });
-                }
-            }
+            0..20 => self.open(client),
             20..35 => self.close(client),
             35..45 => {
                 let named: Vec<InodeId> =
@@ -181,6 +199,12 @@ impl Sim {
             }
             61 if self.rng.random_ratio(1, 8) => self.lead(),
             62..75 => self.reap(),
+            // Offers get old, or make room for others.
+            75..85 => {
+                if let Some(file) = self.any_file() {
+                    self.clients[client].cache.withdraw(file);
+                }
+            }
             _ => {}
         }
         for client in 0..CLIENTS {
@@ -252,17 +276,34 @@ impl Sim {
         Ok(())
     }
 
+    fn any_file(&mut self) -> Option<InodeId> {
+        Vec::from_iter(self.files.keys().copied()).choose(&mut self.rng).copied()
+    }
+
+    fn open(&mut self, client: usize) {
+        let files: Vec<InodeId> = (0..3).filter_map(|_| self.any_file()).collect();
+        let c = &mut self.clients[client];
+        let Some(&file) = files.first().filter(|_| c.cache.epoch(0) != 0) else { return };
+        self.last += 1;
+        if let Some(borrowed) = c.cache.borrow(file, self.now, AGE_MAX) {
+            c.open.insert(self.last, (file, Hold::Loan(borrowed.lease)));
+            self.counts[3] += 1;
+            return;
+        }
+        let ask = (self.last, c.cache.asks(self.now));
+        c.open.insert(self.last, (file, Hold::Asked));
+        self.send(client, Message::Lend { files, ask });
+    }
+
     fn close(&mut self, client: usize) {
         let locals: Vec<u64> = self.clients[client].open.keys().copied().collect();
         let Some(local) = locals.choose(&mut self.rng) else { return };
         let c = &mut self.clients[client];
         match c.open.remove(local) {
-            Some((file, Hold::Asked | Hold::Loan(_) | Hold::Taking(_))) => {
-                // A client that gives up an open doesn't wait for the reply.
-                c.loans.end(file);
-            }
+            Some((file, Hold::Loan(_) | Hold::Taking(_))) => c.cache.end_loan(file),
             Some((file, Hold::Handle)) => self.release(client, file),
-            None => {}
+            // A client that gives up an open doesn't wait for the reply.
+            Some((_, Hold::Asked)) | None => {}
         }
     }
 
@@ -281,7 +322,7 @@ impl Sim {
         if let Some((watch, sent)) = &c.calling
             && now >= *sent + LEASE
         {
-            c.loans.not_sent(watch);
+            c.cache.not_sent(watch);
             c.calling = None;
         }
         let mut out = Vec::new();
@@ -293,17 +334,16 @@ impl Sim {
                 *hold = Hold::Taking(lease);
                 out.push(Message::Open { file: *file, local: *local });
                 if without == Break::HandleComesLater {
-                    c.loans.end(*file);
+                    c.cache.end_loan(*file);
                 }
             }
         }
         let old = |hold: &Hold| matches!(hold, Hold::Loan(l) | Hold::Taking(l) if l.epoch != epoch);
         if epoch != 0 && !c.open.values().any(|(_, hold)| old(hold)) {
-            c.loans.settled(epoch);
+            c.cache.settled(epoch);
         }
         if c.calling.is_none() {
-            let mut watch = c.cache.watch(0);
-            c.loans.add_returns(0, &mut watch);
+            let watch = c.cache.watch(0);
             c.calling = Some((watch.clone(), now));
             out.push(Message::Watch { watch, sent: now });
         }
@@ -314,32 +354,39 @@ impl Sim {
         let (now, without) = (self.now, self.without);
         let serves = now >= self.serves_from;
         match message {
-            Message::Lend { file, ask } => {
-                let named = self.files.get(&file).is_some_and(|f| f.named);
-                let may =
-                    named || without == Break::LentWithoutName && self.files.contains_key(&file);
-                let grant = |s: &mut Self| s.leases.grant(session(client), &[file], now);
-                let lease = if serves && may { grant(self) } else { None };
-                let lease = lease.filter(|l| self.lent.lend(session(client), file, l.number));
-                self.send(client, Message::Lent { file, ask, lease });
+            Message::Lend { mut files, ask } => {
+                let own = files[0];
+                let may = |f: &File| f.named || without == Break::LentWithoutName;
+                files.retain(|file| self.files.get(file).is_some_and(may));
+                let may = serves && files.first() == Some(&own);
+                let lease = may.then(|| self.leases.grant(session(client), &files, now)).flatten();
+                files.retain(|f| {
+                    lease.is_some_and(|l| self.lent.lend(session(client), *f, l.number))
+                });
+                self.send(client, Message::Lent { files, ask, lease });
             }
-            Message::Lent { file, ask: (local, ticket), lease } => {
+            Message::Lent { files, ask: (local, mut ticket), lease } => {
                 let c = &mut self.clients[client];
                 // Each request has one reply.
-                let Some((_, hold @ Hold::Asked)) = c.open.get_mut(&local) else { return };
-                if without == Break::AskedIsNoUse {
-                    c.loans.asks(file);
+                let Some(&(own, Hold::Asked)) = c.open.get(&local) else { return };
+                c.open.remove(&local);
+                let Some(lease) = lease else { return };
+                if without == Break::UsedUnasked {
+                    ticket = c.cache.asks(now);
                 }
-                if let Some(lease) = lease {
-                    c.loans.lent(file, lease.number);
-                    if c.cache.may_borrow(ticket, lease, file) || without == Break::UsedUnasked {
-                        *hold = Hold::Loan(lease);
+                for file in files {
+                    if !c.cache.store_lent(ticket, lease, &lent(file)) {
+                        continue;
+                    }
+                    if file == own && !c.open.contains_key(&local) {
+                        c.cache.borrow_fetched(lent(file), now).expect("it is offered");
+                        c.open.insert(local, (file, Hold::Loan(lease)));
                         self.counts[0] += 1;
-                        return;
+                    }
+                    if without == Break::OfferIsNoUse {
+                        c.cache.end_loan(file);
                     }
                 }
-                c.open.remove(&local);
-                c.loans.end(file);
             }
             Message::Watch { mut watch, sent } => {
                 if !serves {
@@ -365,7 +412,7 @@ impl Sim {
                 }
                 c.calling = None;
                 c.cache.answered(0, &watch, sent, &answer);
-                c.loans.wanted(&answer.wanted);
+                c.cache.wanted(&answer.wanted);
                 c.wanted = answer.wanted.iter().map(|w| w.0).collect();
             }
             Message::Open { file, local } => {
@@ -381,14 +428,14 @@ impl Sim {
                     Some((_, hold @ Hold::Taking(_))) if exists => {
                         *hold = Hold::Handle;
                         if without != Break::HandleComesLater {
-                            c.loans.end(file);
+                            c.cache.end_loan(file);
                         }
                         self.counts[1] += 1;
                     }
                     _ if exists => self.release(client, file),
                     Some(_) => {
                         c.open.remove(&local);
-                        c.loans.end(file);
+                        c.cache.end_loan(file);
                     }
                     None => {}
                 }
@@ -397,7 +444,7 @@ impl Sim {
     }
 }
 
-fn run(seed: u64, without: Break) -> Result<[u64; 3], String> {
+fn run(seed: u64, without: Break) -> Result<[u64; 4], String> {
     let mut sim = Sim::new(seed, without);
     for _ in 0..4_000 {
         sim.step()?;
@@ -431,12 +478,12 @@ fn run(seed: u64, without: Break) -> Result<[u64; 3], String> {
 #[test]
 fn no_file_is_deleted_while_a_client_has_it_open() {
     let seeds = seeds(300);
-    let mut counts = [0; 3];
+    let mut counts = [0; 4];
     for seed in seeds.clone() {
         let found = run(seed, Break::Nothing).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         counts.iter_mut().zip(found).for_each(|(c, f)| *c += f);
     }
-    println!("seeds {seeds:?}; lent {}, handles late {}, gone {}", counts[0], counts[1], counts[2]);
+    println!("seeds {seeds:?}; lent, handles late, gone, offered: {counts:?}");
     assert!(counts.iter().all(|c| *c > (seeds.end - seeds.start) * 10), "{counts:?}");
 }
 
@@ -449,7 +496,8 @@ fn each_rule_of_it_is_needed() {
         Break::NoNumbers,
         Break::SettledEarly,
         Break::LentWithoutName,
-        Break::AskedIsNoUse,
+        Break::UsedAfterReturn,
+        Break::OfferIsNoUse,
         Break::HandleComesLater,
         Break::NobodyAsked,
     ] {

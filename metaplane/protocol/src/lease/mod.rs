@@ -8,19 +8,24 @@
 //! Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file cache consistency"
 //! (1989), with the callbacks of AFS: leases are per client, callbacks per inode.
 
+mod ahead;
+#[cfg(test)]
+mod ahead_tests;
 mod client;
 mod leader;
 mod lent;
 #[cfg(test)]
 mod lent_tests;
 mod loans;
+mod recent;
 #[cfg(test)]
 mod tests;
 
 pub use client::{Cache, Counts, Ticket};
 pub use leader::{Kept, Leases};
 pub use lent::Lent;
-pub use loans::Loans;
+pub use loans::Borrowed;
+pub use recent::Recent;
 
 use crate::attr::Attr;
 use ebb_dataplane_protocol::InodeId;

@@ -1,0 +1,96 @@
+//! Reads the small files that were fetched ahead (docs/PROTOCOL.md, R141).
+//!
+//! All requests to one core leave together, and none is repeated. If one fails, the file's first
+//! read sends its own, and reports the error.
+
+use crate::connection::cluster::Shared;
+use crate::known::contents::Filling;
+use crate::open::grant::GrantState;
+use crate::open::transfer::{SMALL_LANE, check_read, context_of, exchange};
+use bytes::Bytes;
+use ebb_dataplane_protocol::header::FLAG_MISSED;
+use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, Header, Opcode, Status};
+use ebb_metaplane_protocol::query::LentFile;
+use ebb_rpc::Frame;
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// After this time, readers of the files that are still missing send their own requests.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// A file to read whole.
+struct Wanted {
+    grant: GrantState,
+    request: Frame,
+    filling: Filling,
+}
+
+/// Starts to read those of the files that are small and have no content yet. `epoch`: that of the
+/// session to which they were lent.
+pub(crate) fn read_ahead(shared: &crate::open::shared::Shared, files: &[LentFile], epoch: u64) {
+    let (cluster, mut by_core) = (&shared.cluster, BTreeMap::<CoreRef, Vec<Wanted>>::new());
+    let map = cluster.map.get();
+    for file in files {
+        if let Some((core, wanted)) = want(cluster, &map, file, epoch) {
+            by_core.entry(core).or_default().push(wanted);
+        }
+    }
+    for (core, wanted) in by_core {
+        let read = read_all(Arc::clone(cluster), Arc::clone(&map), core, epoch, wanted);
+        shared.runtime.spawn(tokio::time::timeout(PATIENCE, read));
+    }
+}
+
+fn want(
+    cluster: &Shared,
+    map: &ClusterMap,
+    file: &LentFile,
+    epoch: u64,
+) -> Option<(CoreRef, Wanted)> {
+    let (inode, chunk) = (file.attr.inode, ChunkIndex(0));
+    let filling = cluster.leased.contents.fill(&file.attr)?;
+    let grant = GrantState::new(file.grant.clone(), epoch).ok()?;
+    // R22
+    let (pg, entry) =
+        map.pg_of(inode, chunk).filter(|_| map.version >= grant.grant.least_map_version)?;
+    let length = file.attr.size as u32;
+    let header = Header { pg, inode, chunk, length, ..Header::request(Opcode::Read, 0) };
+    let body = Bytes::copy_from_slice(&context_of(&grant, map, entry).encode());
+    let request = Frame::new(header, body, Bytes::new());
+    Some((entry.primary()?, Wanted { grant, request, filling }))
+}
+
+async fn read_all(
+    cluster: Arc<Shared>,
+    map: Arc<ClusterMap>,
+    core: CoreRef,
+    epoch: u64,
+    wanted: Vec<Wanted>,
+) -> Option<()> {
+    let (session, _) = Some(cluster.session.current()).filter(|(_, now)| *now == epoch)?;
+    let who = || cluster.identity(map.cluster, session, SMALL_LANE);
+    let link =
+        cluster.pool.link(&map, core, map.address(core)?, SMALL_LANE, epoch, who).await.ok()?;
+    let read = async |Wanted { grant, request, mut filling }| {
+        let length = u64::from(request.header.length);
+        let (status, reply, _) = exchange(&link, &grant, request).await.ok()?;
+        let bytes = check_read(&reply, 0, length).ok().filter(|_| status == Status::Ok)?;
+        // The reply has whole blocks, and may share its buffer with others.
+        *filling = Some(Bytes::copy_from_slice(&bytes));
+        Some(reply.header)
+    };
+    let (sent, mut all, mut missed) = (Instant::now(), 0, 0);
+    let mut replies: FuturesUnordered<_> = wanted.into_iter().map(read).collect();
+    while let Some(reply) = replies.next().await {
+        let Some(reply) = reply else { continue };
+        all += u64::from(reply.payload_bytes);
+        missed += if reply.has(FLAG_MISSED) { u64::from(reply.payload_bytes) } else { 0 };
+    }
+    cluster.counters.node_reads.add(sent, all);
+    if missed > 0 {
+        cluster.counters.s3_reads.add(sent, missed);
+    }
+    Some(())
+}

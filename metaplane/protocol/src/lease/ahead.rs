@@ -1,0 +1,105 @@
+//! Decides which files an open fetches with its own (docs/PROTOCOL.md, R141).
+//!
+//! A program that reads a tree opens files in the order of their listings. Such opens make a *run*.
+//! An open that needs a request fetches twice as many files as the run has, depth first. A program
+//! that picks files makes no run, and nothing is fetched for it.
+
+use super::client::Entry;
+use super::{Cache, Lease, Ticket};
+use crate::attr::FileKind;
+use crate::query::{AHEAD_MAX, Ahead, DirEntry};
+use ebb_dataplane_protocol::InodeId;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::time::{Duration, Instant};
+
+/// A pause of this length ends a run.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Nothing is fetched ahead for a shorter run.
+const RUN_MIN: u32 = 2;
+/// Most entries that one open looks at.
+const STEPS_MAX: usize = 512;
+
+/// The opens that followed listings.
+#[derive(Default)]
+pub(super) struct Run {
+    length: u32,
+    last: Option<Instant>,
+}
+
+impl Cache {
+    /// Counts an open for reading. Must come before [`Self::borrow`].
+    pub fn opens(&mut self, inode: InodeId, now: Instant) {
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < PAUSE_MAX;
+        let opened = |file| self.loans.offers.get(file).map(|offer| offer.opened);
+        let follows = match opened(inode) {
+            Some(None) => true,
+            Some(Some(at)) if is_recent(at) => return,
+            _ => self.file_before(inode).and_then(opened).flatten().is_some_and(is_recent),
+        };
+        let length = if self.run.last.is_some_and(is_recent) { self.run.length } else { 0 };
+        let length = if follows { (length + 1).min(AHEAD_MAX) } else { length / 2 };
+        self.run = Run { length, last: Some(now) };
+    }
+
+    /// An inode's directory and name, if that directory was listed.
+    fn listed_place(&self, inode: InodeId) -> Option<(InodeId, &[u8])> {
+        let (dir, name) = self.attrs.get(&inode)?.place.as_ref()?;
+        self.dirs.get(dir)?.was_listed.then_some((*dir, name))
+    }
+
+    fn kind_of(&self, entry: &Entry) -> Option<(InodeId, FileKind)> {
+        let Entry::There(inode) = entry else { return None };
+        Some((*inode, self.attrs.get(inode)?.attr.kind))
+    }
+
+    /// The file before this one in its listing.
+    fn file_before(&self, inode: InodeId) -> Option<InodeId> {
+        let (dir, name) = self.listed_place(inode)?;
+        let before = self.dirs.get(&dir)?.names.range::<[u8], _>((Unbounded, Excluded(name)));
+        let mut before = before.rev().take(STEPS_MAX).filter_map(|(_, e)| self.kind_of(&e.0));
+        before.find(|(_, kind)| *kind == FileKind::File).map(|(file, _)| file)
+    }
+
+    /// What to fetch with a file: the next files without an offer, and directories without a
+    /// listing. `age_max` is that of [`Self::borrow`].
+    pub fn ahead_of(&self, inode: InodeId, now: Instant, age_max: Duration) -> Ahead {
+        if self.run.length < RUN_MIN {
+            return Ahead::default();
+        }
+        let files = (2 * self.run.length).min(AHEAD_MAX);
+        let (mut next, mut at) = (Vec::new(), self.listed_place(inode));
+        for _ in 0..STEPS_MAX {
+            let Some((dir, after)) = at.filter(|_| next.len() < files as usize) else { break };
+            let names = self.dirs.get(&dir).map(|dir| &dir.names);
+            let entry = names.and_then(|n| n.range::<[u8], _>((Excluded(after), Unbounded)).next());
+            let Some((name, (entry, _))) = entry else {
+                at = self.listed_place(dir);
+                continue;
+            };
+            at = Some((dir, name));
+            match self.kind_of(entry) {
+                Some((file, FileKind::File)) if !self.is_offered(file, now, age_max) => {
+                    next.push(file);
+                }
+                Some((below, FileKind::Directory)) if self.is_listed(below, now) => {
+                    at = Some((below, b""));
+                }
+                Some((below, FileKind::Directory)) => next.push(below),
+                _ => {}
+            }
+        }
+        Ahead { next, files }
+    }
+
+    /// Caches the listings that came with a file.
+    pub fn store_listings(
+        &mut self,
+        ticket: Ticket,
+        lease: Lease,
+        all: &[(InodeId, Vec<DirEntry>)],
+    ) {
+        for (dir, entries) in all {
+            self.store_page(ticket, lease, *dir, entries, true);
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Programs read random trees through a [`Cache`]. The tests count their requests, and the files
+//! that were fetched in vain.
+
+#![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
+
+use super::*;
+use crate::attr::FileKind;
+use crate::query::{AHEAD_MAX, DirEntry, KnownPart, LeasedPage, LentFile};
+use ebb_dataplane_protocol::SignedGrant;
+use ebb_dataplane_protocol::seeds::seeds;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+const TOP: InodeId = InodeId(2);
+const FILES: usize = 2_000;
+const AGE_MAX: Duration = Duration::from_secs(1);
+
+pub(super) fn lent(inode: InodeId) -> LentFile {
+    let grant = SignedGrant { bytes: Vec::new(), mac: Default::default() };
+    LentFile { attr: super::tests::attr(inode.0 as usize, 0), grant }
+}
+
+struct Program {
+    tree: BTreeMap<InodeId, Vec<DirEntry>>,
+    cache: Cache,
+    now: Instant,
+    requests: u64,
+    fetched: BTreeSet<InodeId>,
+}
+
+impl Program {
+    /// A tree with about seven files in a directory.
+    fn new(rng: &mut StdRng) -> Self {
+        let (mut tree, mut dirs) = (BTreeMap::from([(TOP, Vec::new())]), vec![TOP]);
+        for number in 3..3 + FILES * 8 / 7 {
+            let (mut attr, dir) = (tests::attr(number, 0), dirs[rng.random_range(0..dirs.len())]);
+            if number % 8 == 0 {
+                attr.kind = FileKind::Directory;
+                dirs.push(attr.inode);
+                tree.insert(attr.inode, Vec::new());
+            }
+            let name = format!("{}-{number}", rng.random::<u16>()).into_bytes();
+            tree.entry(dir).or_default().push(DirEntry { name, attr, known: KnownPart::Attrs });
+        }
+        tree.values_mut().for_each(|entries| entries.sort_by(|a, b| a.name.cmp(&b.name)));
+        let (mut cache, now) = (Cache::default(), Instant::now());
+        let (watch, answer) =
+            (cache.watch(0), Watched { epoch: 1, lease_ms: 60_000, ..Watched::default() });
+        cache.answered(0, &watch, now, &answer);
+        Self { tree, cache, now, requests: 0, fetched: BTreeSet::new() }
+    }
+
+    fn request(&mut self) -> (Ticket, Lease) {
+        self.requests += 1;
+        (self.cache.asks(self.now), Lease { epoch: 1, number: 1 + self.requests })
+    }
+
+    fn page(&self, dir: InodeId, lease: Lease) -> LeasedPage {
+        LeasedPage { entries: self.tree[&dir].clone(), end: true, lease, compared: true }
+    }
+
+    fn list(&mut self, dir: InodeId) -> Vec<DirEntry> {
+        if let Some(entries) = self.cache.listing(dir, 1_000, self.now) {
+            assert_eq!(entries, self.tree[&dir]);
+        } else {
+            let (ticket, lease) = self.request();
+            self.cache.store_listed(ticket, (dir, b""), &self.page(dir, lease));
+        }
+        self.tree[&dir].clone()
+    }
+
+    fn read(&mut self, file: InodeId) {
+        self.now += Duration::from_micros(200);
+        self.cache.opens(file, self.now);
+        if self.cache.borrow(file, self.now, AGE_MAX).is_none() {
+            let mut ahead = self.cache.ahead_of(file, self.now, AGE_MAX);
+            let (ticket, lease) = self.request();
+            ahead.next.reverse();
+            while let Some(next) = ahead.next.pop().filter(|_| ahead.files > 0) {
+                if let Some(entries) = self.tree.get(&next) {
+                    self.cache.store_listings(ticket, lease, &[(next, entries.clone())]);
+                    ahead.next.extend(entries.iter().rev().map(|entry| entry.attr.inode));
+                } else {
+                    assert!(self.cache.store_lent(ticket, lease, &lent(next)));
+                    self.fetched.insert(next);
+                    ahead.files -= 1;
+                }
+            }
+            assert!(self.cache.store_lent(ticket, lease, &lent(file)));
+            self.cache.borrow_fetched(lent(file), self.now).expect("it is offered");
+        }
+        self.cache.end_loan(file);
+    }
+
+    /// As grep does, or with `files_first` as Python's `os.walk`.
+    fn read_tree(&mut self, dir: InodeId, files_first: bool) {
+        let mut entries = self.list(dir);
+        entries.sort_by_key(|entry| files_first && entry.attr.kind == FileKind::Directory);
+        for DirEntry { attr, .. } in entries {
+            match attr.kind {
+                FileKind::Directory => self.read_tree(attr.inode, files_first),
+                _ => self.read(attr.inode),
+            }
+        }
+    }
+
+    /// The files below a directory, depth first.
+    fn files(&self, dir: InodeId) -> Vec<InodeId> {
+        let below = |DirEntry { attr, .. }| match attr.kind {
+            FileKind::Directory => self.files(attr.inode),
+            _ => vec![attr.inode],
+        };
+        self.tree[&dir].clone().into_iter().flat_map(below).collect()
+    }
+
+    fn list_all(&mut self) {
+        Vec::from_iter(self.tree.keys().copied()).into_iter().for_each(|dir| drop(self.list(dir)));
+    }
+}
+
+fn programs() -> impl Iterator<Item = (u64, StdRng, Program)> {
+    seeds(10).map(|seed| {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let program = Program::new(&mut rng);
+        (seed, rng, program)
+    })
+}
+
+#[test]
+fn a_walk_through_a_tree_needs_one_request_for_ten_files() {
+    for files_first in [false, true] {
+        for (seed, _, mut program) in programs() {
+            program.read_tree(TOP, files_first);
+            let requests = program.requests as usize;
+            assert!(requests <= FILES / 10, "seed {seed}, {files_first}: {requests} requests");
+        }
+    }
+}
+
+#[test]
+fn few_files_are_fetched_for_a_program_that_picks_files_or_stops() {
+    for (seed, mut rng, mut program) in programs() {
+        program.list_all();
+        let mut files = program.files(TOP);
+        files[..200].iter().for_each(|file| program.read(*file));
+        let in_vain = files[200..].iter().filter(|file| program.fetched.contains(file)).count();
+        assert!(in_vain <= AHEAD_MAX as usize, "seed {seed}: {in_vain} after a run");
+
+        program.now += Duration::from_secs(2);
+        program.fetched.clear();
+        files.shuffle(&mut rng);
+        files[..100].iter().for_each(|file| program.read(*file));
+        assert!(program.fetched.len() <= 25, "seed {seed}: {:?}", program.fetched);
+    }
+}
+
+#[test]
+fn a_listing_ends_with_a_change_a_recall_or_its_second() {
+    let ends: [fn(&mut Program); 5] = [
+        |p| _ = p.cache.forgets_name(TOP, b"a new name"),
+        |p| _ = p.cache.forgets_name(p.tree[&TOP][0].attr.inode, b""),
+        |p| _ = p.cache.forgets(&[TOP]),
+        |p| _ = p.cache.reset(),
+        |p| p.now += Duration::from_secs(1),
+    ];
+    for (case, end) in ends.into_iter().enumerate() {
+        let mut p = Program::new(&mut StdRng::seed_from_u64(1));
+        let (ticket, lease) = p.request();
+        p.list(TOP);
+        assert!(p.cache.listing(TOP, 1_000, p.now).is_some());
+        assert!(p.cache.listing(TOP, 1, p.now).is_none(), "it is longer than the page");
+        end(&mut p);
+        assert!(p.cache.listing(TOP, 1_000, p.now).is_none(), "case {case}");
+        p.cache.store_listed(ticket, (TOP, b""), &p.page(TOP, lease));
+        assert!(p.cache.listing(TOP, 1_000, p.now).is_none(), "case {case}, with a late reply");
+    }
+}
+
+#[test]
+fn only_a_whole_page_that_was_compared_is_a_listing() {
+    type Change = fn(&mut LeasedPage);
+    let parts: [(&[u8], Change); 4] = [
+        (b"after", |_| ()),
+        (b"", |page| page.end = false),
+        (b"", |page| page.compared = false),
+        (b"", |page| page.entries[0].known = KnownPart::Kind),
+    ];
+    for (case, (after, change)) in parts.into_iter().enumerate() {
+        let mut p = Program::new(&mut StdRng::seed_from_u64(1));
+        let (ticket, lease) = p.request();
+        let mut page = p.page(TOP, lease);
+        change(&mut page);
+        p.cache.store_listed(ticket, (TOP, after), &page);
+        assert!(p.cache.listing(TOP, 1_000, p.now).is_none(), "case {case}");
+    }
+}
+
+#[test]
+fn offers_are_bounded_and_each_loan_is_returned() {
+    let mut p = Program::new(&mut StdRng::seed_from_u64(1));
+    let (files, mut returned) = (LENT_PER_SESSION_MAX as u64, 0);
+    for file in 0..files {
+        p.read(InodeId(1_000_000 + file));
+        returned += p.cache.watch(0).returned.len() as u64;
+        assert!(file - returned <= files / 2, "{file} loans, {returned} returned");
+    }
+    for _ in 0..10 {
+        p.now += Duration::from_secs(30);
+        p.cache.expire(p.now);
+        returned += p.cache.watch(0).returned.len() as u64;
+    }
+    assert_eq!(returned, files);
+}

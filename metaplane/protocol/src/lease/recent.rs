@@ -1,0 +1,65 @@
+//! A table by inode that is bounded in weight and in age, without a queue: it has a young and an
+//! old half, and drops the old one whole.
+
+use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::hash::HashMap;
+use std::time::{Duration, Instant};
+
+/// See the head of this file.
+pub struct Recent<V> {
+    young: HashMap<InodeId, V>,
+    old: HashMap<InodeId, V>,
+    /// The weight of all that was put into the young half.
+    weight: usize,
+    /// When the young half began.
+    since: Option<Instant>,
+}
+
+impl<V> Default for Recent<V> {
+    fn default() -> Self {
+        Self { young: HashMap::default(), old: HashMap::default(), weight: 0, since: None }
+    }
+}
+
+impl<V> Recent<V> {
+    /// The value of an inode.
+    pub fn get(&self, inode: InodeId) -> Option<&V> {
+        self.young.get(&inode).or_else(|| self.old.get(&inode))
+    }
+
+    /// The same, for a change that doesn't make the value younger.
+    pub fn get_mut(&mut self, inode: InodeId) -> Option<&mut V> {
+        self.young.get_mut(&inode).or_else(|| self.old.get_mut(&inode))
+    }
+
+    /// Takes the value of an inode.
+    pub fn remove(&mut self, inode: InodeId) -> Option<V> {
+        self.young.remove(&inode).or_else(|| self.old.remove(&inode))
+    }
+
+    /// Returns the value that this one replaces. [`Self::trim`] must follow.
+    pub fn insert(&mut self, inode: InodeId, value: V, weight: usize) -> Option<V> {
+        let earlier = self.young.insert(inode, value);
+        if earlier.is_none() {
+            self.weight += weight;
+        }
+        earlier.or_else(|| self.old.remove(&inode))
+    }
+
+    /// Drops the old half, if the young one has half of `weight_max` or of `age_max`. Returns the
+    /// inodes that were dropped.
+    pub fn trim(&mut self, now: Instant, weight_max: usize, age_max: Duration) -> Vec<InodeId> {
+        let age = now.saturating_duration_since(*self.since.get_or_insert(now));
+        if self.weight < weight_max / 2 && age < age_max / 2 {
+            return Vec::new();
+        }
+        (self.weight, self.since) = (0, Some(now));
+        std::mem::replace(&mut self.old, std::mem::take(&mut self.young)).into_keys().collect()
+    }
+
+    /// Drops all values, and returns their inodes.
+    pub fn clear(&mut self) -> Vec<InodeId> {
+        let Self { young, old, .. } = std::mem::take(self);
+        young.into_keys().chain(old.into_keys()).collect()
+    }
+}

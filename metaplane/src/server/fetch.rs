@@ -1,0 +1,171 @@
+//! An open for reading without a log entry (docs/PROTOCOL.md, R59), and the files and listings that
+//! come with it (R141).
+//!
+//! Nothing but the open's own file may make it wait. So a walk first chooses what needs no request
+//! to S3 and no recall. Then one view of the state gives all of that, under one lease.
+
+use crate::base::fs_error;
+use crate::service::Service;
+use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
+use ebb_metaplane_protocol::lease::Lease;
+use ebb_metaplane_protocol::query::{
+    AHEAD_MAX, Ahead, DirEntry, Fetched, KnownPart, LentFile, PAGE_ENTRIES_MAX,
+};
+use ebb_metaplane_protocol::rights::Rights;
+use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryReply};
+use ebb_namespace::{Origin, Reader};
+use std::sync::Arc;
+
+/// A session, and the rights of its token.
+#[derive(Clone, Copy)]
+struct Asker<'a>(SessionId, Option<&'a Rights>);
+
+/// Something that can be sent ahead.
+enum Found {
+    File(Box<(Attr, Grant)>),
+    Listing(Vec<DirEntry>),
+}
+
+/// The result of a look at the file of an open.
+enum Look {
+    /// The open's own file is the first.
+    Lent(Lease, Vec<(Attr, Grant)>, Vec<(InodeId, Vec<DirEntry>)>),
+    /// The log must first record that the session may have lent files.
+    NotYet,
+    /// The file needs a handle in the log.
+    No,
+}
+
+impl Service {
+    /// Answers [`ebb_metaplane_protocol::Query::Fetch`]. The caller has checked the right to read
+    /// `inode`.
+    pub(super) async fn fetch(
+        self: &Arc<Self>,
+        session: SessionId,
+        inode: InodeId,
+        ahead: &Ahead,
+        rights: Option<&Rights>,
+    ) -> FsResult<QueryReply> {
+        Box::pin(self.freshen(inode)).await?;
+        let asker = Asker(session, rights);
+        let chosen = self.walk_ahead(asker, ahead);
+        for _ in 0..2 {
+            let look = self.voter.read(|_, r| self.lend_all(r, asker, inode, &chosen));
+            match look.await.map_err(fs_error)?? {
+                Look::Lent(lease, files, listings) => {
+                    let mut files = files.into_iter().map(|(attr, grant)| LentFile {
+                        attr,
+                        grant: SignedGrant::sign(&grant, &self.key),
+                    });
+                    let Some(file) = files.next() else { break };
+                    let fetched = Fetched { lease, file, ahead: files.collect(), listings };
+                    return Ok(QueryReply::Fetched(Some(Box::new(fetched))));
+                }
+                Look::NotYet => drop(self.submit(Command::Borrow(session)).await?),
+                Look::No => break,
+            }
+        }
+        Ok(QueryReply::Fetched(None))
+    }
+
+    /// Chooses the files and directories to send ahead. Stops at the first that can't be sent.
+    fn walk_ahead(&self, asker: Asker<'_>, ahead: &Ahead) -> Vec<InodeId> {
+        let leases = self.voter.leases();
+        if ahead.next.is_empty() || !leases.has_much_room(asker.0) {
+            return Vec::new();
+        }
+        let most = ahead.files.min(AHEAD_MAX);
+        let (mut files, mut dirs, mut room) = (0, 0, PAGE_ENTRIES_MAX);
+        let mut next: Vec<_> = ahead.next.iter().take(AHEAD_MAX as usize).rev().copied().collect();
+        let mut chosen = Vec::new();
+        while let Some(inode) = next.pop().filter(|_| files.max(dirs) < most) {
+            let found = self.voter.peek(|_, r| self.find(r, asker, inode, &mut room));
+            let Ok(Some(found)) = found else { break };
+            let entries = match &found {
+                Found::File(_) => None,
+                Found::Listing(entries) => Some(entries),
+            };
+            let below = entries.into_iter().flatten().map(|entry| &entry.attr);
+            let mut shown = below.clone().map(|attr| attr.inode).chain([inode]);
+            if !shown.all(|inode| leases.is_settled(inode))
+                || !self.objects.is_fresh(inode, entries.is_some())
+            {
+                break;
+            }
+            *(if entries.is_some() { &mut dirs } else { &mut files }) += 1;
+            chosen.push(inode);
+            let below = below.filter(|a| matches!(a.kind, FileKind::File | FileKind::Directory));
+            next.extend(below.rev().map(|attr| attr.inode));
+        }
+        chosen
+    }
+
+    /// A file that can be lent, or a whole directory with at most `room` entries. Only if the asker
+    /// may read it, and S3 has nothing to add.
+    fn find(
+        &self,
+        r: Reader<'_>,
+        asker: Asker<'_>,
+        inode: InodeId,
+        room: &mut u32,
+    ) -> Option<Found> {
+        let Asker(session, rights) = asker;
+        if let Some(rights) = rights {
+            rights.right_in(r.volume_of_inode(inode).ok()?)?;
+        }
+        let (attr, lacks_attrs) = self.attr_for_client(r, inode).ok()?;
+        if attr.kind != FileKind::Directory {
+            let file = r.lend(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
+            return Some(Found::File(Box::new(file)));
+        }
+        // Other metadata shards may have names in the root.
+        if inode == InodeId::ROOT
+            || r.delegated_to_another(inode, session).ok()?.is_some()
+            || r.directory_origin(inode).ok()?.1 != Origin::Complete
+        {
+            return None;
+        }
+        let mut page = r.page(inode, b"", *room).ok().filter(|page| page.end)?;
+        *room = room.checked_sub(page.entries.len() as u32)?;
+        if self.objects.is_listing_enough(r, inode) {
+            page.entries.iter_mut().for_each(|entry| entry.known = KnownPart::Attrs);
+        }
+        let is_known = page.entries.iter().all(|entry| entry.known == KnownPart::Attrs);
+        is_known.then_some(Found::Listing(page.entries))
+    }
+
+    /// Lends a file and the chosen ones, under the view that they are read from.
+    fn lend_all(
+        &self,
+        r: Reader<'_>,
+        asker: Asker<'_>,
+        inode: InodeId,
+        chosen: &[InodeId],
+    ) -> FsResult<Look> {
+        let (session, leases) = (asker.0, self.voter.leases());
+        if !r.is_borrower(session) {
+            if !r.session_exists(session)? {
+                return Err(FsError::SessionExpired);
+            }
+            return Ok(if leases.grant(session, &[]).is_some() { Look::NotYet } else { Look::No });
+        }
+        let Some(own) = r.lend(session, inode)? else { return Ok(Look::No) };
+        let (mut files, mut listings, mut room) = (vec![own], Vec::new(), PAGE_ENTRIES_MAX);
+        for &inode in chosen {
+            match self.find(r, asker, inode, &mut room) {
+                Some(Found::File(file)) => files.push(*file),
+                Some(Found::Listing(entries)) => listings.push((inode, entries)),
+                None => break,
+            }
+        }
+        let mut shown: Vec<InodeId> = files.iter().map(|(attr, _)| attr.inode).collect();
+        for (dir, entries) in &listings {
+            shown.extend(entries.iter().map(|entry| entry.attr.inode).chain([*dir]));
+        }
+        let Some((lease, lent)) = leases.lend(session, &shown, files.len()) else {
+            return Ok(Look::No);
+        };
+        files.truncate(lent);
+        Ok(Look::Lent(lease, files, listings))
+    }
+}
