@@ -164,7 +164,9 @@ def test_a_server_is_ready_only_while_the_next_one_may_go():
                 check(fetch(ports[name], "/livez")[0] == 200, f"{name} is live")
                 check("ebb_dirty_files" not in scrape(ports[name]), f"{name} shows old figures")
         wait_for("all to be ready again", all_are_ready)
-        check(address_of(c) == own and "ebb_dirty_files" in scrape(own), "the address stays")
+        # The paused voters may still elect another leader.
+        wait_for("the figures to come back", lambda: "ebb_dirty_files" in scrape(own))
+        check(address_of(c) == own, "the address stays")
 
 
 def test_silent_connections_and_taken_ports_stop_no_server():

@@ -54,9 +54,9 @@ class Platform:
 
     def serve(self, *names):
         """Waits until the map has just these nodes, each with its share of the groups."""
-        wanted = [(name, 64 // len(names), None) for name in names]
+        wanted = [(name, 64 // len(names), False) for name in names]
         found = lambda: sorted(
-            (n["name"], n["groups"], n["cut_off_ms"] and 1) for n in self.list("node")
+            (n["name"], n["groups"], n["cut_off_ms"] is not None) for n in self.list("node")
         )  # noqa: E731
         wait_for(f"{names} to serve", lambda: found() == wanted, pause=0.2)
 
