@@ -2,9 +2,10 @@
 //! of Redis beside them.
 //!
 //! Each client has a session, a directory in a job, and one call in flight. It puts files of new
-//! names, gets some of them for the first time, and then gets those again and again. A put returns
-//! when a data node has the bytes on its device, or in its memory for a latency-sensitive job. The
-//! latter is like the Redis server, which doesn't wait for its disk (`appendfsync no`).
+//! names, gets some of them for the first time, and then gets those again and again. A put of up to
+//! 32 KiB returns when it is in the client's queue, which is bounded. A larger one returns when a
+//! data node has the bytes on its device, or in its memory for a latency-sensitive job. The Redis
+//! server doesn't wait for its disk (`appendfsync no`).
 
 use crate::BenchError;
 use crate::baseline;

@@ -34,7 +34,7 @@ pub use calls::advise::{Advice, Reader};
 pub use calls::fs::FileSystem;
 pub use calls::takeover::Takeover;
 pub use connection::cluster::Cluster;
-pub use ebb_dataplane_protocol::InodeId;
+pub use ebb_dataplane_protocol::{Body, InodeId};
 pub use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange};
 pub use ebb_metaplane_protocol::job::{JobHints, JobInfo};
 pub use ebb_metaplane_protocol::lease::Counts as LeaseCounts;

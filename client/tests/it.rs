@@ -4,6 +4,7 @@
 mod advice;
 mod ahead;
 mod append;
+mod bodies;
 mod common;
 mod handles;
 mod hogs;

@@ -227,15 +227,14 @@ async fn a_directory_with_a_policy_takes_whole_files_too() {
     let if_version = Some(client.put("d/f", "zero").await.expect("put").version);
     client.put_with("d/f", "one", Put { if_version, ..Put::default() }).await.expect("replaced");
     fs.set_xattr(dir.inode, b"user.ebb.replicas", b"1", XattrMode::Any).await.expect("set");
-    client.put("d/f", "two").await.expect("replaced");
+    let if_version = Some(client.put("d/f", "small").await.expect("replaced").version);
+    let large = "two".repeat(20_000);
+    client.put_with("d/f", large.clone(), Put { if_version, ..Put::default() }).await.expect("put");
     let new = Put { if_absent: true, ..Put::default() };
     assert_eq!(kind(client.put_with("d/f", "x", new).await), ErrorKind::AlreadyExists);
-    drop(client.writer("d/half").await.expect("begun"));
-    crate::common::until("the temporary file is removed", || async {
-        (names(&client, "d").await == ["d/f"]).then_some(())
-    })
-    .await;
-    assert_eq!(client.get("d/f").await.expect("got"), "two");
+    let _unfinished = client.writer("d/half").await.expect("begun");
+    assert_eq!(names(&client, "d").await, ["d/f"]);
+    assert_eq!(client.get("d/f").await.expect("got"), large);
     client.close().await.expect("closed");
     cluster.stop().await;
 }

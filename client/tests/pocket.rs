@@ -13,7 +13,14 @@ async fn begin() -> (TestCluster, Client, Job) {
     (cluster, client, job)
 }
 
-/// Puts files whose content is their path. Returns the paths.
+/// Blocks of each file: too many for a body, so it is on a node.
+const BLOCKS: u64 = 9;
+
+fn content_of(path: &str) -> Vec<u8> {
+    path.bytes().cycle().take(BLOCKS as usize * 4096).collect()
+}
+
+/// Puts files, and returns their paths.
 async fn put(
     client: &Client,
     job: &Job,
@@ -21,7 +28,7 @@ async fn put(
 ) -> Vec<String> {
     let paths: Vec<_> = names.map(|name| format!("{}/{}", job.dir(), name.to_string())).collect();
     for path in &paths {
-        client.put(path, path.clone()).await.expect("put");
+        client.put(path, content_of(path)).await.expect("put");
     }
     paths
 }
@@ -30,7 +37,7 @@ async fn put(
 async fn check(cluster: TestCluster, paths: &[String]) {
     let worker = connect(&cluster, "worker").await;
     for path in paths {
-        assert_eq!(worker.get(path).await.expect("got"), *path);
+        assert!(worker.get(path).await.expect("got") == content_of(path), "{path}");
     }
     cluster.stop().await;
 }
@@ -53,7 +60,8 @@ async fn a_file_can_be_overwritten() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delete_after_a_read_and_the_end_of_a_job_leak_no_space() {
     let (cluster, client, job) = begin().await;
-    let blocks = async |count: u64| {
+    let blocks = async |files: u64| {
+        let count = files * BLOCKS;
         let has = || async { (cluster.count("dirty_bytes").await == count * 4096).then_some(()) };
         until(&format!("the nodes have {count} blocks"), has).await;
     };

@@ -246,7 +246,19 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::SetAttr { inode, set: SetAttr { size: Some(0), ..SetAttr::default() } },
         Op::SetXattr { inode, name: b"user.a".into(), value: Some(g()), how: XattrMode::Any },
         Op::Extend { inode, size: 9 },
+        Op::Put { file: new_file(parent), replace: Replace::Any, delegate: true },
+        Op::Batch(batch::Batch {
+            shard: 0,
+            files: vec![batch::Queued { number: 1, at: Time(1), file: new_file(parent) }],
+            next: 0,
+            wants_numbers: true,
+        }),
     ]
+}
+
+fn new_file(parent: InodeId) -> batch::NewFile {
+    let body = ebb_client::Body(b"new".to_vec());
+    batch::NewFile { parent, name: b"f".into(), mode: 0o644, uid: 0, gid: 0, body }
 }
 
 fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {

@@ -124,6 +124,7 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
             limit: size as u64,
         }),
         cuts: vec![],
+        ..FileView::default()
     };
     assert_eq!(client.present(&file).await, Status::Ok);
     let stats = meta.stats().await;

@@ -398,11 +398,8 @@ async fn open_target(
     source: &std::fs::Metadata,
     owner: Owner,
 ) -> ebb_client::Result<(OpenedFile, bool)> {
-    let create = |exclusive| {
-        let flags = OpenFlags { write: true, truncate: true, exclusive };
-        fs.create(parent, name, source.mode() & 0o7777, owner, flags)
-    };
-    match create(true).await {
+    let flags = OpenFlags { write: true, truncate: true, exclusive: true };
+    match fs.create(parent, name, source.mode() & 0o7777, owner, flags).await {
         Err(e) if e.errno() == nix::libc::EEXIST => {}
         made => return Ok((made?, false)),
     }
@@ -410,10 +407,7 @@ async fn open_target(
         return Err(FsError::Invalid("the target is the same file".into()).into());
     }
     let dir = fs.getattr(parent).await?;
-    match fs.names_later_in(&dir).await? {
-        true => Ok((fs.begin_file(&dir, name).await?, true)),
-        false => Ok((create(false).await?, false)),
-    }
+    Ok((fs.begin_file(&dir, name).await?, true))
 }
 
 async fn file_in(

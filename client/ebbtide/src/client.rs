@@ -1,12 +1,12 @@
 //! The calls on whole files.
 
 use crate::config::Config;
-use crate::file::{PIECE, Reader, Writer};
+use crate::file::{MODE, PIECE, Reader, Writer};
 use crate::meta::{Meta, Version};
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
 use ebb_client::{
-    Attr, ClientError, Cluster, DirEntry, FileKind, FileSystem, InodeId, Owner, Replace,
+    Attr, Body, ClientError, Cluster, DirEntry, FileKind, FileSystem, InodeId, Owner, Replace,
 };
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
@@ -56,8 +56,6 @@ pub struct Put {
     pub if_absent: bool,
     /// Replace only this version. Otherwise fail with [`ErrorKind::Changed`], or with
     /// [`ErrorKind::NotFound`] if there is no file. Overrides `if_absent`.
-    ///
-    /// Fails with [`ErrorKind::Invalid`] in a directory with `user.ebb.replicas`.
     pub if_version: Option<Version>,
     /// Wait until the file's name is durable, as well as its bytes. Without this, the put may be
     /// lost if this process dies within about a second. It does not wait for S3: only a put
@@ -161,9 +159,18 @@ impl Client {
         how: Put,
         progress: impl Fn(u64),
     ) -> Result<Meta> {
-        let mut attempt = 1;
+        let (mut attempt, size) = (1, parts.iter().map(|part| part.len()).sum::<usize>());
         loop {
             let put = async {
+                if size <= Body::BYTES_MAX {
+                    let (dir, name) = self.place(path).await?;
+                    let (owner, when) = ((MODE, self.0.owner), (how.replace(), how.sync));
+                    let put =
+                        self.fs()?.put_small((&dir, &name), owner, parts.concat(), when).await;
+                    let attr = put.map_err(|e| how.refused(path, e))?;
+                    progress(attr.size);
+                    return Ok(Meta::new(trimmed(path).to_owned(), &attr));
+                }
                 let mut writer = self.writer_with(path, how).await?;
                 let mut taken = 0;
                 for part in parts {

@@ -1,11 +1,10 @@
 //! Files that are read or written piece by piece.
 
-use crate::client::{Client, Put, random};
+use crate::client::{Client, Put};
 use crate::meta::Meta;
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 use bytes::{Buf, Bytes};
-use ebb_client::{Advice, ClientError, FileHandle, InodeId, OpenFlags, Replace};
-use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
+use ebb_client::{Advice, ClientError, FileHandle, InodeId};
 use std::io::SeekFrom;
 use std::ops::Range;
 use std::pin::Pin;
@@ -16,7 +15,7 @@ use tokio_util::sync::ReusableBoxFuture;
 /// Most bytes that one poll writes.
 pub(crate) const PIECE: usize = 4 << 20;
 /// Permission bits of new files.
-const MODE: u32 = 0o644;
+pub(crate) const MODE: u32 = 0o644;
 
 /// A call that began in a poll.
 type Doing<T> = ReusableBoxFuture<'static, Result<T>>;
@@ -158,14 +157,11 @@ impl AsyncSeek for Reader {
 /// A file that is being written, with tokio's `AsyncWrite`.
 ///
 /// Only [`Self::finish`] makes it appear at its path; `flush` and `shutdown` don't. Dropping the
-/// writer discards the file. In a directory with `user.ebb.replicas`, listings show the unfinished
-/// file as `.ebb-…`.
+/// writer discards the file.
 pub struct Writer {
     file: Opened,
     dir: InodeId,
     name: Vec<u8>,
-    /// The file's name until then, in directories whose files have copies of their own.
-    temporary: Option<Vec<u8>>,
     how: Put,
     written: u64,
     /// A write that waits for room in the buffer.
@@ -179,41 +175,15 @@ impl std::fmt::Debug for Writer {
     }
 }
 
-impl Drop for Writer {
-    fn drop(&mut self) {
-        let Some(temporary) = self.temporary.take() else { return };
-        let Ok(fs) = self.file.client.fs().cloned() else { return };
-        let (dir, path) = (self.dir, self.file.path.clone());
-        self.file.client.0.runtime.spawn(async move {
-            if let Err(e) = fs.unlink(dir, &temporary).await {
-                tracing::warn!(path, error = %e, "removing an unfinished file");
-            }
-        });
-    }
-}
-
 impl Writer {
     pub(crate) async fn begin(client: &Client, path: &str, how: Put) -> Result<Self> {
         let (dir, name) = client.place(path).await?;
         let (fs, on) = (client.fs()?, Error::on(path));
-        let (file, temporary) = if fs.names_later_in(&dir).await.map_err(&on)? {
-            (fs.begin_file(&dir, &name).await.map_err(on)?, None)
-        } else {
-            if let Some(version) = how.if_version {
-                let why = format!(
-                    "{path}: version {version} can't be replaced here, because files of this directory have copies of their own"
-                );
-                return Err(Error::new(ErrorKind::Invalid, why));
-            }
-            let name = format!(".ebb-{:016x}", random()?).into_bytes();
-            let flags = OpenFlags { write: true, truncate: false, exclusive: true };
-            let made = fs.create(dir.inode, &name, MODE, client.0.owner, flags).await;
-            (made.map_err(on)?, Some(name))
-        };
+        let file = fs.begin_file(&dir, &name).await.map_err(on)?;
         let path = path.trim_matches('/').to_owned();
         let file = Opened { client: client.clone(), handle: file.handle, path };
         let (doing, flushing) = (None, None);
-        Ok(Self { file, dir: dir.inode, name, temporary, how, written: 0, doing, flushing })
+        Ok(Self { file, dir: dir.inode, name, how, written: 0, doing, flushing })
     }
 
     /// Writes all of `data` at the current position, and moves past it. Returns when this client
@@ -240,24 +210,8 @@ impl Writer {
         let fs = self.file.client.fs()?.clone();
         let (handle, owner) = (self.file.handle, self.file.client.0.owner);
         let refused = |e| self.how.refused(&self.file.path, e);
-        let attr = match &self.temporary {
-            None => {
-                let place = (self.dir, self.name.as_slice());
-                let how = (self.how.replace(), self.how.sync);
-                fs.name_file(handle, place, (MODE, owner), how).await.map_err(refused)?
-            }
-            Some(temporary) => {
-                fs.flush(handle).await.map_err(refused)?;
-                let flags = match self.how.replace() {
-                    Replace::Nothing => RENAME_NOREPLACE,
-                    _ => 0,
-                };
-                let renamed = fs.rename(self.dir, temporary, self.dir, &self.name, flags).await;
-                renamed.map_err(refused)?;
-                fs.getattr(fs.inode_of(handle).map_err(refused)?).await.map_err(refused)?
-            }
-        };
-        self.temporary = None;
+        let (place, how) = ((self.dir, self.name.as_slice()), (self.how.replace(), self.how.sync));
+        let attr = fs.name_file(handle, place, (MODE, owner), how).await.map_err(refused)?;
         Ok(Meta::new(self.file.path.clone(), &attr))
     }
 }

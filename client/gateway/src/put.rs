@@ -46,8 +46,7 @@ impl Tree {
                 return Err(clash());
             }
             let name = path.names.get(folders.above.len()).cloned().unwrap_or_default();
-            let file = match self.in_turn(self.fs.begin_object(&folders.dir, name.as_bytes())).await
-            {
+            let file = match self.in_turn(self.fs.begin_file(&folders.dir, name.as_bytes())).await {
                 Err(e) if is_gone(&e) => continue,
                 made => Open::new(&self.fs, &made.map_err(of_client)?),
             };

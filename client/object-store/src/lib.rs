@@ -25,8 +25,7 @@
 //!   the second put fails with `Error::Generic`. Directories without objects give way to a put.
 //! - A put is durable in the cluster when it returns. Outside jobs, the bucket gets it some seconds
 //!   later, at the same key.
-//! - Conditional gets and puts work. `PutMode::Update` needs the ETag, and fails in a directory
-//!   with the extended attribute `user.ebb.replicas`.
+//! - Conditional gets and puts work. `PutMode::Update` needs the ETag.
 //! - Tags are ignored. Puts with attributes, and gets of a version, fail with
 //!   `Error::NotImplemented`.
 //! - Deleting a missing object fails with `Error::NotFound`. A directory stays when its last object

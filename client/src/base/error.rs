@@ -66,6 +66,9 @@ pub enum ClientError {
     /// An earlier process of this client had writes that it could not hand over.
     #[error("unsynced writes were lost with an earlier process of this mount")]
     UnsyncedLost,
+    /// A put that had returned could not be made durable. No later change may exist without it.
+    #[error("an earlier put may be lost, so this client changes nothing more; connect again: {0}")]
+    PutLost(String),
     /// A signal ended a wait. The call has had no effect.
     #[error("interrupted")]
     Interrupted,
@@ -83,6 +86,7 @@ impl ClientError {
             | Self::Data { .. }
             | Self::WriteLost { .. }
             | Self::UnsyncedLost
+            | Self::PutLost(_)
             | Self::OutcomeLost(_) => libc::EIO,
             Self::WrongKey(_) => libc::EACCES,
             Self::NoSpace(_) => libc::ENOSPC,

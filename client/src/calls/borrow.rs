@@ -4,11 +4,14 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
+use crate::known::contents::Content;
 use crate::known::leased::{Loan, Opening};
 use crate::open::ahead::read_ahead;
 use crate::open::file::OpenedFile;
 use crate::open::grant::GrantState;
 use crate::open::inode::Hold;
+use crate::open::unnamed::Which;
+use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::lease::Borrowed;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
@@ -42,6 +45,42 @@ impl FileSystem {
         Ok(borrowed.and_then(|borrowed| self.enter_lent(borrowed)))
     }
 
+    /// Looks a name up and opens its file, with one request. `None`: the cache has the name now, or
+    /// can't have it.
+    pub(crate) async fn borrow_name(
+        &self,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Result<Option<OpenedFile>> {
+        let cluster = &self.shared.cluster;
+        let (session, epoch) = cluster.session.current();
+        let query = Query::FetchName { parent: dir, name: name.to_vec() };
+        let is_known = cluster.made_up_path(dir).is_some()
+            || cluster.names.lacks(epoch, dir, name)
+            || cluster.leased.known(&query).is_some();
+        if is_known {
+            return Ok(None);
+        }
+        let _ = self.publish_pending(Which::Name(dir, name)).await;
+        let asked = cluster.leased.asks();
+        match cluster.query_as(session, query.clone()).await? {
+            QueryReply::Fetched(Some(mut fetched)) => {
+                let borrowed = cluster.leased.store_named(&asked, (dir, name), &mut fetched);
+                Ok(borrowed.and_then(|borrowed| self.enter_lent(borrowed)))
+            }
+            reply => cluster.leased.store(&asked, &query, reply).map(|_| None),
+        }
+    }
+
+    /// All bytes of a file, if the cache has them. An open file may have writes on top.
+    pub(crate) fn cached_bytes(&self, inode: InodeId) -> Option<Bytes> {
+        let (cluster, is_open) = (&self.shared.cluster, self.shared.inode(inode).is_some());
+        let bytes =
+            (!is_open).then(|| cluster.leased.whole(inode, cluster.config.compare_age_max))??;
+        self.shared.unread_opens.store(0, Relaxed);
+        Some(bytes)
+    }
+
     /// Makes a local file for a loan. `None`: the loan was recalled, or there is a new leader.
     fn enter_lent(&self, Borrowed { file, lease, ticket }: Borrowed) -> Option<OpenedFile> {
         let (cluster, id) = (&self.shared.cluster, file.attr.inode);
@@ -51,9 +90,16 @@ impl FileSystem {
             cluster.leased.end_loan(id);
             return None;
         };
-        let content = match cluster.config.keeps_small_files {
-            true => cluster.leased.contents.of(&file.attr),
-            false => cluster.leased.contents.take(&file.attr),
+        let content = match grant.grant.whole_body() {
+            Some(body) => {
+                let content = Content::of_body(&file.attr, body);
+                if cluster.config.keeps_small_files {
+                    cluster.leased.contents.keep(&content);
+                }
+                Some(content)
+            }
+            None if cluster.config.keeps_small_files => cluster.leased.contents.of(&file.attr),
+            None => cluster.leased.contents.take(&file.attr),
         };
         let inode = self.attach(&file.attr, file.attr.lineage);
         {

@@ -32,7 +32,7 @@ impl FileSystem {
 
     /// Adds a name to a delegated directory, if it surely doesn't exist there. Returns the
     /// directory's attributes. `None`: the name needs a request.
-    fn claim(
+    pub(crate) fn claim(
         &self,
         unnamed: &mut State,
         parent: InodeId,
@@ -107,17 +107,15 @@ impl FileSystem {
         Some(opened)
     }
 
-    /// Whether files in a directory can be created with [`Self::begin_file`]: the directory has no
-    /// number of copies of its own (`user.ebb.replicas`).
-    pub async fn names_later_in(&self, dir: &Attr) -> Result<bool> {
-        Ok(!dir.xattrs || copies_of(&self.xattrs(dir.inode).await?).is_none())
-    }
-
     /// Creates a file for [`Self::name_file`], and opens it for writing. Until it has its name, no
-    /// other client can see it. If the handle is released before that, the file is removed.
+    /// other client can see it. If the handle is released before that, the file is removed. It may
+    /// also get its name in a directory that is made as `name` later.
     pub async fn begin_file(&self, dir: &Attr, name: &[u8]) -> Result<OpenedFile> {
         let (_, epoch) = self.shared.cluster.session.current();
         let mut need = self.shared.need(Some(dir), (dir.inode, name));
+        if dir.xattrs && copies_of(&self.xattrs(dir.inode).await?).is_some() {
+            return self.reserve_one(need.in_pool()).await;
+        }
         let spare = self.shared.unnamed.state().of(epoch).and_then(|unnamed| {
             need = unnamed.reserve.follow(need);
             unnamed.reserve.take(need)
@@ -135,8 +133,6 @@ impl FileSystem {
     /// With `wait`, the name is durable when this returns. Otherwise the name may follow a moment
     /// later, if only this client adds names to the directory. Other clients that look for it wait;
     /// if this client dies first, the file doesn't exist.
-    ///
-    /// Where [`Self::names_later_in`] is false, use [`Self::create`] and [`Self::rename`].
     pub async fn name_file(
         &self,
         handle: FileHandle,

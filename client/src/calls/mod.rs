@@ -8,5 +8,6 @@ pub(crate) mod files;
 pub(crate) mod fs;
 pub(crate) mod locks;
 pub(crate) mod object;
+pub(crate) mod put;
 pub(crate) mod takeover;
 pub(crate) mod xattr;

@@ -3,7 +3,7 @@
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
-use crate::open::file::{FileHandle, OpenedFile, Owner};
+use crate::open::file::{FileHandle, Owner};
 use crate::open::writer::WriteShare;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::Attr;
@@ -13,16 +13,7 @@ use ebb_metaplane_protocol::op::Replace;
 use std::sync::Arc;
 
 impl FileSystem {
-    /// Like [`Self::begin_file`], in any directory. The file may also get its name in a directory
-    /// that is made as `name` later.
-    pub async fn begin_object(&self, dir: &Attr, name: &[u8]) -> Result<OpenedFile> {
-        if self.names_later_in(dir).await? {
-            return self.begin_file(dir, name).await;
-        }
-        self.reserve_one(self.shared.need(Some(dir), (dir.inode, name)).in_pool()).await
-    }
-
-    /// Lets the writes to a file of [`Self::begin_object`] count in a share. Call it before the
+    /// Lets the writes to a file of [`Self::begin_file`] count in a share. Call it before the
     /// first write.
     pub fn write_within(&self, handle: FileHandle, share: &Arc<WriteShare>) -> Result<()> {
         self.file(handle)?.inode.share.get_or_init(|| Arc::clone(share));

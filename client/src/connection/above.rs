@@ -203,7 +203,7 @@ impl Shared {
                 Ok(path) if is_above(&rights, path) => QueryReply::Attr(self.made_up(above, path)),
                 _ => return Ok(None),
             },
-            Query::Lookup { name, .. } => {
+            Query::Lookup { name, .. } | Query::FetchName { name, .. } => {
                 let name = str::from_utf8(name).map_err(|_| FsError::NotFound)?;
                 QueryReply::Attr(self.child(above, &rights, &dir, name).await?)
             }

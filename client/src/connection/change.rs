@@ -7,12 +7,21 @@ use crate::journal::call::{SystemCall, begin_effect, effect_of};
 use crate::journal::saved::Purpose;
 use crate::journal::sequence::Ticket;
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::{RequestId, Sequence, SessionId};
+use ebb_dataplane_protocol::{InodeId, RequestId, Sequence, SessionId};
 use ebb_metaplane_protocol::lock::LockMode;
 use ebb_metaplane_protocol::own::DELEGATED;
-use ebb_metaplane_protocol::{FsError, Op, OpReply, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, FsError, Op, OpReply, Query, Request, Response};
 use ebb_rpc::awake::Instant;
+use std::time::Duration;
 use tracing::Instrument;
+
+/// Time limit for the store of a write-through file. The leader gives up long before, unless S3
+/// keeps taking data.
+const STORE_PATIENCE: Duration = Duration::from_secs(7 * 86_400);
+/// How often the client checks meanwhile that the metadata plane still answers.
+const STORE_LOOK: Duration = Duration::from_secs(5);
+/// Pause while the file moves between metadata shards.
+const STORE_PAUSE: Duration = Duration::from_millis(50);
 
 /// How a change is sent. The fields are the arguments of [`Shared::mutate_until`].
 #[derive(Clone, Copy)]
@@ -52,6 +61,9 @@ impl Shared {
         deadline: Instant,
         reason: Option<&'static str>,
     ) -> Result<(OpReply, u64)> {
+        if !op.touches().is_private {
+            self.batches.behind(deadline).await?;
+        }
         let effect = effect_of(&op);
         let locks = matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Unlock);
         let mut how = Sending { purpose: Purpose::Repeatable, same_session, deadline, reason };
@@ -88,6 +100,36 @@ impl Shared {
             call.keep(ticket);
         }
         result
+    }
+
+    /// Waits until the bucket has what is committed to a write-through file. That takes as long as
+    /// the upload does, if the metadata plane keeps answering.
+    pub(crate) async fn store(&self, inode: InodeId) -> Result<()> {
+        let request = Request::Admin(AdminCall::Store { inode });
+        let watch = async {
+            loop {
+                tokio::time::sleep(STORE_LOOK).await;
+                self.query(Query::IsThrough(inode)).await?;
+            }
+        };
+        let store = async {
+            loop {
+                let sent = std::time::Instant::now();
+                let called = self.meta.call(&request, STORE_PATIENCE).await;
+                self.counters.s3_stores.add(sent, 0);
+                match called? {
+                    Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
+                        tokio::time::sleep(STORE_PAUSE).await;
+                    }
+                    Response::Admin(reply) => return Ok(reply.map(drop)?),
+                    other => return Err(unexpected(&other)),
+                }
+            }
+        };
+        Box::pin(async {
+            tokio::select! { end = store => end, end = watch => end }
+        })
+        .await
     }
 
     /// The number for a new change.
@@ -137,12 +179,17 @@ impl Shared {
         if let Some(refusal) = self.above.as_ref().and_then(|above| above.refusal(op)) {
             return Err(refusal.into());
         }
-        let mut was_in_doubt = false;
+        let mut in_doubt = None;
+        // The files of a refused batch are put again, so the refusal must be certain.
+        let expired = |in_doubt| match (in_doubt, op) {
+            (Some(id), Op::Batch(_)) => ClientError::OutcomeLost(id),
+            _ => FsError::SessionExpired.into(),
+        };
         let forgotten = self.leased.forgets(op);
         loop {
             let (session, epoch) = self.session.current();
             if same_session.is_some_and(|wanted| wanted != epoch) {
-                return Err(FsError::SessionExpired.into());
+                return Err(expired(in_doubt));
             }
             let request = Request::Mutate {
                 session,
@@ -160,7 +207,7 @@ impl Shared {
             let called = self.meta.call_in_doubt(&request, deadline.left()).instrument(span).await;
             self.counters.leader_changes.add(sent, 0);
             let (response, doubt) = called.map_err(|e| ClientError::from(e).of_request(id))?;
-            was_in_doubt |= doubt;
+            in_doubt = in_doubt.or(doubt.then_some(id));
             let reply = match response {
                 Response::Op(reply) => reply,
                 Response::Leased(reply, changed) => {
@@ -181,7 +228,7 @@ impl Shared {
                     // more. This change was not made, and may wait long. A rename may have begun
                     // in another metadata shard.
                     let is_kept_out = matches!(&e, FsError::Again { why, .. } if why == DELEGATED);
-                    if is_kept_out && !was_in_doubt && !op.touches().is_rename() {
+                    if is_kept_out && in_doubt.is_none() && !op.touches().is_rename() {
                         *ticket = self.ticket(purpose);
                     }
                     wait_again(deadline, e).await.map_err(|e| e.of_request(id))?;
@@ -198,7 +245,7 @@ impl Shared {
                         return Err(ClientError::OutcomeLost(id));
                     }
                     if Instant::now() >= deadline {
-                        return Err(FsError::SessionExpired.into());
+                        return Err(expired(in_doubt));
                     }
                 }
                 Err(e) if reason.is_none() => return Err(ClientError::from(e).of_request(id)),

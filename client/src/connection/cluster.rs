@@ -7,6 +7,7 @@ use crate::base::figures::Counters;
 use crate::connection::above::Above;
 use crate::connection::map::MapCache;
 use crate::connection::pool::Pool;
+use crate::connection::queue::Batches;
 use crate::connection::session::{self, Session};
 use crate::connection::watch::watch;
 use crate::journal::call::unless_given_up;
@@ -49,6 +50,7 @@ pub(crate) struct Shared {
     pub(crate) data_sequences: Sequencer,
     /// Names in directories to which only this session adds.
     pub(crate) names: Names,
+    pub(crate) batches: Batches,
     /// Attributes and names that are cached under leases.
     pub(crate) leased: Arc<Leased>,
     pub(crate) counters: Counters,
@@ -132,6 +134,7 @@ impl Cluster {
         let leased = Arc::new(Leased::new(config.lease_metadata, used.zip(until)));
         let shared = Arc::new(Shared {
             config,
+            batches: Batches::new(above.is_some()),
             credential,
             above,
             label: label.to_owned(),
@@ -203,6 +206,7 @@ impl Cluster {
 
     /// Sends an operator's call, with the timeout `patience`.
     pub async fn admin(&self, call: AdminCall, patience: Duration) -> Result<AdminReply> {
+        self.shared.batches.behind(self.shared.deadline()).await?;
         match self.shared.meta.call(&Request::Admin(call), patience).await? {
             Response::Admin(reply) => Ok(reply?),
             other => Err(unexpected(&other)),

@@ -6,5 +6,6 @@ pub(crate) mod cluster;
 pub(crate) mod job;
 pub(crate) mod map;
 pub(crate) mod pool;
+pub(crate) mod queue;
 pub(crate) mod session;
 pub(crate) mod watch;

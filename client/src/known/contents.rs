@@ -33,6 +33,12 @@ pub(crate) struct Content {
 }
 
 impl Content {
+    /// The content of a file whose grant has all its bytes.
+    pub(crate) fn of_body(version: &Attr, body: &[u8]) -> Self {
+        let bytes = Arc::new(Some(Bytes::copy_from_slice(body)).into());
+        Self { version: version.clone(), since: Instant::now(), bytes }
+    }
+
     /// Whether these attributes are of this version. Each commit, truncate and change by another
     /// tool changes the ctime or the lineage. A writer that dies makes no commit. So the content of
     /// a clean file ends with its generation, and that of a dirty file after a while.
@@ -57,17 +63,28 @@ impl Contents {
         if !(1..=FILE_BYTES_MAX).contains(&attr.size) {
             return None;
         }
-        let mut all = self.all();
-        if let Some(content) = all.get(attr.inode).filter(|content| content.is_of(attr)) {
+        if let Some(content) = self.all().get(attr.inode).filter(|content| content.is_of(attr)) {
             return Some(content.clone());
         }
-        // An earlier version may have had less weight.
-        all.remove(attr.inode);
         let content =
             Content { version: attr.clone(), since: Instant::now(), bytes: Arc::default() };
-        all.insert(attr.inode, content.clone(), attr.size as usize + ENTRY_BYTES);
-        all.trim(Instant::now(), BYTES_MAX, AGE_MAX);
+        self.keep(&content);
         Some(content)
+    }
+
+    /// Puts a content in the place of its file's earlier one.
+    pub(crate) fn keep(&self, content: &Content) {
+        let (mut all, Attr { inode, size, .. }) = (self.all(), &content.version);
+        // An earlier version may have had less weight.
+        all.remove(*inode);
+        all.insert(*inode, content.clone(), *size as usize + ENTRY_BYTES);
+        all.trim(Instant::now(), BYTES_MAX, AGE_MAX);
+    }
+
+    /// The bytes of this version, if they are here.
+    pub(crate) fn bytes_of(&self, attr: &Attr) -> Option<Bytes> {
+        let all = self.all();
+        all.get(attr.inode).filter(|content| content.is_of(attr))?.bytes.try_lock().ok()?.clone()
     }
 
     /// Takes the content of this version out, if there is one.

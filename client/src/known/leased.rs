@@ -2,6 +2,7 @@
 
 use crate::Result;
 use crate::known::contents::{Content, Contents};
+use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lease::{
@@ -11,7 +12,7 @@ use ebb_metaplane_protocol::query::{Ahead, Fetched, LeasedPage, PAGE_ENTRIES_MAX
 use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use futures::future::BoxFuture;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
@@ -142,7 +143,9 @@ impl Leased {
         let now = Instant::now();
         let attr = match query {
             Query::GetAttr(inode) => Some(cache.attr(*inode, now)?),
-            Query::Lookup { parent, name } => cache.lookup(*parent, name, now)?,
+            Query::Lookup { parent, name } | Query::FetchName { parent, name } => {
+                cache.lookup(*parent, name, now)?
+            }
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit }
                 if after.is_empty() =>
             {
@@ -190,7 +193,7 @@ impl Leased {
         };
         if let (Some(mut cache), Some(ticket)) = (self.cache(), asked.0) {
             match (query, &attr) {
-                (Query::Lookup { parent, name }, attr) => {
+                (Query::Lookup { parent, name } | Query::FetchName { parent, name }, attr) => {
                     cache.store_entry(ticket, lease, (*parent, name), attr.as_ref());
                 }
                 (_, Some(attr)) => cache.store(ticket, lease, attr),
@@ -237,6 +240,29 @@ impl Leased {
         cache.store_listings(ticket, lease, &fetched.listings);
         let own = cache.store_lent(ticket, lease, &fetched.file).then(|| fetched.file.clone());
         cache.borrow_fetched(own?, Instant::now())
+    }
+
+    /// The same for a file that was fetched by its name.
+    pub(crate) fn store_named(
+        &self,
+        asked: &Asked,
+        place: (InodeId, &[u8]),
+        fetched: &mut Fetched,
+    ) -> Option<Borrowed> {
+        let (ticket, mut cache) = (asked.0?, self.cache()?);
+        cache.store_entry(ticket, fetched.lease, place, Some(&fetched.file.attr));
+        let is_full = cache.is_full();
+        drop(cache);
+        if is_full {
+            self.reset();
+        }
+        self.store_fetched(ticket, fetched)
+    }
+
+    /// All bytes of a file, if an open and a read would need no request.
+    pub(crate) fn whole(&self, inode: InodeId, age_max: Duration) -> Option<Bytes> {
+        let attr = self.cache()?.glance(inode, Instant::now(), age_max)?.clone();
+        self.contents.bytes_of(&attr)
     }
 
     /// Whether a content is of the version that its file has now.
@@ -382,16 +408,22 @@ impl Leased {
             let dirs = dirs.iter().take(DROPPED_MAX);
             forgotten.kept.extend(dirs.filter_map(|(dir, _)| Some((*dir, cache.latest(*dir)?))));
         }
-        let changed = touches.names().map(|place| (place.dir, place.name));
-        let mut inodes = Vec::new();
+        let queued = if let Op::Batch(batch) = op { batch.files.as_slice() } else { &[] };
+        let queued = queued.iter().map(|queued| (queued.file.parent, queued.file.name.as_slice()));
+        let changed = touches.names().map(|place| (place.dir, place.name)).chain(queued);
+        let mut leases = BTreeMap::new();
         for (inode, name) in changed.chain(own.into_iter().map(|inode| (inode, &b""[..]))) {
-            inodes.push(inode);
-            match cache.forgets_name(inode, name) {
-                Some((number, true)) => forgotten.kept.push((inode, number)),
-                Some((number, false)) => forgotten.dropped.push((inode, number)),
+            let lease: &mut Option<_> = leases.entry(inode).or_default();
+            *lease = cache.forgets_name(inode, name).or(*lease);
+        }
+        for (inode, lease) in &leases {
+            match lease {
+                Some((number, true)) => forgotten.kept.push((*inode, *number)),
+                Some((number, false)) => forgotten.dropped.push((*inode, *number)),
                 None => {}
             }
         }
+        let mut inodes: Vec<InodeId> = leases.into_keys().collect();
         let ends: Vec<InodeId> = ends.into_iter().collect();
         forgotten.dropped.extend(cache.forgets(&ends));
         drop(cache);

@@ -50,8 +50,9 @@ fn want(
     epoch: u64,
 ) -> Option<(CoreRef, Wanted)> {
     let (inode, chunk) = (file.attr.inode, ChunkIndex(0));
+    let grant = GrantState::new(file.grant.clone(), epoch).ok();
+    let grant = grant.filter(|grant| grant.grant.whole_body().is_none())?;
     let filling = cluster.leased.contents.fill(&file.attr)?;
-    let grant = GrantState::new(file.grant.clone(), epoch).ok()?;
     // R22
     let (pg, entry) =
         map.pg_of(inode, chunk).filter(|_| map.version >= grant.grant.least_map_version)?;

@@ -3,7 +3,7 @@
 
 use crate::Result;
 use crate::base::deadline::turn;
-use crate::base::error::{ClientError, unexpected};
+use crate::base::error::ClientError;
 use crate::connection::change::Sending;
 use crate::journal::saved::Purpose;
 use crate::journal::sequence::Ticket;
@@ -12,17 +12,9 @@ use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::HandleId;
 use ebb_metaplane_protocol::attr::{FileKind, SetAttr, TimeChange};
 use ebb_metaplane_protocol::op::{CommitWrite, Naming, Publish, Published};
-use ebb_metaplane_protocol::{AdminCall, FsError, Op, OpReply, Query, Request, Response};
+use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-/// Time limit for the store of a write-through file. The leader gives up long before, unless S3
-/// keeps taking data.
-const STORE_PATIENCE: Duration = Duration::from_secs(7 * 86_400);
-/// How often the client checks meanwhile that the metadata plane still answers.
-const STORE_LOOK: Duration = Duration::from_secs(5);
-/// Pause while the file moves between metadata shards.
-const STORE_PAUSE: Duration = Duration::from_millis(50);
+use std::time::Instant;
 
 impl OpenInode {
     /// The commit that is due, and the number of changes in it. `None` if there is none.
@@ -82,14 +74,10 @@ impl OpenInode {
         self.state().is_through |= done.is_through;
         let Some(place) = self.state().place.take() else { return };
         shared.unnamed.done(&place);
-        shared.cluster.names.renewed(place.parent, epoch, sent, done.names_ms);
-        let wanted = done.names_ms == 0;
-        let attr = done.parent.as_ref();
-        shared.unnamed.take_reply(epoch, place.parent, attr, wanted);
-        if done.delegation.is_some() {
-            shared.take_names((place.parent, epoch), done.delegation, attr, wanted);
-        } else if wanted {
-            shared.recalled(place.parent);
+        let (dir, attr) = (place.parent, done.parent.as_ref());
+        shared.name_added((dir, epoch, sent), (attr, done.names_ms), done.delegation);
+        if done.delegation.is_some() && done.names_ms > 0 {
+            shared.fill_reserve(shared.need(attr, (dir, b"")));
         }
     }
 
@@ -202,6 +190,14 @@ impl OpenInode {
             let lost = state.stale && state.uncommitted();
             return if lost { Err(ClientError::Stale) } else { Ok(()) };
         };
+        let is_seen = {
+            let state = self.state();
+            state.place.is_some() || state.known().nlink > 0
+        };
+        // Only such a commit may wait behind the queue: its sender may write a file without a name.
+        if is_seen {
+            self.shared.cluster.batches.behind(deadline).await?;
+        }
         // The commit needs an open handle of the session in which it is sent. If the old session
         // has expired, a new handle is opened first (PROTOCOL §5).
         for _ in 0..3 {
@@ -259,8 +255,7 @@ impl OpenInode {
         Err(FsError::SessionExpired.into())
     }
 
-    /// If the file is write-through, waits until the bucket has what is committed. That takes as
-    /// long as the upload does, if the metadata plane keeps answering.
+    /// If the file is write-through, waits until the bucket has what is committed.
     pub(crate) async fn store_through(&self) -> Result<()> {
         {
             let mut state = self.state();
@@ -269,32 +264,7 @@ impl OpenInode {
             }
             state.store_asked = Some(state.committed_changes);
         }
-        let cluster = &self.shared.cluster;
-        let request = Request::Admin(AdminCall::Store { inode: self.id });
-        let watch = async {
-            loop {
-                tokio::time::sleep(STORE_LOOK).await;
-                cluster.query(Query::IsThrough(self.id)).await?;
-            }
-        };
-        let store = async {
-            loop {
-                let sent = std::time::Instant::now();
-                let called = cluster.meta.call(&request, STORE_PATIENCE).await;
-                cluster.counters.s3_stores.add(sent, 0);
-                match called? {
-                    Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
-                        tokio::time::sleep(STORE_PAUSE).await;
-                    }
-                    Response::Admin(reply) => return Ok(reply.map(drop)?),
-                    other => return Err(unexpected(&other)),
-                }
-            }
-        };
-        Box::pin(async {
-            tokio::select! { end = store => end, end = watch => end }
-        })
-        .await
+        self.shared.cluster.store(self.id).await
     }
 
     /// Lets attribute changes wait for the next commit, if this client is writing the file.

@@ -17,6 +17,7 @@ use crate::open::reserve::{Need, Reserve};
 use crate::open::shared::Shared;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, Time};
+use ebb_metaplane_protocol::batch::Queue;
 use ebb_metaplane_protocol::object::NewObject;
 use ebb_metaplane_protocol::op::{Delegation, Naming, RESERVED_MAX, RETURNS_MAX};
 use ebb_metaplane_protocol::shards::of_inode;
@@ -105,12 +106,12 @@ impl State {
     }
 
     /// The delegations to return now: recalled, or unused for `idle`, and without unreported files.
-    fn due(&mut self, idle: Duration) -> Vec<(InodeId, u64)> {
+    fn due(&mut self, idle: Duration, queue: &Queue) -> Vec<(InodeId, u64)> {
         let over = |h: &Held| h.recalled || h.used.elapsed() >= idle;
         let ended: Vec<InodeId> =
             self.held.iter().filter(|(_, h)| over(h)).map(|(dir, _)| *dir).collect();
         for dir in ended {
-            if self.files_in(dir).next().is_some() {
+            if self.files_in(dir).next().is_some() || queue.has_dir(dir) {
                 continue;
             }
             if let Some(held) = self.held.remove(&dir) {
@@ -150,12 +151,19 @@ impl Unnamed {
     }
 
     /// Takes what a reply says of a delegated directory: its attributes, and whether the delegation
-    /// is recalled.
-    pub(crate) fn take_reply(&self, epoch: u64, dir: InodeId, attr: Option<&Attr>, wanted: bool) {
+    /// is recalled. `false`: this client has no delegation of it.
+    pub(crate) fn take_reply(
+        &self,
+        epoch: u64,
+        dir: InodeId,
+        attr: Option<&Attr>,
+        wanted: bool,
+    ) -> bool {
         let mut state = self.state();
-        let Some(held) = state.of(epoch).and_then(|s| s.held.get_mut(&dir)) else { return };
+        let Some(held) = state.of(epoch).and_then(|s| s.held.get_mut(&dir)) else { return false };
         held.recalled |= wanted;
         held.see(attr);
+        true
     }
 
     /// Takes a delegation from the reply to a create, in the session of `epoch`.
@@ -234,6 +242,26 @@ impl Shared {
         }
     }
 
+    /// Takes the reply to a request that has added names to `dir`, and was `sent` in the session of
+    /// `epoch`: the directory's attributes, how long its names are lent, and a new delegation.
+    pub(crate) fn name_added(
+        self: &Arc<Self>,
+        (dir, epoch, sent): (InodeId, u64, Instant),
+        (attr, names_ms): (Option<&Attr>, u32),
+        given: Option<Delegation>,
+    ) {
+        self.cluster.names.renewed(dir, epoch, sent, names_ms);
+        let wanted = names_ms == 0;
+        let is_held = self.unnamed.take_reply(epoch, dir, attr, wanted);
+        if let Some(given) = given {
+            let shard = of_inode(dir, self.cluster.meta.shards());
+            self.unnamed.delegated(epoch, (shard, dir), given, attr, wanted);
+        }
+        if wanted && (is_held || given.is_some()) {
+            self.recalled(dir);
+        }
+    }
+
     pub(crate) fn need(&self, dir: Option<&Attr>, place: (InodeId, &[u8])) -> Need {
         Need::new(dir, place, self.cluster.meta.shards())
     }
@@ -262,7 +290,25 @@ impl Shared {
         });
     }
 
+    /// Reports files that the metadata plane doesn't know of yet, also those in the queue.
     pub(crate) async fn publish_pending(&self, which: Which<'_>) -> Result<()> {
+        let is_queued = {
+            let queue = &self.cluster.batches.state().queue;
+            match which {
+                Which::All => true,
+                Which::In(dir) => queue.has_dir(dir),
+                Which::Name(dir, name) => queue.has_dir(dir) && queue.has_name(name),
+                Which::Called(name) => queue.has_name(name),
+            }
+        };
+        if is_queued {
+            self.cluster.batches.behind(self.cluster.deadline()).await?;
+        }
+        self.publish_unnamed(which).await
+    }
+
+    /// The same without the queue.
+    pub(crate) async fn publish_unnamed(&self, which: Which<'_>) -> Result<()> {
         let files = {
             let state = self.unnamed.state();
             if state.files.is_empty() {
@@ -317,7 +363,8 @@ impl Shared {
     fn due(&self, idle: Duration) -> (u64, Vec<(InodeId, u64)>) {
         let (_, epoch) = self.cluster.session.current();
         let mut state = self.unnamed.state();
-        let due = state.of(epoch).map_or(Vec::new(), |state| state.due(idle));
+        let queue = &self.cluster.batches.state().queue;
+        let due = state.of(epoch).map_or(Vec::new(), |state| state.due(idle, queue));
         (epoch, due)
     }
 
@@ -387,7 +434,7 @@ pub(crate) mod tests {
     }
 
     fn due(unnamed: &Unnamed, epoch: u64, idle: Duration) -> Vec<(InodeId, u64)> {
-        unnamed.state().of(epoch).map_or(Vec::new(), |s| s.due(idle))
+        unnamed.state().of(epoch).map_or(Vec::new(), |s| s.due(idle, &Queue::default()))
     }
 
     #[test]

@@ -42,7 +42,7 @@ impl FileSystem {
     /// stays. EINVAL for a copy of a directory into itself.
     ///
     /// If this process dies, a part of the copy may stay beside the target, as `.ebb-copy-…`. Not
-    /// for a single file, where [`Self::names_later_in`] holds.
+    /// for a single file.
     #[boxed]
     pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<Copied> {
         let source = self.resolve_following(from).await?;
@@ -60,7 +60,7 @@ impl FileSystem {
             }
             _ => {}
         }
-        if source.kind == FileKind::File && self.names_later_in(&parent).await? {
+        if source.kind == FileKind::File {
             let file = self.begin_file(&parent, &name).await?;
             let bytes = self.copy_file(&source, file, Some((parent.inode, &name))).await?;
             return Ok(Copied { files: 1, directories: 0, bytes });

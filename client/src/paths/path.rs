@@ -158,11 +158,7 @@ impl FileSystem {
             return Err(ClientError::Path("the root has no parent".into()));
         };
         // Each new name drops its directory's attributes from the cache, but a delegation has them.
-        let cluster = &self.shared.cluster;
-        let top = cluster.above.as_ref().and_then(|above| above.top_on(&parts));
-        let (from, depth) = top.unwrap_or((InodeId::ROOT, 0));
-        let known = cluster.leased.inode_at(from, &parts[depth..]);
-        if let Some(parent) = known.and_then(|dir| self.own_directory(dir)) {
+        if let Some(parent) = self.cached_inode(&parts).and_then(|dir| self.own_directory(dir)) {
             return Ok((parent, name));
         }
         let parent = self.resolve_following(&parts.join(&b'/')).await?;
@@ -172,9 +168,24 @@ impl FileSystem {
         Ok((parent, name))
     }
 
+    /// The inode at a path, if the cache has all names on the way.
+    fn cached_inode(&self, path: &[Vec<u8>]) -> Option<InodeId> {
+        let cluster = &self.shared.cluster;
+        let top = cluster.above.as_ref().and_then(|above| above.top_on(path));
+        let (from, depth) = top.unwrap_or((InodeId::ROOT, 0));
+        cluster.leased.inode_at(from, &path[depth..])
+    }
+
     /// Opens a file for reading. If another file gets its name between the look-up and the open,
     /// that one is opened.
     pub async fn open_path(&self, path: &[u8]) -> Result<OpenedFile> {
+        if self.has_leases() && self.cached_inode(&components(path)?).is_none() {
+            let (dir, name) = self.resolve_parent(path).await?;
+            let borrowed = Box::pin(self.borrow_name(dir.inode, &name)).await;
+            if let Some(file) = self.in_dirs(&[dir.inode], borrowed).await? {
+                return Ok(file);
+            }
+        }
         let mut attempt = 1;
         loop {
             match self.open_inode(&self.resolve_following(path).await?).await {
@@ -193,6 +204,13 @@ impl FileSystem {
 
     /// Reads a whole file into memory. Meant for small files.
     pub async fn read_file(&self, path: &[u8]) -> Result<Bytes> {
+        if let Some(bytes) =
+            self.cached_inode(&components(path)?).and_then(|i| self.cached_bytes(i))
+        {
+            // A loop of such reads must not starve the tasks that answer recalls.
+            tokio::task::consume_budget().await;
+            return Ok(bytes);
+        }
         match self.read_opened(self.open_path(path).await?).await {
             // The file was replaced outside, or lost with its node. The path says which.
             Err(ClientError::Stale) => self.read_opened(self.open_path(path).await?).await,

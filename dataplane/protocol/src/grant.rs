@@ -29,6 +29,23 @@ impl Backing {
     }
 }
 
+/// The first content of a small file. It is in the metadata plane until the file has an object
+/// (docs/PROTOCOL.md, R142).
+#[derive(Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Body(pub Vec<u8>);
+
+impl Body {
+    /// Most bytes of a body.
+    pub const BYTES_MAX: usize = 32 << 10;
+}
+
+/// Logs must not have a file's bytes.
+impl std::fmt::Debug for Body {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
 /// A truncate, as nodes see it: removes the bytes from `at` on of generations up to `generation`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct Cut {
@@ -62,6 +79,22 @@ pub struct FileView {
     pub backing: Option<Backing>,
     /// Truncates that not every primary has journaled yet, oldest first.
     pub cuts: Vec<Cut>,
+    /// Length of the body, which takes the place of an object. 0: the file has none.
+    pub body_bytes: u32,
+    /// The body. The state and the log have views without it, and a node refuses those.
+    pub body: Body,
+}
+
+impl FileView {
+    /// Bytes of the file that its object or its body has.
+    pub fn valid_bytes(&self) -> u64 {
+        self.backing.as_ref().map_or(self.body_bytes.into(), Backing::valid_bytes)
+    }
+
+    /// Whether the file has a body that this value lacks.
+    pub fn lacks_body(&self) -> bool {
+        self.body.0.len() != self.body_bytes as usize
+    }
 }
 
 /// What a grant allows.
@@ -115,6 +148,11 @@ pub struct GrantTag {
 }
 
 impl Grant {
+    /// All bytes of the file, if it has a body and was never written or cut.
+    pub fn whole_body(&self) -> Option<&[u8]> {
+        Some(self.view.body.0.as_slice()).filter(|body| !body.is_empty() && self.alloc_limit == 0)
+    }
+
     /// The part that requests are checked against.
     pub fn tag(&self) -> GrantTag {
         GrantTag {

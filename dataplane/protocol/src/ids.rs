@@ -181,6 +181,12 @@ impl InodeId {
     pub const fn origin(self) -> u16 {
         (self.0 >> (Self::COUNTER_BITS + Self::INCARNATION_BITS)) as u16
     }
+    /// The same id with another origin.
+    #[must_use]
+    pub const fn with_origin(self, origin: u16) -> Self {
+        let shift = Self::COUNTER_BITS + Self::INCARNATION_BITS;
+        Self((origin as u64 & 0xfff) << shift | self.0 & ((1 << shift) - 1))
+    }
     /// The pool in which the file was created: the upper four bits. Only valid if the cluster has
     /// pools ([`PgCount::is_pooled`]).
     pub const fn pool(self) -> u16 {

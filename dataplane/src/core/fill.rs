@@ -1,5 +1,6 @@
 //! Fills fetch missing blocks from S3, with one GET for all requests of the same blocks (PROTOCOL
-//! §9, I4, I10). The group's former primary (`peer_read.rs`) comes first.
+//! §9, I4, I10). The group's former primary (`peer_read.rs`) comes first. A small file without an
+//! object has its bytes in its view (R142).
 //!
 //! A fill covers adjacent granules (256 KiB each) of one chunk under one content id, at most 1 MiB.
 //! No second fill covers the same granules: later misses join the first. When the bytes arrive,
@@ -19,7 +20,7 @@ use super::{Buffer, Command, FetchError, Job, Pending, Purpose, Starved, Waiter,
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    CHUNK_BYTES, ChunkIndex, ContentId, FileView, InodeId, RUN_CHUNKS, SessionId, Status,
+    Body, CHUNK_BYTES, ChunkIndex, ContentId, FileView, InodeId, RUN_CHUNKS, SessionId, Status,
 };
 use ebb_store::{BLOCK, FillId, FillOp, WriteError};
 use std::collections::VecDeque;
@@ -43,7 +44,7 @@ const STREAMS_MAX: usize = 256;
 /// The retry hint of `S3Unavailable`, in ms.
 const RETRY_S3_MS: u32 = 500;
 
-const _: () = assert!(GRANULES == 16);
+const _: () = assert!(GRANULES == 16 && Body::BYTES_MAX <= GRANULE_BLOCKS as usize * BLOCK);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct FillNo(u64);
@@ -162,8 +163,7 @@ impl ReadAhead {
 
 /// How many bytes of a chunk the object has.
 fn valid_in_chunk(view: &FileView, chunk: ChunkIndex) -> u32 {
-    let valid = view.backing.as_ref().map_or(0, |b| b.valid_bytes());
-    valid.saturating_sub(chunk.start()).min(u64::from(CHUNK_BYTES)) as u32
+    view.valid_bytes().saturating_sub(chunk.start()).min(u64::from(CHUNK_BYTES)) as u32
 }
 
 impl<B: Buffer> Filler<'_, B> {
@@ -316,12 +316,13 @@ impl<B: Buffer> Filler<'_, B> {
     /// Starts a fill. `false`: no buffer is free.
     pub(crate) fn start_fill(&mut self, no: FillNo) -> bool {
         let Some(fill) = self.fills.tasks.get(&no) else { return true };
-        if fill.view.backing.is_none() {
+        let view = Arc::clone(&fill.view);
+        if view.backing.is_none() && view.body.0.is_empty() {
             self.fill_failed(no, Refusal::of(Status::Internal));
             return true;
         }
         let bytes = fill.blocks.len() * BLOCK;
-        let buf = match self.buffers.take(bytes, Purpose::Fill) {
+        let mut buf = match self.buffers.take(bytes, Purpose::Fill) {
             Some(buf) => buf,
             None => {
                 // Takes the buffer of a fill that only waits for the journal.
@@ -337,7 +338,12 @@ impl<B: Buffer> Filler<'_, B> {
                 }
             }
         };
-        if let Some(buf) = self.ask_holder(no, buf) {
+        if view.backing.is_none() {
+            // A body is smaller than a granule, so this fill has all of it.
+            buf.bytes_mut()[..view.body.0.len()].copy_from_slice(&view.body.0);
+            self.fetched(no, buf, Ok(()));
+            self.arrived.push(no);
+        } else if let Some(buf) = self.ask_holder(no, buf) {
             self.fetch(no, buf);
         }
         true

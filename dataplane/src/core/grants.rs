@@ -19,6 +19,9 @@ pub(crate) const GRANTS_MAX: usize = 65_536;
 /// Views that a core remembers. A view holds a key of up to 1 KiB.
 pub(crate) const VIEWS_MAX: usize = 32_768;
 
+/// Those among them that have a body, of up to 32 KiB.
+const BODIES_MAX: usize = 512;
+
 /// How a presented view relates to the known one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Freshness {
@@ -33,10 +36,7 @@ pub(crate) enum Freshness {
 
 /// The part of a view that the store needs.
 pub(crate) fn base_of(view: &FileView) -> BaseView {
-    BaseView {
-        content: view.content,
-        valid_bytes: view.backing.as_ref().map_or(0, |b| b.valid_bytes()),
-    }
+    BaseView { content: view.content, valid_bytes: view.valid_bytes() }
 }
 
 /// A view, and the map version at which it was installed.
@@ -50,6 +50,8 @@ pub(crate) struct Grants {
     /// The keys of `held` in order, to find all grants of an inode.
     by_inode: BTreeSet<(InodeId, SessionId)>,
     views: Lru<InodeId, Known>,
+    /// The inodes of the last views with a body.
+    bodies: Lru<InodeId, ()>,
     /// Views installed before this map version must be presented again before they serve.
     served_from: MapVersion,
 }
@@ -57,7 +59,8 @@ pub(crate) struct Grants {
 impl Grants {
     pub(crate) fn new(grants_max: usize, views_max: usize) -> Self {
         let (held, views) = (Lru::new(grants_max), Lru::new(views_max));
-        Self { held, by_inode: BTreeSet::new(), views, served_from: MapVersion(0) }
+        let bodies = Lru::new(BODIES_MAX);
+        Self { held, by_inode: BTreeSet::new(), views, bodies, served_from: MapVersion(0) }
     }
 
     pub(crate) fn view(&mut self, inode: InodeId) -> Option<Arc<FileView>> {
@@ -79,6 +82,11 @@ impl Grants {
     /// Installs a view at map version `at`, unless a newer view is there.
     pub(crate) fn install_view(&mut self, inode: InodeId, view: Arc<FileView>, at: MapVersion) {
         if self.views.peek(&inode).is_none_or(|known| known.view.version <= view.version) {
+            if view.body_bytes == 0 {
+                self.bodies.remove(&inode);
+            } else if let Some(oldest) = self.bodies.insert(inode, ()) {
+                self.views.remove(&oldest);
+            }
             self.views.insert(inode, Known { view, at });
         }
     }
@@ -180,6 +188,19 @@ mod tests {
                 assert_eq!(g.held.len(), before.iter().filter(|(i, _)| *i != gone).count());
             }
         }
+    }
+
+    #[test]
+    fn few_views_with_a_body_stay_and_they_push_no_others_out() {
+        let mut g = Grants::new(8, VIEWS_MAX);
+        let inodes = (0..4 * BODIES_MAX as u64).map(InodeId);
+        for inode in inodes.clone() {
+            let view = FileView { body_bytes: inode.0 as u32 % 2, ..FileView::default() };
+            g.install_view(inode, Arc::new(view), MapVersion(1));
+        }
+        let kept =
+            |odd| inodes.clone().filter(|i| i.0 % 2 == odd && g.views.peek(i).is_some()).count();
+        assert_eq!([0, 1].map(kept), [2 * BODIES_MAX, BODIES_MAX]);
     }
 
     #[test]

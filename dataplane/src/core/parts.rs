@@ -33,6 +33,8 @@ pub(super) struct Filler<'a, B> {
     pub(super) placement: &'a Placement,
     pub(super) now_ms: u64,
     pub(super) progress: Vec<(Target, Progress<B>)>,
+    /// Fills that had their bytes at once. They are cached after their waiters got them.
+    pub(super) arrived: Vec<FillNo>,
 }
 
 /// Sends mutations and copies to the other members of groups ([`super::replica::lead`]).
@@ -102,17 +104,24 @@ impl<B: Buffer> Core<B> {
             placement: &self.placement,
             now_ms: self.now_ms,
             progress: Vec::new(),
+            arrived: Vec::new(),
         };
         let result = work(&mut filler);
-        for (target, progress) in filler.progress {
+        let Filler { progress, arrived, .. } = filler;
+        for (target, progress) in progress {
             self.fill_progressed(target, progress);
         }
+        arrived.into_iter().for_each(|no| self.cache_fill(no));
         result
     }
 
     /// Takes the answer for a fill. Its waiters get the bytes before they are cached.
     pub(super) fn fill_answered(&mut self, no: FillNo, take: impl FnOnce(&mut Filler<'_, B>)) {
         self.with_filler(take);
+        self.cache_fill(no);
+    }
+
+    fn cache_fill(&mut self, no: FillNo) {
         self.with_filler(|filler| filler.cache_fill(no));
     }
 

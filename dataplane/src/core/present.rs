@@ -11,7 +11,8 @@ use super::{Buffer, Core, Owed, PeerInfo};
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::grant::CUTS_MAX;
 use ebb_dataplane_protocol::{
-    ContentId, FileView, Grant, GrantMode, InodeId, Lineage, MapVersion, SignedGrant, Status, codec,
+    Body, ContentId, FileView, Grant, GrantMode, InodeId, Lineage, MapVersion, SignedGrant, Status,
+    codec,
 };
 use ebb_store::{Scope, ViewUpdate};
 use std::sync::Arc;
@@ -40,7 +41,8 @@ impl<B: Buffer> Core<B> {
     /// Returns the grant if its signature, cluster and shape are right.
     pub(crate) fn open_grant(&self, signed: &SignedGrant) -> Option<Grant> {
         let grant = signed.open(&self.key).ok()?;
-        (grant.cluster == self.cluster && grant.view.cuts.len() <= CUTS_MAX).then_some(grant)
+        let fits = grant.view.cuts.len() <= CUTS_MAX && grant.view.body.0.len() <= Body::BYTES_MAX;
+        (grant.cluster == self.cluster && fits).then_some(grant)
     }
 
     /// Returns the grant of a metadata plane's request, if its mode is `Read` and it is of `inode`.
@@ -68,7 +70,7 @@ impl<B: Buffer> Core<B> {
     /// The steps to journal before a grant's view serves, in every group that this core leads.
     pub(crate) fn view_steps(&self, grant: &Grant) -> Result<Vec<Step>, Refusal> {
         let (inode, view) = (grant.inode, &grant.view);
-        if self.dropped.peek(&inode).is_some() {
+        if self.dropped.peek(&inode).is_some() || view.lacks_body() {
             return Err(Refusal::of(Status::StaleView));
         }
         let known = self.own_scopes(inode);

@@ -2,10 +2,10 @@
 //!
 //! If the node may have had the only copy of a single byte, the file can't be restored completely,
 //! and no data is made up (I4). So the whole file is given up, with its data on other nodes, and a
-//! new inode gets its name. That is the last object that S3 confirmed. If there is none, the file
-//! is *lost*: every open fails until the file is removed, or truncated to zero by the open. Handles
-//! of the old inode become stale. Objects in S3 stay as they are. When nothing is left to lose, the
-//! node leaves the map, and its store may not come back.
+//! new inode gets its name. That is the last object that S3 confirmed, or the body. Otherwise the
+//! file is *lost*: every open fails until the file is removed, or truncated to zero by the open.
+//! Handles of the old inode become stale. Objects in S3 stay as they are. When nothing is left to
+//! lose, the node leaves the map, and its store may not come back.
 
 use crate::Reader;
 use crate::counters::Counter;
@@ -29,7 +29,7 @@ pub struct GivenUp {
     pub named: bool,
     /// Its size, as its writers reported it.
     pub size: u64,
-    /// Size of its last object in S3; `None`: no object.
+    /// Size of its last object in S3, or of its body; `None`: it has neither.
     pub stored: Option<u64>,
 }
 
@@ -43,6 +43,10 @@ fn base_of(n: &Inode) -> Option<&ebb_dataplane_protocol::Backing> {
     n.view.backing.as_ref().filter(|_| !n.base_lost && !n.is_in_job())
 }
 
+fn goes_back_to_body(n: &Inode) -> bool {
+    n.has_body() && !n.is_in_job()
+}
+
 impl Reader<'_> {
     /// The effect of giving an inode up; `None`: the inode doesn't exist.
     pub fn given_up(&self, inode: InodeId) -> FsResult<Option<GivenUp>> {
@@ -50,7 +54,9 @@ impl Reader<'_> {
             inode,
             named: n.nlink > 0,
             size: n.size,
-            stored: base_of(&n).map(|b| b.length),
+            stored: base_of(&n)
+                .map(|b| b.length)
+                .or(goes_back_to_body(&n).then(|| n.view.valid_bytes())),
         }))
     }
 
@@ -106,6 +112,7 @@ impl Ctx<'_> {
         let (owner, size, times) = ((n.mode(), n.uid, n.gid), n.size, (n.atime, n.mtime));
         let xattrs = self.read().xattrs(&n)?;
         let base = base_of(&n).cloned();
+        let body = goes_back_to_body(&n).then(|| self.read().view_of(&n).ok()).flatten();
         let alloc_limit = n.reach();
         let linked = n.has_links();
         let elsewhere = self.take_object_elsewhere(id)?;
@@ -143,7 +150,11 @@ impl Ctx<'_> {
                 let new = self.new_inode_id(parent, FileKind::File)?;
                 let mut n = Inode::new(new, FileKind::File, (parent, &name), owner, self.now);
                 (n.size, n.atime, n.mtime) = (size, times.0, times.1);
-                n.lost = true;
+                n.lost = body.is_none();
+                if let Some(view) = body {
+                    self.give_body(&mut n, &view.body);
+                    n.mark_dirty(self.now);
+                }
                 self.put_xattrs(&mut n, &xattrs);
                 self.save(Loaded::created(n))?;
                 self.put_entry(parent, &name, new);

@@ -81,6 +81,9 @@ pub(crate) enum Counter {
     SessionsEnded = 44,
     /// Lines of the bill.
     Lines = 45,
+    /// The weight of all bodies ([`crate::body`]), and of those in jobs.
+    BodyBytes = 46,
+    JobBodyBytes = 47,
 }
 
 impl Counter {

@@ -48,6 +48,7 @@ impl Inode {
             if let Some(b) = &mut self.view.backing {
                 b.limit = b.limit.min(size);
             }
+            self.view.body_bytes = u64::from(self.view.body_bytes).min(size) as u32;
             if let Phase::Flushing(f) = &mut self.phase {
                 f.limit = f.limit.min(size);
             }

@@ -91,15 +91,26 @@ impl Reader<'_> {
         }
         self.refuse_in_shutdown()?;
         self.check_quota_naming(file, dir)?;
-        let Some(old) = self.holder(dir.id, &p.name)? else {
+        self.check_replacing(dir, &p.name, replace)
+    }
+
+    /// Checks whether a new file may get a name. Returns the inode that it replaces.
+    pub(crate) fn check_replacing(
+        &self,
+        dir: &Inode,
+        name: &[u8],
+        replace: Replace,
+    ) -> FsResult<Option<Loaded>> {
+        self.refuse_in_shutdown()?;
+        let Some(old) = self.holder(dir.id, name)? else {
             if let Replace::Version(..) = replace {
                 return Err(FsError::NotFound);
             }
-            return self.check_free_name(dir, &p.name, false).map(|()| None);
+            return self.check_free_name(dir, name, false).map(|()| None);
         };
         let n = self.inode(old)?;
         // A further name of a file has an inode of its own, which no client sees.
-        let shown = || self.existing(dir.id, &p.name).map(|file| (file.id, file.ctime));
+        let shown = || self.existing(dir.id, name).map(|file| (file.id, file.ctime));
         match replace {
             Replace::Any => {}
             Replace::Version(inode, ctime) if shown()? == (inode, ctime) => {}
@@ -227,6 +238,7 @@ impl Ctx<'_> {
             return Err(FsError::NotFound);
         }
         self.read().check_job_is_open(&dir)?;
+        self.read().refuse_when_drained()?;
         self.read().check_border(&n, &dir)?;
         if n.is_in_job() && !dir.is_in_job() {
             return Err(FsError::CrossDevice);
@@ -242,7 +254,7 @@ impl Ctx<'_> {
             xattr::change(&mut xattrs, HEADERS, Some(headers), XattrMode::Any)?;
         }
         let replaced = match p.how {
-            Naming::Delegated => self.read().check_quota_delegated(&n, &dir).map(|()| None)?,
+            Naming::Delegated => self.read().check_quota_delegated(n.size, &dir).map(|()| None)?,
             Naming::Added { replace, .. } => self.read().check_added(&dir, p, &n, replace)?,
         };
         // The last check; from here on the state changes.
@@ -254,7 +266,6 @@ impl Ctx<'_> {
             }
             _ => p.name.clone(),
         };
-        // No check for a shutdown if the client answered the create before it began.
         let at = p.commit.mtime.unwrap_or(self.now);
         let s3_key = match &replaced {
             Some(old) => self.read().target_key(old)?,

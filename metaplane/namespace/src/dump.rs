@@ -108,7 +108,7 @@ impl Reader<'_> {
     }
 
     fn dump_record(&self, n: &Inode, path: String) -> FsResult<Record> {
-        let unstored = n.may_hold_dirty_data();
+        let unstored = n.may_hold_dirty_data() || n.has_body();
         Ok(Record {
             path,
             kind: n.kind,

@@ -14,12 +14,12 @@ use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult};
 
 /// The content of an object that is about to be stored.
-pub(crate) struct Body {
+pub(crate) struct Content {
     pub(crate) attr: Attr,
     pub(crate) xattrs: Xattrs,
     /// Where the clean bytes are.
     pub(crate) view: FileView,
-    /// The body of an inline inode.
+    /// All bytes, if the state has them.
     pub(crate) target: Option<Vec<u8>>,
     pub(crate) length: u64,
     /// Whether data nodes upload the body.
@@ -32,7 +32,7 @@ pub(crate) struct Body {
     pub(crate) foreign: bool,
 }
 
-impl Body {
+impl Content {
     pub(crate) fn of(n: &Inode, has_data: bool, xattrs: Xattrs) -> Self {
         let length = match n.kind {
             FileKind::File => n.size,
@@ -173,7 +173,15 @@ impl Ctx<'_> {
             return Ok(FlushPlan::Rescue(Box::new(plan)));
         }
         let body = match n.link_of() {
-            None => Body::of(&n, has_data, self.read().xattrs(&n)?),
+            None if n.has_body() => {
+                let mut all = Content::of(&n, has_data, self.read().xattrs(&n)?);
+                all.view = self.read().view_of(&n)?;
+                // R142: without a write and a cut, the body is the file.
+                all.from_nodes = f.needs_seal;
+                all.target = (!f.needs_seal).then(|| all.view.body.0.clone());
+                all
+            }
+            None => Content::of(&n, has_data, self.read().xattrs(&n)?),
             Some(file) => match self.read().link_source(file)? {
                 Source::Stored(body) => *body,
                 Source::Unstored(file) => {
@@ -217,7 +225,7 @@ impl Ctx<'_> {
         f.key.clone_from(&target);
         f.meta_version = n.meta_version;
         f.copies_base = body.copied;
-        f.old_valid_bytes = n.view.backing.as_ref().map_or(0, |b| b.valid_bytes());
+        f.old_valid_bytes = n.view.valid_bytes();
         let mut plan = StorePlan {
             inode: n.id,
             generation: f.generation,

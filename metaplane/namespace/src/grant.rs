@@ -52,6 +52,11 @@ impl Reader<'_> {
         })
     }
 
+    /// A grant to read, with the file's body. For a reply that the log doesn't remember.
+    pub(crate) fn read_grant(&self, n: &Inode, session: SessionId) -> FsResult<Grant> {
+        Ok(Grant { view: self.view_of(n)?, ..self.make_grant(n, session, GrantMode::Read)? })
+    }
+
     /// The cluster's identity.
     pub fn cluster(&self) -> FsResult<ClusterId> {
         let high = u128::from(self.counter(Counter::ClusterHigh)?);
@@ -71,6 +76,6 @@ impl Reader<'_> {
     /// if this shard doesn't have the inode, whichever shard made it.
     pub fn grant_view(&self, inode: InodeId) -> FsResult<Grant> {
         let n = self.find_inode(inode)?.ok_or(FsError::Stale)?;
-        self.make_grant(&n, SessionId(0), GrantMode::Read)
+        self.read_grant(&n, SessionId(0))
     }
 }

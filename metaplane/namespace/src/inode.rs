@@ -6,6 +6,7 @@
 //! ([`crate::held`]).
 
 use crate::Reader;
+use crate::body::Kept;
 use crate::counters::Counter;
 use crate::directory::Directory;
 use crate::dirtiness::Phase;
@@ -244,7 +245,8 @@ impl Inode {
 
     /// End of the range in which nodes may have data of the file: bounds notices.
     pub(crate) fn reach(&self) -> u64 {
-        self.alloc_limit.max(self.view.backing.as_ref().map_or(0, |b| b.length))
+        self.alloc_limit
+            .max(self.view.backing.as_ref().map_or(self.view.body_bytes.into(), |b| b.length))
     }
 
     /// Bytes that count as used: those of regular files.
@@ -262,6 +264,7 @@ pub(crate) struct Loaded {
     held: Option<u64>,
     lost: bool,
     charge: Charge,
+    body: Kept,
     /// The directory of its name, if it had one.
     named_in: Option<InodeId>,
     is_new: bool,
@@ -277,6 +280,7 @@ impl Loaded {
             held: None,
             lost: false,
             charge,
+            body: Kept::default(),
             named_in,
             is_new: true,
         }
@@ -319,6 +323,7 @@ impl Reader<'_> {
             held: inode.held(),
             lost: inode.lost,
             charge: inode.charge(),
+            body: inode.kept_body(),
             named_in: (inode.nlink > 0).then_some(inode.parent),
             is_new: false,
             inode,
@@ -390,7 +395,7 @@ impl Ctx<'_> {
                 self.begin_pass();
             }
         }
-        let Loaded { inode, queued, used, held, lost, charge, is_new, .. } = n;
+        let Loaded { inode, queued, used, held, lost, charge, body, is_new, .. } = n;
         debug_assert!(inode.generation >= inode.view.clean_generation);
         let id = be(inode.id.0);
         let now_queued = inode.queued();
@@ -407,6 +412,10 @@ impl Ctx<'_> {
             )?;
         }
         self.note_held(inode.id, held, inode.held())?;
+        debug_assert!(
+            inode.view.body.0.is_empty() && !(inode.has_body() && inode.view.backing.is_some())
+        );
+        self.note_body(inode.id, body, inode.kept_body())?;
         if inode.lost != lost {
             self.kv.add(Counter::LostFiles, i64::from(inode.lost) - i64::from(lost))?;
         }
@@ -435,6 +444,7 @@ impl Ctx<'_> {
             self.kv.add(Counter::DirtyInodes, -1)?;
         }
         self.note_held(n.inode.id, n.held, None)?;
+        self.note_body(n.inode.id, n.body, Kept::default())?;
         self.kv.add(Counter::LostFiles, -i64::from(n.lost))?;
         self.accounts().recharge(n.charge, Charge::NONE)?;
         self.kv.add(Counter::UsedBytes, (n.used as i64).wrapping_neg())?;

@@ -6,7 +6,7 @@ use crate::Reader;
 use crate::dirtiness::Phase;
 use crate::inode::Inode;
 use crate::tables::*;
-use ebb_dataplane_protocol::{Grant, GrantMode, InodeId, SessionId};
+use ebb_dataplane_protocol::{Grant, InodeId, SessionId};
 use ebb_metaplane_protocol::{Attr, FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -106,7 +106,7 @@ impl Reader<'_> {
         if n.nlink == 0 || n.lost || !self.is_borrower(session) {
             return Ok(None);
         }
-        Ok(Some((n.attr(), self.make_grant(&n, session, GrantMode::Read)?)))
+        Ok(Some((n.attr(), self.read_grant(&n, session)?)))
     }
 }
 

@@ -22,7 +22,9 @@ mod lock;
 mod abandon;
 mod access;
 mod apply;
+mod batch;
 mod bill;
+mod body;
 mod check;
 mod conflict;
 mod counters;
@@ -101,6 +103,9 @@ pub mod why {
     /// No path shows a key below the directory; the key follows. Check whether it is still in the
     /// bucket, then retry.
     pub const UNSHOWN: &str = "unshown ";
+    /// The files have too many bodies for a move to another metadata shard: flush
+    /// [`crate::Reader::bodies_below`], then retry.
+    pub const BODIES: &str = "bodies";
     /// A quota has room only after the last close of files without a name.
     pub const NAMELESS: &str = "nameless";
     /// The lock must wait for another owner's lock.

@@ -9,7 +9,7 @@
 
 use crate::Reader;
 use crate::dirtiness::Phase;
-use crate::flush::Body;
+use crate::flush::Content;
 use crate::inode::{Inode, Loaded};
 use crate::tables::*;
 use ebb_dataplane_protocol::{Backing, ContentId, InodeId, NAME_BYTES_MAX, ViewVersion};
@@ -21,7 +21,7 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 /// The source for the object of a further name.
 pub(crate) enum Source {
     /// The file's object, or a body that the leader writes.
-    Stored(Box<Body>),
+    Stored(Box<Content>),
     /// The file must be stored first.
     Unstored(InodeId),
     /// The file's data was lost with a node: there is nothing to store.
@@ -109,7 +109,7 @@ impl Reader<'_> {
         if n.lost {
             return Ok(Source::Lost);
         }
-        let mut body = Body::of(&n, false, self.xattrs(&n)?);
+        let mut body = Content::of(&n, false, self.xattrs(&n)?);
         (body.from_nodes, body.copied) = (false, false);
         if n.kind.is_inline() {
             return Ok(Source::Stored(Box::new(body)));

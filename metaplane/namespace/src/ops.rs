@@ -27,6 +27,14 @@ impl Reader<'_> {
         }
     }
 
+    /// Refuses the files that a client has made without a request, after a shutdown's last flush.
+    pub fn refuse_when_drained(&self) -> FsResult<()> {
+        match self.counter(Counter::ShuttingDown)? {
+            crate::map::SHUTDOWN_DRAINED | crate::map::SHUTDOWN_FINAL => Err(FsError::ShuttingDown),
+            _ => Ok(()),
+        }
+    }
+
     /// Checks the names that an operation adds and removes. No other session has them by
     /// delegation, none is in a job that has ended (PROTOCOL R87), and none leads to a volume
     /// (R114).
@@ -129,6 +137,10 @@ impl Ctx<'_> {
             }
             Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
             Op::Publish(p) => self.publish(session, p),
+            Op::Put { file, replace, delegate } => {
+                self.put_file(session, file, *replace, *delegate)
+            }
+            Op::Batch(batch) => self.batch(session, batch),
             Op::ReturnNames { dirs } => self.return_names(session, dirs),
             Op::Lock { inode, lock, wait } => {
                 self.lock(session, *inode, lock, *wait).map(|()| OpOutcome::Done)

@@ -8,6 +8,7 @@ use crate::limits::*;
 use crate::tables::*;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId, codec};
+use ebb_metaplane_protocol::batch::Numbers;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
 use ebb_metaplane_protocol::rights::Holder;
@@ -35,6 +36,8 @@ pub(crate) struct Session {
     pub(crate) replies: u64,
     /// Number of open handles.
     pub(crate) handles: u32,
+    /// Inode numbers for its batches.
+    pub(crate) numbers: Numbers,
 }
 
 impl Session {
@@ -220,6 +223,7 @@ impl Ctx<'_> {
             answered_below: Sequence(0),
             replies: 0,
             handles: 0,
+            numbers: Numbers::default(),
         };
         self.put_session(id, &session);
         self.kv.put(&key(CLIENT, &[&client.to_be_bytes()]), &be(id.0));

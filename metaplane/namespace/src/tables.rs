@@ -18,6 +18,7 @@
 //! | `L` | inode | its locks: see [`crate::lock`] |
 //! | `l` | session, inode | – : the session has locks on the inode |
 //! | `x` | inode | its extended attributes: see [`crate::xattr`] |
+//! | `y` | inode | its body: see [`crate::body`] |
 //! | `Y` | session | – : the session may have files open without a handle: see [`crate::lent`] |
 //! | `U` | inode | – : it has no name, and may be open without a handle |
 //! | `B` | S3 key | the inode whose bytes are there |
@@ -72,6 +73,7 @@ pub(crate) const OPEN: u8 = b'O';
 pub(crate) const LOCK: u8 = b'L';
 pub(crate) const SESSION_LOCK: u8 = b'l';
 pub(crate) const XATTR: u8 = b'x';
+pub(crate) const BODY: u8 = b'y';
 pub(crate) const BORROWER: u8 = b'Y';
 pub(crate) const LINGERING: u8 = b'U';
 pub(crate) const OWNER: u8 = b'B';

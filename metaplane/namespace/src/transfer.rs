@@ -43,6 +43,8 @@ use std::collections::BTreeSet;
 /// Larger moves return EXDEV.
 const INODES_MAX: usize = 10_000;
 const PAYLOAD_BYTES_MAX: usize = 2 << 20;
+/// More bodies than these are flushed before a move.
+const BODIES_BYTES_MAX: u64 = 256 << 10;
 
 /// Stands for an inode that a dump brought to another shard, as the owner of an object here.
 pub(crate) const LOADED: InodeId = InodeId(0);
@@ -156,6 +158,15 @@ impl Reader<'_> {
             due.extend(self.find_inode(id)?.filter(|n| !n.attrs_complete).map(|n| n.id));
         }
         Ok(due)
+    }
+
+    /// Files of a subtree, itself included, that have a body.
+    pub fn bodies_below(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
+        let mut files = Vec::new();
+        for id in self.subtree(&*self.inode(inode)?)? {
+            files.extend(self.find_inode(id)?.filter(|n| n.has_body()).map(|n| n.id));
+        }
+        Ok(files)
     }
 
     /// Transactions that were committed here, each with the shard that may not know it yet.
@@ -324,7 +335,8 @@ impl Reader<'_> {
                 }
             }
             let (xattrs, locks) = (self.xattrs(&n)?, self.locks(id)?);
-            let inode = (*n).clone();
+            let mut inode = (*n).clone();
+            inode.view = self.view_of(&n)?;
             payload.inodes.push(MovedInode { inode, xattrs, handles, locks, origin });
         }
         let payload = codec::encode(&payload);
@@ -357,8 +369,10 @@ impl Ctx<'_> {
             return Err(FsError::CrossDevice);
         }
         let all = self.read().subtree(&root)?;
+        let mut bodies = 0;
         for id in &all {
             let n = self.read().inode(*id)?;
+            bodies += u64::from(n.view.body_bytes);
             if n.link_of().is_some() || n.has_links() {
                 return Err(FsError::CrossDevice);
             }
@@ -369,6 +383,9 @@ impl Ctx<'_> {
                 return Err(crate::again(crate::why::SEALING));
             }
             self.read().check_undelegated(&n)?;
+        }
+        if bodies > BODIES_BYTES_MAX {
+            return Err(crate::again(crate::why::BODIES));
         }
         // R69: clients must remove the inodes and the name from their caches before the other shard
         // shows them.
@@ -554,6 +571,7 @@ impl Ctx<'_> {
         }
         n.mark_dirty(self.now);
         self.put_xattrs(&mut n, &t.xattrs);
+        self.put_body(id, &std::mem::take(&mut n.view.body));
         self.put_entry(n.parent, &n.name, id);
         // Its data on nodes is older than any cut-off: the sequence counts from 0 (R24).
         let sequence = std::mem::take(&mut self.sequence);

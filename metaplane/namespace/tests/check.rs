@@ -8,7 +8,7 @@ use ebb_metaplane_protocol::check::{Finding, Repair, Rule};
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
 use ebb_metaplane_protocol::dump::{LoadStep, Record};
 use ebb_metaplane_protocol::lock::{Lock, LockMode};
-use ebb_metaplane_protocol::op::Op;
+use ebb_metaplane_protocol::op::{Op, Replace};
 use ebb_metaplane_protocol::{FsError, Query, QueryReply, Time};
 use ebb_namespace::{Machine, MemKv, Reader};
 use rand::rngs::StdRng;
@@ -57,6 +57,7 @@ fn world() -> World {
     let twice = w.put_file(s, root, "twice", b"written");
     w.link(s, twice, a, "again").expect("linked");
     w.link(s, twice, root, "more").expect("linked");
+    w.put(s, root, "body", &[1; 3_000], Replace::Nothing).expect("put");
     // A store in flight.
     let new = w.put_file(s, a, "new", b"being stored");
     w.begin_flush(vec![new], false);

@@ -214,13 +214,19 @@ fn data_that_was_spilled_before_its_file_had_a_name_moves_to_that_key() {
 }
 
 #[test]
-fn a_shutdown_lets_a_reserved_file_get_its_name() {
+fn a_shutdown_lets_a_reserved_file_get_its_name_until_the_last_flush() {
     let (mut w, a, _, d, _) = delegated();
-    let mut f = w.reserve(a, 1).expect("room").pop().expect("one");
+    let [mut f, mut late] = [(); 2].map(|()| w.reserve(a, 1).expect("room").pop().expect("one"));
     w.done(Command::SetShutdown(true));
     assert_eq!(w.reserve(a, 1).map(|f| f.len()), Err(FsError::ShuttingDown));
     w.publish(&mut f, d, "f").expect("the create was answered before the shutdown");
+    w.done(Command::Drained);
+    w.done(Command::SetShutdown(true));
+    assert_eq!(w.publish(&mut late, d, "late").map(drop), Err(FsError::ShuttingDown));
     assert_eq!(w.names(d), ["f", "first"]);
+    w.done(Command::SetShutdown(false));
+    w.done(Command::Drained);
+    w.publish(&mut late, d, "late").expect("the shutdown was undone");
 }
 
 #[test]

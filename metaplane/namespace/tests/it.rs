@@ -2,6 +2,7 @@
 
 mod attributes;
 mod batches;
+mod bodies;
 mod check;
 mod common;
 mod defects;

@@ -81,6 +81,8 @@ pub enum Rule {
     Volume,
     /// Exactly what is below `.ebb` is marked as belonging to a job. A job has its directory.
     Job,
+    /// The table of bodies has exactly those that the inodes name.
+    Body,
 }
 
 /// A broken rule.

@@ -317,6 +317,9 @@ pub enum Command {
     ExtendHolds(u64),
     /// Makes a shutdown final (PROTOCOL R102). Refused if there is none.
     ConfirmShutdown,
+    /// A shutdown has stored everything. From now on it also refuses files that clients have made
+    /// without a request (PROTOCOL R38). Does nothing outside of a shutdown.
+    Drained,
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).
@@ -440,6 +443,8 @@ pub enum OpOutcome {
     Reserved(Vec<(Attr, HandleId, Grant)>),
     /// A job.
     Job(JobInfo),
+    /// The session's numbers after a batch.
+    Numbers(crate::batch::Numbers),
 }
 
 /// Reply of the state machine to a command.

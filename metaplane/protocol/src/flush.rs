@@ -87,7 +87,8 @@ pub struct StorePlan {
     /// Whether the body is written anew (clean runs may be copied): data is dirty, or the size
     /// changed. False: a server-side copy of the object with new metadata is enough.
     pub has_data: bool,
-    /// Content of an inline inode ([`FileKind::is_inline`]), such as a symlink's target: the body.
+    /// All bytes of the object, if the state has them: those of an inline inode
+    /// ([`FileKind::is_inline`]), or of a file that has nothing but its body.
     pub target: Option<Vec<u8>>,
     /// Extended attributes, for the object's metadata.
     pub xattrs: Xattrs,
@@ -106,7 +107,7 @@ pub struct StorePlan {
 /// How a plan is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Way {
-    /// A PUT by the leader: a marker, a link, or an empty file.
+    /// A PUT by the leader: a marker, a link, or a file that is empty or only a body.
     Own,
     /// A server-side copy with new metadata.
     Copy,
@@ -117,6 +118,11 @@ pub enum Way {
 }
 
 impl StorePlan {
+    /// Whether the object's bytes are at data nodes, or in S3. The leader has all others.
+    pub fn is_on_nodes(&self) -> bool {
+        self.attr.kind == FileKind::File && self.attr.size > 0 && self.target.is_none()
+    }
+
     /// Chooses how to execute the plan.
     pub fn way(&self) -> Way {
         let size = self.attr.size;
@@ -125,7 +131,7 @@ impl StorePlan {
             Way::Copy
         } else if self.in_parts {
             Way::Multipart
-        } else if self.attr.kind != FileKind::File || size == 0 {
+        } else if !self.is_on_nodes() {
             Way::Own
         } else if size > RUN_BYTES {
             // Larger objects always have parts. So it is known where their checksums are.

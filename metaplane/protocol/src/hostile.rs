@@ -58,6 +58,13 @@ fn publish() -> Op {
     })
 }
 
+fn batch() -> Op {
+    let (name, body) = (b"name".to_vec(), ebb_dataplane_protocol::Body(b"bytes".to_vec()));
+    let file = batch::NewFile { parent: InodeId(2), name, mode: 0o644, uid: 1, gid: 2, body };
+    let files = vec![batch::Queued { number: 7, at: Time(5), file }];
+    Op::Batch(batch::Batch { shard: 0, files, next: 8, wants_numbers: true })
+}
+
 fn commit() -> Op {
     Op::Release {
         handle: HandleId(3),
@@ -114,6 +121,7 @@ fn requests() -> Vec<Vec<u8>> {
         mutate(create()),
         mutate(commit()),
         mutate(publish()),
+        mutate(batch()),
         mutate(Op::Reserve {
             files: 3,
             purpose: crate::job::Purpose::Job,

@@ -9,6 +9,7 @@
 
 pub mod admin;
 pub mod attr;
+pub mod batch;
 pub mod bill;
 pub mod check;
 pub mod command;

@@ -1,6 +1,7 @@
 //! Operations of a client that change the namespace. Each is one log entry, atomic, exactly once.
 
 use crate::attr::{Attr, FileKind, SetAttr, Time};
+use crate::batch::{Batch, Batched, NewFile};
 use crate::job::{JobHints, JobInfo, Purpose};
 use crate::lock::Lock;
 use crate::object::{Deleted, NewObject};
@@ -292,6 +293,19 @@ pub enum Op {
         /// The metadata shard.
         shard: u8,
     },
+    /// Makes a small file with all its bytes (docs/PROTOCOL.md, R142). `TooLarge` also if there is
+    /// no room for more bodies. Reply [`OpReply::Published`].
+    Put {
+        /// The file.
+        file: NewFile,
+        /// What it may replace.
+        replace: Replace,
+        /// As in [`Op::Create`].
+        delegate: bool,
+    },
+    /// Makes such files in directories that are delegated to the session: all, or none (R143).
+    /// Reply [`OpReply::Batched`].
+    Batch(Batch),
 }
 
 /// Files of one [`Op::Reserve`] at most.
@@ -401,7 +415,7 @@ pub struct Opened {
     pub is_through: bool,
 }
 
-/// Reply to [`Op::Publish`].
+/// Reply to [`Op::Publish`] and [`Op::Put`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Published {
     /// Its attributes.
@@ -448,4 +462,6 @@ pub enum OpReply {
     /// A write-through file after a commit. Each fsync and close of it has to end with
     /// [`AdminCall::Store`](crate::AdminCall::Store).
     Through(Attr),
+    /// A batch is in the log.
+    Batched(Box<Batched>),
 }

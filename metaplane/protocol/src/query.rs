@@ -73,6 +73,14 @@ pub enum Query {
     /// (docs/PROTOCOL.md, R59). Also lends the files that may be opened next (R141). For sessions
     /// with leases. Reply [`QueryReply::Fetched`].
     Fetch(InodeId, Ahead),
+    /// A [`Query::Fetch`] of the file at a name, whose lease also covers the entry. If there is no
+    /// file that can be lent, the reply is that of [`Query::Lookup`].
+    FetchName {
+        /// Directory.
+        parent: InodeId,
+        /// Name.
+        name: Name,
+    },
     /// All jobs, oldest first ([`crate::job`]). Reply [`QueryReply::Jobs`].
     Jobs,
     /// Like [`Query::ReadDir`], but sends no HEAD: entries may lack attributes ([`KnownPart`]).

@@ -194,6 +194,8 @@ impl Op {
             | Self::Imply { parent, .. }
             | Self::Delete { parent, .. }
             | Self::Reserve { dir: parent, .. } => vec![write(parent)],
+            Self::Put { file, .. } => vec![write(&file.parent)],
+            Self::Batch(batch) => batch.dirs().iter().map(write).collect(),
             Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
             // A token could forge an MD5 or a checksum with it.
@@ -256,6 +258,7 @@ impl Query {
     pub fn needs(&self) -> Option<Need> {
         match self {
             Self::Lookup { parent: inode, .. }
+            | Self::FetchName { parent: inode, .. }
             | Self::GetAttr(inode)
             | Self::ReadDir { inode, .. }
             | Self::ReadNames { inode, .. }

@@ -113,6 +113,7 @@ fn of_op(op: &Op, count: u8) -> u8 {
         (None, None, Some(inode)) => of_inode(inode, count),
         (None, None, None) => match op {
             Op::Reserve { shard, .. } | Op::Cancel { shard } if *shard < count => *shard,
+            Op::Batch(batch) if batch.shard < count => batch.shard,
             Op::ReturnNames { dirs } => dirs.first().map_or(0, |(dir, _)| of_inode(*dir, count)),
             _ => 0,
         },
@@ -141,6 +142,8 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::SetAttr { .. } | Op::SetXattr { .. } | Op::Extend { .. } => None,
         Op::Imply { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
+        // The client has put the files of only one shard into a batch.
+        Op::Put { .. } | Op::Batch(_) => None,
     }
 }
 
@@ -150,7 +153,9 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
         _ if count <= 1 => 0,
         Request::Mutate { op, .. } => of_op(op, count),
         Request::Query { query, .. } => match query {
-            Query::Lookup { parent, name } => of_place(*parent, name, count),
+            Query::Lookup { parent, name } | Query::FetchName { parent, name } => {
+                of_place(*parent, name, count)
+            }
             Query::Resolve { path } => path.first().map_or(0, |name| of_name(name, count)),
             Query::GetAttr(inode)
             | Query::ReadDir { inode, .. }

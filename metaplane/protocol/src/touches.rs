@@ -29,7 +29,8 @@ pub struct Touches<'a> {
     pub removes: Option<Place<'a>>,
     /// Whether it exchanges the inodes of the names `removes` and `adds`.
     pub exchanges: bool,
-    /// The name that it adds in a delegated directory (docs/PROTOCOL.md, R49).
+    /// The name that it adds in a delegated directory (docs/PROTOCOL.md, R49); of several, the
+    /// first.
     pub publishes: Option<Place<'a>>,
     /// The inode in its arguments.
     pub inode: Option<InodeId>,
@@ -124,6 +125,16 @@ impl Op {
                         ..none
                     },
                 }
+            }
+            Self::Put { file, replace, .. } => Touches {
+                adds: place(file.parent, &file.name),
+                replaces: *replace != Replace::Nothing,
+                grows: true,
+                ..none
+            },
+            Self::Batch(batch) => {
+                let first = batch.files.first().map(|queued| &queued.file);
+                Touches { publishes: first.and_then(|file| place(file.parent, &file.name)), ..none }
             }
             Self::Open { inode, open } => Touches {
                 inode: Some(*inode),

@@ -27,14 +27,16 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// Inodes of one batch. Its commands take some milliseconds each, and other requests wait.
-pub(super) const BATCH_INODES: usize = 200;
+pub(crate) const BATCH_INODES: usize = 200;
 /// Batches in flight at once.
 const BATCHES_MAX: usize = 4;
 /// Most files of one PutObjects call, and their bytes.
 const PUT_ITEMS_MAX: usize = 32;
 const PUT_BYTES_MAX: u64 = 32 << 20;
+/// A body counts as so many times its bytes there. It is in the request, which has 256 KiB at most.
+const BODY_WEIGHT: u64 = 512;
 /// Most stores of one batch in flight (a PutObjects call counts as one).
-const STORES_MAX: usize = 16;
+pub(super) const STORES_MAX: usize = 16;
 /// While a node fills up, dirty data is flushed at this age in ms, if it isn't due before. Younger
 /// data would probably be overwritten and stored again.
 const PRESSED_AGE_MS: i64 = 1_000;
@@ -480,6 +482,7 @@ impl Flusher {
         }
         let map = self.map()?;
         let map = &map;
+        self.cache_bodies(&plans, map).await;
         let mut work: Vec<futures::future::BoxFuture<'_, Vec<(StorePlan, StoreOutcome)>>> =
             Vec::new();
         let mut puts = Vec::new();
@@ -655,7 +658,7 @@ fn batches(items: Vec<(StorePlan, PutObject)>) -> Vec<Vec<(StorePlan, PutObject)
     let mut batch = Vec::new();
     let mut bytes = 0;
     for item in items {
-        let size = item.1.size;
+        let size = item.1.size + u64::from(item.0.view.body_bytes) * BODY_WEIGHT;
         if !batch.is_empty() && (batch.len() >= PUT_ITEMS_MAX || bytes + size > PUT_BYTES_MAX) {
             all.push(std::mem::take(&mut batch));
             bytes = 0;

@@ -12,7 +12,6 @@ use crate::nodes::cores;
 use crate::nodes::seal::Sealed;
 use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome, UploadPart};
 use ebb_dataplane_protocol::{Backing, ClusterMap, RUN_BYTES, RunIndex};
-use ebb_metaplane_protocol::FileKind;
 use ebb_metaplane_protocol::flush::StorePlan;
 use ebb_s3::{Condition, Etag, Metadata, Part};
 use futures::{StreamExt, TryStreamExt};
@@ -52,13 +51,8 @@ impl<'a> Source<'a> {
     /// The object that has all bytes of these runs, if they are clean.
     fn base_of(&self, runs: &Range<u32>) -> Option<&'a Backing> {
         let is_clean = self.dirty.range(runs.clone()).next().is_none();
-        let base = self.plan.view.backing.as_ref().filter(|_| self.is_on_nodes());
+        let base = self.plan.view.backing.as_ref().filter(|_| self.plan.is_on_nodes());
         base.filter(|base| is_clean && self.bytes_of(runs).end <= base.valid_bytes())
-    }
-
-    /// Whether the body is a file's data. The leader has all other bodies.
-    fn is_on_nodes(&self) -> bool {
-        self.plan.attr.kind == FileKind::File && self.plan.attr.size > 0
     }
 }
 
@@ -251,10 +245,9 @@ impl Flusher {
         let Source { plan, map, .. } = *source;
         let bytes = source.bytes_of(&(run.0..run.0 + 1));
         let length = (bytes.end - bytes.start) as u32;
-        let is_hole = !source.dirty.contains(&run.0)
-            && plan.view.backing.as_ref().is_none_or(|base| base.valid_bytes() <= bytes.start);
+        let is_hole = !source.dirty.contains(&run.0) && plan.view.valid_bytes() <= bytes.start;
         let body = match cores::primary_of_run(map, plan.inode, run) {
-            _ if !source.is_on_nodes() => plan.target.clone().unwrap_or_default(),
+            _ if !plan.is_on_nodes() => plan.target.clone().unwrap_or_default(),
             Some(core) => {
                 let request = Control::UploadPart(UploadPart {
                     inode: plan.inode,

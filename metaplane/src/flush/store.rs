@@ -2,9 +2,11 @@
 //!
 //! I3: a store succeeded only if S3 confirms it or the object has this attempt's nonce. Everything
 //! else is looked up, and what stays in doubt stays unsettled. Data comes from the nodes that hold
-//! it. The leader itself writes only markers, links and empty files. S3 copies unchanged data.
+//! it. The leader itself writes only markers, links, and files that are empty or only a body. S3
+//! copies unchanged data.
 
 use super::Flusher;
+use super::flusher::STORES_MAX;
 use super::parts::Source;
 use crate::base::{count, fs_error};
 use crate::bucket::attributes;
@@ -14,17 +16,22 @@ use ebb_dataplane_protocol::control::{
     Control, ControlReply, PutCondition, PutObject, StoreOutcome,
 };
 use ebb_dataplane_protocol::{
-    Backing, ClusterMap, CoreRef, Grant, GrantMode, RUN_BYTES, RunIndex, SessionId, SignedGrant,
+    Backing, ByteRange, ClusterMap, CoreRef, Grant, GrantMode, RUN_BYTES, RunIndex, SessionId,
+    SignedGrant,
 };
 use ebb_metaplane_protocol::flush::{
     AttemptResult, BaseChange, BaseFound, LeftOver, StorePlan, Way,
 };
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_s3::{Bucket, Checksums, Condition, Conditions, Etag, Metadata, ObjectInfo, S3Error};
+use futures::StreamExt;
 use std::time::Duration;
 
 /// While S3 joins the parts of an object, each such time counts as progress.
 const COMPLETE_STEP: Duration = Duration::from_secs(5);
+
+/// How long a flush waits for nodes that cache its bodies.
+const CACHE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Whether S3 refuses a request whose condition is false. Then a late one does no harm. `way`:
 /// `None` for a delete.
@@ -160,6 +167,23 @@ impl Flusher {
         let bucket = self.objects.bucket.until(plan.expires_s);
         let put = bucket.put(&plan.key, body, &metadata, &Condition::from(&sent)).await;
         outcome(self.objects.health.note(put))
+    }
+
+    /// Has the nodes cache the bodies that the leader is about to store, so that no later read
+    /// needs S3. A body that no node takes is stored all the same.
+    pub(super) async fn cache_bodies(&self, plans: &[(StorePlan, Sealed)], map: &ClusterMap) {
+        let mut orders = Vec::new();
+        for (plan, _) in plans.iter().filter(|(p, _)| p.view.body_bytes > 0 && !p.is_on_nodes()) {
+            let Some(core) = cores::primary_of_run(map, plan.inode, RunIndex(0)) else { continue };
+            let all = ByteRange { start: 0, end: plan.attr.size };
+            let request = Control::Warm(self.plan_grant(plan, map), all);
+            orders.push(async move {
+                // The timeout of a call would close the connection that uploads use, too.
+                self.nodes.cores.order(map, core, &request, 2 * CACHE_WAIT_MAX).await
+            });
+        }
+        let all = futures::stream::iter(orders).buffer_unordered(STORES_MAX).count();
+        let _ = tokio::time::timeout(CACHE_WAIT_MAX, all).await;
     }
 
     pub(crate) fn is_bare_marker(&self, plan: &StorePlan) -> bool {

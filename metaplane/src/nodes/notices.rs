@@ -10,7 +10,7 @@ use super::seal;
 use super::seal::ToSeal;
 use crate::base::{Stop, fs_error};
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control, FlushDone};
-use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, MapVersion, SignedGrant};
+use ebb_dataplane_protocol::{Body, ClusterMap, CoreRef, InodeId, MapVersion, SignedGrant};
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_voter::random;
@@ -31,10 +31,12 @@ struct Message {
     what: What,
 }
 
-/// Most views in one message.
+/// Most views in one message. One with a body counts once for each 2 KiB.
 const VIEWS_MAX: usize = 64;
-const _: () =
-    assert!(VIEWS_MAX * 2048 < ebb_dataplane_protocol::header::BODY_BYTES_MAX_DATA as usize);
+const _: () = assert!(
+    VIEWS_MAX * 2048 + 2 * Body::BYTES_MAX
+        < ebb_dataplane_protocol::header::BODY_BYTES_MAX_DATA as usize
+);
 
 enum What {
     Done(Vec<FlushDone>),
@@ -48,7 +50,7 @@ impl What {
         match self {
             Self::Done(v) => v.len(),
             Self::Aborted(v) => v.len(),
-            Self::Views(v) => v.len(),
+            Self::Views(v) => v.iter().map(|grant| grant.bytes.len().div_ceil(2048)).sum(),
             Self::Drop(v) => v.len(),
         }
     }

@@ -314,7 +314,7 @@ impl Service {
             }
             Query::Fetch(inode, ahead) => {
                 crate::base::count(&self.counts.queries);
-                self.fetch(session, inode, &ahead, Some(rights)).await
+                self.fetch(session, (inode, None), &ahead, Some(rights)).await
             }
             Query::Parent(_) => match self.counted_query(session, query).await? {
                 QueryReply::Attr(parent) => {

@@ -727,6 +727,11 @@ impl Service {
             self.flusher.hurry_keys();
             return Ok(rest);
         }
+        if self.voter.peek(|_, r| r.refuse_when_drained()).map_err(fs_error)?.is_ok() {
+            // The next count has the last files that clients have made without a request.
+            self.submit_internal(Command::Drained).await?;
+            return Ok(1);
+        }
         let since = *stored.since.get_or_insert_with(Instant::now);
         let mut left = self.lingering()?;
         // Only the bucket remains, and an unlinked file would be in it. So sessions that have such

@@ -3,6 +3,7 @@
 
 use crate::service::Service;
 use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::batch::Queued;
 use ebb_metaplane_protocol::rights::Need;
 use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::{
@@ -19,6 +20,8 @@ pub(super) struct Event {
     inode: Option<InodeId>,
     /// A second path, or the arguments of a call.
     detail: Option<String>,
+    /// The paths of further files, each of which gets a line of its own.
+    more: Vec<String>,
     /// Only a refusal is worth a line.
     is_quiet: bool,
     is_admin: bool,
@@ -28,7 +31,8 @@ pub(super) struct Event {
 
 fn name_of(op: &Op) -> (&'static str, bool) {
     let name = match op {
-        Op::Create { .. } | Op::Publish(_) => "create",
+        Op::Create { .. } | Op::Publish(_) | Op::Put { .. } => "create",
+        Op::Batch(batch) => return ("create", batch.files.is_empty()),
         Op::Open { open, .. } if open.write || open.truncate => "open-write",
         Op::Append { .. } => "open-write",
         Op::Open { .. } => "open",
@@ -86,6 +90,7 @@ impl Service {
             path: None,
             inode: None,
             detail: None,
+            more: Vec::new(),
             is_quiet,
             is_admin: false,
             is_repeated: false,
@@ -135,6 +140,12 @@ impl Service {
                         Event { path: Some(self.path_text(file)), ..event("open-write", false) }
                     }
                     _ if is_quiet => Event { inode: touches.inode, ..event(action, true) },
+                    Op::Batch(batch) => {
+                        let more = batch.files.iter().skip(1).map(|Queued { file, .. }| {
+                            self.place_text(Place { dir: file.parent, name: &file.name })
+                        });
+                        Event { path: paths.next(), more: more.collect(), ..event(action, false) }
+                    }
                     Op::Link { inode, .. } => Event {
                         path: Some(self.path_text(*inode)),
                         detail: paths.next(),
@@ -149,6 +160,10 @@ impl Service {
             }
             Request::Query { query: Query::Fetch(inode, _), .. } => {
                 Event { path: Some(self.path_text(*inode)), ..event("open", false) }
+            }
+            Request::Query { query: Query::FetchName { parent, name }, .. } => {
+                let path = self.place_text(Place { dir: *parent, name });
+                Event { path: Some(path), ..event("open", false) }
             }
             Request::Query { query, .. } => match query.needs() {
                 Some(Need::Inode(inode, _)) => Event { inode: Some(inode), ..event("read", true) },
@@ -166,7 +181,7 @@ impl Service {
         let Response::Query(Ok(QueryReply::Fetched(Some(fetched)))) = response else { return };
         for file in &fetched.ahead {
             let (path, detail) = (Some(self.path_text(file.attr.inode)), Some("ahead".into()));
-            report(peer, &Event { path, detail, ..*event }, "ok");
+            report(peer, &Event { path, detail, more: Vec::new(), ..*event }, "ok");
         }
     }
 
@@ -181,7 +196,12 @@ impl Service {
         }
         event.path = event.path.or_else(|| event.inode.map(|inode| self.path_text(inode)));
         let done = if event.is_repeated { "repeated" } else { "ok" };
-        report(peer, &event, &error.map_or(done.to_owned(), FsError::to_string));
+        let result = error.map_or(done.to_owned(), FsError::to_string);
+        report(peer, &event, &result);
+        for path in std::mem::take(&mut event.more) {
+            event.path = Some(path);
+            report(peer, &event, &result);
+        }
     }
 }
 
@@ -192,6 +212,7 @@ pub(super) fn dead_token(peer: &Peer, why: &str) {
         path: None,
         inode: None,
         detail: None,
+        more: Vec::new(),
         is_quiet: false,
         is_admin: false,
         is_repeated: false,

@@ -13,12 +13,28 @@ use ebb_metaplane_protocol::query::{
 };
 use ebb_metaplane_protocol::rights::Rights;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryReply};
-use ebb_namespace::{Origin, Reader};
+use ebb_namespace::{LookupState, Origin, Reader};
 use std::sync::Arc;
+
+/// No further file is sent ahead after bodies of so many bytes.
+const BODIES_BYTES_MAX: u32 = 512 << 10;
 
 /// A session, and the rights of its token.
 #[derive(Clone, Copy)]
 struct Asker<'a>(SessionId, Option<&'a Rights>);
+
+/// A directory, and a name in it.
+type Place<'a> = (InodeId, &'a [u8]);
+
+/// The file at a name, if a look-up would wait neither for S3 nor for another session.
+fn file_at(r: Reader<'_>, session: SessionId, (dir, name): Place<'_>) -> Option<InodeId> {
+    match r.lookup_for(session, dir, name).ok()? {
+        (LookupState::Found { attr, needs_attrs: false }, None) if attr.kind == FileKind::File => {
+            Some(attr.inode)
+        }
+        _ => None,
+    }
+}
 
 /// Something that can be sent ahead.
 enum Found {
@@ -38,11 +54,11 @@ enum Look {
 
 impl Service {
     /// Answers [`ebb_metaplane_protocol::Query::Fetch`]. The caller has checked the right to read
-    /// `inode`.
+    /// `inode`. With a `place`, the file is lent only if it is there, and the lease covers that.
     pub(super) async fn fetch(
         self: &Arc<Self>,
         session: SessionId,
-        inode: InodeId,
+        (inode, place): (InodeId, Option<Place<'_>>),
         ahead: &Ahead,
         rights: Option<&Rights>,
     ) -> FsResult<QueryReply> {
@@ -50,7 +66,7 @@ impl Service {
         let asker = Asker(session, rights);
         let chosen = self.walk_ahead(asker, ahead);
         for _ in 0..2 {
-            let look = self.voter.read(|_, r| self.lend_all(r, asker, inode, &chosen));
+            let look = self.voter.read(|_, r| self.lend_all(r, asker, (inode, place), &chosen));
             match look.await.map_err(fs_error)?? {
                 Look::Lent(lease, files, listings) => {
                     let mut files = files.into_iter().map(|(attr, grant)| LentFile {
@@ -68,6 +84,23 @@ impl Service {
         Ok(QueryReply::Fetched(None))
     }
 
+    /// Answers [`ebb_metaplane_protocol::Query::FetchName`], if the file can be lent. A file is in
+    /// the volume of its directory, so the right to read that is enough.
+    pub(super) async fn fetch_name(
+        self: &Arc<Self>,
+        session: SessionId,
+        place: Place<'_>,
+    ) -> FsResult<Option<QueryReply>> {
+        let found = self.voter.peek(|_, r| file_at(r, session, place)).map_err(fs_error)?;
+        let Some(inode) = found else { return Ok(None) };
+        match Box::pin(self.fetch(session, (inode, Some(place)), &Ahead::default(), None)).await {
+            Ok(reply @ QueryReply::Fetched(Some(_))) => Ok(Some(reply)),
+            Err(e @ FsError::S3Unavailable(_)) => Err(e),
+            // The look-up, or the open after it, reports any other error.
+            _ => Ok(None),
+        }
+    }
+
     /// Chooses the files and directories to send ahead. Stops at the first that can't be sent.
     fn walk_ahead(&self, asker: Asker<'_>, ahead: &Ahead) -> Vec<InodeId> {
         let leases = self.voter.leases();
@@ -77,12 +110,17 @@ impl Service {
         let most = ahead.files.min(AHEAD_MAX);
         let (mut files, mut dirs, mut room) = (0, 0, PAGE_ENTRIES_MAX);
         let mut next: Vec<_> = ahead.next.iter().take(AHEAD_MAX as usize).rev().copied().collect();
-        let mut chosen = Vec::new();
-        while let Some(inode) = next.pop().filter(|_| files.max(dirs) < most) {
+        let (mut chosen, mut bodies) = (Vec::new(), 0);
+        while let Some(inode) =
+            next.pop().filter(|_| files.max(dirs) < most && bodies < BODIES_BYTES_MAX)
+        {
             let found = self.voter.peek(|_, r| self.find(r, asker, inode, &mut room));
             let Ok(Some(found)) = found else { break };
             let entries = match &found {
-                Found::File(_) => None,
+                Found::File(file) => {
+                    bodies += file.1.view.body_bytes;
+                    None
+                }
                 Found::Listing(entries) => Some(entries),
             };
             let below = entries.into_iter().flatten().map(|entry| &entry.attr);
@@ -139,7 +177,7 @@ impl Service {
         &self,
         r: Reader<'_>,
         asker: Asker<'_>,
-        inode: InodeId,
+        (inode, place): (InodeId, Option<Place<'_>>),
         chosen: &[InodeId],
     ) -> FsResult<Look> {
         let (session, leases) = (asker.0, self.voter.leases());
@@ -148,6 +186,9 @@ impl Service {
                 return Err(FsError::SessionExpired);
             }
             return Ok(if leases.grant(session, &[]).is_some() { Look::NotYet } else { Look::No });
+        }
+        if place.is_some_and(|place| file_at(r, session, place) != Some(inode)) {
+            return Ok(Look::No);
         }
         let Some(own) = r.lend(session, inode)? else { return Ok(Look::No) };
         let (mut files, mut listings, mut room) = (vec![own], Vec::new(), PAGE_ENTRIES_MAX);
@@ -159,6 +200,7 @@ impl Service {
             }
         }
         let mut shown: Vec<InodeId> = files.iter().map(|(attr, _)| attr.inode).collect();
+        shown.extend(place.map(|(dir, _)| dir));
         for (dir, entries) in &listings {
             shown.extend(entries.iter().map(|entry| entry.attr.inode).chain([*dir]));
         }

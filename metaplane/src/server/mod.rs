@@ -30,7 +30,7 @@ use bytes::Bytes;
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::token::Claims;
-use ebb_dataplane_protocol::{Opcode, RequestId, SessionId, Status, codec};
+use ebb_dataplane_protocol::{Body, Opcode, RequestId, SessionId, Status, codec};
 use ebb_metaplane_protocol::lease::{DROPPED_MAX, LEASE, RETURNED_MAX};
 use ebb_metaplane_protocol::{
     AdminCall, Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
@@ -48,7 +48,8 @@ use tracing::Instrument;
 /// Most requests in progress, of all connections together.
 const REQUESTS_MAX: usize = 4096;
 
-/// Limit of a token's request that goes into the log. The largest one returns 256 delegations.
+/// Limit of a token's request that goes into the log, unless it has bodies. The largest one
+/// returns 256 delegations.
 const LOGGED_BYTES_MAX: usize = 16 << 10;
 
 /// The turns of a request that reads or changes many records, or a large one.
@@ -202,9 +203,10 @@ fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Semaphore, u3
             ..
         }
         | Request::Mutate {
-            op: Op::Reserve { .. } | Op::ReleaseMany { .. } | Op::Lock { .. },
+            op: Op::Reserve { .. } | Op::ReleaseMany { .. } | Op::Lock { .. } | Op::Batch(_),
             ..
         } => COSTLY,
+        Request::Mutate { op: Op::Put { file, .. }, .. } => 1 + (file.body.0.len() >> 12) as u32,
         Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => COSTLY,
         Request::Admin(_) | Request::Shard(_) | Request::Session(SessionCall::Watch(..)) => {
             return None;
@@ -220,6 +222,12 @@ fn too_large(request: &Request, frame: &Frame) -> Option<FsError> {
         _ if frame.body.len() <= LOGGED_BYTES_MAX => None,
         // As for any value that doesn't fit into an object's metadata.
         Request::Mutate { op: Op::SetXattr { .. }, .. } => Some(FsError::NoSpace),
+        Request::Mutate { op: Op::Put { .. }, .. }
+            if frame.body.len() <= LOGGED_BYTES_MAX + Body::BYTES_MAX =>
+        {
+            None
+        }
+        Request::Mutate { op: Op::Batch(_), .. } => None,
         Request::Session(SessionCall::Watch(..)) | Request::Query { .. } => None,
         _ => Some(FsError::Invalid(format!("a request of more than {LOGGED_BYTES_MAX} bytes"))),
     }

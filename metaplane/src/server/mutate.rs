@@ -11,6 +11,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::{
     Grant, GrantMode, HandleId, InodeId, Sequence, SessionId, SignedGrant,
 };
+use ebb_metaplane_protocol::batch::Batched;
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lease::Changed;
@@ -72,6 +73,7 @@ impl Service {
         let mut refusal = self.prepare(call.session, &op).await.err().map(answer_of).transpose()?;
         let adding = self.may_add_name(session, &op).await;
         if let Op::Create { delegate, .. }
+        | Op::Put { delegate, .. }
         | Op::Publish(Publish { how: Naming::Added { delegate, .. }, .. }) = &mut op
         {
             *delegate &= adding.as_ref().is_some_and(Adding::may_delegate);
@@ -80,6 +82,9 @@ impl Service {
             && self.flusher.is_memory_short()
         {
             *purpose = Purpose::Job;
+        }
+        if let Op::Batch(batch) = &mut op {
+            batch.wants_numbers &= self.may_grow().is_ok() && !self.objects.ownership.is_lost();
         }
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
             Box::pin(self.extend_holds()).await?;
@@ -322,18 +327,24 @@ impl Service {
                 }
             }
             OpOutcome::Published(attr, delegation) => {
-                let Op::Publish(Publish { parent, object, .. }) = op else {
-                    return OpReply::Attr(attr);
+                let (parent, is_object) = match op {
+                    Op::Publish(p) => (p.parent, p.object.is_some()),
+                    Op::Put { file, .. } => (file.parent, false),
+                    _ => return OpReply::Attr(attr),
                 };
-                // This recalls the delegation in a volume that is nearly full.
-                let names_ms = match self.voter.peek(|_, r| r.is_tight(attr.volume)) {
-                    Ok(false) if object.is_none() => self.names_lent(session, *parent),
-                    _ => 0,
-                };
-                let parent = self.known_attr(*parent);
+                let names_ms = if is_object { 0 } else { self.names_lent_if_room(session, parent) };
+                let parent = self.known_attr(parent);
                 let is_through = self.is_through(attr.inode);
                 let published = Published { attr, parent, names_ms, delegation, is_through };
                 OpReply::Published(Box::new(published))
+            }
+            OpOutcome::Numbers(numbers) => {
+                let Op::Batch(batch) = op else { return OpReply::Done };
+                let lent =
+                    |dir| numbers.first().map_or(0, |_| self.names_lent_if_room(session, dir));
+                let dirs =
+                    batch.dirs().into_iter().map(|dir| (dir, self.known_attr(dir), lent(dir)));
+                OpReply::Batched(Box::new(Batched { dirs: dirs.collect(), numbers }))
             }
             OpOutcome::Job(job) => OpReply::Job(Box::new(job)),
             OpOutcome::Reserved(files) => {
@@ -351,7 +362,11 @@ impl Service {
                 };
                 OpReply::Reserved(files.into_iter().map(sign).collect())
             }
-            OpOutcome::Opened { attr, handle, grant, created, delegation } => {
+            OpOutcome::Opened { attr, handle, mut grant, created, delegation } => {
+                if grant.view.lacks_body() {
+                    // Without the body, the node refuses the grant, and the client asks again.
+                    let _ = self.voter.peek(|_, r| r.fill_view(grant.inode, &mut grant.view));
+                }
                 let lineage = grant.view.lineage;
                 let changes = created || grant.mode != GrantMode::Read;
                 let is_through = changes && self.is_through(attr.inode);
@@ -457,7 +472,7 @@ impl Service {
         {
             return Err(FsError::NotPermitted(BUCKET_LOST.into()));
         }
-        if touches.grows && there.is_none() {
+        if touches.grows && there.is_none() || matches!(op, Op::Put { .. }) {
             self.may_grow()?;
         }
         if let Some(inode) = touches.inode.or(there).filter(|_| touches.opens) {

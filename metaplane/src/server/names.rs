@@ -106,6 +106,14 @@ impl Service {
         self.lend(|owners, now| owners.renew(dir, session, now))
     }
 
+    /// The same, but 0 in a volume that is nearly full. That recalls the delegation.
+    pub(super) fn names_lent_if_room(&self, session: SessionId, dir: InodeId) -> u32 {
+        match self.voter.peek(|_, r| r.volume_of_inode(dir).map(|volume| r.is_tight(volume))) {
+            Ok(Ok(false)) => self.names_lent(session, dir),
+            _ => 0,
+        }
+    }
+
     /// The same for a directory that was just made.
     pub(super) fn own_names_lent(&self, session: SessionId, made: &Attr) -> u32 {
         if made.kind != FileKind::Directory || self.is_through(made.inode) {

@@ -35,7 +35,12 @@ impl Service {
             return reply;
         }
         match &query {
-            Query::Lookup { parent, name } => {
+            Query::FetchName { parent, name }
+                if let Some(lent) = self.fetch_name(session, (*parent, name)).await? =>
+            {
+                Ok(lent)
+            }
+            Query::Lookup { parent, name } | Query::FetchName { parent, name } => {
                 match self.lookup_leased(session, *parent, name).await? {
                     (attr, Some(lease)) => Ok(QueryReply::Leased(attr, lease)),
                     (attr, None) => attr.map(QueryReply::Attr).ok_or(FsError::NotFound),
@@ -83,7 +88,7 @@ impl Service {
                 Ok(QueryReply::Handles(page.map_err(fs_error)??))
             }
             Query::Held(inode) => Box::pin(self.held(*inode)).await,
-            Query::Fetch(inode, ahead) => self.fetch(session, *inode, ahead, None).await,
+            Query::Fetch(inode, ahead) => self.fetch(session, (*inode, None), ahead, None).await,
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
                 self.own_page(session, *inode, after, *limit, with_attrs).await

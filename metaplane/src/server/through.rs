@@ -144,7 +144,10 @@ impl Service {
             tokio::time::sleep(LEASE).await;
         }
         // A new file is stored when it is closed.
-        let adds = op.touches().adds.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
+        let adds = op
+            .touches()
+            .adds
+            .filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_) | Op::Put { .. }));
         if !left_through && !adds.is_some_and(|place| self.is_through(place.dir)) {
             return Ok(());
         }

@@ -170,6 +170,14 @@ impl Service {
             match inode {
                 Some(inode) if why == why::LISTING => self.objects.list_below(inode).await?,
                 Some(inode) if why == why::ATTRIBUTES => self.hydrate_below(inode).await?,
+                Some(inode) if why == why::BODIES => {
+                    let files =
+                        self.voter.peek(|_, r| r.bodies_below(inode)).map_err(fs_error)??;
+                    for some in files.chunks(crate::flush::flusher::BATCH_INODES) {
+                        self.flusher.flush_with_blockers(some.to_vec()).await;
+                    }
+                    rest(&mut pause).await;
+                }
                 _ => rest(&mut pause).await,
             }
         }

@@ -42,6 +42,9 @@ impl Reader<'_> {
         if n.has_xattrs() && !matches!(self.xattr_record(n.id), Ok(Some(_))) {
             missing.push((Rule::Xattrs, "its extended attributes are missing".to_owned()));
         }
+        if n.has_body() && self.view_of(n).is_err() {
+            missing.push((Rule::Body, "its bytes are missing".to_owned()));
+        }
         Ok(missing)
     }
 
@@ -183,6 +186,12 @@ impl Reader<'_> {
                 if !says || self.xattr_record(id).is_err() {
                     let what = format!("extended attributes of inode {id}, which has none");
                     return wrong(Rule::Xattrs, what);
+                }
+            }
+            BODY => {
+                let id = InodeId(u64_at(k, 1)?);
+                if !self.find_inode(id)?.is_some_and(|n| n.has_body()) {
+                    return wrong(Rule::Body, format!("a body of inode {id}, which has none"));
                 }
             }
             ATTEMPT => {

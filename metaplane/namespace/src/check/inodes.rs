@@ -150,6 +150,7 @@ impl Check {
         self.count(Counter::DirtyInodes, i64::from(dirty));
         self.count(Counter::UsedBytes, if n.is_file() { n.size as i64 } else { 0 });
         self.count(Counter::LostFiles, i64::from(n.lost));
+        n.kept_body().counts().into_iter().for_each(|(counter, by)| self.count(counter, by));
         self.stamp(r, &n, found)?;
         let name = shown(&n.name);
         let derive = Repair::Derive(id);

@@ -28,7 +28,7 @@ const PAGE: usize = 1_000;
 const CUTS_REMEMBERED_MAX: usize = 1 << 20;
 
 /// Tables, in the order of the check.
-const TABLES: [u8; 44] = [
+const TABLES: [u8; 45] = [
     NOTICE,
     MAP,
     INODE,
@@ -47,6 +47,7 @@ const TABLES: [u8; 44] = [
     SESSION_LOCK,
     LOCK,
     XATTR,
+    BODY,
     OWNER,
     KEY,
     ATTEMPT,
@@ -172,7 +173,7 @@ impl Check {
             INODE => self.inode(r, k, found),
             ENTRY => self.entry(r, (k, v), found),
             LINK | JOIN | DIRTY | HELD | OWNER | CLIENT | REPLY | SESSION_HANDLE | OPEN
-            | ATTEMPT | WINDOW | TOMBSTONE_AGE | NODE_BOOT | SESSION_LOCK | LOCK | XATTR
+            | ATTEMPT | WINDOW | TOMBSTONE_AGE | NODE_BOOT | SESSION_LOCK | LOCK | XATTR | BODY
             | BORROWER | LINGERING | JOB => {
                 if k[0] == JOB {
                     self.given(Counter::NextJob, u64_at(k, 1)?);
@@ -241,7 +242,7 @@ impl Check {
 }
 
 /// Counters that count records or bytes.
-pub(crate) const COUNTED: [Counter; 9] = [
+pub(crate) const COUNTED: [Counter; 11] = [
     Counter::Inodes,
     Counter::UsedBytes,
     Counter::DirtyInodes,
@@ -251,6 +252,8 @@ pub(crate) const COUNTED: [Counter; 9] = [
     Counter::Notices,
     Counter::Moves,
     Counter::LostFiles,
+    Counter::BodyBytes,
+    Counter::JobBodyBytes,
 ];
 
 /// Counters for new numbers.

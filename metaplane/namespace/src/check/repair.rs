@@ -77,6 +77,9 @@ impl Repairer<'_, '_> {
             self.ctx.miss_xattrs(n)?;
             return self.derive(id);
         }
+        if n.has_body() && self.ctx.read().view_of(&n).is_err() {
+            return self.ctx.miss_body(n);
+        }
         let own = self.ctx.read().should_own(&n)?;
         if let Some(b) = n.view.backing.as_ref().filter(|_| own) {
             let other = self.ctx.read().owner_of(&b.key)?.filter(|o| *o != id);

@@ -14,6 +14,7 @@ pub use ebb_dataplane_protocol::seeds::{is_long_form, seeds, seeds_by_form};
 use late::left_over;
 use node::Held;
 pub use states::{check, dump, load};
+pub use unnamed::new_file;
 
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::*;
@@ -432,6 +433,9 @@ impl World {
                 }
             }
         }
+        for (at, byte) in plan.view.body.0.iter().enumerate().take(size) {
+            body[at] = if covered[at] { body[at] } else { *byte };
+        }
         if let Some(b) = &plan.view.backing {
             let valid = (b.valid_bytes() as usize).min(size);
             if covered[..valid].iter().any(|c| !c) {
@@ -457,7 +461,7 @@ impl World {
                     None => return Err(AttemptResult::Failed(SOURCE_CHANGED.into())),
                 }
             }
-            (FileKind::File, _) => match self.body(plan) {
+            (FileKind::File, _) if plan.is_on_nodes() => match self.body(plan) {
                 Body::Bytes(b) => b,
                 Body::NotSealed => return Err(AttemptResult::Failed("not sealed".into())),
                 Body::BaseGone => return Err(AttemptResult::Failed(BASE_GONE.into())),

@@ -3,13 +3,37 @@
 use super::{OpenFile, WRITE, World};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
+use ebb_metaplane_protocol::batch::NewFile;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::object::NewObject;
 use ebb_metaplane_protocol::op::{CommitWrite, Delegation, Naming, Op, Publish, Replace};
 use ebb_metaplane_protocol::{Attr, FsResult};
 
+pub fn new_file(parent: InodeId, name: &str, bytes: &[u8]) -> NewFile {
+    NewFile { parent, name: name.into(), mode: 0o640, uid: 3, gid: 4, body: Body(bytes.to_vec()) }
+}
+
 impl World {
+    /// Makes a file with a body, and asks for the delegation of its directory.
+    pub fn put(
+        &mut self,
+        s: SessionId,
+        parent: InodeId,
+        name: &str,
+        bytes: &[u8],
+        replace: Replace,
+    ) -> FsResult<(Attr, Option<Delegation>)> {
+        match self
+            .op(s, Op::Put { file: new_file(parent, name, bytes), replace, delegate: true })?
+        {
+            OpOutcome::Published(attr, delegation) => {
+                self.expected.insert(attr.inode, bytes.to_vec());
+                Ok((attr, delegation))
+            }
+            other => panic!("{other:?}"),
+        }
+    }
     /// Creates a file, and asks for the delegation of its directory.
     pub fn create_for_names(
         &mut self,

@@ -40,6 +40,8 @@ pub(crate) struct Run {
     pub(crate) given_up: usize,
     /// Whether files may be open without a handle (R59).
     pub(crate) lends: bool,
+    /// Whether files are put with their bodies (R142).
+    pub(crate) puts: bool,
     /// Checks of files in groups that could have got a stand-in.
     pub(crate) clean: usize,
 }
@@ -85,6 +87,7 @@ impl Run {
             lost: Vec::new(),
             given_up: 0,
             lends,
+            puts: seed % 5 < 2,
             clean: 0,
         }
     }
@@ -160,6 +163,28 @@ impl Run {
                     }
                     self.w.close(f).expect("a release never fails");
                 }
+            }
+        }
+        self.forget_gone();
+    }
+
+    /// Puts a file with its body. Half of them are opened for writing at once.
+    pub(crate) fn put_step(&mut self) {
+        let (s, mut bytes) = (self.session(), self.bytes());
+        let (d, n) = if self.few { (InodeId::ROOT, "a") } else { (self.dir(), self.name()) };
+        if self.few {
+            bytes = b"one".to_vec();
+        }
+        if let Ok((attr, given)) = self.w.put(s, d, n, &bytes, Replace::Any) {
+            if let Some(given) = given {
+                let op = Op::ReturnNames { dirs: vec![(d, given.stamp)] };
+                self.w.op(s, op).expect("returned");
+            }
+            if self.rng.random_bool(0.2) {
+                self.w.begin_flush(vec![attr.inode], false);
+            }
+            if self.rng.random_bool(0.5) {
+                self.open.extend(self.w.open(s, attr.inode, WRITE));
             }
         }
         self.forget_gone();
@@ -468,6 +493,9 @@ impl Run {
             if self.links > 0.0 && self.rng.random_bool(self.links) {
                 self.link_step();
             }
+            if self.puts && self.rng.random_bool(0.08) {
+                self.put_step();
+            }
             if self.jobs > 0.0 && self.rng.random_bool(self.jobs) {
                 self.job_step();
             }
@@ -502,7 +530,7 @@ impl Run {
             }
             self.clean += 1;
             let mut seen = match &grant.view.backing {
-                None => Vec::new(),
+                None => grant.view.body.0.clone(),
                 Some(b) => {
                     let o = self.w.bucket.objects.get(&b.key).filter(|o| o.etag == b.etag);
                     let o = o.unwrap_or_else(|| panic!("{inode}: its object is missing"));
@@ -535,10 +563,12 @@ impl Run {
             let refused = w.apply(Command::RemoveNode { node, cut_off });
             assert!(matches!(refused, CommandReply::Refused(_)), "{inodes:?} would be lost");
             for id in &inodes {
-                let base = w.read().grant_view(*id).ok().and_then(|g| g.view.backing);
+                let FileView { backing: base, body, .. } =
+                    w.read().grant_view(*id).expect("there").view;
                 let told = w.read().given_up(*id).expect("readable").expect("there");
-                assert_eq!(told.stored, base.as_ref().map(|b| b.length));
-                given_up.insert(*id, base);
+                let in_body = Some(body.0.len() as u64).filter(|bytes| *bytes > 0);
+                assert_eq!(told.stored, base.as_ref().map(|b| b.length).or(in_body));
+                given_up.insert(*id, (base, body.0));
             }
             had.extend(inodes.iter().map(|id| (*id, w.xattrs(*id))));
             w.done(Command::AbandonInodes { node, cut_off, inodes });
@@ -553,7 +583,7 @@ impl Run {
             w.zombie_acts(0, false);
         }
         given_up.retain(|id, _| w.read().attr(*id).is_err());
-        for (id, base) in given_up {
+        for (id, (base, body)) in given_up {
             w.expected.remove(&id);
             let Some(key) = names.get(&id) else { continue };
             let (new, _) = w.tree().into_iter().find(|(_, k)| k == key).expect("the name stays");
@@ -575,6 +605,7 @@ impl Run {
                     assert_eq!(w.attr(new).size, o.body.len() as u64);
                     w.expected.insert(new, o.body);
                 }
+                None if !body.is_empty() => drop(w.expected.insert(new, body)),
                 None => {
                     let s = self.sessions[0];
                     for mode in [READ, WRITE] {

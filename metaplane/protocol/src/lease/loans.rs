@@ -11,7 +11,8 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SignedGrant};
 use std::time::{Duration, Instant};
 
-/// Maximum number of offers. A session may have twice as many loans.
+/// Maximum number of offers; one with a body counts once more for each KiB. A session may have
+/// twice as many loans.
 const OFFERS_MAX: usize = 32_768;
 /// How long an offer stays at most.
 const OFFER_AGE_MAX: Duration = Duration::from_secs(60);
@@ -93,7 +94,7 @@ impl Cache {
         self.store(ticket, lease, &file.attr);
         self.expire(ticket.at());
         let offer = Offer { grant: file.grant.clone(), lease, compared: ticket.at(), opened: None };
-        if self.loans.offers.insert(inode, offer, 1).is_some() {
+        if self.loans.offers.insert(inode, offer, 1 + file.grant.bytes.len() / 1_024).is_some() {
             self.end_loan(inode);
         }
         true
@@ -117,6 +118,16 @@ impl Cache {
         let attr = self.good_attr(inode, now)?.clone();
         let grant = self.loans.offers.get(inode)?.grant.clone();
         self.borrow_fetched(LentFile { attr, grant }, now)
+    }
+
+    /// Opens a file under its offer, and closes it. Returns its attributes.
+    pub fn glance(&mut self, inode: InodeId, now: Instant, age_max: Duration) -> Option<&Attr> {
+        if !self.is_offered(inode, now, age_max) {
+            return None;
+        }
+        self.opens(inode, now);
+        self.loans.offers.get_mut(inode)?.opened = Some(now);
+        self.good_attr(inode, now)
     }
 
     /// Opens a file right after [`Self::store_lent`] has taken it, however long the request took.
