@@ -302,14 +302,14 @@ async function showBill() {
   );
 }
 
-function showAll(top, after) {
+function showAll(top) {
   const { cluster, user } = top;
   document.querySelector("main").hidden = $("sign-out").hidden = false;
   for (const section of document.querySelectorAll(".operators")) section.hidden = !cluster;
   show($("bucket"), cluster?.bucket);
   if (cluster) {
     showSafety(cluster);
-    tide.update(cluster, after);
+    tide.update(cluster);
     showNodes(cluster);
     showTraffic(cluster);
   } else {
@@ -399,7 +399,7 @@ async function poll() {
     }
     if (isAway) toast("The cluster is back.");
     [leader, heard] = [next, Date.now()];
-    showAll(top, after);
+    showAll(top);
     refreshFiles(top.cluster);
   }
   isAway = Boolean(error);

@@ -35,11 +35,14 @@ export function forget() {
 }
 
 // Adds a reply. The page keeps what it has seen, also if a new leader doesn't have it.
-export function update(cluster, after) {
+export function update(cluster) {
   [now, dirtyNow] = [cluster.now_ms, cluster.safety.dirty_bytes];
-  const stays = ({ at_ms }) => at_ms <= Math.min(after, now) && at_ms > now - HOUR_MS;
-  points = [...points.filter(stays), ...cluster.points];
-  decisions = [...decisions.filter(stays), ...cluster.decisions];
+  const joined = (seen, told) => {
+    const end = told[0]?.at_ms ?? now + 1;
+    return [...seen.filter(({ at_ms }) => at_ms < end && at_ms > now - HOUR_MS), ...told];
+  };
+  points = joined(points, cluster.points);
+  decisions = joined(decisions, cluster.decisions);
   draw();
 }
 
