@@ -2,6 +2,7 @@
 
 use crate::common::TestCluster;
 use crate::library::connect;
+use crate::queued::at_once;
 use crate::tokens::Team;
 use ebb_client::{
     Attr, Body, ClientError, Config, FileSystem, InodeId, OpenFlags, Owner, Replace, SetAttr,
@@ -13,7 +14,7 @@ use std::time::Duration;
 
 const OWNER: Owner = Owner { uid: 0, gid: 0 };
 
-fn bytes(n: usize, length: usize) -> Vec<u8> {
+pub(crate) fn bytes(n: usize, length: usize) -> Vec<u8> {
     (0..length).map(|at| (at / 3 + n) as u8 | 1).collect()
 }
 
@@ -23,7 +24,7 @@ async fn mkdir(fs: &FileSystem, path: &str) -> Attr {
 }
 
 /// Puts the file `n`, without a wait.
-async fn put(fs: &FileSystem, dir: &Attr, n: usize, length: usize) -> Attr {
+pub(crate) async fn put(fs: &FileSystem, dir: &Attr, n: usize, length: usize) -> Attr {
     let (name, how) = (n.to_string(), (Replace::Any, false));
     fs.put_small((dir, name.as_bytes()), (0o644, OWNER), bytes(n, length), how).await.expect("put")
 }
@@ -31,9 +32,7 @@ async fn put(fs: &FileSystem, dir: &Attr, n: usize, length: usize) -> Attr {
 /// Puts files until one stays in the queue. Returns their number.
 async fn fill_queue(fs: &FileSystem, dir: &Attr, length: usize) -> usize {
     for n in 0.. {
-        let sent = fs.figures().leader_changes.count;
-        put(fs, dir, n, length).await;
-        if n >= 20 && fs.figures().leader_changes.count == sent {
+        if at_once(put(fs, dir, n, length)).await.1 && n >= 20 {
             return n + 1;
         }
         assert!(n < 1_000, "no put joins the queue");
@@ -41,14 +40,14 @@ async fn fill_queue(fs: &FileSystem, dir: &Attr, length: usize) -> usize {
     unreachable!()
 }
 
-async fn check(fs: &FileSystem, dir: &str, files: usize, length: usize) {
+pub(crate) async fn check(fs: &FileSystem, dir: &str, files: usize, length: usize) {
     for n in (0..files).rev() {
         let read = fs.read_file(format!("{dir}/{n}").as_bytes()).await;
         assert!(read.expect("read") == bytes(n, length), "{dir}/{n}");
     }
 }
 
-async fn flush(fs: &FileSystem) {
+pub(crate) async fn flush(fs: &FileSystem) {
     let call = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
     fs.cluster().admin(call, Duration::from_secs(120)).await.expect("a flush");
 }
@@ -229,51 +228,14 @@ async fn queued_files_outlive_their_session() {
     cluster.stop().await;
 }
 
-/// Another client moves the directory, so that the key of a queued file is too long.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn after_a_lost_put_each_change_and_each_sync_fails() {
-    let cluster = TestCluster::start(1).await;
-    let (other, long) = (cluster.fs("other").await, [b'n'; 220]);
-    let mut deep = InodeId::ROOT;
-    for _ in 0..4 {
-        deep = other.mkdir(deep, &long, 0o755, OWNER).await.expect("made").inode;
-    }
-    for round in 0.. {
-        let (fs, name) = (cluster.leased_fs("writer").await, format!("d{round}"));
-        mkdir(&fs, &name).await;
-        let dir = mkdir(&fs, &format!("{name}/d")).await;
-        let files = fill_queue(&fs, &dir, 10).await;
-        fs.sync_all().await.expect("synced");
-        let name = name.as_bytes();
-        other.rename(InodeId::ROOT, name, deep, name, 0).await.expect("moved");
-        let how = (Replace::Nothing, false);
-        // On a slow machine the delegation has ended by now, and the put asks.
-        if fs.put_small((&dir, &long), (0o644, OWNER), vec![1], how).await.is_err() {
-            assert!(round < 50, "no put joins the queue");
-            continue;
-        }
-        let success = fs.mkdir(dir.inode, b"_SUCCESS", 0o755, OWNER).await.map(drop);
-        let later = fs.put_small((&dir, b"later"), (0o644, OWNER), vec![], how).await.map(drop);
-        for result in [success, later, fs.sync_all().await, fs.sync_all().await] {
-            assert!(matches!(result, Err(ClientError::PutLost(_))), "{result:?}");
-        }
-        let names = fs.list(dir.inode).await.expect("it still reads");
-        assert_eq!(names.len(), files);
-        break;
-    }
-    cluster.stop().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn no_put_is_synced_after_the_last_flush_of_a_shutdown() {
     let cluster = TestCluster::start(1).await;
-    // The client keeps its delegation.
-    let (patience, write_age_max) = (Duration::from_secs(5), Duration::from_secs(3_600));
-    let config = Config { patience, write_age_max, lease_metadata: true, ..Config::default() };
+    let patience = Duration::from_secs(5);
+    let config = Config { patience, ..Config::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
     let (dir, operator) = (mkdir(&fs, "d").await, cluster.connect("operator").await);
-    put(&fs, &dir, 0, 10).await;
-    put(&fs, &dir, 1, 10).await;
+    fill_queue(&fs, &dir, 10).await;
     fs.sync_all().await.expect("synced");
     let down = || operator.admin(AdminCall::Shutdown { abandon: false }, patience * 12);
     while !matches!(down().await.expect("a report"), AdminReply::Flushed(r) if r.remaining == 0) {}
@@ -320,17 +282,19 @@ async fn bodies_survive_a_move_to_another_shard() {
 /// Jobs are never flushed, so their bodies reach the limit. Queued files go to the nodes, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn beyond_the_limit_of_bodies_no_put_fails() {
+    // The largest put of the library that has a body.
+    const LENGTH: usize = 32 << 10;
     let cluster = TestCluster::start(1).await;
     let client = connect(&cluster, "writer").await;
     let job = client.begin_job("full", JobHints::default()).await.expect("begun");
     let (path, files) = (|n| format!("{}/d/{n}", job.dir()), 4_450);
     for n in 0..files {
-        client.put(&path(n), bytes(n, Body::BYTES_MAX)).await.expect("put");
+        client.put(&path(n), bytes(n, LENGTH)).await.expect("put");
     }
     client.put_with(&path(files), "last", Put { sync: true, ..Put::default() }).await.expect("put");
     client.sync().await.expect("synced");
     for n in files - 200..files {
-        assert!(client.get(&path(n)).await.expect("got") == bytes(n, Body::BYTES_MAX), "{n}");
+        assert!(client.get(&path(n)).await.expect("got") == bytes(n, LENGTH), "{n}");
     }
     let fs = cluster.leased_fs("reader").await;
     fs.read_file(path(files - 1).as_bytes()).await.expect("read");

@@ -158,7 +158,9 @@ async fn synced_data_is_on_the_nodes_before_it_is_committed() {
     let cluster = TestCluster::start(1).await;
     let config = Config { write_age_max: PATIENCE, ..Config::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
-    let other = cluster.fs("other").await;
+    // Each of its reads goes to the node.
+    let config = Config { keeps_small_files: false, ..Config::default() };
+    let other = FileSystem::new(&cluster.connect_with("other", config).await);
     let made = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, WRITE).await.expect("a create");
     let (inode, handle) = (made.attr.inode, made.handle);
     fs.write(handle, 0, &[1; 2 * PIECE]).await.expect("a write");

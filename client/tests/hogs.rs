@@ -180,13 +180,12 @@ async fn write(
 }
 
 async fn reserve(liar: &Liar, dir: InodeId, files: u32) -> FsResult<Vec<Opened>> {
-    match liar
-        .op(Op::Reserve { files, purpose: Purpose::Bucket, shard: 0, dir, in_pool: false })
-        .await?
-    {
-        OpReply::Reserved(files) => Ok(files),
-        other => panic!("{other:?}"),
-    }
+    let one =
+        async |_| match liar.op(Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir }).await? {
+            OpReply::Opened(file) => Ok(*file),
+            other => panic!("{other:?}"),
+        };
+    join_all((0..files).map(one)).await.into_iter().collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -216,12 +215,11 @@ async fn delegated(team: &Team) -> (Liar, InodeId) {
     let ada = team.liar(team.token("ada").await).await;
     let (parent, name, mode, uid, gid) = (team.inode("shared").await, b"d".into(), 0o777, 0, 0);
     let made = ada.op(Op::Mkdir { parent, name, mode, uid, gid }).await;
-    let Ok(OpReply::Made(dir)) = made else { panic!("{made:?}") };
-    let (parent, name) = (dir.attr.inode, b"f".into());
-    let create =
-        Op::Create { parent, name, mode, uid, gid, exclusive: true, open: WRITE, delegate: true };
-    let made = ada.op(create).await;
-    assert!(matches!(&made, Ok(OpReply::Opened(o)) if o.delegation.is_some()), "{made:?}");
+    let Ok(OpReply::Attr(dir)) = made else { panic!("{made:?}") };
+    let (parent, name) = (dir.inode, b"f".into());
+    let create = Op::Create { parent, name, mode, uid, gid, exclusive: true, open: WRITE };
+    ada.op(create).await.expect("made");
+    assert_eq!(ada.batch(Vec::new(), vec![parent]).await.applied.delegated, [parent]);
     (ada, parent)
 }
 
@@ -274,7 +272,7 @@ async fn a_reader_stops_no_writer_and_puts_nothing_large_into_the_log() {
     bob.open(inode, OpenMode::default()).await;
     let claim = bob.op(Op::Lock { inode, lock: lock::end(LockMode::Exclusive), wait: false }).await;
     assert!(matches!(claim, Err(FsError::Denied(_))), "{claim:?}");
-    let large = bob.op(Op::ReturnNames { dirs: vec![(inode, 7); 12_000] }).await;
+    let large = bob.op(Op::ReleaseMany { handles: vec![HandleId(7); 24_000] }).await;
     assert!(matches!(large, Err(FsError::Invalid(_))), "{large:?}");
     team.liar(team.token("ada").await).await.open(inode, WRITE).await;
     team.cluster.stop().await;
@@ -317,11 +315,6 @@ async fn a_session_with_many_handles_loses_its_right_before_it_has_ended() {
     while files < 1_100 {
         files += reserve(&bob, dir, 64).await.expect("reserved").len();
     }
-    // It has never said that it has the replies.
-    for _ in 0..32 {
-        reserve(&bob, dir, 1).await.expect("reserved");
-    }
-    assert_eq!(reserve(&bob, dir, 64).await.expect("reserved").len(), 1);
     let core = team.core(&bob.identity(0)).await.expect("a connection");
     team.share(None).await;
     let renewed = bob.call(Request::Session(SessionCall::Renew(bob.session))).await;
@@ -472,8 +465,8 @@ async fn sessions_whose_files_are_leased_do_not_hold_up_the_end_of_others() {
     for user in ["bob"; 50].into_iter().chain(["ada"]) {
         let (token, dir) = (team.token(user).await, team.inode(&format!("users/{user}")).await);
         let liar = team.liar(token.clone()).await;
-        let files = join_all([64, 64, 1].map(|files| reserve(&liar, dir, files))).await;
-        let file = files[2].as_ref().expect("reserved")[0].attr.inode;
+        reserve(&liar, dir, 128).await.expect("reserved");
+        let file = reserve(&liar, dir, 1).await.expect("reserved")[0].attr.inode;
         keep_lease(team.liar(token).await, file, &mut keepers).await;
         sessions.push(liar);
     }

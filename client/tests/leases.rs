@@ -82,7 +82,6 @@ async fn own_changes_leave_nothing_to_ask_for() {
     let (fs, other) = (cluster.leased_fs("remembers").await, cluster.fs("other").await);
     let dir = fs.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("a mkdir").inode;
     let before = [file(&fs, dir, "a").await, file(&fs, dir, "b").await];
-    fs.fsync_dir(dir).await.expect("told");
     for name in [&b"a"[..], b"b"] {
         fs.lookup(dir, name).await.expect("there");
     }

@@ -216,7 +216,7 @@ async fn readers_and_writers_work_with_tokio() {
     cluster.stop().await;
 }
 
-/// Files of this directory have copies of their own, so they can't come from the common reserve.
+/// Files of this directory have copies of their own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_directory_with_a_policy_takes_whole_files_too() {
     let cluster = TestCluster::start(1).await;

@@ -2,7 +2,8 @@
 //! R19, R27). The nodes are real, behind proxies that drop replies.
 
 use crate::common::TestCluster;
-use ebb_client::{ClientError, Cluster, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
+use crate::relay::{Cut, Relay};
+use ebb_client::{ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{ChunkIndex, CoreRef, PgId};
 use ebb_metaplane_protocol::attr::SetAttr;
@@ -11,7 +12,6 @@ use ebb_rpc::{Identity, MetaClient};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const OWNER: Owner = Owner { uid: 0, gid: 0 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
@@ -148,72 +148,19 @@ async fn two_writers_of_one_file_both_go_on_while_its_generation_does() {
     cluster.stop().await;
 }
 
-/// A proxy before a metadata server. It passes all requests, but replies only while it is set to.
-struct Relay {
-    address: String,
-    answers: tokio::sync::watch::Sender<bool>,
-}
-
-impl Relay {
-    async fn before(server: &str) -> Relay {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("bound").to_string();
-        let (answers, server) = (tokio::sync::watch::Sender::new(true), server.to_owned());
-        let passes = answers.subscribe();
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                let Ok(peer) = tokio::net::TcpStream::connect(&server).await else { continue };
-                let mut passes = passes.clone();
-                tokio::spawn(async move {
-                    let (mut from_client, mut to_client) = client.into_split();
-                    let (mut from_peer, mut to_peer) = peer.into_split();
-                    let answering = async {
-                        let mut some = vec![0; 64 << 10];
-                        while let Ok(n @ 1..) = from_peer.read(&mut some).await {
-                            if !*passes.borrow_and_update() {
-                                // Replies that arrive now are dropped. Their connection is closed
-                                // when the proxy passes replies again.
-                                let _ = passes.wait_for(|p| *p).await;
-                                return;
-                            }
-                            if to_client.write_all(&some[..n]).await.is_err() {
-                                return;
-                            }
-                        }
-                    };
-                    tokio::select! {
-                        _ = tokio::io::copy(&mut from_client, &mut to_peer) => {}
-                        () = answering => {}
-                    }
-                });
-            }
-        });
-        Relay { address, answers }
-    }
-}
-
 /// The reply to an unlink is lost, another client creates the file again, and the session ends. The
 /// first client can't know whether the unlink was done, so it must not repeat it on the new file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_change_whose_answer_was_lost_with_its_session_is_not_made_again() {
-    let cluster = TestCluster::start(1).await;
-    let relay = Relay::before(&cluster.address).await;
+    let cluster = TestCluster::start_hidden().await;
     let other = cluster.fs("other").await;
-    let cut_off = Cluster::connect(
-        vec![relay.address.clone()],
-        cluster.key.clone(),
-        "cut off",
-        ebb_client::Config::default(),
-    )
-    .await
-    .expect("a session");
-    let (session, fs) = (cut_off.session(), FileSystem::new(&cut_off));
+    let (relay, fs) = Relay::client(&cluster, Config::default()).await;
+    let session = fs.cluster().session();
     let file = create(&other).await;
     other.release(file.handle).await.expect("closed");
-    other.fsync_dir(InodeId::ROOT).await.expect("named");
     fs.lookup(InodeId::ROOT, b"f").await.expect("it is there");
 
-    relay.answers.send_replace(false);
+    relay.cut(Cut::LosesReplies);
     let asking = tokio::spawn({
         let fs = fs.clone();
         async move { fs.unlink(InodeId::ROOT, b"f").await }
@@ -224,14 +171,13 @@ async fn a_change_whose_answer_was_lost_with_its_session_is_not_made_again() {
     .await;
     let theirs = create(&other).await;
     other.release(theirs.handle).await.expect("closed");
-    other.fsync_dir(InodeId::ROOT).await.expect("named");
     let operator = MetaClient::new(
         vec![cluster.address.clone()],
         Identity::new(cluster.key.clone(), Role::Controller),
     );
     let close = Request::Session(SessionCall::Close(session));
     operator.call(&close, Duration::from_secs(10)).await.expect("closed");
-    relay.answers.send_replace(true);
+    relay.mend();
 
     let result = asking.await.expect("no panic");
     assert!(matches!(result, Err(ClientError::OutcomeLost(_))), "{result:?}");

@@ -73,6 +73,8 @@ struct Run {
     rng: StdRng,
     /// Inodes of the two directories, while they exist.
     dirs: BTreeMap<String, InodeId>,
+    /// The client seeks delegations, and the other one leaves them alone.
+    is_alone: bool,
 }
 
 fn errno<T>(result: &Result<T, ClientError>) -> i32 {
@@ -97,6 +99,10 @@ impl Run {
     }
 
     fn range(&mut self) -> (u64, usize) {
+        if self.is_alone && self.rng.random_bool(0.7) {
+            // It fits into a body.
+            return (self.rng.random_range(0..3) * 2_000, self.rng.random_range(1..9_000));
+        }
         // Offsets near the borders of blocks, segments, chunks and runs.
         let border = [0u64, 4096, 64 << 10, 4 << 20, 16 << 20][self.rng.random_range(0..5)];
         let at =
@@ -105,6 +111,13 @@ impl Run {
     }
 
     async fn step(&mut self) {
+        if self.is_alone && self.dirs.is_empty() {
+            return self.mkdir_or_rmdir().await;
+        }
+        for dir in self.dirs.values().filter(|dir| self.is_alone && !self.fs.is_delegated(**dir)) {
+            self.fs.symlink(*dir, b"brief", b"x", OWNER).await.expect("a link");
+            self.fs.unlink(*dir, b"brief").await.expect("an unlink");
+        }
         match self.rng.random_range(0..100) {
             0..10 => self.create().await,
             10..13 => self.open().await,
@@ -119,7 +132,7 @@ impl Run {
             78..82 => self.mkdir_or_rmdir().await,
             82..91 => self.set_attributes().await,
             91..93 => self.list().await,
-            93..96 => self.look_on().await,
+            93..96 if !self.is_alone => self.look_on().await,
             _ => self.stat().await,
         }
     }
@@ -448,6 +461,7 @@ impl Run {
 
 async fn run(cluster: &TestCluster, seed: u64, steps: usize, config: Config) {
     println!("seed {seed}");
+    let is_alone = config.queues_changes;
     let fs = FileSystem::new(&cluster.connect_with(&format!("model {seed}"), config).await);
     let dir = format!("seed{seed}");
     // Each seed starts with an empty tree.
@@ -458,8 +472,10 @@ async fn run(cluster: &TestCluster, seed: u64, steps: usize, config: Config) {
     let rng = StdRng::seed_from_u64(seed);
     let other = cluster.fs("model, other").await;
     let (looks_on, open, ending) = (other.clone(), Vec::new(), Vec::new());
-    let mut run = Run { fs, other: looks_on, ending, model, open, rng, dirs: BTreeMap::new() };
-    for _ in 0..steps {
+    let mut run =
+        Run { fs, other: looks_on, ending, model, open, rng, dirs: BTreeMap::new(), is_alone };
+    for step in 0..steps {
+        run.is_alone &= step < steps * 2 / 3;
         run.step().await;
     }
     while !run.open.is_empty() {
@@ -510,9 +526,9 @@ fn tight() -> Config {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn random_calls_answer_as_the_model_does() {
     let cluster = TestCluster::start(2).await;
-    for seed in seeds(4) {
+    for seed in seeds(6) {
         let config = if seed % 2 == 0 { tight() } else { Config::default() };
-        run(&cluster, seed, 250, config).await;
+        run(&cluster, seed, 250, Config { queues_changes: seed % 3 != 0, ..config }).await;
     }
     cluster.stop().await;
 }

@@ -2,9 +2,12 @@
 //! lost, and no error is reported twice. If no server replies, every call ends before its timeout,
 //! no matter how many others wait.
 
-use crate::common::{TestCluster, until};
-use ebb_client::{ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
+use crate::common::{TestCluster, queueing, until};
+use crate::full_queue::Holder;
+use crate::relay::Cut;
+use ebb_client::{Attr, ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
 use ebb_dataplane_protocol::ChunkIndex;
+use ebb_metaplane_protocol::lease::LEASE;
 use ebb_metaplane_protocol::{AdminCall, FsError, Request, SessionCall};
 use ebb_s3::{Bucket, Condition, Metadata};
 use rand::rngs::StdRng;
@@ -199,43 +202,25 @@ async fn ends<T>(what: &str, call: impl Future<Output = Result<T, ClientError>>)
     error
 }
 
-/// A client with a new file that the metadata plane doesn't know of, and no running servers.
-async fn with_an_untold_file() -> (FileSystem, OpenedFile) {
-    for _ in 0..5 {
-        let cluster = TestCluster::start(1).await;
-        let fs = impatient(&cluster, 1 << 20).await;
-        let dir = fs.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("a mkdir").inode;
-        let mut n = 0;
-        let file = loop {
-            assert!(n < 2_000, "no file was created without a request");
-            let file = make(&fs, dir, &format!("n{n}")).await;
-            if fs.unnamed_files() > 0 {
-                break file;
-            }
-            fs.release(file.handle).await.expect("a release");
-            n += 1;
-        };
-        fs.write(file.handle, 0, b"content").await.expect("buffered");
-        cluster.stop().await;
-        // On a busy machine the file may have been reported before the servers stopped.
-        if fs.unnamed_files() > 0 {
-            return (fs, file);
-        }
-    }
-    panic!("each new file was reported before the cluster stopped");
-}
-
-/// The client tries to report a new file each turn. A close must not wait for all these attempts.
+/// The client sends its batch again and again. A close must not wait for all these attempts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_new_file_is_closed_in_time_when_nothing_answers() {
-    let (fs, file) = with_an_untold_file().await;
+    let cluster = TestCluster::start_hidden().await;
+    let config =
+        Config { patience: PATIENCE, write_age_max: Duration::from_secs(3_600), ..queueing() };
+    let create = async |fs: &FileSystem, dir: &Attr| make(fs, dir.inode, "f").await;
+    let (holder, file) =
+        Holder::cut_off((&cluster, ""), (config, Cut::LosesRequests), create).await;
+    let fs = holder.fs;
+    fs.write(file.handle, 0, b"content").await.expect("buffered");
+    cluster.stop().await;
+    // While its lease lasts, the client may queue the bytes, and then a close has nothing to do.
+    tokio::time::sleep(LEASE).await;
     for turn in 0..2 {
         ends(&format!("fsync {turn}"), fs.fsync(file.handle)).await;
     }
     ends("close", fs.flush(file.handle)).await;
     ends("release", fs.release(file.handle)).await;
-    // Files that can't be reported any more don't delay other calls.
-    assert_eq!(fs.unnamed_files(), 0);
 }
 
 /// Many writes of one file wait for one grant, one map and one connection.

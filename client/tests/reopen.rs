@@ -14,7 +14,7 @@ const ROUNDS: u64 = 60;
 
 async fn clients(cluster: &TestCluster) -> Vec<(&'static str, FileSystem)> {
     let leased = cluster.leased_fs("leased").await;
-    vec![("with leases", leased), ("without", cluster.fs("asks").await)]
+    vec![("a library", leased), ("a mount", cluster.queueing_fs("mount").await)]
 }
 
 async fn make(fs: &FileSystem, name: &str, bytes: &[u8]) -> InodeId {
@@ -128,7 +128,7 @@ async fn a_reopen_sees_a_replaced_object_in_time() {
     let call = AdminCall::Flush { inode, wait: true };
     other.cluster().admin(call, Duration::from_secs(30)).await.expect("a flush");
     let bucket = Bucket::connect(cluster.s3.bucket_config("tide")).await;
-    for (who, fs) in clients(&cluster).await.into_iter().filter(|(_, fs)| fs.has_leases()) {
+    for (who, fs) in clients(&cluster).await {
         for round in 0..3 {
             read(&fs, "f").await;
             let theirs = format!("r{round}!!");

@@ -3,17 +3,17 @@
 
 use crate::common::{TestCluster, until};
 use crate::library::connect;
-use crate::unnamed::{close, filling, make, names};
+use crate::queued::{close, filling, make, names};
 use ebb_client::{FileSystem, InodeId, OpenFlags, Owner};
 use ebb_metaplane_protocol::shards::of_name;
 use ebbtide::{ErrorKind, Put};
 
 const ROOT: InodeId = InodeId::ROOT;
 const OWNER: Owner = Owner { uid: 0, gid: 0 };
-const SHARDS: u8 = 3;
+pub(crate) const SHARDS: u8 = 3;
 
 /// A name of the root that belongs to a shard.
-fn name_in(shard: u8, stem: &str) -> String {
+pub(crate) fn name_in(shard: u8, stem: &str) -> String {
     let mut all = (0..).map(|n| format!("{stem}{n}"));
     all.find(|name| of_name(name.as_bytes(), SHARDS) == shard % SHARDS).expect("one")
 }
@@ -23,9 +23,9 @@ async fn rename(fs: &FileSystem, from: &str, to: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_directory_takes_its_unreported_files_to_another_shard() {
+async fn a_directory_takes_its_queued_files_to_another_shard() {
     let cluster = TestCluster::start_with_shards(SHARDS).await;
-    let (fs, other) = (cluster.leased_fs("maker").await, cluster.fs("other").await);
+    let (fs, other) = (cluster.queueing_fs("maker").await, cluster.fs("other").await);
     for shard in 0..SHARDS {
         let (from, to) = (name_in(shard, "from"), name_in(shard + 1, "to"));
         let (dir, name, file) = filling(&fs, &from).await;
@@ -43,7 +43,7 @@ async fn a_directory_takes_its_unreported_files_to_another_shard() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_maker_of_a_directory_sees_names_that_it_got_in_another_shard() {
     let cluster = TestCluster::start_with_shards(SHARDS).await;
-    let (fs, other) = (cluster.fs("maker").await, cluster.fs("other").await);
+    let (fs, other) = (cluster.queueing_fs("maker").await, cluster.fs("other").await);
     for shard in 0..2 * SHARDS {
         let from = name_in(shard, "from");
         let dir = fs.mkdir(ROOT, from.as_bytes(), 0o755, OWNER).await.expect("a mkdir").inode;
@@ -107,7 +107,7 @@ async fn a_put_follows_its_directory_to_another_shard() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_tree_goes_to_another_shard_while_it_is_filled() {
     let cluster = TestCluster::start_with_shards(SHARDS).await;
-    let (fs, other) = (cluster.fs("maker").await, cluster.fs("other").await);
+    let (fs, other) = (cluster.queueing_fs("maker").await, cluster.fs("other").await);
     let (from, to) = (name_in(1, "from"), name_in(2, "to"));
     let (top, _, file) = filling(&fs, &from).await;
     close(&fs, &file).await;

@@ -1,12 +1,15 @@
 //! A client dies, and a successor goes on with its journal (PROTOCOL R131 to R133). These tests
 //! have the kernel's part: they repeat the call that had not returned.
 
-use crate::common::{TestCluster, until};
+use crate::common::{TestCluster, queueing, until};
+use crate::queued::{at_once, delegate, names};
 use ebb_client::{
-    Config, FileHandle, FileSystem, InodeId, Journal, Lock, LockMode, OpenFlags, Owner, Result,
-    SetAttr, SystemCall, Takeover, Time, TimeChange, XattrMode,
+    FileHandle, FileSystem, InodeId, Journal, Lock, LockMode, OpenFlags, Owner, Result, SetAttr,
+    SystemCall, Takeover, Time, TimeChange, XattrMode,
 };
 use futures::StreamExt;
+use std::cell::Cell;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
@@ -15,7 +18,9 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 const OWNER: Owner = Owner { uid: 0, gid: 0 };
 const NEW: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: true };
 const LOCK: Lock = Lock { owner: 1, start: 0, end: u64::MAX, mode: LockMode::Exclusive, pid: 1 };
-const CALLS: u64 = 24;
+const CALLS: Range<u64> = 0..24;
+/// The calls of a second program, in a delegated directory.
+const QUEUED_CALLS: Range<u64> = 24..43;
 
 /// What a kernel knows, and keeps when the client dies.
 #[derive(Clone, Copy)]
@@ -25,6 +30,8 @@ struct Kernel {
     dir: InodeId,
     file: (InodeId, FileHandle),
     locked: FileHandle,
+    /// So many calls have needed no request.
+    queued: u64,
 }
 
 /// One call of a program. Most of them fail, or leave other bytes, if they are carried out twice.
@@ -38,18 +45,17 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
         0 => k.dir = fs.mkdir(InodeId::ROOT, name.as_bytes(), 0o755, OWNER).await?.inode,
         1 => k.locked = create(b"locked").await?.1,
         2 => _ = fs.lock(k.locked, LOCK, false).await?,
-        // The reserve is there by now, so only the client knows of this file.
         3 => k.file = create(b"new").await?,
         4 => fs.write(file, 0, b"one ").await?,
         5 => _ = fs.append(file, b"two ").await?,
         6 => fs.write(file, 0, b"ONE").await?,
-        7 => {
+        7 | 27 => {
             _ = fs
                 .setattr(inode, SetAttr { mode: Some(0o640), mtime, ..SetAttr::default() })
                 .await?
         }
-        8 | 16 => fs.flush(file).await?,
-        9 | 17 => fs
+        8 | 16 | 28 => fs.flush(file).await?,
+        9 | 17 | 29 | 32 => fs
             .release(file)
             .await
             .or_else(|e| if e.errno() == libc::EBADF { Ok(()) } else { Err(e) })?,
@@ -65,8 +71,19 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
         18 => _ = fs.link(inode, dir, b"link").await?,
         19 => fs.unlink(dir, b"link").await?,
         20 => _ = fs.set_xattr(inode, b"user.a", b"1", XattrMode::Create).await?,
-        21 => k.file = create(b"open").await?,
-        22 => fs.write(file, 0, b"unsynced").await?,
+        21 | 39 => k.file = create(b"open").await?,
+        22 | 40 => fs.write(file, 0, b"unsynced").await?,
+        24 => k.dir = fs.mkdir(dir, b"sub", 0o755, OWNER).await?.inode,
+        25 => k.file = create(b"f").await?,
+        26 => fs.write(file, 0, b"body").await?,
+        30 => _ = fs.setattr(inode, SetAttr { uid: Some(3), ..SetAttr::default() }).await?,
+        31 => k.file = create(b"brief").await?,
+        33 | 37 => fs.sync_names().await?,
+        34 => fs.unlink(dir, b"brief").await?,
+        35 => _ = fs.mkdir(dir, b"brief", 0o755, OWNER).await?,
+        36 => fs.rmdir(dir, b"brief").await?,
+        38 => _ = fs.symlink(dir, b"link", b"f", OWNER).await?,
+        41 => _ = fs.setattr(dir, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await?,
         _ => _ = fs.getattr(dir).await?,
     }
     Ok(Kernel { call: k.call + 1, ..k })
@@ -93,13 +110,12 @@ impl Client {
         let inherited =
             Journal::open(self.journal.try_clone().expect("a descriptor")).expect("a journal");
         let (journal, cached_until) = (Arc::clone(inherited.journal()), Instant::now());
-        let config = Config { lease_metadata: true, ..Config::default() };
         let takeover = Takeover { inherited, repeated, cached_until };
         let fs = FileSystem::take_over(
             vec![self.address.clone()],
             self.key.clone(),
             "test",
-            config,
+            queueing(),
             takeover,
         );
         (fs.await.expect("a session"), journal)
@@ -131,39 +147,74 @@ impl Client {
     }
 }
 
-/// Returns whether the first client has died before the end of the program.
-async fn die_after(cluster: &TestCluster, other: &FileSystem, writes: u64) -> bool {
+/// Returns what the kernel knew at the first client's death, or at the end of the program.
+async fn die_after(
+    cluster: &TestCluster,
+    other: &FileSystem,
+    calls: Range<u64>,
+    writes: u64,
+) -> Kernel {
+    let (is_queued, end) = (calls == QUEUED_CALLS, calls.end);
     let (client, name) = (Client::of(cluster), format!("after-{writes}-writes"));
     let none = FileHandle(0);
     let kernel = Arc::new(Mutex::new(Kernel {
-        call: 0,
+        call: calls.start,
         dir: InodeId(0),
         file: (InodeId(0), none),
         locked: none,
+        queued: 0,
     }));
     let (shared, own) = (Arc::clone(&kernel), name.clone());
     let program = async move |fs: FileSystem, journal: Arc<Journal>| {
+        if is_queued {
+            let dir = fs.mkdir(InodeId::ROOT, own.as_bytes(), 0o755, OWNER).await.expect("a mkdir");
+            delegate(&fs, &dir).await;
+            shared.lock().expect("no panic").dir = dir.inode;
+        }
         journal.freeze_after(writes);
-        for id in 0..CALLS {
+        for id in calls {
             let (system_call, k) = (SystemCall::new(id, false), *shared.lock().expect("no panic"));
-            let result = Arc::clone(&system_call).run(call(&fs, &own, k)).await;
+            let (result, is_local) =
+                at_once(Arc::clone(&system_call).run(call(&fs, &own, k))).await;
             // After the round, the thread goes on in a session that has ended.
             if journal.is_frozen() {
                 return;
             }
-            *shared.lock().expect("no panic") = result.expect("a call");
+            let queued = k.queued + u64::from(is_local);
+            *shared.lock().expect("no panic") = Kernel { queued, ..result.expect("a call") };
         }
     };
     let _dead = client.live(program).await;
     let mut k = *kernel.lock().expect("no panic");
-    let (has_died, mut system_call) = (k.call < CALLS, SystemCall::new(k.call, true));
+    let (at_death, mut system_call) = (k, SystemCall::new(k.call, true));
     let (fs, _) = client.start(vec![Arc::clone(&system_call)]).await;
-    while k.call < CALLS {
+    while k.call < end {
         let result = system_call.run(call(&fs, &name, k)).await;
         k = result.unwrap_or_else(|e| panic!("{name}, call {}: {e}", k.call));
         system_call = SystemCall::new(k.call, false);
     }
     fs.fsync(k.file.1).await.expect("nothing is lost");
+    match is_queued {
+        true => check_queued_calls(other, &name, k).await,
+        false => check_calls(&fs, other, &name, k).await,
+    }
+    fs.close().await.expect("a clean end");
+    at_death
+}
+
+async fn check_queued_calls(other: &FileSystem, name: &str, k: Kernel) {
+    assert_eq!(Vec::from_iter(names(other, k.dir).await), ["f", "link", "open"], "{name}");
+    for (file, bytes) in [("f", "body"), ("open", "unsynced")] {
+        let read = other.read_file(format!("{name}/sub/{file}").as_bytes()).await;
+        assert_eq!(read.expect("a file"), bytes, "{name}");
+    }
+    let file = other.lookup(k.dir, b"f").await.expect("a file");
+    assert_eq!((file.mode, file.mtime, file.uid), (0o640, Time(7), 3), "{name}");
+    let dir = other.getattr(k.dir).await.expect("a directory");
+    assert_eq!((dir.mode, dir.nlink), (0o700, 2), "{name}");
+}
+
+async fn check_calls(fs: &FileSystem, other: &FileSystem, name: &str, k: Kernel) {
     let read =
         async |file| other.read_file(format!("{name}/{file}").as_bytes()).await.expect("a file");
     assert_eq!(
@@ -178,23 +229,35 @@ async fn die_after(cluster: &TestCluster, other: &FileSystem, writes: u64) -> bo
     fs.unlock_all(k.locked, LOCK.owner).await.expect("a close");
     other.lock(theirs, LOCK, false).await.expect("the lock has ended with its close");
     other.release(theirs).await.expect("a close");
-    fs.close().await.expect("a clean end");
-    has_died
+}
+
+/// Lets a client die at each write to its journal. Returns what the kernel knew at each death.
+async fn die_at_each_write(calls: Range<u64>) -> Vec<Kernel> {
+    let cluster = TestCluster::start_with_shards(2).await;
+    let (other, survivors) = (cluster.fs("other").await, Cell::new(0));
+    // The number of writes varies a little. All rounds that have begun must end.
+    let writes = futures::stream::iter((1..400).take_while(|_| survivors.get() < 4));
+    let rounds = writes.map(|writes| die_after(&cluster, &other, calls.clone(), writes));
+    let count = |k: &Kernel| survivors.set(survivors.get() + u32::from(k.call == calls.end));
+    let mut all: Vec<Kernel> = rounds.buffered(4).inspect(count).collect().await;
+    assert!(survivors.get() > 0, "the last round must have no death");
+    cluster.stop().await;
+    all.retain(|k| k.call < calls.end);
+    all
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_call_takes_effect_once_at_whichever_write_to_the_journal_the_client_dies() {
-    let cluster = TestCluster::start_with_shards(2).await;
-    let other = cluster.fs("other").await;
-    let rounds = futures::stream::iter(1..).map(|writes| die_after(&cluster, &other, writes));
-    // All rounds that have begun must end.
-    let (mut rounds, mut deaths) = (Box::pin(rounds.take(140).buffered(4)), 0);
-    while let Some(has_died) = rounds.next().await {
-        deaths += u64::from(has_died);
-    }
-    assert!((60..140).contains(&deaths), "{deaths} rounds had a death: the last must have none");
-    drop(rounds);
-    cluster.stop().await;
+    let deaths = die_at_each_write(CALLS).await.len();
+    assert!(deaths >= 60, "{deaths} rounds had a death");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn each_queued_call_takes_effect_once_at_whichever_write_the_client_dies() {
+    let queued = Vec::from_iter(die_at_each_write(QUEUED_CALLS).await.iter().map(|k| k.queued));
+    println!("calls without a request before each death: {queued:?}");
+    // So many come before the first sync, during which a slow machine may end the delegation.
+    assert!(queued.len() >= 25 && queued.iter().any(|calls| *calls >= 9));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

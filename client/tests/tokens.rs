@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lock::{self, LockMode};
 use ebb_metaplane_protocol::object::Deleted;
-use ebb_metaplane_protocol::op::{CommitWrite, Naming, OpenMode, Publish, Replace};
+use ebb_metaplane_protocol::op::{CommitWrite, OpenMode, Publish, Replace};
 use ebb_metaplane_protocol::roster::{Change, Limits, Right};
 use ebb_metaplane_protocol::xattr::XattrMode;
 use ebb_metaplane_protocol::*;
@@ -73,7 +73,6 @@ impl Team {
 
     async fn connect(&self, credential: impl Into<Credential>) -> Result<FileSystem, ClientError> {
         let (addresses, config) = (vec![self.cluster.address.clone()], Config::default());
-        let config = Config { lease_metadata: true, ..config };
         Ok(FileSystem::new(&Cluster::connect(addresses, credential, "user", config).await?))
     }
 
@@ -190,6 +189,21 @@ impl Liar {
         }
     }
 
+    /// Sends a batch to the first metadata shard, and asks for `dirs` and all below them.
+    pub(crate) async fn batch(
+        &self,
+        changes: Vec<batch::Change>,
+        dirs: Vec<InodeId>,
+    ) -> batch::Batched {
+        let wanted = batch::Wanted { dirs, is_deep: true, names_max: batch::LISTED_MAX };
+        let number = self.sequence.load(Ordering::Relaxed);
+        let batch = batch::Batch { number, changes, wanted, ..Default::default() };
+        match self.op(Op::Batch(batch)).await {
+            Ok(OpReply::Batched(done)) => *done,
+            other => panic!("{other:?}"),
+        }
+    }
+
     pub(crate) fn identity(&self, lane: u32) -> Identity {
         Identity { session: self.session, lane, ..Identity::new(self.pass.clone(), Role::Client) }
     }
@@ -201,19 +215,9 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
     let (parent, mode, uid, gid) = (dir, 0o777, 0, 0);
     let commit =
         CommitWrite { inode, ends: Vec::new(), mtime: Some(Time(1)), set: SetAttr::default() };
-    let how = Naming::Added { replace: Replace::Any, delegate: true };
     let truncate = OpenMode { write: false, truncate: true };
     vec![
-        Op::Create {
-            parent,
-            name: f(),
-            mode,
-            uid,
-            gid,
-            exclusive: false,
-            open: WRITE,
-            delegate: true,
-        },
+        Op::Create { parent, name: f(), mode, uid, gid, exclusive: false, open: WRITE },
         Op::Mkdir { parent, name: g(), mode, uid, gid },
         Op::Symlink { parent, name: g(), target: f(), uid, gid },
         Op::Mknod { parent, name: g(), kind: FileKind::Fifo, device: 0, mode, uid, gid },
@@ -224,10 +228,10 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::Rename { parent, name: f(), new_parent: own, new_name: g(), flags: 0 },
         Op::Rename { parent: own, name: f(), new_parent: dir, new_name: f(), flags: 0 },
         Op::Link { inode, parent: own, name: g() },
-        Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir, in_pool: false },
+        Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir },
         Op::Publish(Publish {
             object: None,
-            how,
+            replace: Replace::Any,
             handle,
             parent,
             name: f(),
@@ -246,19 +250,20 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::SetAttr { inode, set: SetAttr { size: Some(0), ..SetAttr::default() } },
         Op::SetXattr { inode, name: b"user.a".into(), value: Some(g()), how: XattrMode::Any },
         Op::Extend { inode, size: 9 },
-        Op::Put { file: new_file(parent), replace: Replace::Any, delegate: true },
-        Op::Batch(batch::Batch {
-            shard: 0,
-            files: vec![batch::Queued { number: 1, at: Time(1), file: new_file(parent) }],
-            next: 0,
-            wants_numbers: true,
-        }),
+        Op::Put { file: new_file(parent), replace: Replace::Any },
     ]
 }
 
 fn new_file(parent: InodeId) -> batch::NewFile {
     let body = ebb_client::Body(b"new".to_vec());
     batch::NewFile { parent, name: b"f".into(), mode: 0o644, uid: 0, gid: 0, body }
+}
+
+/// Makes the file `g`.
+fn queued_file(dir: InodeId, inode: InodeId) -> batch::Change {
+    let (stat, body) = (batch::Stat::default(), Some(ebb_client::Body(vec![1])));
+    let act = batch::Act::Make { name: b"g".into(), at: Time(1), kind: FileKind::File, stat, body };
+    batch::Change { dir, inode, act }
 }
 
 fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
@@ -268,6 +273,7 @@ fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
     all.extend([
         Query::Fetch(inode, Default::default()),
         Query::Lookup { parent: dir, name: b"f".into() },
+        Query::FetchName { parent: dir, name: b"f".into() },
         Query::ReadDir { inode: dir, after: Vec::new(), limit: 9 },
         Query::ReadNames { inode: dir, after: Vec::new(), limit: 9 },
         Query::Locked(inode, lock::Lock { owner: 1, ..lock::end(LockMode::Exclusive) }),
@@ -390,19 +396,49 @@ async fn guessed_inodes_and_handles_reach_nothing_and_a_reader_changes_nothing()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_batch_gets_and_changes_only_its_tokens_directories() {
+    let team = Team::start(1).await;
+    let (token, own) = (team.token("bob").await, team.inode("users/bob").await);
+    let above = team.inode("users").await;
+    for path in ["users/ada", "shared"] {
+        let (bob, dir) = (team.liar(token.clone()).await, team.inode(path).await);
+        let file = team.operator.lookup(dir, b"f").await.expect("there");
+        let got = bob.batch(Vec::new(), vec![dir, above, ROOT, own]).await;
+        assert_eq!((&got.applied.delegated[..], got.listings.len()), (&[own][..], 1));
+        let new = InodeId(got.applied.numbers.first().expect("a number")).with_origin(dir.origin());
+        let (inode, lineage) = (file.inode, file.lineage);
+        let set = batch::Act::Set { lineage, stat: batch::Stat::default(), body: None };
+        let remove = batch::Act::Remove { name: b"f".into(), at: Time(1), lineage };
+        // He names her directory, or her file as one in his directory.
+        for (dir, made) in [(dir, new), (own, inode)] {
+            let changes = [&set, &remove].map(|act| batch::Change { dir, inode, act: act.clone() });
+            let changes = [&changes[..], &[queued_file(dir, made)]].concat();
+            assert_eq!(bob.batch(changes, Vec::new()).await.applied.dropped_in, [dir]);
+        }
+        bob.batch(vec![batch::Change::returns(batch::ALL)], Vec::new()).await;
+        assert_eq!(names(&team.operator, path).await, ["f"]);
+        assert_eq!(names(&team.operator, "users/bob").await, ["f"]);
+        let now = team.operator.getattr(inode).await.expect("there");
+        assert_eq!((now.mode, now.ctime, now.size), (file.mode, file.ctime, 3));
+    }
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_sequence_that_is_used_again_tells_nothing_of_another_directory() {
     let team = Team::start(1).await;
     let bob = team.liar(team.token("bob").await).await;
     let create = |parent| {
         let (name, mode, uid, gid) = (b"new".into(), 0o600, 0, 0);
-        Op::Create { parent, name, mode, uid, gid, exclusive: true, open: WRITE, delegate: false }
+        Op::Create { parent, name, mode, uid, gid, exclusive: true, open: WRITE }
     };
-    bob.op_as(bob.session, 7, create(team.inode("users/bob").await)).await.expect("his own");
+    let first = bob.op_as(bob.session, 7, create(team.inode("users/bob").await)).await;
+    let Ok(OpReply::Opened(first)) = first else { panic!("{first:?}") };
     let again = bob.op_as(bob.session, 7, create(team.inode("users/ada").await)).await;
-    assert!(matches!(&again, Ok(OpReply::Opened(o)) if o.parent.is_none()), "{again:?}");
+    assert!(matches!(&again, Ok(OpReply::Opened(o)) if o.attr == first.attr), "{again:?}");
     let job = Op::BeginJob { label: "j".into(), hints: JobHints::default(), hold_ms: 0 };
     let again = bob.op_as(bob.session, 7, job).await;
-    assert!(matches!(&again, Ok(OpReply::Opened(o)) if o.parent.is_none()), "{again:?}");
+    assert!(matches!(&again, Ok(OpReply::Opened(o)) if o.attr == first.attr), "{again:?}");
     team.cluster.stop().await;
 }
 

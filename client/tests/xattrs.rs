@@ -1,9 +1,8 @@
 //! Extended attributes with several clients.
 
 use crate::common::{TestCluster, until};
-use ebb_client::{
-    ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner, XattrMode,
-};
+use crate::queued::{at_once, filling};
+use ebb_client::{ClientError, FileSystem, InodeId, OpenFlags, OpenedFile, Owner, XattrMode};
 use ebb_metaplane_protocol::FsError;
 
 const OWNER: Owner = Owner { uid: 5, gid: 6 };
@@ -56,33 +55,30 @@ async fn one_client_reads_the_attributes_that_another_sets() {
     cluster.stop().await;
 }
 
-/// An unreported file is reported before its extended attributes change, with its other changes.
+/// A queued file is sent before its extended attributes change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn an_unreported_file_can_have_extended_attributes() {
+async fn a_queued_file_can_have_extended_attributes() {
     let cluster = TestCluster::start(1).await;
-    let (fs, other) = (cluster.fs("maker").await, cluster.fs("other").await);
-    let dir = fs.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("a mkdir").inode;
-    let mut n = 0;
-    let opened = loop {
-        assert!(n < 2_000, "no file was created without a request");
-        let opened = make(&fs, dir, &format!("n{n}")).await;
-        if fs.unnamed_files() > 0 {
-            break opened;
+    let (fs, other) = (cluster.queueing_fs("maker").await, cluster.fs("other").await);
+    let mut round = 0;
+    let (dir, name, opened) = loop {
+        let (dir, name, opened) = filling(&fs, &format!("d{round}")).await;
+        let (xattrs, is_known) = at_once(fs.xattrs(opened.attr.inode)).await;
+        assert_eq!(xattrs.expect("an answer"), []);
+        if is_known {
+            break (dir, name, opened);
         }
-        fs.release(opened.handle).await.expect("a close");
-        n += 1;
+        round += 1;
+        assert!(round < 20, "the query needs a request");
     };
     let inode = opened.attr.inode;
-    assert_eq!(fs.xattrs(inode).await.expect("an answer"), []);
-    assert_eq!(fs.unnamed_files(), 1, "the query needed no request");
     fs.write(opened.handle, 0, b"content").await.expect("buffered");
     let attr = fs.set_xattr(inode, b"user.a", b"1", ANY).await.expect("set");
     assert_eq!((attr.mode, attr.size, attr.xattrs), (0o640, 7, true));
-    assert_eq!(fs.unnamed_files(), 0);
     // The file is still being written.
     assert_eq!(fs.xattr(inode, b"user.a").await.expect("there"), b"1");
     fs.release(opened.handle).await.expect("a close");
-    let found = other.lookup(dir, format!("n{n}").as_bytes()).await.expect("there");
+    let found = other.lookup(dir, name.as_bytes()).await.expect("there");
     assert_eq!((found.inode, found.size, found.xattrs), (inode, 7, true));
     assert_eq!(other.xattr(inode, b"user.a").await.expect("there"), b"1");
     cluster.stop().await;
@@ -94,8 +90,7 @@ async fn that_there_are_none_is_leased_like_any_attribute() {
     let cluster = TestCluster::start(0).await;
     let other = cluster.fs("other").await;
     let f = file(&other, InodeId::ROOT, "f").await;
-    let config = Config { lease_metadata: true, ..Config::default() };
-    let fs = FileSystem::new(&cluster.connect_with("remembers", config).await);
+    let fs = cluster.fs("remembers").await;
     until("the file is cached", || async {
         let before = fs.cluster().lease_counts().hits;
         fs.getattr(f).await.expect("there");

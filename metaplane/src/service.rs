@@ -37,7 +37,7 @@ pub(crate) struct Service {
     /// Locked during a change of the roster.
     pub(crate) roster_change: tokio::sync::Mutex<()>,
     pub(crate) port: Arc<ebb_rpc::server::Counters>,
-    pub(crate) names: crate::server::names::Names,
+    pub(crate) withheld: crate::server::delegations::Withheld,
     pub(crate) checks: crate::server::check::Checks,
     pub(crate) dumps: crate::server::dump::Dumps,
 }

@@ -154,7 +154,7 @@ impl Shared {
             resized: Default::default(),
             history: Default::default(),
             controller_warnings: Default::default(),
-            names: Default::default(),
+            withheld: Default::default(),
             checks: Default::default(),
             dumps: Default::default(),
         })

@@ -354,10 +354,11 @@ def free_memory(directory):
 
 
 @contextlib.contextmanager
-def cluster(start=True, kind=Cluster, s3=None, **up):
+def cluster(start=True, kind=Cluster, s3=None, within=None, **up):
     """A cluster in a new directory on a real disk. It is removed afterwards. `s3` names an S3
     server of buckets.py; without it, `run.py` decides whether the cluster starts its own."""
-    base = Path(tempfile.mkdtemp(prefix="ebb-e2e-", dir=os.environ.get("EBB_E2E_DIR", "/var/tmp")))
+    within = within or os.environ.get("EBB_E2E_DIR", "/var/tmp")
+    base = Path(tempfile.mkdtemp(prefix="ebb-e2e-", dir=within))
     c = kind(base / "cluster", **up)
     try:
         if s3 or (start and "EBB_E2E_S3_ALWAYS" in os.environ and "bucket" not in up):

@@ -104,11 +104,13 @@ ON_REAL_S3 = [
     "spills",
 ]
 # These measure, or use all processors, so they run alone.
-ALONE = ["benches", "histories"]
+# The counts of an untar depend on its speed, because timers end batches and delegations.
+ALONE = ("benches.", "histories.", "small_files.test_untar_and_rm_take")
 # Not in the short form: modules that repeat other tests in another way or for longer, and most
 # tests that take more than 15 s.
 LONG = ["shards", "histories", "benches", "suites", "gateway_tools", "packages"]
 LONG_TESTS = {
+    "small_files.test_a_dead_mount_leaves_a_beginning_of_an_untar",
     "keeper.test_programs_notice_none_of_200_kills",
     "keeper.test_a_keeper_gives_up_if_no_server_stays_alive",
     "gateway_users.test_one_users_large_xml_bodies_hold_up_no_other",
@@ -359,7 +361,7 @@ def run_all(names, limit, jobs, begun_within):
                     print(name, file=file)
             print(said, end="", flush=True)
 
-    alone = [n for n in names if n.split(".")[0] in ALONE]
+    alone = [n for n in names if n.startswith(ALONE)]
     for some, at_once in [([n for n in names if n not in alone], jobs), (alone, 1)]:
         with ThreadPoolExecutor(at_once) as pool:
             list(pool.map(next_one, some))

@@ -1,10 +1,12 @@
-"""Trees of small files through a mount: what they cost in round trips."""
+"""Trees of small files through a mount: what they cost, and what a crash leaves of them."""
 
 import json
+import os
 import random
+import signal
 import subprocess
 
-from harness import check, cluster
+from harness import check, cluster, digest, kill_mount, same, server_of, standing_still, wait_for
 
 
 def source_tree(root, files, seed=1):
@@ -26,6 +28,20 @@ def round_trips(c, mount):
     sent = json.loads(c.ebb("stats", mount, "--json").stdout)
     kinds = "leader_queries", "leader_changes", "node_reads", "node_writes"
     return sum(sent[kind]["count"] for kind in kinds)
+
+
+def synced_writes(c):
+    """The entries of the metadata log so far, and the batches of the nodes' journals."""
+    status = c.status()
+    batches = sum(core["journal_batches"] for node in status["nodes"] for core in node["cores"])
+    return batches + dict(status["counters"]).get("log_entries", 0)
+
+
+def archive(c, files):
+    """A tree, and the command that unpacks it in the working directory."""
+    source = source_tree(c.dir.parent / "tree", files)
+    subprocess.run("tar c --format=posix -f tree.tar tree".split(), cwd=c.dir.parent, check=True)
+    return source, ["tar", "xf", c.dir.parent / "tree.tar"]
 
 
 def grep(tree):
@@ -52,3 +68,72 @@ def test_a_first_grep_takes_three_round_trips_for_ten_files():
             said.append(f"{state} {each:.2f}")
             c.umount(reader)
     return "round trips for a file: " + ", ".join(said)
+
+
+def test_untar_and_rm_take_a_round_trip_and_a_synced_write_for_five_files():
+    files, said = 2000, []
+    with cluster(s3="any", nodes=1) as c:
+        (source, untar), first, second = archive(c, files), c.mount(), c.mount("second")
+
+        def counted(what, mount, command):
+            trips, writes = round_trips(c, mount), synced_writes(c)
+            subprocess.run(command, cwd=mount, check=True)
+            subprocess.run(["sync", mount], check=True)
+            trips, writes = round_trips(c, mount) - trips, synced_writes(c) - writes
+            said.append(f"{what} {trips / files:.2f}, {writes / files:.2f}")
+            check(0 < min(trips, writes) and max(trips, writes) <= 0.2 * files, said[-1])
+
+        counted("untar", first, untar)
+        c.ebb("flush", "/", "--wait")
+        same(digest(source), digest(second / "tree"), "the second mount")
+        counted("rm after a flush, second mount", second, ["rm", "-rf", "tree"])
+        counted("untar", first, untar)
+        counted("rm", first, ["rm", "-rf", "tree"])
+        c.ebb("flush", "/", "--wait")
+        check(not os.listdir(second) and not c.bucket_sizes(), "nothing is left")
+    return "round trips, synced writes for a file: " + "; ".join(said)
+
+
+def test_tar_and_rm_notice_no_kill_or_pause_of_the_mounts_server():
+    with cluster(nodes=1) as c:
+        (source, untar), m, second = archive(c, 1500), c.mount(), c.mount("second")
+        rng, kills = random.Random(1), 0
+        for command in [*untar, "-v"], ["rm", "-rv", "tree"]:
+            with subprocess.Popen(command, cwd=m, stdout=subprocess.PIPE, pipesize=4096) as program:
+                for n, _ in enumerate(program.stdout):
+                    if n == 700:
+                        # The write returns when the stopped mount has lost its lease.
+                        os.listdir(m)
+                        with standing_still(server_of(m)):
+                            (second / command[0]).touch()
+                    elif rng.randrange(100) == 0:
+                        os.kill(server_of(m), signal.SIGKILL)
+                        os.statvfs(m)
+                        kills += 1
+            check(program.returncode == 0, f"{command[0]} has failed")
+            if command[0] == "tar":
+                same(digest(source), digest(second / "tree"), "the second mount")
+        check(not (second / "tree").exists(), "the tree is gone")
+    return f"{kills} kills"
+
+
+def test_a_dead_mount_leaves_a_beginning_of_an_untar():
+    with cluster(nodes=1) as c:
+        (source, untar), m, second = archive(c, 1500), c.mount(), c.mount("second")
+        order = subprocess.check_output(["tar", "tf", untar[2]], text=True).split()[1:]
+        order = [os.path.relpath(name, "tree") for name in order]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL, "pipesize": 4096}
+        with subprocess.Popen([*untar, "-v"], cwd=m, **pipes) as tar:
+            for n, _ in enumerate(tar.stdout):
+                if n == 500:
+                    subprocess.run(["sync", m], check=True)
+                elif n == 800:
+                    kill_mount(m)
+        wait_for("the end of its session", lambda: len(c.status()["sessions"]) == 1)
+        whole, left = digest(source, False), digest(second / "tree", False)
+        check(len(left) >= 499, f"only {len(left)} names were synced")
+        check(set(left) == set(order[: len(left)]), "the names are a beginning of the archive")
+        # The last file may have been open.
+        del left[order[len(left) - 1]]
+        same({name: whole[name] for name in left}, left, "the closed files")
+    return f"{len(left)} of {len(order)} names"

@@ -64,7 +64,6 @@ fn request(operation: Operation) -> Result<Op, Query> {
             gid: 0,
             exclusive,
             open: OpenMode::default(),
-            delegate: false,
         },
         Operation::Mkdir { parent, name } => {
             let (parent, name) = (InodeId(parent), bytes(name));
@@ -187,7 +186,6 @@ impl Client {
         match self.mutate(recorder, op, patience).await {
             Ok(Ok(OpReply::Done)) => Came::Answer(Answer::Done),
             Ok(Ok(OpReply::Attr(attr))) => Came::Answer(shows(&attr)),
-            Ok(Ok(OpReply::Made(made))) => Came::Answer(shows(&made.attr)),
             Ok(Ok(OpReply::Opened(file))) => {
                 self.handles.push(file.handle);
                 Came::Answer(opened(&file.attr, file.created))

@@ -46,7 +46,7 @@ fn kind_of(error: &ClientError) -> String {
 
 impl Client {
     pub(super) async fn connect(plan: &Plan, n: u32, dice: Dice) -> Result<Self, BenchError> {
-        // Every other client has leases on metadata.
+        // Every other client queues its changes, as a mount does.
         let label = format!("ebb bench history, client {n}");
         let (_, fs) = super::connect(plan, &label, n % 2 == 1).await?;
         Ok(Self { looks: n % 2 == 1, ..Self::of(fs, &format!("client {n}"), dice) })
@@ -83,7 +83,7 @@ impl Client {
     /// client, which then answers creates itself, while others read the directory.
     async fn fill(&mut self, recorder: &Recorder, tree: usize, parent: u64, names: u16) {
         recorder.fills(tree, parent);
-        for _ in 0..self.dice.below(8) {
+        for _ in 0..self.dice.below(12) {
             let name = self.dice.name(names);
             let operation = Operation::Create { parent, name, exclusive: true };
             self.does(recorder, tree, operation).await;
@@ -128,7 +128,8 @@ impl Client {
             Came::Answer(answer) => Some(answer.clone()),
             Came::Refused | Came::Unclear(_) => None,
         };
-        let is_alone = self.fs.unnamed_files() > 0 || matches!(operation, Operation::Mkdir { .. });
+        let is_alone =
+            self.fs.delegated_directories() > 0 || matches!(operation, Operation::Mkdir { .. });
         recorder.did_maybe_alone((KIND, &self.label), tree, called, operation, came, is_alone);
         answer
     }
@@ -147,7 +148,8 @@ impl Client {
         (parent, name, exclusive): (u64, Name, bool),
     ) -> Came {
         let flags = OpenFlags { write: true, truncate: false, exclusive };
-        let alone = self.fs.unnamed_files();
+        let sent = || self.fs.figures().leader_changes.count;
+        let before = sent();
         let made =
             self.fs.create(InodeId(parent), &bytes(name), 0o644, Owner::default(), flags).await;
         let file = match made {
@@ -155,7 +157,7 @@ impl Client {
             Err(e) => return failed(&e),
         };
         let answer = opened(&file.attr, file.created);
-        if self.fs.unnamed_files() > alone {
+        if sent() == before {
             recorder.count(|c| c.answered_alone += 1);
         }
         if file.created && self.dice.once_in(2) {

@@ -95,9 +95,9 @@ fn worker(e: impl std::fmt::Display) -> BenchError {
 async fn connect(
     plan: &Plan,
     label: &str,
-    lease_metadata: bool,
+    queues_changes: bool,
 ) -> Result<(Cluster, FileSystem), BenchError> {
-    let config = Config { patience: PATIENCE, lease_metadata, ..Config::default() };
+    let config = Config { patience: PATIENCE, queues_changes, ..Config::default() };
     let cluster = Cluster::connect(plan.addresses.clone(), plan.key.clone(), label, config).await?;
     let fs = FileSystem::new(&cluster);
     Ok((cluster, fs))

@@ -119,7 +119,7 @@ impl Client {
         let name = name.as_bytes().to_vec();
         let op = Op::Mkdir { parent, name, mode: 0o700, uid: 0, gid: 0 };
         match refused(self.mutate(op).await?)? {
-            OpReply::Made(made) => Ok(made.attr.inode),
+            OpReply::Attr(made) => Ok(made.inode),
             _ => Err(odd()),
         }
     }
@@ -133,7 +133,6 @@ impl Client {
             gid: 0,
             exclusive: true,
             open: OpenMode { write: true, truncate: false },
-            delegate: false,
         };
         match refused(self.mutate(op).await?)? {
             OpReply::Opened(opened) => Ok(opened.handle),
@@ -420,7 +419,7 @@ pub(super) async fn library(
     let mut all = Vec::new();
     for n in 0..clients {
         let label = format!("ebb bench meta, pid {}, client {n}", std::process::id());
-        let config = Config { patience: PATIENCE, lease_metadata: true, ..Config::default() };
+        let config = Config { patience: PATIENCE, queues_changes: true, ..Config::default() };
         let key = plan.identity.credential.clone();
         let cluster = Cluster::connect(plan.addresses.clone(), key, &label, config).await?;
         let fs = FileSystem::new(&cluster);
@@ -462,7 +461,7 @@ pub(super) async fn library(
                         let _ = took.record(us(begun));
                     }
                     if operation != Operation::Stat {
-                        fs.fsync_dir(dir).await?;
+                        fs.sync_names().await?;
                     }
                     Ok::<_, BenchError>(took)
                 })

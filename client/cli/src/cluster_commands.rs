@@ -320,7 +320,9 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
         let settled = s.map.nodes.iter().all(|n| !n.state.drains());
         let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_in_memory(n.id);
         let devices = s.map.nodes.iter().filter(serves).count();
-        if devices == nodes as usize && settled && held == groups && s.moves.is_empty() {
+        let is_done = devices == nodes as usize && settled && held == groups && s.moves.is_empty();
+        let left = Duration::from_secs(args.deadline).saturating_sub(started.elapsed());
+        if is_done && (nodes > 0 || s.dirty_inodes == 0 || flushes_within(&meta, left).await) {
             spinner.finish_and_clear();
             let ms = started.elapsed().as_millis() as u64;
             if cli.json {
@@ -383,6 +385,12 @@ pub(crate) async fn flush_subtrees(
         }
     }
     Ok(sum)
+}
+
+/// Whether a flush stores everything in time. Nodes that leave don't flush bodies (R142).
+async fn flushes_within(meta: &MetaClient, limit: Duration) -> bool {
+    let flush = tokio::time::timeout(limit, flush_subtrees(meta, &[InodeId::ROOT], true));
+    matches!(flush.await, Ok(Ok(report)) if report.remaining == 0)
 }
 
 /// The last conflicts with other programs.

@@ -440,8 +440,7 @@ async fn file_in(
         }
         let mut inode = file.attr.inode;
         if replaces {
-            let named =
-                fs.name_file(file.handle, (parent, name), (mode, owner), (Replace::Any, true));
+            let named = fs.name_file(file.handle, (parent, name), (mode, owner), Replace::Any);
             inode = named.await.map_err(|e| with_path(&e))?.inode;
         }
         // After the data, because writes would change the times. The commit at the close sends

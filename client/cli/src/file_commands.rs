@@ -13,7 +13,8 @@ use std::io::Write;
 async fn connect(cli: &Cli, what: &str) -> Result<FileSystem, CliError> {
     let (addresses, key) = find::cluster(cli)?;
     let label = format!("{what}, pid {}", std::process::id());
-    let config = Config { patience: std::time::Duration::from_secs(30), ..Config::default() };
+    let patience = std::time::Duration::from_secs(30);
+    let config = Config { patience, queues_changes: true, ..Config::default() };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     Ok(FileSystem::new(&cluster))
 }

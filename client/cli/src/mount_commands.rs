@@ -148,6 +148,13 @@ pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
     if !ebb_fuse::is_mounted(&args.target) {
         return Err(CliError::usage(format!("nothing is mounted on {}", args.target.display())));
     }
+    if !args.lazy {
+        // The kernel doesn't wait until the mount has sent its queue. In a process of its own: a
+        // call that still waits would keep the mount busy. After a failure the mount tries again.
+        let mut sync = Command::new("timeout");
+        let _ =
+            sync.args(["--foreground", "-s", "KILL", "2", "sync", "--"]).arg(&args.target).output();
+    }
     unmount(&args.target, args.lazy)
 }
 

@@ -122,7 +122,7 @@ pub(crate) async fn serve(
     let meter = Arc::clone(&config.meter);
     let connect = async move |takeover| {
         let config = Config {
-            lease_metadata: true,
+            queues_changes: true,
             keeps_small_files: false,
             read_window_bytes: READ_WINDOW_BYTES,
             ..Config::default()

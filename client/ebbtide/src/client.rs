@@ -6,7 +6,7 @@ use crate::meta::{Meta, Version};
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
 use ebb_client::{
-    Attr, Body, ClientError, Cluster, DirEntry, FileKind, FileSystem, InodeId, Owner, Replace,
+    Attr, ClientError, Cluster, DirEntry, FileKind, FileSystem, InodeId, Owner, Replace,
 };
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
@@ -25,6 +25,9 @@ const PAGE: u32 = 1_000;
 const CONCURRENCY: usize = 16;
 /// Most attempts of a put whose session ends meanwhile.
 const ATTEMPTS: usize = 3;
+/// A put of at most so many bytes sends them with the name. Larger ones go to the data nodes,
+/// whose number can grow with the load.
+const SMALL_BYTES_MAX: usize = 32 << 10;
 /// Pauses of [`Client::wait_for`]. Most look-ups are answered by this client's cache.
 const WAIT_MIN: Duration = Duration::from_micros(200);
 const WAIT_MAX: Duration = Duration::from_millis(10);
@@ -57,9 +60,9 @@ pub struct Put {
     /// Replace only this version. Otherwise fail with [`ErrorKind::Changed`], or with
     /// [`ErrorKind::NotFound`] if there is no file. Overrides `if_absent`.
     pub if_version: Option<Version>,
-    /// Wait until the file's name is durable, as well as its bytes. Without this, the put may be
-    /// lost if this process dies within about a second. It does not wait for S3: only a put
-    /// in a directory with `user.ebb.durability=through` does, with or without this.
+    /// Wait until the file is durable. Without this, a put of at most 32 KiB is lost if this
+    /// process dies within 0.2 s. It does not wait for S3: only a put in a directory with
+    /// `user.ebb.durability=through` does, with or without this.
     pub sync: bool,
 }
 
@@ -101,7 +104,6 @@ impl Client {
     /// including a timeout.
     pub async fn connect(config: Config) -> Result<Self> {
         let limits = ebb_client::Config {
-            lease_metadata: true,
             is_listed: false,
             patience: config.patience,
             ..ebb_client::Config::default()
@@ -162,7 +164,7 @@ impl Client {
         let (mut attempt, size) = (1, parts.iter().map(|part| part.len()).sum::<usize>());
         loop {
             let put = async {
-                if size <= Body::BYTES_MAX {
+                if size <= SMALL_BYTES_MAX {
                     let (dir, name) = self.place(path).await?;
                     let (owner, when) = ((MODE, self.0.owner), (how.replace(), how.sync));
                     let put =

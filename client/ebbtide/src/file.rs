@@ -44,7 +44,7 @@ impl Drop for Opened {
         let (handle, path) = (self.handle, std::mem::take(&mut self.path));
         // Most releases need no request, and so no task.
         ebb_client::begin(&self.client.0.runtime, async move {
-            match fs.release_later(handle).await {
+            match fs.release(handle).await {
                 // The client was closed, with all its files.
                 Ok(()) | Err(ClientError::BadHandle) => {}
                 Err(e) => tracing::warn!(path, error = %e, "closing a file"),
@@ -210,7 +210,7 @@ impl Writer {
         let fs = self.file.client.fs()?.clone();
         let (handle, owner) = (self.file.handle, self.file.client.0.owner);
         let refused = |e| self.how.refused(&self.file.path, e);
-        let (place, how) = ((self.dir, self.name.as_slice()), (self.how.replace(), self.how.sync));
+        let (place, how) = ((self.dir, self.name.as_slice()), self.how.replace());
         let attr = fs.name_file(handle, place, (MODE, owner), how).await.map_err(refused)?;
         Ok(Meta::new(self.file.path.clone(), &attr))
     }

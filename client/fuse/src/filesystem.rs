@@ -154,9 +154,8 @@ impl Shared {
                 reply.ok(&[]);
                 self.meter.end(call);
             }
-            // Only creates can be delayed. Other changes of names are durable when they return.
             Operation::Fsyncdir => self.start(Call::Fsyncdir, reply, async move |s, reply| {
-                reply.done("fsyncdir", s.fs.fsync_dir(inode).await);
+                reply.done("fsyncdir", s.fs.sync_names().await);
             }),
             Operation::Statfs => self.start(Call::Statfs, reply, async move |s, reply| {
                 reply.with("statfs", s.fs.statfs().await.map(|counts| Body::statfs(&counts)));

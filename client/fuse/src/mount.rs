@@ -153,9 +153,7 @@ pub fn stop_signal() -> impl Future<Output = ()> {
 }
 
 /// Mounts and serves until `shutdown` resolves or the mount is removed. Then flushes everything
-/// that was written, and logs a failure of that. The file system can still be used afterwards. The
-/// kernel caches attributes and names only if `fs` has leases on metadata
-/// ([`ebb_client::Config::lease_metadata`]).
+/// that was written, and logs a failure of that. The file system can still be used afterwards.
 pub async fn mount(
     fs: FileSystem,
     config: MountConfig,

@@ -47,7 +47,7 @@ impl Mounted {
     async fn new(cluster: &TestCluster, name: &str) -> Self {
         let path = cluster.path(name);
         fs::create_dir(&path).expect("a mount point");
-        let fs = cluster.leased_fs(name).await;
+        let fs = cluster.queueing_fs(name).await;
         let (stop, stopped) = oneshot::channel::<()>();
         let served = tokio::spawn(mount(fs, MountConfig::new(&path), async {
             let _ = stopped.await;

@@ -64,7 +64,7 @@ pub enum StartError {
 /// The limits of the gateway as a client of the cluster.
 pub(crate) fn client_config() -> ebb_client::Config {
     let write_buffer_bytes = WRITTEN_BYTES_MAX;
-    ebb_client::Config { lease_metadata: true, write_buffer_bytes, ..Default::default() }
+    ebb_client::Config { write_buffer_bytes, ..Default::default() }
 }
 
 /// The state that all requests share.

@@ -39,7 +39,8 @@ class Files(Place):
 
         With `if_absent`, an existing file raises `FileExistsError`. With `if_version`, a file with
         another `Meta.version` raises `ChangedError`. `sync=False` saves a request: the put is then
-        lost if this process is killed within about a second.
+        lost if this process is killed within 0.2 s. If it is lost in a long outage, each later
+        change of this client raises `OSError`.
         """
         meter = Meter(str(path), progress)
         return run(_steps.put(*self._at(path), [data], (if_absent, if_version, sync), meter), meter)

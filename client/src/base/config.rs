@@ -42,10 +42,10 @@ pub struct Config {
     /// Timeout of a call, then it fails with EIO. It must cover a leader change and a node's
     /// restart.
     pub patience: Duration,
-    /// Cache attributes and names under leases (docs/PROTOCOL.md, R52). Look-ups of cached entries
-    /// need no request, and are never old. A client that changes an entry waits until other clients
-    /// have dropped it from their caches.
-    pub lease_metadata: bool,
+    /// In a directory that only this client works in, creates, closes of small new files, removals
+    /// and changes of attributes return before they are durable (docs/PROTOCOL.md, R143). A mount
+    /// sets this.
+    pub queues_changes: bool,
     /// If a leased file is opened again within this time, it is not compared with its S3 object
     /// again.
     pub compare_age_max: Duration,
@@ -68,7 +68,7 @@ impl Default for Config {
             read_window_bytes: 8 << 20,
             read_block_bytes: 1 << 20,
             patience: PATIENCE_DEFAULT,
-            lease_metadata: false,
+            queues_changes: false,
             compare_age_max: Duration::from_secs(1),
             keeps_small_files: true,
             is_listed: true,

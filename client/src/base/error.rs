@@ -66,9 +66,10 @@ pub enum ClientError {
     /// An earlier process of this client had writes that it could not hand over.
     #[error("unsynced writes were lost with an earlier process of this mount")]
     UnsyncedLost,
-    /// A put that had returned could not be made durable. No later change may exist without it.
-    #[error("an earlier put may be lost, so this client changes nothing more; connect again: {0}")]
-    PutLost(String),
+    /// Changes whose calls had returned could not be made durable. No later change may exist
+    /// without them.
+    #[error("earlier changes may be lost, so this client makes no more; connect again: {0}")]
+    ChangesLost(String),
     /// A signal ended a wait. The call has had no effect.
     #[error("interrupted")]
     Interrupted,
@@ -86,7 +87,7 @@ impl ClientError {
             | Self::Data { .. }
             | Self::WriteLost { .. }
             | Self::UnsyncedLost
-            | Self::PutLost(_)
+            | Self::ChangesLost(_)
             | Self::OutcomeLost(_) => libc::EIO,
             Self::WrongKey(_) => libc::EACCES,
             Self::NoSpace(_) => libc::ENOSPC,

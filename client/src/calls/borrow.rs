@@ -10,7 +10,6 @@ use crate::open::ahead::read_ahead;
 use crate::open::file::OpenedFile;
 use crate::open::grant::GrantState;
 use crate::open::inode::Hold;
-use crate::open::unnamed::Which;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::lease::Borrowed;
@@ -26,6 +25,8 @@ impl FileSystem {
     pub(crate) async fn borrow_file(&self, inode: InodeId) -> Result<Option<OpenedFile>> {
         let cluster = &self.shared.cluster;
         let (session, epoch) = cluster.session.current();
+        // The grant must have the body, and the open may find another object.
+        cluster.queue().core.forget(inode);
         let unread = self.shared.unread_opens.fetch_add(1, Relaxed);
         let (ticket, ahead) = match cluster.leased.open(inode, cluster.config.compare_age_max) {
             Opening::Offered(borrowed) => return Ok(self.enter_lent(*borrowed)),
@@ -53,22 +54,19 @@ impl FileSystem {
         name: &[u8],
     ) -> Result<Option<OpenedFile>> {
         let cluster = &self.shared.cluster;
-        let (session, epoch) = cluster.session.current();
+        let (session, _) = cluster.session.current();
         let query = Query::FetchName { parent: dir, name: name.to_vec() };
-        let is_known = cluster.made_up_path(dir).is_some()
-            || cluster.names.lacks(epoch, dir, name)
-            || cluster.leased.known(&query).is_some();
+        let is_known = cluster.made_up_path(dir).is_some() || cluster.known(&query).is_some();
         if is_known {
             return Ok(None);
         }
-        let _ = self.publish_pending(Which::Name(dir, name)).await;
         let asked = cluster.leased.asks();
         match cluster.query_as(session, query.clone()).await? {
             QueryReply::Fetched(Some(mut fetched)) => {
-                let borrowed = cluster.leased.store_named(&asked, (dir, name), &mut fetched);
+                let borrowed = cluster.leased.store_named(asked, (dir, name), &mut fetched);
                 Ok(borrowed.and_then(|borrowed| self.enter_lent(borrowed)))
             }
-            reply => cluster.leased.store(&asked, &query, reply).map(|_| None),
+            reply => cluster.leased.store(asked, &query, reply).map(|_| None),
         }
     }
 
@@ -115,7 +113,7 @@ impl FileSystem {
             self.enter(self.shared.new_file(false), Arc::clone(&inode), Hold::Loan(loan));
         // First the file is entered, so that a recall finds it, then the loan is checked.
         if cluster.session.current().1 == epoch && cluster.leased.may_use(&loan, id) {
-            return Some(OpenedFile { handle, attr, created: false, parent: None });
+            return Some(OpenedFile { handle, attr, created: false });
         }
         let file = self.shared.files().remove(&handle.0);
         // The file may have a handle by now.

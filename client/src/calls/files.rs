@@ -9,13 +9,12 @@ use crate::journal::saved::{Record, SavedFile};
 use crate::open::append::Claim;
 use crate::open::file::{FileHandle, OpenFile, OpenFlags, OpenedFile, Owner};
 use crate::open::inode::{Hold, OpenInode, Remote};
-use crate::open::unnamed::Which;
 use crate::open::writer::Unsent;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{InodeId, Lineage};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, without_privileges};
-use ebb_metaplane_protocol::op::{OpenMode, Opened};
+use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Query};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -36,10 +35,14 @@ impl FileSystem {
     ) -> Result<OpenedFile> {
         let mut file = match self.opened_earlier() {
             Some(file) => file,
-            None => match self.create_unnamed(parent, name, mode, owner, flags) {
-                Some(made) => return made,
-                None => self.save_file(self.create_named(parent, name, mode, owner, flags).await?),
-            },
+            None if flags.write
+                && let Some(file) = self.queue_create((parent, name), (mode, owner)).await? =>
+            {
+                return Ok(file);
+            }
+            None => {
+                self.save_file(Box::pin(self.create_named(parent, name, mode, owner, flags)).await?)
+            }
         };
         // The close of a handle for reading doesn't store a new write-through file.
         if !flags.write
@@ -81,18 +84,8 @@ impl FileSystem {
             gid: owner.gid,
             exclusive: flags.exclusive,
             open: OpenMode { write: flags.write, truncate: false },
-            delegate: true,
         };
-        // First the name is recorded, then unsent creates are looked for: no create comes between.
-        let sent = self.shared.cluster.names.adds(parent, name);
-        let _ = self.publish_pending(Which::Name(parent, name)).await;
-        let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
-        if let OpReply::Opened(opened) = &reply {
-            self.shared.cluster.names.renewed(parent, epoch, sent, opened.names_ms);
-            let (given, attr) = (opened.delegation, opened.parent.as_ref());
-            self.shared.take_names((parent, epoch), given, attr, opened.names_ms == 0);
-        }
-        self.opened((reply, epoch), flags)
+        self.opened(self.shared.cluster.mutate(op, None).await?, flags)
     }
 
     /// Writes the record of an opened file to the journal.
@@ -118,7 +111,7 @@ impl FileSystem {
     pub(crate) fn opened_earlier(&self) -> Option<OpenedFile> {
         let (id, created) = SystemCall::current()?.earlier(|earlier| earlier.file.take())?;
         let attr = self.file(FileHandle(id)).ok()?.inode.state().effective();
-        Some(OpenedFile { handle: FileHandle(id), attr, created, parent: None })
+        Some(OpenedFile { handle: FileHandle(id), attr, created })
     }
 
     /// Opens an existing file. Its attributes are new (close-to-open).
@@ -156,9 +149,6 @@ impl FileSystem {
             Some(_) => Op::Append { inode, handle: None },
             None => Op::Open { inode, open: OpenMode { write, truncate } },
         };
-        if let Some(unnamed) = self.shared.inode(inode).filter(|i| i.is_unnamed()) {
-            unnamed.commit().await?;
-        }
         if reads && let Some(file) = self.borrow_file(inode).await? {
             return Ok(file);
         }
@@ -211,8 +201,7 @@ impl FileSystem {
         inode.state().fresh |= opened.created && file.writes();
         let remote = Remote { handle: opened.handle, epoch, write: file.writes() };
         let (handle, attr) = self.enter(file, inode, Hold::Handle(remote));
-        let Opened { created, parent, .. } = *opened;
-        Ok(OpenedFile { handle, attr, created, parent })
+        Ok(OpenedFile { handle, attr, created: opened.created })
     }
 
     /// Makes a local file for a handle or a loan.
@@ -331,11 +320,12 @@ impl FileSystem {
         self.setattr(attr.inode, SetAttr { mode: Some(mode), ..SetAttr::default() }).await
     }
 
-    /// Closes a descriptor: waits until everything written is acknowledged and committed, so that
-    /// the next open on any client sees it. The handle can still be used (dup'd descriptors, mmap).
+    /// Closes a descriptor: waits until everything written is acknowledged and committed, or is in
+    /// the queue. The next open on any client sees it. The handle can still be used (dup'd
+    /// descriptors, mmap).
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
-        if !file.write {
+        if !file.write || file.inode.queue_body(false).await.unwrap_or(false) {
             return Ok(());
         }
         let committed = Self::settle(&file).await;
@@ -346,7 +336,13 @@ impl FileSystem {
     /// Waits until everything written through any handle of the file is durable and committed.
     pub async fn fsync(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
-        let committed = Self::settle(&file).await;
+        file.inode.queue_body(false).await?;
+        file.inode.sync_body().await?;
+        let mut committed = Self::settle(&file).await;
+        if committed.is_ok() && file.inode.state().body_batch.is_some() {
+            // The close of another descriptor may have queued the body meanwhile.
+            committed = file.inode.sync_body().await;
+        }
         // The caller of an interrupted fsync would never see the failure.
         if file.peek_failure().is_err() {
             begin_effect()?;
@@ -363,19 +359,20 @@ impl FileSystem {
     }
 
     /// Waits until everything written through any handle of the file is durable on the nodes,
-    /// without a commit. A new file's name, the times and a new length follow with the next commit.
+    /// without a commit. The times and a new length follow with the next commit.
     pub async fn sync_data(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         file.inode.drain().await;
         file.take_failure()
     }
 
+    #[boxed]
     async fn settle(file: &OpenFile) -> Result<()> {
         file.inode.drain().await;
         // Committed data of a job may be given up (R91), so an earlier commit proves nothing.
         let must_ask = {
             let state = file.inode.state();
-            state.known().in_job && state.place.is_none() && !state.uncommitted()
+            state.known().in_job && !state.uncommitted()
         };
         file.inode.commit().await?;
         if must_ask {
@@ -391,6 +388,10 @@ impl FileSystem {
     pub async fn release(&self, handle: FileHandle) -> Result<()> {
         let file = self.shared.files().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
+        if !inode.queue_body(true).await.unwrap_or(false) && inode.state().may_get_body() {
+            // The open tells the metadata plane that no body follows, so that the file is flushed.
+            let _ = inode.take_handles(self.shared.cluster.deadline()).await;
+        }
         inode.drain().await;
         if inode.state().end.is_some()
             && let Err(e) = inode.return_end().await
@@ -411,13 +412,18 @@ impl FileSystem {
         }
         let result = match committed {
             Ok(()) => self.release_remote(&file).await,
-            Err(e) => {
-                self.abandon(&file);
-                Err(e)
-            }
+            Err(e) => Err(e),
         };
         self.shared.drop_hold(&file);
         self.detach(inode);
+        let made_in = {
+            let mut state = inode.state();
+            let is_done = !state.holds.values().any(Hold::is_missing);
+            state.made_in.take_if(|_| is_done)
+        };
+        if let Some(dir) = made_in {
+            self.shared.cluster.queue().core.needs_no_handle(dir, inode.id);
+        }
         file.take_failure()?;
         result.and(stored)
     }
@@ -437,12 +443,11 @@ impl FileSystem {
             self.shared.let_go(inode.id, loan);
             return Ok(());
         }
-        let _one = turn(&inode.committing, deadline).await.inspect_err(|_| self.abandon(file))?;
+        let _one = turn(&inode.committing, deadline).await?;
         for _ in 0..3 {
-            if live().is_none() || inode.is_unnamed() {
+            if live().is_none() {
                 inode.commit_locked(deadline).await.inspect_err(|e| {
                     tracing::debug!(inode = inode.id.0, error = %e, "a handle was closed without its last commit");
-                    self.abandon(file);
                 })?;
             }
             let Some(remote) = live() else { return Ok(()) };
@@ -487,25 +492,6 @@ impl FileSystem {
         }
     }
 
-    /// Ends a handle whose last commit got no reply. If it was the last handle of a new file, the
-    /// file's name is given up, because other clients must not wait for it.
-    fn abandon(&self, file: &OpenFile) {
-        let (_, epoch) = self.shared.cluster.session.current();
-        let (hold, last) = {
-            let mut state = file.inode.state();
-            let hold = state.holds.remove(&file.id);
-            (hold, state.holds.is_empty())
-        };
-        match hold {
-            Some(Hold::Handle(remote)) if remote.epoch != epoch => {}
-            Some(hold) => self.shared.let_go(file.inode.id, hold),
-            None => {}
-        }
-        if last {
-            file.inode.stays_unnamed();
-        }
-    }
-
     /// The inode of an open file.
     pub fn inode_of(&self, handle: FileHandle) -> Result<InodeId> {
         Ok(self.file(handle)?.inode.id)
@@ -518,9 +504,9 @@ impl FileSystem {
             return Err(ClientError::BadHandle);
         }
         // The cached size may be old, so the metadata plane decides. It must know this client's
-        // earlier writes first, and a new file's name.
+        // earlier writes first.
         file.inode.drain().await;
-        if file.inode.is_unnamed() || file.inode.state().uncommitted() {
+        if file.inode.state().uncommitted() {
             file.inode.commit().await?;
         }
         let extend = Op::Extend { inode: file.inode.id, size: end };

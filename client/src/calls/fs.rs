@@ -8,24 +8,21 @@ use crate::base::figures::Figures;
 use crate::connection::cluster::Cluster;
 use crate::open::file::{FileHandle, Owner};
 use crate::open::inode::OpenInode;
-use crate::open::shared::{Shared, no_attr};
-use crate::open::unnamed::Which;
+use crate::open::shared::Shared;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
+use ebb_metaplane_protocol::delegated::New;
 use ebb_metaplane_protocol::query::{DirEntry, StatFs};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::{FsError, Op, OpReply, Query, QueryReply};
+use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A file system. Clones are cheap, and share open files and buffers.
 #[derive(Clone)]
 pub struct FileSystem {
     pub(crate) shared: Arc<Shared>,
 }
-
-/// Limit of a lease on a directory's times while this client creates files in it alone.
-const OWN_TIMES_MAX: Duration = Duration::from_millis(50);
 
 impl std::fmt::Debug for FileSystem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -48,19 +45,19 @@ impl FileSystem {
     /// Makes everything that was written durable and committed. Returns the first error.
     pub async fn sync_all(&self) -> Result<()> {
         let open: Vec<_> = self.shared.inodes().values().cloned().collect();
-        // New names go first and together, so that they share log entries.
-        let mut first = self.sync_names().await;
+        let mut first = Ok(());
         for inode in open {
             inode.drain().await;
             let committed = inode.commit().await;
             let failure = inode.state().failure.clone();
             first = first.and(committed).and(failure.map_or(Ok(()), Err));
         }
-        first
+        first.and(self.sync_names().await)
     }
 
     /// Flushes, releases every open file, and ends the session.
     pub async fn close(&self) -> Result<()> {
+        self.stop_queueing();
         let synced = self.sync_all().await;
         let handles: Vec<u64> = self.shared.files().keys().copied().collect();
         for handle in handles {
@@ -76,10 +73,9 @@ impl FileSystem {
         if name.len() > NAME_BYTES_MAX {
             return Err(FsError::NameTooLong.into());
         }
-        if cluster.names.lacks(cluster.session.current().1, parent, name) {
-            return Err(FsError::NotFound.into());
-        }
-        let _ = self.publish_pending(Which::Name(parent, name)).await;
+        cluster
+            .wish(|core, now| core.holds(parent).then(|| core.before_look(parent, now))?)
+            .await?;
         let query = Query::Lookup { parent, name: name.to_vec() };
         self.shared.attr_query(query).await
     }
@@ -100,49 +96,35 @@ impl FileSystem {
             if let Some(own) = own {
                 return Ok(own);
             }
-            if open.is_unnamed() {
-                open.commit().await?;
-            }
         }
-        // A directory's times depend on its names, of which this client may have unreported ones.
-        if let Some(own) = self.own_directory(inode) {
-            let mut attr = self.shared.getattr(inode).await?;
-            (attr.mtime, attr.ctime) = (attr.mtime.max(own.mtime), attr.ctime.max(own.ctime));
-            return Ok(attr);
-        }
-        let _ = self.publish_pending(Which::In(inode)).await;
         self.shared.getattr(inode).await
     }
 
-    /// How long these attributes surely stay valid. `None` if they are not leased
-    /// ([`crate::Config::lease_metadata`]), or if this client has the file open. If they become
-    /// invalid earlier, [`Self::on_forget`] reports it.
+    /// How long these attributes surely stay valid. `None` if they are not leased, or if
+    /// other clients may change a file that this one has open. If they become invalid earlier,
+    /// [`Self::on_forget`] reports it.
     pub fn lease_on(&self, attr: &Attr) -> Option<Duration> {
-        let leased = &self.shared.cluster.leased;
-        if self.shared.cluster.made_up_path(attr.inode).is_some() {
-            return Some(crate::connection::above::AGE_MAX);
+        let (cluster, inode) = (&self.shared.cluster, attr.inode);
+        if cluster.made_up_path(inode).is_some() {
+            Some(crate::connection::above::AGE_MAX)
+        } else if self.shared.inode(inode).is_some() {
+            cluster.lend(inode, |core, _| core.awaits_body(inode))
+        } else {
+            let held = || cluster.lend(inode, |core, now| core.attr(inode, now) == Some(attr));
+            cluster.leased.lease_on(attr).or_else(held)
         }
-        if attr.kind == FileKind::Directory && self.own_directory(attr.inode).is_some() {
-            // Its times change with each file that this client creates in it, without a notice.
-            return leased.lease_on_inode(attr.inode).map(|left| left.min(OWN_TIMES_MAX));
-        }
-        if self.shared.inode(attr.inode).is_some() {
-            return None;
-        }
-        leased.lease_on(attr)
     }
 
     /// How long a name in a directory surely stays valid, if it belongs to that inode.
     pub fn lease_on_name(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Option<Duration> {
         match self.shared.cluster.made_up_path(dir) {
             Some(path) => (path != JOBS_PATH).then_some(crate::connection::above::AGE_MAX),
-            None => self.shared.cluster.leased.lease_on_name((dir, name), inode),
+            None => self.shared.cluster.leased.lease_on_name((dir, name), inode).or_else(|| {
+                self.shared
+                    .cluster
+                    .lend(dir, |core, now| core.entry(dir, name, now) == Some(Some(inode)))
+            }),
         }
-    }
-
-    /// Whether this client caches metadata under leases.
-    pub fn has_leases(&self) -> bool {
-        self.shared.cluster.leased.is_on()
     }
 
     /// Sets a function that is called with inodes whose lease ends ([`Self::lease_on`]), before any
@@ -170,17 +152,14 @@ impl FileSystem {
                     let state = open.state();
                     (state.effective(), state.attr_at)
                 };
-                let stayed = self.shared.names_stayed_since(seen) || open.is_unnamed();
+                let stayed = self.shared.names_stayed_since(seen);
                 return if stayed { Ok(own) } else { self.shared.getattr(inode).await };
-            }
-            if open.is_unnamed() {
-                open.commit().await?;
             }
             open.ridden().await?;
         }
-        match self.shared.cluster.mutate(Op::SetAttr { inode, set }, None).await? {
-            (OpReply::Attr(attr), _) => Ok(self.shared.noticed(attr)),
-            _ => Err(no_attr()),
+        match self.queue_set(inode, &set).await? {
+            Some(attr) => Ok(attr),
+            None => self.shared.attr_op(Op::SetAttr { inode, set }).await,
         }
     }
 
@@ -207,7 +186,7 @@ impl FileSystem {
     }
 
     async fn page(&self, dir: InodeId, query: Query) -> Result<(Vec<DirEntry>, bool)> {
-        let _ = self.publish_pending(Which::In(dir)).await;
+        self.shared.cluster.wish(|core, now| core.before_look(dir, now)).await?;
         match self.shared.cluster.query(query).await? {
             QueryReply::Page { mut entries, end } => {
                 for entry in &mut entries {
@@ -230,11 +209,14 @@ impl FileSystem {
         owner: Owner,
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
+        let new = New { kind: FileKind::Directory, mode, uid, gid, body: None };
+        if let Some(made) = self.queue_new((parent, name), new).await? {
+            return Ok(made);
+        }
         let op = Op::Mkdir { parent, name: name.to_vec(), mode: mode & 0o7777, uid, gid };
-        let making = self.shared.cluster.names.making();
-        let (made, epoch) = self.shared.made(op, parent, name).await?;
-        making.made(made.attr.inode, epoch, made.own_names_ms);
-        Ok(made.attr)
+        let made = self.shared.attr_op(op).await?;
+        self.shared.cluster.queue().core.made_by_request(parent, made.inode, Instant::now());
+        Ok(made)
     }
 
     /// Creates a symbolic link.
@@ -246,8 +228,12 @@ impl FileSystem {
         owner: Owner,
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
+        let new = New { kind: FileKind::Symlink, mode: 0o777, uid, gid, body: Some(target) };
+        if let Some(made) = self.queue_new((parent, name), new).await? {
+            return Ok(made);
+        }
         let op = Op::Symlink { parent, name: name.to_vec(), target: target.to_vec(), uid, gid };
-        Ok(self.shared.made(op, parent, name).await?.0.attr)
+        self.shared.attr_op(op).await
     }
 
     /// Creates a named pipe, a socket or a device ([`FileKind::is_special`]). `device` is a
@@ -263,7 +249,7 @@ impl FileSystem {
     ) -> Result<Attr> {
         let (name_, mode, Owner { uid, gid }) = (name.to_vec(), mode & 0o7777, owner);
         let op = Op::Mknod { parent, name: name_, kind, device, mode, uid, gid };
-        Ok(self.shared.made(op, parent, name).await?.0.attr)
+        self.shared.attr_op(op).await
     }
 
     /// Gives a file or a symbolic link another name (a hard link), or a file of
@@ -272,17 +258,12 @@ impl FileSystem {
     /// the bucket each name is a separate object.
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<Attr> {
         // Commits a new file first, so that other clients find it complete under the new name.
-        let is_new = |open: &Arc<OpenInode>| open.is_unnamed() || open.state().known().nlink == 0;
+        let is_new = |open: &Arc<OpenInode>| open.state().known().nlink == 0;
         if let Some(open) = self.shared.inode(inode).filter(is_new) {
             open.commit().await?;
         }
-        self.shared.cluster.names.adds(parent, name);
-        let _ = self.shared.publish_pending(Which::Name(parent, name)).await;
         let op = Op::Link { inode, parent, name: name.to_vec() };
-        match self.shared.cluster.mutate(op, None).await? {
-            (OpReply::Attr(attr), _) => Ok(self.shared.noticed(attr)),
-            _ => Err(no_attr()),
-        }
+        self.shared.attr_op(op).await
     }
 
     /// The target of a symbolic link.
@@ -295,7 +276,9 @@ impl FileSystem {
 
     /// Removes a file or a symbolic link. An open file can still be used.
     pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        let _ = self.publish_pending(Which::Name(parent, name)).await;
+        if self.queue_removal((parent, name), false).await? {
+            return Ok(());
+        }
         let removed = self.shared.op(Op::Unlink { parent, name: name.to_vec() }).await;
         self.shared.names_went();
         removed
@@ -303,7 +286,9 @@ impl FileSystem {
 
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        self.shared.give_back_all().await;
+        if self.queue_removal((parent, name), true).await? {
+            return Ok(());
+        }
         self.shared.op(Op::Rmdir { parent, name: name.to_vec() }).await
     }
 
@@ -316,10 +301,6 @@ impl FileSystem {
         new_name: &[u8],
         flags: u32,
     ) -> Result<()> {
-        // First the name is recorded, then unsent creates are looked for: no create comes between.
-        self.shared.cluster.names.adds(new_parent, new_name);
-        let _ = self.publish_pending(Which::Name(parent, name)).await;
-        let _ = self.publish_pending(Which::Name(new_parent, new_name)).await;
         let (name, new_name) = (name.to_vec(), new_name.to_vec());
         let op = Op::Rename { parent, name, new_parent, new_name, flags };
         let renamed = self.shared.op(op).await;

@@ -33,9 +33,6 @@ impl FileSystem {
     pub async fn lock(&self, handle: FileHandle, lock: Lock, wait: bool) -> Result<Option<Attr>> {
         let file = self.file(handle)?;
         let inode = &file.inode;
-        if inode.is_unnamed() {
-            inode.commit().await?;
-        }
         let has_some = self.shared.locks.asked((inode.id, lock.owner)) > 0;
         if lock.mode == LockMode::Unlock && !has_some {
             return Ok(None);
@@ -115,9 +112,6 @@ impl FileSystem {
     /// A lock of another owner that conflicts with this one.
     pub async fn locked(&self, handle: FileHandle, lock: Lock) -> Result<Option<Locked>> {
         let file = self.file(handle)?;
-        if file.inode.is_unnamed() {
-            file.inode.commit().await?;
-        }
         match self.shared.cluster.query(Query::Locked(file.inode.id, lock)).await? {
             QueryReply::Locked(locked) => Ok(locked),
             _ => Err(ClientError::Metadata("no lock in the reply".into())),

@@ -29,7 +29,7 @@ impl FileSystem {
         owner: (u32, Owner),
         (replace, object): (Replace, &NewObject),
     ) -> Result<Attr> {
-        self.name_as(handle, place, owner, (replace, true), Some(object)).await
+        self.name_as(handle, place, owner, replace, Some(object)).await
     }
 
     /// Like [`Self::mkdir`], for a directory that gets no marker.
@@ -40,7 +40,7 @@ impl FileSystem {
         (mode, Owner { uid, gid }): (u32, Owner),
     ) -> Result<Attr> {
         let op = Op::Imply { parent, name: name.to_vec(), mode, uid, gid };
-        Ok(self.shared.made(op, parent, name).await?.0.attr)
+        self.shared.attr_op(op).await
     }
 
     /// Removes a name, or the marker of a directory.

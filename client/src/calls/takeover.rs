@@ -1,15 +1,18 @@
 //! A successor takes the session and the open files of a dead process over (docs/PROTOCOL.md, R132
 //! and R133).
 //!
-//! First it only asks: which changes were made, which handles the session has, and the attributes
-//! of the open files. That can be repeated, by this process or by the next one. Then it restores
-//! the files, without a request. Their records stay where they are in the journal.
+//! First it sends the queue again, and asks: which changes were made, which handles the session
+//! has, and the attributes of the open files. That can be repeated, by this process or by the next
+//! one. Then it restores the files, without a request. Their records stay where they are in the
+//! journal.
 
 use crate::Result;
 use crate::base::config::Config;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::connection::cluster::{Cluster, Kept};
+use crate::connection::replay::Replay;
+use crate::journal::batches::BatchCopy;
 use crate::journal::call::SystemCall;
 use crate::journal::file::{Entry, Inherited};
 use crate::journal::saved::{Purpose, Record, SavedFile, SavedInode, SavedSession};
@@ -18,10 +21,10 @@ use crate::open::append::Claim;
 use crate::open::buffer::Copy;
 use crate::open::file::FileHandle;
 use crate::open::inode::{Hold, OpenInode, Remote, State};
-use crate::open::unnamed::Place;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
-use ebb_metaplane_protocol::op::{Naming, OpenMode};
+use ebb_metaplane_protocol::batch::ALL;
+use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op, OpReply, Query, QueryReply};
 use ebb_rpc::Credential;
@@ -64,6 +67,7 @@ struct Sorted {
     addresses: Vec<String>,
     tickets: Vec<(Sequence, Purpose, Entry)>,
     /// By number.
+    batches: BTreeMap<u64, BatchCopy>,
     inodes: BTreeMap<u64, Records>,
     /// By file.
     lockers: HashMap<u64, Vec<(u64, Entry)>>,
@@ -98,6 +102,10 @@ impl Sorted {
                 Record::Segment(saved) => {
                     let extent = inherited.journal.extent(saved.extent);
                     all.inode(saved.number).copies.push(Copy { saved, entry, extent });
+                }
+                Record::Batch(saved) => {
+                    let extent = inherited.journal.extent(saved.extent);
+                    all.batches.insert(saved.number, BatchCopy::of(saved, entry, extent));
                 }
                 Record::Note(_) | Record::LongNote { .. } => {}
             }
@@ -155,6 +163,13 @@ impl FileSystem {
         };
         let fs = Self::new(&cluster);
         fs.restore(sorted, answers, &repeated);
+        if session.is_some() {
+            tokio::spawn(async move {
+                tokio::time::sleep_until(cached_until.into()).await;
+                let shared = &cluster.shared;
+                (0..shared.meta.shards()).for_each(|shard| shared.recalled(shard, &[ALL]));
+            });
+        }
         Ok(fs)
     }
 
@@ -165,6 +180,13 @@ impl FileSystem {
         for (saved, _) in sorted.inodes.values().flat_map(|records| &records.files) {
             if let Some(call) = saved.call.and_then(|id| calls.get(&id)) {
                 call.earlier(|earlier| earlier.file = Some((saved.file, saved.created)));
+            }
+        }
+        for copy in sorted.batches.values() {
+            for (id, inode) in copy.read().map_or(Vec::new(), |(_, made)| made) {
+                let Some(call) = calls.get(&id) else { continue };
+                call.earlier(|earlier| earlier.queued = Some(inode));
+                copy.keep_for(call);
             }
         }
         // Tickets of commits go when the inodes' records have their results.
@@ -232,18 +254,14 @@ impl FileSystem {
             saved.forget(changes);
         }
         saved.stale |= found.is_none();
-        let mut attr =
+        let attr =
             found.cloned().unwrap_or_else(|| crate::connection::above::blank(id, FileKind::File));
-        saved.place.take_if(|_| attr.nlink > 0);
-        if let Some(place) = &saved.place {
-            (attr.mode, attr.uid, attr.gid, attr.nlink) = (place.mode, place.uid, place.gid, 1);
-        }
         // No node can say whether a write of an expired session was applied (R20).
         let is_unknown = |copy: &Copy| answers.made.is_none() && copy.saved.sequence.is_some();
-        let has_changes = !copies.is_empty() || !saved.ends.is_empty() || saved.place.is_some();
+        let has_changes = !copies.is_empty() || !saved.ends.is_empty();
         let is_lost = copies.iter().any(is_unknown) || saved.stale && has_changes;
         if saved.stale {
-            (saved.place, saved.ends, saved.mtime, saved.set) = Default::default();
+            (saved.ends, saved.mtime, saved.set) = Default::default();
         }
         let inode = Arc::new(OpenInode::new(Arc::clone(&self.shared), attr, lineage, number));
         let ready = {
@@ -281,11 +299,9 @@ impl FileSystem {
             let best = fitting.min_by_key(|(_, h)| h.write != file.writes()).map(|(key, _)| *key);
             let handle = best.and_then(|key| handles.remove(&key));
             let may_be_lent = handle.is_none() && answers.made.is_some() && !file.writes();
-            let loan = may_be_lent.then(|| cluster.leased.inherit_loan(id)).flatten();
-            // No session has the epoch 0, so such a file gets a handle when it needs one.
-            let (handle, epoch) = handle.map_or((HandleId(0), 0), |h| (h.handle, epoch));
-            let hold = loan
-                .map_or(Hold::Handle(Remote { handle, epoch, write: file.writes() }), Hold::Loan);
+            let loan = may_be_lent.then(|| cluster.leased.inherit_loan(id));
+            let remote = handle.map(|h| Remote { handle: h.handle, epoch, write: file.writes() });
+            let hold = remote.map(Hold::Handle).or(loan.map(Hold::Loan)).unwrap_or(Hold::MISSING);
             self.enter(file, Arc::clone(&inode), hold);
             let file = self.file(file).ok()?;
             file.seen_failures.store(saved.seen_failures, Ordering::Release);
@@ -294,10 +310,6 @@ impl FileSystem {
                 self.shared.locks.asks((id, owner));
                 file.lockers().insert(owner, Some(entry));
             }
-        }
-        let place = inode.state().place.clone();
-        if let Some(place) = place {
-            self.shared.unnamed.inherit(epoch, &place, &inode);
         }
         if !saved.stale {
             self.shared.inodes().insert(id, Arc::clone(&inode));
@@ -329,7 +341,6 @@ impl FileSystem {
 impl SavedInode {
     /// Removes what a commit of so many changes has included. Ends may be committed twice.
     fn forget(&mut self, changes: u64) {
-        self.place = None;
         if self.last_set <= changes {
             self.set = Default::default();
         }
@@ -344,13 +355,6 @@ impl SavedInode {
 
 impl State {
     fn restore(&mut self, saved: &SavedInode, calls: &HashMap<u64, &Arc<SystemCall>>) {
-        self.place = saved.place.as_ref().map(|place| Place {
-            parent: place.parent,
-            name: place.name.clone(),
-            how: Naming::Delegated,
-            object: None,
-        });
-        (self.fresh, self.has_unclaimed_end) = (self.place.is_some(), self.place.is_some());
         self.ends = saved.ends.iter().copied().collect();
         (self.mtime, self.ctime, self.set) = (saved.mtime, saved.ctime, saved.set);
         (self.last_write, self.last_set) = (saved.last_write, saved.last_set);
@@ -368,6 +372,27 @@ impl State {
             }
         }
     }
+}
+
+/// Sends the batches of the earlier process. The log applies each once.
+async fn send_again(cluster: &Cluster, sorted: &Sorted) -> Result<()> {
+    let (shared, mut replay) = (&cluster.shared, Replay::default());
+    let (_, epoch) = shared.session.current();
+    for copy in sorted.batches.values() {
+        let sent = match copy.read() {
+            Ok((batch, _)) if copy.saved.epoch == epoch => {
+                shared.send_batch(epoch, &Op::Batch(batch), Vec::new()).await.map(drop)?;
+                continue;
+            }
+            Ok((batch, _)) => replay.run(shared, &batch, true, &Default::default()).await,
+            Err(_) => Err(ClientError::UnsyncedLost),
+        };
+        if let Err(error) = sent {
+            shared.queue().lose(&error);
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Asks the metadata plane. Changes nothing in the journal.
@@ -388,6 +413,7 @@ async fn ask(cluster: &Cluster, sorted: &Sorted) -> Result<Answers> {
         };
         let cancels = Vec::from_iter(sequences.into_iter().map(cancel));
         answers.made = Some(stream::iter(cancels).buffer_unordered(AT_ONCE).try_collect().await?);
+        send_again(cluster, sorted).await?;
         // No request of the earlier process can open or close a handle any more.
         for shard in 0..shared.meta.shards() {
             let mut after = None;
@@ -404,6 +430,25 @@ async fn ask(cluster: &Cluster, sorted: &Sorted) -> Result<Answers> {
                 }
             }
         }
+        // A file that was made without a request needs a handle before its directory is returned.
+        for (saved, _) in sorted.inodes.values().flat_map(|records| &records.files) {
+            let (inode, open) = (saved.inode, OpenMode::default());
+            let own = (inode, HandleId(0))..=(inode, HandleId(u64::MAX));
+            if !saved.created || answers.handles.range(own).next().is_some() {
+                continue;
+            }
+            match shared.mutate(Op::Open { inode, open }, Some(epoch)).await {
+                Ok((OpReply::Opened(opened), _)) => {
+                    let (handle, lineage) = (opened.handle, opened.lineage);
+                    let new = OpenHandle { inode, handle, lineage, write: false };
+                    answers.handles.insert((inode, handle), new);
+                }
+                Err(e) if e.is_outage() => return Err(e),
+                _ => {}
+            }
+        }
+    } else {
+        send_again(cluster, sorted).await?;
     }
     let attr = async |inode| match shared.query_as(session, Query::GetAttr(inode)).await {
         Ok(QueryReply::Attr(attr) | QueryReply::Leased(Some(attr), _)) => Ok(Some((inode, attr))),

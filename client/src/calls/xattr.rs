@@ -10,7 +10,7 @@ use crate::calls::fs::FileSystem;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::xattr::{XattrMode, Xattrs, check_name};
-use ebb_metaplane_protocol::{FsError, Op, OpReply, Query, QueryReply};
+use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 
 impl FileSystem {
     /// All extended attributes, in the order of their names.
@@ -65,14 +65,8 @@ impl FileSystem {
         how: XattrMode,
     ) -> Result<Attr> {
         check_name(name)?;
-        if let Some(unnamed) = self.shared.inode(inode).filter(|i| i.is_unnamed()) {
-            unnamed.commit().await?;
-        }
         let op = Op::SetXattr { inode, name: name.to_vec(), value, how };
-        match self.shared.cluster.mutate(op, None).await? {
-            (OpReply::Attr(attr), _) => Ok(self.shared.noticed(attr)),
-            _ => Err(ClientError::Metadata("no attributes in the reply".into())),
-        }
+        self.shared.attr_op(op).await
     }
 
     /// Whether the known attributes say that the inode has no extended attributes.
@@ -80,14 +74,14 @@ impl FileSystem {
         let cluster = &self.shared.cluster;
         if let Some(open) = self.shared.inode(inode) {
             let state = open.state();
-            // Only this client knows the file, or it writes it and uses its own attributes.
+            // This client writes the file, and uses its own attributes.
             let own =
                 state.may_ride() && !state.attr_is_old && state.attr_at.elapsed() < ATTR_AGE_MAX;
-            if state.place.is_some() || (own && !state.known().xattrs) {
+            if own && !state.known().xattrs {
                 return true;
             }
         }
-        let known = cluster.leased.known(&Query::GetAttr(inode));
+        let known = cluster.known(&Query::GetAttr(inode));
         matches!(known, Some(Ok(QueryReply::Attr(attr))) if !attr.xattrs)
     }
 }

@@ -180,7 +180,6 @@ impl Shared {
         query: &Query,
     ) -> Result<Option<QueryReply>> {
         let inode = match query {
-            Query::Resolve { .. } => InodeId::ROOT,
             Query::Parent(dir)
                 if let Some(parent) = { above.state().parents.get(dir).copied() } =>
             {
@@ -199,10 +198,6 @@ impl Shared {
         let rights = self.rights(above).await?;
         let Some(dir) = above.path_of(inode) else { return Ok(None) };
         Ok(Some(match query {
-            Query::Resolve { path } => match str::from_utf8(&path.join(&b'/')) {
-                Ok(path) if is_above(&rights, path) => QueryReply::Attr(self.made_up(above, path)),
-                _ => return Ok(None),
-            },
             Query::Lookup { name, .. } | Query::FetchName { name, .. } => {
                 let name = str::from_utf8(name).map_err(|_| FsError::NotFound)?;
                 QueryReply::Attr(self.child(above, &rights, &dir, name).await?)

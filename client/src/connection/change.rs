@@ -6,10 +6,12 @@ use crate::connection::cluster::{Shared, wait_again};
 use crate::journal::call::{SystemCall, begin_effect, effect_of};
 use crate::journal::saved::Purpose;
 use crate::journal::sequence::Ticket;
+use crate::known::leased::Forgotten;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{InodeId, RequestId, Sequence, SessionId};
+use ebb_metaplane_protocol::batch::DELEGATED;
 use ebb_metaplane_protocol::lock::LockMode;
-use ebb_metaplane_protocol::own::DELEGATED;
+use ebb_metaplane_protocol::shards::of_op;
 use ebb_metaplane_protocol::{AdminCall, FsError, Op, OpReply, Query, Request, Response};
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
@@ -61,9 +63,6 @@ impl Shared {
         deadline: Instant,
         reason: Option<&'static str>,
     ) -> Result<(OpReply, u64)> {
-        if !op.touches().is_private {
-            self.batches.behind(deadline).await?;
-        }
         let effect = effect_of(&op);
         let locks = matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Unlock);
         let mut how = Sending { purpose: Purpose::Repeatable, same_session, deadline, reason };
@@ -168,28 +167,41 @@ impl Shared {
     }
 
     /// Sends a change until it is decided. It may get another number on the way.
-    #[boxed]
     pub(crate) async fn send_change(
         &self,
         ticket: &mut Ticket,
         op: &Op,
         how: Sending,
     ) -> Result<(OpReply, u64)> {
-        let Sending { purpose, same_session, deadline, reason } = how;
         if let Some(refusal) = self.above.as_ref().and_then(|above| above.refusal(op)) {
             return Err(refusal.into());
         }
-        let mut in_doubt = None;
-        // The files of a refused batch are put again, so the refusal must be certain.
-        let expired = |in_doubt| match (in_doubt, op) {
-            (Some(id), Op::Batch(_)) => ClientError::OutcomeLost(id),
-            _ => FsError::SessionExpired.into(),
-        };
-        let forgotten = self.leased.forgets(op);
+        let _announced = self.announce(op).await?;
+        self.send_until_decided(ticket, op, how, &self.leased.forgets(op), &mut None).await
+    }
+
+    /// `in_doubt` is set while an attempt may have been applied without a reply.
+    #[boxed]
+    pub(crate) async fn send_until_decided(
+        &self,
+        ticket: &mut Ticket,
+        op: &Op,
+        how: Sending,
+        forgotten: &Forgotten,
+        in_doubt: &mut Option<RequestId>,
+    ) -> Result<(OpReply, u64)> {
+        let Sending { purpose, same_session, deadline, reason } = how;
+        // Before the wait: the cache must not keep a reply that lacks a queued change.
+        let asked = self.leased.asks();
+        // Only once: a later batch may have to wait until this change has its reply (R19).
+        match op.touches().is_private || matches!(op, Op::Batch(_)) {
+            true => self.behind(Some(of_op(op, self.meta.shards())), deadline).await?,
+            false => self.sync_queue(deadline).await?,
+        }
         loop {
             let (session, epoch) = self.session.current();
             if same_session.is_some_and(|wanted| wanted != epoch) {
-                return Err(expired(in_doubt));
+                return Err(FsError::SessionExpired.into());
             }
             let request = Request::Mutate {
                 session,
@@ -199,19 +211,20 @@ impl Shared {
                 dropped: forgotten.dropped.clone(),
                 kept: forgotten.kept.clone(),
             };
-            let asked = self.leased.asks();
             let id = RequestId(session, ticket.sequence());
             let span = tracing::debug_span!(target: RequestId::LOG, "mutate", request = %id);
             tracing::debug!(target: RequestId::LOG, parent: &span, ?op, "sent");
             let sent = std::time::Instant::now();
             let called = self.meta.call_in_doubt(&request, deadline.left()).instrument(span).await;
             self.counters.leader_changes.add(sent, 0);
+            if !matches!(called, Ok((_, false))) {
+                *in_doubt = Some(id);
+            }
             let (response, doubt) = called.map_err(|e| ClientError::from(e).of_request(id))?;
-            in_doubt = in_doubt.or(doubt.then_some(id));
             let reply = match response {
                 Response::Op(reply) => reply,
                 Response::Leased(reply, changed) => {
-                    self.leased.store_changed(&asked, op, &changed);
+                    self.leased.store_changed(asked, op, &changed);
                     Ok(reply)
                 }
                 other => return Err(unexpected(&other)),
@@ -245,7 +258,7 @@ impl Shared {
                         return Err(ClientError::OutcomeLost(id));
                     }
                     if Instant::now() >= deadline {
-                        return Err(expired(in_doubt));
+                        return Err(FsError::SessionExpired.into());
                     }
                 }
                 Err(e) if reason.is_none() => return Err(ClientError::from(e).of_request(id)),

@@ -15,18 +15,19 @@ use crate::journal::file::Journal;
 use crate::journal::saved::SavedSession;
 use crate::journal::sequence::{Sequencer, first_number};
 use crate::known::leased::Leased;
-use crate::known::names::Names;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
 use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
+use ebb_metaplane_protocol::shards::of_request;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
 };
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{Credential, Identity, MetaClient};
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 /// A client of a cluster. Clones are cheap, and share the session.
@@ -36,6 +37,9 @@ pub struct Cluster {
 }
 
 pub(crate) struct Shared {
+    /// For the tasks of the queue.
+    pub(crate) me: Weak<Self>,
+    pub(crate) runtime: Handle,
     pub(crate) config: Config,
     credential: Credential,
     /// Only for a client with a token.
@@ -48,8 +52,6 @@ pub(crate) struct Shared {
     pub(crate) journal: Option<Arc<Journal>>,
     pub(crate) meta_sequences: Sequencer,
     pub(crate) data_sequences: Sequencer,
-    /// Names in directories to which only this session adds.
-    pub(crate) names: Names,
     pub(crate) batches: Batches,
     /// Attributes and names that are cached under leases.
     pub(crate) leased: Arc<Leased>,
@@ -69,7 +71,7 @@ pub(crate) struct Kept {
 }
 
 /// The clients of this process, for [`Cluster::close_all`].
-static ALL: std::sync::Mutex<Vec<std::sync::Weak<Shared>>> = std::sync::Mutex::new(Vec::new());
+static ALL: std::sync::Mutex<Vec<Weak<Shared>>> = std::sync::Mutex::new(Vec::new());
 
 impl Shared {
     fn end_tasks(&self) {
@@ -131,10 +133,13 @@ impl Cluster {
         map.refresh(&meta, MapVersion(0), false, Instant::now() + config.patience).await?;
         let used = earlier.map(|_| first_number());
         let until = kept.as_ref().map(|kept| kept.cached_until);
-        let leased = Arc::new(Leased::new(config.lease_metadata, used.zip(until)));
-        let shared = Arc::new(Shared {
+        let leased = Arc::new(Leased::new(used.zip(until)));
+        let journal = kept.map(|kept| kept.journal);
+        let shared = Arc::new_cyclic(|me| Shared {
+            me: Weak::clone(me),
+            runtime: Handle::current(),
             config,
-            batches: Batches::new(above.is_some()),
+            batches: Batches::new(above.is_some(), Arc::clone(&leased), journal.clone()),
             credential,
             above,
             label: label.to_owned(),
@@ -142,18 +147,15 @@ impl Cluster {
             session,
             map,
             pool: Pool::default(),
-            journal: kept.map(|kept| kept.journal),
+            journal,
             meta_sequences: Sequencer::after(used.unwrap_or(0)),
             data_sequences: Sequencer::after(used.unwrap_or(0)),
-            names: Names::default(),
             leased,
             counters: Counters::default(),
             tasks: std::sync::Mutex::default(),
         });
-        let mut tasks = vec![tokio::spawn(session::renew(Arc::downgrade(&shared)))];
-        if shared.leased.is_on() {
-            tasks.push(tokio::spawn(watch(Arc::downgrade(&shared))));
-        }
+        let me = || Arc::downgrade(&shared);
+        let tasks = vec![tokio::spawn(session::renew(me())), tokio::spawn(watch(me()))];
         *shared.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
         if shared.config.is_listed {
             let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
@@ -206,14 +208,14 @@ impl Cluster {
 
     /// Sends an operator's call, with the timeout `patience`.
     pub async fn admin(&self, call: AdminCall, patience: Duration) -> Result<AdminReply> {
-        self.shared.batches.behind(self.shared.deadline()).await?;
+        self.shared.sync_queue(self.shared.deadline()).await?;
         match self.shared.meta.call(&Request::Admin(call), patience).await? {
             Response::Admin(reply) => Ok(reply?),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Hits and misses of the metadata cache, with [`Config::lease_metadata`].
+    /// Hits and misses of the metadata cache.
     pub fn lease_counts(&self) -> LeaseCounts {
         self.shared.leased.counts()
     }
@@ -253,7 +255,7 @@ impl Shared {
 
     /// Like [`Self::query`], for a query that isn't about a made-up directory.
     pub(crate) async fn query_leader(&self, query: Query) -> Result<QueryReply> {
-        if let Some(known) = self.leased.known(&query) {
+        if let Some(known) = self.known(&query) {
             return known;
         }
         let deadline = self.deadline();
@@ -261,7 +263,7 @@ impl Shared {
             let asked = self.leased.asks();
             let session = self.session.current().0;
             if let Some(reply) = unless_given_up(self.ask(session, &query, deadline)).await? {
-                return self.leased.store(&asked, &query, reply);
+                return self.leased.store(asked, &query, reply);
             }
         }
     }
@@ -284,9 +286,13 @@ impl Shared {
         query: &Query,
         deadline: Instant,
     ) -> Result<Option<QueryReply>> {
+        let request = Request::Query { session, query: query.clone() };
+        // These show no name in a delegated directory, and the cache doesn't keep their replies.
+        if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
+            self.behind(Some(of_request(&request, self.meta.shards())), deadline).await?;
+        }
         let id = RequestId::of_read(session);
         tracing::debug!(target: RequestId::LOG, request = %id, ?query, "asking");
-        let request = Request::Query { session, query: query.clone() };
         let sent = std::time::Instant::now();
         let called = self.meta.call(&request, deadline.left()).await;
         self.counters.leader_queries.add(sent, 0);

@@ -122,6 +122,10 @@ impl Session {
         (s.id, s.epoch)
     }
 
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.try_lock().is_ok_and(|closed| *closed)
+    }
+
     /// What data nodes ask of a client without the cluster key.
     pub(crate) fn pass(&self) -> (UserId, [u8; 32]) {
         self.state().pass

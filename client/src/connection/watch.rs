@@ -51,7 +51,7 @@ async fn once(shared: &Arc<Shared>, shard: u8) -> bool {
     let (session, epoch) = shared.session.current();
     // The lease starts before the call is sent.
     let sent = Instant::now();
-    let Some(watch) = shared.leased.watch(shard) else { return false };
+    let watch = shared.leased.watch(shard);
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
     let answer = shared.meta.shard(shard).call(&request, LEASE).await;
     if !matches!(answer, Ok(Response::Session(Ok(_)))) {
@@ -62,7 +62,7 @@ async fn once(shared: &Arc<Shared>, shard: u8) -> bool {
             if shared.session.current().1 == epoch {
                 shared.leased.answered(shard, &watch, sent, &answer);
                 if !shared.leased.is_taking_over() {
-                    shared.leased.return_names(&answer.names);
+                    shared.recalled(shard, &answer.names);
                     shared.leased.heed(&answer.wanted, answer.epoch);
                 } else if !answer.wanted.is_empty() {
                     tokio::time::sleep(PAUSE).await;

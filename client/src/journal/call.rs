@@ -6,8 +6,10 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::journal::file::{Entry, Extent};
 use crate::journal::saved::Effect;
 use crate::journal::sequence::Ticket;
+use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::Op;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
@@ -32,6 +34,8 @@ struct State {
     has_effect: bool,
     /// The metadata plane remembers the replies to these changes while the tickets exist.
     tickets: Vec<Ticket>,
+    /// The journal keeps the batch with its change while this exists.
+    batch: Option<Arc<(Entry, Extent)>>,
     earlier: Earlier,
 }
 
@@ -44,6 +48,8 @@ pub(crate) struct Earlier {
     pub(crate) file: Option<(u64, bool)>,
     /// The offset at which its data was written.
     pub(crate) written: Option<u64>,
+    /// The inode that it has made or removed in the queue.
+    pub(crate) queued: Option<InodeId>,
 }
 
 impl SystemCall {
@@ -98,6 +104,10 @@ impl SystemCall {
         with(&mut self.state().earlier)
     }
 
+    pub(crate) fn keep_batch(&self, batch: Arc<(Entry, Extent)>) {
+        self.state().batch = Some(batch);
+    }
+
     pub(crate) fn keep(&self, ticket: Ticket) {
         self.state().tickets.push(ticket);
     }
@@ -116,6 +126,23 @@ pub(crate) fn begin_effect() -> Result<()> {
 /// The offset at which an earlier process has written this call's data.
 pub(crate) fn written_earlier() -> Option<u64> {
     CURRENT.try_with(|call| call.earlier(|earlier| earlier.written)).ok()?
+}
+
+/// The inode that an earlier process has made or removed for this call, without a request.
+pub(crate) fn queued_earlier() -> Option<InodeId> {
+    CURRENT.try_with(|call| call.earlier(|earlier| earlier.queued)).ok()?
+}
+
+/// Waits for `work`, which comes before the call's change. Gives up at an interrupt.
+pub(crate) async fn unless_interrupted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let Some(call) = SystemCall::current().filter(|call| !call.is_repeated) else {
+        return work.await;
+    };
+    tokio::select! {
+        biased;
+        result = work => result,
+        () = call.interrupted() => Err(ClientError::Interrupted),
+    }
 }
 
 /// Waits for `work`, which may be dropped at any time. Gives up if the call has ended without an

@@ -3,6 +3,7 @@
 
 use ebb_dataplane_protocol::{Generation, InodeId, Lineage, Sequence, SessionId};
 use ebb_metaplane_protocol::attr::{SetAttr, Time};
+use ebb_metaplane_protocol::batch::Change;
 use rkyv::{Archive, Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
@@ -24,15 +25,16 @@ pub(crate) enum Record {
         extent: u32,
         len: u32,
     },
+    Batch(SavedBatch),
 }
 
 impl Record {
     /// The extent with its data.
     pub(crate) fn extent(&self) -> Option<u32> {
         match self {
-            Self::Segment(SavedSegment { extent, .. }) | Self::LongNote { extent, .. } => {
-                Some(*extent)
-            }
+            Self::Segment(SavedSegment { extent, .. })
+            | Self::Batch(SavedBatch { extent, .. })
+            | Self::LongNote { extent, .. } => Some(*extent),
             _ => None,
         }
     }
@@ -86,7 +88,6 @@ pub(crate) struct SavedFile {
 #[derive(Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct SavedInode {
     pub(crate) number: u64,
-    pub(crate) place: Option<SavedPlace>,
     /// One past the last buffered byte. Segments are written before this record, so bytes from here
     /// on are of a call that has not returned.
     pub(crate) buffer_end: u64,
@@ -104,14 +105,22 @@ pub(crate) struct SavedInode {
     pub(crate) is_through: bool,
 }
 
-/// The name of a file that only this client knows of, with its mode and owner.
+/// A batch of the queue. Its extent has each [`SavedChange`] after its length (4 bytes).
+#[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub(crate) struct SavedBatch {
+    /// Of its session.
+    pub(crate) epoch: u64,
+    pub(crate) shard: u8,
+    pub(crate) number: u64,
+    pub(crate) extent: u32,
+    pub(crate) len: u32,
+}
+
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub(crate) struct SavedPlace {
-    pub(crate) parent: InodeId,
-    pub(crate) name: Vec<u8>,
-    pub(crate) mode: u32,
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
+pub(crate) struct SavedChange {
+    /// The system call that has made it, if it changes a name.
+    pub(crate) call: Option<u64>,
+    pub(crate) change: Change,
 }
 
 /// A segment of an open inode's buffer.
@@ -130,16 +139,15 @@ pub(crate) struct SavedSegment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ebb_dataplane_protocol::{codec, crc32c};
-    use ebb_metaplane_protocol::attr::TimeChange;
+    use ebb_dataplane_protocol::{Body, codec, crc32c};
+    use ebb_metaplane_protocol::attr::{FileKind, TimeChange};
+    use ebb_metaplane_protocol::batch::{Act, Stat};
 
     #[test]
     fn the_encoding_of_records_changes_only_with_the_format() {
         let (inode, lineage, sequence) = (InodeId(2), Lineage(3), Sequence(4));
-        let place = SavedPlace { parent: inode, name: vec![b'n'; 255], mode: 5, uid: 6, gid: 7 };
         let time = Some(TimeChange::At(Time(8)));
         let full = SavedInode {
-            place: Some(place),
             writers: vec![(9, 10); 8],
             ends: vec![(Generation(11), 12); 8],
             set: SetAttr { mode: Some(13), uid: Some(14), mtime: time, ..SetAttr::default() },
@@ -172,12 +180,19 @@ mod tests {
                 sequence: Some(sequence),
             }),
             Record::Note(vec![29; 900]),
+            Record::Batch(SavedBatch { epoch: 30, shard: 31, number: 32, extent: 33, len: 34 }),
         ];
         let encoded = records.map(|record| codec::encode(&record));
         assert!(encoded.iter().all(|bytes| bytes.len() <= 1_020), "each record fits into a slot");
+        let (name, body) = (vec![b'n'; 9], Some(Body(vec![35; 9])));
+        let stat = Stat { mode: 36, gid: 37, mtime: Time(38), ..Stat::default() };
+        let act = Act::Make { name, at: Time(39), kind: FileKind::Symlink, stat, body };
+        let change = Change { dir: InodeId(40), inode, act };
+        let (most, change) = (change.bytes(), codec::encode(&SavedChange { call, change }));
+        assert!(change.len() + 4 <= most, "a batch fits into an extent");
         assert_eq!(
-            (crate::journal::file::JOURNAL_FORMAT, crc32c(&encoded.concat())),
-            ("ebb-journal-1", 2_331_153_379)
+            (crate::journal::file::JOURNAL_FORMAT, crc32c(&[encoded.concat(), change].concat())),
+            ("ebb-journal-2", 3_630_260_628)
         );
     }
 }

@@ -5,8 +5,9 @@ use crate::known::contents::{Content, Contents};
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
+use ebb_metaplane_protocol::batch::{Act, Change};
 use ebb_metaplane_protocol::lease::{
-    Borrowed, Cache, Changed, Counts, DROPPED_MAX, Lease, Ticket, Watch, Watched,
+    Borrowed, Cache, Changed, Counts, Lease, Ticket, Watch, Watched,
 };
 use ebb_metaplane_protocol::query::{Ahead, Fetched, LeasedPage, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::touches::Place;
@@ -52,7 +53,7 @@ pub(crate) enum Opening {
     NoLease,
 }
 
-/// A file system to which files are lent, and names delegated.
+/// A file system that has files open without a handle.
 pub(crate) trait Borrower: Send + Sync {
     /// Returns the loans of these files, and those of other epochs of this epoch's metadata shard.
     fn loans_wanted(
@@ -61,8 +62,8 @@ pub(crate) trait Borrower: Send + Sync {
         epoch: u64,
     ) -> BoxFuture<'_, Result<()>>;
 
-    /// Returns a delegation. `stamp`: its stamp, if an earlier process may have got it.
-    fn delegation_wanted(self: Arc<Self>, dir: InodeId, stamp: Option<u64>);
+    /// Gives a file its handles, if it is open.
+    fn handles_wanted(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>>;
 }
 
 /// The cache entries that this client drops for its own operation. The request lists them.
@@ -74,10 +75,10 @@ pub(crate) struct Forgotten {
     pub(crate) kept: Vec<(InodeId, u64)>,
 }
 
-/// The cache, if the client has one, and the files that were lent to it.
+/// The cache, and the files that were lent to the client.
 #[derive(Default)]
 pub(crate) struct Leased {
-    cache: Option<Mutex<Cache>>,
+    cache: Mutex<Cache>,
     /// Functions of other users of the cache, such as the mount.
     others: RwLock<Vec<Forget>>,
     /// Until when names that were dropped may still be used. The lock is held while entries are
@@ -91,23 +92,17 @@ pub(crate) struct Leased {
     /// The open files of an earlier process are not restored yet. So no loan and no delegation is
     /// returned; the leader repeats its recalls.
     is_taking_over: AtomicBool,
-    /// The session may have delegations that only an earlier process knew of.
-    is_successor: bool,
 }
-
-/// The moment before a request was sent.
-pub(crate) struct Asked(Option<Ticket>);
 
 impl Leased {
     /// `earlier`, for a successor: the highest number of a watch call that an earlier process may
     /// have used, and until when its cache may be in use.
-    pub(crate) fn new(on: bool, earlier: Option<(u64, Instant)>) -> Self {
+    pub(crate) fn new(earlier: Option<(u64, Instant)>) -> Self {
         let (call, until) = earlier.unzip();
         Self {
-            cache: on.then(|| Mutex::new(Cache::after(call.unwrap_or(0)))),
+            cache: Mutex::new(Cache::after(call.unwrap_or(0))),
             forgetting: Mutex::new(until),
             is_taking_over: earlier.is_some().into(),
-            is_successor: earlier.is_some(),
             ..Self::default()
         }
     }
@@ -122,24 +117,35 @@ impl Leased {
     }
 
     /// The loan of a file that an earlier process had open.
-    pub(crate) fn inherit_loan(&self, inode: InodeId) -> Option<Loan> {
-        let mut cache = self.cache()?;
+    pub(crate) fn inherit_loan(&self, inode: InodeId) -> Loan {
+        let mut cache = self.cache();
         cache.begin_loan(inode, 0);
         let ticket = cache.asks(Instant::now());
-        Some(Loan { lease: INHERITED, ticket })
+        Loan { lease: INHERITED, ticket }
     }
 
-    pub(crate) fn is_on(&self) -> bool {
-        self.cache.is_some()
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn cache(&self) -> Option<MutexGuard<'_, Cache>> {
-        Some(self.cache.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+    /// How long the lease of a metadata shard still lasts.
+    pub(crate) fn left(&self, shard: u8) -> Option<Duration> {
+        self.cache().until(shard)?.checked_duration_since(Instant::now())
+    }
+
+    /// The attributes of an inode, if the cache has them.
+    pub(crate) fn attr(&self, inode: InodeId) -> Option<Attr> {
+        self.cache().good_attr(inode, Instant::now()).cloned()
+    }
+
+    /// The inode that a name had when it was cached.
+    pub(crate) fn remembers(&self, place: Place<'_>) -> Option<InodeId> {
+        self.cache().remembers(place.dir, place.name)
     }
 
     /// The reply to a query from the cache, if it has one.
     pub(crate) fn known(&self, query: &Query) -> Option<Result<QueryReply>> {
-        let mut cache = self.cache()?;
+        let mut cache = self.cache();
         let now = Instant::now();
         let attr = match query {
             Query::GetAttr(inode) => Some(cache.attr(*inode, now)?),
@@ -158,62 +164,55 @@ impl Leased {
     }
 
     /// Must be called before a query is sent.
-    pub(crate) fn asks(&self) -> Asked {
-        Asked(self.cache().map(|cache| cache.asks(Instant::now())))
+    pub(crate) fn asks(&self) -> Ticket {
+        self.cache().asks(Instant::now())
     }
 
     /// Stores the reply to a query in the cache, and returns it without its lease.
     pub(crate) fn store(
         &self,
-        asked: &Asked,
+        ticket: Ticket,
         query: &Query,
         reply: QueryReply,
     ) -> Result<QueryReply> {
         let (attr, lease) = match reply {
             QueryReply::Leased(attr, lease) => (attr, lease),
             QueryReply::LeasedPage(page) => {
-                if let (
-                    Some(mut cache),
-                    Some(asked),
-                    Query::ReadDir { inode, after, .. } | Query::ReadNames { inode, after, .. },
-                ) = (self.cache(), asked.0, query)
+                if let Query::ReadDir { inode, after, .. } | Query::ReadNames { inode, after, .. } =
+                    query
                 {
-                    cache.store_listed(asked, (*inode, after), &page);
+                    self.cache().store_listed(ticket, (*inode, after), &page);
                 }
                 let LeasedPage { entries, end, .. } = page;
                 return Ok(QueryReply::Page { entries, end });
             }
             QueryReply::LeasedRoot(attr, leases) => {
-                if let (Some(mut cache), Some(ticket)) = (self.cache(), asked.0) {
-                    cache.store_root(ticket, &leases, &attr);
-                }
+                self.cache().store_root(ticket, &leases, &attr);
                 return Ok(QueryReply::Attr(attr));
             }
             reply => return Ok(reply),
         };
-        if let (Some(mut cache), Some(ticket)) = (self.cache(), asked.0) {
-            match (query, &attr) {
-                (Query::Lookup { parent, name } | Query::FetchName { parent, name }, attr) => {
-                    cache.store_entry(ticket, lease, (*parent, name), attr.as_ref());
-                }
-                (_, Some(attr)) => cache.store(ticket, lease, attr),
-                (_, None) => {}
+        match (query, &attr) {
+            (Query::Lookup { parent, name } | Query::FetchName { parent, name }, attr) => {
+                self.cache().store_entry(ticket, lease, (*parent, name), attr.as_ref());
             }
+            (_, Some(attr)) => self.cache().store(ticket, lease, attr),
+            (_, None) => {}
         }
-        if self.cache().is_some_and(|cache| cache.is_full()) {
+        if self.cache().is_full() {
             self.reset();
         }
         attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into())
     }
 
     /// Stores the changed attributes from the reply to an operation.
-    pub(crate) fn store_changed(&self, asked: &Asked, op: &Op, changed: &Changed) {
-        let (Some(mut cache), Some(ticket)) = (self.cache(), asked.0) else { return };
+    pub(crate) fn store_changed(&self, ticket: Ticket, op: &Op, changed: &Changed) {
+        let mut cache = self.cache();
         for attr in &changed.attrs {
             cache.store(ticket, changed.lease, attr);
         }
         let touches = op.touches();
-        if let (Some(place), Some(attr)) = (touches.adds.or(touches.publishes), &changed.entry) {
+        if let (Some(place), Some(attr)) = (touches.adds, &changed.entry) {
             cache.store_entry(ticket, changed.lease, (place.dir, place.name), Some(attr));
         }
     }
@@ -221,9 +220,10 @@ impl Leased {
     /// Begins an open for reading. `age_max`: the greatest age of the file's last comparison with
     /// its object.
     pub(crate) fn open(&self, inode: InodeId, age_max: Duration) -> Opening {
-        let Some(mut cache) = self.cache().filter(|cache| cache.epoch(0) != 0) else {
+        let mut cache = self.cache();
+        if cache.epoch(0) == 0 {
             return Opening::NoLease;
-        };
+        }
         let now = Instant::now();
         cache.opens(inode, now);
         match cache.borrow(inode, now, age_max) {
@@ -235,7 +235,7 @@ impl Leased {
     /// Stores the reply to an open, and returns the open's loan. Leaves in `fetched.ahead` only the
     /// files that may be used.
     pub(crate) fn store_fetched(&self, ticket: Ticket, fetched: &mut Fetched) -> Option<Borrowed> {
-        let (mut cache, lease) = (self.cache()?, fetched.lease);
+        let (mut cache, lease) = (self.cache(), fetched.lease);
         fetched.ahead.retain(|file| cache.store_lent(ticket, lease, file));
         cache.store_listings(ticket, lease, &fetched.listings);
         let own = cache.store_lent(ticket, lease, &fetched.file).then(|| fetched.file.clone());
@@ -245,11 +245,11 @@ impl Leased {
     /// The same for a file that was fetched by its name.
     pub(crate) fn store_named(
         &self,
-        asked: &Asked,
+        ticket: Ticket,
         place: (InodeId, &[u8]),
         fetched: &mut Fetched,
     ) -> Option<Borrowed> {
-        let (ticket, mut cache) = (asked.0?, self.cache()?);
+        let mut cache = self.cache();
         cache.store_entry(ticket, fetched.lease, place, Some(&fetched.file.attr));
         let is_full = cache.is_full();
         drop(cache);
@@ -261,42 +261,36 @@ impl Leased {
 
     /// All bytes of a file, if an open and a read would need no request.
     pub(crate) fn whole(&self, inode: InodeId, age_max: Duration) -> Option<Bytes> {
-        let attr = self.cache()?.glance(inode, Instant::now(), age_max)?.clone();
+        let attr = self.cache().glance(inode, Instant::now(), age_max)?.clone();
         self.contents.bytes_of(&attr)
     }
 
     /// Whether a content is of the version that its file has now.
     pub(crate) fn is_current(&self, content: &Content) -> bool {
-        let Some(cache) = self.cache() else { return false };
+        let cache = self.cache();
         cache.good_attr(content.version.inode, Instant::now()).is_some_and(|a| content.is_of(a))
     }
 
     /// Drops the offer and the content of a file. Its next open and read send requests.
     pub(crate) fn withdraw(&self, attr: &Attr) {
-        if let Some(mut cache) = self.cache() {
-            cache.withdraw(attr.inode);
-        }
+        self.cache().withdraw(attr.inode);
         self.contents.take(attr);
     }
 
     /// Whether a loan is still valid: it was not recalled since the request, and its leader still
     /// leads.
     pub(crate) fn may_use(&self, loan: &Loan, inode: InodeId) -> bool {
-        self.cache().is_some_and(|cache| cache.may_borrow(loan.ticket, loan.lease, inode))
+        self.cache().may_borrow(loan.ticket, loan.lease, inode)
     }
 
     /// Ends a use of a loan.
     pub(crate) fn end_loan(&self, inode: InodeId) {
-        if let Some(mut cache) = self.cache() {
-            cache.end_loan(inode);
-        }
+        self.cache().end_loan(inode);
     }
 
     /// Takes the returns of a watch call back: it got no reply.
     pub(crate) fn not_sent(&self, watch: &Watch) {
-        if let Some(mut cache) = self.cache() {
-            cache.not_sent(watch);
-        }
+        self.cache().not_sent(watch);
     }
 
     /// From now on, files can be lent to this file system.
@@ -306,7 +300,7 @@ impl Leased {
 
     /// Returns the recalled loans, and those of an older epoch.
     pub(crate) fn heed(self: &Arc<Self>, wanted: &[(InodeId, u64)], epoch: u64) {
-        let Some(mut cache) = self.cache() else { return };
+        let mut cache = self.cache();
         cache.wanted(wanted);
         if epoch == 0 || wanted.is_empty() && cache.is_settled(epoch) {
             return;
@@ -314,11 +308,7 @@ impl Leased {
         drop(cache);
         // A running return doesn't include these loans, but the leader names them again.
         let Ok(one) = Arc::clone(&self.giving).try_lock_owned() else { return };
-        let files: Vec<_> = {
-            let mut all = self.borrowers.lock().unwrap_or_else(PoisonError::into_inner);
-            all.retain(|files| files.strong_count() > 0);
-            all.clone()
-        };
+        let files = self.borrowers();
         let wanted: HashSet<InodeId> = wanted.iter().map(|w| w.0).collect();
         let leased = Arc::clone(self);
         tokio::spawn(async move {
@@ -329,23 +319,24 @@ impl Leased {
                     return;
                 }
             }
-            if let Some(mut cache) = leased.cache() {
-                cache.settled(epoch);
-            }
+            leased.cache().settled(epoch);
         });
     }
 
-    /// Returns delegated names that the leader recalls.
-    pub(crate) fn return_names(&self, dirs: &[(InodeId, u64)]) {
-        if dirs.is_empty() {
-            return;
-        }
-        let borrowers = self.borrowers.lock().unwrap_or_else(PoisonError::into_inner);
-        for files in borrowers.iter().filter_map(Weak::upgrade) {
-            for (dir, stamp) in dirs {
-                Arc::clone(&files).delegation_wanted(*dir, self.is_successor.then_some(*stamp));
+    fn borrowers(&self) -> Vec<Weak<dyn Borrower>> {
+        let mut all = self.borrowers.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|files| files.strong_count() > 0);
+        all.clone()
+    }
+
+    /// Gives a file its handles in the log, wherever this client has it open.
+    pub(crate) async fn take_handles(&self, file: InodeId) -> Result<()> {
+        for files in self.borrowers() {
+            if let Some(files) = files.upgrade() {
+                files.handles_wanted(file).await?;
             }
         }
+        Ok(())
     }
 
     /// Adds a function that is called when entries are dropped.
@@ -364,12 +355,7 @@ impl Leased {
 
     /// How long others may use these attributes, if the cache has the same.
     pub(crate) fn lease_on(&self, attr: &Attr) -> Option<Duration> {
-        self.cache()?.lease_on(attr, Instant::now())
-    }
-
-    /// How long others may use an inode's attributes, if they are cached.
-    pub(crate) fn lease_on_inode(&self, inode: InodeId) -> Option<Duration> {
-        self.cache()?.lease_on_inode(inode, Instant::now())
+        self.cache().lease_on(attr, Instant::now())
     }
 
     /// How long others may use a name, if it is cached and belongs to that inode.
@@ -378,12 +364,12 @@ impl Leased {
         place: (InodeId, &[u8]),
         inode: InodeId,
     ) -> Option<Duration> {
-        self.cache()?.lease_on_name(place, inode, Instant::now())
+        self.cache().lease_on_name(place, inode, Instant::now())
     }
 
     /// The inode at a path, if the cache has all names on the way. Follows no symbolic link.
     pub(crate) fn inode_at(&self, from: InodeId, path: &[Vec<u8>]) -> Option<InodeId> {
-        let (cache, now) = (self.cache()?, Instant::now());
+        let (cache, now) = (self.cache(), Instant::now());
         path.iter().try_fold(from, |dir, name| {
             let inode = cache.remembers(dir, name)?;
             cache.lease_on_name((dir, name), inode, now).map(|_| inode)
@@ -394,7 +380,7 @@ impl Leased {
     /// returns it for the leader.
     pub(crate) fn forgets(&self, op: &Op) -> Forgotten {
         let mut forgotten = Forgotten::default();
-        let Some(mut cache) = self.cache() else { return forgotten };
+        let mut cache = self.cache();
         let touches = op.touches();
         let named = |place: Option<Place<'_>>| {
             place.and_then(|place| cache.remembers(place.dir, place.name))
@@ -403,14 +389,7 @@ impl Leased {
         let stay = [named(touches.removes), named(touches.adds)].into_iter().flatten();
         let stay = stay.chain(touches.inode.filter(|_| touches.changes));
         let own: Vec<InodeId> = stay.filter(|inode| Some(*inode) != ends).collect();
-        if let Op::ReturnNames { dirs } = op {
-            // A returned delegation doesn't change names, so the names stay cached.
-            let dirs = dirs.iter().take(DROPPED_MAX);
-            forgotten.kept.extend(dirs.filter_map(|(dir, _)| Some((*dir, cache.latest(*dir)?))));
-        }
-        let queued = if let Op::Batch(batch) = op { batch.files.as_slice() } else { &[] };
-        let queued = queued.iter().map(|queued| (queued.file.parent, queued.file.name.as_slice()));
-        let changed = touches.names().map(|place| (place.dir, place.name)).chain(queued);
+        let changed = touches.names().map(|place| (place.dir, place.name));
         let mut leases = BTreeMap::new();
         for (inode, name) in changed.chain(own.into_iter().map(|inode| (inode, &b""[..]))) {
             let lease: &mut Option<_> = leases.entry(inode).or_default();
@@ -432,10 +411,27 @@ impl Leased {
         forgotten
     }
 
+    /// The same for a change that joins the queue. Adds the leases that have ended to `dropped`.
+    pub(crate) fn forgets_queued(&self, change: &Change, dropped: &mut Vec<(InodeId, u64)>) {
+        let mut cache = self.cache();
+        let (inode, name) = match &change.act {
+            Act::Return => return,
+            Act::Set { .. } => (change.inode, &b""[..]),
+            Act::Make { name, .. } => (change.dir, &name[..]),
+            Act::Remove { name, .. } => {
+                dropped.extend(cache.forgets(&[change.inode]));
+                (change.dir, &name[..])
+            }
+        };
+        if let Some((number, false)) = cache.forgets_name(inode, name) {
+            dropped.push((inode, number));
+        }
+    }
+
     /// Drops the whole cache: the session was replaced, or there are too many entries.
     pub(crate) fn reset(&self) {
         let mut forgetting = self.forgetting();
-        let had = self.cache().map(|mut cache| cache.reset()).unwrap_or_default();
+        let had = self.cache().reset();
         *forgetting = self.forgotten(&had, Why::All).max(*forgetting);
     }
 
@@ -445,18 +441,16 @@ impl Leased {
 
     /// The next watch call to a metadata shard's leader. The call says what was dropped from the
     /// cache.
-    pub(crate) fn watch(&self, shard: u8) -> Option<Watch> {
+    pub(crate) fn watch(&self, shard: u8) -> Watch {
         let _forgetting = self.forgetting();
         self.contents.expire();
-        let mut cache = self.cache()?;
+        let mut cache = self.cache();
         cache.expire(Instant::now());
-        Some(cache.watch(shard))
+        cache.watch(shard)
     }
 
     pub(crate) fn answered(&self, shard: u8, watch: &Watch, sent: Instant, answer: &Watched) {
-        if let Some(mut cache) = self.cache() {
-            cache.answered(shard, watch, sent, answer);
-        }
+        self.cache().answered(shard, watch, sent, answer);
         let used = self.forgotten(&answer.recalled, Why::Others);
         let mut forgetting = self.forgetting();
         *forgetting = used.max(*forgetting);
@@ -469,6 +463,6 @@ impl Leased {
 
     /// Hits and misses of the cache.
     pub(crate) fn counts(&self) -> Counts {
-        self.cache().map(|cache| cache.counts()).unwrap_or_default()
+        self.cache().counts()
     }
 }

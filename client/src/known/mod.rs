@@ -2,4 +2,3 @@
 
 pub(crate) mod contents;
 pub(crate) mod leased;
-pub(crate) mod names;

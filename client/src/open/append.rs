@@ -3,7 +3,7 @@
 //! The client claims the end of the file. While it has the claim, no other client appends,
 //! truncates, or opens the file for writing, so it knows where the file ends. It keeps the claim
 //! while it appends, so only the first write needs a request. If other clients write the file, too,
-//! it returns the claim after each write. A file without a name needs no claim.
+//! it returns the claim after each write.
 
 use crate::Result;
 use crate::base::deadline::turn;
@@ -53,7 +53,7 @@ pub struct Appended {
 impl State {
     /// Whether this client knows the file's end, and no other client can change it.
     fn has_end(&self, epoch: u64) -> bool {
-        self.place.is_some() || self.end.as_ref().is_some_and(|c| c.epoch == epoch && !c.is_old)
+        self.end.as_ref().is_some_and(|c| c.epoch == epoch && !c.is_old)
     }
 
     /// Whether to return the claim: it is older than `age`, or was not used for `idle`.
@@ -80,13 +80,10 @@ impl OpenInode {
         }
         let ready = self.buffer_write(&mut state, offset, data)?;
         let mut is_shared = false;
-        match &mut state.end {
-            Some(claim) => {
-                claim.used = Instant::now();
-                is_shared = claim.is_shared;
-                claim.is_old = is_shared;
-            }
-            None => state.has_unclaimed_end = true,
+        if let Some(claim) = &mut state.end {
+            claim.used = Instant::now();
+            is_shared = claim.is_shared;
+            claim.is_old = is_shared;
         }
         drop(state);
         if is_shared {

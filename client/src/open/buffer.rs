@@ -166,8 +166,8 @@ impl WriteBuffer {
 
     fn insert(&mut self, start: u64, data: Vec<u8>, born: Instant) {
         let copy = self.journal.as_ref().map(|(journal, number)| {
-            let goes_on = start > 0 && start.is_multiple_of(self.segment_bytes);
-            let extent = journal.new_extent(goes_on || data.len() >= STREAM_BYTES);
+            let is_in_order = start.is_multiple_of(self.segment_bytes);
+            let extent = journal.new_extent(is_in_order || data.len() >= STREAM_BYTES);
             extent.write(0, &data);
             let (number, len) = (*number, data.len() as u32);
             let saved = SavedSegment {
@@ -305,6 +305,26 @@ impl WriteBuffer {
     /// Whether any segment up to `mark` is still in the buffer.
     pub(crate) fn pending_upto(&self, mark: SegmentId) -> bool {
         self.dirty.values().any(|d| d.id <= mark) || self.flying.values().any(|f| f.id <= mark)
+    }
+
+    /// Whether no segment is being sent.
+    pub(crate) fn is_unsent(&self) -> bool {
+        self.flying.is_empty()
+    }
+
+    /// The dirty segments, as a file that has nothing else.
+    pub(crate) fn whole(&self) -> Vec<u8> {
+        let mut all = Vec::with_capacity(self.end() as usize);
+        for (start, segment) in &self.dirty {
+            all.resize(*start as usize, 0);
+            all.extend_from_slice(&segment.data);
+        }
+        all
+    }
+
+    /// Drops the dirty segments. Returns their bytes.
+    pub(crate) fn clear(&mut self) -> usize {
+        std::mem::take(&mut self.dirty).values().map(|segment| segment.data.len()).sum()
     }
 
     /// Whether nothing is buffered.

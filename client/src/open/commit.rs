@@ -11,7 +11,7 @@ use crate::open::inode::OpenInode;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::HandleId;
 use ebb_metaplane_protocol::attr::{FileKind, SetAttr, TimeChange};
-use ebb_metaplane_protocol::op::{CommitWrite, Naming, Publish, Published};
+use ebb_metaplane_protocol::op::CommitWrite;
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use std::sync::Arc;
 use std::time::Instant;
@@ -46,41 +46,6 @@ impl OpenInode {
         (cluster.send_change(&mut ticket, op, how).await, ticket)
     }
 
-    /// The operation for a commit. If only this client knows the file, it also creates the name.
-    fn op_of(&self, commit: &CommitWrite, handle: HandleId) -> Op {
-        let state = self.state();
-        match &state.place {
-            None => Op::Commit(commit.clone()),
-            Some(place) => {
-                let attr = state.known();
-                Op::Publish(Publish {
-                    how: place.how,
-                    handle,
-                    parent: place.parent,
-                    name: place.name.clone(),
-                    mode: attr.mode,
-                    uid: attr.uid,
-                    gid: attr.gid,
-                    commit: commit.clone(),
-                    object: place.object.clone(),
-                })
-            }
-        }
-    }
-
-    /// Records that a new file now has its name at the metadata plane.
-    fn published(&self, done: &Published, epoch: u64, sent: Instant) {
-        let shared = &self.shared;
-        self.state().is_through |= done.is_through;
-        let Some(place) = self.state().place.take() else { return };
-        shared.unnamed.done(&place);
-        let (dir, attr) = (place.parent, done.parent.as_ref());
-        shared.name_added((dir, epoch, sent), (attr, done.names_ms), done.delegation);
-        if done.delegation.is_some() && done.names_ms > 0 {
-            shared.fill_reserve(shared.need(attr, (dir, b"")));
-        }
-    }
-
     /// Removes committed changes from the pending ones, unless they have changed again.
     pub(crate) fn committed(&self, done: &CommitWrite, changes: u64) {
         self.forget(done, changes);
@@ -91,23 +56,8 @@ impl OpenInode {
     /// The object was replaced, so uncommitted changes are lost. Each handle reports that once.
     fn lost(&self, commit: &CommitWrite) {
         self.mark_stale();
-        self.stays_unnamed();
         self.forget(commit, u64::MAX);
         self.state().fail(ClientError::Stale);
-    }
-
-    /// Gives up the name of a file that only this client knows of.
-    pub(crate) fn stays_unnamed(&self) {
-        let place = self.state().place.take();
-        if let Some(place) = place {
-            let name = String::from_utf8_lossy(&place.name).into_owned();
-            tracing::warn!(
-                inode = self.id.0,
-                name,
-                "a new file is lost: it could not get its name"
-            );
-            self.shared.unnamed.done(&place);
-        }
     }
 
     /// Removes what `done` included. `changes`: the number of changes in it.
@@ -156,7 +106,7 @@ impl OpenInode {
             let state = self.state();
             // After a new file's first commit, attribute changes may no longer wait. So that commit
             // is needed even if it is empty.
-            !state.fresh && state.place.is_none() && state.committed_changes >= wanted
+            !state.fresh && state.committed_changes >= wanted
         };
         if covered { Ok(()) } else { self.commit_locked(deadline).await }
     }
@@ -166,38 +116,22 @@ impl OpenInode {
         self: &Arc<Self>,
         deadline: ebb_rpc::awake::Instant,
     ) -> Result<()> {
-        let was_appended_to = {
-            let state = self.state();
-            state.place.is_some() && state.has_unclaimed_end
-        };
-        if !was_appended_to {
-            return self.commit_pending(deadline).await;
-        }
-        // When the file has a name, other clients may append to it. So the commit that gives it the
-        // name must include all data that was appended here.
-        self.raise_barrier().await;
-        self.drain().await;
-        let committed = self.commit_pending(deadline).await;
-        self.lift_barrier();
-        committed
+        self.commit_as(&|commit, _| Op::Commit(commit), deadline).await
     }
 
+    /// The same with another operation that has the commit, and a handle of the file.
     #[boxed]
-    async fn commit_pending(&self, deadline: ebb_rpc::awake::Instant) -> Result<()> {
+    pub(crate) async fn commit_as(
+        &self,
+        op_of: &(dyn Fn(CommitWrite, HandleId) -> Op + Sync),
+        deadline: ebb_rpc::awake::Instant,
+    ) -> Result<()> {
         let Some((commit, changes)) = self.pending_commit() else {
             let mut state = self.state();
             state.fresh = false;
             let lost = state.stale && state.uncommitted();
             return if lost { Err(ClientError::Stale) } else { Ok(()) };
         };
-        let is_seen = {
-            let state = self.state();
-            state.place.is_some() || state.known().nlink > 0
-        };
-        // Only such a commit may wait behind the queue: its sender may write a file without a name.
-        if is_seen {
-            self.shared.cluster.batches.behind(deadline).await?;
-        }
         // The commit needs an open handle of the session in which it is sent. If the old session
         // has expired, a new handle is opened first (PROTOCOL §5).
         for _ in 0..3 {
@@ -206,20 +140,9 @@ impl OpenInode {
                     self.lost(&commit);
                 }
             })?;
-            let op = self.op_of(&commit, remote.handle);
-            let naming = match &op {
-                Op::Publish(p) => Some(p.how),
-                _ => None,
-            };
-            let sent = Instant::now();
+            let op = op_of(commit.clone(), remote.handle);
             let (reply, _ticket) = self.send_commit(&op, changes, remote.epoch, deadline).await;
             match reply {
-                Ok((OpReply::Published(done), epoch)) => {
-                    self.published(&done, epoch, sent);
-                    self.state().see(&done.attr);
-                    self.committed(&commit, changes);
-                    return Ok(());
-                }
                 Ok((ref reply @ (OpReply::Attr(ref attr) | OpReply::Through(ref attr)), _)) => {
                     self.state().is_through |= matches!(reply, OpReply::Through(_));
                     // First the new attributes, then the pending changes are removed: no reader
@@ -230,22 +153,11 @@ impl OpenInode {
                 }
                 Ok(_) => return Err(ClientError::Metadata("no attributes in the reply".into())),
                 Err(ClientError::Fs(FsError::SessionExpired)) => {}
-                // The caller learns why. The file stays without a name.
-                Err(ClientError::Fs(e))
-                    if matches!(naming, Some(Naming::Added { .. }))
-                        && is_answer(&e)
-                        && e != FsError::Stale =>
-                {
-                    self.state().place = None;
-                    return Err(e.into());
+                // This is about the new name. The file is still good.
+                Err(e @ ClientError::Fs(FsError::NotFound)) if matches!(op, Op::Publish(_)) => {
+                    return Err(e);
                 }
                 Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
-                    self.lost(&commit);
-                    return Err(ClientError::Stale);
-                }
-                // This refusal is final: the file can't get its name.
-                Err(ClientError::Fs(e)) if naming.is_some() && is_answer(&e) => {
-                    tracing::warn!(inode = self.id.0, error = %e, "a new file could not get its name");
                     self.lost(&commit);
                     return Err(ClientError::Stale);
                 }
@@ -294,7 +206,7 @@ impl OpenInode {
         state.ctime = Some(crate::base::now());
         state.note_uncommitted();
         state.last_set = state.changes;
-        if state.fresh && !state.buffer.is_empty() {
+        if state.fresh && !state.buffer.is_empty() && !state.may_get_body() {
             state.buffer.make_due();
             let ready = state.buffer.launch();
             drop(state);
@@ -314,9 +226,6 @@ impl OpenInode {
     /// Truncates or extends the file. Writes of this client wait meanwhile: earlier ones are
     /// acknowledged first, later ones get the new generation (PROTOCOL §4).
     pub(crate) async fn truncate(self: &Arc<Self>, set: SetAttr) -> Result<()> {
-        if self.is_unnamed() {
-            self.commit().await?;
-        }
         self.raise_barrier().await;
         self.drain().await;
         let result = self.shared.cluster.mutate(Op::SetAttr { inode: self.id, set }, None).await;
@@ -364,17 +273,4 @@ impl OpenInode {
         self.state().barrier = false;
         self.changed.notify_waiters();
     }
-}
-
-/// Whether a refusal to name a file is final.
-fn is_answer(e: &FsError) -> bool {
-    !matches!(
-        e,
-        FsError::Again { .. }
-            | FsError::SessionExpired
-            | FsError::NotLeader(_)
-            | FsError::S3Unavailable(_)
-            | FsError::ShuttingDown
-            | FsError::Io(_)
-    )
 }

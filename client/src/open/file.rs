@@ -49,8 +49,6 @@ pub struct OpenedFile {
     pub attr: Attr,
     /// Whether the call created the file.
     pub created: bool,
-    /// For a create: the directory's attributes at the create or later.
-    pub parent: Option<Attr>,
 }
 
 pub(crate) struct OpenFile {

@@ -66,6 +66,11 @@ impl OpenInode {
             return Ok(grant);
         }
         let write = write_end.is_some();
+        // A new handle comes with a grant.
+        self.live_remote(write, deadline).await?;
+        if let Some(grant) = self.usable(write_end, bad)? {
+            return Ok(grant);
+        }
         let regrant =
             |handle| Op::Regrant { handle, write, write_end: write_end.unwrap_or_default() };
         let (opened, epoch) = self.ask_for_handle(write, deadline, regrant).await?;
@@ -150,8 +155,8 @@ impl OpenInode {
         let Some(local) = old else { return Err(ClientError::BadHandle) };
         let remote = self.open_anew(write, deadline).await?.ok_or(ClientError::Stale)?;
         let old = self.state().holds.insert(local, Hold::Handle(remote));
-        if let Some(loan @ Hold::Loan(_)) = old {
-            self.shared.let_go(self.id, loan);
+        if let Some(old) = old {
+            self.shared.let_go(self.id, old);
         }
         Ok(remote)
     }

@@ -8,16 +8,14 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::journal::call::SystemCall;
 use crate::journal::file::{Entry, Journal};
-use crate::journal::saved::{Record, SavedInode, SavedPlace};
+use crate::journal::saved::{Record, SavedInode};
 use crate::known::contents::Content;
 use crate::known::leased::Loan;
 use crate::open::append::Claim;
 use crate::open::buffer::WriteBuffer;
-use crate::open::file::Owner;
 use crate::open::grant::GrantState;
 use crate::open::readahead::Blocks;
 use crate::open::shared::Shared;
-use crate::open::unnamed::Place;
 use crate::open::writer::WriteShare;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Lineage};
@@ -50,6 +48,14 @@ pub(crate) enum Hold {
 }
 
 impl Hold {
+    /// No session has the epoch 0, so such a file gets a handle when it needs one.
+    pub(crate) const MISSING: Self =
+        Self::Handle(Remote { handle: HandleId(0), epoch: 0, write: false });
+
+    pub(crate) fn is_missing(&self) -> bool {
+        self.handle().is_some_and(|remote| remote.epoch == 0)
+    }
+
     pub(crate) fn handle(&self) -> Option<Remote> {
         match self {
             Self::Handle(remote) => Some(*remote),
@@ -97,8 +103,12 @@ pub(crate) struct State {
     pub(crate) opens: usize,
     pub(crate) grant: Option<Arc<GrantState>>,
     pub(crate) stale: bool,
-    /// The file's parent and name, while only this client knows of the file.
-    pub(crate) place: Option<Place>,
+    /// The directory in which the file was made without a request, and (below) whether its body has
+    /// yet to join the queue ([`crate::open::body`]).
+    pub(crate) made_in: Option<InodeId>,
+    pub(crate) awaits_body: bool,
+    /// The batch that has its body.
+    pub(crate) body_batch: Option<u64>,
     pub(crate) buffer: WriteBuffer,
     /// Ends of acknowledged writes that are not committed: per generation, one past the last byte.
     pub(crate) ends: BTreeMap<Generation, u64>,
@@ -120,8 +130,6 @@ pub(crate) struct State {
     pub(crate) committed_changes: u64,
     /// The claim to the end of the file ([`crate::open::append`]).
     pub(crate) end: Option<Claim>,
-    /// Data was appended without a claim. That is allowed only while the file has no name.
-    pub(crate) has_unclaimed_end: bool,
     /// This client has created the file, and not committed it yet. Attribute changes may wait.
     pub(crate) fresh: bool,
     /// The last failed background write, and (below) their number. Handles remember what they saw.
@@ -193,11 +201,6 @@ impl OpenInode {
         Locked { state, is_changed: false }
     }
 
-    /// Whether only this client knows of the file.
-    pub(crate) fn is_unnamed(&self) -> bool {
-        self.state().place.is_some()
-    }
-
     pub(crate) fn mark_stale(&self) {
         self.state().stale = true;
     }
@@ -233,7 +236,9 @@ impl State {
             opens: 0,
             grant: None,
             stale: false,
-            place: None,
+            made_in: None,
+            awaits_body: false,
+            body_batch: None,
             buffer: WriteBuffer::new(segment_bytes, journal.clone()),
             ends: BTreeMap::new(),
             mtime: None,
@@ -245,7 +250,6 @@ impl State {
             last_set: 0,
             committed_changes: 0,
             end: None,
-            has_unclaimed_end: false,
             fresh: false,
             failure: None,
             lacked_space: None,
@@ -264,12 +268,8 @@ impl State {
     /// Writes the inode's record, if it has changed.
     pub(crate) fn save(&mut self) {
         let Some((journal, number)) = &self.journal else { return };
-        let Attr { mode, uid, gid, .. } = self.attr;
-        let place =
-            |p: &Place| SavedPlace { parent: p.parent, name: p.name.clone(), mode, uid, gid };
         let now = SavedInode {
             number: *number,
-            place: self.place.as_ref().map(place),
             buffer_end: self.buffer.end(),
             writers: self.writers.iter().map(|(_, call, offset)| (*call, *offset)).collect(),
             ends: self.ends.iter().map(|(generation, end)| (*generation, *end)).collect(),
@@ -317,11 +317,7 @@ impl State {
         };
         if attr.lineage == self.lineage && is_newer {
             self.folded = false;
-            self.attr = match self.place {
-                None => attr.clone(),
-                // Only this client knows the owner and the mode of a file without a name.
-                Some(_) => Attr { generation: attr.generation, ..self.attr.clone() },
-            };
+            self.attr = attr.clone();
             self.attr_at = Instant::now();
             self.attr_is_old = false;
         }
@@ -337,19 +333,16 @@ impl State {
         self.attr.size.max(self.local_end())
     }
 
-    /// The last attributes from the metadata plane. Of a file that only this client knows of: those
-    /// of its create.
+    /// The last attributes from the metadata plane, or from the queue.
     pub(crate) fn known(&self) -> &Attr {
         &self.attr
     }
 
-    /// Sets the name that the next commit reports, with the file's mode and owner.
-    pub(crate) fn gets_name(&mut self, place: Place, (mode, owner): (u32, Owner), now: Time) {
-        self.place = Some(place);
-        let Owner { uid, gid } = owner;
-        self.attr = Attr { mode, uid, gid, nlink: 1, atime: now, ..self.attr.clone() };
-        self.set.atime.get_or_insert(TimeChange::At(now));
-        self.note_write(now);
+    /// Takes the attributes of a queued change that has all changes so far.
+    pub(crate) fn queued(&mut self, attr: &Attr) {
+        (self.attr, self.attr_at, self.fresh) = (attr.clone(), Instant::now(), false);
+        (self.mtime, self.ctime, self.set, self.uncommitted_since) = Default::default();
+        self.committed_changes = self.changes;
     }
 
     /// The attributes with this client's uncommitted changes.
@@ -394,10 +387,7 @@ impl State {
 
     /// Whether there is something to commit.
     pub(crate) fn uncommitted(&self) -> bool {
-        !self.ends.is_empty()
-            || self.mtime.is_some()
-            || self.set != SetAttr::default()
-            || self.place.is_some()
+        !self.ends.is_empty() || self.mtime.is_some() || self.set != SetAttr::default()
     }
 
     /// The commit that is due, and the number of changes in it. `None` if there is none.
@@ -450,11 +440,11 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::open::unnamed::tests::directory;
+    use crate::connection::above::blank;
     use ebb_metaplane_protocol::attr::FileKind;
 
     fn told(size: u64, ctime: i64) -> Attr {
-        Attr { kind: FileKind::File, size, ctime: Time(ctime), ..directory() }
+        Attr { size, ctime: Time(ctime), lineage: Lineage(1), ..blank(InodeId(7), FileKind::File) }
     }
 
     #[test]

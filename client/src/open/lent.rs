@@ -25,6 +25,7 @@ impl Shared {
     /// Releases a handle or loan that is no longer used.
     pub(crate) fn let_go(self: &Arc<Self>, inode: InodeId, hold: Hold) {
         match hold {
+            _ if hold.is_missing() => {}
             Hold::Handle(remote) => self.linger(remote),
             Hold::Loan(_) => self.cluster.leased.end_loan(inode),
         }
@@ -58,12 +59,16 @@ impl Shared {
     }
 }
 
+fn lacks_handle(hold: &Hold) -> bool {
+    hold.handle().is_none() || hold.is_missing()
+}
+
 impl OpenInode {
-    /// Replaces all loans of this inode by handles.
+    /// Gives each local file of this inode a handle, in the place of its loan.
     pub(crate) async fn take_handles(&self, deadline: ebb_rpc::awake::Instant) -> Result<()> {
         let lent: Vec<u64> = {
             let state = self.state();
-            state.holds.iter().filter(|h| matches!(h.1, Hold::Loan(_))).map(|h| *h.0).collect()
+            state.holds.iter().filter(|h| lacks_handle(h.1)).map(|h| *h.0).collect()
         };
         for local in lent {
             self.take_handle(local, deadline).await?;
@@ -73,8 +78,10 @@ impl OpenInode {
 
     /// Replaces a local file's loan by a handle. A file that no longer exists becomes stale.
     async fn take_handle(&self, local: u64, deadline: ebb_rpc::awake::Instant) -> Result<()> {
-        let _one = turn(&self.granting, deadline).await?;
-        let is_lent = || matches!(self.state().holds.get(&local), Some(Hold::Loan(_)));
+        // A write may wait long for its grant, and other clients wait for a missing handle.
+        let is_missing = self.state().holds.get(&local).is_some_and(Hold::is_missing);
+        let _one = if is_missing { None } else { Some(turn(&self.granting, deadline).await?) };
+        let is_lent = || self.state().holds.get(&local).is_some_and(lacks_handle);
         if !is_lent() {
             return Ok(());
         }
@@ -83,7 +90,7 @@ impl OpenInode {
         let ended = {
             let mut state = self.state();
             match (state.holds.get(&local), &opened) {
-                (Some(Hold::Loan(_)), Some(remote)) => {
+                (Some(hold), Some(remote)) if lacks_handle(hold) => {
                     state.holds.insert(local, Hold::Handle(*remote))
                 }
                 (Some(Hold::Loan(_)), None) => state.holds.remove(&local),

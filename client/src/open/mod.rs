@@ -2,6 +2,7 @@
 
 pub(crate) mod ahead;
 pub(crate) mod append;
+pub(crate) mod body;
 pub(crate) mod buffer;
 pub(crate) mod commit;
 pub(crate) mod file;
@@ -11,9 +12,7 @@ pub(crate) mod lent;
 pub(crate) mod owners;
 pub(crate) mod readahead;
 pub(crate) mod reader;
-pub(crate) mod reserve;
 pub(crate) mod shared;
 pub(crate) mod status;
 pub(crate) mod transfer;
-pub(crate) mod unnamed;
 pub(crate) mod writer;

@@ -9,12 +9,11 @@ use crate::known::leased::{Borrower, Why};
 use crate::open::file::{FileHandle, OpenFile};
 use crate::open::inode::{OpenInode, Remote};
 use crate::open::owners::Locks;
-use crate::open::unnamed::{Unnamed, Which};
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::op::RELEASES_MAX;
-use ebb_metaplane_protocol::{Made, Op, OpReply, Query, QueryReply};
+use ebb_metaplane_protocol::{Op, OpReply, Query, QueryReply};
 use futures::future::BoxFuture;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -57,7 +56,6 @@ pub(crate) struct Shared {
     pub(crate) locks: Locks,
     /// Locks: only one task at a time claims or returns the end of a file.
     ending: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
-    pub(crate) unnamed: Unnamed,
     /// When this client last removed a name. Link counts from before are old.
     names_went: Mutex<Option<Instant>>,
 }
@@ -85,7 +83,6 @@ impl Shared {
             unread_opens: AtomicU32::new(0),
             locks: Locks::default(),
             ending: Mutex::default(),
-            unnamed: Unnamed::default(),
             names_went: Mutex::default(),
             cluster: Arc::clone(cluster),
         });
@@ -169,15 +166,11 @@ impl Shared {
         *lock(&self.names_went) = Some(Instant::now());
     }
 
-    /// Sends a Mkdir, Symlink or Mknod.
-    pub(crate) async fn made(&self, op: Op, parent: InodeId, name: &[u8]) -> Result<(Made, u64)> {
-        let sent = self.cluster.names.adds(parent, name);
-        let _ = self.publish_pending(Which::Name(parent, name)).await;
-        match self.cluster.mutate(op, None).await? {
-            (OpReply::Made(made), epoch) => {
-                self.cluster.names.renewed(parent, epoch, sent, made.names_ms);
-                Ok((*made, epoch))
-            }
+    /// Sends an operation whose reply has the attributes of an inode.
+    pub(crate) async fn attr_op(&self, op: Op) -> Result<Attr> {
+        match self.cluster.mutate(op, None).await?.0 {
+            OpReply::Attr(attr) => Ok(self.noticed(attr)),
+            OpReply::Through(attr) => self.cluster.store(attr.inode).await.map(|()| attr),
             _ => Err(no_attr()),
         }
     }
@@ -240,7 +233,6 @@ async fn look_after(shared: Weak<Shared>) {
     loop {
         turn.tick().await;
         let Some(shared) = shared.upgrade() else { return };
-        shared.look_after_names(TURN);
         shared.release_lingering();
         shared.cluster.journal.as_ref().inspect(|journal| journal.look_after());
         let open: Vec<_> = shared.inodes().values().cloned().collect();
@@ -284,7 +276,10 @@ impl Borrower for Shared {
         Box::pin(async move { self.return_loans(wanted, epoch).await })
     }
 
-    fn delegation_wanted(self: Arc<Self>, dir: InodeId, stamp: Option<u64>) {
-        self.names_wanted(dir, stamp);
+    fn handles_wanted(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move {
+            let Some(open) = self.inode(file) else { return Ok(()) };
+            open.take_handles(self.cluster.deadline()).await
+        })
     }
 }

@@ -165,7 +165,7 @@ impl OpenInode {
         state.note_write(crate::base::now());
         // A write after utimes replaces the time that was set.
         state.set.mtime = None;
-        if state.fresh {
+        if state.fresh && !state.awaits_body {
             state.buffer.begin_early();
         }
         self.give_room(data.len() - grown);

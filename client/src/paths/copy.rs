@@ -157,7 +157,7 @@ impl FileSystem {
             let mut inode = to.attr.inode;
             if let Some(place) = place {
                 let owner = (source.mode, Owner { uid: source.uid, gid: source.gid });
-                inode = self.name_file(to.handle, place, owner, (Replace::Any, true)).await?.inode;
+                inode = self.name_file(to.handle, place, owner, Replace::Any).await?.inode;
             }
             self.setattr(inode, mtime_of(source)).await?;
             self.flush(to.handle).await?;

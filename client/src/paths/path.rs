@@ -7,7 +7,6 @@ use crate::calls::advise::Advice;
 use crate::calls::files::not_a_file;
 use crate::calls::fs::FileSystem;
 use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
-use crate::open::unnamed::Which;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
@@ -90,34 +89,20 @@ impl FileSystem {
         if path.is_empty() {
             return self.getattr(InodeId::ROOT).await;
         }
-        if let Some(name) = path.last() {
-            let _ = self.publish_pending(Which::Called(name)).await;
+        // One look-up per name, so that each is cached.
+        let mut attr: Option<Attr> = None;
+        for name in &path {
+            let at = attr.map_or(InodeId::ROOT, |dir| dir.inode);
+            attr = Some(self.in_dirs(&[at], self.lookup(at, name).await).await?);
         }
-        if self.shared.cluster.leased.is_on() {
-            // One look-up per name, so that each is cached.
-            let mut at = InodeId::ROOT;
-            let mut attr = None;
-            for name in &path {
-                let found = self.in_dirs(&[at], self.lookup(at, name).await).await?;
-                at = found.inode;
-                attr = Some(found);
-            }
-            return attr.ok_or_else(|| FsError::NotFound.into());
-        }
-        match self.shared.cluster.query(Query::Resolve { path }).await? {
-            QueryReply::Attr(attr) => match self.shared.inode(attr.inode) {
-                Some(_) => self.getattr(attr.inode).await,
-                None => Ok(attr),
-            },
-            _ => Err(ClientError::Metadata("no attributes in the reply".into())),
-        }
+        attr.ok_or_else(|| FsError::NotFound.into())
     }
 
     /// The inode at a path. Follows symbolic links.
     pub async fn resolve_following(&self, path: &[u8]) -> Result<Attr> {
         let mut todo = components(path)?;
         let mut links = 0;
-        // Most paths have no links, so the first request is for the whole path.
+        // Most paths have no links.
         match self.resolve_components(todo.clone()).await {
             Ok(attr) if attr.kind != FileKind::Symlink => return Ok(attr),
             Err(ClientError::Fs(FsError::NotDirectory)) | Ok(_) => {}
@@ -157,8 +142,10 @@ impl FileSystem {
         let Some(name) = parts.pop() else {
             return Err(ClientError::Path("the root has no parent".into()));
         };
-        // Each new name drops its directory's attributes from the cache, but a delegation has them.
-        if let Some(parent) = self.cached_inode(&parts).and_then(|dir| self.own_directory(dir)) {
+        let known = |dir| self.shared.cluster.known(&Query::GetAttr(dir));
+        if let Some(Ok(QueryReply::Attr(parent))) = self.cached_inode(&parts).and_then(known)
+            && parent.kind == FileKind::Directory
+        {
             return Ok((parent, name));
         }
         let parent = self.resolve_following(&parts.join(&b'/')).await?;
@@ -179,7 +166,7 @@ impl FileSystem {
     /// Opens a file for reading. If another file gets its name between the look-up and the open,
     /// that one is opened.
     pub async fn open_path(&self, path: &[u8]) -> Result<OpenedFile> {
-        if self.has_leases() && self.cached_inode(&components(path)?).is_none() {
+        if self.cached_inode(&components(path)?).is_none() {
             let (dir, name) = self.resolve_parent(path).await?;
             let borrowed = Box::pin(self.borrow_name(dir.inode, &name)).await;
             if let Some(file) = self.in_dirs(&[dir.inode], borrowed).await? {

@@ -75,6 +75,11 @@ pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl F
     }
 }
 
+/// The settings of a client that queues its changes.
+pub fn queueing() -> Config {
+    Config { queues_changes: true, ..Config::default() }
+}
+
 impl TestCluster {
     /// Starts a cluster of `nodes` data nodes, which share the placement groups equally.
     pub async fn start(nodes: usize) -> Self {
@@ -83,12 +88,12 @@ impl TestCluster {
 
     /// The same, with another size of the nodes.
     pub async fn start_with(nodes: usize, capacity_bytes: u64) -> Self {
-        Self::start_as(nodes, capacity_bytes, None, (1, 60_000)).await
+        Self::start_as(nodes, capacity_bytes, None, (1, 60_000, false)).await
     }
 
     /// One data node, any number of metadata shards, and a frequent census.
     pub async fn start_with_shards(shards: u8) -> Self {
-        Self::start_as(1, 512 << 20, None, (shards, 500)).await
+        Self::start_as(1, 512 << 20, None, (shards, 500, false)).await
     }
 
     /// The same, with a proxy before each node that can drop replies.
@@ -97,14 +102,20 @@ impl TestCluster {
         // same ports on the second.
         let [a, b, ..] = std::process::id().to_le_bytes();
         let address = |last: u8| format!("127.{}.{b}.{last}", a | 1);
-        Self::start_as(nodes, 512 << 20, Some((address(1), address(2))), (1, 60_000)).await
+        Self::start_as(nodes, 512 << 20, Some((address(1), address(2))), (1, 60_000, false)).await
+    }
+
+    /// One data node. The metadata server advertises a dead address, so that a client behind a
+    /// relay finds no way around it.
+    pub async fn start_hidden() -> Self {
+        Self::start_as(1, 512 << 20, None, (1, 500, true)).await
     }
 
     async fn start_as(
         nodes: usize,
         capacity_bytes: u64,
         proxied: Option<(String, String)>,
-        (shards, census_ms): (u8, u64),
+        (shards, census_ms, is_hidden): (u8, u64, bool),
     ) -> Self {
         let _ = tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
@@ -134,6 +145,14 @@ impl TestCluster {
             &key_file,
             s3.bucket_config(BUCKET),
         );
+        let hidden = is_hidden.then(|| {
+            // Only this process uses the address, so the port stays free.
+            let [a, b, ..] = std::process::id().to_le_bytes();
+            let free = std::net::TcpListener::bind(format!("127.{a}.{b}.3:0")).expect("a port");
+            meta.listen = free.local_addr().expect("bound").to_string();
+            meta.advertise = Some("127.0.0.1:1".to_owned());
+            meta.listen.clone()
+        });
         meta.shards = shards;
         meta.timings.census_ms = census_ms;
         meta.ready_file = Some(ready.clone());
@@ -146,6 +165,7 @@ impl TestCluster {
             Some(ready["address"].as_str()?.to_owned())
         })
         .await;
+        let address = hidden.unwrap_or(address);
         let mut running = Vec::new();
         let rules = Rules::default();
         for n in 0..nodes {
@@ -253,9 +273,17 @@ impl TestCluster {
         FileSystem::new(&self.connect(label).await)
     }
 
-    /// The same with leases on metadata. The leases exist when this returns.
+    /// The same, but its lease exists when this returns.
     pub async fn leased_fs(&self, label: &str) -> FileSystem {
-        let config = Config { lease_metadata: true, ..Config::default() };
+        self.leased_with(label, Config::default()).await
+    }
+
+    /// The same for a client that queues its changes, as a mount does.
+    pub async fn queueing_fs(&self, label: &str) -> FileSystem {
+        self.leased_with(label, queueing()).await
+    }
+
+    async fn leased_with(&self, label: &str, config: Config) -> FileSystem {
         let fs = FileSystem::new(&self.connect_with(label, config).await);
         until("the root is remembered", || async {
             let before = fs.cluster().lease_counts().hits;

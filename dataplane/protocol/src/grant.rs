@@ -36,7 +36,7 @@ pub struct Body(pub Vec<u8>);
 
 impl Body {
     /// Most bytes of a body.
-    pub const BYTES_MAX: usize = 32 << 10;
+    pub const BYTES_MAX: usize = 128 << 10;
 }
 
 /// Logs must not have a file's bytes.

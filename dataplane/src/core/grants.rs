@@ -19,7 +19,7 @@ pub(crate) const GRANTS_MAX: usize = 65_536;
 /// Views that a core remembers. A view holds a key of up to 1 KiB.
 pub(crate) const VIEWS_MAX: usize = 32_768;
 
-/// Those among them that have a body, of up to 32 KiB.
+/// Those among them that have a body, of up to 128 KiB.
 const BODIES_MAX: usize = 512;
 
 /// How a presented view relates to the known one.

@@ -122,7 +122,6 @@ impl Ctx<'_> {
                 done(self.maps().take_over(*pg, *from, *to, *keep_old))
             }
             Command::SetShutdown(down) => done(self.maps().set_shutdown(*down)),
-            Command::Drained => done(self.maps().drain_shutdown()),
             Command::ConfirmShutdown => done(self.maps().confirm_shutdown()),
             Command::FlushBegin { inodes, via_temporary } => {
                 or_refused(self.flush_begin(inodes, *via_temporary), CommandReply::Tickets)

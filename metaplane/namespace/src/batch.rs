@@ -1,139 +1,232 @@
-//! Files that come with their bodies: one by a put, or many by a batch (PROTOCOL R142, R143).
+//! Batches: the changes that a client has made in its delegated directories (PROTOCOL R143).
+//!
+//! Programs already have their results, so the batch of a client that keeps the rules is never
+//! refused. What would refuse a request recalls the delegations. Only the changes of an ended job,
+//! and of a client that breaks a rule, are dropped.
 
-use crate::Reader;
-use crate::body::weight_of;
 use crate::counters::Counter;
+use crate::delegation::Tenure;
 use crate::directory::check_name;
 use crate::inode::{Inode, Loaded};
+use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
 use crate::tables::Ctx;
-use ebb_dataplane_protocol::{Body, Incarnation, InodeId, SessionId};
-use ebb_metaplane_protocol::batch::{Batch, FILES_MAX, NewFile, Numbers, Queued};
+use ebb_dataplane_protocol::{Body, Incarnation, InodeId, SessionId, ViewVersion};
+use ebb_metaplane_protocol::batch::{
+    ALL, Act, Applied, BYTES_MAX, Batch, CHANGES_MAX, Change, Stat, TOKEN_BYTES_MAX,
+};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::op::Replace;
-use ebb_metaplane_protocol::shards::of_inode;
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
+use ebb_metaplane_protocol::object::Etag;
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
-/// A new range has twice as many numbers as the batch had files, and at least so many.
-const NUMBERS_MIN: u64 = 16;
+/// A session has numbers for three batches like its last one, and at least so many.
+const NUMBERS_MIN: u64 = 32;
 /// A client's time counts as a ctime if it is at most so many ns ahead of the leader's.
 const AHEAD_NS_MAX: i64 = 10_000_000_000;
+/// A session may send so many full batches after a reply with a recall. Its queue has fewer.
+const LATE_BATCHES_MAX: usize = 4;
 
-/// The weight of a file's body.
-fn checked_weight(file: &NewFile) -> FsResult<u64> {
-    check_name(file.parent, &file.name)?;
-    match file.body.0.len() {
-        ..=Body::BYTES_MAX => Ok(weight_of(file.body.0.len())),
-        _ => Err(FsError::TooLarge),
-    }
+/// Changes that follow each other in one directory. The directory is saved once, after them.
+struct Run<'t> {
+    session: SessionId,
+    tenure: &'t mut Tenure,
+    dir: Loaded,
+    prefix: String,
+    /// The time of the last change of a name.
+    touched: Option<Time>,
+    subdirs: i32,
+    longest: usize,
 }
 
-/// The runs of files that have the same directory.
-fn runs(batch: &Batch) -> impl Iterator<Item = (InodeId, &[Queued])> {
-    let runs = batch.files.chunk_by(|a, b| a.file.parent == b.file.parent);
-    runs.map(|run| (run[0].file.parent, run))
-}
-
-fn longest_name(run: &[Queued]) -> usize {
-    run.iter().map(|queued| queued.file.name.len()).max().unwrap_or(0)
-}
-
-impl Reader<'_> {
-    /// Checks a whole batch. Returns the numbers that the session has after it.
-    fn check_batch(&self, session: SessionId, batch: &Batch) -> FsResult<Numbers> {
-        let mut numbers = self.session(session)?.ok_or(FsError::SessionExpired)?.numbers;
-        if batch.files.len() > FILES_MAX || !batch.files.iter().all(|q| numbers.take(q.number)) {
-            return Err(FsError::Invalid("too many files, or not the session's numbers".into()));
-        }
-        numbers.skip_to(batch.next);
-        let (shard, mut weight, mut in_job) = (self.shard()?, 0, false);
-        for (parent, run) in runs(batch) {
-            let dir = self.dir_inode(parent)?;
-            let holder = dir.dir.as_ref().and_then(|d| d.delegation).map(|(holder, _)| holder);
-            if holder != Some(session) || of_inode(parent, shard.count) != shard.own {
-                return Err(FsError::Stale);
-            }
-            self.check_job_is_open(&dir)?;
-            self.refuse_when_drained()?;
-            self.check_key_length(parent, longest_name(run))?;
-            self.check_quota_delegated(0, &dir)?;
-            weight += run.iter().map(|q| checked_weight(&q.file)).sum::<FsResult<u64>>()?;
-            in_job |= dir.is_in_job();
-        }
-        self.check_room_for_bodies(weight, in_job)?;
-        Ok(numbers)
+fn is_valid(kind: FileKind, body: Option<&Body>) -> bool {
+    match (kind, body) {
+        (FileKind::File | FileKind::Directory, None) => true,
+        (FileKind::File, Some(body)) => body.0.len() <= Body::BYTES_MAX,
+        (FileKind::Symlink, Some(to)) => kind.may_hold(&to.0) && to.0.len() <= SYMLINK_BYTES_MAX,
+        _ => false,
     }
 }
 
 impl Ctx<'_> {
-    /// Makes a file with its body, in any directory.
-    pub(crate) fn put_file(
-        &mut self,
-        session: SessionId,
-        file: &NewFile,
-        replace: Replace,
-        delegate: bool,
-    ) -> FsResult<OpOutcome> {
-        let NewFile { parent, name, mode, uid, gid, body } = file;
-        let (r, weight) = (self.read(), checked_weight(file)?);
-        let dir = r.dir_inode(*parent)?;
-        let replaced = r.check_replacing(&dir, name, replace)?;
-        r.check_quota(&dir, 0, body.0.len() as u64)?;
-        r.check_room_for_bodies(weight, dir.is_in_job())?;
-        let s3_key = replaced.as_ref().map(|old| r.target_key(old)).transpose()?.flatten();
-        let mut n = self.new_inode(*parent, name, FileKind::File, (*mode, *uid, *gid))?;
-        self.give_body(&mut n, body);
-        let attr = n.attr();
-        self.place(n)?;
-        if let Some(old) = replaced {
-            self.drop_name(old.id, s3_key.as_deref())?;
-        }
-        let delegation = if delegate { self.delegate(session, *parent)? } else { None };
-        Ok(OpOutcome::Published(attr, delegation))
-    }
-
-    /// Makes all files of a batch, or none.
     pub(crate) fn batch(&mut self, session: SessionId, batch: &Batch) -> FsResult<OpOutcome> {
-        let mut numbers = self.read().check_batch(session, batch)?;
-        for (parent, run) in runs(batch) {
-            let (dir, mut longest) = (self.read().inode(parent)?, 0);
-            for queued in run {
-                longest = self.add_queued(&dir, queued)?.max(longest);
+        let bytes: usize = batch.changes.iter().map(Change::bytes).sum();
+        if batch.changes.len() > CHANGES_MAX || bytes > BYTES_MAX {
+            return Err(FsError::Invalid("the batch is too large".into()));
+        }
+        let mut tenure = self.read().session(session)?.ok_or(FsError::SessionExpired)?.tenure;
+        let mut applied = Applied::default();
+        if batch.number > tenure.batch {
+            tenure.batch = batch.number;
+            let is_same = |a: &Change, b: &Change| a.dir == b.dir && a.act != Act::Return;
+            for changes in batch.changes.chunk_by(|a, b| is_same(a, b) && is_same(b, a)) {
+                if !self.run(session, &mut tenure, changes)? {
+                    applied.dropped_in.push(changes[0].dir);
+                }
             }
-            self.touch_dir(parent, 0)?;
-            self.note_depth(parent, longest)?;
+            if batch.must_end {
+                tenure.recall();
+            } else if tenure.late_bytes.is_none() {
+                applied.delegated = self.delegate((session, &mut tenure), &batch.wanted)?;
+            }
         }
-        let goes_on = batch.wants_numbers && self.read().refuse_in_shutdown().is_ok();
-        // The client uses one range while the batch with the other is in flight.
-        while goes_on
-            && numbers.0.len() < 2
-            && let Some(range) = self.new_numbers(NUMBERS_MIN.max(2 * batch.files.len() as u64))?
+        let made = batch.changes.iter().filter(|c| matches!(c.act, Act::Make { .. })).count();
+        let wanted = NUMBERS_MIN.max(3 * made as u64);
+        if tenure.volume.is_some()
+            && applied.dropped_in.is_empty()
+            && tenure.numbers.count() < wanted
         {
-            numbers.0.push(range);
+            tenure.numbers.0.extend(self.new_numbers(wanted)?);
         }
-        self.update_session(session, |s| s.numbers.clone_from(&numbers))?;
-        Ok(OpOutcome::Numbers(if goes_on { numbers } else { Numbers::default() }))
+        (applied.numbers, applied.is_recalled) =
+            (tenure.numbers.clone(), tenure.late_bytes.is_some());
+        self.update_session(session, |s| s.tenure = tenure)?;
+        Ok(OpOutcome::Applied(applied))
     }
 
-    /// Returns the length of the name that the file has got.
-    fn add_queued(&mut self, dir: &Inode, queued: &Queued) -> FsResult<usize> {
-        let (id, NewFile { name, mode, uid, gid, body, .. }) = (queued.inode(), &queued.file);
-        let mut name = name.clone();
-        if self.read().entry(dir.id, &name)?.is_some() {
-            // Only the bucket can have added this name: both files stay, as in every conflict.
-            self.brought(dir.id)?;
-            name = self.conflict_name(dir.id, &name, id)?;
+    /// Applies a return, or other changes in one directory. `false`: some were dropped.
+    fn run(&mut self, session: SessionId, tenure: &mut Tenure, all: &[Change]) -> FsResult<bool> {
+        let (id, own) = (all[0].dir, Some((session, tenure.stamp)));
+        let is_own = |n: &Loaded| n.dir.as_ref().is_some_and(|d| d.delegation == own);
+        let dir = if id == ALL { None } else { self.read().find_inode(id)?.filter(is_own) };
+        if all[0].act == Act::Return {
+            if let Some(mut dir) = dir {
+                dir.set_delegation(None);
+                self.save(dir)?;
+            } else if id == ALL {
+                (tenure.stamp, tenure.volume, tenure.late_bytes) = (tenure.stamp + 1, None, None);
+            }
+            return Ok(true);
         }
-        let owner = dir.owner_below(FileKind::File, (*mode, *uid, *gid));
-        let mut n = Inode::new(id, FileKind::File, (dir.id, &name), owner, queued.at);
-        if queued.at.0 > self.now.0.saturating_add(AHEAD_NS_MAX) {
-            n.ctime = self.now;
+        if let Some(late) = &mut tenure.late_bytes {
+            *late += all.iter().map(|change| change.bytes() as u64).sum::<u64>();
         }
-        n.validated = self.now;
+        let r = self.read();
+        let full = if session.is_of_token() { TOKEN_BYTES_MAX } else { BYTES_MAX };
+        let is_taken = tenure.late_bytes <= Some((LATE_BATCHES_MAX * full) as u64);
+        let Some(dir) = dir.filter(|dir| is_taken && r.check_job_is_open(dir).is_ok()) else {
+            return Ok(false);
+        };
+        let (prefix, touched) = (r.prefix_of(id)?, None);
+        let mut run = Run { session, tenure, dir, prefix, touched, subdirs: 0, longest: 0 };
+        let mut is_whole = true;
+        for change in all {
+            is_whole &= self.change(&mut run, change)?;
+        }
+        if let Some(at) = run.touched.map(|at| self.believed(at)) {
+            let now = self.now;
+            self.update(id, |dir| {
+                dir.nlink = dir.nlink.saturating_add_signed(run.subdirs);
+                dir.changed_by_holder(at, now);
+                dir.mtime = dir.ctime;
+            })?;
+            self.note_depth(id, run.longest)?;
+        }
+        if !self.read().may_stay_delegated(&run.dir)? {
+            run.tenure.recall();
+        }
+        Ok(is_whole)
+    }
+
+    fn believed(&self, at: Time) -> Time {
+        if at.0 > self.now.0.saturating_add(AHEAD_NS_MAX) { self.now } else { at }
+    }
+
+    /// `false`: the change breaks a rule.
+    fn change(&mut self, run: &mut Run<'_>, change: &Change) -> FsResult<bool> {
+        let (dir, id) = (change.dir, change.inode);
+        let lineage = match &change.act {
+            Act::Make { name, at, kind, stat, body } => {
+                run.touched = Some(*at);
+                return self.make_queued(run, (id, name), *kind, stat, body.as_ref());
+            }
+            Act::Set { lineage, .. } | Act::Remove { lineage, .. } => *lineage,
+            Act::Return => return Ok(false),
+        };
+        let is_same = |n: &Loaded| {
+            let is_covered = match &n.dir {
+                Some(d) => d.delegation == Some((run.session, run.tenure.stamp)),
+                None => n.nlink > 0 && n.link_of().is_none() && !n.is_moving(),
+            };
+            is_covered && n.parent == dir && n.view.lineage == lineage
+        };
+        let (r, found) = (self.read(), self.read().find_inode(id)?.filter(is_same));
+        match (&change.act, found) {
+            (Act::Set { stat, body, .. }, Some(n)) if n.attrs_complete => {
+                return self.set_queued(n, stat, body.as_ref());
+            }
+            (Act::Remove { name, at, .. }, Some(n))
+                if n.name == *name
+                    && (!n.is_dir() || r.check_empty(&n).is_ok())
+                    && r.check_unpinned(&run.dir, name).is_ok() =>
+            {
+                let key =
+                    n.has_key().then(|| r.key_in(&run.prefix, name, n.is_dir())).transpose()?;
+                (run.touched, run.subdirs) = (Some(*at), run.subdirs - i32::from(n.is_dir()));
+                self.delete_entry(dir, name);
+                self.drop_name(id, key.as_deref())?;
+            }
+            // Another tool has changed the bucket, and its change counts as the later one (I13).
+            _ => run.tenure.recall(),
+        }
+        Ok(change.body().is_none())
+    }
+
+    fn make_queued(
+        &mut self,
+        run: &mut Run<'_>,
+        (id, name): (InodeId, &[u8]),
+        kind: FileKind,
+        stat: &Stat,
+        body: Option<&Body>,
+    ) -> FsResult<bool> {
+        let (dir, is_dir) = (run.dir.id, kind == FileKind::Directory);
+        if id.origin() != dir.origin()
+            || !run.tenure.numbers.take(id.with_origin(0).0)
+            || !is_valid(kind, body)
+            || check_name(dir, name).is_err()
+        {
+            return Ok(false);
+        }
+        let mut name = name.to_vec();
+        if self.read().entry(dir, &name)?.is_some() {
+            // Only the bucket can have added this name: both stay, as in every conflict.
+            name = self.conflict_name(dir, &name, id)?;
+            run.tenure.recall();
+        }
+        let length = name.len() + usize::from(is_dir);
+        if run.prefix.len() + length > KEY_BYTES_MAX {
+            return Ok(false);
+        }
+        let mut n = Inode::new(id, kind, (dir, &name), (0, 0, 0), self.now);
+        n.take_stat(stat);
+        (n.ctime, n.etag) = (self.believed(stat.ctime), Etag::default().next(id, stat.ctime));
         n.mark_dirty(self.now);
-        self.give_body(&mut n, body);
-        self.put_entry(dir.id, &name, id);
-        self.save(Loaded::created(n))?;
-        Ok(name.len())
+        n.set_delegation(Some((run.session, run.tenure.stamp)));
+        if kind == FileKind::File {
+            self.give_body(&mut n, body.unwrap_or(&Body::default()));
+            n.set_awaits_body(body.is_none());
+        } else if let Some(Body(target)) = body {
+            (n.size, n.target) = (target.len() as u64, target.clone());
+        }
+        (run.subdirs, run.longest) = (run.subdirs + i32::from(is_dir), run.longest.max(length));
+        self.put_entry(dir, &name, id);
+        self.save(Loaded::created(n)).map(|()| true)
+    }
+
+    fn set_queued(&mut self, mut n: Loaded, stat: &Stat, body: Option<&Body>) -> FsResult<bool> {
+        if let Some(body) = body {
+            if !n.awaits_body() || !is_valid(n.kind, Some(body)) {
+                return Ok(false);
+            }
+            self.give_body(&mut n, body);
+            n.set_awaits_body(false);
+            n.etag = Etag::default().next(n.id, stat.ctime);
+            n.view.version = ViewVersion(n.view.version.0 + 1);
+        }
+        if *stat != Stat::from(&n.attr()) {
+            n.take_stat(stat);
+            n.changed_by_holder(self.believed(stat.ctime), self.now);
+        }
+        self.save(n).map(|()| true)
     }
 
     /// `None`: the numbers are used up.
@@ -146,5 +239,20 @@ impl Ctx<'_> {
         self.kv.add(Counter::NextInode, count as i64)?;
         let start = InodeId::new(0, incarnation, first).0;
         Ok(Some((start, start + count)))
+    }
+}
+
+impl Inode {
+    /// Takes all but the ctime.
+    fn take_stat(&mut self, stat: &Stat) {
+        self.set_mode(stat.mode);
+        (self.uid, self.gid, self.atime, self.mtime) = (stat.uid, stat.gid, stat.atime, stat.mtime);
+    }
+
+    /// Like `changed_at`, with the ctime that the client has shown.
+    fn changed_by_holder(&mut self, ctime: Time, now: Time) {
+        self.meta_version += 1;
+        self.touch(ctime);
+        self.mark_dirty(now);
     }
 }

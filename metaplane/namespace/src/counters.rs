@@ -37,8 +37,6 @@ pub(crate) enum Counter {
     Formatted = 21,
     Notices = 22,
     Moves = 23,
-    /// Names that were added to completely listed directories without a client's operation.
-    NamesBrought = 24,
     /// Placement groups.
     PgCount = 25,
     /// Files whose data was lost with an abandoned node.

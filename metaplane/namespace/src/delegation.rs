@@ -1,53 +1,47 @@
-//! Delegated directories, and files without a name (PROTOCOL R49 to R51). With them a client
-//! answers a create by itself, and reports it with the close.
+//! Delegated directories (PROTOCOL R49). Their holder makes changes without a request, and reports
+//! them in batches ([`crate::batch`]).
 //!
 //! A delegation is in the log, and depends on no clock. It ends when its session returns it, or
-//! ends. Until then no other session's operation uses a name in the directory. A reserved file is
-//! an unlinked one that never had a name, open and dirty from the start (I2). When its session
-//! ends, it is fenced and removed like any other. The leader ([`ebb_metaplane_protocol::own`]) and
-//! the client decide when a delegation is returned.
+//! ends. It *covers* the directory, and each other inode that has its only name there. No operation
+//! of another session uses these.
 
 use crate::Reader;
-use crate::directory::check_name;
-use crate::handle::Handle;
 use crate::inode::{Inode, Loaded};
-use crate::limits::{HANDLES_PER_SESSION_MAX, KEY_BYTES_MAX};
+use crate::limits::KEY_BYTES_MAX;
 use crate::tables::Ctx;
-use ebb_dataplane_protocol::{GrantMode, InodeId, NAME_BYTES_MAX, SessionId};
-use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::job::Purpose;
-use ebb_metaplane_protocol::object::HEADERS;
-use ebb_metaplane_protocol::op::{
-    Delegation, Name, Naming, Publish, RESERVED_MAX, RETURNS_MAX, Replace,
+use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
+use ebb_metaplane_protocol::FsResult;
+use ebb_metaplane_protocol::batch::{
+    ALL, KEY_ROOM, LISTED_MAX, Listing, Numbers, WANTED_MAX, Wanted,
 };
-use ebb_metaplane_protocol::xattr::{self, XattrMode};
-use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
+use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
+use ebb_metaplane_protocol::shards::of_inode;
+use rkyv::{Archive, Deserialize, Serialize};
 
-/// A token's session with so many remembered replies reserves one file at a time (R122).
-const UNANSWERED_MAX: u64 = 32;
+/// Longest prefix of a directory that gets delegated. It leaves room for the suffix of a conflict.
+pub(crate) const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - KEY_ROOM - 64;
+
+/// What a session has for its batches.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Tenure {
+    /// Only delegations with this stamp count, so a step of it ends all of them.
+    pub(crate) stamp: u64,
+    /// `None`: no delegation has that stamp. Otherwise their volume, if all are in one.
+    pub(crate) volume: Option<VolumeId>,
+    /// All are recalled, and batches of so many bytes have come since.
+    pub(crate) late_bytes: Option<u64>,
+    /// The number of the last batch.
+    pub(crate) batch: u64,
+    pub(crate) numbers: Numbers,
+}
 
 impl Reader<'_> {
-    /// The session that has the delegation of a directory, if it isn't `session`.
-    pub fn delegated_to_another(
-        &self,
-        dir: InodeId,
-        session: SessionId,
-    ) -> FsResult<Option<SessionId>> {
-        match self.find_inode(dir)? {
-            Some(n) => self.holder_besides(&n, session),
-            None => Ok(None),
-        }
-    }
-
-    /// The holder and the stamp of a directory's last delegation. That session may have ended.
-    pub fn delegation(&self, dir: InodeId) -> FsResult<Option<(SessionId, u64)>> {
-        Ok(self.find_inode(dir)?.and_then(|n| n.dir.as_ref()?.delegation))
-    }
-
-    /// The holder and the stamp of a directory's delegation, if a token's session has it.
-    pub fn delegation_of_token(&self, dir: InodeId) -> FsResult<Option<(SessionId, u64)>> {
-        let Some((session, stamp)) = self.delegation(dir)? else { return Ok(None) };
-        Ok(self.holder_of(session)?.map(|_| (session, stamp)))
+    /// The session that has the delegation of a directory.
+    pub(crate) fn delegate_of(&self, dir: &Inode) -> FsResult<Option<SessionId>> {
+        let Some((holder, stamp)) = dir.dir.as_ref().and_then(|d| d.delegation) else {
+            return Ok(None);
+        };
+        Ok(self.session(holder)?.filter(|s| s.tenure.stamp == stamp).map(|_| holder))
     }
 
     pub(crate) fn holder_besides(
@@ -55,12 +49,53 @@ impl Reader<'_> {
         dir: &Inode,
         session: SessionId,
     ) -> FsResult<Option<SessionId>> {
-        match dir.dir.as_ref().and_then(|d| d.delegation) {
-            Some((holder, _)) if holder != session && self.session_exists(holder)? => {
-                Ok(Some(holder))
+        Ok(self.delegate_of(dir)?.filter(|holder| *holder != session))
+    }
+
+    /// The session that has the delegation of a directory, if it isn't `session`.
+    pub fn delegated_to_another(
+        &self,
+        dir: InodeId,
+        session: SessionId,
+    ) -> FsResult<Option<SessionId>> {
+        self.find_inode(dir)?.map_or(Ok(None), |n| self.holder_besides(&n, session))
+    }
+
+    /// The directory whose delegation to another session than `session` covers an inode.
+    pub fn covering(&self, inode: InodeId, session: SessionId) -> FsResult<Option<InodeId>> {
+        self.find_inode(inode)?.map_or(Ok(None), |n| self.covering_of(&n, session))
+    }
+
+    pub(crate) fn covering_of(&self, n: &Inode, session: SessionId) -> FsResult<Option<InodeId>> {
+        Ok(match n.nlink {
+            _ if n.is_dir() => self.holder_besides(n, session)?.map(|_| n.id),
+            1 if n.parent != InodeId::ROOT => {
+                self.delegated_to_another(n.parent, session)?.map(|_| n.parent)
             }
-            _ => Ok(None),
-        }
+            _ => None,
+        })
+    }
+
+    /// Whether the holder of a directory also has its parent. Only then does it set the
+    /// directory's mode and owner by itself.
+    pub fn is_delegated_with_parent(&self, dir: InodeId) -> FsResult<bool> {
+        let n = self.inode(dir)?;
+        Ok(self.delegate_of(&n)? == self.delegated_to_another(n.parent, SessionId(0))?)
+    }
+
+    /// The stamp of a session's delegation of a directory, or of any ([`ALL`]).
+    pub fn stamp_of(&self, session: SessionId, dir: InodeId) -> FsResult<Option<u64>> {
+        let holds = dir == ALL || self.delegated_to_another(dir, SessionId(0))? == Some(session);
+        let tenure = self.session(session)?.map(|s| s.tenure);
+        Ok(tenure.filter(|t| holds && t.volume.is_some()).map(|t| t.stamp))
+    }
+
+    /// The sessions that may have delegations in a volume, with their stamps. For
+    /// [`VolumeId::NONE`]: anywhere.
+    pub fn delegates(&self, volume: VolumeId) -> FsResult<Vec<(SessionId, u64)>> {
+        let meets = |own: VolumeId| own == volume || [own, volume].contains(&VolumeId::NONE);
+        let all = self.all_sessions()?.into_iter().filter(|s| s.1.tenure.volume.is_some_and(meets));
+        Ok(all.map(|(id, s)| (id, s.tenure.stamp)).collect())
     }
 
     /// Refuses for now to remove a directory that is delegated.
@@ -76,245 +111,132 @@ impl Reader<'_> {
         }
     }
 
-    /// Checks whether a reserved file may get a name in any directory. Returns the
-    /// inode that it replaces.
-    fn check_added(
-        &self,
-        dir: &Inode,
-        p: &Publish,
-        file: &Loaded,
-        replace: Replace,
-    ) -> FsResult<Option<Loaded>> {
-        // A reserved file is in a directory's pool only if it was made for that directory.
-        if self.policy(dir)?.is_some_and(|copies| copies.pool() != Some(file.id.pool())) {
-            return Err(FsError::CrossDevice);
-        }
-        self.refuse_in_shutdown()?;
-        self.check_quota_naming(file, dir)?;
-        self.check_replacing(dir, &p.name, replace)
+    /// Whether a client may go on making changes in a directory by itself: a request would neither
+    /// be refused nor wait for S3.
+    pub(crate) fn may_stay_delegated(&self, dir: &Inode) -> FsResult<bool> {
+        Ok(self.refuse_in_shutdown().is_ok()
+            && self.check_room_for_bodies(1, dir.is_in_job()).is_ok()
+            && !self.is_tight(dir.volume)
+            && !self.is_through(dir.id)?)
     }
 
-    /// Checks whether a new file may get a name. Returns the inode that it replaces.
-    pub(crate) fn check_replacing(
+    /// A directory and the inodes in it, if it can be delegated to a session and has at most
+    /// `names_max` names.
+    fn delegable(
         &self,
-        dir: &Inode,
-        name: &[u8],
-        replace: Replace,
-    ) -> FsResult<Option<Loaded>> {
-        self.refuse_in_shutdown()?;
-        let Some(old) = self.holder(dir.id, name)? else {
-            if let Replace::Version(..) = replace {
-                return Err(FsError::NotFound);
-            }
-            return self.check_free_name(dir, name, false).map(|()| None);
-        };
-        let n = self.inode(old)?;
-        // A further name of a file has an inode of its own, which no client sees.
-        let shown = || self.existing(dir.id, name).map(|file| (file.id, file.ctime));
-        match replace {
-            Replace::Any => {}
-            Replace::Version(inode, ctime) if shown()? == (inode, ctime) => {}
-            Replace::Nothing | Replace::Version(..) => return Err(FsError::Exists),
+        session: SessionId,
+        dir: InodeId,
+        names_max: u32,
+    ) -> FsResult<Option<(Loaded, Vec<Loaded>)>> {
+        let (Ok(n), shard) = (self.dir_inode(dir), self.shard()?) else { return Ok(None) };
+        let may_be = dir != InodeId::ROOT
+            // New inodes get the metadata shard and the pool of the directory's own number.
+            && of_inode(dir, shard.count) == shard.own
+            && self.policy(&n)?.is_none()
+            && n.attrs_complete
+            && n.dir.as_ref().is_some_and(|d| d.is_complete())
+            && self.holder_besides(&n, session)?.is_none()
+            && (n.is_in_job() || !self.is_read_only()?)
+            && self.check_job_is_open(&n).is_ok()
+            && self.may_stay_delegated(&n)?
+            && self.prefix_of(dir)?.len() <= PREFIX_BYTES_MAX
+            // An rmdir of it, or in it, might fail.
+            && self.check_all_shown(dir).is_ok()
+            && (self.volume_of(&n)? != VolumeId::NONE
+                || self.check_unpinned(&*self.inode(n.parent)?, &n.name).is_ok());
+        let names = if may_be { self.entries(dir, b"", names_max as usize + 1)? } else { vec![] };
+        if !may_be || names.len() > names_max as usize {
+            return Ok(None);
         }
-        self.check_replaced(false, &n)?;
-        Ok(Some(n))
+        let mut inodes = Vec::with_capacity(names.len());
+        for (_, inode) in names {
+            match self.inode(inode) {
+                Ok(below) if !self.is_open_besides(inode, session) => inodes.push(below),
+                _ => return Ok(None),
+            }
+        }
+        Ok(Some((n, inodes)))
+    }
+
+    /// The directories that a session would get, as far as `is_free` allows them.
+    pub fn choose_delegations(
+        &self,
+        session: SessionId,
+        wanted: &Wanted,
+        is_free: impl Fn(InodeId) -> bool,
+    ) -> FsResult<Vec<InodeId>> {
+        let mut next: Vec<InodeId> = wanted.dirs.iter().take(WANTED_MAX).rev().copied().collect();
+        let (mut chosen, mut room) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
+        while let Some(dir) = next.pop().filter(|dir| chosen.len() < WANTED_MAX && is_free(*dir))
+            && let Some((_, inodes)) = self.delegable(session, dir, room)?
+        {
+            chosen.push(dir);
+            room -= inodes.len() as u32;
+            next.extend(inodes.iter().rev().filter(|n| wanted.is_deep && n.is_dir()).map(|n| n.id));
+        }
+        Ok(chosen)
+    }
+
+    /// The listing of a directory that was just delegated to a session. `None`: the session doesn't
+    /// have it any more, or it has grown too much.
+    pub fn listing(&self, session: SessionId, dir: InodeId) -> FsResult<Option<Listing>> {
+        if self.delegated_to_another(dir, SessionId(0))? != Some(session) {
+            return Ok(None);
+        }
+        let mut listing = Listing { attr: self.inode(dir)?.attr(), entries: Vec::new() };
+        while listing.entries.len() <= LISTED_MAX as usize {
+            let after = listing.entries.last().map_or(&[][..], |entry| &entry.name);
+            let page = self.page(dir, after, PAGE_ENTRIES_MAX)?;
+            listing.entries.extend(page.entries);
+            if page.end {
+                return Ok(Some(listing));
+            }
+        }
+        Ok(None)
     }
 }
 
 impl Ctx<'_> {
-    /// Delegates the names of a directory to a session that has just added one there. `None`:
-    /// another session has them, or the directory isn't completely listed.
+    /// Delegates directories to a session, up to the first that can't be. Returns them.
     pub(crate) fn delegate(
         &mut self,
-        session: SessionId,
-        parent: InodeId,
-    ) -> FsResult<Option<Delegation>> {
-        let mut n = self.read().inode(parent)?;
-        if self.read().holder_besides(&n, session)?.is_some() {
-            return Ok(None);
-        }
-        // Reserved files belong to no directory's pool.
-        if self.read().policy(&n)?.is_some() || self.read().is_tight(n.volume) {
-            return Ok(None);
-        }
-        // A put would return before its file has a name (R109).
-        if self.read().is_through(parent)? {
-            return Ok(None);
-        }
-        let sequence = self.sequence;
-        let Some(dir) = n.dir.as_mut().filter(|d| d.is_complete()) else { return Ok(None) };
-        let held = dir.delegation.filter(|(holder, _)| *holder == session);
-        let stamp = held.map_or(sequence, |(_, stamp)| stamp);
-        if held.is_none() {
-            dir.delegation = Some((session, stamp));
+        (session, tenure): (SessionId, &mut Tenure),
+        wanted: &Wanted,
+    ) -> FsResult<Vec<InodeId>> {
+        let (mut given, mut room) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
+        for dir in wanted.dirs.iter().take(WANTED_MAX) {
+            let Some((mut n, inodes)) = self.read().delegable(session, *dir, room)? else { break };
+            room -= inodes.len() as u32;
+            // The reply waits until other clients have forgotten what it covers (R53).
+            inodes.iter().filter(|n| !n.is_dir()).for_each(|file| self.kv.recall(file.id));
+            self.kv.recall(*dir);
+            let is_alone = tenure.volume.is_none_or(|volume| volume == n.volume);
+            tenure.volume = Some(if is_alone { n.volume } else { VolumeId::NONE });
+            n.set_delegation(Some((session, tenure.stamp)));
             self.save(n)?;
+            given.push(*dir);
         }
-        let room = KEY_BYTES_MAX.saturating_sub(self.read().prefix_of(parent)?.len());
-        Ok(Some(Delegation { stamp, name_bytes_max: room.min(NAME_BYTES_MAX) as u32 }))
+        Ok(given)
     }
 
-    /// Ends delegations of a session. Other sessions' and later ones stay.
-    pub(crate) fn return_names(
-        &mut self,
-        session: SessionId,
-        dirs: &[(InodeId, u64)],
-    ) -> FsResult<OpOutcome> {
-        if dirs.len() > RETURNS_MAX {
-            return Err(FsError::Invalid("too many directories in one request".into()));
+    /// Notes a name that no client has added. The holder of the directory doesn't know it, so the
+    /// reply to its next batch has a recall.
+    pub(crate) fn brought(&mut self, dir: InodeId) -> FsResult<()> {
+        match self.read().delegated_to_another(dir, SessionId(0))? {
+            Some(holder) => self.update_session(holder, |s| s.tenure.recall()),
+            None => Ok(()),
         }
-        for &(dir, stamp) in dirs {
-            let Some(mut n) = self.read().find_inode(dir)? else { continue };
-            let Some(d) = n.dir.as_mut() else { continue };
-            if d.delegation == Some((session, stamp)) {
-                d.delegation = None;
-                self.save(n)?;
-            }
-        }
-        Ok(OpOutcome::Done)
     }
+}
 
-    /// Makes files without a name, each opened for writing. They are in the volume of `dir`.
-    pub(crate) fn reserve_files(
-        &mut self,
-        session: SessionId,
-        files: u32,
-        purpose: Purpose,
-        (dir, in_pool): (InodeId, bool),
-    ) -> FsResult<OpOutcome> {
-        self.read().refuse_in_shutdown()?;
-        if files == 0 || files > RESERVED_MAX {
-            return Err(FsError::Invalid(format!("1 to {RESERVED_MAX} files in one request")));
-        }
-        let Some(s) = self.read().session(session)? else { return Err(FsError::SessionExpired) };
-        if s.handles.saturating_add(files) > HANDLES_PER_SESSION_MAX {
-            return Err(FsError::NotPermitted("too many open files in this session".into()));
-        }
-        // The reply is large, and stays in the state until the client says that it has it.
-        let files = if s.holder.is_some() && s.replies >= UNANSWERED_MAX { 1 } else { files };
-        let dir = self.read().dir_inode(dir)?;
-        self.read().check_quota(&dir, 0, 1)?;
-        let volume = self.read().volume_of(&dir)?;
-        let pool = match in_pool {
-            true => self.pool_for(dir.id, FileKind::File)?,
-            false => self.maps().memory_pool_if(purpose == Purpose::JobInMemory)?,
-        };
-        let mut reserved = Vec::new();
-        for _ in 0..files {
-            let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;
-            let place = (InodeId::ROOT, b"".as_slice());
-            let mut n = Inode::new(id, FileKind::File, place, (0, 0, 0), self.now);
-            (n.nlink, n.volume) = (0, volume);
-            n.set_in_job(purpose != Purpose::Bucket);
-            n.grant_write(0, self.now)?;
-            let grant = self.read().make_grant(&n, session, GrantMode::Write)?;
-            let (attr, lineage) = (n.attr(), n.view.lineage);
-            self.save(Loaded::created(n))?;
-            let handle = self.open_handle(&Handle { session, inode: id, lineage, write: true })?;
-            reserved.push((attr, handle, grant));
-        }
-        Ok(OpOutcome::Reserved(reserved))
+impl Tenure {
+    pub(crate) fn recall(&mut self) {
+        self.late_bytes = self.late_bytes.or(self.volume.map(|_| 0));
     }
+}
 
-    /// Names a reserved file, and commits its writes.
-    pub(crate) fn publish(&mut self, session: SessionId, p: &Publish) -> FsResult<OpOutcome> {
-        let h = self.read().handle(session, p.handle)?.ok_or(FsError::Stale)?;
-        let mut n = self.read().file_inode(h.inode)?;
-        let dir = match self.read().dir_inode(p.parent) {
-            // The file is still good, and the gateway makes the directory again (R127).
-            Err(FsError::Stale) if p.object.is_some() => return Err(FsError::NotFound),
-            dir => dir?,
-        };
-        let held = dir.dir.as_ref().and_then(|d| d.delegation);
-        let is_held = held.is_some_and(|(holder, _)| holder == session);
-        if p.commit.inode != h.inode || (p.how == Naming::Delegated && !is_held) {
-            return Err(FsError::Stale);
-        }
-        // A file that had a name before has state at that name's key.
-        if n.nlink > 0 || !n.name.is_empty() {
-            return Err(FsError::Invalid("the file has, or had, a name".into()));
-        }
-        check_name(p.parent, &p.name)?;
-        if dir.nlink == 0 {
-            return Err(FsError::NotFound);
-        }
-        self.read().check_job_is_open(&dir)?;
-        self.read().refuse_when_drained()?;
-        self.read().check_border(&n, &dir)?;
-        if n.is_in_job() && !dir.is_in_job() {
-            return Err(FsError::CrossDevice);
-        }
-        self.read().check_key_length(p.parent, p.name.len())?;
-        let (mode, uid, gid) = dir.owner_below(FileKind::File, (p.mode, p.uid, p.gid));
-        n.set_mode(mode);
-        (n.uid, n.gid) = (uid, gid);
-        (n.atime, n.mtime) = (self.now, self.now);
-        n.merge_commit(&p.commit, self.now)?;
-        let mut xattrs = Vec::new();
-        if let Some(headers) = p.object.as_ref().and_then(|object| object.headers.as_deref()) {
-            xattr::change(&mut xattrs, HEADERS, Some(headers), XattrMode::Any)?;
-        }
-        let replaced = match p.how {
-            Naming::Delegated => self.read().check_quota_delegated(n.size, &dir).map(|()| None)?,
-            Naming::Added { replace, .. } => self.read().check_added(&dir, p, &n, replace)?,
-        };
-        // The last check; from here on the state changes.
-        let name = match self.read().entry(p.parent, &p.name)? {
-            // Only the bucket can have added this name: both files stay, as in every conflict.
-            Some(_) if p.how == Naming::Delegated => {
-                self.brought(p.parent)?;
-                self.conflict_name(p.parent, &p.name, n.id)?
-            }
-            _ => p.name.clone(),
-        };
-        let at = p.commit.mtime.unwrap_or(self.now);
-        let s3_key = match &replaced {
-            Some(old) => self.read().target_key(old)?,
-            None => None,
-        };
-        if let Some(object) = &p.object {
-            n.etag = object.etag;
-            self.put_xattrs(&mut n, &xattrs);
-        }
-        let attr = self.name_file(n, (p.parent, name), at, p.object.is_some())?;
-        if let Some(old) = replaced {
-            self.drop_name(old.id, s3_key.as_deref())?;
-        }
-        let delegation = match p.how {
-            Naming::Added { delegate: true, .. } => self.delegate(session, p.parent)?,
-            _ => None,
-        };
-        Ok(OpOutcome::Published(attr, delegation))
-    }
-
-    /// Gives its first name to a file; the client made the change `at` that time. The caller has
-    /// checked both. `is_object`: the directory doesn't become dirty.
-    pub(crate) fn name_file(
-        &mut self,
-        mut n: Loaded,
-        (parent, name): (InodeId, Name),
-        at: Time,
-        is_object: bool,
-    ) -> FsResult<Attr> {
-        (n.parent, n.name, n.nlink) = (parent, name.clone(), 1);
-        n.volume = self.read().stamp_for(&n)?;
-        let in_job = self.read().belongs_to_job(&n)?;
-        n.set_in_job(in_job);
-        n.changed_at(at, self.now);
-        n.dirty_since = self.now;
-        let (id, attr, backed) = (n.id, n.attr(), n.view.backing.is_some());
-        self.save(n)?;
-        self.put_entry(parent, &name, id);
-        match is_object {
-            true => self.touch_dir_only(parent, 0)?,
-            false => self.touch_dir(parent, 0)?,
-        }
-        self.note_depth(parent, name.len())?;
-        if backed {
-            // The file was stored already, when its node was drained: the object moves to the
-            // name's key.
-            let s3_key = self.read().key_in(&self.read().prefix_of(parent)?, &name, false)?;
-            self.reconsider(&s3_key)?;
-        }
-        Ok(attr)
+impl Inode {
+    pub(crate) fn set_delegation(&mut self, delegation: Option<(SessionId, u64)>) {
+        self.dir.iter_mut().for_each(|dir| dir.delegation = delegation);
     }
 }

@@ -128,20 +128,6 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether a directory is completely listed and has no entry, so that its maker knows all names
-    /// (R40).
-    pub fn is_empty_for_sure(&self, dir: InodeId) -> FsResult<bool> {
-        let n = self.find_inode(dir)?.filter(|n| !n.is_moving());
-        let complete = n.is_some_and(|n| n.dir.as_ref().is_some_and(Directory::is_complete));
-        Ok(complete && !self.has_entries(dir))
-    }
-
-    /// How many names were added to completely listed directories without a client's operation:
-    /// from the bucket, or by conflicts.
-    pub fn names_brought(&self) -> FsResult<u64> {
-        self.counter(Counter::NamesBrought)
-    }
-
     pub(crate) fn has_entries(&self, dir: InodeId) -> bool {
         self.any_with_prefix(&key(ENTRY, &[&be(dir.0)]))
     }
@@ -284,7 +270,7 @@ impl Reader<'_> {
         let Some(n) = self.find_inode(id)? else { return Ok(false) };
         let Some(d) = &n.dir else { return Ok(false) };
         let is_bare = n.view.backing.is_none() && n.phase == Phase::Clean && id != InodeId::ROOT;
-        Ok(is_bare && d.is_complete() && d.delegation.is_none() && !self.has_entries(id))
+        Ok(is_bare && d.is_complete() && self.delegate_of(&n)?.is_none() && !self.has_entries(id))
     }
 
     /// Checks that keys which are `below` bytes longer than the prefix of `dir` fit S3's limit.
@@ -386,15 +372,6 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Counts a name that was added without a client's operation.
-    pub(crate) fn brought(&mut self, dir: InodeId) -> FsResult<()> {
-        let n = self.read().inode(dir)?;
-        if n.dir.as_ref().is_some_and(Directory::is_complete) {
-            self.kv.add(Counter::NamesBrought, 1)?;
-        }
-        Ok(())
-    }
-
     pub(crate) fn put_entry(&mut self, dir: InodeId, name: &[u8], inode: InodeId) {
         self.kv.put(&key(ENTRY, &[&be(dir.0), name]), &be(inode.0));
     }

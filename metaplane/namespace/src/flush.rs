@@ -85,9 +85,12 @@ impl Ctx<'_> {
                 || id == InodeId::ROOT
                 || !n.attrs_complete
                 || !n.view.cuts.is_empty()
+                // The object of the empty file would take the place of its body.
+                || n.awaits_body() && self.read().covering_of(&n, Default::default())?.is_some()
             {
                 continue;
             }
+            n.set_awaits_body(false);
             let needs_seal = n.may_hold_dirty_data();
             let generation = n.generation;
             if needs_seal {

@@ -102,7 +102,13 @@ impl Ctx<'_> {
 
     fn try_again(&mut self, flush: Option<(Flush, Loaded)>) -> FsResult<()> {
         match flush {
-            Some((f, n)) => self.give_up(n, f),
+            Some((f, mut n)) => {
+                // The store may still land, with a link tag that the other names don't have. So
+                // another one must follow, even if the next seal finds no data.
+                let is_stored = n.meta_version == n.stored_meta;
+                n.meta_version += u64::from(n.has_links() && is_stored && !f.copies_base);
+                self.give_up(n, f)
+            }
             None => Ok(()),
         }
     }

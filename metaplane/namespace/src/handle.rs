@@ -55,6 +55,12 @@ impl Reader<'_> {
     pub(crate) fn is_open(&self, inode: InodeId) -> bool {
         self.any_with_prefix(&key(OPEN, &[&be(inode.0)]))
     }
+    /// Whether another session may have the inode open.
+    pub(crate) fn is_open_besides(&self, inode: InodeId, session: SessionId) -> bool {
+        const LOOKED_AT_MAX: usize = 64;
+        let some = self.scan_prefix(&key(OPEN, &[&be(inode.0)]), None, LOOKED_AT_MAX);
+        some.len() == LOOKED_AT_MAX || some.iter().any(|(_, holder)| *holder != be(session.0))
+    }
     /// Whether this session has the inode open.
     pub(crate) fn session_has_open(&self, session: SessionId, inode: InodeId) -> bool {
         self.any_with_prefix(&key(SESSION_HANDLE, &[&be(session.0), &be(inode.0)]))

@@ -31,13 +31,15 @@ const FOREIGN: u32 = 1 << 29;
 const BASE_REPLACED: u32 = 1 << 28;
 /// Flag: it belongs to a job, and has no key in S3 ([`crate::job`]).
 const IN_JOB: u32 = 1 << 27;
+/// Flag: a batch has made the file, and a later one may bring its body (PROTOCOL R142).
+const AWAITS_BODY: u32 = 1 << 26;
 
 /// An inode.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Inode {
     pub(crate) id: InodeId,
     pub(crate) kind: FileKind,
-    /// Permission bits, [`HAS_XATTRS`], [`MOVING`], [`FOREIGN`], [`BASE_REPLACED`] and [`IN_JOB`].
+    /// Permission bits, and the flags above.
     mode_and_flags: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
@@ -196,6 +198,15 @@ impl Inode {
     }
     pub(crate) fn set_in_job(&mut self, in_job: bool) {
         self.set_flag(IN_JOB, in_job);
+    }
+
+    /// A write grant, a cut, an open, another name and a flush each end the wait.
+    pub(crate) fn awaits_body(&self) -> bool {
+        let is_untouched = self.generation == Generation(0) && self.size == 0 && self.nlink == 1;
+        self.mode_and_flags & AWAITS_BODY != 0 && is_untouched
+    }
+    pub(crate) fn set_awaits_body(&mut self, awaits: bool) {
+        self.set_flag(AWAITS_BODY, awaits);
     }
 
     fn set_flag(&mut self, flag: u32, on: bool) {

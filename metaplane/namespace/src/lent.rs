@@ -103,7 +103,11 @@ impl Reader<'_> {
             Err(FsError::Stale) => return Ok(None),
             Err(e) => return Err(e),
         };
-        if n.nlink == 0 || n.lost || !self.is_borrower(session) {
+        if n.nlink == 0
+            || n.lost
+            || !self.is_borrower(session)
+            || self.covering_of(&n, session)?.is_some()
+        {
             return Ok(None);
         }
         Ok(Some((n.attr(), self.read_grant(&n, session)?)))

@@ -53,6 +53,7 @@ mod notice;
 mod object;
 mod ops;
 mod pool;
+mod publish;
 mod query;
 mod quota;
 mod reader;
@@ -99,7 +100,9 @@ pub mod why {
     /// The inode has just moved to another metadata shard: a rename has to ask there.
     pub const MOVED: &str = "moved";
     /// The directory's names are delegated to another session, which is asked to return them.
-    pub use ebb_metaplane_protocol::own::DELEGATED;
+    pub use ebb_metaplane_protocol::batch::DELEGATED;
+    /// Directories below may be delegated. All sessions in the volume are asked to return theirs.
+    pub const DELEGATED_BELOW: &str = "delegated below";
     /// No path shows a key below the directory; the key follows. Check whether it is still in the
     /// bucket, then retry.
     pub const UNSHOWN: &str = "unshown ";

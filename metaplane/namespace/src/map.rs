@@ -12,8 +12,6 @@ use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
 /// The counter `ShuttingDown` of a shutdown that no leader undoes by itself (R102).
 pub(crate) const SHUTDOWN_FINAL: u64 = 2;
-/// The same counter before that, once a shutdown has found nothing left to store (R38).
-pub(crate) const SHUTDOWN_DRAINED: u64 = 3;
 
 /// The stored form of the map, without the number of groups per pool, which is a setting of the
 /// cluster. Part of the format.
@@ -194,13 +192,6 @@ impl Maps<'_> {
     pub(crate) fn set_shutdown(&mut self, down: bool) -> FsResult<()> {
         let state = if down { self.read().counter(Counter::ShuttingDown)?.max(1) } else { 0 };
         self.kv.set_counter(Counter::ShuttingDown, state);
-        Ok(())
-    }
-
-    pub(crate) fn drain_shutdown(&mut self) -> FsResult<()> {
-        if self.read().counter(Counter::ShuttingDown)? == 1 {
-            self.kv.set_counter(Counter::ShuttingDown, SHUTDOWN_DRAINED);
-        }
         Ok(())
     }
 

@@ -27,20 +27,17 @@ impl Reader<'_> {
         }
     }
 
-    /// Refuses the files that a client has made without a request, after a shutdown's last flush.
-    pub fn refuse_when_drained(&self) -> FsResult<()> {
-        match self.counter(Counter::ShuttingDown)? {
-            crate::map::SHUTDOWN_DRAINED | crate::map::SHUTDOWN_FINAL => Err(FsError::ShuttingDown),
-            _ => Ok(()),
-        }
-    }
-
     /// Checks the names that an operation adds and removes. No other session has them by
     /// delegation, none is in a job that has ended (PROTOCOL R87), and none leads to a volume
     /// (R114).
     fn check_places(&self, session: SessionId, touches: &Touches<'_>) -> FsResult<()> {
         if touches.removes.is_some_and(|p| p.dir == InodeId::ROOT && p.name == RESERVED) {
             return Err(crate::job::reserved());
+        }
+        if let Some(inode) = touches.inode
+            && self.covering(inode, session)?.is_some()
+        {
+            return Err(crate::again(crate::why::DELEGATED));
         }
         for place in touches.removes.into_iter().chain(touches.adds) {
             let Some(dir) = self.find_inode(place.dir)? else { continue };
@@ -98,7 +95,7 @@ impl Ctx<'_> {
         self.read().check_writable(session, op)?;
         self.read().check_places(session, &op.touches())?;
         match op {
-            Op::Create { parent, name, mode, uid, gid, exclusive, open, delegate } => {
+            Op::Create { parent, name, mode, uid, gid, exclusive, open } => {
                 let dir = self.read().dir_inode(*parent)?;
                 match self.read().entry(*parent, name)? {
                     Some(_) if *exclusive => Err(FsError::Exists),
@@ -108,9 +105,7 @@ impl Ctx<'_> {
                         if open.write {
                             self.read().check_quota(&dir, 0, 1)?;
                         }
-                        let made =
-                            self.create(session, *parent, name, (*mode, *uid, *gid), *open)?;
-                        if *delegate { self.delegated(session, *parent, made) } else { Ok(made) }
+                        self.create(session, *parent, name, (*mode, *uid, *gid), *open)
                     }
                 }
             }
@@ -132,16 +127,11 @@ impl Ctx<'_> {
                 Ok(OpOutcome::Done)
             }
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
-            Op::Reserve { files, purpose, dir, in_pool, .. } => {
-                self.reserve_files(session, *files, *purpose, (*dir, *in_pool))
-            }
+            Op::Reserve { purpose, dir, .. } => self.reserve_file(session, *purpose, *dir),
             Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
             Op::Publish(p) => self.publish(session, p),
-            Op::Put { file, replace, delegate } => {
-                self.put_file(session, file, *replace, *delegate)
-            }
+            Op::Put { file, replace } => self.put_file(file, *replace),
             Op::Batch(batch) => self.batch(session, batch),
-            Op::ReturnNames { dirs } => self.return_names(session, dirs),
             Op::Lock { inode, lock, wait } => {
                 self.lock(session, *inode, lock, *wait).map(|()| OpOutcome::Done)
             }
@@ -281,23 +271,7 @@ impl Ctx<'_> {
         self.place(n)?;
         let handle = Handle { session, inode: id, lineage, write: open.write };
         let handle = self.open_handle(&handle)?;
-        Ok(OpOutcome::Opened { attr, handle, grant, created: true, delegation: None })
-    }
-
-    /// Adds the delegation of the directory's names to the reply of a create.
-    fn delegated(
-        &mut self,
-        session: SessionId,
-        parent: InodeId,
-        made: OpOutcome,
-    ) -> FsResult<OpOutcome> {
-        let lent = self.delegate(session, parent)?;
-        Ok(match made {
-            OpOutcome::Opened { attr, handle, grant, created, delegation: _ } => {
-                OpOutcome::Opened { attr, handle, grant, created, delegation: lent }
-            }
-            other => other,
-        })
+        Ok(OpOutcome::Opened { attr, handle, grant, created: true })
     }
 
     pub(crate) fn open(
@@ -332,6 +306,7 @@ impl Ctx<'_> {
             })?;
         }
         let mut notice = None;
+        n.set_awaits_body(false);
         if open.truncate {
             notice = n.resize(0, self.now)?;
             n.mtime = self.now;
@@ -349,7 +324,7 @@ impl Ctx<'_> {
             self.notify(notice)?;
         }
         let handle = self.open_handle(&Handle { session, inode, lineage, write: open.write })?;
-        Ok(OpOutcome::Opened { attr, handle, grant, created: false, delegation: None })
+        Ok(OpOutcome::Opened { attr, handle, grant, created: false })
     }
 
     pub(crate) fn regrant(
@@ -383,7 +358,7 @@ impl Ctx<'_> {
         let grant = self.read().grant_up_to(&n, session, mode, write_end)?;
         let attr = n.attr();
         self.save(n)?;
-        Ok(OpOutcome::Opened { attr, handle, grant, created: false, delegation: None })
+        Ok(OpOutcome::Opened { attr, handle, grant, created: false })
     }
 
     /// Closes a handle here, or sends a message to the metadata shard that its file moved to.

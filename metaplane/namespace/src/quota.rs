@@ -166,18 +166,6 @@ impl Reader<'_> {
         })
     }
 
-    /// Refuses a file that a client has added under a delegation, if the volume is far over its
-    /// quota.
-    pub(crate) fn check_quota_delegated(&self, bytes: u64, dir: &Inode) -> FsResult<()> {
-        let has_too_many = |a: Account| a.used.names >= a.limits.names.saturating_add(TIGHT.names);
-        match self.accounts(dir.volume).flatten().any(has_too_many)
-            || self.is_far_over(dir.volume, bytes)
-        {
-            true => Err(FsError::QuotaExceeded),
-            false => Ok(()),
-        }
-    }
-
     /// A grant for a file. Under a quota it allows no more than was checked, although the file may
     /// have been longer before.
     pub(crate) fn grant_up_to(

@@ -4,6 +4,7 @@
 //! that has moved. A replaced inode is deleted; the next store at its key uses its etag.
 
 use crate::Reader;
+use crate::delegation::PREFIX_BYTES_MAX;
 use crate::directory::{Origin, check_name};
 use crate::inode::Inode;
 use crate::tables::Ctx;
@@ -59,7 +60,14 @@ impl Reader<'_> {
             return Err(crate::again(crate::why::LISTING));
         }
         self.check_all_shown(n.id)?;
-        self.check_key_length(to, name.len() + 1 + d.deepest as usize)
+        let below = name.len() + 1 + d.deepest as usize;
+        self.check_key_length(to, below)?;
+        // The keys in a client's queue may be longer than the deepest one here.
+        let is_long = self.prefix_of(to)?.len() + below > PREFIX_BYTES_MAX;
+        match is_long && !self.delegates(n.volume)?.is_empty() {
+            true => Err(crate::again(crate::why::DELEGATED_BELOW)),
+            false => Ok(()),
+        }
     }
 }
 

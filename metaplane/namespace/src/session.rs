@@ -2,13 +2,13 @@
 
 use crate::Reader;
 use crate::counters::Counter;
+use crate::delegation::Tenure;
 use crate::dirtiness::Phase;
 use crate::handle::Handle;
 use crate::limits::*;
 use crate::tables::*;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId, codec};
-use ebb_metaplane_protocol::batch::Numbers;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
 use ebb_metaplane_protocol::rights::Holder;
@@ -36,8 +36,7 @@ pub(crate) struct Session {
     pub(crate) replies: u64,
     /// Number of open handles.
     pub(crate) handles: u32,
-    /// Inode numbers for its batches.
-    pub(crate) numbers: Numbers,
+    pub(crate) tenure: Tenure,
 }
 
 impl Session {
@@ -80,7 +79,7 @@ impl Reader<'_> {
         Ok(self.session(id)?.and_then(|s| s.holder))
     }
 
-    fn all_sessions(&self) -> FsResult<Vec<(SessionId, Session)>> {
+    pub(crate) fn all_sessions(&self) -> FsResult<Vec<(SessionId, Session)>> {
         let all = self.scan_prefix(&[SESSION], None, SESSIONS_MAX as usize);
         let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt("session"));
         all.iter().map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), session(v)?))).collect()
@@ -223,7 +222,7 @@ impl Ctx<'_> {
             answered_below: Sequence(0),
             replies: 0,
             handles: 0,
-            numbers: Numbers::default(),
+            tenure: Tenure::default(),
         };
         self.put_session(id, &session);
         self.kv.put(&key(CLIENT, &[&client.to_be_bytes()]), &be(id.0));

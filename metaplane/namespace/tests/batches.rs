@@ -38,7 +38,6 @@ impl Client {
                 gid,
                 exclusive: rng.random(),
                 open: WRITE,
-                delegate: false,
             },
             (4, _) => Op::Mkdir { parent: dir, name, mode, uid, gid },
             (5, _) => Op::Unlink { parent: dir, name },

@@ -1,21 +1,26 @@
-//! Delegated directories, and files that get their names later (PROTOCOL R49 to R51).
+//! Delegated directories, and files that get their names later (PROTOCOL R49, R50).
 
 use crate::common::*;
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::command::Command;
-use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, RESERVED_MAX, RETURNS_MAX, Replace};
-use ebb_metaplane_protocol::{FsError, FsResult, Time};
+use ebb_metaplane_protocol::batch::{ALL, Batched, Change};
+use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
+use ebb_metaplane_protocol::delegated::{Decided, Delegated, New, Now, Queue};
+use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, Replace};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
+use ebb_namespace::Machine;
+use std::time::Instant;
 
 const ROOT: InodeId = InodeId::ROOT;
 
 /// A directory whose names are delegated to the first of two sessions.
-fn delegated() -> (World, SessionId, SessionId, InodeId, u64) {
+fn delegated() -> (World, SessionId, SessionId, InodeId) {
     let mut w = World::new();
     let (a, b) = (w.session(), w.session());
     let d = w.mkdir(a, ROOT, "d").expect("mkdir");
-    let (_, given) = w.create_for_names(a, d, "first").expect("create");
-    let stamp = given.expect("no other session has the delegation").stamp;
-    (w, a, b, d, stamp)
+    w.create(a, d, "first").expect("create");
+    assert!(w.delegate(a, d));
+    (w, a, b, d)
 }
 
 /// All operations that use a name in `d`.
@@ -37,7 +42,6 @@ fn operations(d: InodeId) -> Vec<Op> {
             gid: 0,
             exclusive: true,
             open: WRITE,
-            delegate: true,
         },
         Op::Mkdir { parent, name: b"new".to_vec(), mode: 0, uid: 0, gid: 0 },
         Op::Symlink { parent, name: b"new".to_vec(), target: b"t".to_vec(), uid: 0, gid: 0 },
@@ -58,7 +62,7 @@ fn waits(r: &FsResult<ebb_metaplane_protocol::command::OpOutcome>) -> bool {
 
 #[test]
 fn no_other_session_adds_a_name_to_a_delegated_directory() {
-    let (mut w, a, b, d, stamp) = delegated();
+    let (mut w, a, b, d) = delegated();
     w.create(b, ROOT, "file").expect("create");
     w.mkdir(b, ROOT, "empty").expect("mkdir");
     for op in operations(d) {
@@ -71,25 +75,26 @@ fn no_other_session_adds_a_name_to_a_delegated_directory() {
     }
     assert_eq!(w.read().delegated_to_another(d, b), Ok(Some(a)));
     assert_eq!(w.read().delegated_to_another(d, a), Ok(None));
-    // The holder can go on. A return needs the delegation's own session and stamp.
+    // The holder can go on. A return needs the delegation's own session.
     w.create(a, d, "second").expect("create");
-    w.op(a, Op::ReturnNames { dirs: vec![(d, stamp + 1), (ROOT, 5)] }).expect("nothing is done");
-    w.op(b, Op::ReturnNames { dirs: vec![(d, stamp)] }).expect("nothing is done");
+    w.give_back(b, d);
+    w.give_back(b, ALL);
     assert!(w.create(b, d, "third").is_err());
-    w.op(a, Op::ReturnNames { dirs: vec![(d, stamp)] }).expect("given back");
-    w.create(b, d, "third").expect("create");
-    let (_, again) = w.create_for_names(b, d, "fourth").expect("create");
-    assert!(again.expect("the delegation was returned").stamp > stamp);
+    let back = Op::Batch(batch(w.log.len() as u64, vec![Change::returns(d)], &[]));
+    w.op(a, back.clone()).expect("given back");
+    w.put_file(b, d, "third", b"3");
+    assert!(!w.delegate(b, d), "another session has open files there");
+    assert!(w.delegate(a, d));
     // A late return of the first delegation doesn't end the second.
-    w.op(a, Op::ReturnNames { dirs: vec![(d, stamp)] }).expect("nothing is done");
-    assert_eq!(w.read().delegated_to_another(d, a), Ok(Some(b)));
+    w.op(a, back).expect("nothing is done");
+    assert_eq!(w.read().delegated_to_another(d, b), Ok(Some(a)));
 }
 
 #[test]
 fn a_sessions_end_takes_its_delegations_and_its_unnamed_files_along() {
-    let (mut w, a, b, d, _) = delegated();
+    let (mut w, a, b, d) = delegated();
     let before = w.read().counts().expect("readable").inodes;
-    let mut files = w.reserve(a, 5).expect("room");
+    let mut files = [(); 5].map(|()| w.reserve(a).expect("room"));
     w.write(&mut files[0], 0, b"data").expect("written");
     assert_eq!(w.read().counts().expect("readable").inodes, before + 5);
     let pg = PgId::of(files[0].inode, RunIndex(0), 64);
@@ -106,17 +111,16 @@ fn a_sessions_end_takes_its_delegations_and_its_unnamed_files_along() {
 }
 
 #[test]
-fn a_reserved_file_gets_one_name_where_its_session_may_give_it() {
-    let (mut w, a, b, d, stamp) = delegated();
-    let mut files = w.reserve(a, 3).expect("room");
+fn a_reserved_file_gets_one_name() {
+    let (mut w, a, b, d) = delegated();
+    let mut files = [(); 3].map(|()| w.reserve(a).expect("room"));
     w.write(&mut files[0], 0, b"content").expect("written");
     let attr = w.publish(&mut files[0], d, "f").expect("named");
     assert_eq!((attr.size, attr.nlink, attr.mode, attr.uid, attr.gid), (7, 1, 0o640, 3, 4));
     assert!(attr.dirty);
     assert_eq!(w.names(d), ["f", "first"]);
-    // Refused: a second publish, another directory, an invalid name.
+    // Refused: a second publish, an invalid name.
     assert!(matches!(w.publish(&mut files[0], d, "g"), Err(FsError::Invalid(_))));
-    assert_eq!(w.publish(&mut files[1], ROOT, "f"), Err(FsError::Stale));
     assert!(matches!(w.publish(&mut files[1], d, "a/b"), Err(FsError::Invalid(_))));
     let long = "x".repeat(256);
     assert_eq!(w.publish(&mut files[1], d, &long), Err(FsError::NameTooLong));
@@ -126,11 +130,9 @@ fn a_reserved_file_gets_one_name_where_its_session_may_give_it() {
     let mut gone = open;
     assert!(matches!(w.publish(&mut gone, d, "back"), Err(FsError::Invalid(_))));
     let mut theirs = OpenFile { session: b, ..files[1].clone() };
-    assert_eq!(w.publish(&mut theirs, d, "theirs"), Err(FsError::Stale));
-    w.op(a, Op::ReturnNames { dirs: vec![(d, stamp)] }).expect("given back");
-    assert_eq!(w.publish(&mut files[1], d, "late"), Err(FsError::Stale));
+    assert_eq!(w.publish(&mut theirs, ROOT, "theirs"), Err(FsError::Stale));
     assert_eq!(w.names(d), ["f", "first"]);
-    for f in [files, vec![gone]].concat() {
+    for f in files.into_iter().chain([gone]) {
         w.close(f).expect("a release never fails");
     }
     w.settle_all();
@@ -141,14 +143,14 @@ fn a_reserved_file_gets_one_name_where_its_session_may_give_it() {
 /// As in a put of the client library: other clients find the old file or the new one, never a part.
 #[test]
 fn a_complete_file_gets_a_name_in_any_directory_and_replaces_the_old_file() {
-    let (mut w, a, b, d, _) = delegated();
+    let (mut w, a, b, d) = delegated();
     let other = w.mkdir(a, ROOT, "other").expect("mkdir");
     let mut old = w.create(b, other, "f").expect("create");
     w.write(&mut old, 0, b"old").expect("written");
     w.commit(&mut old).expect("committed");
     w.settle_all();
     assert_eq!(w.bucket.objects["other/f"].body, b"old");
-    let mut f = w.reserve(a, 1).expect("room").pop().expect("one");
+    let mut f = w.reserve(a).expect("room");
     w.write(&mut f, 0, b"new content").expect("written");
     assert_eq!(w.add(&mut f, other, "f", Replace::Nothing), Err(FsError::Exists));
     assert_eq!(w.add(&mut f, ROOT, "d", Replace::Any), Err(FsError::IsDirectory));
@@ -158,9 +160,8 @@ fn a_complete_file_gets_a_name_in_any_directory_and_replaces_the_old_file() {
     assert_eq!(w.add(&mut f, other, "f", later), Err(FsError::Exists), "another version");
     let version = Replace::Version(was.inode, was.ctime);
     assert_eq!(w.add(&mut f, other, "g", version), Err(FsError::NotFound));
-    let (attr, given) = w.add(&mut f, other, "f", version).expect("named");
+    let attr = w.add(&mut f, other, "f", version).expect("named");
     assert_eq!((attr.size, attr.nlink, attr.inode), (11, 1, f.inode));
-    assert!(given.is_some(), "the next names need no request");
     assert_eq!(w.lookup(other, "f").expect("there").inode, f.inode);
     // A client that has the old file open still reads and writes it.
     w.write(&mut old, 3, b"er").expect("the old file is still open");
@@ -170,7 +171,7 @@ fn a_complete_file_gets_a_name_in_any_directory_and_replaces_the_old_file() {
     assert_eq!(w.bucket.objects["other/f"].body, b"new content");
     w.check_bucket();
     // Another session has the names of this directory.
-    let mut f = w.reserve(b, 1).expect("room").pop().expect("one");
+    let mut f = w.reserve(b).expect("room");
     assert!(matches!(w.add(&mut f, d, "g", Replace::Any), Err(FsError::Again { .. })));
 }
 
@@ -178,28 +179,39 @@ fn a_complete_file_gets_a_name_in_any_directory_and_replaces_the_old_file() {
 /// under the same name.
 #[test]
 fn a_name_that_came_from_the_bucket_meanwhile_stays_and_ours_gets_another() {
-    let (mut w, a, _, d, _) = delegated();
-    let mut f = w.reserve(a, 1).expect("room").pop().expect("one");
-    w.write(&mut f, 0, b"ours").expect("written");
-    let before = w.read().names_brought().expect("readable");
+    let (mut w, a, _, d) = delegated();
     w.create(a, d, "f").expect("stands for a file from the bucket");
-    let attr = w.publish(&mut f, d, "f").expect("both survive");
+    let ours = w.make(a, (d, "f"), Some(b"ours")).expect("both survive");
     let names = w.names(d);
     assert_eq!(names.len(), 3, "{names:?}");
     assert!(names[1].starts_with("f.conflict-"), "{names:?}");
-    assert_eq!(w.lookup(d, &names[1]).expect("there").inode, attr.inode);
-    let after = w.read().names_brought().expect("readable");
-    assert!(after > before, "clients must not rely on knowing all names");
-    w.close(f).expect("a release never fails");
+    assert_eq!(w.lookup(d, &names[1]).expect("there").inode, ours);
+    assert!(w.batch(a, vec![], &[]).is_recalled, "the client doesn't know all names");
     w.settle_all();
     assert_eq!(w.bucket.objects[&format!("d/{}", names[1])].body, b"ours");
     w.check_bucket();
 }
 
 #[test]
+fn an_open_file_gets_a_handle_before_a_request_removes_its_conflict_name() {
+    let (mut w, a, _, d) = delegated();
+    let (mut core, instant, day) =
+        (Delegated::new(Queue::new(0, 999), ()), Instant::now(), Time(0));
+    let (applied, listing) = (w.batch(a, vec![], &[d]), w.read().listing(a, d).expect("readable"));
+    let reply = Batched { applied, listings: Vec::from_iter(listing), ..Batched::default() };
+    core.ended((0, &batch(0, vec![], &[d])), Some(reply), instant, instant);
+    let new = New { kind: FileKind::File, mode: 0, uid: 0, gid: 0, body: None };
+    let Decided::Made(file) = core.make((d, b"f"), new, Now { instant, day }) else {
+        panic!("asks")
+    };
+    let unlink = Op::Unlink { parent: d, name: format!("f.conflict-{:x}", file.inode.0).into() };
+    assert_eq!(core.begin_request(&unlink.touches(), None).1, [file.inode]);
+}
+
+#[test]
 fn data_that_was_spilled_before_its_file_had_a_name_moves_to_that_key() {
-    let (mut w, a, _, d, _) = delegated();
-    let mut f = w.reserve(a, 1).expect("room").pop().expect("one");
+    let (mut w, a, _, d) = delegated();
+    let mut f = w.reserve(a).expect("room");
     w.write(&mut f, 0, b"early").expect("written");
     w.commit(&mut f).expect("committed");
     w.begin_flush(vec![f.inode], true);
@@ -214,33 +226,44 @@ fn data_that_was_spilled_before_its_file_had_a_name_moves_to_that_key() {
 }
 
 #[test]
-fn a_shutdown_lets_a_reserved_file_get_its_name_until_the_last_flush() {
-    let (mut w, a, _, d, _) = delegated();
-    let [mut f, mut late] = [(); 2].map(|()| w.reserve(a, 1).expect("room").pop().expect("one"));
+fn a_shutdown_takes_queued_files_until_their_delegation_is_returned() {
+    let (mut w, a, _, d) = delegated();
+    let mut late = w.reserve(a).expect("room");
     w.done(Command::SetShutdown(true));
-    assert_eq!(w.reserve(a, 1).map(|f| f.len()), Err(FsError::ShuttingDown));
-    w.publish(&mut f, d, "f").expect("the create was answered before the shutdown");
-    w.done(Command::Drained);
-    w.done(Command::SetShutdown(true));
+    assert_eq!(w.reserve(a).map(drop), Err(FsError::ShuttingDown));
+    w.make(a, (d, "f"), None).expect("the create was answered before the shutdown");
+    assert!(w.batch(a, vec![], &[]).is_recalled);
+    w.give_back(a, ALL);
+    assert!(!w.delegate(a, d) && w.make(a, (d, "late"), None).is_none());
     assert_eq!(w.publish(&mut late, d, "late").map(drop), Err(FsError::ShuttingDown));
     assert_eq!(w.names(d), ["f", "first"]);
     w.done(Command::SetShutdown(false));
-    w.done(Command::Drained);
     w.publish(&mut late, d, "late").expect("the shutdown was undone");
 }
 
 #[test]
-fn reserves_and_returns_are_bounded() {
-    let (mut w, a, _, d, _) = delegated();
-    assert!(matches!(w.reserve(a, 0).map(|f| f.len()), Err(FsError::Invalid(_))));
-    assert!(matches!(w.reserve(a, RESERVED_MAX + 1).map(|f| f.len()), Err(FsError::Invalid(_))));
-    let dirs = vec![(d, 1); RETURNS_MAX + 1];
-    assert!(matches!(w.op(a, Op::ReturnNames { dirs }), Err(FsError::Invalid(_))));
-    // The limit counts all handles of a session, however they were opened.
-    let mut made = 1;
-    while made + RESERVED_MAX <= ebb_namespace::limits::HANDLES_PER_SESSION_MAX {
-        made += w.reserve(a, RESERVED_MAX).expect("room").len() as u32;
-    }
-    let refused = w.reserve(a, RESERVED_MAX).map(|f| f.len());
-    assert!(matches!(refused, Err(FsError::NotPermitted(_))), "{refused:?}");
+fn reserved_files_count_among_the_handles_of_their_session() {
+    let (mut w, a, ..) = delegated();
+    // Not by `World::apply`, whose checks of so many files take long.
+    let mut reserve = |n: u32| {
+        let op = Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir: ROOT };
+        let sequence = Sequence(100 + u64::from(n));
+        let commands = vec![Command::Client { session: a, sequence, answered_below: sequence, op }];
+        Machine::apply(&mut w.kv, &LogEntry { now: Time(w.now), commands }).remove(0)
+    };
+    let most = ebb_namespace::limits::HANDLES_PER_SESSION_MAX;
+    assert!((1..most).all(|n| matches!(reserve(n), CommandReply::Op(Ok(_)))));
+    assert!(matches!(reserve(most), CommandReply::Op(Err(FsError::NotPermitted(_)))));
+}
+
+/// Otherwise a name in the holder's queue might not fit into a key any more.
+#[test]
+fn a_rename_that_makes_keys_very_long_waits_for_the_delegations_below() {
+    let (mut w, a, b, d) = delegated();
+    let long = "x".repeat(255);
+    let deep = (0..3).fold(ROOT, |above, _| w.mkdir(b, above, &long).expect("made"));
+    assert!(is_again(&w.rename(b, (ROOT, "d"), (deep, "d"))));
+    w.make(a, (d, &long), None).expect("its key fits");
+    w.give_back(a, ALL);
+    assert_eq!(w.rename(b, (ROOT, "d"), (deep, "d")), Err(FsError::NameTooLong));
 }

@@ -4,6 +4,8 @@ mod attributes;
 mod batches;
 mod bodies;
 mod check;
+#[path = "clients/main.rs"]
+mod clients;
 mod common;
 mod defects;
 mod delegations;

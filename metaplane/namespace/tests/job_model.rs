@@ -90,7 +90,7 @@ impl Model {
         if self.puts.len() < 3 {
             let (dir, size) = (self.dir(), self.rng.random_range(1..50));
             let purpose = if dir.1 == 0 { Purpose::Bucket } else { Purpose::Job };
-            let mut file = self.w.reserve_for(session, 1, purpose).expect("made").remove(0);
+            let mut file = self.w.reserve_for(session, purpose).expect("made");
             self.w.write(&mut file, 0, &vec![7; size as usize]).expect("written");
             self.puts.push((file, dir, size));
             return "a put began";
@@ -98,10 +98,6 @@ impl Model {
         let (mut file, dir, size) = self.puts.swap_remove(self.rng.random_range(0..3));
         let named = self.w.add(&mut file, dir.0, &name, Replace::Any);
         assert_eq!(named.is_ok(), self.takes_names(dir), "{named:?}");
-        if let Ok((_, Some(given))) = &named {
-            let dirs = vec![(dir.0, given.stamp)];
-            self.w.op(file.session, Op::ReturnNames { dirs }).expect("returned");
-        }
         self.files.insert((dir, name), size);
         // The name alone must bring the size, because the worker may die before its close.
         self.compare();

@@ -150,12 +150,12 @@ fn no_name_crosses_the_border_of_a_job_and_only_look_ups_find_it() {
     assert_eq!(w.link(s, inside, d, "x"), Err(FsError::CrossDevice));
     assert!(matches!(w.link(s, inside, one, "x"), Err(FsError::NotPermitted(_))));
     // A file without a name gets its first one anywhere.
-    let f = w.reserve(s, 1).expect("made").remove(0);
+    let f = w.reserve(s).expect("made");
     w.link(s, f.inode, one, "made first").expect("named");
     w.close(f).expect("closed");
     // But not outside, if it was made for a job.
     for purpose in [Purpose::Job, Purpose::JobInMemory] {
-        let mut f = w.reserve_for(s, 1, purpose).expect("made").remove(0);
+        let mut f = w.reserve_for(s, purpose).expect("made");
         assert_eq!(w.link(s, f.inode, d, "x"), Err(FsError::CrossDevice));
         assert_eq!(w.add(&mut f, d, "x", Replace::Any), Err(FsError::CrossDevice));
         w.close(f).expect("closed");
@@ -196,10 +196,9 @@ fn an_ended_job_takes_no_new_name_and_goes_in_bounded_steps() {
     let mut open = w.create(other, dir, "open").expect("made");
     w.write(&mut open, 0, b"open").expect("written");
     // Its names are delegated to a session that isn't asked.
-    let (made, given) = w.create_for_names(other, dir, "first").expect("made");
-    given.expect("delegated");
-    w.close(made).expect("closed");
-    let mut unnamed = w.reserve(other, 1).expect("made").remove(0);
+    assert!(w.delegate(other, dir));
+    w.make(other, (dir, "first"), None).expect("made");
+    let mut unnamed = w.reserve(other).expect("made");
     let used = w.read().counts().expect("readable").used_bytes;
     assert!(used >= 1_000);
 
@@ -209,6 +208,7 @@ fn an_ended_job_takes_no_new_name_and_goes_in_bounded_steps() {
     assert_eq!(w.lookup(all, "build-1"), Err(FsError::NotFound));
     assert_eq!(w.create(other, dir, "x").map(drop), Err(FsError::NotFound));
     assert_eq!(w.mkdir(other, job.dir, "x"), Err(FsError::NotFound));
+    assert_eq!(w.make(other, (dir, "x"), None), None);
     assert_eq!(w.publish(&mut unnamed, dir, "x"), Err(FsError::NotFound));
     assert_eq!(check(&w.kv), []);
     let steps = step_jobs(&mut w, 10);

@@ -88,8 +88,7 @@ fn a_file_made_without_a_name_gets_its_first_one_by_a_link() {
     let mut w = World::new();
     let s = w.session();
     let dir = w.mkdir(s, ROOT, "d").expect("made");
-    let mut made = w.reserve(s, 2).expect("made");
-    let (mut f, dropped) = (made.remove(0), made.remove(0));
+    let [mut f, dropped] = [(); 2].map(|()| w.reserve(s).expect("made"));
     w.write(&mut f, 0, b"bytes").expect("written");
     w.commit(&mut f).expect("committed");
     assert_eq!(w.link(s, f.inode, dir, "a").expect("named").nlink, 1);

@@ -4,7 +4,6 @@ use crate::common::{World, attrs_of, check, dump, is_again, load};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::command::Command;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestEntry, IngestObject};
-use ebb_metaplane_protocol::op::{Op, OpenMode};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -115,29 +114,11 @@ fn a_directory_that_asks_for_copies_is_never_delegated() {
     let mut w = World::new();
     let s = w.session();
     let d = w.mkdir(s, ROOT, "d").expect("made");
-    let open = OpenMode { write: true, ..crate::common::WRITE };
-    let create = |w: &mut World, name: &str| {
-        let name = name.as_bytes().to_vec();
-        let op = Op::Create {
-            parent: d,
-            name,
-            mode: 0o644,
-            uid: 1,
-            gid: 1,
-            exclusive: true,
-            open,
-            delegate: true,
-        };
-        match w.op(s, op).expect("made") {
-            ebb_metaplane_protocol::command::OpOutcome::Opened { delegation, .. } => delegation,
-            other => panic!("{other:?}"),
-        }
-    };
-    let lent = create(&mut w, "a").expect("lent");
+    assert!(w.delegate(s, d));
     assert!(is_again(&set(&mut w, d, Some("2"))));
-    w.op(s, Op::ReturnNames { dirs: vec![(d, lent.stamp)] }).expect("returned");
+    w.give_back(s, d);
     set(&mut w, d, Some("2")).expect("set");
-    assert_eq!(create(&mut w, "b"), None);
+    assert!(!w.delegate(s, d));
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! Renames between metadata shards: delegated directories (R94), and notices to data nodes.
 
-use crate::common::{WRITE, is_again};
+use crate::common::{WRITE, batch, is_again};
 use crate::shards::{SESSION, SHARDS, TOP, World};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::batch::{Batch, Change};
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::shards::of_name;
@@ -20,9 +21,11 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
             other => panic!("{other:?}"),
         }
     });
-    let (name, exclusive, open, delegate) = ("f".into(), true, WRITE, true);
-    let made = w.op(1, Op::Create { parent: dir, name, mode, uid, gid, exclusive, open, delegate });
-    let Ok(OpOutcome::Opened { delegation: Some(given), .. }) = made else { panic!("{made:?}") };
+    let (name, exclusive, open) = ("f".into(), true, WRITE);
+    let made = w.op(1, Op::Create { parent: dir, name, mode, uid, gid, exclusive, open });
+    made.expect("made");
+    let on_shard = |batch| Op::Batch(Batch { shard: 1, ..batch });
+    w.op(1, on_shard(batch(1, vec![], &[dir]))).expect("delegated");
     let prepare = |to, parent, name: &str| {
         Command::Shard(ShardCommand::Prepare(Prepare { tx: 7, to, parent, name: name.into() }))
     };
@@ -51,7 +54,7 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
     });
     let early = w.apply(1, commit.clone());
     assert!(matches!(early, CommandReply::Committed(reply, false) if is_again(&reply)));
-    w.op(1, Op::ReturnNames { dirs: vec![(dir, given.stamp)] }).expect("returned");
+    w.op(1, on_shard(batch(2, vec![Change::returns(dir)], &[]))).expect("returned");
     assert_eq!(w.apply(1, commit), CommandReply::Committed(Ok(OpOutcome::Done), true));
 }
 
@@ -65,8 +68,8 @@ fn the_leader_gets_a_view_of_a_moving_file_and_knows_when_a_moved_one_is_gone() 
         name.expect("the names are spread").as_bytes().to_vec()
     });
     let (parent, mode, uid, gid) = (InodeId::ROOT, 0o644, 0, 0);
-    let (name, exclusive, open, delegate) = (from.clone(), true, WRITE, false);
-    let made = w.op(1, Op::Create { parent, name, mode, uid, gid, exclusive, open, delegate });
+    let (name, exclusive, open) = (from.clone(), true, WRITE);
+    let made = w.op(1, Op::Create { parent, name, mode, uid, gid, exclusive, open });
     let Ok(OpOutcome::Opened { attr, handle, .. }) = made else { panic!("{made:?}") };
     w.op(1, Op::Release { handle, commit: None }).expect("closed");
     let prepare = Prepare { tx: 7, to: 2, parent, name: from };

@@ -307,9 +307,8 @@ impl World {
                 (op, Node::Leaf(target))
             }
             _ => {
-                let (exclusive, open, delegate) = (true, WRITE, false);
-                let op =
-                    Op::Create { parent: dir, name, mode, uid, gid, exclusive, open, delegate };
+                let (exclusive, open) = (true, WRITE);
+                let op = Op::Create { parent: dir, name, mode, uid, gid, exclusive, open };
                 (op, Node::Leaf(String::new()))
             }
         };

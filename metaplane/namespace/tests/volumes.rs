@@ -77,13 +77,7 @@ fn a_call_beyond_a_quota_is_refused_and_changes_nothing() {
     w.close(f).expect("closed");
     assert_eq!(used(&w), [(4, MIB + 21 + 1000)]);
     full(w.create(s, d, "new").map(drop));
-    full(
-        w.op(
-            s,
-            Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir: d, in_pool: false },
-        )
-        .map(drop),
-    );
+    full(w.op(s, Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir: d }).map(drop));
     w.mkdir(s, d, "a directory has no bytes").expect("made");
     let raise = Change::Limit { path: "d".into(), bytes: Some(2 * MIB), names: Some(ANY) };
     w.change(&raise).expect("raised");
@@ -151,10 +145,10 @@ fn nothing_crosses_a_border_not_even_before_the_pass_has_ended() {
         for (file, to) in [(in_a, b), (in_a, ROOT), (outside, a)] {
             crosses(w.link(s, file, to, "g").map(drop));
         }
-        let reserve =
-            Op::Reserve { files: 1, purpose: Purpose::Bucket, shard: 0, dir: a, in_pool: false };
-        let Ok(OpOutcome::Reserved(made)) = w.op(s, reserve) else { panic!("not reserved") };
-        let (attr, handle, grant) = made[0].clone();
+        let reserve = Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir: a };
+        let Ok(OpOutcome::Opened { attr, handle, grant, .. }) = w.op(s, reserve) else {
+            panic!("not reserved")
+        };
         let inode = attr.inode;
         let mut f = crate::common::OpenFile { session: s, handle, inode, grant, ends: Vec::new() };
         crosses(w.add(&mut f, b, "g", Replace::Any).map(drop));
@@ -199,8 +193,7 @@ fn names_are_delegated_until_a_volume_is_nearly_full() {
     w.volume("roomy", 1 << 40, 1 << 20).expect("made");
     w.volume("tight", 1 << 40, 1_000).expect("made");
     assert!(!w.read().is_stamping().expect("readable"), "empty directories need no pass");
-    assert!(w.create_for_names(s, roomy, "f").expect("made").1.is_some());
-    assert!(w.create_for_names(s, tight, "f").expect("made").1.is_none());
+    assert!(w.delegate(s, roomy) && !w.delegate(s, tight));
 }
 
 #[test]

@@ -1,19 +1,31 @@
-//! Small new files whose bytes travel with their names (docs/PROTOCOL.md, R142 and R143): the
-//! messages, and the client's queue. No I/O and no clock.
+//! Changes that a client has made without a request, as they go to the leader (docs/PROTOCOL.md,
+//! R143). [`crate::delegated`] makes them.
 
-use crate::attr::{Attr, FileKind, Time, made_in};
-use crate::object::Etag;
+use crate::attr::{Attr, FileKind, Time};
 use crate::op::Name;
-use ebb_dataplane_protocol::{Body, ContentId, Generation, InodeId, Lineage};
+use crate::query::DirEntry;
+use ebb_dataplane_protocol::{Body, InodeId, Lineage};
 use rkyv::{Archive, Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
 
-/// Most files of one batch.
-pub const FILES_MAX: usize = 256;
-/// Most bytes of a batch. That of a token has a quarter, so that it fits into a token's request.
-pub const BYTES_MAX: usize = 512 << 10;
-/// The bytes of a file in a batch, beside its name and its body.
-const FILE_BYTES: usize = 128;
+/// Most changes of one batch.
+pub const CHANGES_MAX: usize = 512;
+/// Most bytes of a batch ([`Change::bytes`]).
+pub const BYTES_MAX: usize = 768 << 10;
+/// The same for a token, whose requests are smaller.
+pub const TOKEN_BYTES_MAX: usize = 160 << 10;
+/// Most directories that one batch gets delegated.
+pub const WANTED_MAX: usize = 32;
+/// Most names in them.
+pub const LISTED_MAX: u32 = 4_096;
+/// The keys that a client makes by itself are at most so many bytes longer than the prefix of a
+/// directory that the leader has delegated to it.
+pub const KEY_ROOM: usize = 400;
+/// Stands for all delegations of a session in a metadata shard. The root is never delegated.
+pub const ALL: InodeId = InodeId::ROOT;
+/// The reason in `Again` when a directory is delegated to another session.
+pub const DELEGATED: &str = "delegated";
+/// The bytes of a change, beside its name and its body.
+const CHANGE_BYTES: usize = 160;
 
 /// A new file with all its bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -32,75 +44,149 @@ pub struct NewFile {
     pub body: Body,
 }
 
-/// A file that its client has made in a delegated directory, without a request.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Queued {
-    /// One of the session's [`Numbers`].
-    pub number: u64,
-    /// When the client made the file.
-    pub at: Time,
-    /// The file.
-    pub file: NewFile,
+/// The attributes that the holder of a delegation decides.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Stat {
+    /// Permission bits.
+    pub mode: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+    /// Last access.
+    pub atime: Time,
+    /// Last change of the content.
+    pub mtime: Time,
+    /// Last change of any kind.
+    pub ctime: Time,
 }
 
-impl Queued {
-    /// Its inode, which has the pool and the metadata shard of its directory.
-    pub fn inode(&self) -> InodeId {
-        InodeId(self.number).with_origin(self.file.parent.origin())
+impl From<&Attr> for Stat {
+    fn from(&Attr { mode, uid, gid, atime, mtime, ctime, .. }: &Attr) -> Self {
+        Self { mode, uid, gid, atime, mtime, ctime }
+    }
+}
+
+/// A change in a delegated directory.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Change {
+    /// The directory.
+    pub dir: InodeId,
+    /// The inode that it makes, changes or removes.
+    pub inode: InodeId,
+    /// What it does.
+    pub act: Act,
+}
+
+/// What a [`Change`] does.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Act {
+    /// Makes the inode, which has one of the session's [`Numbers`] and the origin of the directory.
+    /// A new directory is delegated to the session.
+    Make {
+        /// Its name.
+        name: Name,
+        /// The new mtime and ctime of the directory.
+        at: Time,
+        /// A file, a directory or a symbolic link.
+        kind: FileKind,
+        /// Its attributes.
+        stat: Stat,
+        /// The bytes of a file, or the target of a link. `None`: the file is open, and its body may
+        /// follow.
+        body: Option<Body>,
+    },
+    /// Sets attributes, unless another tool has replaced the object.
+    Set {
+        /// The lineage that the client knows.
+        lineage: Lineage,
+        /// The new attributes.
+        stat: Stat,
+        /// The body of a file that was made without one.
+        body: Option<Body>,
+    },
+    /// Removes a name, unless another tool has replaced the object, or added one below it.
+    Remove {
+        /// The name.
+        name: Name,
+        /// The new mtime and ctime of the directory.
+        at: Time,
+        /// The lineage that the client knows.
+        lineage: Lineage,
+    },
+    /// Ends the delegation of the directory, or of [`ALL`].
+    Return,
+}
+
+impl Change {
+    /// The return of a delegation, or of [`ALL`].
+    pub fn returns(dir: InodeId) -> Self {
+        Self { dir, inode: dir, act: Act::Return }
     }
 
-    /// The attributes that it will have. `dir`: those of its directory.
-    fn attr(&self, dir: &Attr) -> Attr {
-        let (inode, at, NewFile { mode, uid, gid, body, .. }) = (self.inode(), self.at, &self.file);
-        let (mode, gid) = made_in((dir.mode, dir.gid), FileKind::File, (mode & 0o7777, *gid));
-        Attr {
-            inode,
-            kind: FileKind::File,
-            mode,
-            uid: *uid,
-            gid,
-            nlink: 1,
-            size: body.0.len() as u64,
-            atime: at,
-            mtime: at,
-            ctime: at,
-            etag: Etag::default().next(inode, at),
-            is_implied: false,
-            generation: Generation(0),
-            content: ContentId(1),
-            lineage: Lineage(1),
-            dirty: true,
-            xattrs: false,
-            in_job: dir.in_job,
-            volume: dir.volume,
+    /// The name that it adds or removes.
+    pub fn name(&self) -> Option<&[u8]> {
+        match &self.act {
+            Act::Make { name, .. } | Act::Remove { name, .. } => Some(name),
+            Act::Set { .. } | Act::Return => None,
         }
     }
 
-    fn bytes(&self) -> usize {
-        FILE_BYTES + self.file.name.len() + self.file.body.0.len()
+    /// The bytes of its file, or the target of its link.
+    pub fn body(&self) -> Option<&Body> {
+        match &self.act {
+            Act::Make { body, .. } | Act::Set { body, .. } => body.as_ref(),
+            Act::Remove { .. } | Act::Return => None,
+        }
+    }
+
+    /// An upper limit of its length in a request.
+    pub fn bytes(&self) -> usize {
+        CHANGE_BYTES + self.name().map_or(0, <[u8]>::len) + self.body().map_or(0, |b| b.0.len())
     }
 }
 
-/// Files of one metadata shard, in the order in which they were made.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+/// The directories that a client asks to have delegated.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Wanted {
+    /// At most [`WANTED_MAX`]. A call waits for the first.
+    pub dirs: Vec<InodeId>,
+    /// The leader adds the directories below each one, depth first.
+    pub is_deep: bool,
+    /// Limit of the names in all of them, at most [`LISTED_MAX`].
+    pub names_max: u32,
+}
+
+/// Changes in one metadata shard, in the order in which they were made.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Batch {
     /// The metadata shard.
     pub shard: u8,
-    /// At most [`FILES_MAX`], with rising numbers. Without files, the batch only asks for numbers.
-    pub files: Vec<Queued>,
-    /// No later batch has a lower number.
-    pub next: u64,
-    /// The leader clears this flag if it takes no new names. Then the reply has no numbers.
-    pub wants_numbers: bool,
+    /// Rises with each batch of a session. A batch that is sent again changes nothing.
+    pub number: u64,
+    /// At most [`CHANGES_MAX`], of at most [`BYTES_MAX`].
+    pub changes: Vec<Change>,
+    /// Delegations to get after the changes.
+    pub wanted: Wanted,
+    /// The leader sets this flag if it takes no new names. It recalls all delegations.
+    pub must_end: bool,
 }
 
 impl Batch {
-    /// The directories of its files, each once.
-    pub fn dirs(&self) -> Vec<InodeId> {
-        let mut dirs: Vec<InodeId> = self.files.iter().map(|queued| queued.file.parent).collect();
-        dirs.sort_unstable();
-        dirs.dedup();
-        dirs
+    /// Adds a change. Attributes and a body join the last change, if that is of the same inode.
+    pub fn push(&mut self, mut change: Change) {
+        if let Act::Set { stat: new, body: given, .. } = &mut change.act
+            && let Some(last) = self.changes.last_mut().filter(|last| last.inode == change.inode)
+            // The etag follows from the ctime of a `Make`, and from the one that comes with a body.
+            && (given.is_some() || matches!(last.act, Act::Set { .. }))
+            && let Act::Make { stat, body, kind: FileKind::File, .. } | Act::Set { stat, body, .. } =
+                &mut last.act
+            && body.is_none()
+        {
+            (*stat, *body) = (*new, given.take());
+            return;
+        }
+        self.changes.push(change);
     }
 }
 
@@ -112,6 +198,11 @@ impl Numbers {
     /// The lowest number.
     pub fn first(&self) -> Option<u64> {
         self.0.first().map(|(start, _)| *start)
+    }
+
+    /// How many there are.
+    pub fn count(&self) -> u64 {
+        self.0.iter().map(|(start, end)| end - start).sum()
     }
 
     /// Drops the numbers below `next`.
@@ -131,154 +222,37 @@ impl Numbers {
     }
 }
 
-/// Reply to a batch.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Batched {
+/// What the state machine has done with a batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Applied {
     /// All numbers that the session has.
     pub numbers: Numbers,
-    /// For each directory, what [`crate::op::Published`] has as `parent` and `names_ms`.
-    pub dirs: Vec<(InodeId, Option<Attr>, u32)>,
+    /// The wanted directories that it has got.
+    pub delegated: Vec<InodeId>,
+    /// The session has to return all delegations.
+    pub is_recalled: bool,
+    /// The directories of changes that were dropped: their job has ended, or they broke a rule.
+    pub dropped_in: Vec<InodeId>,
 }
 
-/// A session's epoch, and a metadata shard. Numbers and batches belong to one lane.
-pub type Lane = (u64, u8);
-
-/// A file that waits, or a wish for numbers.
-struct Entry {
-    lane: Lane,
-    next: u64,
-    /// The file, and whether it is in a job.
-    queued: Option<(Queued, bool)>,
+/// A directory that was just delegated.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Listing {
+    /// Its attributes.
+    pub attr: Attr,
+    /// All its entries.
+    pub entries: Vec<DirEntry>,
 }
 
-/// A batch that was taken from the queue. It must be given to [`Queue::ended`].
-#[derive(Debug)]
-pub struct Taken {
-    /// The epoch of the session in which it must be sent.
-    pub epoch: u64,
-    /// The batch.
-    pub batch: Batch,
-    /// For each file, whether it is in a job.
-    pub in_job: Vec<bool>,
-    entries: u64,
-}
-
-/// The files that a client has made, and that the metadata plane doesn't have yet. They leave in
-/// order, one batch at a time.
-#[derive(Default)]
-pub struct Queue {
-    waiting: VecDeque<Entry>,
-    /// Of the waiting files.
-    bytes: usize,
-    bytes_max: usize,
-    /// Entries so far, and those among them whose batches have ended.
-    pushed: u64,
-    ended: u64,
-    /// The unused numbers of each lane, and the number after the last used one.
-    numbers: BTreeMap<Lane, (Numbers, u64)>,
-    /// How many files have each name and each directory, also of the batch in flight.
-    names: BTreeMap<Name, usize>,
-    dirs: BTreeMap<InodeId, usize>,
-}
-
-fn count_down<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
-    match counts.get_mut(key) {
-        Some(count @ 2..) => *count -= 1,
-        _ => drop(counts.remove(key)),
-    }
-}
-
-impl Queue {
-    /// An empty queue.
-    pub fn new(is_of_token: bool) -> Self {
-        Self { bytes_max: if is_of_token { BYTES_MAX / 4 } else { BYTES_MAX }, ..Self::default() }
-    }
-
-    /// Whether the waiting files fill a batch.
-    pub fn is_full(&self) -> bool {
-        self.waiting.len() >= FILES_MAX || self.bytes >= self.bytes_max
-    }
-
-    /// Whether [`Self::push`] would take a file.
-    pub fn has_room(&self, lane: Lane) -> bool {
-        !self.is_full() && self.numbers.get(&lane).is_some_and(|(left, _)| left.first().is_some())
-    }
-
-    /// Adds a file whose name is free, in a directory that is delegated to the lane's session.
-    /// Returns the file's attributes. `None`: the lane has no number.
-    pub fn push(&mut self, lane: Lane, at: Time, dir: &Attr, file: NewFile) -> Option<Attr> {
-        let (left, next) = self.numbers.get_mut(&lane)?;
-        let queued = Queued { number: left.first()?, at, file };
-        *next = queued.number + 1;
-        left.skip_to(*next);
-        *self.names.entry(queued.file.name.clone()).or_default() += 1;
-        *self.dirs.entry(queued.file.parent).or_default() += 1;
-        (self.bytes, self.pushed) = (self.bytes + queued.bytes(), self.pushed + 1);
-        let attr = queued.attr(dir);
-        self.waiting.push_back(Entry { lane, next: *next, queued: Some((queued, dir.in_job)) });
-        Some(attr)
-    }
-
-    /// Makes sure that a batch will bring numbers for a lane.
-    pub fn ask_for_numbers(&mut self, lane: Lane) {
-        if self.waiting.iter().all(|entry| entry.lane != lane) {
-            self.numbers.retain(|(epoch, _), _| *epoch >= lane.0);
-            let next = self.numbers.entry(lane).or_default().1;
-            self.pushed += 1;
-            self.waiting.push_back(Entry { lane, next, queued: None });
-        }
-    }
-
-    /// The next batch. `None`: nothing waits, or the last batch hasn't ended.
-    pub fn take(&mut self) -> Option<Taken> {
-        let lane = self.waiting.front()?.lane;
-        if self.ended + self.waiting.len() as u64 != self.pushed {
-            return None;
-        }
-        let batch = Batch { shard: lane.1, files: Vec::new(), next: 0, wants_numbers: true };
-        let (mut taken, mut bytes) =
-            (Taken { epoch: lane.0, batch, in_job: Vec::new(), entries: 0 }, 0);
-        while bytes < self.bytes_max
-            && taken.batch.files.len() < FILES_MAX
-            && let Some(entry) = self.waiting.pop_front_if(|entry| entry.lane == lane)
-        {
-            if let Some((queued, in_job)) = entry.queued {
-                bytes += queued.bytes();
-                taken.batch.files.push(queued);
-                taken.in_job.push(in_job);
-            }
-            (taken.batch.next, taken.entries) = (entry.next, taken.entries + 1);
-        }
-        self.bytes -= bytes;
-        Some(taken)
-    }
-
-    /// Ends a batch, whose files are in the log or lost. `numbers`: those of its reply.
-    pub fn ended(&mut self, taken: &Taken, numbers: Option<Numbers>) {
-        for Queued { file, .. } in &taken.batch.files {
-            count_down(&mut self.names, &file.name);
-            count_down(&mut self.dirs, &file.parent);
-        }
-        self.ended += taken.entries;
-        let own = self.numbers.get_mut(&(taken.epoch, taken.batch.shard));
-        if let Some(((left, next), numbers)) = own.zip(numbers) {
-            *left = numbers;
-            left.skip_to(*next);
-        }
-    }
-
-    /// The number of entries so far, and of those whose batches have ended.
-    pub fn progress(&self) -> (u64, u64) {
-        (self.pushed, self.ended)
-    }
-
-    /// Whether a file has this name, in any directory.
-    pub fn has_name(&self, name: &[u8]) -> bool {
-        self.names.contains_key(name)
-    }
-
-    /// Whether a file is in this directory.
-    pub fn has_dir(&self, dir: InodeId) -> bool {
-        self.dirs.contains_key(&dir)
-    }
+/// Reply to a batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Batched {
+    /// What the log remembers.
+    pub applied: Applied,
+    /// The new delegations.
+    pub listings: Vec<Listing>,
+    /// The leader's time.
+    pub now: Time,
+    /// S3 refuses deletes, so each removal needs a request (docs/PROTOCOL.md, R106).
+    pub is_delete_denied: bool,
 }

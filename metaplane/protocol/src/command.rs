@@ -9,7 +9,7 @@ use crate::error::{FsError, FsResult};
 use crate::flush::*;
 use crate::job::JobInfo;
 use crate::node::NodeCall;
-use crate::op::{Delegation, Name, Op};
+use crate::op::{Name, Op};
 use crate::rights::Holder;
 use crate::roster::Roster;
 use crate::shards::{OutboxMessage, Shard};
@@ -317,9 +317,6 @@ pub enum Command {
     ExtendHolds(u64),
     /// Makes a shutdown final (PROTOCOL R102). Refused if there is none.
     ConfirmShutdown,
-    /// A shutdown has stored everything. From now on it also refuses files that clients have made
-    /// without a request (PROTOCOL R38). Does nothing outside of a shutdown.
-    Drained,
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).
@@ -434,17 +431,11 @@ pub enum OpOutcome {
         grant: Grant,
         /// Whether Create made the file.
         created: bool,
-        /// The delegation, after a create.
-        delegation: Option<Delegation>,
     },
-    /// A reserved file that has its name now, and the delegation that the session asked for.
-    Published(Attr, Option<Delegation>),
-    /// Files without a name: attributes, handle, grant to sign.
-    Reserved(Vec<(Attr, HandleId, Grant)>),
     /// A job.
     Job(JobInfo),
-    /// The session's numbers after a batch.
-    Numbers(crate::batch::Numbers),
+    /// A batch.
+    Applied(crate::batch::Applied),
 }
 
 /// Reply of the state machine to a command.

@@ -32,16 +32,12 @@ fn create() -> Op {
         gid: 2,
         exclusive: true,
         open: op::OpenMode { write: true, truncate: false },
-        delegate: true,
     }
 }
 
 fn publish() -> Op {
     Op::Publish(op::Publish {
-        how: op::Naming::Added {
-            replace: op::Replace::Version(InodeId(4), Time(5)),
-            delegate: true,
-        },
+        replace: op::Replace::Version(InodeId(4), Time(5)),
         handle: HandleId(3),
         parent: InodeId(1),
         name: b"name".to_vec(),
@@ -60,9 +56,12 @@ fn publish() -> Op {
 
 fn batch() -> Op {
     let (name, body) = (b"name".to_vec(), ebb_dataplane_protocol::Body(b"bytes".to_vec()));
-    let file = batch::NewFile { parent: InodeId(2), name, mode: 0o644, uid: 1, gid: 2, body };
-    let files = vec![batch::Queued { number: 7, at: Time(5), file }];
-    Op::Batch(batch::Batch { shard: 0, files, next: 8, wants_numbers: true })
+    let (kind, stat) = (attr::FileKind::File, batch::Stat::default());
+    let act = batch::Act::Make { name, at: Time(5), kind, stat, body: Some(body) };
+    let made = batch::Change { dir: InodeId(2), inode: InodeId(7), act };
+    let changes = vec![made, batch::Change::returns(InodeId(2))];
+    let wanted = batch::Wanted { dirs: vec![InodeId(3)], is_deep: true, names_max: 9 };
+    Op::Batch(batch::Batch { shard: 0, number: 8, changes, wanted, must_end: false })
 }
 
 fn commit() -> Op {
@@ -122,14 +121,7 @@ fn requests() -> Vec<Vec<u8>> {
         mutate(commit()),
         mutate(publish()),
         mutate(batch()),
-        mutate(Op::Reserve {
-            files: 3,
-            purpose: crate::job::Purpose::Job,
-            shard: 1,
-            dir: InodeId(2),
-            in_pool: false,
-        }),
-        mutate(Op::ReturnNames { dirs: vec![(InodeId(1), 2)] }),
+        mutate(Op::Reserve { purpose: crate::job::Purpose::Job, shard: 1, dir: InodeId(2) }),
         mutate(Op::Lock {
             inode: InodeId(2),
             lock: Lock { owner: 3, start: 4, end: 5, mode: LockMode::Exclusive, pid: 6 },
@@ -165,7 +157,7 @@ fn responses() -> Vec<Vec<u8>> {
     };
     let recalled = vec![InodeId(4), InodeId(5)];
     let wanted = vec![(InodeId(8), 9)];
-    let names = vec![(InodeId(6), 3)];
+    let names = vec![InodeId(6)];
     let watched = Watched { epoch: 1, lease_ms: 1_000, recalled, through: 7, wanted, names };
     let link = QueryReply::Link(b"target".to_vec());
     let xattrs = QueryReply::Xattrs(vec![(b"user.a".to_vec(), b"value".to_vec())]);

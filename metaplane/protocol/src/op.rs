@@ -46,9 +46,6 @@ pub enum Op {
         exclusive: bool,
         /// How it is opened.
         open: OpenMode,
-        /// Asks for the directory's names as a [`Delegation`], if the file is new. The leader
-        /// clears this flag if other sessions add names there ([`crate::own`]).
-        delegate: bool,
     },
     /// Opens an existing file. Reply [`OpReply::Opened`].
     Open {
@@ -86,7 +83,7 @@ pub enum Op {
         /// The changes.
         set: SetAttr,
     },
-    /// Creates a directory. Reply [`OpReply::Made`].
+    /// Creates a directory. Reply [`OpReply::Attr`].
     Mkdir {
         /// Directory.
         parent: InodeId,
@@ -99,7 +96,7 @@ pub enum Op {
         /// Group.
         gid: u32,
     },
-    /// Creates a symbolic link. Reply [`OpReply::Made`].
+    /// Creates a symbolic link. Reply [`OpReply::Attr`].
     Symlink {
         /// Directory.
         parent: InodeId,
@@ -148,30 +145,20 @@ pub enum Op {
         /// The handles.
         handles: Vec<HandleId>,
     },
-    /// Makes files without a name, as O_TMPFILE does, opened for writing and so already dirty (I2).
-    /// They end with their last handle unless [`Op::Publish`] or [`Op::Link`] names them. At most
-    /// [`RESERVED_MAX`]. Reply [`OpReply::Reserved`].
+    /// Makes a file without a name, as O_TMPFILE does, opened for writing and so already dirty
+    /// (I2). It ends with its last handle unless [`Op::Publish`] or [`Op::Link`] names it. Reply
+    /// [`OpReply::Opened`].
     Reserve {
-        /// How many.
-        files: u32,
-        /// What the files are for.
+        /// What the file is for.
         purpose: Purpose,
         /// The metadata shard that is asked first. A file gets its name in the shard that made it.
         shard: u8,
-        /// A directory that the files are for: they are in its volume. If it has moved, its new
-        /// metadata shard makes them.
+        /// The directory that the file is for. The file is in its volume, and has the copies that
+        /// it asks for. If it has moved, its new metadata shard makes the file.
         dir: InodeId,
-        /// The files get the copies that this directory asks for, and a name only in such a one.
-        in_pool: bool,
     },
-    /// Names a reserved file, and commits what was written. Reply [`OpReply::Published`].
+    /// Names a reserved file, and commits what was written. Reply [`OpReply::Attr`].
     Publish(Publish),
-    /// Returns delegations, at most [`RETURNS_MAX`]. Unknown ones are ignored: they were returned
-    /// before. Reply [`OpReply::Done`].
-    ReturnNames {
-        /// Directories, with the stamp of each delegation.
-        dirs: Vec<(InodeId, u64)>,
-    },
     /// Locks or unlocks a range of a file that the session has open. If another owner's lock
     /// conflicts: `Again` with `wait`, else [`FsError::Locked`](crate::FsError::Locked). Reply
     /// [`OpReply::Done`].
@@ -207,7 +194,7 @@ pub enum Op {
         how: XattrMode,
     },
     /// Makes a named pipe, a socket or a device ([`FileKind::is_special`]). Reply
-    /// [`OpReply::Made`].
+    /// [`OpReply::Attr`].
     Mknod {
         /// Directory.
         parent: InodeId,
@@ -294,47 +281,16 @@ pub enum Op {
         shard: u8,
     },
     /// Makes a small file with all its bytes (docs/PROTOCOL.md, R142). `TooLarge` also if there is
-    /// no room for more bodies. Reply [`OpReply::Published`].
+    /// no room for more bodies. Reply [`OpReply::Attr`].
     Put {
         /// The file.
         file: NewFile,
         /// What it may replace.
         replace: Replace,
-        /// As in [`Op::Create`].
-        delegate: bool,
     },
-    /// Makes such files in directories that are delegated to the session: all, or none (R143).
+    /// Makes changes in directories that are delegated to the session, and asks for more (R143).
     /// Reply [`OpReply::Batched`].
     Batch(Batch),
-}
-
-/// Files of one [`Op::Reserve`] at most.
-pub const RESERVED_MAX: u32 = 64;
-/// Directories of one [`Op::ReturnNames`] at most.
-pub const RETURNS_MAX: usize = 256;
-
-/// Gives the names of a directory to one session (docs/PROTOCOL.md, R49). Until it returns them, or
-/// ends, no other session adds, removes or looks up a name there.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Delegation {
-    /// Identifies this delegation. A later delegation, of any directory, has a higher stamp.
-    pub stamp: u64,
-    /// Longest name that makes a valid S3 key there, in bytes.
-    pub name_bytes_max: u32,
-}
-
-/// How a reserved file gets its name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Naming {
-    /// The directory's names are delegated to this session, which knows that this one is free.
-    Delegated,
-    /// In any directory, and in the place of an existing file if `replace` allows it.
-    Added {
-        /// What the file may replace.
-        replace: Replace,
-        /// As in [`Op::Create`].
-        delegate: bool,
-    },
 }
 
 /// Which existing file a new one may replace. If it may not: `Exists`.
@@ -351,8 +307,8 @@ pub enum Replace {
 /// Gives a reserved file its name.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Publish {
-    /// How.
-    pub how: Naming,
+    /// What the file may replace.
+    pub replace: Replace,
     /// A handle of the reserved file.
     pub handle: HandleId,
     /// Directory.
@@ -367,7 +323,7 @@ pub struct Publish {
     pub gid: u32,
     /// Ends and times of what was written so far.
     pub commit: CommitWrite,
-    /// For a PUT of S3. The directory then gets no marker, and its names are not lent.
+    /// For a PUT of S3. The directory then gets no marker.
     pub object: Option<Box<NewObject>>,
 }
 
@@ -401,44 +357,10 @@ pub struct Opened {
     pub created: bool,
     /// Lineage the handle is bound to.
     pub lineage: Lineage,
-    /// After a create: the directory's attributes, as of the create or later. Saves the client its
-    /// next request.
-    pub parent: Option<Attr>,
-    /// After a create: for how many ms, from when the client sent the request, no other session
-    /// adds a name to the directory ([`crate::own`]). 0: others may.
-    pub names_ms: u32,
-    /// After a create: the delegation of the directory's names, if this session got it.
-    pub delegation: Option<Delegation>,
     /// After [`Op::Append`]: other sessions have the file open for writing.
     pub has_other_writers: bool,
     /// The file is new or open for writing, and write-through: see [`OpReply::Through`].
     pub is_through: bool,
-}
-
-/// Reply to [`Op::Publish`] and [`Op::Put`].
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Published {
-    /// Its attributes.
-    pub attr: Attr,
-    /// As in [`Opened::parent`].
-    pub parent: Option<Attr>,
-    /// As in [`Opened::names_ms`]; 0 also recalls the delegation.
-    pub names_ms: u32,
-    /// The delegation of the directory's names, if the session asked for it and got it.
-    pub delegation: Option<Delegation>,
-    /// The file is write-through: see [`OpReply::Through`].
-    pub is_through: bool,
-}
-
-/// Reply to Mkdir, Symlink and Mknod.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Made {
-    /// Its attributes.
-    pub attr: Attr,
-    /// As in [`Opened::names_ms`].
-    pub names_ms: u32,
-    /// The same for the new directory itself, which is empty.
-    pub own_names_ms: u32,
 }
 
 /// Replies to mutations. The state machine returns [`crate::command::OpOutcome`]; the server signs
@@ -451,15 +373,9 @@ pub enum OpReply {
     Attr(Attr),
     /// An opened file.
     Opened(Box<Opened>),
-    /// A directory, a symbolic link or a special file.
-    Made(Box<Made>),
-    /// Files without a name, opened.
-    Reserved(Vec<Opened>),
-    /// A file that now has its name.
-    Published(Box<Published>),
     /// A job that the session holds.
     Job(Box<JobInfo>),
-    /// A write-through file after a commit. Each fsync and close of it has to end with
+    /// A write-through file after a commit or a put. Each fsync and close of it has to end with
     /// [`AdminCall::Store`](crate::AdminCall::Store).
     Through(Attr),
     /// A batch is in the log.

@@ -195,7 +195,9 @@ impl Op {
             | Self::Delete { parent, .. }
             | Self::Reserve { dir: parent, .. } => vec![write(parent)],
             Self::Put { file, .. } => vec![write(&file.parent)],
-            Self::Batch(batch) => batch.dirs().iter().map(write).collect(),
+            // The leader drops wanted directories that the token may not write. So the session has
+            // no delegation there, and the state machine drops its changes there.
+            Self::Batch(_) => Vec::new(),
             Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
             // A token could forge an MD5 or a checksum with it.
@@ -230,10 +232,9 @@ impl Op {
             Self::BeginJob { .. } => vec![Need::NewJob],
             Self::HoldJob { job, .. } | Self::EndJob { job } => vec![Need::Job(*job)],
             // These only give up what the session has.
-            Self::Release { commit: None, .. }
-            | Self::ReleaseMany { .. }
-            | Self::ReturnNames { .. }
-            | Self::Cancel { .. } => Vec::new(),
+            Self::Release { commit: None, .. } | Self::ReleaseMany { .. } | Self::Cancel { .. } => {
+                Vec::new()
+            }
         }
     }
 

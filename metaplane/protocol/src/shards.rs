@@ -98,23 +98,22 @@ pub fn of_key(key: &str, count: u8) -> u8 {
     }
 }
 
-/// The shard of a name, unless its directory has moved to another one. Even then a new name must
-/// be sent here first, because only this shard knows the session to which the names are lent (R94).
+/// The shard of a name, unless its directory has moved to another one.
 pub fn of_place(dir: InodeId, name: &[u8], count: u8) -> u8 {
     if dir == InodeId::ROOT { of_name(name, count) } else { of_inode(dir, count) }
 }
 
-fn of_op(op: &Op, count: u8) -> u8 {
+/// The shard that an operation is sent to first.
+pub fn of_op(op: &Op, count: u8) -> u8 {
     let t = op.touches();
     // The shard of the new name carries out a rename.
-    match (t.adds.or(t.publishes).or(t.removes), t.handle, t.inode) {
+    match (t.adds.or(t.removes), t.handle, t.inode) {
         (Some(place), ..) => of_place(place.dir, place.name, count),
         (None, Some(handle), _) => of_handle(handle, count),
         (None, None, Some(inode)) => of_inode(inode, count),
         (None, None, None) => match op {
             Op::Reserve { shard, .. } | Op::Cancel { shard } if *shard < count => *shard,
             Op::Batch(batch) if batch.shard < count => batch.shard,
-            Op::ReturnNames { dirs } => dirs.first().map_or(0, |(dir, _)| of_inode(*dir, count)),
             _ => 0,
         },
     }
@@ -131,9 +130,6 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::ReleaseMany { handles } => {
             Some(parts(handles, |h| of_handle(h, count), |handles| Op::ReleaseMany { handles }))
         }
-        Op::ReturnNames { dirs } => {
-            Some(parts(dirs, |(dir, _)| of_inode(dir, count), |dirs| Op::ReturnNames { dirs }))
-        }
         // No wildcard: a new operation with a list must not go to the shard of its first item.
         Op::Create { .. } | Op::Mkdir { .. } | Op::Symlink { .. } | Op::Mknod { .. } => None,
         Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => None,
@@ -142,7 +138,7 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::SetAttr { .. } | Op::SetXattr { .. } | Op::Extend { .. } => None,
         Op::Imply { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
-        // The client has put the files of only one shard into a batch.
+        // The client has put the changes of only one shard into a batch.
         Op::Put { .. } | Op::Batch(_) => None,
     }
 }

@@ -2,7 +2,7 @@
 //! look-ups in S3, recalls and caches all use this table, so a new operation is covered everywhere.
 
 use crate::job::RESERVED;
-use crate::op::{Naming, Op, RENAME_EXCHANGE, Replace};
+use crate::op::{Op, RENAME_EXCHANGE, Replace};
 use ebb_dataplane_protocol::{HandleId, InodeId};
 
 /// A name in a directory.
@@ -29,9 +29,6 @@ pub struct Touches<'a> {
     pub removes: Option<Place<'a>>,
     /// Whether it exchanges the inodes of the names `removes` and `adds`.
     pub exchanges: bool,
-    /// The name that it adds in a delegated directory (docs/PROTOCOL.md, R49); of several, the
-    /// first.
-    pub publishes: Option<Place<'a>>,
     /// The inode in its arguments.
     pub inode: Option<InodeId>,
     /// The handle in its arguments; of several, the first.
@@ -55,7 +52,7 @@ pub struct Touches<'a> {
 impl<'a> Touches<'a> {
     /// All names that the operation touches.
     pub fn names(&self) -> impl Iterator<Item = Place<'a>> + use<'a> {
-        [self.removes, self.adds, self.publishes].into_iter().flatten()
+        [self.removes, self.adds].into_iter().flatten()
     }
 
     /// The name whose inode may be deleted, because the name is removed or replaced.
@@ -112,30 +109,22 @@ impl Op {
                 exchanges: flags & RENAME_EXCHANGE != 0,
                 ..none
             },
-            Self::Publish(p) => {
-                let (name, inode) = (place(p.parent, &p.name), Some(p.commit.inode));
-                match p.how {
-                    Naming::Delegated => Touches { publishes: name, inode, changes: true, ..none },
-                    Naming::Added { replace, .. } => Touches {
-                        adds: name,
-                        replaces: replace != Replace::Nothing,
-                        inode,
-                        changes: true,
-                        grows: true,
-                        ..none
-                    },
-                }
-            }
+            Self::Publish(p) => Touches {
+                adds: place(p.parent, &p.name),
+                replaces: p.replace != Replace::Nothing,
+                inode: Some(p.commit.inode),
+                changes: true,
+                grows: true,
+                ..none
+            },
             Self::Put { file, replace, .. } => Touches {
                 adds: place(file.parent, &file.name),
                 replaces: *replace != Replace::Nothing,
                 grows: true,
                 ..none
             },
-            Self::Batch(batch) => {
-                let first = batch.files.first().map(|queued| &queued.file);
-                Touches { publishes: first.and_then(|file| place(file.parent, &file.name)), ..none }
-            }
+            // All this was checked when the directories were delegated.
+            Self::Batch(_) => none,
             Self::Open { inode, open } => Touches {
                 inode: Some(*inode),
                 changes: open.write || open.truncate,
@@ -180,7 +169,7 @@ impl Op {
                 Touches { inode: Some(*inode), waits: true, is_private: true, ..none }
             }
             Self::Reserve { .. } => Touches { grows: true, is_private: true, ..none },
-            Self::ReturnNames { .. } | Self::Cancel { .. } => Touches { is_private: true, ..none },
+            Self::Cancel { .. } => Touches { is_private: true, ..none },
             // If its session has ended, so has the first job, unless it is held for longer.
             Self::BeginJob { hold_ms, .. } => Touches {
                 adds: place(InodeId::ROOT, RESERVED),

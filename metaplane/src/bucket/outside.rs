@@ -122,13 +122,18 @@ impl Objects {
     /// Whether a client may get a file, or a directory's names, a second before it asks for them:
     /// no comparison with the bucket is due, and no policy asks for more than usual.
     pub(crate) fn is_fresh(&self, inode: InodeId, is_dir: bool) -> bool {
-        let is_usual =
-            |policy: Option<u64>| policy.is_none_or(|ms| ms >= self.config.timings.outside_ms);
-        self.voter.peek(|_, r| r.outside_ms(inode).is_ok_and(is_usual)).unwrap_or(false)
+        self.has_usual_age(inode)
             && match is_dir {
                 true => !self.is_slow_to_list(inode) && matches!(self.names_due(inode), Ok(None)),
                 false => matches!(self.file_due(inode, true), Ok(None)),
             }
+    }
+
+    /// Whether no policy asks for more comparisons of an inode than usual.
+    pub(crate) fn has_usual_age(&self, inode: InodeId) -> bool {
+        let is_usual =
+            |policy: Option<u64>| policy.is_none_or(|ms| ms >= self.config.timings.outside_ms);
+        self.voter.peek(|_, r| r.outside_ms(inode).is_ok_and(is_usual)).unwrap_or(false)
     }
 
     /// Whether a directory is compared less often than usual, because its listing takes long.
@@ -267,6 +272,24 @@ impl Objects {
         Ok(true)
     }
 
+    /// The same in the background, unless [`AHEAD_MAX`] looks run there.
+    pub(crate) fn refresh_names_soon(self: &Arc<Self>, dir: InodeId) {
+        let Ok(Some((prefix, _))) = self.names_due(dir) else { return };
+        if self.health.may_wait() && self.begin_ahead(&prefix) {
+            let objects = Arc::clone(self);
+            tokio::spawn(async move {
+                objects.refresh_now(dir, &prefix, None).await;
+                objects.comparisons.state().ahead.remove(&prefix);
+            });
+        }
+    }
+
+    /// Whether a look may begin in the background.
+    fn begin_ahead(&self, from: &str) -> bool {
+        let mut state = self.comparisons.state();
+        state.ahead.len() < AHEAD_MAX && state.ahead.insert(from.to_owned())
+    }
+
     /// Whether an open of a file in this directory would need no new comparison. Never where
     /// `user.ebb.outside` sets another age.
     pub(crate) fn is_compared(&self, dir: InodeId) -> bool {
@@ -319,11 +342,9 @@ impl Objects {
 
     /// Runs [`Self::look_from`] in the background, unless [`AHEAD_MAX`] looks do.
     fn look_ahead(self: &Arc<Self>, from: &str) {
-        let mut state = self.comparisons.state();
-        if state.ahead.len() >= AHEAD_MAX || !state.ahead.insert(from.to_owned()) {
+        if !self.begin_ahead(from) {
             return;
         }
-        drop(state);
         let (objects, from) = (Arc::clone(self), from.to_owned());
         tokio::spawn(async move {
             if objects.health.is_worth_trying()

@@ -54,8 +54,8 @@ struct State {
     too_many_handles: HashSet<UserId>,
     /// Volumes with more dirty data than their quota, and users whose jobs have. `true`: far more.
     overfull: HashMap<VolumeId, bool>,
-    /// Delegations of tokens, by directory: holder, stamp, and the time of the first recall.
-    recalled: HashMap<InodeId, ((SessionId, u64), Instant)>,
+    /// Recalled delegations of tokens: the stamp, and the time of the first recall.
+    recalled: HashMap<(SessionId, InodeId), (u64, Instant)>,
 }
 
 /// See the head of this file.
@@ -157,11 +157,13 @@ impl Service {
     }
 
     /// Notes the recall of a delegation, if a token has it.
-    pub(crate) fn note_recall(&self, dir: InodeId) {
-        if let Ok(Ok(Some(held))) = self.voter.peek(|_, r| r.delegation_of_token(dir)) {
+    pub(crate) fn note_recall(&self, holder: SessionId, dir: InodeId) {
+        if holder.is_of_token()
+            && let Ok(Ok(Some(stamp))) = self.voter.peek(|_, r| r.stamp_of(holder, dir))
+        {
             let recalled = &mut self.users.state().recalled;
-            if recalled.get(&dir).is_none_or(|(known, _)| *known != held) {
-                recalled.insert(dir, (held, Instant::now()));
+            if recalled.get(&(holder, dir)).is_none_or(|(known, _)| *known != stamp) {
+                recalled.insert((holder, dir), (stamp, Instant::now()));
             }
         }
     }
@@ -204,9 +206,14 @@ impl Service {
     fn keep_recalled_names(&self) -> FsResult<HashSet<SessionId>> {
         let look = self.voter.peek(|_, r| {
             let recalled = &mut self.users.state().recalled;
-            recalled.retain(|dir, (held, _)| r.delegation_of_token(*dir) == Ok(Some(*held)));
-            let late = recalled.values().filter(|(_, since)| since.elapsed() >= RECALLED_MAX);
-            late.map(|((session, _), _)| *session).collect()
+            recalled
+                .retain(|(holder, dir), (stamp, _)| r.stamp_of(*holder, *dir) == Ok(Some(*stamp)));
+            // The reply with the first recall may have been lost.
+            recalled
+                .keys()
+                .for_each(|(holder, dir)| _ = self.voter.leases().want_names(*holder, *dir));
+            let late = recalled.iter().filter(|(_, (_, since))| since.elapsed() >= RECALLED_MAX);
+            late.map(|((holder, _), _)| *holder).collect()
         });
         look.map_err(fs_error)
     }

@@ -32,9 +32,9 @@ struct Message {
 }
 
 /// Most views in one message. One with a body counts once for each 2 KiB.
-const VIEWS_MAX: usize = 64;
+const VIEWS_MAX: usize = 48;
 const _: () = assert!(
-    VIEWS_MAX * 2048 + 2 * Body::BYTES_MAX
+    (VIEWS_MAX + 1) * 2048 + Body::BYTES_MAX
         < ebb_dataplane_protocol::header::BODY_BYTES_MAX_DATA as usize
 );
 

@@ -3,7 +3,7 @@
 //! the node comes back, its old data of such groups is dropped.
 //!
 //! The stand-in gets no session windows (R27). The map says since which epoch, and a client doesn't
-//! repeat an unanswered write from before that. Limit, as in R40: a leader that is paused between
+//! repeat an unanswered write from before that. Limit: a leader that is paused between
 //! its last check and its proposal, while another leads and then it leads again, isn't fenced. This
 //! needs the votes of others, so it can't happen with one voter.
 

@@ -10,6 +10,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_metaplane_protocol::batch::WANTED_MAX;
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::rights::{Holder, JOBS_PATH, Need, Rights, read_only};
 use ebb_metaplane_protocol::roster::{Change, Right, Roster, is_within};
@@ -267,6 +268,11 @@ impl Service {
                 (Err(e), _) => return failure(&request, e),
             }
         }
+        if let Request::Mutate { session, op: Op::Batch(batch), .. } = &mut request {
+            let needs = |dir: &InodeId| [Need::Inode(*dir, Right::Write)];
+            batch.wanted.dirs.truncate(WANTED_MAX);
+            batch.wanted.dirs.retain(|dir| self.check_all(caller, *session, needs(dir)).is_ok());
+        }
         match request {
             Request::Query { session, query } => {
                 Response::Query(self.query_of(caller, session, query).await)
@@ -277,7 +283,7 @@ impl Service {
                 };
                 *refusal = Some(e.clone());
                 let call = Call { session, sequence, answered_below };
-                Response::Op(Box::pin(self.deny(call, op, e)).await)
+                Response::Op(Box::pin(self.deny(call, e)).await)
             }
             Request::Admin(call) => {
                 Response::Admin(Box::pin(self.admin_of(peer, caller, call)).await)

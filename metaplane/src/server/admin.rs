@@ -294,6 +294,7 @@ impl Service {
     pub(crate) async fn flush_under(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();
+        self.take_queues(root).await?;
         self.flush_tree(term, root, &mut report).await?;
         let open = self.free_old_keys(term, BLOCKED_MAX, |_| true).await?;
         self.not_deleted(&mut report, open);
@@ -710,10 +711,13 @@ impl Service {
 
     /// Counts what is left to do before the bucket has everything, and wakes the loops for it.
     pub(crate) async fn left_to_store(&self, stored: &mut Stored) -> FsResult<u64> {
+        // Before the counts: when no session has a delegation, they have all changes.
+        let holders = self.recall_below(InodeId::ROOT)?.len() as u64;
         let c = self.counts_now()?;
         let transfers = self.voter.peek(|_, r| r.has_transfers()).map_err(fs_error)?;
         let uploads = self.voter.peek(|_, r| r.uploads(1)).map_err(fs_error)??;
-        let rest = c.dirty_inodes
+        let rest = holders
+            + c.dirty_inodes
             + u64::from(c.dirty_inodes == 0) * uploads.len() as u64
             + c.pending_keys
             + c.notices
@@ -726,11 +730,6 @@ impl Service {
             self.wakes.notices.notify_one();
             self.flusher.hurry_keys();
             return Ok(rest);
-        }
-        if self.voter.peek(|_, r| r.refuse_when_drained()).map_err(fs_error)?.is_ok() {
-            // The next count has the last files that clients have made without a request.
-            self.submit_internal(Command::Drained).await?;
-            return Ok(1);
         }
         let since = *stored.since.get_or_insert_with(Instant::now);
         let mut left = self.lingering()?;

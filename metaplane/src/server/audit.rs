@@ -3,11 +3,11 @@
 
 use crate::service::Service;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::batch::Queued;
+use ebb_metaplane_protocol::batch::{Act, Batch, CHANGES_MAX, Change};
 use ebb_metaplane_protocol::rights::Need;
 use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::{
-    AdminCall, FsError, Op, Query, QueryReply, Request, Response, SessionCall,
+    AdminCall, FileKind, FsError, Op, OpReply, Query, QueryReply, Request, Response, SessionCall,
 };
 use ebb_rpc::server::Peer;
 use ebb_rpc::{AUDIT, AUDIT_ADMIN};
@@ -20,8 +20,8 @@ pub(super) struct Event {
     inode: Option<InodeId>,
     /// A second path, or the arguments of a call.
     detail: Option<String>,
-    /// The paths of further files, each of which gets a line of its own.
-    more: Vec<String>,
+    /// The changes of a batch, each of which gets a line: directory, action and path.
+    more: Vec<(InodeId, &'static str, String)>,
     /// Only a refusal is worth a line.
     is_quiet: bool,
     is_admin: bool,
@@ -32,7 +32,7 @@ pub(super) struct Event {
 fn name_of(op: &Op) -> (&'static str, bool) {
     let name = match op {
         Op::Create { .. } | Op::Publish(_) | Op::Put { .. } => "create",
-        Op::Batch(batch) => return ("create", batch.files.is_empty()),
+        Op::Batch(_) => return ("batch", true),
         Op::Open { open, .. } if open.write || open.truncate => "open-write",
         Op::Append { .. } => "open-write",
         Op::Open { .. } => "open",
@@ -52,7 +52,7 @@ fn name_of(op: &Op) -> (&'static str, bool) {
         Op::Cancel { .. } => return ("cancel", true),
         Op::Lock { .. } => return ("lock", true),
         Op::Regrant { .. } | Op::Reserve { .. } => return ("grant", true),
-        Op::Release { .. } | Op::ReleaseMany { .. } | Op::ReturnNames { .. } => {
+        Op::Release { .. } | Op::ReleaseMany { .. } => {
             return ("close", true);
         }
     };
@@ -139,13 +139,8 @@ impl Service {
                     {
                         Event { path: Some(self.path_text(file)), ..event("open-write", false) }
                     }
+                    Op::Batch(batch) => Event { more: self.lines_of(batch), ..event(action, true) },
                     _ if is_quiet => Event { inode: touches.inode, ..event(action, true) },
-                    Op::Batch(batch) => {
-                        let more = batch.files.iter().skip(1).map(|Queued { file, .. }| {
-                            self.place_text(Place { dir: file.parent, name: &file.name })
-                        });
-                        Event { path: paths.next(), more: more.collect(), ..event(action, false) }
-                    }
                     Op::Link { inode, .. } => Event {
                         path: Some(self.path_text(*inode)),
                         detail: paths.next(),
@@ -176,13 +171,65 @@ impl Service {
         })
     }
 
-    /// Reports the files that a token has got with another one. It may open them without a request.
-    pub(super) fn audit_ahead(&self, peer: &Peer, event: &Event, response: &Response) {
+    /// Reports the changes of a batch, and the files that a token has got with another one. It may
+    /// open those without a request.
+    pub(super) fn audit_parts(&self, peer: &Peer, event: &Event, response: &Response) {
+        if let Response::Op(Ok(OpReply::Batched(done))) = response {
+            for (dir, action, path) in &event.more {
+                let result = match done.applied.dropped_in.contains(dir) {
+                    true => "not all changes in the directory were allowed",
+                    false if event.is_repeated => "repeated",
+                    false => "ok",
+                };
+                let (path, more) = (Some(path.clone()), Vec::new());
+                report(peer, &Event { action, path, detail: None, more, ..*event }, result);
+            }
+        }
         let Response::Query(Ok(QueryReply::Fetched(Some(fetched)))) = response else { return };
         for file in &fetched.ahead {
             let (path, detail) = (Some(self.path_text(file.attr.inode)), Some("ahead".into()));
             report(peer, &Event { path, detail, more: Vec::new(), ..*event }, "ok");
         }
+    }
+
+    fn lines_of(&self, batch: &Batch) -> Vec<(InodeId, &'static str, String)> {
+        // The state doesn't have the inodes that the batch makes.
+        let mut known = std::collections::HashMap::new();
+        let mut lines = Vec::new();
+        for change @ Change { dir, inode, act } in batch.changes.iter().take(CHANGES_MAX) {
+            let mut find = |inode: InodeId| -> (String, bool) {
+                let is_dir = |r: ebb_namespace::Reader<'_>| {
+                    r.attr(inode).is_ok_and(|(attr, _)| attr.kind == FileKind::Directory)
+                };
+                let look =
+                    || (self.path_text(inode), self.voter.peek(|_, r| is_dir(r)).unwrap_or(false));
+                known.entry(inode).or_insert_with(look).clone()
+            };
+            let action = match act {
+                Act::Make { kind: FileKind::Directory, .. } => "mkdir",
+                Act::Make { kind: FileKind::Symlink, .. } => "symlink",
+                Act::Make { .. } => "create",
+                Act::Set { body: Some(_), .. } => "write",
+                Act::Set { .. } => "setattr",
+                Act::Remove { .. } if find(*inode).1 => "rmdir",
+                Act::Remove { .. } => "unlink",
+                Act::Return => continue,
+            };
+            let mut path = match change.name() {
+                Some(name) => format!("{}/{}", find(*dir).0, String::from_utf8_lossy(name)),
+                None => find(*inode).0,
+            };
+            // Nothing has checked the names yet.
+            path.truncate(path.floor_char_boundary(ebb_namespace::limits::KEY_BYTES_MAX + 1));
+            if let Act::Make { kind, .. } = act
+                // A client must not choose the path under which a change of an inode is reported.
+                && !matches!(self.voter.peek(|_, r| r.attr(*inode)), Ok(Ok(_)))
+            {
+                known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));
+            }
+            lines.push((*dir, action, path));
+        }
+        lines
     }
 
     /// Reports an event with its result.
@@ -198,10 +245,6 @@ impl Service {
         let done = if event.is_repeated { "repeated" } else { "ok" };
         let result = error.map_or(done.to_owned(), FsError::to_string);
         report(peer, &event, &result);
-        for path in std::mem::take(&mut event.more) {
-            event.path = Some(path);
-            report(peer, &event, &result);
-        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! Nothing but the open's own file may make it wait. So a walk first chooses what needs no request
 //! to S3 and no recall. Then one view of the state gives all of that, under one lease.
 
+use super::query::is_delegated;
 use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
@@ -168,7 +169,8 @@ impl Service {
         if self.objects.is_listing_enough(r, inode) {
             page.entries.iter_mut().for_each(|entry| entry.known = KnownPart::Attrs);
         }
-        let is_known = page.entries.iter().all(|entry| entry.known == KnownPart::Attrs);
+        let is_known = page.entries.iter().all(|entry| entry.known == KnownPart::Attrs)
+            && page.entries.iter().all(|entry| !is_delegated(r, session, &entry.attr));
         is_known.then_some(Found::Listing(page.entries))
     }
 

@@ -9,12 +9,12 @@ pub(crate) mod access;
 pub(crate) mod admin;
 mod audit;
 pub(crate) mod check;
+pub(crate) mod delegations;
 pub(crate) mod dump;
 mod fetch;
 mod held;
 pub(crate) mod lock_waits;
 mod mutate;
-pub(crate) mod names;
 mod nodes;
 mod query;
 mod roster;
@@ -31,7 +31,8 @@ use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{Body, Opcode, RequestId, SessionId, Status, codec};
-use ebb_metaplane_protocol::lease::{DROPPED_MAX, LEASE, RETURNED_MAX};
+use ebb_metaplane_protocol::batch::CHANGES_MAX;
+use ebb_metaplane_protocol::lease::{DROPPED_MAX, Kept, LEASE, RETURNED_MAX};
 use ebb_metaplane_protocol::{
     AdminCall, Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
     SessionCall, SessionReply,
@@ -49,7 +50,7 @@ use tracing::Instrument;
 const REQUESTS_MAX: usize = 4096;
 
 /// Limit of a token's request that goes into the log, unless it has bodies. The largest one
-/// returns 256 delegations.
+/// has the target of a symbolic link.
 const LOGGED_BYTES_MAX: usize = 16 << 10;
 
 /// The turns of a request that reads or changes many records, or a large one.
@@ -163,7 +164,7 @@ impl Port {
             Some(Err(e)) => access::failure(&request, e),
         };
         if let Some(event) = event {
-            service.audit_ahead(peer, &event, &response);
+            service.audit_parts(peer, &event, &response);
             service.audit(peer, event, refusal.as_ref().or(response.error()));
         }
         // This node may have lost the lead and won it again meanwhile. Then it neither knows the
@@ -202,10 +203,10 @@ fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Semaphore, u3
             query: Query::Locked(..) | Query::Held(_) | Query::Handles { .. },
             ..
         }
-        | Request::Mutate {
-            op: Op::Reserve { .. } | Op::ReleaseMany { .. } | Op::Lock { .. } | Op::Batch(_),
-            ..
-        } => COSTLY,
+        | Request::Mutate { op: Op::ReleaseMany { .. } | Op::Lock { .. }, .. } => COSTLY,
+        Request::Mutate { op: Op::Batch(batch), .. } => {
+            COSTLY + batch.changes.len().min(CHANGES_MAX) as u32 / 2
+        }
         Request::Mutate { op: Op::Put { file, .. }, .. } => 1 + (file.body.0.len() >> 12) as u32,
         Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => COSTLY,
         Request::Admin(_) | Request::Shard(_) | Request::Session(SessionCall::Watch(..)) => {
@@ -282,6 +283,7 @@ impl Service {
                     return Response::Op(Err(FsError::Invalid(why)));
                 }
                 self.voter.leases().dropped(session, &dropped);
+                let kept = if matches!(op, Op::Batch(_)) { vec![Kept::ALL] } else { kept };
                 let _keeping = self.voter.leases().keeps(session, sequence, kept);
                 let call = Call { session, sequence, answered_below };
                 let id = RequestId(session, sequence);
@@ -358,6 +360,10 @@ impl Service {
                 // The session may exist in the first metadata shard and be unknown in this one.
                 if !lives && !self.admit(session).await? {
                     return Err(FsError::SessionExpired);
+                }
+                if self.shard.is_first() {
+                    // So the session outlasts the lease, under which its client uses delegations.
+                    self.sessions.renew(session);
                 }
                 let leases = self.voter.leases();
                 let answer = leases.watch(session, &watch);

@@ -3,24 +3,17 @@
 //!
 //! Rare calls are boxed: otherwise each request's future has room for the largest of them.
 
-use super::names::Adding;
 use crate::base::fs_error;
 use crate::bucket::NO_DELETE;
 use crate::bucket::owner::BUCKET_LOST;
 use crate::service::Service;
-use ebb_dataplane_protocol::{
-    Grant, GrantMode, HandleId, InodeId, Sequence, SessionId, SignedGrant,
-};
-use ebb_metaplane_protocol::batch::Batched;
+use ebb_dataplane_protocol::{GrantMode, InodeId, Sequence, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lease::Changed;
 use ebb_metaplane_protocol::lock::{Lock, LockMode};
-use ebb_metaplane_protocol::op::{Naming, Publish, Published};
 use ebb_metaplane_protocol::touches::Place;
-use ebb_metaplane_protocol::{
-    Attr, Command, CommandReply, FsError, FsResult, Made, Op, OpReply, Opened,
-};
+use ebb_metaplane_protocol::{Attr, Command, CommandReply, FsError, FsResult, Op, OpReply, Opened};
 use ebb_namespace::{LookupState, why};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -71,20 +64,13 @@ impl Service {
     ) -> FsResult<(OpReply, Option<Changed>)> {
         let session = call.session;
         let mut refusal = self.prepare(call.session, &op).await.err().map(answer_of).transpose()?;
-        let adding = self.may_add_name(session, &op).await;
-        if let Op::Create { delegate, .. }
-        | Op::Put { delegate, .. }
-        | Op::Publish(Publish { how: Naming::Added { delegate, .. }, .. }) = &mut op
-        {
-            *delegate &= adding.as_ref().is_some_and(Adding::may_delegate);
-        }
         if let Op::Reserve { purpose: purpose @ Purpose::JobInMemory, .. } = &mut op
             && self.flusher.is_memory_short()
         {
             *purpose = Purpose::Job;
         }
         if let Op::Batch(batch) = &mut op {
-            batch.wants_numbers &= self.may_grow().is_ok() && !self.objects.ownership.is_lost();
+            Box::pin(self.prepare_batch(session, batch)).await;
         }
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
             Box::pin(self.extend_holds()).await?;
@@ -145,7 +131,11 @@ impl Service {
                 continue;
             }
             if why == why::DELEGATED {
-                self.recall_for(session, &op);
+                self.recall_for(session, &op)?;
+            }
+            if let Some(place) = op.touches().adds.filter(|_| why == why::DELEGATED_BELOW) {
+                self.withheld.pause();
+                self.recall_below(place.dir)?;
             }
             // A seal takes a moment: waiting here is cheaper than a retry by the client.
             self.wakes.notices.notify_one();
@@ -210,22 +200,12 @@ impl Service {
 
     /// Refuses an operation that its token doesn't allow (R116). An earlier attempt may have
     /// succeeded, and its inode may be gone since. That reply has only what the log remembers: a
-    /// lying client can name any inode in `op`.
-    pub(super) async fn deny(&self, call: Call, op: &Op, error: FsError) -> FsResult<OpReply> {
+    /// lying client can name any inode in its operation.
+    pub(super) async fn deny(&self, call: Call, error: FsError) -> FsResult<OpReply> {
         if let FsError::Again { .. } | FsError::NotLeader(_) = error {
             return Err(error);
         }
-        Ok(match self.refuse(call, error).await?? {
-            OpOutcome::Attr(attr) if op.touches().makes().is_some() => {
-                OpReply::Made(Box::new(Made { attr, names_ms: 0, own_names_ms: 0 }))
-            }
-            OpOutcome::Published(attr, delegation) => {
-                let (parent, names_ms, is_through) = (None, 0, false);
-                let published = Published { attr, parent, names_ms, delegation, is_through };
-                OpReply::Published(Box::new(published))
-            }
-            outcome => self.sign(call.session, &Op::ReturnNames { dirs: Vec::new() }, outcome),
-        })
+        Ok(self.sign(call.session, &Op::Cancel { shard: 0 }, self.refuse(call, error).await??))
     }
 
     /// Waits until no other owner's lock is in the way, before the lock is proposed: a failed
@@ -310,59 +290,15 @@ impl Service {
     fn sign(&self, session: SessionId, op: &Op, outcome: OpOutcome) -> OpReply {
         match outcome {
             OpOutcome::Done => OpReply::Done,
-            OpOutcome::Attr(attr) => {
-                match op.touches().makes().filter(|_| !matches!(op, Op::BeginJob { .. })) {
-                    Some(_) if matches!(op, Op::Imply { .. }) => {
-                        OpReply::Made(Box::new(Made { attr, names_ms: 0, own_names_ms: 0 }))
-                    }
-                    Some(place) => {
-                        let names_ms = self.names_lent(session, place.dir);
-                        let own_names_ms = self.own_names_lent(session, &attr);
-                        OpReply::Made(Box::new(Made { attr, names_ms, own_names_ms }))
-                    }
-                    None if matches!(op, Op::Commit(_)) && self.is_through(attr.inode) => {
-                        OpReply::Through(attr)
-                    }
-                    None => OpReply::Attr(attr),
+            OpOutcome::Attr(attr) => match op {
+                Op::Commit(_) | Op::Publish(_) | Op::Put { .. } if self.is_through(attr.inode) => {
+                    OpReply::Through(attr)
                 }
-            }
-            OpOutcome::Published(attr, delegation) => {
-                let (parent, is_object) = match op {
-                    Op::Publish(p) => (p.parent, p.object.is_some()),
-                    Op::Put { file, .. } => (file.parent, false),
-                    _ => return OpReply::Attr(attr),
-                };
-                let names_ms = if is_object { 0 } else { self.names_lent_if_room(session, parent) };
-                let parent = self.known_attr(parent);
-                let is_through = self.is_through(attr.inode);
-                let published = Published { attr, parent, names_ms, delegation, is_through };
-                OpReply::Published(Box::new(published))
-            }
-            OpOutcome::Numbers(numbers) => {
-                let Op::Batch(batch) = op else { return OpReply::Done };
-                let lent =
-                    |dir| numbers.first().map_or(0, |_| self.names_lent_if_room(session, dir));
-                let dirs =
-                    batch.dirs().into_iter().map(|dir| (dir, self.known_attr(dir), lent(dir)));
-                OpReply::Batched(Box::new(Batched { dirs: dirs.collect(), numbers }))
-            }
+                _ => OpReply::Attr(attr),
+            },
+            OpOutcome::Applied(done) => OpReply::Batched(Box::new(self.batched(session, done))),
             OpOutcome::Job(job) => OpReply::Job(Box::new(job)),
-            OpOutcome::Reserved(files) => {
-                let sign = |(attr, handle, grant): (Attr, HandleId, Grant)| Opened {
-                    attr,
-                    handle,
-                    lineage: grant.view.lineage,
-                    grant: SignedGrant::sign(&grant, &self.key),
-                    created: true,
-                    parent: None,
-                    names_ms: 0,
-                    delegation: None,
-                    has_other_writers: false,
-                    is_through: false,
-                };
-                OpReply::Reserved(files.into_iter().map(sign).collect())
-            }
-            OpOutcome::Opened { attr, handle, mut grant, created, delegation } => {
+            OpOutcome::Opened { attr, handle, mut grant, created } => {
                 if grant.view.lacks_body() {
                     // Without the body, the node refuses the grant, and the client asks again.
                     let _ = self.voter.peek(|_, r| r.fill_view(grant.inode, &mut grant.view));
@@ -371,14 +307,6 @@ impl Service {
                 let changes = created || grant.mode != GrantMode::Read;
                 let is_through = changes && self.is_through(attr.inode);
                 let grant = SignedGrant::sign(&grant, &self.key);
-                // The reply to a sequence that is used again may be for another operation.
-                let (parent, names_ms) =
-                    match op.touches().makes().filter(|_| matches!(op, Op::Create { .. })) {
-                        Some(Place { dir, .. }) => {
-                            (self.known_attr(dir), self.names_lent(session, dir))
-                        }
-                        None => (None, 0),
-                    };
                 let has_other_writers =
                     matches!(op, Op::Append { .. }) && self.has_other_writers(session, attr.inode);
                 OpReply::Opened(Box::new(Opened {
@@ -387,9 +315,6 @@ impl Service {
                     grant,
                     created,
                     lineage,
-                    parent,
-                    names_ms,
-                    delegation,
                     has_other_writers,
                     is_through,
                 }))
@@ -420,7 +345,7 @@ impl Service {
                 }
             }
             let mut entry = None;
-            if let Some(place) = touches.adds.or(touches.publishes)
+            if let Some(place) = touches.adds
                 && let (LookupState::Found { attr, needs_attrs: false }, None) =
                     r.lookup_for(session, place.dir, place.name)?
             {
@@ -428,7 +353,9 @@ impl Service {
             }
             let inodes: Vec<InodeId> = attrs.iter().chain(&entry).map(|a| a.inode).collect();
             // Until other clients dropped older cached attributes, this one gets none.
-            if inodes.is_empty() || !inodes.iter().all(|inode| leases.is_settled(*inode)) {
+            let may_keep =
+                |i: &InodeId| leases.is_settled(*i) && r.covering(*i, session) == Ok(None);
+            if inodes.is_empty() || !inodes.iter().all(may_keep) {
                 return Ok(None);
             }
             let lease = leases.grant(session, &inodes);
@@ -441,18 +368,6 @@ impl Service {
     fn has_other_writers(&self, session: SessionId, inode: InodeId) -> bool {
         let look = self.voter.peek(|_, r| r.another_session_writes(inode, session));
         !matches!(look, Ok(Ok(false)))
-    }
-
-    /// Attributes of an inode, if they are complete and no client still caches older ones. The
-    /// caller has just had a command applied here.
-    fn known_attr(&self, inode: InodeId) -> Option<Attr> {
-        if self.shard.has_part_of(inode) {
-            return None;
-        }
-        let look = self.voter.peek(|_, r| (r.attr(inode), self.voter.leases().is_settled(inode)));
-        let (attr, settled) = look.ok()?;
-        let (attr, due) = attr.ok()?;
-        (!due && settled).then_some(attr)
     }
 
     /// Loads what must be known before the command is proposed.

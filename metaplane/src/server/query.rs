@@ -25,6 +25,11 @@ fn changing() -> FsError {
     FsError::Again { retry_after_ms: 50, why: "the bucket keeps changing".into() }
 }
 
+/// Whether these are the attributes of a directory that another session may be changing (R49).
+pub(super) fn is_delegated(r: Reader<'_>, session: SessionId, attr: &Attr) -> bool {
+    attr.kind == FileKind::Directory && r.delegated_to_another(attr.inode, session) != Ok(None)
+}
+
 impl Service {
     pub(super) async fn query(
         self: &Arc<Self>,
@@ -185,9 +190,23 @@ impl Service {
         for _ in 0..ROUNDS_MAX {
             let look = self.voter.read(|_, r| -> FsResult<_> {
                 let (attr, due) = self.attr_for_client(r, inode)?;
-                Ok((attr, due, self.lease(session, &[inode])))
+                let covering = if session == NOBODY { None } else { r.covering(inode, session)? };
+                let is_top = covering == Some(inode) && !r.is_delegated_with_parent(inode)?;
+                let lease = covering.map_or_else(|| self.lease(session, &[inode]), |_| None);
+                Ok((attr, due, lease, covering.map(|dir| (dir, is_top))))
             });
-            let (attr, due, lease) = look.await.map_err(fs_error)??;
+            let (attr, due, lease, covering) = look.await.map_err(fs_error)??;
+            match covering {
+                Some((dir, false)) => {
+                    Box::pin(self.may_look(session, dir)).await?;
+                    continue;
+                }
+                Some((dir, true)) if !std::mem::replace(&mut asked, true) => {
+                    Box::pin(self.may_stat(session, &[dir])).await?;
+                    continue;
+                }
+                _ => {}
+            }
             if due {
                 match Box::pin(self.objects.hydrate_ahead(inode)).await? {
                     Some(_refused) => return Ok((attr, None)),
@@ -242,22 +261,24 @@ impl Service {
     ) -> FsResult<(Option<Attr>, Option<Lease>)> {
         let mut asked = false;
         for _ in 0..ROUNDS_MAX {
-            let (state, held, lease) = self
+            let (state, held, is_changing, lease) = self
                 .voter
                 .read(|_, r| -> FsResult<_> {
                     let (mut state, held) = r.lookup_for(session, parent, name)?;
                     if let LookupState::Found { needs_attrs: due @ true, .. } = &mut state {
                         *due = !self.objects.is_listing_enough(r, parent);
                     }
+                    let is_changing =
+                        matches!(&state, LookupState::Found { attr, .. } if is_delegated(r, session, attr));
                     let lease = match &state {
-                        _ if held.is_some() => None,
+                        _ if held.is_some() || is_changing => None,
                         LookupState::Found { attr, .. } => {
                             self.lease(session, &[parent, attr.inode])
                         }
                         LookupState::Absent => self.lease(session, &[parent]),
                         LookupState::AskS3 { .. } => None,
                     };
-                    Ok((state, held, lease))
+                    Ok((state, held, is_changing, lease))
                 })
                 .await
                 .map_err(fs_error)??;
@@ -266,6 +287,10 @@ impl Service {
                 continue;
             }
             match state {
+                LookupState::Found { attr, .. } if is_changing && !asked => {
+                    asked = true;
+                    Box::pin(self.may_stat(session, &[attr.inode])).await?;
+                }
                 LookupState::Found { attr, needs_attrs: false } => {
                     if asked || attr.kind == FileKind::Directory {
                         return Ok((Some(attr), lease));
@@ -339,11 +364,12 @@ impl Service {
         }
         // Up to the name `passed` the listing can add no subdirectory that this page must show.
         let (mut passed, mut has_listed, mut refused) = (after.to_vec(), false, Vec::new());
+        let mut has_recalled = false;
         for _ in 0..PAGES_MAX {
             let compared = self.objects.is_compared(dir);
             // One view for both: between two views, another session could get the names delegated
             // and add some that the page lacks.
-            let (page, origin, held, lease) = self
+            let (page, origin, held, changing, lease) = self
                 .voter
                 .read(|_, r| {
                     let held = r.delegated_to_another(dir, session)?;
@@ -351,13 +377,18 @@ impl Service {
                     if self.objects.is_listing_enough(r, dir) {
                         page.entries.iter_mut().for_each(|e| e.known = KnownPart::Attrs);
                     }
+                    let mut changing = Vec::new();
+                    for e in page.entries.iter_mut().filter(|e| is_delegated(r, session, &e.attr)) {
+                        e.known = KnownPart::Kind;
+                        changing.push(e.attr.inode);
+                    }
                     let known = || page.entries.iter().filter(|e| e.known == KnownPart::Attrs);
                     let mut lease = None;
                     if held.is_none() && (page.entries.is_empty() || known().next().is_some()) {
                         let inodes = known().map(|e| e.attr.inode).chain([dir]);
                         lease = self.lease_page(session, inodes);
                     }
-                    Ok((page, r.directory_origin(dir)?, held, lease))
+                    Ok((page, r.directory_origin(dir)?, held, changing, lease))
                 })
                 .await
                 .map_err(fs_error)??;
@@ -365,6 +396,11 @@ impl Service {
                 Box::pin(self.may_look(session, dir)).await?;
                 continue;
             }
+            if with_attrs && !changing.is_empty() && !std::mem::replace(&mut has_recalled, true) {
+                Box::pin(self.may_stat(session, &changing)).await?;
+                continue;
+            }
+            refused.extend(changing);
             let DirPage { mut entries, mut end } = page;
             if let (prefix, Origin::Listing { continuation }) = &origin {
                 let (known, may_be_directory) = known_below(prefix, continuation, &passed);

@@ -203,6 +203,7 @@ impl Service {
         ] {
             counters.push((name.to_owned(), value.load(Ordering::Relaxed)));
         }
+        counters.push(("log_entries".into(), self.voter.log_entries()));
         counters.push(("notices_pending".into(), counts.notices));
         // Unlinked files that a session may have open. At most one page of them is counted.
         counters.push(("lingering_files".into(), self.lingering()?));

@@ -11,7 +11,6 @@ use crate::flush::overdue::is_aside;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::own::LEASE;
 use ebb_metaplane_protocol::rights::Rights;
 use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::xattr::DURABILITY;
@@ -139,9 +138,10 @@ impl Service {
     /// After an operation: holds its reply until the bucket shows the names that it changed in
     /// write-through directories. `left_through`: see [`Self::leaves_through`].
     pub(super) async fn store_names(self: &Arc<Self>, op: &Op, left_through: bool) -> FsResult<()> {
-        if matches!(op, Op::SetXattr { name, .. } if name == DURABILITY) {
-            // Clients may make files without asking, until their loans of names have ended (R40).
-            tokio::time::sleep(LEASE).await;
+        if let Op::SetXattr { inode, name, .. } = op
+            && name == DURABILITY
+        {
+            Box::pin(self.take_queues(*inode)).await?;
         }
         // A new file is stored when it is closed.
         let adds = op
@@ -161,13 +161,14 @@ impl Service {
     }
 
     async fn store_places(self: &Arc<Self>, op: &Op) -> FsResult<()> {
-        let (touches, begun) = (op.touches(), tokio::time::Instant::now());
-        let mut has_moved_a_tree = false;
+        let touches = op.touches();
         for place in touches.adds.into_iter().chain(touches.removes.filter(|_| touches.exchanges)) {
             let found = self.voter.peek(|_, r| r.lookup_state(place.dir, place.name));
             if let LookupState::Found { attr, .. } = found.map_err(fs_error)?? {
+                if touches.is_rename() && attr.kind == FileKind::Directory {
+                    self.take_queues(attr.inode).await?;
+                }
                 self.store_tree(attr.inode).await?;
-                has_moved_a_tree |= touches.is_rename() && attr.kind == FileKind::Directory;
             }
         }
         match touches.removes {
@@ -183,10 +184,6 @@ impl Service {
         }
         if let Some(place) = touches.adds.filter(|_| touches.exchanges) {
             self.delete_keys(place).await?;
-        }
-        if has_moved_a_tree {
-            // Names below it may have been lent before it became write-through.
-            tokio::time::sleep_until(begun + LEASE).await;
         }
         Ok(())
     }
@@ -209,6 +206,7 @@ impl Service {
         rights: &Rights,
     ) -> FsResult<FlushReport> {
         let (term, mut report) = (self.voter.leading_term(), FlushReport::default());
+        self.take_queues(inode).await?;
         self.flush_tree(term, inode, &mut report).await?;
         if let Some(volume) = rights.volume_at(self.path_text(inode).trim_start_matches('/'))
             && report.remaining == 0
@@ -223,6 +221,7 @@ impl Service {
     /// Stores what is dirty in a subtree. Fails if something stays dirty.
     pub(super) async fn store_all(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let mut report = FlushReport::default();
+        self.take_queues(root).await?;
         self.flush_tree(self.voter.leading_term(), root, &mut report).await?;
         if report.remaining == 0 { Ok(()) } else { Err(FsError::S3Unavailable(not_stored(report))) }
     }

@@ -162,9 +162,9 @@ impl Service {
                 Err(e) => return Err(e),
             };
             if why == why::DELEGATED {
-                self.names.pause_delegations();
+                self.withheld.pause();
                 for dir in directories()?.into_iter().chain([p.parent]) {
-                    self.recall_names(dir, SessionId(0));
+                    self.recall(dir, SessionId(0), SessionId(0))?;
                 }
             }
             match inode {
@@ -181,8 +181,6 @@ impl Service {
                 _ => rest(&mut pause).await,
             }
         }
-        // R94: a directory may come back with names that another shard found in the bucket.
-        self.names.disown(&directories()?);
         loop {
             self.wakes.notices.notify_one();
             let payload = self.voter.read(|_, r| r.payload(p.tx)).await.map_err(fs_error)?;

@@ -187,22 +187,20 @@ async fn objects_made_and_removed_outside_show_in_a_listed_directory() {
     assert_eq!(c.names(d, 10).await, ["dirty", "new", "sub"]);
     assert_eq!(world.keys().await, ["d/", "d/dirty", "d/new", "d/sub/file"]);
     // The same in a directory that was made here.
-    let mkdir = Op::Mkdir { parent: ROOT, name: b"own".to_vec(), mode: 0, uid: 0, gid: 0 };
-    let own = match c.op(mkdir).await.expect("made") {
-        OpReply::Made(made) => {
-            assert!(made.own_names_ms > 0, "its creator knows that it is empty");
-            made.attr.inode
-        }
-        other => panic!("not made: {other:?}"),
-    };
-    assert!(c.create(own, "mine").await.expect("made").names_ms > 0);
+    let own = c.mkdir(ROOT, "own").await.expect("made").inode;
+    c.create(own, "mine").await.expect("made");
+    assert_eq!(c.batch(1, vec![own]).await.delegated, [own]);
     world.put("own/theirs", b"5").await;
-    seen(async || c.names(own, 10).await == ["mine", "theirs"]).await;
-    assert_eq!(
-        c.create(own, "mine too").await.expect("made").names_ms,
-        0,
-        "other programs add names here"
-    );
+    let query = Query::ReadDir { inode: own, after: Vec::new(), limit: 10 };
+    let as_holder = Request::Query { session: c.session, query };
+    seen(async || match c.meta.call(&as_holder, PATIENCE).await.expect("an answer") {
+        Response::Query(Ok(QueryReply::Page { entries, .. })) => {
+            entries.iter().map(|entry| &entry.name[..]).eq([&b"mine"[..], b"theirs"])
+        }
+        other => panic!("not a page: {other:?}"),
+    })
+    .await;
+    assert!(c.batch(2, Vec::new()).await.is_recalled, "other programs add names here");
     meta.stop().await;
 }
 

@@ -4,7 +4,7 @@
 use crate::common::*;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{SetAttr, TimeChange};
-use ebb_metaplane_protocol::op::{OpenMode, RENAME_EXCHANGE};
+use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
 use ebb_metaplane_protocol::*;
 use ebb_s3::EbbTag;
 
@@ -124,7 +124,7 @@ async fn a_repeated_request_takes_effect_once() {
     let op = Op::Mkdir { parent: ROOT, name: b"once".to_vec(), mode: 0o755, uid: 0, gid: 0 };
     let request = c.request(op);
     let first = c.meta.call(&request, PATIENCE).await.expect("an answer");
-    assert!(matches!(first, Response::Op(Ok(OpReply::Made(_)))), "{first:?}");
+    assert!(matches!(first, Response::Op(Ok(OpReply::Attr(_)))), "{first:?}");
     for _ in 0..3 {
         assert_eq!(c.meta.call(&request, PATIENCE).await.expect("an answer"), first);
     }
@@ -141,24 +141,9 @@ async fn a_delegation_outlives_the_server_that_gave_it() {
     let world = World::new().await;
     let meta = world.start(7, "meta").await;
     let holder = meta.session().await;
-    let mkdir = Op::Mkdir { parent: ROOT, name: b"d".to_vec(), mode: 0o755, uid: 0, gid: 0 };
-    let OpReply::Made(made) = holder.op(mkdir).await.expect("made") else { panic!("not made") };
-    assert!(made.own_names_ms > 0);
-    let dir = made.attr.inode;
-    let create = Op::Create {
-        parent: dir,
-        name: b"f".to_vec(),
-        mode: 0o640,
-        uid: 0,
-        gid: 0,
-        exclusive: true,
-        open: OpenMode { write: true, truncate: false },
-        delegate: true,
-    };
-    let OpReply::Opened(opened) = holder.op(create).await.expect("made") else {
-        panic!("not made")
-    };
-    assert!(opened.delegation.is_some() && opened.names_ms > 0);
+    let dir = holder.mkdir(ROOT, "d").await.expect("made").inode;
+    holder.create(dir, "f").await.expect("made");
+    assert_eq!(holder.batch(1, vec![dir]).await.delegated, [dir]);
     let lookup = || Query::Lookup { parent: dir, name: b"f".to_vec() };
     meta.stop().await;
     let meta = world.start(7, "meta").await;

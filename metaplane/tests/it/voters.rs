@@ -416,7 +416,7 @@ async fn a_majority_goes_on_and_a_returning_voter_catches_up() {
     running[0] = Some(world.start_with(configs[0].clone()).await);
     // The same request succeeds when there is a majority again.
     let answer = c.meta.call(&request, PATIENCE).await;
-    assert!(matches!(answer, Ok(Response::Op(Ok(OpReply::Made(_))))), "{answer:?}");
+    assert!(matches!(answer, Ok(Response::Op(Ok(OpReply::Attr(_))))), "{answer:?}");
     for meta in running.into_iter().flatten() {
         meta.stop().await;
     }
@@ -429,7 +429,8 @@ async fn a_burst_of_large_commands_is_replicated() {
     let _metas = start_all(&world, &configs).await;
     let c = client_of_all(&configs).await;
     // 19 MB together, and a frame between voters has 4 MiB.
-    let burst = (0..100).map(|_| c.op(Op::ReturnNames { dirs: vec![(InodeId(7), 7); 12_000] }));
+    let handles = vec![ebb_dataplane_protocol::HandleId(7); 24_000];
+    let burst = (0..100).map(|_| c.op(Op::ReleaseMany { handles: handles.clone() }));
     futures::future::join_all(burst).await;
     c.mkdir(ROOT, "after").await.expect("the log goes on");
 }

@@ -34,8 +34,8 @@ struct State {
     closed: bool,
     /// Sessions that get no lease and no loan, because their user has too many (R122).
     withheld: HashSet<SessionId>,
-    /// Directories whose delegated names are recalled, with the stamps, by their holder.
-    names: HashMap<SessionId, HashMap<InodeId, u64>>,
+    /// The recalled delegations, by their holder.
+    names: HashMap<SessionId, HashSet<InodeId>>,
     /// The directory entries that clients keep cached, by the command that changes the directory.
     kept: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
 }
@@ -281,16 +281,16 @@ impl SharedLeases {
         s.withheld = users.into_values().flatten().collect();
     }
 
-    /// Recalls delegated names for which another session waits (R49). A client with a cache gets
-    /// the recall at once.
-    pub fn want_names(&self, session: SessionId, dir: InodeId, stamp: u64) {
+    /// Recalls a delegation (R49). `false`: the client has no lease, and so makes no changes now.
+    pub fn want_names(&self, session: SessionId, dir: InodeId) -> bool {
         let mut state = self.state();
         if state.leases.has_client(session) {
-            state.names.entry(session).or_default().insert(dir, stamp);
+            state.names.entry(session).or_default().insert(dir);
             if let Some(call) = state.calls.get(&session) {
                 call.notify_one();
             }
         }
+        state.leases.has_lease(session, Instant::now())
     }
 
     /// The second part of a `Watch` call: waits until there is something to report.

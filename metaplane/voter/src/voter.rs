@@ -308,6 +308,11 @@ impl Voter {
         self.state.leases()
     }
 
+    /// Number of entries that the log has ever had.
+    pub fn log_entries(&self) -> u64 {
+        self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0)
+    }
+
     /// The term in which this node leads, as Raft last published it.
     pub fn leading_term(&self) -> Option<u64> {
         self.reads.leading_term()

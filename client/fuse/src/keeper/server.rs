@@ -208,6 +208,7 @@ impl ToKeeper {
             tokio::select! {
                 end = session.ended() => end.map_err(failed),
                 () = shutdown => {
+                    fs.stop_queueing();
                     sync(&fs).await;
                     // The caller may start a successor. Without the journal, that one gets a new
                     // session.

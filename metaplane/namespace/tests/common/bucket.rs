@@ -2,7 +2,7 @@
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::control::PutCondition;
-use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
+use ebb_metaplane_protocol::flush::{IngestAttrs, LinkTag, LinkVersion, More};
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{FileKind, Query, QueryReply, Time};
 use ebb_namespace::Machine;
@@ -86,4 +86,21 @@ impl super::World {
 pub fn tag_of(version: LinkVersion) -> LinkTag {
     let numbers = [version.file, version.content, version.meta_version, 0];
     LinkTag(numbers.map(u64::to_be_bytes).concat().try_into().expect("32 bytes"))
+}
+
+pub fn attrs_of(o: &Object) -> IngestAttrs {
+    IngestAttrs {
+        kind: o.kind,
+        mode: o.mode,
+        uid: 0,
+        gid: 0,
+        mtime: o.mtime,
+        more: More::of(
+            o.kind.is_inline().then(|| o.body.clone()),
+            o.xattrs.clone(),
+            o.link.as_ref().map(|(tag, _)| *tag),
+        ),
+        complete: true,
+        foreign: false,
+    }
 }

@@ -9,12 +9,12 @@ mod node;
 mod states;
 mod unnamed;
 mod xattrs;
-pub use bucket::{Bucket, Object};
+pub use bucket::{Bucket, Object, attrs_of};
 pub use ebb_dataplane_protocol::seeds::{is_long_form, seeds, seeds_by_form};
 use late::left_over;
 use node::Held;
 pub use states::{check, dump, load};
-pub use unnamed::new_file;
+pub use unnamed::{batch, making, new_file};
 
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::*;
@@ -92,6 +92,8 @@ pub struct World {
     pub kv: MemKv,
     pub log: Vec<LogEntry>,
     pub now: i64,
+    /// Fewest commands between two checks of the tables.
+    pub check_every: usize,
     nonces: u128,
     sequences: BTreeMap<SessionId, u64>,
     pub node: BTreeMap<InodeId, Held>,
@@ -121,6 +123,7 @@ impl World {
             kv: MemKv::default(),
             log: Vec::new(),
             now: 1_000_000,
+            check_every: 1,
             nonces: 0,
             sequences: BTreeMap::new(),
             node: BTreeMap::new(),
@@ -156,6 +159,7 @@ impl World {
             100..=1_000 => 8,
             _ => 1_000,
         };
+        let every = self.check_every.max(every);
         if self.log.len().is_multiple_of(every) {
             self.check_tables(every);
         }
@@ -223,7 +227,6 @@ impl World {
             gid: 1,
             exclusive: false,
             open: WRITE,
-            delegate: false,
         };
         match self.op(s, op)? {
             OpOutcome::Opened { attr, handle, grant, .. } => {
@@ -326,6 +329,12 @@ impl World {
         Ok(())
     }
     pub fn close(&mut self, f: OpenFile) -> FsResult<()> {
+        // The file was moved into a delegated directory, which the leader recalls for the commit.
+        if let Ok(Some(dir)) = self.read().covering(f.inode, f.session)
+            && let Ok(Some(holder)) = self.read().delegated_to_another(dir, f.session)
+        {
+            self.give_back(holder, dir);
+        }
         let c = CommitWrite { inode: f.inode, ends: f.ends, mtime: None, set: SetAttr::default() };
         self.op(f.session, Op::Release { handle: f.handle, commit: Some(c) })?;
         if self.read().attr(f.inode).is_err() {
@@ -774,23 +783,6 @@ impl World {
 impl Default for World {
     fn default() -> Self {
         Self::new()
-    }
-}
-
-pub fn attrs_of(o: &Object) -> IngestAttrs {
-    IngestAttrs {
-        kind: o.kind,
-        mode: o.mode,
-        uid: 0,
-        gid: 0,
-        mtime: o.mtime,
-        more: More::of(
-            o.kind.is_inline().then(|| o.body.clone()),
-            o.xattrs.clone(),
-            o.link.as_ref().map(|(tag, _)| *tag),
-        ),
-        complete: true,
-        foreign: false,
     }
 }
 

@@ -1,21 +1,36 @@
-//! Clients that make files first, and name them later (R49 to R51).
+//! Puts, batches, and files that get their names later (R49, R50, R142, R143).
 
-use super::{OpenFile, WRITE, World};
+use super::{OpenFile, World};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::batch::NewFile;
+use ebb_metaplane_protocol::batch::{
+    Act, Applied, Batch, Change, LISTED_MAX, NewFile, Stat, Wanted,
+};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::object::NewObject;
-use ebb_metaplane_protocol::op::{CommitWrite, Delegation, Naming, Op, Publish, Replace};
-use ebb_metaplane_protocol::{Attr, FsResult};
+use ebb_metaplane_protocol::op::{CommitWrite, Op, Publish, Replace};
+use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
 
 pub fn new_file(parent: InodeId, name: &str, bytes: &[u8]) -> NewFile {
     NewFile { parent, name: name.into(), mode: 0o640, uid: 3, gid: 4, body: Body(bytes.to_vec()) }
 }
 
+/// A batch that asks for `dirs`.
+pub fn batch(number: u64, changes: Vec<Change>, dirs: &[InodeId]) -> Batch {
+    let wanted = Wanted { dirs: dirs.to_vec(), is_deep: false, names_max: LISTED_MAX };
+    Batch { number, changes, wanted, ..Batch::default() }
+}
+
+/// The change that makes a file.
+pub fn making(number: u64, dir: InodeId, name: &str, body: Option<&[u8]>) -> Change {
+    let (stat, body) = (Stat { mode: 0o640, ..Stat::default() }, body.map(|b| Body(b.to_vec())));
+    let act = Act::Make { name: name.into(), at: Time(1), kind: FileKind::File, stat, body };
+    Change { dir, inode: InodeId(number).with_origin(dir.origin()), act }
+}
+
 impl World {
-    /// Makes a file with a body, and asks for the delegation of its directory.
+    /// Makes a file with a body.
     pub fn put(
         &mut self,
         s: SessionId,
@@ -23,78 +38,79 @@ impl World {
         name: &str,
         bytes: &[u8],
         replace: Replace,
-    ) -> FsResult<(Attr, Option<Delegation>)> {
-        match self
-            .op(s, Op::Put { file: new_file(parent, name, bytes), replace, delegate: true })?
-        {
-            OpOutcome::Published(attr, delegation) => {
+    ) -> FsResult<Attr> {
+        match self.op(s, Op::Put { file: new_file(parent, name, bytes), replace })? {
+            OpOutcome::Attr(attr) => {
                 self.expected.insert(attr.inode, bytes.to_vec());
-                Ok((attr, delegation))
+                Ok(attr)
             }
             other => panic!("{other:?}"),
         }
     }
-    /// Creates a file, and asks for the delegation of its directory.
-    pub fn create_for_names(
+    pub fn batch(&mut self, s: SessionId, changes: Vec<Change>, dirs: &[InodeId]) -> Applied {
+        match self.op(s, Op::Batch(batch(self.log.len() as u64, changes, dirs))) {
+            Ok(OpOutcome::Applied(applied)) => applied,
+            other => panic!("{other:?}"),
+        }
+    }
+    /// Whether the session gets the directory.
+    pub fn delegate(&mut self, s: SessionId, dir: InodeId) -> bool {
+        self.batch(s, Vec::new(), &[dir]).delegated == [dir]
+    }
+    /// Whether a batch with this change is taken.
+    pub fn queue(&mut self, s: SessionId, change: Change) -> bool {
+        self.batch(s, vec![change], &[]).dropped_in.is_empty()
+    }
+    pub fn give_back(&mut self, s: SessionId, dir: InodeId) {
+        assert!(self.queue(s, Change::returns(dir)));
+    }
+    /// Makes a file by a batch. `None`: it was dropped.
+    pub fn make(
         &mut self,
         s: SessionId,
-        parent: InodeId,
-        name: &str,
-    ) -> FsResult<(OpenFile, Option<Delegation>)> {
-        let op = Op::Create {
-            parent,
-            name: name.into(),
-            mode: 0o644,
-            uid: 1,
-            gid: 1,
-            exclusive: false,
-            open: WRITE,
-            delegate: true,
-        };
-        match self.op(s, op)? {
-            OpOutcome::Opened { attr, handle, grant, delegation, .. } => {
-                self.expect_known(attr.inode, &grant.view);
-                let inode = attr.inode;
-                Ok((OpenFile { session: s, handle, inode, grant, ends: Vec::new() }, delegation))
+        (dir, name): (InodeId, &str),
+        body: Option<&[u8]>,
+    ) -> Option<InodeId> {
+        let change = making(self.batch(s, Vec::new(), &[]).numbers.first()?, dir, name, body);
+        let inode = Some(change.inode).filter(|_| self.queue(s, change))?;
+        self.expected.insert(inode, body.unwrap_or_default().to_vec());
+        Some(inode)
+    }
+    /// Whether a file that was made without a body gets this one.
+    pub fn fill(&mut self, s: SessionId, (dir, inode): (InodeId, InodeId), bytes: &[u8]) -> bool {
+        let stat = Stat { mode: 0o600, ctime: Time(self.now), ..Stat::default() };
+        let act = Act::Set { lineage: Lineage(1), stat, body: Some(Body(bytes.to_vec())) };
+        let is_taken = self.queue(s, Change { dir, inode, act });
+        if is_taken {
+            assert_eq!(self.expected.insert(inode, bytes.to_vec()), Some(vec![]), "it hides bytes");
+        }
+        is_taken
+    }
+    pub fn reserve(&mut self, s: SessionId) -> FsResult<OpenFile> {
+        self.reserve_for(s, Purpose::Bucket)
+    }
+    pub fn reserve_for(&mut self, s: SessionId, purpose: Purpose) -> FsResult<OpenFile> {
+        match self.op(s, Op::Reserve { purpose, shard: 0, dir: InodeId::ROOT })? {
+            OpOutcome::Opened { attr, handle, grant, .. } => {
+                self.expected.insert(attr.inode, Vec::new());
+                Ok(OpenFile { session: s, handle, inode: attr.inode, grant, ends: Vec::new() })
             }
             other => panic!("{other:?}"),
         }
     }
-    pub fn reserve(&mut self, s: SessionId, files: u32) -> FsResult<Vec<OpenFile>> {
-        self.reserve_for(s, files, Purpose::Bucket)
-    }
-    pub fn reserve_for(
-        &mut self,
-        s: SessionId,
-        files: u32,
-        purpose: Purpose,
-    ) -> FsResult<Vec<OpenFile>> {
-        match self
-            .op(s, Op::Reserve { files, purpose, shard: 0, dir: InodeId::ROOT, in_pool: false })?
-        {
-            OpOutcome::Reserved(made) => Ok(made
-                .into_iter()
-                .map(|(attr, handle, grant)| {
-                    self.expected.insert(attr.inode, Vec::new());
-                    OpenFile { session: s, handle, inode: attr.inode, grant, ends: Vec::new() }
-                })
-                .collect()),
-            other => panic!("{other:?}"),
-        }
-    }
-    /// Names a reserved file in a delegated directory, and commits its writes.
+    /// Gives a reserved file a new name, and commits its writes.
     pub fn publish(&mut self, f: &mut OpenFile, parent: InodeId, name: &str) -> FsResult<Attr> {
-        self.name(f, parent, name, Naming::Delegated, None).map(|(attr, _)| attr)
+        self.add(f, parent, name, Replace::Nothing)
     }
-    /// The same in any directory, and over an existing file if `replace` allows it.
+    /// The same over an existing file, if `replace` allows it.
     pub fn add(
         &mut self,
         f: &mut OpenFile,
         parent: InodeId,
         name: &str,
         replace: Replace,
-    ) -> FsResult<(Attr, Option<Delegation>)> {
-        self.name(f, parent, name, Naming::Added { replace, delegate: true }, None)
+    ) -> FsResult<Attr> {
+        self.name(f, parent, name, replace, None)
     }
     /// The same for a PUT of the gateway.
     pub fn put_object(
@@ -104,19 +120,18 @@ impl World {
         name: &str,
         object: NewObject,
     ) -> FsResult<Attr> {
-        let how = Naming::Added { replace: Replace::Any, delegate: false };
-        self.name(f, parent, name, how, Some(Box::new(object))).map(|(attr, _)| attr)
+        self.name(f, parent, name, Replace::Any, Some(Box::new(object)))
     }
     fn name(
         &mut self,
         f: &mut OpenFile,
         parent: InodeId,
         name: &str,
-        how: Naming,
+        replace: Replace,
         object: Option<Box<NewObject>>,
-    ) -> FsResult<(Attr, Option<Delegation>)> {
+    ) -> FsResult<Attr> {
         let publish = Publish {
-            how,
+            replace,
             handle: f.handle,
             parent,
             name: name.into(),
@@ -132,9 +147,9 @@ impl World {
             },
         };
         match self.op(f.session, Op::Publish(publish))? {
-            OpOutcome::Published(attr, delegation) => {
+            OpOutcome::Attr(attr) => {
                 f.ends.clear();
-                Ok((attr, delegation))
+                Ok(attr)
             }
             other => panic!("{other:?}"),
         }

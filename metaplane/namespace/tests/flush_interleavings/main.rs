@@ -83,6 +83,7 @@ fn run(seed: u64, foreign: bool, steps: usize) -> Run {
 }
 
 fn finish(r: &mut Run) {
+    r.end_delegations();
     let unnamed = std::mem::take(&mut r.unnamed);
     for f in std::mem::take(&mut r.open).into_iter().chain(unnamed) {
         r.w.close(f).expect("a release never fails");
@@ -104,16 +105,18 @@ fn adopt_strangers(r: &mut Run) {
 
 #[test]
 fn at_rest_the_bucket_is_the_tree() {
-    let (mut clean, mut published) = (0, 0);
+    let (mut clean, mut published, mut filled) = (0, 0, 0);
     for seed in seeds_by_form(80, 400) {
         println!("seed {seed}");
         let mut r = run(seed, false, 300);
         clean += r.clean;
         published += r.published;
+        filled += r.filled;
         finish(&mut r);
         r.w.check_bucket();
     }
     assert!(!is_long_form() || published > 200, "only {published} files got their names later");
+    assert!(!is_long_form() || filled > 100, "only {filled} bodies followed their files");
     assert!(
         !is_long_form() || clean > 1_000,
         "only {clean} checks of the data that a stand-in would serve"
@@ -286,6 +289,7 @@ fn abandoning_a_node_loses_only_the_data_that_it_alone_had() {
         }
         (given_up, lost) = (given_up + r.given_up, lost + r.lost.len());
         r.steps(60);
+        r.end_delegations();
         let unnamed = std::mem::take(&mut r.unnamed);
         for f in std::mem::take(&mut r.open).into_iter().chain(unnamed) {
             r.w.close(f).expect("a release never fails");

@@ -21,7 +21,7 @@ fn request(r: &mut Run, number: u128) {
         3 | 4 => delete(Deleted::Marker),
         5 => delete(Deleted::Implied),
         _ => {
-            let mut f = r.w.reserve(s, 1).expect("room").remove(0);
+            let mut f = r.w.reserve(s).expect("room");
             r.w.write(&mut f, 0, b"put").expect("written");
             let etag = Etag { hash: number.to_be_bytes(), parts: 0 };
             let object = NewObject { etag, headers: Some(b"a|b".to_vec()) };
@@ -67,10 +67,9 @@ fn an_implied_directory_has_no_marker_and_an_md5_never_has_two_contents() {
 fn a_put_keeps_its_file_when_its_directory_goes() {
     let mut w = World::new();
     let s = w.session();
-    let (dir, mut f) =
-        (w.mkdir(s, InodeId::ROOT, "d").expect("made"), w.reserve(s, 1).expect("room"));
+    let (dir, mut f) = (w.mkdir(s, InodeId::ROOT, "d").expect("made"), w.reserve(s).expect("room"));
     w.op(s, Op::Rmdir { parent: InodeId::ROOT, name: b"d".to_vec() }).expect("removed");
     let object = NewObject { etag: Etag::default(), headers: None };
-    assert_eq!(w.put_object(&mut f[0], dir, "f", object.clone()), Err(FsError::NotFound));
-    w.put_object(&mut f[0], InodeId::ROOT, "f", object).expect("it still gets a name");
+    assert_eq!(w.put_object(&mut f, dir, "f", object.clone()), Err(FsError::NotFound));
+    w.put_object(&mut f, InodeId::ROOT, "f", object).expect("it still gets a name");
 }

@@ -3,6 +3,7 @@
 use crate::common::*;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
+use ebb_metaplane_protocol::batch::ALL;
 use ebb_metaplane_protocol::command::{Command, CommandReply};
 use ebb_metaplane_protocol::flush::{Adopt, ForeignObject};
 use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, Replace};
@@ -20,8 +21,10 @@ pub(crate) struct Run {
     pub(crate) open: Vec<OpenFile>,
     /// Files without a name.
     pub(crate) unnamed: Vec<OpenFile>,
-    /// Delegated directories: the session and the stamp.
-    pub(crate) delegated: Vec<(InodeId, SessionId, u64)>,
+    /// Files that a batch has made without a body, with their sessions and directories.
+    pub(crate) empty: Vec<(SessionId, (InodeId, InodeId))>,
+    /// Bodies that followed in a later batch.
+    pub(crate) filled: usize,
     pub(crate) published: usize,
     pub(crate) foreign: bool,
     /// Few names and contents, so that names, etags and conditions recur. Many requests are lost.
@@ -74,7 +77,8 @@ impl Run {
             sessions,
             open: Vec::new(),
             unnamed: Vec::new(),
-            delegated: Vec::new(),
+            empty: Vec::new(),
+            filled: 0,
             published: 0,
             foreign,
             few: false,
@@ -175,11 +179,7 @@ impl Run {
         if self.few {
             bytes = b"one".to_vec();
         }
-        if let Ok((attr, given)) = self.w.put(s, d, n, &bytes, Replace::Any) {
-            if let Some(given) = given {
-                let op = Op::ReturnNames { dirs: vec![(d, given.stamp)] };
-                self.w.op(s, op).expect("returned");
-            }
+        if let Ok(attr) = self.w.put(s, d, n, &bytes, Replace::Any) {
             if self.rng.random_bool(0.2) {
                 self.w.begin_flush(vec![attr.inode], false);
             }
@@ -217,7 +217,6 @@ impl Run {
                 let _ = self.w.op(s, Op::EndJob { job: job.number });
             }
             (1 | 2, _) if all.len() < 3 => {
-                // Waits while another session has the names of the root.
                 let _ = crate::jobs::begin(&mut self.w, s, "job", 0);
             }
             _ => self.w.done(Command::JobStep(2)),
@@ -304,19 +303,13 @@ impl Run {
         let _ = self.w.op(s, Op::SetXattr { inode, name, value, how: XattrMode::Any });
     }
 
-    /// Steps of files that get their names later (R49 to R51).
+    /// Steps of files that get their names later (R50).
     pub(crate) fn unnamed_step(&mut self, s: SessionId, d: InodeId, n: &str) {
         if self.unnamed.is_empty() {
-            self.unnamed = self.w.reserve(s, 3).expect("room");
+            self.unnamed = (0..3).map(|_| self.w.reserve(s).expect("room")).collect();
         }
         let i = self.rng.random_range(0..self.unnamed.len());
         match self.rng.random_range(0..11) {
-            0 | 6 => {
-                if let Ok((f, given)) = self.w.create_for_names(s, d, n) {
-                    self.delegated.extend(given.map(|g| (d, s, g.stamp)));
-                    self.open.push(f);
-                }
-            }
             1 => {
                 let bytes = self.bytes();
                 let f = &mut self.unnamed[i];
@@ -331,17 +324,13 @@ impl Run {
                 self.spilled.push(inode);
                 self.w.begin_flush(vec![inode], true);
             }
-            3 if !self.delegated.is_empty() => {
-                let k = self.rng.random_range(0..self.delegated.len());
-                let (dir, holder, stamp) = self.delegated.swap_remove(k);
-                let _ = self.w.op(holder, Op::ReturnNames { dirs: vec![(dir, stamp)] });
-            }
+            3 => self.w.give_back(s, ALL),
             4 => {
                 // Handles of files that never get a name end, too.
                 let f = self.unnamed.swap_remove(i);
                 self.w.close(f).expect("a release never fails");
             }
-            9 | 10 => {
+            8..=10 => {
                 let mut f = self.unnamed.swap_remove(i);
                 let before = self.w.lookup(d, n).ok();
                 let replace = match (self.rng.random_range(0..4), &before) {
@@ -350,43 +339,46 @@ impl Run {
                     _ => Replace::Any,
                 };
                 match self.w.add(&mut f, d, n, replace) {
-                    Ok((attr, given)) => {
+                    Ok(attr) => {
                         assert!(replace != Replace::Nothing || before.is_none(), "replaced");
                         let found = self.w.lookup(d, n).expect("it has the name").inode;
                         assert_eq!((found, attr.nlink), (f.inode, 1));
-                        self.delegated.extend(given.map(|g| (d, f.session, g.stamp)));
                         self.published += 1;
                         self.open.push(f);
                     }
                     Err(_) => self.unnamed.push(f),
                 }
             }
-            _ => {
-                let mut f = self.unnamed.swap_remove(i);
-                // Mostly in a delegated directory.
-                let own = self.delegated.iter().filter(|x| x.1 == f.session).map(|x| x.0);
-                let own: Vec<_> = own.filter(|&x| self.w.read().attr(x).is_ok()).collect();
-                let d = match own.choose(&mut self.rng) {
-                    Some(own) if self.rng.random_bool(0.8) => *own,
-                    _ => d,
-                };
-                let before = self.w.read().delegated_to_another(d, SessionId(0)).expect("readable");
-                match self.w.publish(&mut f, d, n) {
-                    Ok(attr) => {
-                        assert_eq!(before, Some(f.session), "another session has the delegation");
-                        // Under that name, or under a conflict name if the name existed.
-                        let path = self.w.read().path_of(f.inode).expect("it has a name");
-                        let name = std::str::from_utf8(path.last().expect("a name")).expect("text");
-                        assert!(name == n || name.starts_with(&format!("{n}.conflict-")), "{name}");
-                        let found = self.w.lookup(d, name).expect("it has a name").inode;
-                        assert_eq!((found, attr.nlink), (f.inode, 1));
-                        self.published += 1;
-                        self.open.push(f);
-                    }
-                    Err(_) => self.unnamed.push(f),
-                }
-            }
+            _ => self.batch_step(s, d, n),
         }
+    }
+
+    /// Makes a file by a batch, or sends a body, whatever has happened to its file since.
+    fn batch_step(&mut self, s: SessionId, d: InodeId, n: &str) {
+        let bytes = self.bytes();
+        if let Some((s, file)) = self.empty.pop().filter(|(s, _)| self.sessions.contains(s)) {
+            self.filled += usize::from(self.w.fill(s, file, &bytes));
+            return self.w.give_back(s, ALL);
+        }
+        self.w.delegate(s, d);
+        let before = self.w.read().delegated_to_another(d, SessionId(0)).expect("readable");
+        let body = self.rng.random_bool(0.3).then_some(&bytes[..]);
+        let Some(inode) = self.w.make(s, (d, n), body) else { return };
+        assert_eq!(before, Some(s), "another session has the delegation");
+        // Under that name, or under a conflict name if the name existed.
+        let path = self.w.read().path_of(inode).expect("it has a name");
+        let name = std::str::from_utf8(path.last().expect("a name")).expect("text");
+        assert!(name == n || name.starts_with(&format!("{n}.conflict-")), "{name}");
+        assert_eq!(self.w.lookup(d, name).map(|attr| (attr.inode, attr.nlink)), Ok((inode, 1)));
+        self.empty.extend(body.is_none().then_some((s, (d, inode))));
+        if self.rng.random_bool(0.3) {
+            self.open.extend(self.w.open(s, inode, WRITE));
+        }
+    }
+
+    /// Until then a file that may get a body is not flushed, and other sessions don't open it.
+    pub(crate) fn end_delegations(&mut self) {
+        self.sessions.iter().for_each(|s| self.w.give_back(*s, ALL));
     }
 
     pub(crate) fn leader_step(&mut self) {
@@ -544,6 +536,7 @@ impl Run {
 
     /// Abandons the only node, with all its data.
     pub(crate) fn abandon(&mut self, store: u128) {
+        self.end_delegations();
         let node = self.node.expect("registered");
         let w = &mut self.w;
         let cut_off = w.read().sequence().expect("readable");
@@ -680,6 +673,7 @@ impl Run {
             self.w.expected.insert(inode, bytes[..12].to_vec());
         } else {
             // The file is overwritten completely at once, so it needs no base.
+            self.end_delegations();
             let s = self.session();
             if let Ok(mut f) = self.w.open(s, inode, WRITE) {
                 let _ = self.w.write(&mut f, 0, &[self.byte; 12]);

@@ -17,6 +17,7 @@ fn files(w: &World) -> Vec<(InodeId, String)> {
 
 /// Gives a file up, if only its node has it. Returns whether it had an older version in S3.
 fn lose(r: &mut Run, file: InodeId, path: &str) -> bool {
+    r.end_delegations();
     let (node, w) = (r.node.expect("registered"), &mut r.w);
     let was_spilled = w.read().grant_view(file).is_ok_and(|grant| grant.view.backing.is_some());
     w.done(Command::AbandonInodes { node, cut_off: u64::MAX, inodes: vec![file] });

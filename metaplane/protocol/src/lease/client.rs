@@ -191,7 +191,7 @@ impl Cache {
     }
 
     /// Until when data of a shard is valid.
-    fn until(&self, shard: u8) -> Option<Instant> {
+    pub fn until(&self, shard: u8) -> Option<Instant> {
         self.grantors.get(&shard)?.until
     }
 
@@ -222,11 +222,6 @@ impl Cache {
     pub fn lease_on(&self, attr: &Attr, now: Instant) -> Option<Duration> {
         let (known, until) = self.attr_until(attr.inode)?;
         if known == attr { until.checked_duration_since(now) } else { None }
-    }
-
-    /// How long the cached attributes of an inode are valid.
-    pub fn lease_on_inode(&self, inode: InodeId, now: Instant) -> Option<Duration> {
-        self.attr_until(inode)?.1.checked_duration_since(now)
     }
 
     /// How long a cached name is valid, if it belongs to that inode.
@@ -472,12 +467,6 @@ impl Cache {
             self.drop_names(dir);
         }
         Some((latest, keeps))
-    }
-
-    /// The number of the latest lease on a cached inode.
-    pub fn latest(&self, inode: InodeId) -> Option<u64> {
-        let attr = self.attrs.get(&inode).map(|a| a.number);
-        attr.max(self.dirs.get(&inode).map(|dir| dir.number))
     }
 
     #[cfg(test)]

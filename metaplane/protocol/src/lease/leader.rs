@@ -55,10 +55,16 @@ pub struct Kept<'a> {
 }
 
 impl Kept<'_> {
+    /// In `dirs`: nothing is recalled from the session. Its client has dropped what a batch changes
+    /// when it made each change (R143).
+    pub const ALL: (InodeId, u64) = (InodeId(0), 0);
+
     /// Whether a directory, last leased under the number `told`, stays in the session's cache.
     fn has(&self, session: SessionId, dir: InodeId, told: u64) -> bool {
         let is_latest = |number: u64| shard_of(told) == shard_of(number) && told <= number;
-        self.session == session && self.dirs.iter().any(|(d, n)| *d == dir && is_latest(*n))
+        let keeps =
+            |kept: &(InodeId, u64)| *kept == Self::ALL || kept.0 == dir && is_latest(kept.1);
+        self.session == session && self.dirs.iter().any(keeps)
     }
 }
 
@@ -117,6 +123,11 @@ impl Leases {
     /// Whether a session has a cache.
     pub fn has_client(&self, session: SessionId) -> bool {
         self.clients.contains_key(&session)
+    }
+
+    /// Whether a session may use its cache.
+    pub fn has_lease(&self, session: SessionId, now: Instant) -> bool {
+        self.clients.get(&session).is_some_and(|client| now < client.until)
     }
 
     /// Number of cached inodes, each counted once per client.

@@ -60,7 +60,7 @@ pub fn shard_of(number: u64) -> u8 {
 }
 
 /// Maximum number of inodes that one operation lists as dropped, or as kept.
-pub const DROPPED_MAX: usize = crate::op::RETURNS_MAX;
+pub const DROPPED_MAX: usize = crate::batch::CHANGES_MAX;
 
 /// Permission to keep the contents of a reply in a cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -113,7 +113,7 @@ pub struct Watched {
     pub through: u64,
     /// Files to return, each with the number to return it under.
     pub wanted: Vec<(InodeId, u64)>,
-    /// Directories whose delegated names (docs/PROTOCOL.md, R49) the session has to return, each
-    /// with the stamp of its delegation.
-    pub names: Vec<(InodeId, u64)>,
+    /// Delegations (docs/PROTOCOL.md, R49) that the session has to return, or
+    /// [`crate::batch::ALL`].
+    pub names: Vec<InodeId>,
 }

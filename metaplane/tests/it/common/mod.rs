@@ -6,6 +6,7 @@ use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::{ClusterId, InodeId, Sequence, SessionId};
 use ebb_metaplane::{MetaConfig, MetaError};
 use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_metaplane_protocol::batch::{Applied, Batch, Wanted};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::DirEntry;
 use ebb_metaplane_protocol::*;
@@ -271,7 +272,7 @@ impl Client {
     pub async fn mkdir(&self, parent: InodeId, name: &str) -> FsResult<Attr> {
         let name = name.as_bytes().to_vec();
         match self.op(Op::Mkdir { parent, name, mode: 0o750, uid: 10, gid: 20 }).await? {
-            OpReply::Made(made) => Ok(made.attr),
+            OpReply::Attr(attr) => Ok(attr),
             other => panic!("not attributes: {other:?}"),
         }
     }
@@ -285,11 +286,19 @@ impl Client {
             gid: 1001,
             exclusive: true,
             open: OpenMode { write: true, truncate: false },
-            delegate: false,
         };
         match self.op(op).await? {
             OpReply::Opened(opened) => Ok(*opened),
             other => panic!("not opened: {other:?}"),
+        }
+    }
+
+    /// Sends a batch without changes, which asks for directories.
+    pub async fn batch(&self, number: u64, dirs: Vec<InodeId>) -> Applied {
+        let wanted = Wanted { dirs, is_deep: false, names_max: 99 };
+        match self.op(Op::Batch(Batch { number, wanted, ..Batch::default() })).await {
+            Ok(OpReply::Batched(done)) => done.applied,
+            other => panic!("not a batch: {other:?}"),
         }
     }
 

@@ -1,8 +1,12 @@
-//! Files that the client creates alone, and reports with their first commit (docs/PROTOCOL.md, R49
-//! to R51). Neither its own user nor other clients may notice that.
+//! Files that a client creates without a request (docs/PROTOCOL.md, R49 and R143). Neither its own
+//! user nor other clients may notice that.
 
-use crate::common::TestCluster;
-use ebb_client::{ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner, SetAttr};
+use crate::common::{TestCluster, queueing, until};
+use ebb_client::{
+    Attr, ClientError, Config, FileSystem, InodeId, Lock, LockMode, OpenFlags, OpenedFile, Owner,
+    Replace, SetAttr,
+};
+use futures::FutureExt;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeSet;
@@ -10,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-const OWNER: Owner = Owner { uid: 5, gid: 6 };
+pub(crate) const OWNER: Owner = Owner { uid: 5, gid: 6 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 const EXCLUSIVE: OpenFlags = OpenFlags { exclusive: true, ..WRITE };
 
@@ -23,14 +27,37 @@ pub(crate) async fn close(fs: &FileSystem, file: &OpenedFile) {
     fs.release(file.handle).await.expect("a release");
 }
 
+/// The result of a call, and whether it came without a wait. A call with a request does that only
+/// if its thread is held up until the reply is there.
+pub(crate) async fn at_once<T>(call: impl Future<Output = T>) -> (T, bool) {
+    let mut call = Box::pin(call);
+    match tokio::task::unconstrained(&mut call).now_or_never() {
+        Some(result) => (result, true),
+        None => (call.await, false),
+    }
+}
+
+/// Makes and removes a file until the directory is delegated. Leaves an empty queue.
+pub(crate) async fn delegate(fs: &FileSystem, dir: &Attr) {
+    until("a delegation", || async {
+        let put = fs.put_small((dir, b"x"), (0o644, OWNER), vec![], (Replace::Nothing, false));
+        put.await.expect("a put");
+        fs.unlink(dir.inode, b"x").await.expect("an unlink");
+        fs.sync_names().await.expect("synced");
+        fs.is_delegated(dir.inode).then_some(())
+    })
+    .await;
+}
+
 /// A directory that `fs` fills up to the first file that needs no request. That file is open.
 pub(crate) async fn filling(fs: &FileSystem, dir: &str) -> (InodeId, String, OpenedFile) {
     let dir = fs.mkdir(InodeId::ROOT, dir.as_bytes(), 0o755, OWNER).await.expect("a mkdir").inode;
     for n in 0.. {
         assert!(n < 2_000, "no file was created without a request");
         let name = format!("n{n}");
-        let file = make(fs, dir, &name).await;
-        if fs.unnamed_files() > 0 {
+        let was_delegated = fs.is_delegated(dir);
+        let (file, is_queued) = at_once(make(fs, dir, &name)).await;
+        if was_delegated && is_queued {
             return (dir, name, file);
         }
         close(fs, &file).await;
@@ -43,21 +70,19 @@ pub(crate) async fn names(fs: &FileSystem, dir: InodeId) -> BTreeSet<String> {
     all.into_iter().map(|e| String::from_utf8(e.name).expect("text")).collect()
 }
 
-/// A whole small file takes one log entry, and the next reader finds all of it.
+/// The next reader finds all of a small file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_file_told_with_its_close_is_as_it_was_made() {
+async fn a_queued_file_is_as_it_was_made() {
     let cluster = TestCluster::start(1).await;
-    let (fs, other) = (cluster.fs("maker").await, cluster.fs("other").await);
+    let (fs, other) = (cluster.queueing_fs("maker").await, cluster.fs("other").await);
     let (dir, name, file) = filling(&fs, "d").await;
     assert_eq!(file.attr.mode, 0o640);
-    assert!(file.created && file.parent.is_some());
+    assert!(file.created);
     fs.write(file.handle, 0, b"content").await.expect("buffered");
     let set = SetAttr { mode: Some(0o600), gid: Some(9), ..SetAttr::default() };
     let changed = fs.setattr(file.attr.inode, set).await.expect("a chmod");
     assert_eq!((changed.mode, changed.uid, changed.gid, changed.size), (0o600, 5, 9, 7));
-    assert_eq!(fs.unnamed_files(), 1, "the file was not reported yet");
     close(&fs, &file).await;
-    assert_eq!(fs.unnamed_files(), 0);
     let mine = fs.getattr(file.attr.inode).await.expect("attributes");
     let seen = other.lookup(dir, name.as_bytes()).await.expect("a look-up");
     assert_eq!(seen.inode, file.attr.inode);
@@ -67,12 +92,11 @@ async fn a_file_told_with_its_close_is_as_it_was_made() {
     cluster.stop().await;
 }
 
-/// A create takes no request, and a small file takes one log entry, not two.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn files_in_a_directory_of_ones_own_take_one_request_each() {
+async fn five_files_in_a_directory_of_ones_own_take_at_most_one_request() {
     const FILES: u64 = 400;
     let cluster = TestCluster::start(1).await;
-    let fs = cluster.fs("maker").await;
+    let fs = cluster.queueing_fs("maker").await;
     let (dir, _, file) = filling(&fs, "d").await;
     close(&fs, &file).await;
     let mutations = async || cluster.count("mutations").await;
@@ -82,17 +106,18 @@ async fn files_in_a_directory_of_ones_own_take_one_request_each() {
         fs.write(file.handle, 0, b"x").await.expect("buffered");
         close(&fs, &file).await;
     }
+    fs.sync_names().await.expect("synced");
     let asked = mutations().await - before;
     println!("{FILES} files, {asked} mutations");
-    assert!(asked < FILES * 13 / 10, "{FILES} files, {asked} mutations");
+    assert!(asked * 5 <= FILES, "{FILES} files, {asked} mutations");
     cluster.stop().await;
 }
 
-/// The creator of an unreported file can use it in every way.
+/// The creator of a queued file can use it in every way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn its_maker_never_notices_that_a_file_was_not_told() {
+async fn its_maker_never_notices_that_a_file_is_queued() {
     let cluster = TestCluster::start(1).await;
-    let fs = cluster.fs("maker").await;
+    let fs = cluster.queueing_fs("maker").await;
     for case in 0..10 {
         let (dir, name, file) = filling(&fs, &format!("d{case}")).await;
         let (inode, bytes) = (file.attr.inode, name.as_bytes());
@@ -140,8 +165,7 @@ async fn its_maker_never_notices_that_a_file_was_not_told() {
                 assert!(fs.mkdir(dir, bytes, 0o755, OWNER).await.is_err());
             }
             _ => {
-                fs.fsync_dir(dir).await.expect("durable");
-                assert_eq!(fs.unnamed_files(), 0);
+                fs.sync_names().await.expect("durable");
             }
         }
         close(&fs, &file).await;
@@ -157,10 +181,9 @@ fn libc_eexist() -> i32 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn others_see_a_file_as_soon_as_its_create_has_returned() {
     let cluster = TestCluster::start(1).await;
-    let (fs, other) = (cluster.fs("maker").await, cluster.fs("other").await);
+    let (fs, other) = (cluster.queueing_fs("maker").await, cluster.fs("other").await);
     for case in 0..6 {
         let (dir, name, file) = filling(&fs, &format!("d{case}")).await;
-        assert_eq!(fs.unnamed_files(), 1);
         let begun = Instant::now();
         match case {
             0 => {
@@ -183,11 +206,10 @@ async fn others_see_a_file_as_soon_as_its_create_has_returned() {
         }
         println!("case {case}: {:?}", begun.elapsed());
         assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
-        assert_eq!(fs.unnamed_files(), 0);
         close(&fs, &file).await;
         // A directory that several clients use is not delegated.
         let more = make(&fs, dir, "one more").await;
-        assert_eq!(fs.unnamed_files(), 0);
+        assert!(!fs.is_delegated(dir));
         close(&fs, &more).await;
     }
     cluster.stop().await;
@@ -197,7 +219,7 @@ async fn others_see_a_file_as_soon_as_its_create_has_returned() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_busy_client_returns_a_recalled_delegation() {
     let cluster = TestCluster::start(1).await;
-    let fs = cluster.fs("maker").await;
+    let fs = cluster.queueing_fs("maker").await;
     let config = Config { patience: Duration::from_secs(10), ..Config::default() };
     let other = FileSystem::new(&cluster.connect_with("other", config).await);
     for case in 0..4 {
@@ -238,7 +260,7 @@ async fn of_concurrent_creates_of_a_name_one_succeeds() {
     const ROUNDS: usize = 12;
     const NAMES: usize = 30;
     let cluster = TestCluster::start(1).await;
-    let clients = [cluster.fs("a").await, cluster.fs("b").await];
+    let clients = [cluster.queueing_fs("a").await, cluster.queueing_fs("b").await];
     let mut told_late = 0;
     for round in 0..ROUNDS {
         let (dir, _, first) = filling(&clients[0], &format!("r{round}")).await;
@@ -257,10 +279,11 @@ async fn of_concurrent_creates_of_a_name_one_succeeds() {
                     for n in 0..NAMES {
                         let name = format!("x{n}");
                         let flags = EXCLUSIVE;
-                        let made = fs.create(dir, name.as_bytes(), 0o600, OWNER, flags).await;
+                        let (made, is_queued) =
+                            at_once(fs.create(dir, name.as_bytes(), 0o600, OWNER, flags)).await;
                         match made {
                             Ok(file) => {
-                                late += usize::from(fs.unnamed_files() > 0);
+                                late += usize::from(is_queued);
                                 let content = format!("{task}:{n}");
                                 fs.write(file.handle, 0, content.as_bytes()).await.expect("taken");
                                 if rng.random_bool(0.1) {
@@ -296,64 +319,65 @@ async fn of_concurrent_creates_of_a_name_one_succeeds() {
     cluster.stop().await;
 }
 
-/// A file that stays open is reported all the same, and the reserve is released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn an_open_file_is_reported_and_an_unused_reserve_is_released() {
+async fn an_idle_delegation_is_returned_although_a_new_file_is_open() {
     let cluster = TestCluster::start(1).await;
-    let other = cluster.fs("other").await;
-    // With this limit the write's age is not the reason for the report.
-    let config = Config { write_age_max: Duration::from_secs(3_600), ..Config::default() };
+    // With this limit the write's age is not the reason for a request.
+    let config = Config { write_age_max: Duration::from_secs(3_600), ..queueing() };
     let fs = FileSystem::new(&cluster.connect_with("maker", config).await);
     let (dir, name, file) = filling(&fs, "d").await;
-    let begun = Instant::now();
-    while fs.unnamed_files() > 0 {
-        assert!(begun.elapsed() < Duration::from_secs(10), "the file was not reported");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    fs.write(file.handle, 0, b"content").await.expect("buffered");
+    until("the return", || async { (fs.delegated_directories() == 0).then_some(()) }).await;
+    let other = cluster.fs("other").await;
     other.lookup(dir, name.as_bytes()).await.expect("there");
-    // The reserve is released, too, because its files would count as dirty on every node.
-    let inodes = async || other.statfs().await.expect("counts").inodes;
-    let begun = Instant::now();
-    let most = names(&other, dir).await.len() as u64 + 30;
-    while inodes().await > most {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{} inodes stay", inodes().await);
-        tokio::time::sleep(Duration::from_millis(50)).await;
+    close(&fs, &file).await;
+    assert_eq!(other.read_file(format!("d/{name}").as_bytes()).await.expect("read"), "content");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn another_client_removes_locks_and_writes_a_file_that_is_open_without_a_handle() {
+    let cluster = TestCluster::start(1).await;
+    let (fs, other) = (cluster.queueing_fs("maker").await, cluster.fs("other").await);
+    let lock = Lock { owner: 1, start: 0, end: u64::MAX, mode: LockMode::Exclusive, pid: 1 };
+    for case in 0..4 {
+        let (dir, name, file) = filling(&fs, &format!("d{case}")).await;
+        let (inode, path) = (file.attr.inode, format!("d{case}/{name}"));
+        fs.write(file.handle, 0, b"1234").await.expect("buffered");
+        if case == 0 {
+            other.unlink(dir, name.as_bytes()).await.expect("removed");
+            fs.fsync(file.handle).await.expect("an open file stays");
+            assert_eq!(fs.read(file.handle, 0, 9).await.expect("read"), "1234");
+            close(&fs, &file).await;
+            until("it goes with its close", || async { other.getattr(inode).await.err() }).await;
+            continue;
+        } else if case == 1 {
+            fs.lock(file.handle, lock, false).await.expect("free");
+        } else if case == 2 {
+            // The file has its body, and is still open.
+            fs.flush(file.handle).await.expect("a close");
+        }
+        let theirs = other.create(dir, name.as_bytes(), 0o600, OWNER, WRITE).await.expect("opened");
+        assert_eq!(theirs.attr.inode, inode);
+        assert_eq!(other.lock(theirs.handle, lock, false).await.is_ok(), case != 1);
+        assert_eq!(fs.lock(file.handle, lock, false).await.is_ok(), case == 1);
+        other.write(theirs.handle, 4, b"56").await.expect("buffered");
+        close(&other, &theirs).await;
+        close(&fs, &file).await;
+        for reader in [&fs, &other] {
+            assert_eq!(reader.read_file(path.as_bytes()).await.expect("read"), "123456", "{case}");
+        }
     }
-    close(&fs, &file).await;
     cluster.stop().await;
 }
 
-/// When a session ends, its unreported files are lost. Their user gets an error, and the names are
-/// free.
+/// A file grows beyond a body and beyond its first grant, and is read back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn unreported_files_end_with_their_session_and_their_close_fails() {
+async fn a_large_queued_file_is_written_and_read_like_any_other() {
     let cluster = TestCluster::start(1).await;
-    let (fs, other) = (cluster.fs("maker").await, cluster.fs("other").await);
-    let (dir, name, file) = filling(&fs, "d").await;
-    fs.write(file.handle, 0, b"lost").await.expect("buffered");
-    // As if the session had expired: its client doesn't know.
-    cluster.end_session(fs.cluster().session()).await;
-    let theirs = make(&other, dir, &name).await;
-    close(&other, &theirs).await;
-    let closed = fs.flush(file.handle).await;
-    assert_eq!(closed.expect_err("the file is lost").errno(), 116);
-    let _ = fs.release(file.handle).await;
-    assert_eq!(fs.unnamed_files(), 0);
-    assert_eq!(fs.lookup(dir, name.as_bytes()).await.expect("theirs").inode, theirs.attr.inode);
-    // The client continues under a new session.
-    let (_, _, file) = filling(&fs, "e").await;
-    close(&fs, &file).await;
-    cluster.stop().await;
-}
-
-/// A file grows beyond its first grant, and is read back, before it is reported.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_file_without_a_name_is_written_and_read_like_any_other() {
-    let cluster = TestCluster::start(1).await;
-    let fs = cluster.fs("maker").await;
+    let fs = cluster.queueing_fs("maker").await;
     let (_, _, file) = filling(&fs, "d").await;
     fs.write(file.handle, 0, &vec![7; 3 << 20]).await.expect("buffered");
-    // The first run is written under the reserve's grant, the rest under another one.
     fs.write(file.handle, 20 << 20, &[8; 4096]).await.expect("buffered");
     assert_eq!(fs.read(file.handle, (20 << 20) - 10, 20).await.expect("read")[10], 8);
     close(&fs, &file).await;

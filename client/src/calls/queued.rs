@@ -1,0 +1,132 @@
+//! Changes that join the queue, and need no request (docs/PROTOCOL.md, R143). Each function returns
+//! `None` or `false` if its change needs one.
+
+use crate::Result;
+use crate::calls::fs::FileSystem;
+use crate::connection::queue::Core;
+use crate::journal::call::{begin_effect, queued_earlier};
+use crate::open::file::{OpenFlags, OpenedFile, Owner};
+use crate::open::inode::Hold;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
+use ebb_metaplane_protocol::delegated::{Decided, New, Now};
+
+impl FileSystem {
+    /// Changes a name in a directory.
+    pub(crate) async fn queue_in(
+        &self,
+        dir: InodeId,
+        mut decide: impl FnMut(&mut Core, Now) -> Decided,
+    ) -> Result<Option<Attr>> {
+        let cluster = &self.shared.cluster;
+        cluster.wish(|core, now| core.before_change(dir, now)).await?;
+        let decide = |core: &mut Core, now| match core.holds(dir) && begin_effect().is_ok() {
+            true => decide(core, now),
+            false => Decided::Ask,
+        };
+        cluster.decide(dir, decide).await
+    }
+
+    fn queues_changes(&self) -> bool {
+        self.shared.cluster.config.queues_changes
+    }
+
+    /// Makes a directory or a symbolic link.
+    pub(crate) async fn queue_new(
+        &self,
+        place: (InodeId, &[u8]),
+        new: New<'_>,
+    ) -> Result<Option<Attr>> {
+        match queued_earlier() {
+            Some(inode) => self.shared.getattr(inode).await.map(Some),
+            None if !self.queues_changes() => Ok(None),
+            None => self.queue_in(place.0, |core, now| core.make(place, new, now)).await,
+        }
+    }
+
+    /// Makes a file, and opens it for writing.
+    pub(crate) async fn queue_create(
+        &self,
+        place: (InodeId, &[u8]),
+        (mode, Owner { uid, gid }): (u32, Owner),
+    ) -> Result<Option<OpenedFile>> {
+        if let Some(inode) = queued_earlier() {
+            let flags = OpenFlags { write: true, ..OpenFlags::default() };
+            let file = Box::pin(self.open(inode, flags)).await?;
+            return Ok(Some(OpenedFile { created: true, ..file }));
+        } else if !self.queues_changes() {
+            return Ok(None);
+        }
+        let (new, mut file) = (New { kind: FileKind::File, mode, uid, gid, body: None }, None);
+        let made = self.queue_in(place.0, |core, now| {
+            let decided = core.make(place, new, now);
+            // Under the queue's lock, so that a return of the directory finds the open file.
+            if let Decided::Made(attr) = &decided {
+                let inode = self.attach(attr, attr.lineage);
+                {
+                    let mut state = inode.state();
+                    (state.made_in, state.awaits_body, state.fresh) = (Some(place.0), true, true);
+                }
+                let (handle, attr) = self.enter(self.shared.new_file(true), inode, Hold::MISSING);
+                file = Some(OpenedFile { handle, attr, created: true });
+            }
+            decided
+        });
+        made.await?;
+        Ok(file.map(|file| self.save_file(file)))
+    }
+
+    /// Removes an empty directory, or with `!is_dir` any other inode.
+    pub(crate) async fn queue_removal(
+        &self,
+        place: (InodeId, &[u8]),
+        is_dir: bool,
+    ) -> Result<bool> {
+        let is_open = |inode| self.shared.inode(inode).is_some();
+        let remove = |core: &mut Core, now| core.remove(place, is_dir, is_open, now);
+        Ok(queued_earlier().is_some()
+            || self.queues_changes() && self.queue_in(place.0, remove).await?.is_some())
+    }
+
+    /// Changes the mode, the owner or the times.
+    pub(crate) async fn queue_set(&self, inode: InodeId, set: &SetAttr) -> Result<Option<Attr>> {
+        if !self.queues_changes() {
+            return Ok(None);
+        }
+        let decide = |core: &mut Core, now: Now| {
+            // The kernel reports the last close of a new file only after that close has returned.
+            let open = self.shared.inode(inode);
+            let state = open.as_ref().map(|open| open.state());
+            let is_busy = state.as_ref().is_some_and(|s| !s.is_only_here() || s.may_ride());
+            if is_busy || core.attr(inode, now.instant).is_none() || begin_effect().is_err() {
+                return Decided::Ask;
+            }
+            let decided = core.set(inode, set, now);
+            if let (Decided::Made(attr), Some(mut state)) = (&decided, state) {
+                state.queued(attr);
+            }
+            decided
+        };
+        self.shared.cluster.decide(inode, decide).await
+    }
+
+    /// Makes all changes durable whose calls have returned, except for writes to open files.
+    pub async fn sync_names(&self) -> Result<()> {
+        self.shared.cluster.sync_queue(self.shared.cluster.deadline()).await
+    }
+
+    /// From now on each change is a request. Must come before the last sync, if calls still run.
+    pub fn stop_queueing(&self) {
+        self.shared.cluster.queue().is_stopping = true;
+    }
+
+    /// Number of directories in which this client may make changes without a request.
+    pub fn delegated_directories(&self) -> usize {
+        self.shared.cluster.queue().core.count()
+    }
+
+    /// Whether this client may make changes in a directory without a request.
+    pub fn is_delegated(&self, dir: InodeId) -> bool {
+        self.shared.cluster.queue().core.holds(dir)
+    }
+}

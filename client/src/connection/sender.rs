@@ -1,0 +1,206 @@
+//! The tasks of the queue ([`crate::connection::queue`]). The *sender* sends the batches, and the
+//! *tender* returns delegations. Each runs only while it has work.
+
+use crate::Result;
+use crate::base::error::ClientError;
+use crate::connection::change::Sending;
+use crate::connection::cluster::Shared;
+use crate::connection::queue::{IS_SENDER, State};
+use crate::connection::replay::Replay;
+use crate::journal::saved::Purpose;
+use crate::known::leased::Forgotten;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::batch::{Act, Batch, Batched};
+use ebb_metaplane_protocol::lease::DROPPED_MAX;
+use ebb_metaplane_protocol::{FsError, Op, OpReply};
+use std::collections::BTreeSet;
+use std::mem::take;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+/// A batch leaves after this time without a new change, unless it is full or a call waits for it.
+const QUIET: Duration = Duration::from_millis(30);
+/// It leaves at this age at the latest. So the batches of a slow machine have many changes, too.
+const AGE_MAX: Duration = Duration::from_millis(200);
+/// Pause between two looks of the tender.
+const TEND_EVERY: Duration = Duration::from_millis(20);
+/// Pause after a batch has failed.
+const PAUSE: Duration = Duration::from_millis(200);
+
+impl State {
+    /// When the next batch leaves. `None`: now.
+    fn due_at(&self) -> Option<Instant> {
+        let queue = &self.core.queue;
+        let (first, last) = self.core.observer.pending.get(&(queue.ended() + 1))?.made;
+        let is_urgent = self.awaited > queue.ended() || queue.has_whole_batch();
+        Some((first + AGE_MAX).min(last + QUIET)).filter(|at| !is_urgent && Instant::now() < *at)
+    }
+
+    /// Notes that changes whose calls have returned may be lost.
+    pub(crate) fn lose(&mut self, error: &ClientError) {
+        tracing::error!(%error, "the last changes of this client may be lost");
+        self.failure = Some((ClientError::ChangesLost(error.to_string()), None));
+    }
+}
+
+fn has_changes(batch: &Batch) -> bool {
+    batch.changes.iter().any(|change| change.act != Act::Return)
+}
+
+impl Shared {
+    /// Starts the tasks that have work.
+    pub(crate) fn start_tasks(&self, state: &mut State) {
+        let queue = &state.core.queue;
+        if queue.begun() > queue.ended() && !state.has_sender {
+            let Some(shared) = self.me.upgrade() else { return };
+            state.has_sender = true;
+            self.runtime.spawn(IS_SENDER.scope((), shared.send_batches()));
+        } else if queue.has_whole_batch() && state.sent.is_none() {
+            self.batches.is_due.notify_one();
+        }
+        if !state.has_tender && state.core.needs_tending() && !self.session.is_closed() {
+            state.has_tender = true;
+            self.runtime.spawn(tend(Weak::clone(&self.me)));
+        }
+    }
+
+    /// Takes the recalls of a metadata shard's leader.
+    pub(crate) fn recalled(&self, shard: u8, dirs: &[InodeId]) {
+        if !dirs.is_empty() {
+            let mut state = self.queue();
+            dirs.iter().for_each(|dir| state.core.recall(shard, *dir));
+            self.start_tasks(&mut state);
+            self.batches.is_recalled.notify_one();
+        }
+    }
+
+    /// Sends batches until the queue is empty.
+    async fn send_batches(self: Arc<Self>) {
+        let mut replay = Replay::default();
+        loop {
+            while let Some(at) = { self.queue().due_at() } {
+                let _ = tokio::time::timeout_at(at.into(), self.batches.is_due.notified()).await;
+            }
+            let sent = Instant::now();
+            let (epoch, batch, (dropped, in_jobs)) = {
+                let mut state = self.queue();
+                let taken = state.core.queue.take();
+                (state.has_sender, state.sent) = (taken.is_some(), taken.as_ref().map(|_| sent));
+                let Some((epoch, batch)) = taken else { return };
+                let pending = state.core.observer.pending.get_mut(&batch.number);
+                let parts = pending.map(|own| (take(&mut own.dropped), take(&mut own.in_jobs)));
+                (epoch, batch, parts.unwrap_or_default())
+            };
+            let op = Op::Batch(batch);
+            let reply = self.send_batch(epoch, &op, dropped).await;
+            let Op::Batch(batch) = &op else { continue };
+            let result = match &reply {
+                Ok(done) => check_whole(done, &in_jobs),
+                Err(ClientError::Fs(FsError::SessionExpired)) => {
+                    replay.run(&self, batch, false, &in_jobs).await
+                }
+                Err(ClientError::OutcomeLost(_)) => replay.run(&self, batch, true, &in_jobs).await,
+                Err(error) => Err(error.clone()),
+            };
+            if self.queue().is_bypassed {
+                self.leased.reset();
+            }
+            self.end_batch((epoch, batch), reply.ok(), &result, sent);
+            if result.is_err() {
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+
+    fn end_batch(
+        &self,
+        taken: (u64, &Batch),
+        reply: Option<Batched>,
+        result: &Result<()>,
+        sent: Instant,
+    ) {
+        let (mut state, now) = (self.queue(), Instant::now());
+        state.sent = None;
+        state.core.ended(taken, reply, sent, now);
+        state.core.observer.pending.remove(&taken.1.number);
+        state.is_bypassed &= !state.core.observer.pending.is_empty();
+        if let Err(error) = result {
+            // No later change may exist without these.
+            let mut is_lost = has_changes(taken.1);
+            while let Some((epoch, later)) = state.core.queue.take() {
+                is_lost |= has_changes(&later);
+                state.core.ended((epoch, &later), None, sent, now);
+            }
+            state.core.observer.pending.clear();
+            if is_lost {
+                let first = state.lost.as_ref().map_or(taken.1.number, |lost| *lost.start());
+                state.lost = Some(first..=state.core.queue.ended());
+                state.lose(error);
+            }
+        }
+        self.start_tasks(&mut state);
+        drop(state);
+        self.batches.ended.notify_waiters();
+    }
+
+    /// Sends a batch until it is decided, or no program uses this client any more.
+    pub(crate) async fn send_batch(
+        &self,
+        epoch: u64,
+        op: &Op,
+        mut dropped: Vec<(InodeId, u64)>,
+    ) -> Result<Batched> {
+        dropped.truncate(DROPPED_MAX);
+        let (forgotten, purpose) = (Forgotten { dropped, kept: Vec::new() }, Purpose::Repeatable);
+        let (mut ticket, mut in_doubt) = (self.ticket(purpose), None);
+        loop {
+            let (same_session, deadline) = (Some(epoch), self.deadline());
+            let how = Sending { purpose, same_session, deadline, reason: None };
+            let is_used = || self.me.strong_count() > 1 && !self.session.is_closed();
+            match self.send_until_decided(&mut ticket, op, how, &forgotten, &mut in_doubt).await {
+                Ok((OpReply::Batched(done), _)) => return Ok(*done),
+                Ok(_) => return Err(ClientError::Metadata("no batch in the reply".into())),
+                Err(e @ ClientError::Fs(FsError::SessionExpired)) => {
+                    return Err(in_doubt.map_or(e, ClientError::OutcomeLost));
+                }
+                Err(e) if e.is_outage() && is_used() => tokio::time::sleep(PAUSE).await,
+                Err(e) => return Err(e),
+            }
+        }
+    }
+}
+
+/// Fails if changes were dropped, unless their job has ended (R87).
+fn check_whole(done: &Batched, in_jobs: &BTreeSet<InodeId>) -> Result<()> {
+    match done.applied.dropped_in.iter().find(|dir| !in_jobs.contains(dir)) {
+        Some(dir) => Err(FsError::Invalid(format!("changes in directory {dir}")).into()),
+        None => Ok(()),
+    }
+}
+
+/// Returns recalled and idle delegations, until the client has none.
+async fn tend(shared: Weak<Shared>) {
+    while let Some(shared) = shared.upgrade() {
+        let open = {
+            let mut state = shared.queue();
+            state.has_tender = state.core.needs_tending() && !shared.session.is_closed();
+            if !state.has_tender {
+                return;
+            }
+            let (held, open) = (state.core.count(), state.core.tend(Instant::now()));
+            if state.core.count() < held {
+                // Another client may wait for this return.
+                state.awaited = state.core.queue.begun();
+                shared.batches.is_due.notify_one();
+            }
+            shared.start_tasks(&mut state);
+            open
+        };
+        let take = async |(dir, file)| match shared.leased.take_handles(file).await {
+            Ok(()) => shared.queue().core.needs_no_handle(dir, file),
+            Err(error) => tracing::debug!(%file, %error, "a new file has no handle yet"),
+        };
+        futures::future::join_all(Vec::from_iter(open.into_iter().map(take))).await;
+        let _ = tokio::time::timeout(TEND_EVERY, shared.batches.is_recalled.notified()).await;
+    }
+}

@@ -1,0 +1,65 @@
+//! The queue's copy in the journal (docs/PROTOCOL.md, R132). A batch has one record, and an extent
+//! to which its changes are appended. A successor sends the batch again.
+
+use crate::journal::call::SystemCall;
+use crate::journal::file::{EXTENT_BYTES, Entry, Extent, Journal};
+use crate::journal::saved::{Record, SavedBatch, SavedChange};
+use ebb_dataplane_protocol::{InodeId, codec};
+use ebb_metaplane_protocol::batch::{BYTES_MAX, Batch, Change};
+use std::io;
+use std::sync::Arc;
+
+const _: () = assert!(BYTES_MAX <= EXTENT_BYTES);
+
+/// A batch in the journal.
+#[derive(Debug)]
+pub(crate) struct BatchCopy {
+    pub(crate) saved: SavedBatch,
+    place: Arc<(Entry, Extent)>,
+}
+
+impl BatchCopy {
+    pub(crate) fn new(journal: &Arc<Journal>, epoch: u64, batch: &Batch) -> Self {
+        let (extent, &Batch { shard, number, .. }) = (journal.new_extent(true), batch);
+        let saved = SavedBatch { epoch, shard, number, extent: extent.number, len: 0 };
+        Self::of(saved, journal.add(&Record::Batch(saved)), extent)
+    }
+
+    pub(crate) fn of(saved: SavedBatch, entry: Entry, extent: Extent) -> Self {
+        Self { saved, place: Arc::new((entry, extent)) }
+    }
+
+    pub(crate) fn append(&mut self, change: &Change) {
+        // A name must not be made or removed again if the kernel repeats its call.
+        let call = change.name().and_then(|_| SystemCall::current());
+        let saved = SavedChange { call: call.as_ref().map(|c| c.id()), change: change.clone() };
+        let bytes = codec::encode(&saved);
+        let framed = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
+        self.place.1.write(self.saved.len as usize, &framed);
+        self.saved.len += framed.len() as u32;
+        self.place.0.write(&Record::Batch(self.saved));
+        call.inspect(|call| self.keep_for(call));
+    }
+
+    /// Keeps the batch until a call has its reply.
+    pub(crate) fn keep_for(&self, call: &SystemCall) {
+        call.keep_batch(Arc::clone(&self.place));
+    }
+
+    /// The batch, and the system calls that have made or removed its inodes.
+    pub(crate) fn read(&self) -> io::Result<(Batch, Vec<(u64, InodeId)>)> {
+        let SavedBatch { shard, number, len, .. } = self.saved;
+        let (mut batch, mut calls) = (Batch { shard, number, ..Batch::default() }, Vec::new());
+        let all = self.place.1.read(len as usize)?;
+        let mut rest = &all[..];
+        while let Some((len, after)) = rest.split_first_chunk() {
+            let cut = after.split_at_checked(u32::from_le_bytes(*len) as usize);
+            let (bytes, after) = cut.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let SavedChange { call, change } = codec::decode(bytes).map_err(io::Error::other)?;
+            calls.extend(call.map(|call| (call, change.inode)));
+            batch.push(change);
+            rest = after;
+        }
+        Ok((batch, calls))
+    }
+}

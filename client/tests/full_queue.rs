@@ -1,0 +1,405 @@
+//! What may happen while a client has changes that the log lacks (docs/PROTOCOL.md, R143). A relay
+//! keeps them in the queue.
+
+use crate::bodies::{bytes, check, flush, put};
+use crate::common::{TestCluster, queueing, until};
+use crate::queued::{OWNER, close, delegate, make, names};
+use crate::relay::{Cut, Relay};
+use crate::shards::{SHARDS, name_in};
+use crate::tokens::{PATIENCE, Team};
+use ebb_client::{
+    Attr, Body, ClientError, Config, FileSystem, InodeId, JobHints, OpenFlags, Replace, SetAttr,
+    SystemCall,
+};
+use ebb_metaplane_protocol::roster::Change;
+use ebb_metaplane_protocol::{
+    AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
+};
+use ebb_s3::fault::{Fault, FaultKind};
+use ebb_s3::{Bucket, Condition, Metadata, Operation};
+use futures::FutureExt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::task::unconstrained;
+use tokio::time::timeout;
+
+const ROOT: InodeId = InodeId::ROOT;
+
+/// A client behind a relay, with a directory of its own. That has the files `old` and `kept`.
+pub(crate) struct Holder {
+    pub(crate) fs: FileSystem,
+    relay: Relay,
+    dir: Attr,
+    path: String,
+    /// The number of large files behind [`program`].
+    files: usize,
+}
+
+/// A change of each kind.
+async fn program(fs: &FileSystem, dir: &Attr) {
+    let sub = fs.mkdir(dir.inode, b"sub", 0o750, OWNER).await.expect("a mkdir").inode;
+    let file = make(fs, sub, "new").await;
+    fs.symlink(sub, b"link", b"new", OWNER).await.expect("a link");
+    fs.write(file.handle, 0, b"content").await.expect("buffered");
+    close(fs, &file).await;
+    let kept = fs.lookup(dir.inode, b"kept").await.expect("there").inode;
+    fs.setattr(kept, SetAttr { mode: Some(0o400), ..SetAttr::default() }).await.expect("a chmod");
+    fs.unlink(dir.inode, b"old").await.expect("an unlink");
+    fs.mkdir(sub, b"brief", 0o750, OWNER).await.expect("a mkdir");
+    fs.rmdir(sub, b"brief").await.expect("an rmdir");
+}
+
+impl Holder {
+    async fn new(cluster: &TestCluster, parent: &str, config: Config) -> Self {
+        static DIRS: AtomicU64 = AtomicU64::new(0);
+        let (relay, fs) = Relay::client(cluster, config).await;
+        let path = format!("{parent}/d{}", DIRS.fetch_add(1, Ordering::Relaxed));
+        let (parent, name) = fs.resolve_parent(path.as_bytes()).await.expect("there");
+        let dir = fs.mkdir(parent.inode, &name, 0o755, OWNER).await.expect("a mkdir");
+        for name in [&b"old"[..], b"kept"] {
+            let how = (Replace::Nothing, true);
+            fs.put_small((&dir, name), (0o644, OWNER), name.to_vec(), how).await.expect("put");
+        }
+        flush(&fs).await;
+        Self { fs, relay, dir, path, files: 0 }
+    }
+
+    /// A client that has done `work` after it was cut off. If only replies are lost, the log has
+    /// its first batch. On a slow machine a delegation may end too early: then a new client tries.
+    pub(crate) async fn cut_off<T>(
+        (cluster, parent): (&TestCluster, &str),
+        (config, cut): (Config, Cut),
+        work: impl AsyncFn(&FileSystem, &Attr) -> T,
+    ) -> (Self, T) {
+        until("changes join the queue", || async {
+            let it = Self::new(cluster, parent, config.clone()).await;
+            delegate(&it.fs, &it.dir).await;
+            it.relay.cut(cut);
+            let done = unconstrained(work(&it.fs, &it.dir)).now_or_never();
+            let arrival = || until("the batch arrives", || it.made_in_log(cluster));
+            if let Some(done) = done
+                && (cut != Cut::LosesReplies || timeout(PATIENCE / 6, arrival()).await.is_ok())
+            {
+                return Some((it, done));
+            }
+            it.relay.mend();
+            let _ = it.fs.close().await;
+            None
+        })
+        .await
+    }
+
+    /// Whether the log has the subdirectory of [`program`]. The holder's session needn't wait.
+    async fn made_in_log(&self, cluster: &TestCluster) -> Option<()> {
+        let query = Query::Lookup { parent: self.dir.inode, name: b"sub".into() };
+        let request = Request::Query { session: self.fs.cluster().session(), query };
+        match cluster.meta_client().call(&request, PATIENCE).await.ok()? {
+            Response::Query(Ok(QueryReply::Attr(_) | QueryReply::Leased(Some(_), _))) => Some(()),
+            _ => None,
+        }
+    }
+
+    /// A client that has queued [`program`], and then files until it had to wait.
+    async fn full(cluster: &TestCluster, parent: &str, cut: Cut) -> Self {
+        let fill = async |fs: &FileSystem, dir: &Attr| {
+            program(fs, dir).await;
+            put(fs, dir, 0, Body::BYTES_MAX).await;
+            let waits = |n: &usize| put(fs, dir, *n, Body::BYTES_MAX).now_or_never().is_none();
+            (1..20).find(waits).unwrap_or(20)
+        };
+        let (it, files) = Self::cut_off((cluster, parent), (queueing(), cut), fill).await;
+        Self { files, ..it }
+    }
+
+    async fn sync(&self) {
+        self.relay.mend();
+        self.fs.sync_names().await.expect("no change is lost");
+    }
+
+    /// Runs a call that must not end before the queue has arrived.
+    async fn holds_up<T>(&self, call: impl Future<Output = T>) -> T {
+        let mut call = std::pin::pin!(call);
+        assert!(timeout(Duration::from_millis(300), &mut call).await.is_err(), "it doesn't wait");
+        tokio::join!(call, self.sync()).0
+    }
+
+    /// Checks that each change was made once.
+    async fn check(&self, fs: &FileSystem) {
+        let path = |name| format!("{}/{name}", self.path).into_bytes();
+        let attr = async |name| fs.resolve(&path(name)).await.expect(name);
+        let all = (0..self.files).map(|n| n.to_string()).chain(["kept".into(), "sub".into()]);
+        assert_eq!(names(fs, self.dir.inode).await, all.collect());
+        assert_eq!(Vec::from_iter(names(fs, attr("sub").await.inode).await), ["link", "new"]);
+        assert_eq!(fs.read_file(&path("sub/new")).await.expect("read"), "content");
+        assert_eq!(fs.readlink(attr("sub/link").await.inode).await.expect("read"), b"new");
+        assert_eq!((attr("kept").await.mode, attr("sub/new").await.mode), (0o400, 0o640));
+        check(fs, &self.path, self.files, Body::BYTES_MAX).await;
+    }
+
+    async fn check_bucket(&self, cluster: &TestCluster) {
+        let bucket = Bucket::connect(cluster.s3.bucket_config("tide")).await;
+        let size = async |name: &str| bucket.head(&self.key(name)).await.ok().map(|o| o.size);
+        assert_eq!((size("old").await, size("sub/new").await), (None, Some(7)));
+        for n in 0..self.files {
+            assert_eq!(size(&n.to_string()).await, Some(Body::BYTES_MAX as u64));
+        }
+    }
+
+    fn key(&self, name: &str) -> String {
+        format!("{}/{name}", &self.path[1..])
+    }
+}
+
+/// The messages ask for the delegation, bring the changes, recall it, and return it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn each_change_is_made_once_whichever_message_is_lost() {
+    let cluster = TestCluster::start_hidden().await;
+    let other = cluster.fs("other").await;
+    for n in 1..60 {
+        let holder = Holder::new(&cluster, "", queueing()).await;
+        holder.relay.lose_message(n);
+        delegate(&holder.fs, &holder.dir).await;
+        program(&holder.fs, &holder.dir).await;
+        holder.check(&other).await;
+        holder.fs.close().await.expect("no change is lost");
+        if !holder.relay.has_lost_message() {
+            break;
+        }
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn other_clients_wait_for_the_queue_of_one_that_is_cut_off() {
+    let cluster = TestCluster::start_hidden().await;
+    let other = cluster.fs("other").await;
+    for cut in [Cut::DelaysRequests, Cut::LosesRequests, Cut::LosesReplies] {
+        let holder = Holder::full(&cluster, "", cut).await;
+        assert!(holder.files < 20, "the queue has a limit");
+        holder.holds_up(holder.check(&other)).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_call_by_inode_finds_another_clients_queued_chmod_and_unlink() {
+    let cluster = TestCluster::start_hidden().await;
+    let other = cluster.leased_fs("other").await;
+    let work = async |fs: &FileSystem, dir: &Attr| {
+        let inode = async |name| fs.lookup(dir.inode, name).await.expect("there").inode;
+        let inodes = (inode(&b"kept"[..]).await, inode(b"old").await);
+        program(fs, dir).await;
+        inodes
+    };
+    for case in 0..3 {
+        let how = (queueing(), Cut::DelaysRequests);
+        let (holder, (kept, old)) = Holder::cut_off((&cluster, ""), how, work).await;
+        if case == 0 {
+            assert_eq!(holder.holds_up(other.getattr(kept)).await.expect("there").mode, 0o400);
+            continue;
+        }
+        let flags = OpenFlags { write: case == 1, ..OpenFlags::default() };
+        // A removed file stays for a moment, if files may be lent (R59).
+        let links = holder.holds_up(other.open(old, flags)).await.map(|file| file.attr.nlink);
+        assert!(matches!(links, Ok(0) | Err(ClientError::Fs(FsError::Stale))), "{links:?}");
+    }
+    cluster.stop().await;
+}
+
+/// The first batch is refused, or is in doubt and not in the log, or is in doubt and in the log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_full_queue_outlives_its_session() {
+    let cluster = TestCluster::start_hidden().await;
+    let other = cluster.fs("other").await;
+    for cut in [Cut::DelaysRequests, Cut::LosesRequests, Cut::LosesReplies] {
+        println!("{cut:?}");
+        let holder = Holder::full(&cluster, "", cut).await;
+        cluster.end_session(holder.fs.cluster().session()).await;
+        // If the client were dead, this would stay: a beginning of its changes.
+        let left = names(&other, holder.dir.inode).await;
+        let files = left.iter().filter(|name| name.parse::<usize>().is_ok()).count();
+        assert_eq!(left.contains("sub"), cut == Cut::LosesReplies);
+        assert!(files == 0 || !left.contains("old"), "{left:?}");
+        check(&other, &holder.path, files, Body::BYTES_MAX).await;
+        holder.sync().await;
+        holder.check(&other).await;
+        holder.check(&holder.fs).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_batch_in_doubt_brings_back_nothing_that_another_client_has_removed() {
+    let cluster = TestCluster::start_hidden().await;
+    let (other, how) = (cluster.fs("other").await, (queueing(), Cut::LosesReplies));
+    let (holder, ()) = Holder::cut_off((&cluster, ""), how, program).await;
+    cluster.end_session(holder.fs.cluster().session()).await;
+    other.remove_tree(holder.dir.inode, b"sub").await.expect("removed");
+    holder.relay.mend();
+    let synced = holder.fs.sync_names().await;
+    assert!(matches!(synced, Ok(()) | Err(ClientError::ChangesLost(_))), "{synced:?}");
+    assert!(!names(&other, holder.dir.inode).await.contains("sub"));
+    cluster.stop().await;
+}
+
+/// The session expires, and another client takes the name of a queued file.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn after_a_lost_put_each_change_and_each_sync_fails() {
+    let cluster = TestCluster::start_hidden().await;
+    let (other, how) = (cluster.fs("other").await, (Config::default(), Cut::DelaysRequests));
+    let puts =
+        async |fs: &FileSystem, dir: &Attr| [put(fs, dir, 0, 9).await, put(fs, dir, 1, 9).await];
+    let (Holder { fs, relay, dir, .. }, _) = Holder::cut_off((&cluster, ""), how, puts).await;
+    cluster.end_session(fs.cluster().session()).await;
+    let theirs = put(&other, &dir, 0, 20).await;
+    relay.mend();
+    let success = fs.mkdir(dir.inode, b"_SUCCESS", 0o755, OWNER).await.map(drop);
+    let later = fs.put_small((&dir, b"later"), (0o644, OWNER), vec![], (Replace::Any, false)).await;
+    for result in [success, later.map(drop), fs.sync_all().await, fs.sync_all().await] {
+        assert!(matches!(result, Err(ClientError::ChangesLost(_))), "{result:?}");
+    }
+    assert_eq!(Vec::from_iter(names(&fs, dir.inode).await), ["0", "kept", "old"]);
+    assert!(fs.read_inode(&theirs).await.expect("it still reads") == bytes(0, 20));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_close_of_a_file_that_has_lost_its_name_with_its_session_fails() {
+    let cluster = TestCluster::start_hidden().await;
+    let (other, how) = (cluster.fs("other").await, (queueing(), Cut::DelaysRequests));
+    let create = async |fs: &FileSystem, dir: &Attr| make(fs, dir.inode, "f").await.handle;
+    let (Holder { fs, relay, dir, .. }, file) = Holder::cut_off((&cluster, ""), how, create).await;
+    fs.write(file, 0, b"lost").await.expect("buffered");
+    cluster.end_session(fs.cluster().session()).await;
+    let theirs = make(&other, dir.inode, "f").await;
+    close(&other, &theirs).await;
+    relay.mend();
+    fs.sync_names().await.expect_err("the name is lost");
+    let closed = fs.flush(file).await.expect_err("the file is lost");
+    assert_eq!(closed.errno(), libc::ESTALE, "{closed}");
+    let _ = fs.release(file).await;
+    let found = fs.lookup(dir.inode, b"f").await.expect("theirs");
+    assert_eq!((found.inode, found.size), (theirs.attr.inode, 0));
+    let mkdir = || async {
+        SystemCall::new(1, false).run(fs.mkdir(ROOT, b"later", 0o755, OWNER)).await.ok()
+    };
+    delegate(&fs, &until("a mount goes on in a new session", mkdir).await).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_queued_unlink_spares_the_object_of_another_tool() {
+    let cluster = TestCluster::start_hidden().await;
+    let holder = Holder::full(&cluster, "", Cut::DelaysRequests).await;
+    let (bucket, key) =
+        (Bucket::connect(cluster.s3.bucket_config("tide")).await, holder.key("old"));
+    bucket.put(&key, b"theirs".to_vec(), &Metadata::new(), &Condition::None).await.expect("a put");
+    holder.sync().await;
+    flush(&holder.fs).await;
+    assert_eq!(bucket.head(&key).await.expect("it stays").size, 6);
+    let read = || async { holder.fs.read_file(key.as_bytes()).await.ok() };
+    assert_eq!(until("the name is back", read).await, "theirs");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_quota_takes_a_full_queue_and_refuses_later_changes() {
+    let team = Team::of(TestCluster::start_hidden().await).await;
+    let holder = Holder::full(&team.cluster, "/users/bob", Cut::DelaysRequests).await;
+    team.change(Change::Limit { path: "users/bob".into(), bytes: Some(99), names: Some(5) }).await;
+    holder.sync().await;
+    for _ in 0..10 {
+        let more = holder.fs.mkdir(holder.dir.inode, b"more", 0o755, OWNER).await;
+        assert_eq!(more.expect_err("the volume is full").errno(), libc::EDQUOT);
+    }
+    holder.check(&team.operator).await;
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_full_queue_ends_with_its_job_and_its_client_goes_on() {
+    let cluster = TestCluster::start_hidden().await;
+    let driver = cluster.connect("driver").await;
+    for expires in [false, true] {
+        let job = driver.begin_job("j", JobHints::default(), Duration::ZERO).await.expect("begun");
+        let holder = Holder::full(&cluster, &job.path(), Cut::DelaysRequests).await;
+        driver.end_job(job.number).await.expect("ended");
+        if expires {
+            cluster.end_session(holder.fs.cluster().session()).await;
+        }
+        holder.sync().await;
+        let Holder { fs, dir, .. } = &holder;
+        fs.mkdir(dir.inode, b"late", 0o755, OWNER).await.expect_err("the job has ended");
+        until("its files go", || async { fs.getattr(dir.inode).await.err() }).await;
+        fs.write_file(b"/result", b"x", 0o644, OWNER).await.expect("written");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_move_to_another_shard_waits_for_a_full_queue() {
+    let cluster = TestCluster::start_with_shards(SHARDS).await;
+    let (other, from, to) = (cluster.fs("other").await, name_in(0, "from"), name_in(2, "to"));
+    other.mkdir(ROOT, from.as_bytes(), 0o755, OWNER).await.expect("a mkdir");
+    let mut holder = Holder::full(&cluster, &from, Cut::DelaysRequests).await;
+    let rename = other.rename(ROOT, from.as_bytes(), ROOT, to.as_bytes(), 0);
+    // Shards need their true address. So only the client's first connection, to shard 0, surely
+    // goes through the relay, and it may be replaced after some seconds.
+    let late = tokio::time::sleep(Duration::from_millis(300)).then(|()| holder.sync());
+    tokio::join!(rename, late).0.expect("moved");
+    holder.path = holder.path.replace(&from, &to);
+    holder.check(&other).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn no_rename_makes_the_key_of_a_queued_file_too_long() {
+    let cluster = TestCluster::start_hidden().await;
+    let (other, long, mut deep) = (cluster.fs("other").await, "n".repeat(220), ROOT);
+    for _ in 0..4 {
+        deep = other.mkdir(deep, long.as_bytes(), 0o755, OWNER).await.expect("made").inode;
+    }
+    other.mkdir(ROOT, b"top", 0o755, OWNER).await.expect("made");
+    let work =
+        async |fs: &FileSystem, dir: &Attr| close(fs, &make(fs, dir.inode, &long).await).await;
+    let how = (queueing(), Cut::DelaysRequests);
+    let (holder, ()) = Holder::cut_off((&cluster, "top"), how, work).await;
+    let moved = holder.holds_up(other.rename(ROOT, b"top", deep, b"top", 0)).await;
+    assert_eq!(moved.expect_err("the key is too long").errno(), libc::ENAMETOOLONG);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_shutdown_stores_a_full_queue() {
+    let cluster = TestCluster::start_hidden().await;
+    let operator = cluster.connect("operator").await;
+    let holder = Holder::full(&cluster, "", Cut::DelaysRequests).await;
+    let down = until("all is stored", || async {
+        let reply = operator.admin(AdminCall::Shutdown { abandon: false }, 2 * PATIENCE).await;
+        matches!(reply.expect("a report"), AdminReply::Flushed(r) if r.remaining == 0).then_some(())
+    });
+    holder.holds_up(down).await;
+    holder.check_bucket(&cluster).await;
+    assert_eq!(holder.fs.delegated_directories(), 0);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_full_queue_becomes_durable_while_s3_is_down() {
+    let cluster = TestCluster::start_hidden().await;
+    let holder = Holder::full(&cluster, "", Cut::DelaysRequests).await;
+    let outage = Fault { op: None, ..Fault::every(Operation::Put, FaultKind::InternalError) };
+    cluster.s3.faults().add(outage);
+    holder.sync().await;
+    check(&holder.fs, &holder.path, holder.files, Body::BYTES_MAX).await;
+    cluster.s3.faults().clear();
+    until("all is stored", || async {
+        let call = AdminCall::Flush { inode: ROOT, wait: true };
+        let reply = holder.fs.cluster().admin(call, PATIENCE).await;
+        matches!(reply, Ok(AdminReply::Flushed(r)) if r.remaining == 0).then_some(())
+    })
+    .await;
+    holder.check_bucket(&cluster).await;
+    holder.check(&cluster.fs("other").await).await;
+    cluster.stop().await;
+}

@@ -1,0 +1,154 @@
+//! What happens beside the clients: flushes, faults, operators, other tools and a hostile session.
+
+use super::*;
+use crate::common::{Fate, attrs_of, making};
+use ebb_metaplane_protocol::flush::{Adopt, FlushPlan, ForeignObject, IngestEntry, IngestObject};
+
+impl Sim {
+    /// Takes each flush one stage further, and begins new ones.
+    pub(super) fn flush_step(&mut self) {
+        self.note("steps of flushes", ());
+        let w = &mut self.w;
+        while !w.flights.is_empty() {
+            w.flight_done(
+                0,
+                if self.rng.random_bool(0.9) { Fate::Fine } else { Fate::Refused },
+                false,
+            );
+        }
+        for ticket in std::mem::take(&mut w.begun) {
+            let mut plan = w.seal(&ticket);
+            if let (Some(Break::BodyStays), FlushPlan::Store(plan)) = (self.broken, &mut plan) {
+                plan.view.body = Body::default();
+            }
+            w.take_plan(ticket.inode, plan);
+        }
+        w.deliver_all();
+        w.done(Command::MoveStep(9));
+        w.begin_deletes(9);
+        let dirty = w.read().dirty_batch(20, Time(i64::MAX), None).expect("readable");
+        w.begin_flush(dirty.iter().map(|d| d.inode).collect(), false);
+        self.check_log(false);
+    }
+
+    pub(super) fn event(&mut self, c: usize) {
+        match self.rng.random_range(0..40) {
+            0 => self.end_session(c),
+            n @ 1..4 => {
+                let client = &mut self.clients[c];
+                client.paused_until = self.w.now + self.rng.random_range(0..600) * self.pace_ns;
+                client.is_killed |= n == 1;
+            }
+            4 | 36..39 => self.w.now += [200, 200, 200, 1_100][self.rng.random_range(0..4)] * MS,
+            5..8 => self.clients[c].recalls.clear(),
+            8..14 => {
+                let Some((session, batch)) = self.late.iter().rev().take(9).choose(&mut self.rng)
+                else {
+                    return;
+                };
+                let _ = self.w.op(*session, Op::Batch(batch.clone()));
+            }
+            14..20 => self.hostile_batch(),
+            20 => {
+                self.is_shutting_down = true;
+                self.w.done(Command::SetShutdown(true));
+            }
+            n @ (21 | 22) => {
+                let (n, room) = (n % 2, self.rng.random_range(0..3));
+                self.limits[n] = [0, self.used()[1]][n] + room;
+                self.clients.iter_mut().for_each(|client| client.overruns[n] = 0);
+                self.set_quota(self.limits[1]);
+            }
+            23 | 30..36 => {
+                self.limits = [u64::MAX; 2];
+                self.set_quota(u64::MAX);
+            }
+            24 => {
+                let Some(job) = self.job.take() else { return self.w.done(Command::JobStep(9)) };
+                self.note("ended jobs", ());
+                self.w.op(self.outsider.0, Op::EndJob { job }).expect("ended");
+                self.model.0.retain(|inode, _| !self.in_job.contains(inode));
+            }
+            25..30 if self.has_long_names => {
+                let above = self.model.names().filter(|(_, inode)| self.model.is_dir(*inode));
+                let Some(((dir, name), _)) = above.choose(&mut self.rng) else { return };
+                let rename = Call::Rename((dir, name.clone()), (dir, name[..1].repeat(255)));
+                self.clients[c].programs[1].calls.push_back(rename);
+            }
+            _ => return,
+        }
+        self.check_log(false);
+    }
+
+    /// The client's queue is lost. The model has a beginning of its changes.
+    pub(super) fn end_session(&mut self, c: usize) {
+        self.note("ended sessions", c);
+        self.w.done(Command::SetShutdown(false));
+        let new = Client::new(self.w.session(), &mut self.rng);
+        self.w.done(Command::SetShutdown(self.is_shutting_down));
+        let old = std::mem::replace(&mut self.clients[c], new);
+        self.w.done(Command::EndSessions(vec![old.session]));
+        self.late.extend(old.flight.iter().map(|flight| (flight.session, flight.batch.clone())));
+        if !old.is_killed {
+            self.clients[c].succeed(old);
+        }
+    }
+
+    /// Replaces an object or adds one, where a change is queued. The leader finds it at once.
+    pub(super) fn other_tool(&mut self) -> Option<()> {
+        let queued = self.clients.iter().flat_map(|client| &client.queued);
+        let at = match queued.choose(&mut self.rng)?.call.clone() {
+            Call::Remove(at, false) => at,
+            Call::Remove(at, true) => (self.model.find(&at).ok()?, self.name()),
+            Call::Make(at, ..) if self.rng.random_bool(0.2) => at,
+            _ => self.busy_name()?.0,
+        };
+        let (dir, prefix) =
+            self.w.tree().into_iter().find(|(dir, key)| *dir == at.0 && key.ends_with('/'))?;
+        let (key, bytes) = (prefix + &at.1, self.w.now.to_be_bytes().to_vec());
+        let mut bucket = self.w.bucket.clone();
+        let (etag, size) = (bucket.foreign_put(&key, &bytes), bytes.len() as u64);
+        let attrs = attrs_of(&bucket.objects[&key]);
+        let (mode, old) = (attrs.mode, self.w.lookup(dir, &at.1).ok());
+        if let Some(Attr { inode, lineage, kind, nlink, dirty, .. }) = old {
+            let is_plain = kind == FileKind::File && nlink == 1 && !dirty;
+            (is_plain && self.w.read().owner_of(&key) == Ok(Some(inode))).then_some(())?;
+            let old_etag = Some(self.w.bucket.objects[&key].etag.clone());
+            let object = Some(ForeignObject { etag, size, attrs });
+            self.w.done(Command::Adopt(vec![Adopt { inode, lineage, old_etag, object }]));
+        } else {
+            let object = Some(IngestObject { key, etag, size });
+            let entries = vec![IngestEntry { name: at.1.clone().into(), object, attrs }];
+            let listed_at = self.w.read().sequence().expect("readable");
+            self.w.done(Command::Ingest { dir, listed_at, entries, page: None });
+            // A key that is still ours is left to `flush_interleavings`.
+            let inode = self.w.lookup(dir, &at.1).ok()?.inode;
+            self.model.apply(&Call::Make(at.clone(), FileKind::File, None), inode);
+        }
+        self.note("objects of another tool", &at);
+        self.w.bucket = bucket;
+        let Attr { inode, lineage, .. } = self.w.lookup(dir, &at.1).expect("there");
+        self.model
+            .edit(inode, |n| (n.bytes, n.mode, n.lineage, n.stamps) = (bytes, mode, lineage, None));
+        self.check_log(false);
+        self.holder(dir).map(|c| self.clients[c].is_misled = true)
+    }
+
+    /// Names the inodes, numbers and directories of others, beside a directory of its own.
+    fn hostile_batch(&mut self) {
+        let ((session, own), tree) = (self.outsider, self.view(|_| true));
+        let number = self.w.batch(session, Vec::new(), &[own]).numbers.first().unwrap_or(0);
+        let mut changes = Vec::new();
+        for ((theirs, name), inode) in tree.names().choose_multiple(&mut self.rng, 4) {
+            let (lineage, dir) =
+                (tree.0[&inode].lineage, if self.rng.random() { own } else { theirs });
+            let set = Act::Set { lineage, stat: Default::default(), body: None };
+            let remove = Act::Remove { name: name.into(), at: Time(i64::MAX), lineage };
+            changes.extend([set, remove].map(|act| Change { dir, inode, act }));
+            changes.push(making(inode.with_origin(0).0, own, "stolen", None));
+            changes.extend([making(number, theirs, "planted", None), Change::returns(theirs)]);
+        }
+        changes.push(Change::returns(ALL));
+        self.w.batch(session, changes, &[]);
+    }
+}

@@ -1,0 +1,279 @@
+//! The leader's edge, as in `metaplane/src/server`: batches, requests and recalls.
+
+use super::*;
+use crate::common::{READ, WRITE};
+use ebb_metaplane_protocol::batch::NewFile;
+use ebb_metaplane_protocol::command::{CommandReply, LogEntry, OpOutcome};
+use ebb_metaplane_protocol::op::Replace;
+use ebb_namespace::{Machine, why};
+
+/// The key of the counter of all bodies, and its limit.
+const BODY_BYTES: [u8; 2] = [b'M', 46];
+const BODY_BYTES_MAX: u64 = 256 << 20;
+/// Batches in a client's queue.
+const BATCHES_MAX: u32 = 3;
+
+/// The first request of a call that is no query.
+pub(super) fn op_of(call: &Call) -> Option<Op> {
+    Some(match call.clone() {
+        Call::Make((parent, name), kind, body) => {
+            let (name, mode, uid, gid) = (name.into(), MODE, 0, 0);
+            match (kind, body) {
+                (FileKind::Directory, _) => Op::Mkdir { parent, name, mode, uid, gid },
+                (FileKind::Symlink, to) => Op::Symlink { parent, name, target: to?, uid, gid },
+                (_, None) => {
+                    Op::Create { parent, name, mode, uid, gid, exclusive: true, open: READ }
+                }
+                (_, Some(bytes)) => {
+                    let file = NewFile { parent, name, mode, uid, gid, body: Body(bytes) };
+                    Op::Put { file, replace: Replace::Nothing }
+                }
+            }
+        }
+        Call::Close(inode, _) | Call::Write(inode, _) => Op::Open { inode, open: WRITE },
+        Call::Open(inode) => Op::Open { inode, open: READ },
+        Call::Chmod(inode, mode) => {
+            Op::SetAttr { inode, set: SetAttr { mode: Some(mode), ..SetAttr::default() } }
+        }
+        Call::Remove((parent, name), true) => Op::Rmdir { parent, name: name.into() },
+        Call::Remove((parent, name), false) => Op::Unlink { parent, name: name.into() },
+        Call::Rename((parent, name), (new_parent, new)) => {
+            Op::Rename { parent, name: name.into(), new_parent, new_name: new.into(), flags: 0 }
+        }
+        Call::Link(inode, (parent, name)) => Op::Link { inode, parent, name: name.into() },
+        Call::Lookup(_) | Call::Stat(_) | Call::List(..) | Call::Sync => return None,
+    })
+}
+
+impl Sim {
+    /// The client that has a directory.
+    pub(super) fn holder(&self, dir: InodeId) -> Option<usize> {
+        let holder = self.w.read().delegated_to_another(dir, SessionId(0)).expect("readable")?;
+        self.clients.iter().position(|client| client.session == holder)
+    }
+
+    /// Recalls a directory, unless the client `besides` has it. `None`: the call has to wait.
+    fn recall(&mut self, dir: InodeId, besides: Option<usize>) -> Option<()> {
+        let Some(holder) = self.holder(dir).filter(|c| Some(*c) != besides) else {
+            return Some(());
+        };
+        self.withheld.insert(dir, self.w.now + 20 * MS);
+        self.clients[holder].recalls.insert(dir);
+        None
+    }
+
+    /// Returns whether the volume has no delegations.
+    pub(super) fn recall_all(&mut self, volume: VolumeId) -> bool {
+        let holders = self.w.read().delegates(volume).expect("readable");
+        for client in &mut self.clients {
+            client.recalls.extend(holders.iter().find(|h| h.0 == client.session).map(|_| ALL));
+        }
+        self.withheld.insert(ALL, self.w.now + 20 * MS);
+        holders.is_empty()
+    }
+
+    /// The bytes of all bodies, and the names in the volume.
+    pub(super) fn used(&self) -> [u64; 2] {
+        let counter = self.w.kv.0.get(&BODY_BYTES[..]).and_then(|bytes| bytes.first_chunk());
+        let names = self.w.read().volume_uses().expect("readable")[0].names;
+        [counter.map_or(0, |bytes| u64::from_le_bytes(*bytes)), names]
+    }
+
+    pub(super) fn set_quota(&mut self, names: u64) {
+        let limit = roster::Change::Limit { path: "v".into(), bytes: None, names: Some(names) };
+        self.w.change(&limit).expect("set");
+    }
+
+    /// Applies a batch. Meanwhile the counter has further bodies: real ones would take too long.
+    fn apply_batch(&mut self, session: SessionId, mut batch: Batch) -> CommandReply {
+        let is_limited = self.broken != Some(Break::BodyLimit);
+        let further = if is_limited { BODY_BYTES_MAX.saturating_sub(self.limits[0]) } else { 0 };
+        if self.broken == Some(Break::Quota) {
+            self.set_quota(u64::MAX);
+        }
+        self.w.kv.0.insert(BODY_BYTES.into(), (self.used()[0] + further).to_le_bytes().into());
+        let is_free =
+            |dir| self.withheld.get(&dir).max(self.withheld.get(&ALL)) < Some(&self.w.now);
+        let chosen = self.w.read().choose_delegations(session, &batch.wanted, is_free);
+        (batch.wanted.dirs, batch.must_end) =
+            (chosen.expect("readable"), self.rng.random_bool(0.01));
+        // Above the numbers of `World::op`, so that the reply stays remembered.
+        let (sequence, op) = (Sequence((1 << 32) + batch.number), Op::Batch(batch));
+        let commands = vec![Command::Client { session, sequence, answered_below: Sequence(0), op }];
+        let mut replies =
+            Machine::apply(&mut self.w.kv, &LogEntry { now: Time(self.w.now), commands });
+        self.w.kv.0.insert(BODY_BYTES.into(), (self.used()[0] - further).to_le_bytes().into());
+        if self.broken == Some(Break::Quota) {
+            self.set_quota(self.limits[1]);
+        }
+        replies.remove(0)
+    }
+
+    fn tamper(&self, c: usize, batch: &mut Batch) {
+        if self.broken == Some(Break::Tenure) && self.w.now < self.clients[c].paused_until {
+            batch.changes.insert(0, Change::returns(ALL));
+        }
+        for Change { inode, act, .. } in &mut batch.changes {
+            match (self.broken, act) {
+                (Some(Break::Lineage), Act::Remove { lineage, .. }) => {
+                    *lineage = self.model.get(*inode).map_or(*lineage, |node| node.lineage);
+                }
+                (Some(Break::Times), Act::Make { stat, .. }) => stat.ctime = Time(self.w.now),
+                _ => {}
+            }
+        }
+    }
+
+    /// The batch in flight arrives, perhaps once more. Its reply may be lost.
+    pub(super) fn take_batch(&mut self, c: usize) {
+        let Some(flight) = self.clients[c].flight.as_ref().filter(|f| f.reply.is_none()) else {
+            return;
+        };
+        let (session, mut batch, before) = (flight.session, flight.batch.clone(), self.used());
+        self.tamper(c, &mut batch);
+        let reply = self.apply_batch(session, batch.clone());
+        let returns = batch.changes.iter().filter(|change| change.act == Act::Return);
+        let returned: Vec<_> = returns.map(|change| change.dir).collect();
+        self.note("batches", (c, batch.number, &returned, &reply));
+        let reply = match reply {
+            CommandReply::Op(Err(error)) if session != self.clients[c].session => Err(error),
+            CommandReply::Op(Ok(OpOutcome::Applied(mut applied))) => {
+                let is_whole = applied.dropped_in.iter().all(|dir| self.has_ended(*dir));
+                assert!(is_whole, "an honest change was dropped: {:?}", applied.dropped_in);
+                if self.broken == Some(Break::Numbers) {
+                    applied.numbers.0.iter_mut().for_each(|range| range.1 += 1_000);
+                }
+                let listing = |dir: &InodeId| self.w.read().listing(session, *dir).ok()?;
+                let listings = applied.delegated.iter().filter_map(listing).collect();
+                Ok(Batched { applied, listings, now: Time(self.w.now), is_delete_denied: false })
+            }
+            other => panic!("a batch was refused: {other:?}"),
+        };
+        let (after, client) = (self.used(), &mut self.clients[c]);
+        while let Some(change) = client.queued.pop_front_if(|change| change.batch <= batch.number) {
+            self.model.apply_queued(&change);
+        }
+        let is_held = |dir| self.w.read().stamp_of(client.session, dir) != Ok(None);
+        client
+            .owed
+            .retain(|dir, _| is_held(*dir) && !returned.iter().any(|r| [*dir, ALL].contains(r)));
+        for (n, name) in ["the limit of bodies", "a quota"].into_iter().enumerate() {
+            let overruns = client.overruns[n] + u32::from(after[n] > before[n]);
+            client.overruns[n] =
+                if before[n].min(after[n]) < self.limits[n] { 0 } else { overruns };
+            assert!(client.overruns[n] <= BATCHES_MAX, "more than a queue has passed {name}");
+        }
+        client.flight.as_mut().expect("in flight").reply =
+            self.rng.random_bool(0.85).then_some(reply);
+        self.late.push((session, batch));
+        self.check_log(false);
+    }
+
+    /// Serves the request of a call that began after the changes of the batch `follows`. `None`: it
+    /// has to wait.
+    pub(super) fn serve(&mut self, c: usize, call: &Call, follows: u64) -> Option<()> {
+        let (session, subject) = (self.clients[c].session, call.subject());
+        let is_ended =
+            matches!(call, Call::Rename(_, to) | Call::Link(_, to) if self.has_ended(to.0));
+        match op_of(call) {
+            _ if is_ended || self.has_ended(subject) => {}
+            Some(op) => self.mutate(c, call, &op, follows)?,
+            None => self.query(c, call)?,
+        }
+        if (matches!(call, Call::Close(..)) || self.has_ended(subject))
+            && let Some(handle) = self.clients[c].close(subject)
+        {
+            self.w.op(session, Op::Release { handle, commit: None }).expect("closed");
+        }
+        Some(())
+    }
+
+    fn covering(&self, c: usize, inode: InodeId) -> InodeId {
+        self.w.read().covering(inode, self.clients[c].session).expect("readable").unwrap_or(inode)
+    }
+
+    fn query(&mut self, c: usize, call: &Call) -> Option<()> {
+        let inode = call.subject();
+        let dir = if self.broken == Some(Break::Cover) { inode } else { self.covering(c, inode) };
+        self.recall(dir, Some(c))?;
+        let mut answer = self.w.query(match call {
+            Call::Lookup((_, name)) => Query::Lookup { parent: inode, name: name.clone().into() },
+            Call::List(..) => Query::ReadDir { inode, after: Vec::new(), limit: 1_000 },
+            _ => Query::GetAttr(inode),
+        });
+        match &mut answer {
+            Ok(QueryReply::Attr(attr)) if attr.nlink == 0 => answer = Err(FsError::Stale),
+            Ok(QueryReply::Attr(attr)) => self.recall(attr.inode, Some(c))?,
+            Ok(QueryReply::Page { entries, .. }) => {
+                let held = entries.iter_mut().filter(|e| self.holder(e.attr.inode).is_some());
+                held.for_each(|entry| entry.known = KnownPart::Kind);
+            }
+            _ => {}
+        }
+        self.note("queries", (c, call));
+        // The client's queue has only changes that began later.
+        self.check_answer(&self.view(|other| other != c), call, answer, "the leader");
+        Some(())
+    }
+
+    fn recall_for(&mut self, c: usize, op: &Op, why: &str) {
+        let touches = op.touches();
+        if why == why::DELEGATED {
+            touches.names().for_each(|at| _ = self.recall(at.dir, Some(c)));
+            let ends = touches.ends().and_then(|at| self.model.find(&(at.dir, text(at.name))).ok());
+            for dir in ends.into_iter().chain(touches.inode.map(|inode| self.covering(c, inode))) {
+                self.recall(dir, None);
+            }
+        } else if let Some(at) = touches.adds.filter(|_| why == why::DELEGATED_BELOW) {
+            self.note("waits of long renames", c);
+            self.recall_all(self.w.attr(at.dir).volume);
+        }
+    }
+
+    fn mutate(&mut self, c: usize, call: &Call, op: &Op, follows: u64) -> Option<()> {
+        let (session, subject) = (self.clients[c].session, call.subject());
+        let result = self.w.op(session, op.clone());
+        if let Err(FsError::Again { why, .. }) = &result {
+            self.recall_for(c, op, why);
+            return None;
+        }
+        self.note("requests", (c, call, result.as_ref().err()));
+        self.check_result(c, call, result.clone().map(drop));
+        let Ok(outcome) = result else { return Some(()) };
+        let (now, client) = (self.instant(), &mut self.clients[c]);
+        let is_in_order = client.queued.iter().all(|change| change.batch > follows);
+        assert!(is_in_order, "the log is no beginning of a client's calls: {call:?}");
+        let mut inode = subject;
+        if let OpOutcome::Attr(attr) | OpOutcome::Opened { attr, .. } = &outcome {
+            inode = attr.inode;
+            self.in_job.extend(attr.in_job.then_some(inode));
+        }
+        match (call, outcome) {
+            (
+                Call::Close(_, bytes) | Call::Write(_, bytes),
+                OpOutcome::Opened { handle, grant, .. },
+            ) => {
+                let mut file = OpenFile { session, handle, inode, grant, ends: Vec::new() };
+                if !bytes.is_empty() {
+                    self.w.write(&mut file, 0, bytes).expect("written");
+                }
+                self.w.close(file).expect("closed");
+            }
+            (_, OpOutcome::Opened { handle, .. }) => {
+                if let Some(Some(handle)) = client.files.insert(inode, Some(handle)) {
+                    self.w.op(session, Op::Release { handle, commit: None }).expect("closed");
+                }
+            }
+            (Call::Make(_, FileKind::Directory, _), _) => {
+                client.core.made_by_request(subject, inode, now)
+            }
+            (Call::Rename(from, _), _) => {
+                self.moved.extend(self.model.find(from).ok().filter(|i| self.model.is_dir(*i)));
+            }
+            _ => {}
+        }
+        self.model.apply(call, inode);
+        self.check_log(true);
+        Some(())
+    }
+}

@@ -1,0 +1,290 @@
+//! The changes that the holder of a delegation makes by itself. It refuses none: whatever might
+//! fail is left to a request.
+
+use super::{Delegated, Held, Node, Now, Observer};
+use crate::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
+use crate::batch::{Act, Change, Stat};
+use crate::object::Etag;
+use crate::query::KnownPart;
+use ebb_dataplane_protocol::{Body, ContentId, Generation, InodeId, Lineage, NAME_BYTES_MAX};
+use std::time::Instant;
+
+/// Limit of delegated directories.
+const HELD_MAX: usize = 8_192;
+/// Limit of the names in them.
+const NAMES_MAX: usize = 1_000_000;
+/// With the attributes of more inodes, those of closed files are dropped.
+const NODES_MAX: usize = 65_536;
+/// Limit of open files without a handle in one directory.
+const OPEN_MAX: usize = 64;
+/// Longer targets of symbolic links need a request.
+const TARGET_BYTES_MAX: usize = 1_024;
+
+/// The result of an attempt to make a change without a request.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Decided {
+    /// The change is in the queue. These are the attributes of its inode.
+    Made(Attr),
+    /// Try again when the batch with this number has ended.
+    After(u64),
+    /// The change needs a request.
+    Ask,
+}
+
+/// An inode to make.
+#[derive(Clone, Copy, Debug)]
+pub struct New<'a> {
+    /// A file, a directory or a symbolic link.
+    pub kind: FileKind,
+    /// Permission bits.
+    pub mode: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+    /// As in [`Act::Make`].
+    pub body: Option<&'a [u8]>,
+}
+
+/// Whether this may be a name below the root. S3 keys are UTF-8.
+fn is_name(name: &[u8]) -> bool {
+    !matches!(name, b"" | b"." | b"..")
+        && name.len() <= NAME_BYTES_MAX
+        && !name.iter().any(|byte| matches!(byte, b'/' | 0))
+        && str::from_utf8(name).is_ok()
+}
+
+/// The ctime after a change at `at`. It always rises, as in the state machine.
+fn later(ctime: Time, at: Time) -> Time {
+    at.max(Time(ctime.0.saturating_add(1)))
+}
+
+impl New<'_> {
+    fn is_valid(&self) -> bool {
+        match (self.kind, self.body) {
+            (FileKind::File, body) => body.is_none_or(|body| body.len() <= Body::BYTES_MAX),
+            (FileKind::Directory, None) => true,
+            (FileKind::Symlink, Some(to)) => self.kind.may_hold(to) && to.len() <= TARGET_BYTES_MAX,
+            _ => false,
+        }
+    }
+
+    fn attr(&self, inode: InodeId, dir: &Attr, at: Time) -> Attr {
+        let (mode, gid) = made_in((dir.mode, dir.gid), self.kind, (self.mode & 0o7777, self.gid));
+        Attr {
+            inode,
+            kind: self.kind,
+            mode,
+            uid: self.uid,
+            gid,
+            nlink: if self.kind == FileKind::Directory { 2 } else { 1 },
+            size: self.body.map_or(0, |body| body.len() as u64),
+            atime: at,
+            mtime: at,
+            ctime: at,
+            etag: Etag::default().next(inode, at),
+            is_implied: false,
+            generation: Generation(0),
+            content: ContentId(u64::from(self.kind == FileKind::File)),
+            lineage: Lineage(1),
+            dirty: true,
+            xattrs: false,
+            in_job: dir.in_job,
+            volume: dir.volume,
+        }
+    }
+}
+
+impl Held {
+    /// Updates the attributes after a change of the names. Returns the new mtime.
+    fn touch(&mut self, at: Time, subdirs: i32) -> Time {
+        let attr = &mut self.attr;
+        attr.ctime = later(attr.ctime, at);
+        attr.nlink = attr.nlink.saturating_add_signed(subdirs);
+        (attr.mtime, attr.dirty, attr.is_implied) = (attr.ctime, true, false);
+        attr.mtime
+    }
+}
+
+impl<O: Observer> Delegated<O> {
+    /// The client's time of day, as far as the leader's clock may show it now.
+    fn time(&self, now: Now) -> Time {
+        let Some((leader, sent, received)) = self.clock else { return now.day };
+        let since = |then| now.instant.saturating_duration_since(then).as_nanos() as i64;
+        let at = |then| Time(leader.0.saturating_add(since(then)));
+        now.day.max(at(received)).min(at(sent))
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.held.len() < HELD_MAX && self.names < NAMES_MAX
+    }
+
+    /// Why no change can be made in a directory now.
+    fn obstacle(&self, dir: InodeId) -> Option<Decided> {
+        match (self.held.get(&dir), self.wanting) {
+            (None | Some(Held { is_closing: true, .. }), _) => Some(Decided::Ask),
+            // The reply may bring the directory's listing again, which would lack the change.
+            (_, Some(batch)) => Some(Decided::After(batch)),
+            _ => self.queue.is_full().then(|| Decided::After(self.queue.ended() + 1)),
+        }
+    }
+
+    fn queue_change(&mut self, change: Change, now: Instant) {
+        self.removing = matches!(change.act, Act::Remove { .. }).then_some((change.dir, now));
+        // A program that works through a tree comes back to the directories above.
+        let mut next = Some(change.dir);
+        while let Some(held) = next.and_then(|dir| self.held.get_mut(&dir)) {
+            held.used = now;
+            next = self.nodes.get(&held.attr.inode).map(|node| node.dir);
+        }
+        self.push_in(self.shard_of(change.dir), change);
+    }
+
+    /// Makes a file, a directory or a symbolic link.
+    pub fn make(&mut self, (dir, name): (InodeId, &[u8]), new: New<'_>, now: Now) -> Decided {
+        if let Some(obstacle) = self.obstacle(dir) {
+            return obstacle;
+        }
+        let (time, shard, has_room) = (self.time(now), self.shard_of(dir), self.has_room());
+        let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
+        let fits = |held: &&mut Held| {
+            name.len() < held.room && held.open.len() < OPEN_MAX && !held.names.contains_key(name)
+        };
+        let is_valid = has_room && is_name(name) && new.is_valid();
+        let Some(held) = self.held.get_mut(&dir).filter(|held| is_valid && fits(held)) else {
+            return Decided::Ask;
+        };
+        let lane = self.lanes.entry(shard).or_default();
+        let Some(number) = lane.numbers.first() else {
+            let next = self.queue.ended() + 1;
+            return if next <= self.queue.begun() { Decided::After(next) } else { Decided::Ask };
+        };
+        lane.next = number + 1;
+        lane.numbers.skip_to(lane.next);
+        let inode = InodeId(number).with_origin(dir.origin());
+        let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
+        let awaits_body = kind == FileKind::File && new.body.is_none();
+        held.names.insert(name.to_vec(), Some(inode));
+        held.open.extend(awaits_body.then(|| (inode, name.to_vec())));
+        if is_dir {
+            let below = Held::new(attr.clone(), held.room - name.len() - 1, now.instant);
+            self.held.insert(inode, below);
+        }
+        self.names += 1;
+        let (known, since) = (KnownPart::Attrs, now.instant);
+        self.add_node(Node { dir, attr: attr.clone(), known, since, awaits_body });
+        let (name, body) = (name.to_vec(), new.body.map(|body| Body(body.to_vec())));
+        let act = Act::Make { name, at, kind, stat: Stat::from(&attr), body };
+        self.queue_change(Change { dir, inode, act }, now.instant);
+        Decided::Made(attr)
+    }
+
+    pub(super) fn add_node(&mut self, node: Node) {
+        if self.nodes.len() >= NODES_MAX {
+            self.nodes.retain(|inode, node| node.awaits_body || self.held.contains_key(inode));
+        }
+        self.nodes.insert(node.attr.inode, node);
+    }
+
+    /// Changes the mode, the owner or the times of an inode.
+    pub fn set(&mut self, inode: InodeId, set: &SetAttr, now: Now) -> Decided {
+        let is_change = set.size.is_none() && *set != SetAttr::default();
+        let Some(old) = self.attr(inode, now.instant).filter(|_| is_change) else {
+            return Decided::Ask;
+        };
+        let ctime = self.time(now);
+        let time = |change| if let TimeChange::At(at) = change { at } else { ctime };
+        let stat = Stat {
+            mode: set.mode_over(old.mode, old.kind),
+            uid: set.uid.unwrap_or(old.uid),
+            gid: set.gid.unwrap_or(old.gid),
+            atime: set.atime.map_or(old.atime, time),
+            mtime: set.mtime.map_or(old.mtime, time),
+            ctime,
+        };
+        self.restat(inode, stat, || None, now)
+    }
+
+    /// Whether a file was made without a body, and can still get one.
+    pub fn awaits_body(&self, file: InodeId) -> bool {
+        self.nodes.get(&file).is_some_and(|node| node.awaits_body)
+    }
+
+    /// Gives such a file its attributes, and its body of at most [`Body::BYTES_MAX`]. If `body`
+    /// returns `None`, the file goes on waiting for one.
+    pub fn fill(
+        &mut self,
+        file: InodeId,
+        stat: Stat,
+        body: impl FnOnce() -> Option<Body>,
+        now: Now,
+    ) -> Decided {
+        let stat = Stat { ctime: stat.ctime.min(self.time(now)), ..stat };
+        if self.awaits_body(file) { self.restat(file, stat, body, now) } else { Decided::Ask }
+    }
+
+    fn restat(
+        &mut self,
+        inode: InodeId,
+        stat: Stat,
+        body: impl FnOnce() -> Option<Body>,
+        now: Now,
+    ) -> Decided {
+        let Some(dir) = self.nodes.get(&inode).map(|node| node.dir) else { return Decided::Ask };
+        let own = || self.obstacle(inode).filter(|_| self.holds(inode));
+        if let Some(obstacle) = self.obstacle(dir).or_else(own) {
+            return obstacle;
+        }
+        let (Some(node), body) = (self.nodes.get_mut(&inode), body()) else { return Decided::Ask };
+        let attr = self.held.get_mut(&inode).map_or(&mut node.attr, |held| &mut held.attr);
+        (attr.mode, attr.uid, attr.gid) = (stat.mode, stat.uid, stat.gid);
+        (attr.atime, attr.mtime, attr.dirty) = (stat.atime, stat.mtime, true);
+        attr.is_implied = false;
+        // A program may have read the ctime of a file that it closes without a change.
+        if body.as_ref().is_none_or(|body| !body.0.is_empty()) || stat.ctime > attr.ctime {
+            attr.ctime = later(attr.ctime, stat.ctime);
+        }
+        if let Some(body) = &body {
+            attr.size = body.0.len() as u64;
+            attr.etag = Etag::default().next(inode, attr.ctime);
+            (node.awaits_body, node.since) = (false, now.instant);
+        }
+        let attr = attr.clone();
+        let act = Act::Set { lineage: attr.lineage, stat: Stat::from(&attr), body };
+        self.queue_change(Change { dir, inode, act }, now.instant);
+        Decided::Made(attr)
+    }
+
+    /// Removes an empty directory, or with `!is_dir` any other inode. `is_open` says whether this
+    /// client has a file open.
+    pub fn remove(
+        &mut self,
+        (dir, name): (InodeId, &[u8]),
+        is_dir: bool,
+        is_open: impl FnOnce(InodeId) -> bool,
+        now: Now,
+    ) -> Decided {
+        if let Some(obstacle) = self.obstacle(dir) {
+            return obstacle;
+        }
+        let may_go = |attr: &&Attr| match attr.kind {
+            _ if self.is_delete_denied && !attr.in_job => false,
+            FileKind::Directory => {
+                is_dir && self.held.get(&attr.inode).is_some_and(|held| held.names.is_empty())
+            }
+            _ => !is_dir && !is_open(attr.inode),
+        };
+        let node = self.entry(dir, name, now.instant).and_then(|inode| self.nodes.get(&inode?));
+        let (attr, time) = (node.map(|node| &node.attr).filter(may_go).cloned(), self.time(now));
+        let (Some(attr), Some(held)) = (attr, self.held.get_mut(&dir)) else { return Decided::Ask };
+        held.names.remove(name);
+        held.doomed += usize::from(is_dir);
+        let at = held.touch(time, -i32::from(is_dir));
+        self.names -= 1;
+        self.nodes.remove(&attr.inode);
+        self.held.remove(&attr.inode);
+        let act = Act::Remove { name: name.to_vec(), at, lineage: attr.lineage };
+        self.queue_change(Change { dir, inode: attr.inode, act }, now.instant);
+        Decided::Made(attr)
+    }
+}

@@ -1,0 +1,325 @@
+//! The client's part of delegations (docs/PROTOCOL.md, R49 and R143). No I/O and no clock.
+//!
+//! The holder of a delegation knows all names in the directory. It makes, changes and removes them
+//! without a request (`decide`), and its changes leave in batches (`queue`). `tenure` says when it
+//! asks for a directory, and when it returns one.
+//!
+//! The caller has three duties. It sends each request behind the queue, and announces each change
+//! among them with [`Delegated::begin_request`]. It drops what a queued change touches from its
+//! cache. It asks and decides nothing here without a lease (R52): its session may have ended.
+
+mod decide;
+mod queue;
+mod tenure;
+
+pub use decide::{Decided, New};
+pub use queue::Queue;
+pub use tenure::IDLE;
+
+use crate::attr::{Attr, FileKind, Time};
+use crate::batch::{Batch, Change, Numbers};
+use crate::op::Name;
+use crate::query::{DirEntry, KnownPart};
+use crate::shards::of_inode;
+use crate::touches::Touches;
+use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::hash::HashMap;
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::time::{Duration, Instant};
+
+/// How long a listing and the attributes of a file are used. Other tools change the bucket, and the
+/// leader looks there only for a request.
+const KNOWN_MAX: Duration = Duration::from_secs(1);
+/// How long a kernel may use the names and attributes that it has got.
+pub const LENT: Duration = Duration::from_millis(60);
+
+/// A moment on both clocks of the client.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// The monotonic clock.
+    pub instant: Instant,
+    /// The time of day.
+    pub day: Time,
+}
+
+/// Gets each change before it joins its batch.
+pub trait Observer {
+    /// `epoch`: of the batch's session.
+    fn queued(&mut self, epoch: u64, batch: &Batch, change: &Change);
+}
+
+impl Observer for () {
+    fn queued(&mut self, _: u64, _: &Batch, _: &Change) {}
+}
+
+/// An inode with its only name in a delegated directory, which no request has touched.
+#[derive(Debug)]
+struct Node {
+    dir: InodeId,
+    attr: Attr,
+    known: KnownPart,
+    /// When it was listed or made.
+    since: Instant,
+    /// It is an open file that was made without a body.
+    awaits_body: bool,
+}
+
+/// A delegated directory.
+#[derive(Debug)]
+struct Held {
+    attr: Attr,
+    /// `false` after a request there: the times and the link count are the leader's to say.
+    is_exact: bool,
+    /// All names that may exist. Of one without a node, only the leader knows more.
+    names: BTreeMap<Name, Option<InodeId>>,
+    /// Files that were made here and are open, perhaps without a handle in the log.
+    open: BTreeMap<InodeId, Name>,
+    /// Most bytes of a key below it.
+    room: usize,
+    listed: Instant,
+    /// When the client last asked for its listing.
+    asked: Instant,
+    used: Instant,
+    /// Until then a kernel may use what it has got of it.
+    lent_until: Instant,
+    /// So many more of its subdirectories are likely to be removed.
+    doomed: usize,
+    /// It takes no more changes, and is about to be returned.
+    is_closing: bool,
+}
+
+/// What a session has in one metadata shard.
+#[derive(Debug, Default)]
+struct Lane {
+    numbers: Numbers,
+    /// The number after the last used one.
+    next: u64,
+    /// The log may have delegations of the session.
+    may_hold: bool,
+    /// All of them have to be returned before the client asks for more.
+    is_recalled: bool,
+}
+
+/// A change that was sent as a request.
+#[derive(Debug)]
+struct Request {
+    places: Vec<(InodeId, Name)>,
+    inode: Option<InodeId>,
+    has_ended: bool,
+}
+
+/// See the head of this file.
+#[derive(Debug)]
+pub struct Delegated<O = ()> {
+    /// The batches.
+    pub queue: Queue,
+    /// See [`Observer`].
+    pub observer: O,
+    epoch: u64,
+    shards: u8,
+    held: BTreeMap<InodeId, Held>,
+    nodes: HashMap<InodeId, Node>,
+    /// Of all held directories.
+    names: usize,
+    lanes: BTreeMap<u8, Lane>,
+    /// Those in flight, and those that a listing on its way may lack.
+    requests: BTreeMap<u64, Request>,
+    last_request: u64,
+    /// The batch that asks for delegations, until it has ended.
+    wanting: Option<u64>,
+    /// A return waits for the end of that batch. No other such batch may come before it.
+    is_return_due: bool,
+    /// For directories that aren't held: the changes there in a row, and the time of the last.
+    streaks: HashMap<InodeId, (u32, Instant)>,
+    /// The directory and the time of the last change, if it was a removal.
+    removing: Option<(InodeId, Instant)>,
+    /// A time of the leader, which it had between these two moments.
+    clock: Option<(Time, Instant, Instant)>,
+    is_delete_denied: bool,
+}
+
+impl<O: Observer> Delegated<O> {
+    /// A client without a session.
+    pub fn new(queue: Queue, observer: O) -> Self {
+        Self {
+            queue,
+            observer,
+            epoch: 0,
+            shards: 1,
+            held: BTreeMap::new(),
+            nodes: HashMap::default(),
+            names: 0,
+            lanes: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            last_request: 0,
+            wanting: None,
+            is_return_due: false,
+            streaks: HashMap::default(),
+            removing: None,
+            clock: None,
+            is_delete_denied: false,
+        }
+    }
+
+    /// Names the client's session by its epoch. The delegations of an earlier one have ended.
+    pub fn in_session(&mut self, epoch: u64, shards: u8) {
+        if epoch > self.epoch {
+            (self.epoch, self.shards, self.names) = (epoch, shards, 0);
+            (self.held, self.nodes, self.lanes) = Default::default();
+        }
+    }
+
+    /// The epoch of that session.
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Whether a directory is delegated to this client.
+    pub fn holds(&self, dir: InodeId) -> bool {
+        self.held.contains_key(&dir)
+    }
+
+    /// Number of delegated directories.
+    pub fn count(&self) -> usize {
+        self.held.len()
+    }
+
+    fn shard_of(&self, dir: InodeId) -> u8 {
+        of_inode(dir, self.shards)
+    }
+
+    fn push_in(&mut self, shard: u8, change: Change) {
+        let (epoch, observer) = (self.epoch, &mut self.observer);
+        self.queue.push((epoch, shard), change, |batch, new| observer.queued(epoch, batch, new));
+    }
+
+    /// The attributes of an inode. `None`: they are not known here.
+    pub fn attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
+        if let Some(held) = self.held.get(&inode) {
+            return held.is_exact.then_some(&held.attr);
+        }
+        let node = self.nodes.get(&inode)?;
+        // Other clients may change a subdirectory that isn't held.
+        let is_exact = node.known == KnownPart::Attrs && node.attr.kind != FileKind::Directory;
+        (is_exact && (node.awaits_body || now < node.since + KNOWN_MAX)).then_some(&node.attr)
+    }
+
+    /// The inode of a name, or `Some(None)` if the name doesn't exist. `None`: not known here.
+    pub fn entry(&self, dir: InodeId, name: &[u8], now: Instant) -> Option<Option<InodeId>> {
+        match self.held.get(&dir)?.names.get(name) {
+            None => Some(None),
+            Some(inode) => {
+                let node = self.nodes.get(&(*inode)?)?;
+                let is_sure = self.holds(node.attr.inode) || now < node.since + KNOWN_MAX;
+                (is_sure || node.awaits_body).then_some(*inode)
+            }
+        }
+    }
+
+    /// At most `limit` entries after a name, and whether they are the last.
+    pub fn page(
+        &self,
+        dir: InodeId,
+        after: &[u8],
+        limit: usize,
+        now: Instant,
+    ) -> Option<(Vec<DirEntry>, bool)> {
+        let held = self.held.get(&dir).filter(|held| now < held.listed + KNOWN_MAX)?;
+        let entry = |(name, inode): (&Name, &Option<InodeId>)| {
+            let node = self.nodes.get(&(*inode)?)?;
+            let (attr, known) = match (self.attr(node.attr.inode, now), node.known) {
+                (Some(attr), _) => (attr, KnownPart::Attrs),
+                (None, KnownPart::Name) => (&node.attr, KnownPart::Name),
+                (None, _) => (&node.attr, KnownPart::Kind),
+            };
+            Some(DirEntry { name: name.clone(), attr: attr.clone(), known })
+        };
+        let mut rest = held.names.range::<[u8], _>((Excluded(after), Unbounded));
+        let entries = rest.by_ref().take(limit).map(entry).collect::<Option<_>>()?;
+        Some((entries, rest.next().is_none()))
+    }
+
+    /// Lets a kernel keep the attributes of an inode, and the names in it, for [`LENT`]. `false`:
+    /// the delegation that covers them may end sooner.
+    pub fn lend(&mut self, inode: InodeId, now: Instant) -> bool {
+        let parent = self.nodes.get(&inode).map(|node| node.dir).filter(|_| !self.holds(inode));
+        let held = self.held.get_mut(&parent.unwrap_or(inode)).filter(|held| !held.is_closing);
+        held.map(|held| held.lent_until = now + LENT).is_some()
+    }
+
+    /// Announces a change that is sent as a request. Returns its number, for
+    /// [`Self::end_request`], and the open files that must get handles before it is sent.
+    /// `ends`: the inode that it removes, if the cache knows it.
+    pub fn begin_request(
+        &mut self,
+        touches: &Touches<'_>,
+        ends: Option<InodeId>,
+    ) -> (u64, Vec<InodeId>) {
+        let own = touches.ends().and_then(|at| *self.held.get(&at.dir)?.names.get(at.name)?);
+        if let Some(dir) = own.or(ends) {
+            self.return_empty(dir);
+        }
+        let places: Vec<_> = touches.names().map(|at| (at.dir, at.name.to_vec())).collect();
+        let mut open = Vec::new();
+        for (dir, name) in &places {
+            let files = self.held.get(dir).into_iter().flat_map(|held| &held.open);
+            // The log may have given such a name to any of them.
+            let is_conflict = str::from_utf8(name).is_ok_and(|name| name.contains(".conflict-"));
+            open.extend(
+                files.filter(|(_, called)| is_conflict || *called == name).map(|(file, _)| *file),
+            );
+        }
+        let request = Request { places, inode: touches.inode, has_ended: false };
+        self.leave_to_leader(&request);
+        self.last_request += 1;
+        self.requests.insert(self.last_request, request);
+        (self.last_request, open)
+    }
+
+    /// Notes that a request has its reply, or was given up.
+    pub fn end_request(&mut self, number: u64) {
+        match self.requests.get_mut(&number) {
+            Some(request) if self.wanting.is_some() => request.has_ended = true,
+            _ => drop(self.requests.remove(&number)),
+        }
+    }
+
+    /// Forgets what a request may change.
+    fn leave_to_leader(&mut self, request: &Request) {
+        for (dir, name) in &request.places {
+            let Some(held) = self.held.get_mut(dir) else { continue };
+            held.is_exact = false;
+            match held.names.insert(name.clone(), None) {
+                None => self.names += 1,
+                Some(inode) => inode.into_iter().for_each(|inode| self.forget(inode)),
+            }
+        }
+        request.inode.into_iter().for_each(|inode| self.forget(inode));
+    }
+
+    /// Leaves an inode to the leader. A file gets no body from now on, and a directory no changes:
+    /// their group may depend on its attributes.
+    pub fn forget(&mut self, inode: InodeId) {
+        self.nodes.remove(&inode);
+        if let Some(held) = self.held.get_mut(&inode) {
+            (held.is_exact, held.is_closing) = (false, true);
+        }
+    }
+
+    /// Takes the attributes of a directory from the cache, if a request has changed them.
+    pub fn learn(&mut self, dir: InodeId, cached: impl FnOnce() -> Option<Attr>) {
+        let Some(held) = self.held.get_mut(&dir).filter(|h| !h.is_exact && !h.is_closing) else {
+            return;
+        };
+        let mut places = self.requests.values().flat_map(|request| &request.places);
+        if let Some(attr) = places.all(|(at, _)| *at != dir).then(cached).flatten() {
+            (held.attr, held.is_exact) = (attr, true);
+        }
+    }
+
+    /// Notes that a file that was made in `dir` has a handle in the log, or is closed.
+    pub fn needs_no_handle(&mut self, dir: InodeId, file: InodeId) {
+        self.held.get_mut(&dir).and_then(|held| held.open.remove(&file));
+    }
+}

@@ -1,0 +1,95 @@
+//! The batches that the metadata plane doesn't have yet. They leave in order, one at a time.
+
+use crate::batch::{Batch, CHANGES_MAX, Change, Wanted};
+use std::collections::VecDeque;
+
+/// With so many batches, the one in flight included, no new change is made.
+const BATCHES_MAX: usize = 3;
+
+/// See the head of this file.
+#[derive(Debug)]
+pub struct Queue {
+    /// Each with the epoch of its session.
+    waiting: VecDeque<(u64, Batch)>,
+    /// Of the last waiting batch, before its changes were joined.
+    bytes: usize,
+    bytes_max: usize,
+    /// The numbers of the last batch that was begun, taken and ended.
+    begun: u64,
+    taken: u64,
+    ended: u64,
+}
+
+impl Queue {
+    /// An empty queue, whose batches have numbers above `last` and at most `bytes_max`.
+    pub fn new(last: u64, bytes_max: usize) -> Self {
+        let waiting = VecDeque::new();
+        Self { waiting, bytes: 0, bytes_max, begun: last, taken: last, ended: last }
+    }
+
+    /// The batch that gets so many more bytes.
+    fn open(&mut self, epoch: u64, shard: u8, bytes: usize) -> &mut Batch {
+        let fits = self.waiting.back().is_some_and(|(of, batch)| {
+            (*of, batch.shard) == (epoch, shard)
+                && batch.wanted.dirs.is_empty()
+                && batch.changes.len() < CHANGES_MAX
+                && self.bytes + bytes <= self.bytes_max
+        });
+        if !fits {
+            (self.begun, self.bytes) = (self.begun + 1, 0);
+            let batch = Batch { shard, number: self.begun, ..Batch::default() };
+            self.waiting.push_back((epoch, batch));
+        }
+        self.bytes += bytes;
+        &mut self.waiting.back_mut().expect("a batch waits").1
+    }
+
+    /// Adds a change. `note` first gets it, with its batch.
+    pub(super) fn push(
+        &mut self,
+        (epoch, shard): (u64, u8),
+        change: Change,
+        note: impl FnOnce(&Batch, &Change),
+    ) {
+        let batch = self.open(epoch, shard, change.bytes());
+        note(batch, &change);
+        batch.push(change);
+    }
+
+    /// Has the last batch ask for delegations.
+    pub(super) fn want(&mut self, (epoch, shard): (u64, u8), wanted: Wanted) {
+        self.open(epoch, shard, 0).wanted = wanted;
+    }
+
+    /// The next batch, with the epoch of its session. `None`: nothing waits, or the last batch
+    /// hasn't ended.
+    pub fn take(&mut self) -> Option<(u64, Batch)> {
+        let next = self.waiting.pop_front_if(|_| self.taken == self.ended)?;
+        self.taken = next.1.number;
+        Some(next)
+    }
+
+    /// Ends the batch that was taken.
+    pub(super) fn end(&mut self) {
+        self.ended = self.taken;
+    }
+
+    /// The number of the last batch.
+    pub fn begun(&self) -> u64 {
+        self.begun
+    }
+
+    /// The number of the last batch that has ended.
+    pub fn ended(&self) -> u64 {
+        self.ended
+    }
+
+    /// Whether a batch waits that gets no more changes.
+    pub fn has_whole_batch(&self) -> bool {
+        self.waiting.len() > 1
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.begun - self.ended >= BATCHES_MAX as u64
+    }
+}

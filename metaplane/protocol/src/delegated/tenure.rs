@@ -1,0 +1,260 @@
+//! When a client asks for a delegation, and when it returns one. Both go through the queue, so no
+//! late reply brings a delegation that has ended.
+
+use super::{Delegated, Held, KNOWN_MAX, Node, Observer};
+use crate::attr::{Attr, FileKind};
+use crate::batch::{
+    ALL, Batch, Batched, Change, KEY_ROOM, LISTED_MAX, Listing, WANTED_MAX, Wanted,
+};
+use ebb_dataplane_protocol::InodeId;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// A delegation is returned after this time without a change.
+pub const IDLE: Duration = Duration::from_millis(250);
+/// A client asks for a directory at this change in a row there, and again at each doubling.
+const STREAK_MIN: u32 = 4;
+/// From here on it asks at each multiple.
+const STREAK_LONG: u32 = 256;
+/// Each change in a row pays for so many names in the listing.
+const NAMES_PER_CHANGE: u32 = 64;
+/// Limit of directories whose changes are counted.
+const STREAKS_MAX: usize = 4_096;
+
+impl Held {
+    pub(super) fn new(attr: Attr, room: usize, now: Instant) -> Self {
+        Self {
+            attr,
+            is_exact: true,
+            names: BTreeMap::new(),
+            open: BTreeMap::new(),
+            room,
+            listed: now,
+            asked: now,
+            used: now,
+            lent_until: now,
+            doomed: 0,
+            is_closing: false,
+        }
+    }
+}
+
+impl<O: Observer> Delegated<O> {
+    /// Counts a change of names that is about to be made. Returns a batch to wait for, which may
+    /// bring the directory's delegation.
+    pub fn before_change(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
+        if self.holds(dir) {
+            return self.before_look(dir, now);
+        }
+        let streak = self.streak(dir).wrapping_add(1);
+        self.set_streak(dir, streak, now);
+        let is_due = streak.is_power_of_two() || streak.is_multiple_of(STREAK_LONG);
+        if streak < STREAK_MIN || !is_due || dir == InodeId::ROOT {
+            return None;
+        }
+        let names_max = streak.saturating_mul(NAMES_PER_CHANGE).min(LISTED_MAX);
+        self.want(Wanted { dirs: vec![dir], is_deep: false, names_max })
+    }
+
+    fn streak(&self, dir: InodeId) -> u32 {
+        self.streaks.get(&dir).map_or(0, |(streak, _)| *streak)
+    }
+
+    fn set_streak(&mut self, dir: InodeId, streak: u32, now: Instant) {
+        if self.streaks.len() >= STREAKS_MAX {
+            self.streaks.clear();
+        }
+        self.streaks.insert(dir, (streak, now));
+    }
+
+    /// Notes a directory that a request has made. The changes in its parent count for it.
+    pub fn made_by_request(&mut self, parent: InodeId, dir: InodeId, now: Instant) {
+        let streak = if self.holds(parent) { STREAK_MIN } else { self.streak(parent) };
+        self.set_streak(dir, streak.min(STREAK_MIN - 1), now);
+    }
+
+    /// Must come before a listing, and before a look-up in a held directory. While a program
+    /// removes a tree, returns a batch to wait for. It brings the directories that come next.
+    pub fn before_look(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
+        let (last, _) = self.removing.filter(|(_, at)| now < *at + IDLE)?;
+        let Some(held) = self.held.get_mut(&dir) else {
+            let dirs = self.next_to_remove(dir)?;
+            return self.want(Wanted { dirs, is_deep: true, names_max: LISTED_MAX });
+        };
+        if last != dir || held.is_closing || now < held.asked + KNOWN_MAX {
+            return None;
+        }
+        held.asked = now;
+        self.want(Wanted { dirs: vec![dir], is_deep: false, names_max: LISTED_MAX })
+    }
+
+    /// A subdirectory of a held directory, and those that follow it, depth first.
+    fn next_to_remove(&self, first: InodeId) -> Option<Vec<InodeId>> {
+        self.held.get(&self.nodes.get(&first)?.dir).filter(|parent| !parent.is_closing)?;
+        let is_wanted = |inode: &&InodeId| {
+            let is_dir = |node: &Node| node.attr.kind == FileKind::Directory;
+            self.nodes.get(inode).is_some_and(is_dir) && !self.holds(**inode)
+        };
+        let (mut dirs, mut at) = (vec![first], first);
+        while let Some(parent) = self.nodes.get(&at).and_then(|node| self.held.get(&node.dir)) {
+            let later = parent.names.values().flatten().skip_while(|inode| **inode != at).skip(1);
+            let most = parent.doomed.min(WANTED_MAX - dirs.len());
+            dirs.extend(later.take(LISTED_MAX as usize).filter(is_wanted).take(most));
+            at = parent.attr.inode;
+        }
+        Some(dirs)
+    }
+
+    fn want(&mut self, wanted: Wanted) -> Option<u64> {
+        let (shard, has_room) = (self.shard_of(*wanted.dirs.first()?), self.has_room());
+        let lane = self.lanes.entry(shard).or_default();
+        if self.wanting.is_some() || lane.is_recalled || self.is_return_due || !has_room {
+            return None;
+        }
+        self.queue.want((self.epoch, shard), wanted);
+        self.wanting = Some(self.queue.begun());
+        self.wanting
+    }
+
+    /// Ends the batch that was taken from the queue, and first sent at `sent`. Without a reply, all
+    /// delegations end.
+    pub fn ended(
+        &mut self,
+        (epoch, batch): (u64, &Batch),
+        reply: Option<Batched>,
+        sent: Instant,
+        now: Instant,
+    ) {
+        self.queue.end();
+        let has_asked = self.wanting.take_if(|number| *number == batch.number).is_some();
+        match reply {
+            _ if epoch != self.epoch => {}
+            None => self.give_up(),
+            Some(Batched { applied, listings, now: leader, is_delete_denied }) => {
+                (self.clock, self.is_delete_denied) = (Some((leader, sent, now)), is_delete_denied);
+                let lane = self.lanes.entry(batch.shard).or_default();
+                lane.may_hold |= !applied.delegated.is_empty();
+                lane.numbers = applied.numbers;
+                lane.numbers.skip_to(lane.next);
+                let is_recalled = lane.may_hold && applied.is_recalled || lane.is_recalled;
+                listings.into_iter().for_each(|new| self.install(new, batch.wanted.is_deep, now));
+                if is_recalled {
+                    self.recall(batch.shard, ALL);
+                }
+                if !applied.dropped_in.is_empty() {
+                    self.give_up();
+                }
+            }
+        }
+        if has_asked {
+            // A program that waits for the leader is not idle.
+            let waited = now.saturating_duration_since(sent);
+            self.held.values_mut().for_each(|held| held.used = now.min(held.used + waited));
+            self.removing.iter_mut().for_each(|(_, at)| *at = now.min(*at + waited));
+            let mut requests = std::mem::take(&mut self.requests);
+            requests.values().for_each(|request| self.leave_to_leader(request));
+            requests.retain(|_, request| !request.has_ended);
+            self.requests = requests;
+        }
+    }
+
+    fn install(&mut self, Listing { attr, entries }: Listing, is_doomed: bool, now: Instant) {
+        let (dir, mut held) = (attr.inode, Held::new(attr, KEY_ROOM, now));
+        held.doomed = if is_doomed { WANTED_MAX } else { 0 };
+        if let Some(Held { open, lent_until, is_closing, doomed, .. }) = self.take_held(dir) {
+            held = Held { open, lent_until, is_closing, doomed, ..held };
+        }
+        for entry in entries {
+            let (attr, known) = (entry.attr, entry.known);
+            // Other clients reach a file through its other names.
+            let is_covered = attr.nlink == 1 || attr.kind == FileKind::Directory;
+            held.names.insert(entry.name, is_covered.then_some(attr.inode));
+            if is_covered {
+                self.add_node(Node { dir, attr, known, since: now, awaits_body: false });
+            }
+        }
+        self.names += held.names.len();
+        self.streaks.remove(&dir);
+        self.held.insert(dir, held);
+    }
+
+    fn take_held(&mut self, dir: InodeId) -> Option<Held> {
+        let held = self.held.remove(&dir)?;
+        self.names -= held.names.len();
+        held.names.values().flatten().for_each(|inode| _ = self.nodes.remove(inode));
+        Some(held)
+    }
+
+    /// Takes a recall of a directory, or of [`ALL`] in a metadata shard. [`Self::tend`] follows.
+    pub fn recall(&mut self, shard: u8, dir: InodeId) {
+        if dir == ALL {
+            let (lane, shards) = (self.lanes.entry(shard).or_default(), self.shards);
+            (lane.may_hold, lane.is_recalled) = (true, true);
+            for (dir, held) in &mut self.held {
+                held.is_closing |= crate::shards::of_inode(*dir, shards) == shard;
+            }
+        } else if let Some(held) = self.held.get_mut(&dir) {
+            held.is_closing = true;
+        } else if self.wanting.is_none() {
+            // The leader repeats a recall that has overtaken its delegation.
+            self.push_in(shard, Change::returns(dir));
+        }
+    }
+
+    /// Takes no more changes, and returns all delegations: also those of an earlier process.
+    pub fn recall_all(&mut self) {
+        (0..self.shards).for_each(|shard| self.recall(shard, ALL));
+    }
+
+    /// The same after changes were lost. Only the leader knows what exists.
+    fn give_up(&mut self) {
+        self.recall_all();
+        self.nodes.clear();
+        self.held.values_mut().for_each(|held| held.is_exact = false);
+    }
+
+    /// Returns a directory that a request is about to remove, if a kernel can have no name in it.
+    pub(super) fn return_empty(&mut self, dir: InodeId) {
+        let is_empty =
+            |held: &Held| held.names.values().all(Option::is_none) && held.open.is_empty();
+        if self.wanting.is_none() && self.held.get(&dir).is_some_and(is_empty) {
+            self.take_held(dir);
+            self.push_in(self.shard_of(dir), Change::returns(dir));
+        }
+    }
+
+    /// Whether [`Self::tend`] has work to do, now or later.
+    pub fn needs_tending(&self) -> bool {
+        !self.streaks.is_empty() || self.lanes.values().any(|lane| lane.may_hold)
+    }
+
+    /// Returns the delegations that are recalled or idle. The result has the directories that wait
+    /// for handles of their open files, each with such a file ([`Self::needs_no_handle`]).
+    pub fn tend(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
+        self.streaks.retain(|_, (_, last)| now < *last + IDLE);
+        let (mut open, mut due) = (Vec::new(), Vec::new());
+        for (dir, held) in &mut self.held {
+            held.is_closing |= self.wanting.is_none() && now >= held.used + IDLE;
+            if held.is_closing {
+                open.extend(held.open.keys().map(|file| (*dir, *file)));
+                due.extend((held.open.is_empty() && now >= held.lent_until).then_some(*dir));
+            }
+        }
+        self.is_return_due = self.wanting.is_some() && !due.is_empty();
+        if self.wanting.is_some() {
+            return open;
+        }
+        due.iter().for_each(|dir| _ = self.take_held(*dir));
+        for shard in 0..self.shards {
+            if self.held.keys().any(|dir| self.shard_of(*dir) == shard) {
+                for dir in Vec::from_iter(due.iter().filter(|dir| self.shard_of(**dir) == shard)) {
+                    self.push_in(shard, Change::returns(*dir));
+                }
+            } else if let Some(lane) = self.lanes.get_mut(&shard).filter(|lane| lane.may_hold) {
+                (lane.may_hold, lane.is_recalled) = (false, false);
+                self.push_in(shard, Change::returns(ALL));
+            }
+        }
+        open
+    }
+}
