@@ -13,6 +13,7 @@ use crate::tables::Ctx;
 use ebb_dataplane_protocol::{Body, Incarnation, InodeId, SessionId, ViewVersion};
 use ebb_metaplane_protocol::batch::{
     ALL, Act, Applied, BYTES_MAX, Batch, CHANGES_MAX, Change, Stat, TOKEN_BYTES_MAX,
+    origin_on_devices,
 };
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::Etag;
@@ -179,7 +180,8 @@ impl Ctx<'_> {
         body: Option<&Body>,
     ) -> FsResult<bool> {
         let (dir, is_dir) = (run.dir.id, kind == FileKind::Directory);
-        if id.origin() != dir.origin()
+        let is_on_devices = kind == FileKind::File && id.origin() == origin_on_devices(dir);
+        if id.origin() != dir.origin() && !is_on_devices
             || !run.tenure.numbers.take(id.with_origin(0).0)
             || !is_valid(kind, body)
             || check_name(dir, name).is_err()

@@ -4,7 +4,7 @@
 use crate::attr::{Attr, FileKind, Time};
 use crate::op::Name;
 use crate::query::DirEntry;
-use ebb_dataplane_protocol::{Body, InodeId, Lineage};
+use ebb_dataplane_protocol::{Body, InodeId, Lineage, PgCount};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Most changes of one batch.
@@ -255,4 +255,11 @@ pub struct Batched {
     pub now: Time,
     /// S3 refuses deletes, so each removal needs a request (docs/PROTOCOL.md, R106).
     pub is_delete_denied: bool,
+    /// A memory node is half full, so new files get [`origin_on_devices`].
+    pub is_memory_short: bool,
+}
+
+/// The origin of a directory's new file that must not go to a memory node.
+pub fn origin_on_devices(dir: InodeId) -> u16 {
+    if dir.pool() == PgCount::MEMORY_POOL { dir.origin() & 0xFF } else { dir.origin() }
 }

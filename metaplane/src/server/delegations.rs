@@ -108,6 +108,7 @@ impl Service {
             applied,
             now: ebb_voter::raft::clock::now(),
             is_delete_denied: self.objects.conditions().delete_denied,
+            is_memory_short: self.flusher.is_memory_short(),
         }
     }
 

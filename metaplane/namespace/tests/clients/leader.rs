@@ -145,7 +145,7 @@ impl Sim {
                 }
                 let listing = |dir: &InodeId| self.w.read().listing(session, *dir).ok()?;
                 let listings = applied.delegated.iter().filter_map(listing).collect();
-                Ok(Batched { applied, listings, now: Time(self.w.now), is_delete_denied: false })
+                Ok(Batched { applied, listings, now: Time(self.w.now), ..Default::default() })
             }
             other => panic!("a batch was refused: {other:?}"),
         };

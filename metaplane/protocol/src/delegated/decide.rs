@@ -3,7 +3,7 @@
 
 use super::{Delegated, Held, Node, Now, Observer};
 use crate::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
-use crate::batch::{Act, Change, Stat};
+use crate::batch::{Act, Change, Stat, origin_on_devices};
 use crate::object::Etag;
 use crate::query::KnownPart;
 use ebb_dataplane_protocol::{Body, ContentId, Generation, InodeId, Lineage, NAME_BYTES_MAX};
@@ -161,7 +161,9 @@ impl<O: Observer> Delegated<O> {
         };
         lane.next = number + 1;
         lane.numbers.skip_to(lane.next);
-        let inode = InodeId(number).with_origin(dir.origin());
+        let avoids_memory = self.is_memory_short && kind == FileKind::File;
+        let origin = if avoids_memory { origin_on_devices(dir) } else { dir.origin() };
+        let inode = InodeId(number).with_origin(origin);
         let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
         let awaits_body = kind == FileKind::File && new.body.is_none();
         held.names.insert(name.to_vec(), Some(inode));

@@ -137,6 +137,7 @@ pub struct Delegated<O = ()> {
     /// A time of the leader, which it had between these two moments.
     clock: Option<(Time, Instant, Instant)>,
     is_delete_denied: bool,
+    is_memory_short: bool,
 }
 
 impl<O: Observer> Delegated<O> {
@@ -159,6 +160,7 @@ impl<O: Observer> Delegated<O> {
             removing: None,
             clock: None,
             is_delete_denied: false,
+            is_memory_short: false,
         }
     }
 

@@ -130,7 +130,8 @@ impl<O: Observer> Delegated<O> {
         match reply {
             _ if epoch != self.epoch => {}
             None => self.give_up(),
-            Some(Batched { applied, listings, now: leader, is_delete_denied }) => {
+            Some(Batched { applied, listings, now: leader, is_delete_denied, is_memory_short }) => {
+                self.is_memory_short = is_memory_short;
                 (self.clock, self.is_delete_denied) = (Some((leader, sent, now)), is_delete_denied);
                 let lane = self.lanes.entry(batch.shard).or_default();
                 lane.may_hold |= !applied.delegated.is_empty();
