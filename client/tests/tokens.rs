@@ -403,7 +403,15 @@ async fn a_batch_gets_and_changes_only_its_tokens_directories() {
     for path in ["users/ada", "shared"] {
         let (bob, dir) = (team.liar(token.clone()).await, team.inode(path).await);
         let file = team.operator.lookup(dir, b"f").await.expect("there");
-        let got = bob.batch(Vec::new(), vec![dir, above, ROOT, own]).await;
+        // The leader may withhold a directory that another client has just used.
+        let began = std::time::Instant::now();
+        let got = loop {
+            let got = bob.batch(Vec::new(), vec![dir, above, ROOT, own]).await;
+            let is_withheld = got.applied.delegated.is_empty() && got.listings.is_empty();
+            if !is_withheld || began.elapsed().as_secs() > 30 {
+                break got;
+            }
+        };
         assert_eq!((&got.applied.delegated[..], got.listings.len()), (&[own][..], 1));
         let new = InodeId(got.applied.numbers.first().expect("a number")).with_origin(dir.origin());
         let (inode, lineage) = (file.inode, file.lineage);

@@ -71,8 +71,9 @@ def test_a_first_grep_takes_three_round_trips_for_ten_files():
 
 
 def test_untar_and_rm_take_a_round_trip_and_a_synced_write_for_five_files():
+    """The cluster is in memory. On a disk of uneven speed, an untar has taken 0.14 to 0.30."""
     files, said = 2000, []
-    with cluster(s3="any", nodes=1) as c:
+    with cluster(s3="any", nodes=1, within="/dev/shm") as c:
         (source, untar), first, second = archive(c, files), c.mount(), c.mount("second")
 
         def counted(what, mount, command):
