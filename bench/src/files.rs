@@ -75,7 +75,7 @@ pub struct Outcome {
 
 /// Most bytes that all clients put in one measurement: less than half of a memory node.
 const BYTES_MAX: u64 = 384 << 20;
-/// Files that all clients get: few enough that each is read again soon.
+/// Files that all clients get again: few enough that each is read again soon.
 const KNOWN_MAX: u64 = 1_000;
 const CALLS: [&str; 3] = ["put", "first get", "get"];
 /// How long a measurement waits for a memory node, and for the removal of earlier files.
@@ -197,13 +197,16 @@ async fn calls(
     let (put, counts) =
         together(each().map(|(client, dir)| puts(client, dir, (size, most), time))).await?;
     futures::future::try_join_all(open.iter().map(Client::sync)).await?;
-    let get = |time| {
-        let known = counts.iter().map(|count| (*count).min(KNOWN_MAX / clients).max(1));
-        together(
-            each().zip(known).map(move |((client, dir), known)| gets(client, dir, known, time)),
-        )
-    };
-    Ok([put, get(Duration::ZERO).await?.0, get(time).await?.0])
+    let files = || each().zip(counts.iter().map(|count| (*count).max(1)));
+    let shuffled = |count: u64| move |n: u64| n * 1_000_003 % count;
+    let first = files()
+        .map(|((client, dir), count)| gets(client, dir, (0..count).map(shuffled(count)), time));
+    let (first, read) = together(first).await?;
+    let again = files().zip(read).map(|(((client, dir), count), read)| {
+        let known = read - read.min(KNOWN_MAX / clients).max(1)..read;
+        gets(client, dir, known.cycle().map(shuffled(count)), time)
+    });
+    Ok([put, first, together(again).await?.0])
 }
 
 /// Latencies in ns.
@@ -247,18 +250,21 @@ async fn puts(
     Ok(latencies)
 }
 
-/// Gets each of the first `known` files, and goes on until `time` is over.
+/// Gets files by their numbers, until `time` is over.
 async fn gets(
     client: Client,
     dir: String,
-    known: u64,
+    numbers: impl Iterator<Item = u64>,
     time: Duration,
 ) -> Result<Latencies, BenchError> {
     let (begun, mut latencies) = (Instant::now(), histogram());
-    while begun.elapsed() < time || latencies.len() < known {
+    for number in numbers {
         let at = Instant::now();
-        client.get(&format!("{dir}/{}", latencies.len().wrapping_mul(7919) % known)).await?;
+        client.get(&format!("{dir}/{number}")).await?;
         latencies.saturating_record(at.elapsed().as_nanos() as u64);
+        if begun.elapsed() >= time {
+            break;
+        }
     }
     Ok(latencies)
 }

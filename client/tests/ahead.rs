@@ -1,4 +1,4 @@
-//! Files that are fetched ahead (docs/PROTOCOL.md, R141): few round trips, no old byte, and nothing
+//! Files that are fetched ahead (docs/PROTOCOL.md, R59): few round trips, no old byte, and nothing
 //! of another user.
 
 use crate::common::{TestCluster, until};

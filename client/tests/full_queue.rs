@@ -236,21 +236,22 @@ async fn a_batch_in_doubt_brings_back_nothing_that_another_client_has_removed() 
     cluster.end_session(holder.fs.cluster().session()).await;
     other.remove_tree(holder.dir.inode, b"sub").await.expect("removed");
     holder.relay.mend();
-    let synced = holder.fs.sync_names().await;
-    assert!(matches!(synced, Ok(()) | Err(ClientError::ChangesLost(_))), "{synced:?}");
+    holder.fs.sync_names().await.expect("the log knows the batch");
     assert!(!names(&other, holder.dir.inode).await.contains("sub"));
     cluster.stop().await;
 }
 
-/// The session expires, and another client takes the name of a queued file.
+/// The session expires, and another client removes the directory of queued files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn after_a_lost_put_each_change_and_each_sync_fails() {
     let cluster = TestCluster::start_hidden().await;
     let (other, how) = (cluster.fs("other").await, (Config::default(), Cut::DelaysRequests));
     let puts =
         async |fs: &FileSystem, dir: &Attr| [put(fs, dir, 0, 9).await, put(fs, dir, 1, 9).await];
-    let (Holder { fs, relay, dir, .. }, _) = Holder::cut_off((&cluster, ""), how, puts).await;
+    let (Holder { fs, relay, path, .. }, _) = Holder::cut_off((&cluster, ""), how, puts).await;
     cluster.end_session(fs.cluster().session()).await;
+    other.remove_tree(ROOT, &path.as_bytes()[1..]).await.expect("removed");
+    let dir = other.mkdir(ROOT, b"theirs", 0o755, OWNER).await.expect("a mkdir");
     let theirs = put(&other, &dir, 0, 20).await;
     relay.mend();
     let success = fs.mkdir(dir.inode, b"_SUCCESS", 0o755, OWNER).await.map(drop);
@@ -258,32 +259,43 @@ async fn after_a_lost_put_each_change_and_each_sync_fails() {
     for result in [success, later.map(drop), fs.sync_all().await, fs.sync_all().await] {
         assert!(matches!(result, Err(ClientError::ChangesLost(_))), "{result:?}");
     }
-    assert_eq!(Vec::from_iter(names(&fs, dir.inode).await), ["0", "kept", "old"]);
+    assert_eq!(Vec::from_iter(names(&fs, dir.inode).await), ["0"]);
     assert!(fs.read_inode(&theirs).await.expect("it still reads") == bytes(0, 20));
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_close_of_a_file_that_has_lost_its_name_with_its_session_fails() {
+async fn a_mount_reports_a_loss_in_its_directory_although_another_program_got_the_first_error() {
+    let team = Team::of(TestCluster::start_hidden().await).await;
+    let holder = Holder::full(&team.cluster, "/users/bob", Cut::DelaysRequests).await;
+    team.cluster.end_session(holder.fs.cluster().session()).await;
+    team.change(Change::Limit { path: "users/bob".into(), bytes: Some(999), names: None }).await;
+    holder.relay.mend();
+    let mkdir = |dir| SystemCall::new(1, false).run(holder.fs.mkdir(dir, b"done", 0o755, OWNER));
+    mkdir(ROOT).await.expect_err("the files don't fit");
+    until("the mount goes on", || async { mkdir(ROOT).await.ok() }).await;
+    assert_eq!(mkdir(holder.dir.inode).await.expect_err("files are missing").errno(), libc::EIO);
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn an_open_file_outlives_its_session_although_another_client_takes_its_name() {
     let cluster = TestCluster::start_hidden().await;
     let (other, how) = (cluster.fs("other").await, (queueing(), Cut::DelaysRequests));
     let create = async |fs: &FileSystem, dir: &Attr| make(fs, dir.inode, "f").await.handle;
     let (Holder { fs, relay, dir, .. }, file) = Holder::cut_off((&cluster, ""), how, create).await;
-    fs.write(file, 0, b"lost").await.expect("buffered");
+    fs.write(file, 0, b"ours").await.expect("buffered");
     cluster.end_session(fs.cluster().session()).await;
     let theirs = make(&other, dir.inode, "f").await;
     close(&other, &theirs).await;
     relay.mend();
-    fs.sync_names().await.expect_err("the name is lost");
-    let closed = fs.flush(file).await.expect_err("the file is lost");
-    assert_eq!(closed.errno(), libc::ESTALE, "{closed}");
-    let _ = fs.release(file).await;
+    fs.fsync(file).await.expect("synced");
+    let ours = other.getattr(fs.inode_of(file).expect("open")).await.expect("there");
+    assert_eq!(other.read_inode(&ours).await.expect("read"), "ours");
+    assert!(names(&other, dir.inode).await.iter().any(|name| name.starts_with("f.conflict-")));
     let found = fs.lookup(dir.inode, b"f").await.expect("theirs");
     assert_eq!((found.inode, found.size), (theirs.attr.inode, 0));
-    let mkdir = || async {
-        SystemCall::new(1, false).run(fs.mkdir(ROOT, b"later", 0o755, OWNER)).await.ok()
-    };
-    delegate(&fs, &until("a mount goes on in a new session", mkdir).await).await;
+    delegate(&fs, &fs.mkdir(ROOT, b"later", 0o755, OWNER).await.expect("a mkdir")).await;
     cluster.stop().await;
 }
 
@@ -345,7 +357,9 @@ async fn a_move_to_another_shard_waits_for_a_full_queue() {
     let rename = other.rename(ROOT, from.as_bytes(), ROOT, to.as_bytes(), 0);
     // Shards need their true address. So only the client's first connection, to shard 0, surely
     // goes through the relay, and it may be replaced after some seconds.
-    let late = tokio::time::sleep(Duration::from_millis(300)).then(|()| holder.sync());
+    let before = cluster.count("mutations").await;
+    let has_come = || async { (cluster.count("mutations").await > before).then_some(()) };
+    let late = until("the leader has the rename", has_come).then(|()| holder.sync());
     tokio::join!(rename, late).0.expect("moved");
     holder.path = holder.path.replace(&from, &to);
     holder.check(&other).await;

@@ -205,7 +205,7 @@ async fn bytes_that_are_never_committed_stop_the_grants() {
     until("the census sees them", || async { is_refused().await.then_some(()) }).await;
     ada_is_served(&team).await;
     let handles = files.iter().map(|file| file.handle).collect();
-    bob.op(Op::ReleaseMany { handles }).await.expect("released");
+    bob.op(Op::Release { handles }).await.expect("released");
     until("the room is back", || async { (!is_refused().await).then_some(()) }).await;
     team.cluster.stop().await;
 }
@@ -272,7 +272,7 @@ async fn a_reader_stops_no_writer_and_puts_nothing_large_into_the_log() {
     bob.open(inode, OpenMode::default()).await;
     let claim = bob.op(Op::Lock { inode, lock: lock::end(LockMode::Exclusive), wait: false }).await;
     assert!(matches!(claim, Err(FsError::Denied(_))), "{claim:?}");
-    let large = bob.op(Op::ReleaseMany { handles: vec![HandleId(7); 24_000] }).await;
+    let large = bob.op(Op::Release { handles: vec![HandleId(7); 24_000] }).await;
     assert!(matches!(large, Err(FsError::Invalid(_))), "{large:?}");
     team.liar(team.token("ada").await).await.open(inode, WRITE).await;
     team.cluster.stop().await;
@@ -345,7 +345,7 @@ async fn bytes_that_an_old_grant_writes_to_a_deleted_file_are_dropped() {
     };
     until("the first write", || write_it(&team, 1, 1 << 20)).await;
     until("the leader sees it", || async { (dirty(&team).await >= 1 << 20).then_some(()) }).await;
-    bob.op(Op::ReleaseMany { handles: vec![file.handle] }).await.expect("deleted");
+    bob.op(Op::Release { handles: vec![file.handle] }).await.expect("deleted");
     until("the drop", || async { (dirty(&team).await == 0).then_some(()) }).await;
     // The core forgets which files were deleted.
     team.cluster.restart_node(0, Duration::ZERO).await;
@@ -362,7 +362,7 @@ async fn bytes_that_an_old_grant_writes_to_a_deleted_file_are_dropped() {
 async fn a_token_has_fewer_unconfirmed_replies_than_a_gateway() {
     let team = Team::start(1).await;
     let bob = team.liar(team.token("bob").await).await;
-    let op = || Op::ReleaseMany { handles: Vec::new() };
+    let op = || Op::Release { handles: Vec::new() };
     let changes = futures::stream::iter(0..4_096).map(|_| bob.op(op())).buffer_unordered(200);
     assert!(changes.all(async |done| done.is_ok()).await);
     let (session, sequence, answered_below) = (bob.session, Sequence(4_097), Sequence(0));

@@ -1,5 +1,5 @@
 //! Delegated names and lent files, while renames take them from one metadata shard to another
-//! (docs/SHARDS.md, R94 and R95).
+//! (docs/SHARDS.md, R95; docs/PROTOCOL.md, R143).
 
 use crate::common::{TestCluster, until};
 use crate::library::connect;

@@ -2,7 +2,7 @@
 //! have the kernel's part: they repeat the call that had not returned.
 
 use crate::common::{TestCluster, queueing, until};
-use crate::queued::{at_once, delegate, names};
+use crate::queued::{at_once, delegate, filling, names};
 use ebb_client::{
     FileHandle, FileSystem, InodeId, Journal, Lock, LockMode, OpenFlags, Owner, Result, SetAttr,
     SystemCall, Takeover, Time, TimeChange, XattrMode,
@@ -321,5 +321,24 @@ async fn a_successor_whose_session_has_expired_reports_lost_files_and_locks() {
     let errors: Vec<_> = synced.into_iter().map(|synced| synced.err().map(|e| e.errno())).collect();
     assert_eq!(errors, [None, Some(libc::ESTALE), Some(libc::EIO)]);
     assert_eq!(fs.read_file(b"kept").await.expect("a read"), "unsynced");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn lost_changes_are_reported_although_the_process_that_found_them_lost_dies() {
+    let cluster = TestCluster::start(1).await;
+    let (client, (tell, told)) = (Client::of(&cluster), mpsc::channel());
+    let work = async move |fs: FileSystem, _| {
+        filling(&fs, "d").await;
+        tell.send(fs.cluster().session()).expect("the test waits");
+    };
+    let _first = client.live(work).await;
+    cluster.end_session(told.recv().expect("a session")).await;
+    cluster.fs("other").await.remove_tree(InodeId::ROOT, b"d").await.expect("removed");
+    let _second = client.live(async |_, _| ()).await;
+    let (fs, _) = client.start(Vec::new()).await;
+    let mkdir = || SystemCall::new(1, false).run(fs.mkdir(InodeId::ROOT, b"later", 0o755, OWNER));
+    assert_eq!(mkdir().await.expect_err("a create is lost").errno(), libc::EIO);
+    until("a mount goes on", || async { mkdir().await.ok() }).await;
     cluster.stop().await;
 }

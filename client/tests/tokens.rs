@@ -204,6 +204,16 @@ impl Liar {
         }
     }
 
+    /// Asks until it gets one of `dirs`. The leader withholds one that another client has used.
+    async fn delegated(&self, dirs: &[InodeId]) -> batch::Batched {
+        let has_some =
+            |got: &batch::Batched| !got.applied.delegated.is_empty() || !got.listings.is_empty();
+        until("a delegation", || async {
+            Some(self.batch(vec![], dirs.into()).await).filter(has_some)
+        })
+        .await
+    }
+
     pub(crate) fn identity(&self, lane: u32) -> Identity {
         Identity { session: self.session, lane, ..Identity::new(self.pass.clone(), Role::Client) }
     }
@@ -219,8 +229,7 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
     vec![
         Op::Create { parent, name: f(), mode, uid, gid, exclusive: false, open: WRITE },
         Op::Mkdir { parent, name: g(), mode, uid, gid },
-        Op::Symlink { parent, name: g(), target: f(), uid, gid },
-        Op::Mknod { parent, name: g(), kind: FileKind::Fifo, device: 0, mode, uid, gid },
+        Op::Mknod { parent, name: g(), kind: FileKind::Fifo, content: vec![], mode, uid, gid },
         Op::Unlink { parent, name: f() },
         Op::Rmdir { parent, name: f() },
         Op::Imply { parent, name: g(), mode, uid, gid },
@@ -246,7 +255,6 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::Append { inode, handle: None },
         Op::Append { inode, handle: Some(handle) },
         Op::Commit(commit.clone()),
-        Op::Release { handle, commit: Some(commit) },
         Op::SetAttr { inode, set: SetAttr { size: Some(0), ..SetAttr::default() } },
         Op::SetXattr { inode, name: b"user.a".into(), value: Some(g()), how: XattrMode::Any },
         Op::Extend { inode, size: 9 },
@@ -403,15 +411,7 @@ async fn a_batch_gets_and_changes_only_its_tokens_directories() {
     for path in ["users/ada", "shared"] {
         let (bob, dir) = (team.liar(token.clone()).await, team.inode(path).await);
         let file = team.operator.lookup(dir, b"f").await.expect("there");
-        // The leader may withhold a directory that another client has just used.
-        let began = std::time::Instant::now();
-        let got = loop {
-            let got = bob.batch(Vec::new(), vec![dir, above, ROOT, own]).await;
-            let is_withheld = got.applied.delegated.is_empty() && got.listings.is_empty();
-            if !is_withheld || began.elapsed().as_secs() > 30 {
-                break got;
-            }
-        };
+        let got = bob.delegated(&[dir, above, ROOT, own]).await;
         assert_eq!((&got.applied.delegated[..], got.listings.len()), (&[own][..], 1));
         let new = InodeId(got.applied.numbers.first().expect("a number")).with_origin(dir.origin());
         let (inode, lineage) = (file.inode, file.lineage);
@@ -429,6 +429,31 @@ async fn a_batch_gets_and_changes_only_its_tokens_directories() {
         let now = team.operator.getattr(inode).await.expect("there");
         assert_eq!((now.mode, now.ctime, now.size), (file.mode, file.ctime, 3));
     }
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_batch_needs_the_token_of_its_session_and_its_present_rights() {
+    let team = Team::start(1).await;
+    let share = |right| Change::Share { path: "users/ada".into(), user: "bob".into(), right };
+    team.change(share(Some(Right::Write))).await;
+    let (token, ada) = (team.token("bob").await, team.liar(team.token("ada").await).await);
+    let old = team.liar(token.clone()).await;
+    let (his, hers) = (team.inode("users/bob").await, team.inode("users/ada").await);
+    let new = InodeId(old.delegated(&[his]).await.applied.numbers.first().expect("a number"));
+    old.delegated(&[hers]).await;
+    team.change(share(None)).await;
+    team.cluster.end_session(old.session).await;
+    let bob = team.liar(token).await;
+    let tries = [(&ada, his, u64::MAX), (&ada, hers, u64::MAX), (&bob, his, 1 << 40)];
+    for (n, (liar, dir, number)) in tries.into_iter().chain([(&bob, hers, 1 << 41)]).enumerate() {
+        let changes = vec![queued_file(dir, InodeId(new.0 + n as u64).with_origin(dir.origin()))];
+        let late = batch::Batch { session: old.session, number, changes, ..Default::default() };
+        let Ok(OpReply::Batched(done)) = liar.op(Op::Batch(late)).await else { panic!("try {n}") };
+        assert_eq!(done.applied.dropped_in.is_empty(), n == 2, "try {n}");
+    }
+    assert_eq!(names(&team.operator, "users/ada").await, ["f"]);
+    assert_eq!(names(&team.operator, "users/bob").await, ["f", "g"]);
     team.cluster.stop().await;
 }
 
@@ -516,7 +541,7 @@ async fn a_narrowed_token_gets_nothing_of_its_parents_session() {
     for caveat in [Caveat::ReadOnly, Caveat::Volumes(vec!["shared".into()]), in_seconds(3_600)] {
         let child = team.liar(token.clone().narrow(caveat).expect("valid")).await;
         for session in [parent.session, team.operator.cluster().session()] {
-            let released = child.op_as(session, 99, Op::Release { handle, commit: None }).await;
+            let released = child.op_as(session, 99, Op::Release { handles: vec![handle] }).await;
             assert_eq!(released, Err(FsError::SessionExpired));
             let closed = child.call(Request::Session(SessionCall::Close(session))).await;
             assert_eq!(closed, Response::Session(Err(FsError::SessionExpired)));

@@ -358,8 +358,8 @@ def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
             command = [*before, program, "mount", "--upgrade", m]
             return subprocess.run(command, env=c.env(), text=True, capture_output=True)
 
-        other = copy_of_ebb(c, "other", b"ebb-journal-2", b"ebb-journal-3")
-        refused(upgrade(other), 1, "ebb-journal-3", "the old program goes on")
+        other = copy_of_ebb(c, "other", b"ebb-journal-3", b"ebb-journal-4")
+        refused(upgrade(other), 1, "ebb-journal-4", "the old program goes on")
         other.unlink()
         new = copy_of_ebb(c, "new")
         for above in c.dir.parents[:2]:

@@ -1,15 +1,18 @@
 """Trees of small files through a mount: what they cost, and what a crash leaves of them."""
 
+import contextlib
+import itertools
 import json
 import os
 import random
 import signal
 import subprocess
 
+from bad_input import refused
 from harness import check, cluster, digest, kill_mount, same, server_of, standing_still, wait_for
 
 
-def source_tree(root, files, seed=1):
+def source_tree(root, files, seed=1, size_max=1 << 20):
     """Makes a tree with seven files for each directory. 93 % of them have at most 32 KiB."""
     rng, dirs = random.Random(seed), [root]
     root.mkdir()
@@ -17,7 +20,7 @@ def source_tree(root, files, seed=1):
         dirs.append(rng.choice(dirs) / f"{rng.randrange(1 << 16):04x}-{n}")
         dirs[-1].mkdir()
     for n in range(files):
-        size = min(int(rng.lognormvariate(8.2, 1.5)), 1 << 20)
+        size = min(int(rng.lognormvariate(8.2, 1.5)), size_max)
         text = f"{n} {rng.randbytes(size // 2).hex()}\n"
         (rng.choice(dirs) / f"{rng.randrange(1 << 16):04x}-{n}.txt").write_text(text)
     return root
@@ -30,16 +33,19 @@ def round_trips(c, mount):
     return sum(sent[kind]["count"] for kind in kinds)
 
 
+def log_entries(c):
+    return dict(c.status()["counters"]).get("log_entries", 0)
+
+
 def synced_writes(c):
     """The entries of the metadata log so far, and the batches of the nodes' journals."""
-    status = c.status()
-    batches = sum(core["journal_batches"] for node in status["nodes"] for core in node["cores"])
-    return batches + dict(status["counters"]).get("log_entries", 0)
+    cores = [core for node in c.status()["nodes"] for core in node["cores"]]
+    return sum(core["journal_batches"] for core in cores) + log_entries(c)
 
 
-def archive(c, files):
+def archive(c, files, size_max=1 << 20):
     """A tree, and the command that unpacks it in the working directory."""
-    source = source_tree(c.dir.parent / "tree", files)
+    source = source_tree(c.dir.parent / "tree", files, size_max=size_max)
     subprocess.run("tar c --format=posix -f tree.tar tree".split(), cwd=c.dir.parent, check=True)
     return source, ["tar", "xf", c.dir.parent / "tree.tar"]
 
@@ -71,9 +77,8 @@ def test_a_first_grep_takes_three_round_trips_for_ten_files():
 
 
 def test_untar_and_rm_take_a_round_trip_and_a_synced_write_for_five_files():
-    """The cluster is in memory. On a disk of uneven speed, an untar has taken 0.14 to 0.30."""
     files, said = 2000, []
-    with cluster(s3="any", nodes=1, within="/dev/shm") as c:
+    with cluster(s3="any", nodes=1) as c:
         (source, untar), first, second = archive(c, files), c.mount(), c.mount("second")
 
         def counted(what, mount, command):
@@ -85,7 +90,9 @@ def test_untar_and_rm_take_a_round_trip_and_a_synced_write_for_five_files():
             check(0 < min(trips, writes) and max(trips, writes) <= 0.2 * files, said[-1])
 
         counted("untar", first, untar)
+        entries = log_entries(c)
         c.ebb("flush", "/", "--wait")
+        check(log_entries(c) - entries < files / 3, "the stores of a flush share log entries")
         same(digest(source), digest(second / "tree"), "the second mount")
         counted("rm after a flush, second mount", second, ["rm", "-rf", "tree"])
         counted("untar", first, untar)
@@ -138,3 +145,65 @@ def test_a_dead_mount_leaves_a_beginning_of_an_untar():
         del left[order[len(left) - 1]]
         same({name: whole[name] for name in left}, left, "the closed files")
     return f"{len(left)} of {len(order)} names"
+
+
+def test_tar_notices_no_pause_that_outlasts_the_mounts_session():
+    with cluster(nodes=1, flush_after_ms=200) as c, contextlib.ExitStack() as pauses:
+        # Only the result of a request that was under way would be unknown, so no file needs one.
+        (source, untar), reader, tars = archive(c, 600, 100_000), c.mount(), {}
+        for name in "abc":
+            mount = c.mount(name)
+            (mount / name).mkdir()
+            pipe = {"stdout": subprocess.PIPE, "pipesize": 4096}
+            tars[name] = subprocess.Popen([*untar, "-v"], cwd=mount / name, **pipe)
+            list(itertools.islice(tars[name].stdout, 200))
+            pauses.enter_context(standing_still(server_of(mount)))
+        wait_for("the end of their sessions", lambda: len(c.status()["sessions"]) == 1)
+        c.ebb("flush", "/", "--wait")
+        pauses.close()
+        for name, tar in tars.items():
+            tar.communicate()
+            check(tar.returncode == 0, "tar has failed")
+            same(digest(source), digest(reader / name / "tree"), name)
+
+
+def queued_batches(c, mount):
+    return json.loads(c.ebb("stats", mount, "--json").stdout)["queued_batches"]
+
+
+def test_an_unmount_loses_no_closed_file_while_the_leader_is_away():
+    with cluster(nodes=1) as c:
+        m, second, leader, names = c.mount(), c.mount("second"), c.pid("meta"), []
+        (m / "d").mkdir()
+
+        def unmounts_with_a_queue():
+            for _ in range(30):
+                names.append(str(len(names)))
+                (m / "d" / names[-1]).write_text("closed")
+            with standing_still(leader):
+                if queued_batches(c, m):
+                    refused(c.ebb("umount", m, ok=False), 5, "has not confirmed")
+                    c.ebb("umount", "--lazy", m)
+                    return True
+
+        wait_for("a queue", unmounts_with_a_queue)
+        c.mounts.remove(m)
+        check(all((second / "d" / name).read_text() == "closed" for name in names), "the files")
+
+
+def test_closed_files_outlive_the_expiry_of_a_token():
+    with cluster(nodes=1) as c:
+        c.ebb("user", "add", "ada")
+        c.ebb("volume", "create", "/v", "--owner", "ada")
+        reader, token = c.mount(), c.dir.parent / "token"
+        token.write_text(c.ebb("token", "create", "--user", "ada", "--for", "8s").stdout)
+        own = c.mount("ada", "--token-file", token) / "v"
+        with contextlib.suppress(OSError):
+            for closed in itertools.count():
+                (own / str(closed)).write_text("closed")
+        token.write_text(c.ebb("token", "create", "--user", "ada").stdout)
+        wait_for(
+            "a sync", lambda: not subprocess.run(["sync", own], capture_output=True).returncode
+        )
+        last = range(closed)[-500:]
+        check(last and all((reader / f"v/{n}").read_text() == "closed" for n in last), "the files")

@@ -10,6 +10,7 @@ Two more columns have the disk and the network of cloud.py, with 0 and 2 ms adde
 
 import argparse
 import contextlib
+import math
 import operator
 import os
 import re
@@ -132,17 +133,20 @@ def in_cloud(ebb, base, seconds):
 
 
 def measure(side, jobs, words):
-    """Yields each job's seconds, round trips and synced writes."""
+    """Yields each job's seconds, round trips and synced writes. `inf`: a peer has failed."""
     other = side.other()
-    for _, before, command in jobs:
+    for job, before, command in jobs:
         if "flush" in before:
             side.flush()
         where = other if "other" in before else side.dir
         if "drop" in before:
             Path("/proc/sys/vm/drop_caches").write_text("3")
         counts, began = side.counts(where), time.monotonic()
-        subprocess.run(command.format(other=other, **words), shell=True, cwd=where, check=True)
-        yield time.monotonic() - began, *map(operator.sub, side.counts(where), counts)
+        command = command.format(other=other, **words)
+        ended = subprocess.run(command, shell=True, cwd=where, check=isinstance(side, Ours))
+        seconds = math.inf if ended.returncode else time.monotonic() - began
+        print(f"  {job}: {seconds:.2f} s", file=sys.stderr)
+        yield seconds, *map(operator.sub, side.counts(where), counts)
 
 
 def main():

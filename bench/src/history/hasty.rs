@@ -160,7 +160,7 @@ impl Client {
             let came = self.does(&recorder, operation).await;
             recorder.did((KIND, &self.label), tree, called, operation, came);
             if self.handles.len() >= RELEASE_AT {
-                let op = Op::ReleaseMany { handles: std::mem::take(&mut self.handles) };
+                let op = Op::Release { handles: std::mem::take(&mut self.handles) };
                 let _ = self.mutate(&recorder, op, PATIENCE).await;
             }
         }

@@ -145,7 +145,7 @@ impl Client {
         if handles.len() < if all { 1 } else { RELEASES_MAX } {
             return Ok(());
         }
-        let op = Op::ReleaseMany { handles: std::mem::take(handles) };
+        let op = Op::Release { handles: std::mem::take(handles) };
         refused(self.mutate(op).await?).map(drop)
     }
 

@@ -313,6 +313,10 @@ pub(crate) async fn scale(cli: &Cli, args: &Scale) -> Result<(), CliError> {
         if stays_on && s.desired_nodes > 0 && started.elapsed() < CROSSING {
             // A decision of the controller crossed the call.
             admin_within(&meta, call.clone(), PATIENCE).await?;
+        } else if nodes == 0 && s.desired_nodes > 0 {
+            let why = "data nodes are wanted again, as when a client reads or writes; stop its \
+                       programs, and repeat the command";
+            return Err(CliError::new(why));
         }
         let held = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
         let groups = if nodes == 0 { 0 } else { s.map.groups().count() };

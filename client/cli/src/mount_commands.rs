@@ -4,7 +4,7 @@ use crate::args::{Cli, Mount, Umount};
 use crate::mount_options::MountOptions;
 use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
-use ebb_fuse::MountError;
+use ebb_fuse::{MountError, MountStats};
 use ebb_rpc::awake::Instant;
 use nix::mount::{MntFlags, umount2};
 use std::os::unix::process::CommandExt;
@@ -14,6 +14,8 @@ use std::time::Duration;
 
 /// Time limit for a detached mount to appear.
 const MOUNT_PATIENCE: Duration = Duration::from_secs(30);
+/// How long an unmount waits for the mount's queue. A change of leader takes less.
+const QUEUE_PATIENCE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Checks the mount point, and removes a mount whose process has died.
@@ -148,14 +150,33 @@ pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
     if !ebb_fuse::is_mounted(&args.target) {
         return Err(CliError::usage(format!("nothing is mounted on {}", args.target.display())));
     }
+    let mut has_lost = false;
     if !args.lazy {
         // The kernel doesn't wait until the mount has sent its queue. In a process of its own: a
-        // call that still waits would keep the mount busy. After a failure the mount tries again.
+        // call that still waits would keep the mount busy.
         let mut sync = Command::new("timeout");
-        let _ =
-            sync.args(["--foreground", "-s", "KILL", "2", "sync", "--"]).arg(&args.target).output();
+        sync.args(["--foreground", "-s", "KILL", "2", "sync", "--"]).arg(&args.target);
+        let (is_synced, began) = (sync.output().is_ok_and(|o| o.status.success()), Instant::now());
+        while !is_synced && let Ok(MountStats { client, .. }) = MountStats::read(&args.target) {
+            if client.queued_batches == 0 {
+                has_lost = client.has_lost_changes;
+                break;
+            }
+            if began.elapsed() > QUEUE_PATIENCE {
+                return Err(CliError::unsafe_to_go_on(format!(
+                    "{0} stays mounted: the cluster has not confirmed its last changes; see \
+                     `ebb status`. After `ebb umount --lazy {0}` they are sent for one more hour",
+                    args.target.display()
+                )));
+            }
+            tokio::time::sleep(POLL).await;
+        }
     }
-    unmount(&args.target, args.lazy)
+    unmount(&args.target, args.lazy)?;
+    match has_lost {
+        true => Err(CliError::new("unmounted, but its last changes are lost: see the mount's log")),
+        false => Ok(()),
+    }
 }
 
 /// Unmounts: as root directly, otherwise with fusermount3.

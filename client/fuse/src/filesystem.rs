@@ -155,7 +155,7 @@ impl Shared {
                 self.meter.end(call);
             }
             Operation::Fsyncdir => self.start(Call::Fsyncdir, reply, async move |s, reply| {
-                reply.done("fsyncdir", s.fs.sync_names().await);
+                reply.done("fsyncdir", s.fs.sync_dir(inode).await);
             }),
             Operation::Statfs => self.start(Call::Statfs, reply, async move |s, reply| {
                 reply.with("statfs", s.fs.statfs().await.map(|counts| Body::statfs(&counts)));

@@ -137,6 +137,8 @@ const READ_AHEAD_KIB: u32 = 1024;
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 /// Time limit for calls in flight when the mount stops.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
+/// How long the queue is sent after an unmount, while the cluster is away.
+const QUEUE_PATIENCE: Duration = Duration::from_secs(3_600);
 
 /// Resolves at SIGTERM or SIGINT, from this call on. For the `shutdown` of [`mount`].
 pub fn stop_signal() -> impl Future<Output = ()> {
@@ -180,12 +182,23 @@ pub(crate) async fn finish(
     let failed = |error| MountError::Serve { path: path.to_owned(), error };
     raise_read_ahead(&place.device);
     tracing::info!(path = %path.display(), "mounted");
+    let mut shutdown = std::pin::pin!(shutdown);
     tokio::select! {
         end = session.ended() => {
             sync(fs).await;
+            // Programs have closed these files, and no call is left that could report their loss.
+            let sent = async {
+                while fs.figures().queued_batches > 0 {
+                    tokio::time::sleep(Duration::from_millis(200)).await;
+                }
+            };
+            tokio::select! {
+                _ = tokio::time::timeout(QUEUE_PATIENCE, sent) => {}
+                () = shutdown => {}
+            }
             return end.map_err(failed);
         }
-        () = shutdown => {}
+        () = &mut shutdown => {}
     }
     let target = place.clone();
     let unmounted = tokio::task::spawn_blocking(move || unmount_own(&target)).await;

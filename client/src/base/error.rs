@@ -68,7 +68,7 @@ pub enum ClientError {
     UnsyncedLost,
     /// Changes whose calls had returned could not be made durable. No later change may exist
     /// without them.
-    #[error("earlier changes may be lost, so this client makes no more; connect again: {0}")]
+    #[error("earlier changes may be lost, so later ones fail (a library must connect again): {0}")]
     ChangesLost(String),
     /// A signal ended a wait. The call has had no effect.
     #[error("interrupted")]

@@ -49,6 +49,12 @@ pub struct Figures {
     pub metadata_misses: u64,
     /// Written bytes that no node has acknowledged yet.
     pub write_buffer_bytes: u64,
+    /// Batches with changes whose calls have returned, and which the leader has not confirmed.
+    #[serde(default)]
+    pub queued_batches: u64,
+    /// Such changes were lost, so changes and syncs fail.
+    #[serde(default)]
+    pub has_lost_changes: bool,
     /// Bytes that were read ahead.
     pub read_buffer_bytes: u64,
 }

@@ -1,5 +1,5 @@
 //! Opens files without a handle in the metadata plane's log ([`crate::open::lent`]), and mostly
-//! without a request (docs/PROTOCOL.md, R141).
+//! without a request (docs/PROTOCOL.md, R59).
 
 use crate::Result;
 use crate::base::error::ClientError;

@@ -428,68 +428,24 @@ impl FileSystem {
         result.and(stored)
     }
 
-    /// Ends a handle at the metadata plane, together with the commit that is still due. A handle of
-    /// an expired session is already gone; then the commit needs a new handle first.
+    /// Sends the commit that is still due, and ends a local file's handle.
     async fn release_remote(&self, file: &OpenFile) -> Result<()> {
-        let inode = &file.inode;
-        let deadline = self.shared.cluster.deadline();
-        let live = || {
-            let (_, epoch) = self.shared.cluster.session.current();
-            let hold = inode.state().holds.get(&file.id).copied();
-            hold.and_then(|h| h.handle()).filter(|r| r.epoch == epoch)
-        };
-        if let Some(loan) = self.take_loan(file) {
+        let (inode, deadline) = (&file.inode, self.shared.cluster.deadline());
+        if matches!(inode.state().holds.get(&file.id), Some(Hold::Loan(_))) {
             // A loan is only for reading, so there is nothing to commit.
-            self.shared.let_go(inode.id, loan);
             return Ok(());
         }
         let _one = turn(&inode.committing, deadline).await?;
-        for _ in 0..3 {
-            if live().is_none() {
-                inode.commit_locked(deadline).await.inspect_err(|e| {
-                    tracing::debug!(inode = inode.id.0, error = %e, "a handle was closed without its last commit");
-                })?;
+        let hold = loop {
+            inode.commit_locked(deadline).await?;
+            // After the last close no attribute change may wait: no commit would include it.
+            let mut state = inode.state();
+            if state.stale || state.set == SetAttr::default() {
+                break state.holds.remove(&file.id);
             }
-            let Some(remote) = live() else { return Ok(()) };
-            // From here on no task may use this handle: the metadata plane may learn of its end
-            // first, and would reply with ESTALE.
-            let commit = inode.last_commit(file.id);
-            if commit.is_none() {
-                // No caller waits for this: the release is sent later, with others in one log
-                // entry.
-                self.shared.linger(remote);
-                return Ok(());
-            }
-            let carried = commit.as_ref().map(|(commit, _)| commit.clone());
-            let op = Op::Release { handle: remote.handle, commit: carried };
-            let changes = commit.as_ref().map_or(0, |(_, changes)| *changes);
-            let (reply, _ticket) = inode.send_commit(&op, changes, remote.epoch, deadline).await;
-            match reply {
-                Ok(_) => {
-                    if let Some((done, changes)) = &commit {
-                        // The reply has no attributes, so the known ones get the committed changes.
-                        inode.state().fold();
-                        inode.committed(done, *changes);
-                    }
-                    return Ok(());
-                }
-                // The commit is still due. The next attempt opens a new handle for it.
-                Err(ClientError::Fs(FsError::SessionExpired)) => {
-                    inode.state().holds.insert(file.id, Hold::Handle(remote));
-                }
-                Err(e) => return Err(e),
-            }
-        }
-        Err(FsError::SessionExpired.into())
-    }
-
-    /// Takes the loan from a local file, if it has one.
-    fn take_loan(&self, file: &OpenFile) -> Option<Hold> {
-        let mut state = file.inode.state();
-        match state.holds.get(&file.id) {
-            Some(Hold::Loan(_)) => state.holds.remove(&file.id),
-            _ => None,
-        }
+        };
+        hold.into_iter().for_each(|hold| self.shared.let_go(inode.id, hold));
+        Ok(())
     }
 
     /// The inode of an open file.

@@ -10,7 +10,7 @@ use crate::open::file::{FileHandle, Owner};
 use crate::open::inode::OpenInode;
 use crate::open::shared::Shared;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
-use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
+use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, device_text};
 use ebb_metaplane_protocol::delegated::New;
 use ebb_metaplane_protocol::query::{DirEntry, StatFs};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
@@ -232,8 +232,8 @@ impl FileSystem {
         if let Some(made) = self.queue_new((parent, name), new).await? {
             return Ok(made);
         }
-        let op = Op::Symlink { parent, name: name.to_vec(), target: target.to_vec(), uid, gid };
-        self.shared.attr_op(op).await
+        let (name, content, New { kind, mode, .. }) = (name.to_vec(), target.to_vec(), new);
+        self.shared.attr_op(Op::Mknod { parent, name, kind, content, mode, uid, gid }).await
     }
 
     /// Creates a named pipe, a socket or a device ([`FileKind::is_special`]). `device` is a
@@ -248,7 +248,9 @@ impl FileSystem {
         owner: Owner,
     ) -> Result<Attr> {
         let (name_, mode, Owner { uid, gid }) = (name.to_vec(), mode & 0o7777, owner);
-        let op = Op::Mknod { parent, name: name_, kind, device, mode, uid, gid };
+        let is_device = matches!(kind, FileKind::CharDevice | FileKind::BlockDevice);
+        let content = if is_device { device_text(device) } else { Vec::new() };
+        let op = Op::Mknod { parent, name: name_, kind, content, mode, uid, gid };
         self.shared.attr_op(op).await
     }
 
@@ -325,6 +327,7 @@ impl FileSystem {
     pub fn figures(&self) -> Figures {
         let cluster = &self.shared.cluster;
         let (counters, leases) = (&cluster.counters, cluster.leased.counts());
+        let (queued_batches, has_lost_changes) = cluster.queue().figures();
         Figures {
             leader_queries: counters.leader_queries.read(),
             leader_changes: counters.leader_changes.read(),
@@ -335,6 +338,8 @@ impl FileSystem {
             metadata_hits: leases.hits,
             metadata_misses: leases.misses,
             write_buffer_bytes: self.shared.write_budget.used() as u64,
+            queued_batches,
+            has_lost_changes,
             read_buffer_bytes: self.shared.read_budget.used() as u64,
         }
     }

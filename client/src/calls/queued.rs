@@ -115,6 +115,12 @@ impl FileSystem {
         self.shared.cluster.sync_queue(self.shared.cluster.deadline()).await
     }
 
+    /// The same for the fsync of a directory.
+    pub async fn sync_dir(&self, dir: InodeId) -> Result<()> {
+        self.shared.cluster.queue().report_loss_in(dir);
+        self.sync_names().await
+    }
+
     /// From now on each change is a request. Must come before the last sync, if calls still run.
     pub fn stop_queueing(&self) {
         self.shared.cluster.queue().is_stopping = true;

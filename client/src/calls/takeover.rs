@@ -11,7 +11,7 @@ use crate::base::config::Config;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::connection::cluster::{Cluster, Kept};
-use crate::connection::replay::Replay;
+use crate::connection::sender::check_whole;
 use crate::journal::batches::BatchCopy;
 use crate::journal::call::SystemCall;
 use crate::journal::file::{Entry, Inherited};
@@ -68,6 +68,7 @@ struct Sorted {
     tickets: Vec<(Sequence, Purpose, Entry)>,
     /// By number.
     batches: BTreeMap<u64, BatchCopy>,
+    changes_lost: BTreeMap<u64, Entry>,
     inodes: BTreeMap<u64, Records>,
     /// By file.
     lockers: HashMap<u64, Vec<(u64, Entry)>>,
@@ -107,6 +108,7 @@ impl Sorted {
                     let extent = inherited.journal.extent(saved.extent);
                     all.batches.insert(saved.number, BatchCopy::of(saved, entry, extent));
                 }
+                Record::ChangesLost(ended) => drop(all.changes_lost.insert(ended, entry)),
                 Record::Note(_) | Record::LongNote { .. } => {}
             }
         }
@@ -376,21 +378,24 @@ impl State {
 
 /// Sends the batches of the earlier process. The log applies each once.
 async fn send_again(cluster: &Cluster, sorted: &Sorted) -> Result<()> {
-    let (shared, mut replay) = (&cluster.shared, Replay::default());
-    let (_, epoch) = shared.session.current();
-    for copy in sorted.batches.values() {
+    let (shared, (session, _)) = (&cluster.shared, cluster.shared.session.current());
+    let ended = sorted.changes_lost.keys().next_back();
+    for copy in sorted.batches.values().filter(|copy| Some(&copy.saved.number) > ended) {
         let sent = match copy.read() {
-            Ok((batch, _)) if copy.saved.epoch == epoch => {
-                shared.send_batch(epoch, &Op::Batch(batch), Vec::new()).await.map(drop)?;
-                continue;
-            }
-            Ok((batch, _)) => replay.run(shared, &batch, true, &Default::default()).await,
+            Ok((batch, _)) => match shared.send_batch(&Op::Batch(batch), Vec::new()).await? {
+                // Only the end of a job drops changes of a session that lives.
+                _ if copy.saved.session == session => Ok(()),
+                done => check_whole(&done, &Default::default()),
+            },
             Err(_) => Err(ClientError::UnsyncedLost),
         };
         if let Err(error) = sent {
             shared.queue().lose(&error);
-            break;
+            return Ok(());
         }
+    }
+    if ended.is_some() {
+        shared.queue().lose(&ClientError::UnsyncedLost);
     }
     Ok(())
 }

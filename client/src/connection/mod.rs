@@ -7,7 +7,6 @@ pub(crate) mod job;
 pub(crate) mod map;
 pub(crate) mod pool;
 pub(crate) mod queue;
-pub(crate) mod replay;
 pub(crate) mod sender;
 pub(crate) mod session;
 pub(crate) mod watch;

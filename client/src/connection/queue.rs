@@ -8,7 +8,8 @@ use crate::base::error::ClientError;
 use crate::connection::cluster::Shared;
 use crate::journal::batches::BatchCopy;
 use crate::journal::call::{SystemCall, unless_interrupted};
-use crate::journal::file::Journal;
+use crate::journal::file::{Entry, Journal};
+use crate::journal::saved::Record;
 use crate::journal::sequence::first_number;
 use crate::known::leased::Leased;
 use ebb_dataplane_protocol::InodeId;
@@ -16,7 +17,7 @@ use ebb_metaplane_protocol::batch::{ALL, Act, BYTES_MAX, Batch, Change, TOKEN_BY
 use ebb_metaplane_protocol::delegated::{Decided, Delegated, LENT, Now, Observer, Queue};
 use ebb_metaplane_protocol::job::RESERVED;
 use ebb_metaplane_protocol::query::{KnownPart, PAGE_ENTRIES_MAX};
-use ebb_metaplane_protocol::shards::{of_inode, of_name};
+use ebb_metaplane_protocol::shards::of_name;
 use ebb_metaplane_protocol::{Attr, FsError, Op, Query, QueryReply};
 use ebb_rpc::awake;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +64,7 @@ pub(crate) struct Recorder {
 }
 
 impl Observer for Recorder {
-    fn queued(&mut self, epoch: u64, batch: &Batch, change: &Change) {
+    fn queued(&mut self, batch: &Batch, change: &Change) {
         let now = Instant::now();
         let pending = self.pending.entry(batch.number).or_insert_with(|| Pending {
             made: (now, now),
@@ -72,13 +73,21 @@ impl Observer for Recorder {
             shard: batch.shard,
             has_changes: false,
             last_dir: change.dir,
-            copy: self.journal.as_ref().map(|journal| BatchCopy::new(journal, epoch, batch)),
+            copy: self.journal.as_ref().map(|journal| BatchCopy::new(journal, batch)),
         });
         (pending.made.1, pending.last_dir) = (now, change.dir);
         pending.has_changes |= change.act != Act::Return;
         self.leased.forgets_queued(change, &mut pending.dropped);
         pending.copy.iter_mut().for_each(|copy| copy.append(change));
     }
+}
+
+/// Changes whose calls have returned may be lost.
+struct Failure {
+    error: ClientError,
+    /// When a call first got the error.
+    reported: Option<Instant>,
+    _copy: Option<Entry>,
 }
 
 pub(crate) struct State {
@@ -92,8 +101,13 @@ pub(crate) struct State {
     pub(crate) sent: Option<Instant>,
     /// Until then the metadata plane counts as having no room for bodies: outside of jobs, and in.
     pub(crate) full_until: [Option<Instant>; 2],
-    /// Why changes were lost, and when a call first got this error.
-    pub(crate) failure: Option<(ClientError, Option<Instant>)>,
+    /// Another client may wait for the delegations that are being returned.
+    pub(crate) has_recall: bool,
+    failure: Option<Failure>,
+    /// Directories with lost changes, in which no call has failed yet.
+    pub(crate) lost_in: BTreeSet<InodeId>,
+    /// Why the leader doesn't let the batch in flight in. It is sent until a token is valid again.
+    pub(crate) denied: Option<ClientError>,
     /// The numbers of the batches from the first lost one to the last.
     pub(crate) lost: Option<RangeInclusive<u64>>,
     /// A request has not waited for the queue, so the cache may have a reply that lacks a change.
@@ -103,6 +117,31 @@ pub(crate) struct State {
 }
 
 impl State {
+    /// Notes a [`Failure`]. Must come before its batches leave the journal.
+    pub(crate) fn lose(&mut self, error: &ClientError) {
+        tracing::error!(%error, "the last changes of this client may be lost");
+        let record = Record::ChangesLost(self.core.queue.ended());
+        self.failure = Some(Failure {
+            error: ClientError::ChangesLost(error.to_string()),
+            reported: None,
+            _copy: self.core.observer.journal.as_ref().map(|j| j.add(&record)),
+        });
+    }
+
+    /// Lets the first change or sync in a directory with lost changes fail. Another program may
+    /// have got the first error.
+    pub(crate) fn report_loss_in(&mut self, dir: InodeId) {
+        if self.lost_in.remove(&dir) {
+            self.lose(&ClientError::UnsyncedLost);
+        }
+    }
+
+    /// The number of batches with changes, and whether calls fail because changes were lost.
+    pub(crate) fn figures(&self) -> (u64, bool) {
+        let batches = self.core.observer.pending.values().filter(|pending| pending.has_changes);
+        (batches.count() as u64, self.failure.is_some())
+    }
+
     fn is_stuck(&self, time: Duration) -> bool {
         self.sent.is_some_and(|sent| sent.elapsed() > time)
     }
@@ -123,7 +162,7 @@ impl Batches {
         let queue = Queue::new(first_number(), if is_token { TOKEN_BYTES_MAX } else { BYTES_MAX });
         let core = Core::new(queue, Recorder { leased, journal, pending: BTreeMap::new() });
         let (has_sender, has_tender, awaited, sent, full_until, failure) = Default::default();
-        let (lost, is_bypassed, is_stopping) = Default::default();
+        let (has_recall, lost_in, denied, lost, is_bypassed, is_stopping) = Default::default();
         let state = State {
             core,
             has_sender,
@@ -131,7 +170,10 @@ impl Batches {
             awaited,
             sent,
             full_until,
+            has_recall,
             failure,
+            lost_in,
+            denied,
             lost,
             is_bypassed,
             is_stopping,
@@ -153,13 +195,13 @@ impl Drop for Announced<'_> {
 impl Shared {
     pub(crate) fn queue(&self) -> MutexGuard<'_, State> {
         let mut state = self.batches.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.core.in_session(self.session.current().1, self.meta.shards());
+        state.core.in_session(self.session.current().0, self.meta.shards());
         state
     }
 
-    /// How long the delegations beside an inode may be used. The session lasts at least as long.
+    /// How long the delegations may be used. The session lasts at least as long.
     fn usable(&self, state: &mut State, inode: InodeId) -> Option<Duration> {
-        let shard = (state.core.count() > 0).then(|| of_inode(inode, self.meta.shards()))?;
+        let shard = state.core.shard()?;
         state.core.learn(inode, || self.leased.attr(inode));
         self.leased.left(shard)
     }
@@ -241,8 +283,9 @@ impl Shared {
                 Decided::Made(attr) => return Ok(Some(attr)),
                 Decided::Ask => return Ok(None),
                 Decided::After(batch) => {
-                    Box::pin(unless_interrupted(self.wait_for(batch, |_| true, self.deadline())))
-                        .await?;
+                    let matters = |state: &mut State| state.core.covers(inode);
+                    let ended = self.wait_for(batch, matters, self.deadline());
+                    Box::pin(unless_interrupted(ended)).await?;
                 }
             }
         }
@@ -254,8 +297,9 @@ impl Shared {
         decide: impl FnOnce(&mut Core, Now) -> Decided,
     ) -> Decided {
         let (mut state, instant) = (self.queue(), Instant::now());
-        if state.failure.is_some() || state.is_stopping || self.usable(&mut state, inode).is_none()
-        {
+        state.report_loss_in(inode);
+        let is_open = state.failure.is_none() && !state.is_stopping && state.core.covers(inode);
+        if !is_open || self.usable(&mut state, inode).is_none() {
             return Decided::Ask;
         }
         if state.is_stuck(UNANSWERED_MAX) {
@@ -276,6 +320,7 @@ impl Shared {
         let touches = op.touches();
         let (number, open) = {
             let mut state = self.queue();
+            touches.names().for_each(|place| state.report_loss_in(place.dir));
             let ends = touches.ends().and_then(|place| self.leased.remembers(place));
             if matches!(op, Op::EndJob { .. }) && state.core.count() > 0 {
                 state.core.recall(of_name(RESERVED, self.meta.shards()), ALL);
@@ -313,11 +358,11 @@ impl Shared {
         self.behind(None, deadline).await?;
         let failure = &mut self.queue().failure;
         // A mount serves other programs, too, and can't connect again.
-        failure.take_if(|(_, first)| {
+        failure.take_if(|failure| {
             SystemCall::current().is_some()
-                && first.get_or_insert(Instant::now()).elapsed() > REPORTED
+                && failure.reported.get_or_insert(Instant::now()).elapsed() > REPORTED
         });
-        failure.as_ref().map_or(Ok(()), |(error, _)| Err(error.clone()))
+        failure.as_ref().map_or(Ok(()), |failure| Err(failure.error.clone()))
     }
 
     /// `matters`: whether the wait goes on although the queue is stuck.
@@ -327,6 +372,7 @@ impl Shared {
         matters: impl Fn(&mut State) -> bool,
         deadline: awake::Instant,
     ) -> Result<()> {
+        let mut has_waited = false;
         loop {
             let ended = self.batches.ended.notified();
             {
@@ -337,12 +383,16 @@ impl Shared {
                     return Ok(());
                 }
                 state.awaited = state.awaited.max(batch);
+                if let Some(denied) = state.denied.clone().filter(|_| has_waited) {
+                    return Err(denied);
+                }
             }
             if awake::Instant::now() >= deadline {
                 return Err(ClientError::Metadata("no reply for earlier changes".into()));
             }
             self.batches.is_due.notify_one();
             let _ = tokio::time::timeout(deadline.left().min(BYPASSED), ended).await;
+            has_waited = true;
         }
     }
 }

@@ -6,7 +6,6 @@ use crate::base::error::ClientError;
 use crate::connection::change::Sending;
 use crate::connection::cluster::Shared;
 use crate::connection::queue::{IS_SENDER, State};
-use crate::connection::replay::Replay;
 use crate::journal::saved::Purpose;
 use crate::known::leased::Forgotten;
 use ebb_dataplane_protocol::InodeId;
@@ -35,16 +34,10 @@ impl State {
         let is_urgent = self.awaited > queue.ended() || queue.has_whole_batch();
         Some((first + AGE_MAX).min(last + QUIET)).filter(|at| !is_urgent && Instant::now() < *at)
     }
-
-    /// Notes that changes whose calls have returned may be lost.
-    pub(crate) fn lose(&mut self, error: &ClientError) {
-        tracing::error!(%error, "the last changes of this client may be lost");
-        self.failure = Some((ClientError::ChangesLost(error.to_string()), None));
-    }
 }
 
-fn has_changes(batch: &Batch) -> bool {
-    batch.changes.iter().any(|change| change.act != Act::Return)
+fn changed_dirs(batch: &Batch) -> impl Iterator<Item = InodeId> {
+    batch.changes.iter().filter(|change| change.act != Act::Return).map(|change| change.dir)
 }
 
 impl Shared {
@@ -64,11 +57,19 @@ impl Shared {
         }
     }
 
+    /// Lets all batches so far leave at once.
+    fn hurry(&self, state: &mut State) {
+        state.awaited = state.core.queue.begun();
+        self.batches.is_due.notify_one();
+    }
+
     /// Takes the recalls of a metadata shard's leader.
     pub(crate) fn recalled(&self, shard: u8, dirs: &[InodeId]) {
         if !dirs.is_empty() {
             let mut state = self.queue();
             dirs.iter().for_each(|dir| state.core.recall(shard, *dir));
+            state.has_recall = true;
+            self.hurry(&mut state);
             self.start_tasks(&mut state);
             self.batches.is_recalled.notify_one();
         }
@@ -76,68 +77,56 @@ impl Shared {
 
     /// Sends batches until the queue is empty.
     async fn send_batches(self: Arc<Self>) {
-        let mut replay = Replay::default();
         loop {
             while let Some(at) = { self.queue().due_at() } {
                 let _ = tokio::time::timeout_at(at.into(), self.batches.is_due.notified()).await;
             }
             let sent = Instant::now();
-            let (epoch, batch, (dropped, in_jobs)) = {
+            let (batch, (dropped, in_jobs)) = {
                 let mut state = self.queue();
                 let taken = state.core.queue.take();
                 (state.has_sender, state.sent) = (taken.is_some(), taken.as_ref().map(|_| sent));
-                let Some((epoch, batch)) = taken else { return };
+                let Some(batch) = taken else { return };
                 let pending = state.core.observer.pending.get_mut(&batch.number);
                 let parts = pending.map(|own| (take(&mut own.dropped), take(&mut own.in_jobs)));
-                (epoch, batch, parts.unwrap_or_default())
+                (batch, parts.unwrap_or_default())
             };
             let op = Op::Batch(batch);
-            let reply = self.send_batch(epoch, &op, dropped).await;
+            let reply = self.send_batch(&op, dropped).await;
             let Op::Batch(batch) = &op else { continue };
-            let result = match &reply {
-                Ok(done) => check_whole(done, &in_jobs),
-                Err(ClientError::Fs(FsError::SessionExpired)) => {
-                    replay.run(&self, batch, false, &in_jobs).await
-                }
-                Err(ClientError::OutcomeLost(_)) => replay.run(&self, batch, true, &in_jobs).await,
-                Err(error) => Err(error.clone()),
-            };
+            let result =
+                reply.as_ref().map_err(Clone::clone).and_then(|r| check_whole(r, &in_jobs));
             if self.queue().is_bypassed {
                 self.leased.reset();
             }
-            self.end_batch((epoch, batch), reply.ok(), &result, sent);
+            self.end_batch(batch, reply.ok(), &result, sent);
             if result.is_err() {
                 tokio::time::sleep(PAUSE).await;
             }
         }
     }
 
-    fn end_batch(
-        &self,
-        taken: (u64, &Batch),
-        reply: Option<Batched>,
-        result: &Result<()>,
-        sent: Instant,
-    ) {
+    fn end_batch(&self, taken: &Batch, reply: Option<Batched>, result: &Result<()>, sent: Instant) {
         let (mut state, now) = (self.queue(), Instant::now());
-        state.sent = None;
+        (state.sent, state.denied) = (None, None);
         state.core.ended(taken, reply, sent, now);
-        state.core.observer.pending.remove(&taken.1.number);
-        state.is_bypassed &= !state.core.observer.pending.is_empty();
         if let Err(error) = result {
             // No later change may exist without these.
-            let mut is_lost = has_changes(taken.1);
-            while let Some((epoch, later)) = state.core.queue.take() {
-                is_lost |= has_changes(&later);
-                state.core.ended((epoch, &later), None, sent, now);
+            let mut dirs = BTreeSet::from_iter(changed_dirs(taken));
+            while let Some(later) = state.core.queue.take() {
+                dirs.extend(changed_dirs(&later));
+                state.core.ended(&later, None, sent, now);
             }
-            state.core.observer.pending.clear();
-            if is_lost {
-                let first = state.lost.as_ref().map_or(taken.1.number, |lost| *lost.start());
+            if !dirs.is_empty() {
+                state.lost_in = dirs;
+                let first = state.lost.as_ref().map_or(taken.number, |lost| *lost.start());
                 state.lost = Some(first..=state.core.queue.ended());
                 state.lose(error);
             }
         }
+        let ended = state.core.queue.ended();
+        state.core.observer.pending.retain(|number, _| *number > ended);
+        state.is_bypassed &= !state.core.observer.pending.is_empty();
         self.start_tasks(&mut state);
         drop(state);
         self.batches.ended.notify_waiters();
@@ -146,7 +135,6 @@ impl Shared {
     /// Sends a batch until it is decided, or no program uses this client any more.
     pub(crate) async fn send_batch(
         &self,
-        epoch: u64,
         op: &Op,
         mut dropped: Vec<(InodeId, u64)>,
     ) -> Result<Batched> {
@@ -154,16 +142,23 @@ impl Shared {
         let (forgotten, purpose) = (Forgotten { dropped, kept: Vec::new() }, Purpose::Repeatable);
         let (mut ticket, mut in_doubt) = (self.ticket(purpose), None);
         loop {
-            let (same_session, deadline) = (Some(epoch), self.deadline());
+            let (same_session, deadline) = (None, self.deadline());
             let how = Sending { purpose, same_session, deadline, reason: None };
             let is_used = || self.me.strong_count() > 1 && !self.session.is_closed();
             match self.send_until_decided(&mut ticket, op, how, &forgotten, &mut in_doubt).await {
                 Ok((OpReply::Batched(done), _)) => return Ok(*done),
                 Ok(_) => return Err(ClientError::Metadata("no batch in the reply".into())),
-                Err(e @ ClientError::Fs(FsError::SessionExpired)) => {
-                    return Err(in_doubt.map_or(e, ClientError::OutcomeLost));
-                }
+                // The log applies a batch once, also in a later session.
+                Err(ClientError::OutcomeLost(_) | ClientError::Fs(FsError::SessionExpired))
+                    if is_used() => {}
                 Err(e) if e.is_outage() && is_used() => tokio::time::sleep(PAUSE).await,
+                Err(e @ (ClientError::WrongKey(_) | ClientError::Fs(FsError::Denied(_))))
+                    if is_used() && IS_SENDER.try_get().is_ok() =>
+                {
+                    self.queue().denied = Some(e);
+                    self.batches.ended.notify_waiters();
+                    tokio::time::sleep(PAUSE).await;
+                }
                 Err(e) => return Err(e),
             }
         }
@@ -171,9 +166,10 @@ impl Shared {
 }
 
 /// Fails if changes were dropped, unless their job has ended (R87).
-fn check_whole(done: &Batched, in_jobs: &BTreeSet<InodeId>) -> Result<()> {
-    match done.applied.dropped_in.iter().find(|dir| !in_jobs.contains(dir)) {
-        Some(dir) => Err(FsError::Invalid(format!("changes in directory {dir}")).into()),
+pub(crate) fn check_whole(done: &Batched, in_jobs: &BTreeSet<InodeId>) -> Result<()> {
+    match done.applied.dropped_in.iter().find(|dir| done.applied.is_lost || !in_jobs.contains(dir))
+    {
+        Some(dir) => Err(FsError::Invalid(format!("directory {dir} takes no more changes")).into()),
         None => Ok(()),
     }
 }
@@ -188,11 +184,12 @@ async fn tend(shared: Weak<Shared>) {
                 return;
             }
             let (held, open) = (state.core.count(), state.core.tend(Instant::now()));
-            if state.core.count() < held {
-                // Another client may wait for this return.
-                state.awaited = state.core.queue.begun();
-                shared.batches.is_due.notify_one();
+            // While the client works elsewhere, idle directories go back with its next batch.
+            let left = state.core.count();
+            if left == 0 || left < held && state.has_recall {
+                shared.hurry(&mut state);
             }
+            state.has_recall &= state.core.is_returning();
             shared.start_tasks(&mut state);
             open
         };

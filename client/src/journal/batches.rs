@@ -19,9 +19,9 @@ pub(crate) struct BatchCopy {
 }
 
 impl BatchCopy {
-    pub(crate) fn new(journal: &Arc<Journal>, epoch: u64, batch: &Batch) -> Self {
-        let (extent, &Batch { shard, number, .. }) = (journal.new_extent(true), batch);
-        let saved = SavedBatch { epoch, shard, number, extent: extent.number, len: 0 };
+    pub(crate) fn new(journal: &Arc<Journal>, batch: &Batch) -> Self {
+        let (extent, &Batch { session, shard, number, .. }) = (journal.new_extent(true), batch);
+        let saved = SavedBatch { session, shard, number, extent: extent.number, len: 0 };
         Self::of(saved, journal.add(&Record::Batch(saved)), extent)
     }
 
@@ -48,8 +48,9 @@ impl BatchCopy {
 
     /// The batch, and the system calls that have made or removed its inodes.
     pub(crate) fn read(&self) -> io::Result<(Batch, Vec<(u64, InodeId)>)> {
-        let SavedBatch { shard, number, len, .. } = self.saved;
-        let (mut batch, mut calls) = (Batch { shard, number, ..Batch::default() }, Vec::new());
+        let SavedBatch { session, shard, number, len, .. } = self.saved;
+        let (mut batch, mut calls) =
+            (Batch { session, shard, number, ..Batch::default() }, Vec::new());
         let all = self.place.1.read(len as usize)?;
         let mut rest = &all[..];
         while let Some((len, after)) = rest.split_first_chunk() {

@@ -26,6 +26,9 @@ pub(crate) enum Record {
         len: u32,
     },
     Batch(SavedBatch),
+    /// Queued changes were lost, and programs have yet to learn it. The batches up to this one
+    /// have ended.
+    ChangesLost(u64),
 }
 
 impl Record {
@@ -108,8 +111,7 @@ pub(crate) struct SavedInode {
 /// A batch of the queue. Its extent has each [`SavedChange`] after its length (4 bytes).
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct SavedBatch {
-    /// Of its session.
-    pub(crate) epoch: u64,
+    pub(crate) session: SessionId,
     pub(crate) shard: u8,
     pub(crate) number: u64,
     pub(crate) extent: u32,
@@ -180,7 +182,13 @@ mod tests {
                 sequence: Some(sequence),
             }),
             Record::Note(vec![29; 900]),
-            Record::Batch(SavedBatch { epoch: 30, shard: 31, number: 32, extent: 33, len: 34 }),
+            Record::Batch(SavedBatch {
+                session: SessionId(30),
+                shard: 31,
+                number: 32,
+                extent: 33,
+                len: 34,
+            }),
         ];
         let encoded = records.map(|record| codec::encode(&record));
         assert!(encoded.iter().all(|bytes| bytes.len() <= 1_020), "each record fits into a slot");
@@ -192,7 +200,7 @@ mod tests {
         assert!(change.len() + 4 <= most, "a batch fits into an extent");
         assert_eq!(
             (crate::journal::file::JOURNAL_FORMAT, crc32c(&[encoded.concat(), change].concat())),
-            ("ebb-journal-2", 3_630_260_628)
+            ("ebb-journal-3", 3_630_260_628)
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The bytes of small files that were lent (docs/PROTOCOL.md, R141).
+//! The bytes of small files that were lent (docs/PROTOCOL.md, R59).
 //!
 //! A content belongs to one version of its file. It is requested under the grant that came with
 //! that version, and is used only while the cache has that version under a lease.

@@ -1,4 +1,4 @@
-//! Reads the small files that were fetched ahead (docs/PROTOCOL.md, R141).
+//! Reads the small files that were fetched ahead (docs/PROTOCOL.md, R59).
 //!
 //! All requests to one core leave together, and none is repeated. If one fails, the file's first
 //! read sends its own, and reports the error.

@@ -22,17 +22,9 @@ impl OpenInode {
         self.state().pending_commit()
     }
 
-    /// The same at the close of a local file, which loses its handle here. After the last close no
-    /// attribute changes may wait, because no later commit would include them.
-    pub(crate) fn last_commit(&self, local: u64) -> Option<(CommitWrite, u64)> {
-        let mut state = self.state();
-        state.holds.remove(&local);
-        state.pending_commit()
-    }
-
     /// Sends an operation that commits so many changes, in the session of `epoch`. The ticket must
     /// live until the state has the result: a successor then learns whether the commit was made.
-    pub(crate) async fn send_commit(
+    async fn send_commit(
         &self,
         op: &Op,
         changes: u64,
@@ -47,7 +39,7 @@ impl OpenInode {
     }
 
     /// Removes committed changes from the pending ones, unless they have changed again.
-    pub(crate) fn committed(&self, done: &CommitWrite, changes: u64) {
+    fn committed(&self, done: &CommitWrite, changes: u64) {
         self.forget(done, changes);
         let mut state = self.state();
         state.committed_changes = state.committed_changes.max(changes);

@@ -85,9 +85,6 @@ pub(crate) struct OpenInode {
 
 pub(crate) struct State {
     attr: Attr,
-    /// `attr` contains changes that the metadata plane has committed without returning the new
-    /// attributes ([`State::fold`]).
-    folded: bool,
     /// When `attr` last came from the metadata plane.
     pub(crate) attr_at: Instant,
     /// Another client has changed the attributes since then.
@@ -231,7 +228,6 @@ impl State {
             locked: None,
             attr_at: Instant::now(),
             attr_is_old: false,
-            folded: false,
             holds: BTreeMap::new(),
             opens: 0,
             grant: None,
@@ -310,13 +306,7 @@ impl State {
     /// may overtake each other), or belong to another object.
     pub(crate) fn see(&mut self, attr: &Attr) {
         let rank = |a: &Attr| (a.ctime, a.generation);
-        // Every commit raises the ctime, so an unchanged ctime is from before the last commit.
-        let is_newer = match self.folded {
-            true => rank(attr) > rank(&self.attr),
-            false => rank(attr) >= rank(&self.attr),
-        };
-        if attr.lineage == self.lineage && is_newer {
-            self.folded = false;
+        if attr.lineage == self.lineage && rank(attr) >= rank(&self.attr) {
             self.attr = attr.clone();
             self.attr_at = Instant::now();
             self.attr_is_old = false;
@@ -375,14 +365,6 @@ impl State {
     /// Permission bits, with uncommitted changes.
     pub(crate) fn mode(&self) -> u32 {
         self.set.mode_over(self.attr.mode, self.attr.kind)
-    }
-
-    /// Merges the uncommitted changes into the known attributes, after a commit whose reply has no
-    /// attributes. The ctime stays the leader's, whose clock orders the replies.
-    pub(crate) fn fold(&mut self) {
-        let ctime = self.attr.ctime;
-        self.attr = Attr { ctime, ..self.effective() };
-        self.folded = true;
     }
 
     /// Whether there is something to commit.
@@ -450,14 +432,11 @@ mod tests {
     #[test]
     fn an_older_reply_does_not_undo_the_commit_of_a_close() {
         let mut state = State::new(told(0, 7), Lineage(1), 4096, None);
-        state.ends.insert(Generation(1), 100);
-        // The close of a handle commits these changes, and its reply has no attributes.
-        state.fold();
-        state.ends.clear();
+        state.see(&told(100, 8));
         // The reply to an earlier open arrives only now.
         state.see(&told(0, 7));
         assert_eq!(state.effective().size, 100);
-        state.see(&told(50, 8));
+        state.see(&told(50, 9));
         assert_eq!(state.effective().size, 50, "another client has truncated the file since");
     }
 }

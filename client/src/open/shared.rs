@@ -217,7 +217,7 @@ impl Shared {
         let shared = Arc::clone(self);
         self.runtime.spawn(async move {
             for part in handles.chunks(RELEASES_MAX) {
-                let op = Op::ReleaseMany { handles: part.to_vec() };
+                let op = Op::Release { handles: part.to_vec() };
                 if let Err(e) = shared.cluster.mutate(op, Some(epoch)).await {
                     tracing::debug!(error = %e, "closed handles stay at the metadata plane until the session ends");
                 }

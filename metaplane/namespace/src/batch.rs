@@ -8,6 +8,7 @@ use crate::counters::Counter;
 use crate::delegation::Tenure;
 use crate::directory::check_name;
 use crate::inode::{Inode, Loaded};
+use crate::late::Late;
 use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
 use crate::tables::Ctx;
 use ebb_dataplane_protocol::{Body, Incarnation, InodeId, SessionId, ViewVersion};
@@ -24,12 +25,13 @@ const NUMBERS_MIN: u64 = 32;
 /// A client's time counts as a ctime if it is at most so many ns ahead of the leader's.
 const AHEAD_NS_MAX: i64 = 10_000_000_000;
 /// A session may send so many full batches after a reply with a recall. Its queue has fewer.
-const LATE_BATCHES_MAX: usize = 4;
+const RECALLED_BATCHES_MAX: usize = 4;
 
 /// Changes that follow each other in one directory. The directory is saved once, after them.
 struct Run<'t> {
     session: SessionId,
     tenure: &'t mut Tenure,
+    late: Option<&'t mut Late>,
     dir: Loaded,
     prefix: String,
     /// The time of the last change of a name.
@@ -53,64 +55,72 @@ impl Ctx<'_> {
         if batch.changes.len() > CHANGES_MAX || bytes > BYTES_MAX {
             return Err(FsError::Invalid("the batch is too large".into()));
         }
+        if batch.is_late_in(session) {
+            return self.late_batch(session, batch).map(OpOutcome::Applied);
+        }
         let mut tenure = self.read().session(session)?.ok_or(FsError::SessionExpired)?.tenure;
         let mut applied = Applied::default();
         if batch.number > tenure.batch {
             tenure.batch = batch.number;
-            let is_same = |a: &Change, b: &Change| a.dir == b.dir && a.act != Act::Return;
-            for changes in batch.changes.chunk_by(|a, b| is_same(a, b) && is_same(b, a)) {
-                if !self.run(session, &mut tenure, changes)? {
-                    applied.dropped_in.push(changes[0].dir);
+            for run in batch.runs() {
+                let id = run[0].dir;
+                let dir = self.read().find_inode(id)?.filter(|n| n.is_marked(session, &tenure));
+                if run[0].act != Act::Return {
+                    let is_whole = self.run((session, &mut tenure, None), dir, run)?;
+                    applied.dropped_in.extend((!is_whole).then_some(id));
+                } else if let Some(mut dir) = dir {
+                    dir.set_delegation(None);
+                    self.save(dir)?;
+                } else if id == ALL {
+                    (tenure.stamp, tenure.volumes, tenure.recalled_bytes) =
+                        (tenure.stamp + 1, Vec::new(), None);
                 }
             }
             if batch.must_end {
                 tenure.recall();
-            } else if tenure.late_bytes.is_none() {
+            } else if tenure.recalled_bytes.is_none() {
                 applied.delegated = self.delegate((session, &mut tenure), &batch.wanted)?;
             }
         }
         let made = batch.changes.iter().filter(|c| matches!(c.act, Act::Make { .. })).count();
         let wanted = NUMBERS_MIN.max(3 * made as u64);
-        if tenure.volume.is_some()
+        if !tenure.volumes.is_empty()
             && applied.dropped_in.is_empty()
             && tenure.numbers.count() < wanted
         {
             tenure.numbers.0.extend(self.new_numbers(wanted)?);
         }
         (applied.numbers, applied.is_recalled) =
-            (tenure.numbers.clone(), tenure.late_bytes.is_some());
+            (tenure.numbers.clone(), tenure.recalled_bytes.is_some());
         self.update_session(session, |s| s.tenure = tenure)?;
         Ok(OpOutcome::Applied(applied))
     }
 
-    /// Applies a return, or other changes in one directory. `false`: some were dropped.
-    fn run(&mut self, session: SessionId, tenure: &mut Tenure, all: &[Change]) -> FsResult<bool> {
-        let (id, own) = (all[0].dir, Some((session, tenure.stamp)));
-        let is_own = |n: &Loaded| n.dir.as_ref().is_some_and(|d| d.delegation == own);
-        let dir = if id == ALL { None } else { self.read().find_inode(id)?.filter(is_own) };
-        if all[0].act == Act::Return {
-            if let Some(mut dir) = dir {
-                dir.set_delegation(None);
-                self.save(dir)?;
-            } else if id == ALL {
-                (tenure.stamp, tenure.volume, tenure.late_bytes) = (tenure.stamp + 1, None, None);
-            }
-            return Ok(true);
-        }
-        if let Some(late) = &mut tenure.late_bytes {
-            *late += all.iter().map(|change| change.bytes() as u64).sum::<u64>();
+    /// Applies changes in one directory, or drops them without `dir`. `false`: some were dropped.
+    pub(crate) fn run(
+        &mut self,
+        (session, tenure, late): (SessionId, &mut Tenure, Option<&mut Late>),
+        dir: Option<Loaded>,
+        all: &[Change],
+    ) -> FsResult<bool> {
+        let id = all[0].dir;
+        if let Some(bytes) = &mut tenure.recalled_bytes {
+            *bytes += all.iter().map(|change| change.bytes() as u64).sum::<u64>();
         }
         let r = self.read();
         let full = if session.is_of_token() { TOKEN_BYTES_MAX } else { BYTES_MAX };
-        let is_taken = tenure.late_bytes <= Some((LATE_BATCHES_MAX * full) as u64);
+        let is_taken = tenure.recalled_bytes <= Some((RECALLED_BATCHES_MAX * full) as u64);
         let Some(dir) = dir.filter(|dir| is_taken && r.check_job_is_open(dir).is_ok()) else {
             return Ok(false);
         };
         let (prefix, touched) = (r.prefix_of(id)?, None);
-        let mut run = Run { session, tenure, dir, prefix, touched, subdirs: 0, longest: 0 };
+        let mut run = Run { session, tenure, late, dir, prefix, touched, subdirs: 0, longest: 0 };
         let mut is_whole = true;
         for change in all {
             is_whole &= self.change(&mut run, change)?;
+            if !is_whole && run.late.is_some() {
+                break;
+            }
         }
         if let Some(at) = run.touched.map(|at| self.believed(at)) {
             let now = self.now;
@@ -134,25 +144,42 @@ impl Ctx<'_> {
     /// `false`: the change breaks a rule.
     fn change(&mut self, run: &mut Run<'_>, change: &Change) -> FsResult<bool> {
         let (dir, id) = (change.dir, change.inode);
-        let lineage = match &change.act {
+        let (lineage, at) = match &change.act {
             Act::Make { name, at, kind, stat, body } => {
                 run.touched = Some(*at);
                 return self.make_queued(run, (id, name), *kind, stat, body.as_ref());
             }
-            Act::Set { lineage, .. } | Act::Remove { lineage, .. } => *lineage,
+            Act::Set { lineage, stat: Stat { ctime: at, .. }, .. }
+            | Act::Remove { lineage, at, .. } => (*lineage, *at),
             Act::Return => return Ok(false),
         };
+        let id = run.late.as_ref().map_or(id, |late| late.inode(id));
         let is_same = |n: &Loaded| {
             let is_covered = match &n.dir {
-                Some(d) => d.delegation == Some((run.session, run.tenure.stamp)),
+                Some(_) => n.is_marked(run.session, run.tenure) && !n.is_moving(),
                 None => n.nlink > 0 && n.link_of().is_none() && !n.is_moving(),
             };
             is_covered && n.parent == dir && n.view.lineage == lineage
         };
-        let (r, found) = (self.read(), self.read().find_inode(id)?.filter(is_same));
+        let named = self.read().find_inode(id)?.filter(|n| n.nlink > 0);
+        let (is_gone, mut found) = (named.is_none(), named.filter(is_same));
+        let mut body = change.body();
+        if let Some(late) = run.late.as_deref_mut() {
+            body = body.filter(|body| !body.0.is_empty());
+            match &found {
+                // A removal by another client counts as the later change.
+                None if is_gone => return Ok(true),
+                Some(n) if body.is_none() && late.is_overtaken(n, at) => return Ok(true),
+                Some(n) if body.is_some() && (late.is_overtaken(n, at) || !n.awaits_body()) => {
+                    found = self.file_for_body(late, n, at)?;
+                }
+                _ => {}
+            }
+        }
+        let r = self.read();
         match (&change.act, found) {
-            (Act::Set { stat, body, .. }, Some(n)) if n.attrs_complete => {
-                return self.set_queued(n, stat, body.as_ref());
+            (Act::Set { stat, .. }, Some(n)) if n.attrs_complete => {
+                return self.set_queued(n, stat, body);
             }
             (Act::Remove { name, at, .. }, Some(n))
                 if n.name == *name
@@ -168,7 +195,7 @@ impl Ctx<'_> {
             // Another tool has changed the bucket, and its change counts as the later one (I13).
             _ => run.tenure.recall(),
         }
-        Ok(change.body().is_none())
+        Ok(body.is_none())
     }
 
     fn make_queued(
@@ -190,7 +217,7 @@ impl Ctx<'_> {
         }
         let mut name = name.to_vec();
         if self.read().entry(dir, &name)?.is_some() {
-            // Only the bucket can have added this name: both stay, as in every conflict.
+            // The bucket has added this name, or the batch is late: both stay.
             name = self.conflict_name(dir, &name, id)?;
             run.tenure.recall();
         }

@@ -21,15 +21,18 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Longest prefix of a directory that gets delegated. It leaves room for the suffix of a conflict.
 pub(crate) const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - KEY_ROOM - 64;
 
+/// Most volumes that a tenure names.
+const VOLUMES_MAX: usize = 16;
+
 /// What a session has for its batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Tenure {
     /// Only delegations with this stamp count, so a step of it ends all of them.
     pub(crate) stamp: u64,
-    /// `None`: no delegation has that stamp. Otherwise their volume, if all are in one.
-    pub(crate) volume: Option<VolumeId>,
+    /// The volumes in which directories have got that stamp. [`VolumeId::NONE`] stands for any.
+    pub(crate) volumes: Vec<VolumeId>,
     /// All are recalled, and batches of so many bytes have come since.
-    pub(crate) late_bytes: Option<u64>,
+    pub(crate) recalled_bytes: Option<u64>,
     /// The number of the last batch.
     pub(crate) batch: u64,
     pub(crate) numbers: Numbers,
@@ -70,7 +73,9 @@ impl Reader<'_> {
         Ok(match n.nlink {
             _ if n.is_dir() => self.holder_besides(n, session)?.map(|_| n.id),
             1 if n.parent != InodeId::ROOT => {
-                self.delegated_to_another(n.parent, session)?.map(|_| n.parent)
+                // An open file has come there by a request, so the holder leaves it to the leader.
+                let holder = self.delegated_to_another(n.parent, session)?;
+                holder.filter(|_| !self.session_has_open(session, n.id)).map(|_| n.parent)
             }
             _ => None,
         })
@@ -87,14 +92,17 @@ impl Reader<'_> {
     pub fn stamp_of(&self, session: SessionId, dir: InodeId) -> FsResult<Option<u64>> {
         let holds = dir == ALL || self.delegated_to_another(dir, SessionId(0))? == Some(session);
         let tenure = self.session(session)?.map(|s| s.tenure);
-        Ok(tenure.filter(|t| holds && t.volume.is_some()).map(|t| t.stamp))
+        Ok(tenure.filter(|t| holds && !t.volumes.is_empty()).map(|t| t.stamp))
     }
 
     /// The sessions that may have delegations in a volume, with their stamps. For
     /// [`VolumeId::NONE`]: anywhere.
     pub fn delegates(&self, volume: VolumeId) -> FsResult<Vec<(SessionId, u64)>> {
         let meets = |own: VolumeId| own == volume || [own, volume].contains(&VolumeId::NONE);
-        let all = self.all_sessions()?.into_iter().filter(|s| s.1.tenure.volume.is_some_and(meets));
+        let all = self
+            .all_sessions()?
+            .into_iter()
+            .filter(|s| s.1.tenure.volumes.iter().copied().any(meets));
         Ok(all.map(|(id, s)| (id, s.tenure.stamp)).collect())
     }
 
@@ -120,6 +128,19 @@ impl Reader<'_> {
             && !self.is_through(dir.id)?)
     }
 
+    /// Whether a batch can make inodes in a directory as a request would.
+    pub(crate) fn takes_batches(&self, dir: &Inode) -> FsResult<bool> {
+        let shard = self.shard()?;
+        Ok(dir.id != InodeId::ROOT
+            && dir.nlink > 0
+            // New inodes get the metadata shard and the pool of the directory's own number.
+            && of_inode(dir.id, shard.count) == shard.own
+            && self.policy(dir)?.is_none()
+            && dir.attrs_complete
+            && dir.dir.as_ref().is_some_and(|d| d.is_complete())
+            && (dir.is_in_job() || !self.is_read_only()?))
+    }
+
     /// A directory and the inodes in it, if it can be delegated to a session and has at most
     /// `names_max` names.
     fn delegable(
@@ -128,15 +149,9 @@ impl Reader<'_> {
         dir: InodeId,
         names_max: u32,
     ) -> FsResult<Option<(Loaded, Vec<Loaded>)>> {
-        let (Ok(n), shard) = (self.dir_inode(dir), self.shard()?) else { return Ok(None) };
-        let may_be = dir != InodeId::ROOT
-            // New inodes get the metadata shard and the pool of the directory's own number.
-            && of_inode(dir, shard.count) == shard.own
-            && self.policy(&n)?.is_none()
-            && n.attrs_complete
-            && n.dir.as_ref().is_some_and(|d| d.is_complete())
+        let Ok(n) = self.dir_inode(dir) else { return Ok(None) };
+        let may_be = self.takes_batches(&n)?
             && self.holder_besides(&n, session)?.is_none()
-            && (n.is_in_job() || !self.is_read_only()?)
             && self.check_job_is_open(&n).is_ok()
             && self.may_stay_delegated(&n)?
             && self.prefix_of(dir)?.len() <= PREFIX_BYTES_MAX
@@ -178,7 +193,7 @@ impl Reader<'_> {
     }
 
     /// The listing of a directory that was just delegated to a session. `None`: the session doesn't
-    /// have it any more, or it has grown too much.
+    /// have it any more, it has grown too much, or another session has opened a file in it.
     pub fn listing(&self, session: SessionId, dir: InodeId) -> FsResult<Option<Listing>> {
         if self.delegated_to_another(dir, SessionId(0))? != Some(session) {
             return Ok(None);
@@ -187,6 +202,9 @@ impl Reader<'_> {
         while listing.entries.len() <= LISTED_MAX as usize {
             let after = listing.entries.last().map_or(&[][..], |entry| &entry.name);
             let page = self.page(dir, after, PAGE_ENTRIES_MAX)?;
+            if page.entries.iter().any(|entry| self.is_open_besides(entry.attr.inode, session)) {
+                break;
+            }
             listing.entries.extend(page.entries);
             if page.end {
                 return Ok(Some(listing));
@@ -210,8 +228,16 @@ impl Ctx<'_> {
             // The reply waits until other clients have forgotten what it covers (R53).
             inodes.iter().filter(|n| !n.is_dir()).for_each(|file| self.kv.recall(file.id));
             self.kv.recall(*dir);
-            let is_alone = tenure.volume.is_none_or(|volume| volume == n.volume);
-            tenure.volume = Some(if is_alone { n.volume } else { VolumeId::NONE });
+            // Only the delegation in which a file was made can bring its body.
+            let is_new = !n.is_marked(session, tenure);
+            for mut file in inodes.into_iter().filter(|file| is_new && file.awaits_body()) {
+                file.set_awaits_body(false);
+                self.save(file)?;
+            }
+            let volume = if tenure.volumes.len() < VOLUMES_MAX { n.volume } else { VolumeId::NONE };
+            if !tenure.volumes.contains(&volume) {
+                tenure.volumes.push(volume);
+            }
             n.set_delegation(Some((session, tenure.stamp)));
             self.save(n)?;
             given.push(*dir);
@@ -231,11 +257,16 @@ impl Ctx<'_> {
 
 impl Tenure {
     pub(crate) fn recall(&mut self) {
-        self.late_bytes = self.late_bytes.or(self.volume.map(|_| 0));
+        self.recalled_bytes = self.recalled_bytes.or(self.volumes.first().map(|_| 0));
     }
 }
 
 impl Inode {
+    /// Whether this is a directory that was last delegated in this tenure of a session.
+    pub(crate) fn is_marked(&self, session: SessionId, tenure: &Tenure) -> bool {
+        self.dir.as_ref().is_some_and(|dir| dir.delegation == Some((session, tenure.stamp)))
+    }
+
     pub(crate) fn set_delegation(&mut self, delegation: Option<(SessionId, u64)>) {
         self.dir.iter_mut().for_each(|dir| dir.delegation = delegation);
     }

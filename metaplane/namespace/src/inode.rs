@@ -202,8 +202,11 @@ impl Inode {
 
     /// A write grant, a cut, an open, another name and a flush each end the wait.
     pub(crate) fn awaits_body(&self) -> bool {
-        let is_untouched = self.generation == Generation(0) && self.size == 0 && self.nlink == 1;
-        self.mode_and_flags & AWAITS_BODY != 0 && is_untouched
+        self.mode_and_flags & AWAITS_BODY != 0 && self.is_untouched()
+    }
+    /// Whether a file has one name, and never had bytes or a write grant.
+    pub(crate) fn is_untouched(&self) -> bool {
+        self.generation == Generation(0) && self.size == 0 && self.nlink == 1
     }
     pub(crate) fn set_awaits_body(&mut self, awaits: bool) {
         self.set_flag(AWAITS_BODY, awaits);

@@ -44,6 +44,7 @@ mod ingest;
 mod inode;
 mod job;
 mod key_state;
+mod late;
 mod lent;
 mod link;
 mod lost_base;

@@ -11,7 +11,7 @@ use crate::job::Jobs;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::tables::{Ctx, GONE_HANDLE, be, key};
 use ebb_dataplane_protocol::{GrantMode, HandleId, InodeId, SessionId};
-use ebb_metaplane_protocol::attr::{SetAttr, TimeChange, device_text};
+use ebb_metaplane_protocol::attr::{SetAttr, TimeChange};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::RESERVED;
 use ebb_metaplane_protocol::op::{CommitWrite, Op, OpenMode, RELEASES_MAX};
@@ -45,6 +45,12 @@ impl Reader<'_> {
             self.check_job_is_open(&dir)?;
             if touches.removes.is_some() {
                 self.check_unpinned(&dir, place.name)?;
+            }
+            if touches.is_rename()
+                && let Some(moved) = self.entry(place.dir, place.name)?
+                && let Ok(Some(moved)) = self.find_inode(moved)
+            {
+                self.check_names(&moved, session)?;
             }
         }
         Ok(())
@@ -113,8 +119,7 @@ impl Ctx<'_> {
             Op::Regrant { handle, write, write_end } => {
                 self.regrant(session, *handle, *write, *write_end)
             }
-            Op::Release { handle, commit } => self.release(session, *handle, commit.as_ref()),
-            Op::ReleaseMany { handles } => {
+            Op::Release { handles } => {
                 if handles.len() > RELEASES_MAX {
                     return Err(FsError::Invalid("too many handles in one request".into()));
                 }
@@ -156,26 +161,16 @@ impl Ctx<'_> {
                 self.imply(*parent, name, (*mode, *uid, *gid))
             }
             Op::Delete { parent, name, what } => self.delete(*parent, name, *what),
-            Op::Symlink { parent, name, target, uid, gid } => {
+            Op::Mknod { parent, name, kind, content, mode, uid, gid } => {
                 self.read().check_new_name(*parent, name, false)?;
-                if target.is_empty() || target.contains(&0) {
-                    return Err(FsError::Invalid("a link needs a target without NUL".into()));
-                }
-                if target.len() > SYMLINK_BYTES_MAX {
+                if !kind.may_hold(content) {
+                    let why = "neither a special file nor a link with a target without NUL";
+                    return Err(FsError::Invalid(why.into()));
+                } else if content.len() > SYMLINK_BYTES_MAX {
                     return Err(FsError::NameTooLong);
                 }
-                let owner = (0o777, *uid, *gid);
-                let n = self.make(*parent, name, FileKind::Symlink, owner, target)?;
-                Ok(OpOutcome::Attr(n.attr()))
-            }
-            Op::Mknod { parent, name, kind, device, mode, uid, gid } => {
-                self.read().check_new_name(*parent, name, false)?;
-                let text = match kind {
-                    FileKind::Fifo | FileKind::Socket => Vec::new(),
-                    FileKind::CharDevice | FileKind::BlockDevice => device_text(*device),
-                    _ => return Err(FsError::Invalid("not a special file".into())),
-                };
-                let n = self.make(*parent, name, *kind, (*mode, *uid, *gid), &text)?;
+                let mode = if *kind == FileKind::Symlink { 0o777 } else { *mode };
+                let n = self.make(*parent, name, *kind, (mode, *uid, *gid), content)?;
                 Ok(OpOutcome::Attr(n.attr()))
             }
             Op::Link { inode, parent, name } => self.link(*inode, *parent, name),
@@ -373,26 +368,6 @@ impl Ctx<'_> {
                 None => Ok(()),
             },
         }
-    }
-
-    /// Ends a handle, even if its last commit is refused.
-    fn release(
-        &mut self,
-        session: SessionId,
-        handle: HandleId,
-        commit: Option<&CommitWrite>,
-    ) -> FsResult<OpOutcome> {
-        self.read().check_handle_here(session, handle)?;
-        let Some(h) = self.read().handle(session, handle)? else { return Ok(OpOutcome::Done) };
-        let committed = match commit {
-            Some(c) if c.inode != h.inode => {
-                Err(FsError::Invalid("the commit is of another inode".into()))
-            }
-            Some(c) => self.commit_write(session, c).map(|_| ()),
-            None => Ok(()),
-        };
-        self.close_handle(handle, &h)?;
-        committed.map(|()| OpOutcome::Done)
     }
 
     fn commit_write(

@@ -11,6 +11,8 @@
 //! | `D` | dirty since, inode | stage byte |
 //! | `S` | session | [`crate::session::Session`] |
 //! | `C` | client | session |
+//! | `e` | ended session | its tenure: see [`crate::late`] |
+//! | `s` | user, slot of a ring | such a session; without a slot, their number |
 //! | `R` | session, sequence | the remembered reply |
 //! | `H` | handle | [`crate::handle::Handle`] |
 //! | `h` | session, inode, handle | write byte |
@@ -66,6 +68,8 @@ pub(crate) const JOIN: u8 = b'J';
 pub(crate) const DIRTY: u8 = b'D';
 pub(crate) const SESSION: u8 = b'S';
 pub(crate) const CLIENT: u8 = b'C';
+pub(crate) const ENDED: u8 = b'e';
+pub(crate) const ENDED_SLOT: u8 = b's';
 pub(crate) const REPLY: u8 = b'R';
 pub(crate) const HANDLE: u8 = b'H';
 pub(crate) const SESSION_HANDLE: u8 = b'h';

@@ -29,9 +29,9 @@ fn new_entries_of_a_set_group_id_directory_have_its_group() {
     let below = Op::Mkdir { parent: dir, name: name("d"), mode, uid, gid };
     let below = attr(w.op(s, below).expect("made"));
     assert_eq!((below.mode, below.uid, below.gid), (0o2755, 5, 11), "and inherits the bit");
-    let link = Op::Symlink { parent: dir, name: name("l"), target: name("f"), uid, gid };
+    let link = crate::common::symlink(dir, name("l"), name("f"), (uid, gid));
     let kind = FileKind::Fifo;
-    let pipe = Op::Mknod { parent: dir, name: name("p"), kind, device: 0, mode, uid, gid };
+    let pipe = Op::Mknod { parent: dir, name: name("p"), kind, content: vec![], mode, uid, gid };
     for made in [link, pipe] {
         assert_eq!(attr(w.op(s, made).expect("made")).gid, 11);
     }

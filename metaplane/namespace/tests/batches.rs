@@ -57,7 +57,7 @@ impl Client {
                 mtime: None,
                 set: SetAttr::default(),
             }),
-            (_, Some((_, handle, _))) => Op::ReleaseMany { handles: vec![handle] },
+            (_, Some((_, handle, _))) => Op::Release { handles: vec![handle] },
         };
         // Some commands are repeated, and some replies are confirmed.
         self.sequence += u64::from(rng.random_bool(0.9));

@@ -532,7 +532,7 @@ fn keys_and_names_are_bounded_and_refused_in_words() {
         "a rename must not make a key below too long"
     );
     let target = vec![b't'; 4096];
-    let link = Op::Symlink { parent: ROOT, name: b"l".to_vec(), target, uid: 0, gid: 0 };
+    let link = symlink(ROOT, b"l".to_vec(), target, (0, 0));
     assert_eq!(w.op(s, link), Err(FsError::NameTooLong));
 }
 
@@ -578,8 +578,7 @@ fn shutting_down_refuses_new_dirt_and_lets_the_rest_end() {
 fn links_and_empty_files_go_to_s3() {
     let mut w = World::new();
     let s = w.session();
-    let link =
-        Op::Symlink { parent: ROOT, name: b"l".to_vec(), target: b"a/b".to_vec(), uid: 1, gid: 1 };
+    let link = symlink(ROOT, b"l".to_vec(), b"a/b".to_vec(), (1, 1));
     w.op(s, link).expect("symlink");
     let op = Op::Create {
         parent: ROOT,
@@ -592,7 +591,7 @@ fn links_and_empty_files_go_to_s3() {
     };
     let Ok(OpOutcome::Opened { attr, handle, .. }) = w.op(s, op) else { panic!("create") };
     w.expected.insert(attr.inode, Vec::new());
-    w.op(s, Op::Release { handle, commit: None }).expect("release");
+    w.op(s, Op::Release { handles: vec![handle] }).expect("release");
     w.settle_all();
     w.check_bucket();
     assert_eq!(body(&w, "l"), b"a/b");

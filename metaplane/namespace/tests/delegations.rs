@@ -44,7 +44,7 @@ fn operations(d: InodeId) -> Vec<Op> {
             open: WRITE,
         },
         Op::Mkdir { parent, name: b"new".to_vec(), mode: 0, uid: 0, gid: 0 },
-        Op::Symlink { parent, name: b"new".to_vec(), target: b"t".to_vec(), uid: 0, gid: 0 },
+        symlink(parent, b"new".to_vec(), b"t".to_vec(), (0, 0)),
         Op::Unlink { parent, name: name.clone() },
         Op::Rmdir { parent, name },
         rename((d, "first"), (ROOT, "elsewhere"), 0),
@@ -199,7 +199,7 @@ fn an_open_file_gets_a_handle_before_a_request_removes_its_conflict_name() {
         (Delegated::new(Queue::new(0, 999), ()), Instant::now(), Time(0));
     let (applied, listing) = (w.batch(a, vec![], &[d]), w.read().listing(a, d).expect("readable"));
     let reply = Batched { applied, listings: Vec::from_iter(listing), ..Batched::default() };
-    core.ended((0, &batch(0, vec![], &[d])), Some(reply), instant, instant);
+    core.ended(&batch(0, vec![], &[d]), Some(reply), instant, instant);
     let new = New { kind: FileKind::File, mode: 0, uid: 0, gid: 0, body: None };
     let Decided::Made(file) = core.make((d, b"f"), new, Now { instant, day }) else {
         panic!("asks")
@@ -266,4 +266,15 @@ fn a_rename_that_makes_keys_very_long_waits_for_the_delegations_below() {
     w.make(a, (d, &long), None).expect("its key fits");
     w.give_back(a, ALL);
     assert_eq!(w.rename(b, (ROOT, "d"), (deep, "d")), Err(FsError::NameTooLong));
+}
+
+#[test]
+fn a_writer_does_not_wait_for_the_holder_that_has_moved_its_file() {
+    let (mut w, a, b, d) = delegated();
+    let mut file = w.create(b, ROOT, "f").expect("made");
+    w.write(&mut file, 0, b"bytes").expect("written");
+    let (name, new_name) = (b"f".to_vec(), b"f".to_vec());
+    w.op(a, Op::Rename { parent: ROOT, name, new_parent: d, new_name, flags: 0 }).expect("moved");
+    assert_eq!(w.read().listing(a, d), Ok(None), "the holder must not know the size");
+    w.close(file).expect("closed");
 }

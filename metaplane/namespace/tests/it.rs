@@ -14,6 +14,7 @@ mod flush_interleavings;
 mod ingest;
 mod job_model;
 mod jobs;
+mod late;
 mod lent;
 mod links;
 mod locks;

@@ -355,7 +355,7 @@ fn symbolic_links_and_empty_files_have_several_names_too() {
     let mut w = World::new();
     let s = w.session();
     let (name, target) = (b"l".to_vec(), b"to/where".to_vec());
-    w.op(s, Op::Symlink { parent: ROOT, name, target, uid: 0, gid: 0 }).expect("made");
+    w.op(s, symlink(ROOT, name, target, (0, 0))).expect("made");
     let link = w.lookup(ROOT, "l").expect("there").inode;
     w.link(s, link, ROOT, "m").expect("linked");
     let f = w.create(s, ROOT, "empty").expect("made");

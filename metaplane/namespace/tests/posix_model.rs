@@ -324,14 +324,20 @@ impl Run {
                     None => {
                         let target = b"some/where".to_vec();
                         (
-                            Op::Symlink { parent, name, target: target.clone(), uid: 1, gid: 2 },
+                            crate::common::symlink(parent, name, target.clone(), (1, 2)),
                             What::Link(target),
                         )
                     }
                     Some(kind) => {
                         let size =
                             if kind == FileKind::BlockDevice { u64::from(device) } else { 0 };
-                        let op = Op::Mknod { parent, name, kind, device, mode, uid: 1, gid: 2 };
+                        let is_device = kind == FileKind::BlockDevice;
+                        let content = if is_device {
+                            ebb_metaplane_protocol::attr::device_text(device)
+                        } else {
+                            vec![]
+                        };
+                        let op = Op::Mknod { parent, name, kind, content, mode, uid: 1, gid: 2 };
                         (op, What::Special(size))
                     }
                 };
@@ -412,7 +418,7 @@ impl Run {
             _ if !self.handles.is_empty() => {
                 let i = self.rng.random_range(0..self.handles.len());
                 let (s, handle, id) = self.handles.swap_remove(i);
-                let got = self.op(s, Op::Release { handle, commit: None });
+                let got = self.op(s, Op::Release { handles: vec![handle] });
                 self.check(&got, &Ok(()), "release");
                 let node = self.model.0.get_mut(&id).expect("open files live on");
                 node.open -= 1;

@@ -38,7 +38,7 @@ fn remembered_replies_are_bounded() {
     let s = w.session();
     let max = ebb_namespace::limits::REPLIES_PER_SESSION_MAX;
     for i in 1..=max {
-        w.apply(client(s, i, 0, Op::Release { handle: HandleId(0), commit: None }));
+        w.apply(client(s, i, 0, Op::Release { handles: vec![HandleId(0)] }));
     }
     let CommandReply::Op(r) = w.apply(client(s, max + 1, 0, mkdir("d"))) else { panic!("an op") };
     assert!(is_again(&r));
@@ -51,7 +51,7 @@ fn the_oldest_request_is_taken_when_there_is_no_room_for_replies() {
     let mut w = World::new();
     let s = w.session();
     for i in 2..=ebb_namespace::limits::REPLIES_PER_SESSION_MAX + 1 {
-        w.apply(client(s, i, 1, Op::Release { handle: HandleId(0), commit: None }));
+        w.apply(client(s, i, 1, Op::Release { handles: vec![HandleId(0)] }));
     }
     let CommandReply::Op(r) = w.apply(client(s, 1, 1, mkdir("d"))) else { panic!("an op") };
     r.expect("its client can confirm nothing before");
@@ -203,11 +203,11 @@ fn many_handles_end_in_one_entry_and_only_the_sessions_own() {
     w.unlink(s, InodeId::ROOT, "b").expect("unlink");
     assert!(w.read().attr(a.inode).is_ok(), "an open file stays");
     let handles = vec![a.handle, b.handle, theirs.handle, HandleId(u64::MAX)];
-    w.op(s, Op::ReleaseMany { handles }).expect("released");
+    w.op(s, Op::Release { handles }).expect("released");
     assert!(w.read().attr(a.inode).is_err(), "its last handle ended");
     assert!(w.read().attr(b.inode).is_ok(), "another session's handle did not");
     let too_many = vec![HandleId(1); RELEASES_MAX + 1];
-    let refused = w.op(s, Op::ReleaseMany { handles: too_many });
+    let refused = w.op(s, Op::Release { handles: too_many });
     assert!(matches!(refused, Err(FsError::Invalid(_))));
 }
 

@@ -1,4 +1,4 @@
-//! Renames between metadata shards: delegated directories (R94), and notices to data nodes.
+//! Renames between metadata shards: delegated directories (R143), and notices to data nodes.
 
 use crate::common::{WRITE, batch, is_again};
 use crate::shards::{SESSION, SHARDS, TOP, World};
@@ -71,7 +71,7 @@ fn the_leader_gets_a_view_of_a_moving_file_and_knows_when_a_moved_one_is_gone() 
     let (name, exclusive, open) = (from.clone(), true, WRITE);
     let made = w.op(1, Op::Create { parent, name, mode, uid, gid, exclusive, open });
     let Ok(OpOutcome::Opened { attr, handle, .. }) = made else { panic!("{made:?}") };
-    w.op(1, Op::Release { handle, commit: None }).expect("closed");
+    w.op(1, Op::Release { handles: vec![handle] }).expect("closed");
     let prepare = Prepare { tx: 7, to: 2, parent, name: from };
     w.apply(1, Command::Shard(ShardCommand::Prepare(prepare)));
     let moving = w.reader(1).grant_view(attr.inode).map(|grant| grant.inode);

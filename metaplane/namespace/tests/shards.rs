@@ -297,13 +297,7 @@ impl World {
             0 => (Op::Mkdir { parent: dir, name, mode, uid, gid }, Node::Dir),
             1 => {
                 let target = format!("to-{number}");
-                let op = Op::Symlink {
-                    parent: dir,
-                    name,
-                    target: target.clone().into_bytes(),
-                    uid,
-                    gid,
-                };
+                let op = crate::common::symlink(dir, name, target.clone().into_bytes(), (uid, gid));
                 (op, Node::Leaf(target))
             }
             _ => {
@@ -367,7 +361,7 @@ impl World {
             }
         } else {
             let home = of_handle(handle, SHARDS);
-            match self.op(home, Op::ReleaseMany { handles: vec![handle] }) {
+            match self.op(home, Op::Release { handles: vec![handle] }) {
                 Ok(_) => drop(self.open.remove(at)),
                 Err(FsError::Again { .. }) => {}
                 Err(e) => panic!("{handle}: {e}"),

@@ -4,7 +4,7 @@
 use crate::attr::{Attr, FileKind, Time};
 use crate::op::Name;
 use crate::query::DirEntry;
-use ebb_dataplane_protocol::{Body, InodeId, Lineage, PgCount};
+use ebb_dataplane_protocol::{Body, InodeId, Lineage, PgCount, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Most changes of one batch.
@@ -160,6 +160,8 @@ pub struct Wanted {
 /// Changes in one metadata shard, in the order in which they were made.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Batch {
+    /// The session in which the changes were made. 0 stands for that of the request.
+    pub session: SessionId,
     /// The metadata shard.
     pub shard: u8,
     /// Rises with each batch of a session. A batch that is sent again changes nothing.
@@ -173,14 +175,24 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// Whether the changes are of an earlier session than the one that sends them.
+    pub fn is_late_in(&self, sender: SessionId) -> bool {
+        ![SessionId(0), sender].contains(&self.session)
+    }
+
+    /// Each return by itself, and the other changes that follow each other in one directory.
+    pub fn runs(&self) -> impl Iterator<Item = &[Change]> {
+        self.changes.chunk_by(|a, b| a.dir == b.dir && a.act != Act::Return && b.act != Act::Return)
+    }
+
     /// Adds a change. Attributes and a body join the last change, if that is of the same inode.
     pub fn push(&mut self, mut change: Change) {
         if let Act::Set { stat: new, body: given, .. } = &mut change.act
             && let Some(last) = self.changes.last_mut().filter(|last| last.inode == change.inode)
             // The etag follows from the ctime of a `Make`, and from the one that comes with a body.
             && (given.is_some() || matches!(last.act, Act::Set { .. }))
-            && let Act::Make { stat, body, kind: FileKind::File, .. } | Act::Set { stat, body, .. } =
-                &mut last.act
+            && matches!(last.act, Act::Make { kind: FileKind::File, .. } | Act::Set { .. })
+            && let Act::Make { stat, body, .. } | Act::Set { stat, body, .. } = &mut last.act
             && body.is_none()
         {
             (*stat, *body) = (*new, given.take());
@@ -233,6 +245,8 @@ pub struct Applied {
     pub is_recalled: bool,
     /// The directories of changes that were dropped: their job has ended, or they broke a rule.
     pub dropped_in: Vec<InodeId>,
+    /// The batch is late, and the end of a job is not the reason for them.
+    pub is_lost: bool,
 }
 
 /// A directory that was just delegated.

@@ -61,19 +61,16 @@ fn batch() -> Op {
     let made = batch::Change { dir: InodeId(2), inode: InodeId(7), act };
     let changes = vec![made, batch::Change::returns(InodeId(2))];
     let wanted = batch::Wanted { dirs: vec![InodeId(3)], is_deep: true, names_max: 9 };
-    Op::Batch(batch::Batch { shard: 0, number: 8, changes, wanted, must_end: false })
+    Op::Batch(batch::Batch { number: 8, changes, wanted, ..Default::default() })
 }
 
 fn commit() -> Op {
-    Op::Release {
-        handle: HandleId(3),
-        commit: Some(op::CommitWrite {
-            inode: InodeId(2),
-            ends: vec![(Generation(1), 4096), (Generation(2), 9)],
-            mtime: Some(Time(5)),
-            set: attr::SetAttr::default(),
-        }),
-    }
+    Op::Commit(op::CommitWrite {
+        inode: InodeId(2),
+        ends: vec![(Generation(1), 4096), (Generation(2), 9)],
+        mtime: Some(Time(5)),
+        set: attr::SetAttr::default(),
+    })
 }
 
 fn set_xattr() -> Op {

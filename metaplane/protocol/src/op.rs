@@ -66,13 +66,6 @@ pub enum Op {
         /// it.
         write_end: u64,
     },
-    /// Ends a handle. Reply [`OpReply::Done`].
-    Release {
-        /// The handle.
-        handle: HandleId,
-        /// A commit to apply first.
-        commit: Option<CommitWrite>,
-    },
     /// Reports ends and times of the client's writes (close, fsync). Reply [`OpReply::Attr`].
     Commit(CommitWrite),
     /// chmod, chown, utimens, truncate. Reply [`OpReply::Attr`], with a grant when the size changed
@@ -91,19 +84,6 @@ pub enum Op {
         name: Name,
         /// Permission bits.
         mode: u32,
-        /// Owner.
-        uid: u32,
-        /// Group.
-        gid: u32,
-    },
-    /// Creates a symbolic link. Reply [`OpReply::Attr`].
-    Symlink {
-        /// Directory.
-        parent: InodeId,
-        /// Name.
-        name: Name,
-        /// Target, at most 4095 bytes.
-        target: Vec<u8>,
         /// Owner.
         uid: u32,
         /// Group.
@@ -141,7 +121,7 @@ pub enum Op {
     /// Ends handles that have nothing to commit, at most [`RELEASES_MAX`]. Unknown handles are
     /// ignored: they have ended before. No caller waits for a release, so many share a log entry.
     /// Reply [`OpReply::Done`].
-    ReleaseMany {
+    Release {
         /// The handles.
         handles: Vec<HandleId>,
     },
@@ -193,17 +173,17 @@ pub enum Op {
         /// Whether the attribute must exist, or must not. To be removed, it must exist.
         how: XattrMode,
     },
-    /// Makes a named pipe, a socket or a device ([`FileKind::is_special`]). Reply
+    /// Makes a symbolic link, a named pipe, a socket or a device ([`FileKind::is_inline`]). Reply
     /// [`OpReply::Attr`].
     Mknod {
         /// Directory.
         parent: InodeId,
         /// Name.
         name: Name,
-        /// Kind of the special file.
+        /// Its kind.
         kind: FileKind,
-        /// Number of a device ([`device_of`](crate::attr::device_of)); else 0.
-        device: u32,
+        /// The target of a link, or a [`device_text`](crate::attr::device_text); else empty.
+        content: Vec<u8>,
         /// Permission bits.
         mode: u32,
         /// Owner.
@@ -327,7 +307,7 @@ pub struct Publish {
     pub object: Option<Box<NewObject>>,
 }
 
-/// Handles of one [`Op::ReleaseMany`] at most.
+/// Handles of one [`Op::Release`] at most.
 pub const RELEASES_MAX: usize = 256;
 
 /// A client's report of its writes (PROTOCOL §4). Ends are merged by max and clipped by later cuts,

@@ -70,7 +70,7 @@ pub enum Query {
     /// Whether an inode is write-through (docs/PROTOCOL.md, R109). Reply [`QueryReply::IsThrough`].
     IsThrough(InodeId),
     /// Opens a file for reading without a log entry: the leader notes it in memory
-    /// (docs/PROTOCOL.md, R59). Also lends the files that may be opened next (R141). For sessions
+    /// (docs/PROTOCOL.md, R59). Also lends the files that may be opened next. For sessions
     /// with leases. Reply [`QueryReply::Fetched`].
     Fetch(InodeId, Ahead),
     /// A [`Query::Fetch`] of the file at a name, whose lease also covers the entry. If there is no

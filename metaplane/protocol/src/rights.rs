@@ -187,7 +187,6 @@ impl Op {
         match self {
             Self::Create { parent, .. }
             | Self::Mkdir { parent, .. }
-            | Self::Symlink { parent, .. }
             | Self::Mknod { parent, .. }
             | Self::Unlink { parent, .. }
             | Self::Rmdir { parent, .. }
@@ -213,7 +212,7 @@ impl Op {
                 let handle = handle.map(|handle| Need::Handle(handle, Right::Write));
                 handle.into_iter().chain([write(inode)]).collect()
             }
-            Self::Commit(commit) | Self::Release { commit: Some(commit), .. } => {
+            Self::Commit(commit) => {
                 vec![write(&commit.inode)]
             }
             Self::SetXattr { inode, name, .. } if xattr::is_for_operators(name) => {
@@ -232,9 +231,7 @@ impl Op {
             Self::BeginJob { .. } => vec![Need::NewJob],
             Self::HoldJob { job, .. } | Self::EndJob { job } => vec![Need::Job(*job)],
             // These only give up what the session has.
-            Self::Release { commit: None, .. } | Self::ReleaseMany { .. } | Self::Cancel { .. } => {
-                Vec::new()
-            }
+            Self::Release { .. } | Self::Cancel { .. } => Vec::new(),
         }
     }
 

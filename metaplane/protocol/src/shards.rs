@@ -127,13 +127,13 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         parts.into_values().map(op).collect()
     }
     match op {
-        Op::ReleaseMany { handles } => {
-            Some(parts(handles, |h| of_handle(h, count), |handles| Op::ReleaseMany { handles }))
+        Op::Release { handles } => {
+            Some(parts(handles, |h| of_handle(h, count), |handles| Op::Release { handles }))
         }
         // No wildcard: a new operation with a list must not go to the shard of its first item.
-        Op::Create { .. } | Op::Mkdir { .. } | Op::Symlink { .. } | Op::Mknod { .. } => None,
+        Op::Create { .. } | Op::Mkdir { .. } | Op::Mknod { .. } => None,
         Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => None,
-        Op::Open { .. } | Op::Append { .. } | Op::Regrant { .. } | Op::Release { .. } => None,
+        Op::Open { .. } | Op::Append { .. } | Op::Regrant { .. } => None,
         Op::Commit(_) | Op::Publish(_) | Op::Reserve { .. } | Op::Lock { .. } => None,
         Op::SetAttr { .. } | Op::SetXattr { .. } | Op::Extend { .. } => None,
         Op::Imply { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,

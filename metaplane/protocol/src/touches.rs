@@ -86,7 +86,6 @@ impl Op {
             },
             Self::Mkdir { parent, name, .. }
             | Self::Imply { parent, name, .. }
-            | Self::Symlink { parent, name, .. }
             | Self::Mknod { parent, name, .. } => {
                 Touches { adds: place(*parent, name), grows: true, ..none }
             }
@@ -152,17 +151,10 @@ impl Op {
                 Touches { inode: Some(*inode), changes: true, grows: value.is_some(), ..none }
             }
             Self::Commit(commit) => Touches { inode: Some(commit.inode), changes: true, ..none },
-            Self::Release { handle, commit } => Touches {
-                inode: commit.as_ref().map(|commit| commit.inode),
-                handle: Some(*handle),
-                changes: commit.is_some(),
-                is_private: true,
-                ..none
-            },
             Self::Regrant { handle, .. } => {
                 Touches { handle: Some(*handle), is_private: true, ..none }
             }
-            Self::ReleaseMany { handles } => {
+            Self::Release { handles } => {
                 Touches { handle: handles.first().copied(), is_private: true, ..none }
             }
             Self::Lock { inode, .. } => {

@@ -265,7 +265,11 @@ impl Objects {
             return Ok(false);
         }
         let objects = Arc::clone(self);
-        let refresh = tokio::spawn(async move { objects.refresh_now(dir, &prefix, name).await });
+        let refresh = tokio::spawn(async move {
+            if name.is_some() || !objects.look_on(dir, &prefix, age_max).await {
+                objects.refresh_now(dir, &prefix, name).await;
+            }
+        });
         if ebb_rpc::awake::timeout(OUTSIDE_WAIT, refresh).await.is_err() {
             self.health.silent("a LIST took too long");
         }
@@ -294,6 +298,21 @@ impl Objects {
     /// `user.ebb.outside` sets another age.
     pub(crate) fn is_compared(&self, dir: InodeId) -> bool {
         self.comparisons.is_new(dir, self.outside())
+    }
+
+    /// Compares a directory whose first keys were just compared, as when a program walks down a
+    /// tree. Only its own names are listed, and a look at the next keys begins in the background.
+    /// `false`: the directory is no such one.
+    async fn look_on(self: &Arc<Self>, dir: InodeId, prefix: &str, age_max: Duration) -> bool {
+        let next = Instant::now().checked_sub(age_max / 2).and_then(|recent| {
+            let state = self.comparisons.state();
+            // Only once: else each listing of a huge directory would add keys to those in use.
+            state.seen.first_older(prefix, recent).filter(|_| !state.listed.contains_key(&dir))
+        });
+        let Some(next) = next.filter(|next| next != prefix) else { return false };
+        self.look_ahead(&next);
+        self.list_names(dir).await;
+        true
     }
 
     /// Looks at all keys below a directory. If these are too many, looks first at the name that the

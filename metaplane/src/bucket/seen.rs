@@ -113,6 +113,15 @@ impl Seen {
         is_before(key, part.end.as_deref()).then_some(part.at)
     }
 
+    /// The first key from `from` on that was not compared since `since`.
+    pub(super) fn first_older(&self, from: &str, since: Instant) -> Option<String> {
+        let mut key = from.to_owned();
+        while self.at(&key).is_some_and(|at| at >= since) {
+            key = self.0.range(..=key).next_back()?.1.end.clone()?;
+        }
+        Some(key)
+    }
+
     /// The first keys of the parts that were used within `keep` and compared longer than `age` ago,
     /// oldest first.
     pub(super) fn due(&self, now: Instant, keep: Duration, age: Duration) -> Vec<String> {

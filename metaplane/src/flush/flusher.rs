@@ -6,7 +6,7 @@
 
 use super::Flusher;
 use super::failures::{Cause, Failures};
-use super::pace::{Changed, Pace};
+use super::pace::{BUSY, Changed, Pace};
 use super::store::length_of;
 use super::uploads::Running;
 use crate::base::{Stop, count, fs_error};
@@ -37,6 +37,8 @@ const PUT_BYTES_MAX: u64 = 32 << 20;
 const BODY_WEIGHT: u64 = 512;
 /// Most stores of one batch in flight (a PutObjects call counts as one).
 pub(super) const STORES_MAX: usize = 16;
+/// The outcome of a store waits so long for the others of its batch, to share their log entry.
+const GATHER: Duration = Duration::from_millis(500);
 /// While a node fills up, dirty data is flushed at this age in ms, if it isn't due before. Younger
 /// data would probably be overwritten and stored again.
 const PRESSED_AGE_MS: i64 = 1_000;
@@ -116,6 +118,11 @@ impl Flushes {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Notes a client's batch of so many changes.
+    pub(crate) fn batched(&self, changes: usize) {
+        self.pace().batched(changes, now());
+    }
+
     /// Claims those inodes that are not being flushed, and returns them.
     fn claim(&self, inodes: impl IntoIterator<Item = InodeId>) -> Vec<InodeId> {
         let mut active = self.active();
@@ -188,6 +195,11 @@ impl Flusher {
             if let Err(e) = self.flush_due(&stop).await {
                 tracing::debug!(error = %e, "looking for inodes to flush failed; retrying");
             }
+            // Each round reads all inodes that give way.
+            let gives_way = self.flushes.pace().gives_way(now(), now(), &self.config.timings);
+            if gives_way && !self.nodes.liveness.pressed() && stop.sleep(BUSY).await {
+                return;
+            }
         }
     }
 
@@ -236,8 +248,11 @@ impl Flusher {
     fn hold_back(&self, batch: &mut Vec<DirtyInode>) -> FsResult<Vec<InodeId>> {
         let (mut again, now) = (Vec::new(), now());
         let look = self.voter.peek(|_, r| {
-            let pace = self.flushes.pace();
-            batch.retain(|&DirtyInode { inode, since, .. }| {
+            let (pace, has_room) = (self.flushes.pace(), r.has_much_room_for_bodies());
+            batch.retain(|&DirtyInode { inode, since, is_on_nodes, .. }| {
+                if has_room && !is_on_nodes && pace.gives_way(since, now, &self.config.timings) {
+                    return false;
+                }
                 // The flush reports a damaged record.
                 let is_open = r.is_open_for_writing(inode).unwrap_or(false);
                 let is_stored_again = r.is_file_at_its_key(inode).unwrap_or(false);
@@ -534,10 +549,12 @@ impl Flusher {
                 work.push(Box::pin(self.put_all(map, core, batch)));
             }
         }
-        let mut running = futures::stream::iter(work).buffer_unordered(STORES_MAX).ready_chunks(64);
+        let mut running = futures::stream::iter(work).buffer_unordered(STORES_MAX).fuse();
         let mut failed = Ok(());
-        while let Some(ended) = running.next().await {
-            if let Err(e) = self.commit(ended.into_iter().flatten().collect(), results).await {
+        while let Some(mut ended) = running.next().await {
+            let more = running.by_ref().take_until(tokio::time::sleep(GATHER));
+            ended.extend(more.concat().await);
+            if let Err(e) = self.commit(ended, results).await {
                 // This leader can't commit any more. The next one looks up in S3 what happened.
                 failed = Err(e);
             }

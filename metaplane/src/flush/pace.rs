@@ -6,7 +6,8 @@
 //! flush loop asks: `ebb flush`, a full node and a group that moves don't wait. Pure: the caller
 //! passes the time. A new leader begins without pauses.
 //!
-//! Deletes wait, too, while a client removes files ([`Removals`]).
+//! Small new files wait, too, while a client makes many changes ([`Pace::gives_way`]), and deletes
+//! while it removes files ([`Removals`]).
 
 use crate::config::Timings;
 use ebb_dataplane_protocol::InodeId;
@@ -16,6 +17,12 @@ use std::time::{Duration, Instant};
 
 /// Most files with a pause. When there are more, the half with the shortest pauses is forgotten.
 const PAUSED_MAX: usize = 100_000;
+/// A client's batch with so many changes shows that a program works through a tree,
+const BUSY_CHANGES_MIN: usize = 16;
+/// for this time.
+pub(super) const BUSY: Duration = Duration::from_secs(1);
+/// Meanwhile files wait up to so many times `flush_after_ms`.
+const BUSY_FACTOR: u64 = 6;
 
 /// What the decision needs to know of a file that has been dirty for `flush_after_ms`.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +44,11 @@ struct Pause {
 
 /// The pauses of files that were stored again.
 #[derive(Debug, Default)]
-pub(super) struct Pace(HashMap<InodeId, Pause>);
+pub(super) struct Pace {
+    pauses: HashMap<InodeId, Pause>,
+    /// When the last large batch of a client came.
+    busy: Option<Time>,
+}
 
 fn ms_between(from: Time, to: Time) -> u64 {
     // A clock that was set back must not hold a file for long.
@@ -45,9 +56,22 @@ fn ms_between(from: Time, to: Time) -> u64 {
 }
 
 impl Pace {
+    /// Notes a client's batch.
+    pub(super) fn batched(&mut self, changes: usize, now: Time) {
+        self.busy = (changes >= BUSY_CHANGES_MIN).then_some(now).or(self.busy);
+    }
+
+    /// Whether the flush loop leaves an inode for later that has no bytes on nodes. A store for
+    /// each small file would take the leader's processors from the program that makes them.
+    pub(super) fn gives_way(&self, since: Time, now: Time, timings: &Timings) -> bool {
+        let most = timings.flush_after_ms.saturating_mul(BUSY_FACTOR);
+        self.busy.is_some_and(|at| Duration::from_millis(ms_between(at, now)) < BUSY)
+            && ms_between(since, now) < most.min(timings.flush_after_max_ms)
+    }
+
     /// Whether the flush loop leaves the file for later.
     pub(super) fn holds(&self, file: Changed, now: Time, timings: &Timings) -> bool {
-        let pause = self.0.get(&file.inode).filter(|_| file.is_stored_again);
+        let pause = self.pauses.get(&file.inode).filter(|_| file.is_stored_again);
         let is_paused = pause.is_some_and(|pause| ms_between(pause.from, now) < pause.ms);
         (file.is_open || is_paused) && ms_between(file.since, now) < timings.flush_after_max_ms
     }
@@ -56,15 +80,15 @@ impl Pace {
     /// since the last store. So on average no file is stored more often than once in that time.
     pub(super) fn stored_again(&mut self, inode: InodeId, now: Time, timings: &Timings) {
         let (least, most) = (timings.flush_after_ms.max(1), timings.flush_after_max_ms.max(1));
-        let last = self.0.get(&inode).copied().unwrap_or(Pause { from: now, ms: least });
+        let last = self.pauses.get(&inode).copied().unwrap_or(Pause { from: now, ms: least });
         let halvings = (ms_between(last.from, now) / most).min(63);
         let ms = (last.ms.saturating_mul(2) >> halvings).max(least).min(most);
-        if self.0.len() >= PAUSED_MAX {
-            let mut all: Vec<_> = self.0.drain().collect();
+        if self.pauses.len() >= PAUSED_MAX {
+            let mut all: Vec<_> = self.pauses.drain().collect();
             all.sort_unstable_by_key(|(_, pause)| (pause.ms, pause.from));
-            self.0.extend(all.drain(PAUSED_MAX / 2..));
+            self.pauses.extend(all.drain(PAUSED_MAX / 2..));
         }
-        self.0.insert(inode, Pause { from: now, ms });
+        self.pauses.insert(inode, Pause { from: now, ms });
     }
 }
 
@@ -116,6 +140,17 @@ mod tests {
         let rounds = (2..1_200).filter(|n| works(*n, false, 1_000 + n * 10));
         assert_eq!(Vec::from_iter(rounds), [502, 1_003], "a removal every 10 ms");
         assert!(works(1_200, true, 13_000));
+    }
+
+    #[test]
+    fn small_files_wait_while_large_batches_come_but_not_for_long() {
+        let (mut pace, timings) = (Pace::default(), Timings::default());
+        let mut waits = |changes, second| {
+            pace.batched(changes, at(second));
+            pace.gives_way(at(0), at(second), &timings)
+        };
+        assert!(!waits(3, 5) && waits(99, 6) && !waits(3, 7));
+        assert_eq!((8..).find(|second| !waits(99, *second)), Some(30));
     }
 
     const DAY_S: i64 = 24 * 3_600;
@@ -179,7 +214,7 @@ mod tests {
         (0..5).for_each(|_| pace.stored_again(FILE, at(0), &timings));
         for other in 0..3 * PAUSED_MAX as u64 {
             pace.stored_again(InodeId(100 + other), at(1), &timings);
-            assert!(pace.0.len() <= PAUSED_MAX);
+            assert!(pace.pauses.len() <= PAUSED_MAX);
         }
         let file = Changed { inode: FILE, since: at(1), is_open: false, is_stored_again: true };
         assert!(pace.holds(file, at(100), &timings));

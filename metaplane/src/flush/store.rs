@@ -6,7 +6,6 @@
 //! copies unchanged data.
 
 use super::Flusher;
-use super::flusher::STORES_MAX;
 use super::parts::Source;
 use crate::base::{count, fs_error};
 use crate::bucket::attributes;
@@ -32,6 +31,8 @@ const COMPLETE_STEP: Duration = Duration::from_secs(5);
 
 /// How long a flush waits for nodes that cache its bodies.
 const CACHE_WAIT_MAX: Duration = Duration::from_millis(500);
+/// Most bodies of one batch on their way to nodes. Those that arrive together share a synced write.
+const CACHES_MAX: usize = 64;
 
 /// Whether S3 refuses a request whose condition is false. Then a late one does no harm. `way`:
 /// `None` for a delete.
@@ -182,7 +183,7 @@ impl Flusher {
                 self.nodes.cores.order(map, core, &request, 2 * CACHE_WAIT_MAX).await
             });
         }
-        let all = futures::stream::iter(orders).buffer_unordered(STORES_MAX).count();
+        let all = futures::stream::iter(orders).buffer_unordered(CACHES_MAX).count();
         let _ = tokio::time::timeout(CACHE_WAIT_MAX, all).await;
     }
 

@@ -10,7 +10,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::batch::WANTED_MAX;
+use ebb_metaplane_protocol::batch::{CHANGES_MAX, WANTED_MAX};
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::rights::{Holder, JOBS_PATH, Need, Rights, read_only};
 use ebb_metaplane_protocol::roster::{Change, Right, Roster, is_within};
@@ -272,6 +272,18 @@ impl Service {
             let needs = |dir: &InodeId| [Need::Inode(*dir, Right::Write)];
             batch.wanted.dirs.truncate(WANTED_MAX);
             batch.wanted.dirs.retain(|dir| self.check_all(caller, *session, needs(dir)).is_ok());
+            if batch.is_late_in(*session) {
+                // A right may have been lost since (R118). The log drops changes in the root.
+                for dir in batch.changes.iter_mut().take(CHANGES_MAX).map(|change| &mut change.dir)
+                {
+                    let is_new = self.voter.peek(|_, r| r.attr(*dir) == Err(FsError::Stale));
+                    if !is_new.unwrap_or(false)
+                        && self.check_all(caller, *session, needs(dir)).is_err()
+                    {
+                        *dir = InodeId::ROOT;
+                    }
+                }
+            }
         }
         match request {
             Request::Query { session, query } => {

@@ -36,11 +36,11 @@ fn name_of(op: &Op) -> (&'static str, bool) {
         Op::Open { open, .. } if open.write || open.truncate => "open-write",
         Op::Append { .. } => "open-write",
         Op::Open { .. } => "open",
-        Op::Commit(_) | Op::Release { commit: Some(_), .. } | Op::Extend { .. } => "write",
+        Op::Commit(_) | Op::Extend { .. } => "write",
         Op::SetAttr { .. } => "setattr",
         Op::SetXattr { .. } => "setxattr",
         Op::Mkdir { .. } | Op::Imply { .. } => "mkdir",
-        Op::Symlink { .. } => "symlink",
+        Op::Mknod { kind: FileKind::Symlink, .. } => "symlink",
         Op::Mknod { .. } => "mknod",
         Op::Link { .. } => "link",
         Op::Unlink { .. } | Op::Delete { .. } => "unlink",
@@ -52,7 +52,7 @@ fn name_of(op: &Op) -> (&'static str, bool) {
         Op::Cancel { .. } => return ("cancel", true),
         Op::Lock { .. } => return ("lock", true),
         Op::Regrant { .. } | Op::Reserve { .. } => return ("grant", true),
-        Op::Release { .. } | Op::ReleaseMany { .. } => {
+        Op::Release { .. } => {
             return ("close", true);
         }
     };

@@ -4,9 +4,9 @@
 use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
-use ebb_metaplane_protocol::batch::{ALL, Act, Applied, Batch, Batched};
+use ebb_metaplane_protocol::batch::{ALL, Act, Applied, Batch, Batched, Change};
 use ebb_metaplane_protocol::lease::LEASE;
-use ebb_metaplane_protocol::{FsResult, Op};
+use ebb_metaplane_protocol::{FileKind, FsResult, Op};
 use ebb_namespace::LookupState;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -69,23 +69,33 @@ async fn wait_until(patience: Duration, is_over: impl Fn() -> FsResult<bool>) ->
 
 impl Service {
     /// Decides which directories a batch asks the log for.
-    pub(super) async fn prepare_batch(self: &Arc<Self>, session: SessionId, batch: &mut Batch) {
+    pub(super) async fn prepare_batch(
+        self: &Arc<Self>,
+        session: SessionId,
+        batch: &mut Batch,
+    ) -> FsResult<()> {
         batch.must_end = self.may_grow().is_err() || self.objects.ownership.is_lost();
-        if matches!(self.voter.peek(|_, r| r.stamp_of(session, ALL)), Ok(Ok(None))) {
-            // The log would drop all changes, so it needn't store their bytes.
+        let may_change = match batch.is_late_in(session) {
+            true => self.make_way(session, batch)?,
+            false => !matches!(self.voter.peek(|_, r| r.stamp_of(session, ALL)), Ok(Ok(None))),
+        };
+        if !may_change {
+            // The log would apply no change, so it needn't store their bytes.
             batch.changes.dedup_by_key(|change| change.dir);
             for change in batch.changes.iter_mut().filter(|change| change.act != Act::Return) {
-                let (lineage, stat) = Default::default();
-                change.act = Act::Set { lineage, stat, body: None };
+                // This link lacks its target, so the log would report it as dropped.
+                let (name, at, stat, body) = Default::default();
+                change.act = Act::Make { name, at, kind: FileKind::Symlink, stat, body };
             }
         }
+        self.flusher.flushes.batched(batch.changes.len());
         // The holder asks for no names, so nothing else would find those of other tools.
         if let Some(last) = batch.changes.iter().rfind(|c| matches!(c.act, Act::Make { .. }))
             && matches!(self.voter.peek(|_, r| r.stamp_of(session, last.dir)), Ok(Ok(Some(_))))
         {
             self.objects.refresh_names_soon(last.dir);
         }
-        let Some(&first) = batch.wanted.dirs.first() else { return };
+        let Some(&first) = batch.wanted.dirs.first() else { return Ok(()) };
         let is_free = |dir| !self.withheld.has(dir);
         if is_free(first) {
             // After an error the names are those that a listing would show, too.
@@ -97,6 +107,20 @@ impl Service {
             false => self.objects.is_fresh(*dir, true),
         };
         batch.wanted.dirs = chosen.into_iter().flatten().flatten().take_while(is_fresh).collect();
+        Ok(())
+    }
+
+    /// Recalls the delegations that a late batch waits for, and says `Again` until the log can take
+    /// it. `false`: it changes nothing.
+    fn make_way(&self, session: SessionId, batch: &Batch) -> FsResult<bool> {
+        let awaited = self.voter.peek(|_, r| r.awaited_by(session, batch)).map_err(fs_error)??;
+        let Some(dirs) = awaited else { return Ok(false) };
+        dirs.iter().try_for_each(|dir| self.recall(*dir, NOBODY, session).map(drop))?;
+        let grows = |c: &Change| c.body().is_some() || matches!(c.act, Act::Make { .. });
+        match dirs.is_empty() && !(batch.must_end && batch.changes.iter().any(grows)) {
+            true => Ok(true),
+            false => Err(ebb_namespace::again(ebb_namespace::why::DELEGATED)),
+        }
     }
 
     /// The reply to a batch. The log doesn't remember the listings.
@@ -135,15 +159,20 @@ impl Service {
 
     /// Recalls the delegations that an operation of `session` waits for.
     pub(super) fn recall_for(&self, session: SessionId, op: &Op) -> FsResult<()> {
+        if let Op::Batch(batch) = op {
+            return self.make_way(session, batch).map(drop);
+        }
         let touches = op.touches();
+        // A directory that is removed, or gets a policy, must be delegated to no session.
         for place in touches.names() {
             self.recall(place.dir, session, session)?;
-        }
-        // A directory that is removed, or gets a policy, must be delegated to no session.
-        let ended =
-            touches.ends().map(|at| self.voter.peek(|_, r| r.lookup_state(at.dir, at.name)));
-        if let Some(Ok(Ok(LookupState::Found { attr, .. }))) = ended {
-            self.recall(attr.inode, NOBODY, session)?;
+            let ends = touches.ends() == Some(place);
+            if (ends || touches.is_rename())
+                && let Ok(Ok(LookupState::Found { attr, .. })) =
+                    self.voter.peek(|_, r| r.lookup_state(place.dir, place.name))
+            {
+                self.recall(attr.inode, if ends { NOBODY } else { session }, session)?;
+            }
         }
         if let Some(inode) = touches.inode {
             let covering =

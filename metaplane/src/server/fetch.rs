@@ -1,5 +1,5 @@
 //! An open for reading without a log entry (docs/PROTOCOL.md, R59), and the files and listings that
-//! come with it (R141).
+//! come with it.
 //!
 //! Nothing but the open's own file may make it wait. So a walk first chooses what needs no request
 //! to S3 and no recall. Then one view of the state gives all of that, under one lease.

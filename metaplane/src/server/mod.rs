@@ -203,7 +203,7 @@ fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Semaphore, u3
             query: Query::Locked(..) | Query::Held(_) | Query::Handles { .. },
             ..
         }
-        | Request::Mutate { op: Op::ReleaseMany { .. } | Op::Lock { .. }, .. } => COSTLY,
+        | Request::Mutate { op: Op::Release { .. } | Op::Lock { .. }, .. } => COSTLY,
         Request::Mutate { op: Op::Batch(batch), .. } => {
             COSTLY + batch.changes.len().min(CHANGES_MAX) as u32 / 2
         }

@@ -70,7 +70,7 @@ impl Service {
             *purpose = Purpose::Job;
         }
         if let Op::Batch(batch) = &mut op {
-            Box::pin(self.prepare_batch(session, batch)).await;
+            Box::pin(self.prepare_batch(session, batch)).await?;
         }
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
             Box::pin(self.extend_holds()).await?;

@@ -268,8 +268,10 @@ impl Service {
                     if let LookupState::Found { needs_attrs: due @ true, .. } = &mut state {
                         *due = !self.objects.is_listing_enough(r, parent);
                     }
-                    let is_changing =
-                        matches!(&state, LookupState::Found { attr, .. } if is_delegated(r, session, attr));
+                    let is_changing = match &state {
+                        LookupState::Found { attr, .. } => is_delegated(r, session, attr),
+                        _ => false,
+                    };
                     let lease = match &state {
                         _ if held.is_some() || is_changing => None,
                         LookupState::Found { attr, .. } => {

@@ -27,7 +27,7 @@ async fn open(c: &Client, inode: InodeId) {
     let OpReply::Opened(opened) = c.op(Op::Open { inode, open }).await.expect("opened") else {
         panic!("not opened")
     };
-    c.op(Op::Release { handle: opened.handle, commit: None }).await.expect("released");
+    c.op(Op::Release { handles: vec![opened.handle] }).await.expect("released");
 }
 
 /// Waits until `ask` returns true, and returns how long that took.

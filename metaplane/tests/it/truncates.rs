@@ -149,7 +149,7 @@ async fn a_truncate_under_anothers_grant_is_answered_after_every_ack() {
         gate.send_replace(true);
         waiting.await.expect("answered");
     }
-    b.op(Op::Release { handle: theirs, commit: None }).await.expect("released");
+    b.op(Op::Release { handles: vec![theirs] }).await.expect("released");
     gate.send_replace(false);
     a.op(truncate(inode)).await.expect("answered at once again");
     gate.send_replace(true);

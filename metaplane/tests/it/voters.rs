@@ -430,7 +430,7 @@ async fn a_burst_of_large_commands_is_replicated() {
     let c = client_of_all(&configs).await;
     // 19 MB together, and a frame between voters has 4 MiB.
     let handles = vec![ebb_dataplane_protocol::HandleId(7); 24_000];
-    let burst = (0..100).map(|_| c.op(Op::ReleaseMany { handles: handles.clone() }));
+    let burst = (0..100).map(|_| c.op(Op::Release { handles: handles.clone() }));
     futures::future::join_all(burst).await;
     c.mkdir(ROOT, "after").await.expect("the log goes on");
 }

@@ -28,7 +28,7 @@ const PAGE: usize = 1_000;
 const CUTS_REMEMBERED_MAX: usize = 1 << 20;
 
 /// Tables, in the order of the check.
-const TABLES: [u8; 45] = [
+const TABLES: [u8; 47] = [
     NOTICE,
     MAP,
     INODE,
@@ -38,6 +38,8 @@ const TABLES: [u8; 45] = [
     DIRTY,
     SESSION,
     CLIENT,
+    ENDED,
+    ENDED_SLOT,
     REPLY,
     HANDLE,
     SESSION_HANDLE,

@@ -23,7 +23,7 @@ impl Sim {
             tree.result(call).as_ref().err(),
             "{source} is wrong: {call:?}"
         );
-        let check = |attr: &Attr| tree.check_attr(attr, !self.moved.contains(&attr.inode), source);
+        let check = |attr: &Attr| tree.check_attr(attr, true, source);
         match answer {
             Ok(QueryReply::Attr(attr)) => {
                 let right =
@@ -104,17 +104,12 @@ impl Sim {
             } else {
                 assert!(self.content(&attr) == node.bytes, "a file has wrong bytes: {inode}");
             }
-            self.model.check_attr(
-                &attr,
-                !has_new_stamps && !self.moved.contains(&inode),
-                "the log",
-            );
+            self.model.check_attr(&attr, !has_new_stamps, "the log");
             if node.stamps != Some(stamps(&attr)) {
                 let is_later = node.stamps.is_none_or(|([.., ctime], _)| attr.ctime >= ctime);
                 assert!(is_later, "a ctime went back: {attr:?}");
                 self.model.edit(inode, |node| node.stamps = Some(stamps(&attr)));
             }
         }
-        self.moved = self.moved.iter().copied().filter(|dir| self.holder(*dir).is_some()).collect();
     }
 }

@@ -63,7 +63,7 @@ impl Client {
     pub(super) fn new(session: SessionId, rng: &mut StdRng) -> Self {
         let mut core =
             Delegated::new(Queue::new(0, if rng.random() { 700 } else { BYTES_MAX }), ());
-        core.in_session(session.0, 1);
+        core.in_session(session, 1);
         let (skew_ns, dir) = (rng.random_range(-1..=1) * 60_000 * MS, InodeId::ROOT);
         let (programs, flight, files, made_in, queued, recalls, owed) = Default::default();
         let (paused_until, is_killed, is_misled, overruns) = Default::default();
@@ -89,7 +89,7 @@ impl Client {
     /// Goes on with the core of a client whose session has expired. Its calls have failed.
     pub(super) fn succeed(&mut self, old: Self) {
         (self.core, self.flight) = (old.core, old.flight);
-        self.core.in_session(self.session.0, 1);
+        self.core.in_session(self.session, 1);
         for program in old.programs {
             if let Stage::Announced(n, _) | Stage::Sent(n) | Stage::Answered(n) = program.stage {
                 self.core.end_request(n);
@@ -144,13 +144,13 @@ impl Sim {
                 }
             }
             2..5 => match client.flight.take_if(|flight| flight.reply.is_some()) {
-                Some(Flight { session, batch, sent, reply }) => {
-                    client.core.ended((session.0, &batch), reply.and_then(Result::ok), sent, now);
+                Some(Flight { batch, sent, reply, .. }) => {
+                    client.core.ended(&batch, reply.and_then(Result::ok), sent, now);
                 }
                 None => {
-                    let Some((epoch, batch)) = client.core.queue.take() else { return };
+                    let Some(batch) = client.core.queue.take() else { return };
                     client.flight =
-                        Some(Flight { session: SessionId(epoch), batch, sent: now, reply: None });
+                        Some(Flight { session: batch.session, batch, sent: now, reply: None });
                 }
             },
             n => self.program_step(c, (n % 5).min(2)),

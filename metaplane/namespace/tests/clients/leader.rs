@@ -20,7 +20,7 @@ pub(super) fn op_of(call: &Call) -> Option<Op> {
             let (name, mode, uid, gid) = (name.into(), MODE, 0, 0);
             match (kind, body) {
                 (FileKind::Directory, _) => Op::Mkdir { parent, name, mode, uid, gid },
-                (FileKind::Symlink, to) => Op::Symlink { parent, name, target: to?, uid, gid },
+                (FileKind::Symlink, to) => crate::common::symlink(parent, name, to?, (uid, gid)),
                 (_, None) => {
                     Op::Create { parent, name, mode, uid, gid, exclusive: true, open: READ }
                 }
@@ -183,7 +183,7 @@ impl Sim {
         if (matches!(call, Call::Close(..)) || self.has_ended(subject))
             && let Some(handle) = self.clients[c].close(subject)
         {
-            self.w.op(session, Op::Release { handle, commit: None }).expect("closed");
+            self.w.op(session, Op::Release { handles: vec![handle] }).expect("closed");
         }
         Some(())
     }
@@ -220,6 +220,9 @@ impl Sim {
         let touches = op.touches();
         if why == why::DELEGATED {
             touches.names().for_each(|at| _ = self.recall(at.dir, Some(c)));
+            let moved =
+                touches.removes.and_then(|at| self.model.find(&(at.dir, text(at.name))).ok());
+            moved.into_iter().for_each(|dir| _ = self.recall(dir, Some(c)));
             let ends = touches.ends().and_then(|at| self.model.find(&(at.dir, text(at.name))).ok());
             for dir in ends.into_iter().chain(touches.inode.map(|inode| self.covering(c, inode))) {
                 self.recall(dir, None);
@@ -261,14 +264,11 @@ impl Sim {
             }
             (_, OpOutcome::Opened { handle, .. }) => {
                 if let Some(Some(handle)) = client.files.insert(inode, Some(handle)) {
-                    self.w.op(session, Op::Release { handle, commit: None }).expect("closed");
+                    self.w.op(session, Op::Release { handles: vec![handle] }).expect("closed");
                 }
             }
             (Call::Make(_, FileKind::Directory, _), _) => {
                 client.core.made_by_request(subject, inode, now)
-            }
-            (Call::Rename(from, _), _) => {
-                self.moved.extend(self.model.find(from).ok().filter(|i| self.model.is_dir(*i)));
             }
             _ => {}
         }

@@ -4,8 +4,7 @@
 //! After each command the log must equal the model, which has a beginning of each client's changes.
 //! Each answer must equal the model with all queues on top of it. `EBB_SIM_TRACE` prints the steps.
 //!
-//! Not simulated: leases and caches, several metadata shards, and the requests that replace the
-//! queue of an expired session.
+//! Not simulated: leases and caches, several metadata shards, and late batches (`late.rs`).
 
 mod checks;
 mod client;
@@ -78,8 +77,6 @@ struct Sim {
     late: Vec<(SessionId, Batch)>,
     /// Until when directories are not delegated.
     withheld: BTreeMap<InodeId, i64>,
-    /// Directories that were renamed while delegated. The holder doesn't learn their new ctime.
-    moved: BTreeSet<InodeId>,
     /// The job, until it ends.
     job: Option<u64>,
     in_job: BTreeSet<InodeId>,
@@ -128,7 +125,6 @@ impl Sim {
             outsider: (s, own),
             late: Vec::new(),
             withheld: BTreeMap::new(),
-            moved: BTreeSet::new(),
             job: Some(job.number),
             in_job: [job.dir].into(),
             limits: [u64::MAX; 2],

@@ -329,14 +329,11 @@ impl World {
         Ok(())
     }
     pub fn close(&mut self, f: OpenFile) -> FsResult<()> {
-        // The file was moved into a delegated directory, which the leader recalls for the commit.
-        if let Ok(Some(dir)) = self.read().covering(f.inode, f.session)
-            && let Ok(Some(holder)) = self.read().delegated_to_another(dir, f.session)
-        {
-            self.give_back(holder, dir);
-        }
         let c = CommitWrite { inode: f.inode, ends: f.ends, mtime: None, set: SetAttr::default() };
-        self.op(f.session, Op::Release { handle: f.handle, commit: Some(c) })?;
+        let committed = self.op(f.session, Op::Commit(c));
+        self.op(f.session, Op::Release { handles: vec![f.handle] })?;
+        // An abandoned file has lost its handles.
+        committed.map(drop).or_else(|e| if e == FsError::Stale { Ok(()) } else { Err(e) })?;
         if self.read().attr(f.inode).is_err() {
             self.expected.remove(&f.inode);
         }
@@ -788,4 +785,8 @@ impl Default for World {
 
 pub fn is_again<T>(r: &FsResult<T>) -> bool {
     matches!(r, Err(FsError::Again { .. }))
+}
+
+pub fn symlink(parent: InodeId, name: Vec<u8>, content: Vec<u8>, (uid, gid): (u32, u32)) -> Op {
+    Op::Mknod { parent, name, kind: FileKind::Symlink, content, mode: 0o777, uid, gid }
 }

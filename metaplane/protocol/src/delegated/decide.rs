@@ -137,7 +137,8 @@ impl<O: Observer> Delegated<O> {
             held.used = now;
             next = self.nodes.get(&held.attr.inode).map(|node| node.dir);
         }
-        self.push_in(self.shard_of(change.dir), change);
+        self.worked = Some((now, now));
+        self.push(change);
     }
 
     /// Makes a file, a directory or a symbolic link.
@@ -145,7 +146,7 @@ impl<O: Observer> Delegated<O> {
         if let Some(obstacle) = self.obstacle(dir) {
             return obstacle;
         }
-        let (time, shard, has_room) = (self.time(now), self.shard_of(dir), self.has_room());
+        let (time, has_room) = (self.time(now), self.has_room());
         let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
         let fits = |held: &&mut Held| {
             name.len() < held.room && held.open.len() < OPEN_MAX && !held.names.contains_key(name)
@@ -154,7 +155,7 @@ impl<O: Observer> Delegated<O> {
         let Some(held) = self.held.get_mut(&dir).filter(|held| is_valid && fits(held)) else {
             return Decided::Ask;
         };
-        let lane = self.lanes.entry(shard).or_default();
+        let lane = &mut self.lane;
         let Some(number) = lane.numbers.first() else {
             let next = self.queue.ended() + 1;
             return if next <= self.queue.begun() { Decided::After(next) } else { Decided::Ask };

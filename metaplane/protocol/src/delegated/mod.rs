@@ -11,6 +11,8 @@
 mod decide;
 mod queue;
 mod tenure;
+#[cfg(test)]
+mod tests;
 
 pub use decide::{Decided, New};
 pub use queue::Queue;
@@ -20,10 +22,9 @@ use crate::attr::{Attr, FileKind, Time};
 use crate::batch::{Batch, Change, Numbers};
 use crate::op::Name;
 use crate::query::{DirEntry, KnownPart};
-use crate::shards::of_inode;
 use crate::touches::Touches;
-use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
+use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
@@ -45,12 +46,12 @@ pub struct Now {
 
 /// Gets each change before it joins its batch.
 pub trait Observer {
-    /// `epoch`: of the batch's session.
-    fn queued(&mut self, epoch: u64, batch: &Batch, change: &Change);
+    /// `batch` doesn't have the change yet.
+    fn queued(&mut self, batch: &Batch, change: &Change);
 }
 
 impl Observer for () {
-    fn queued(&mut self, _: u64, _: &Batch, _: &Change) {}
+    fn queued(&mut self, _: &Batch, _: &Change) {}
 }
 
 /// An inode with its only name in a delegated directory, which no request has touched.
@@ -89,9 +90,11 @@ struct Held {
     is_closing: bool,
 }
 
-/// What a session has in one metadata shard.
+/// What a session has in a metadata shard. It has delegations in one shard at a time, so a batch
+/// for a shard that is away holds up no return in another.
 #[derive(Debug, Default)]
 struct Lane {
+    shard: u8,
     numbers: Numbers,
     /// The number after the last used one.
     next: u64,
@@ -106,6 +109,7 @@ struct Lane {
 struct Request {
     places: Vec<(InodeId, Name)>,
     inode: Option<InodeId>,
+    is_rename: bool,
     has_ended: bool,
 }
 
@@ -116,13 +120,13 @@ pub struct Delegated<O = ()> {
     pub queue: Queue,
     /// See [`Observer`].
     pub observer: O,
-    epoch: u64,
+    session: SessionId,
     shards: u8,
     held: BTreeMap<InodeId, Held>,
     nodes: HashMap<InodeId, Node>,
     /// Of all held directories.
     names: usize,
-    lanes: BTreeMap<u8, Lane>,
+    lane: Lane,
     /// Those in flight, and those that a listing on its way may lack.
     requests: BTreeMap<u64, Request>,
     last_request: u64,
@@ -134,6 +138,8 @@ pub struct Delegated<O = ()> {
     streaks: HashMap<InodeId, (u32, Instant)>,
     /// The directory and the time of the last change, if it was a removal.
     removing: Option<(InodeId, Instant)>,
+    /// The time of the last change or delegation, and until when waits since then are accounted.
+    worked: Option<(Instant, Instant)>,
     /// A time of the leader, which it had between these two moments.
     clock: Option<(Time, Instant, Instant)>,
     is_delete_denied: bool,
@@ -146,35 +152,31 @@ impl<O: Observer> Delegated<O> {
         Self {
             queue,
             observer,
-            epoch: 0,
+            session: SessionId(0),
             shards: 1,
             held: BTreeMap::new(),
             nodes: HashMap::default(),
             names: 0,
-            lanes: BTreeMap::new(),
+            lane: Lane::default(),
             requests: BTreeMap::new(),
             last_request: 0,
             wanting: None,
             is_return_due: false,
             streaks: HashMap::default(),
             removing: None,
+            worked: None,
             clock: None,
             is_delete_denied: false,
             is_memory_short: false,
         }
     }
 
-    /// Names the client's session by its epoch. The delegations of an earlier one have ended.
-    pub fn in_session(&mut self, epoch: u64, shards: u8) {
-        if epoch > self.epoch {
-            (self.epoch, self.shards, self.names) = (epoch, shards, 0);
-            (self.held, self.nodes, self.lanes) = Default::default();
+    /// Names the client's session. The delegations of an earlier one have ended.
+    pub fn in_session(&mut self, session: SessionId, shards: u8) {
+        if session != self.session {
+            (self.session, self.shards, self.names) = (session, shards, 0);
+            (self.held, self.nodes, self.lane) = Default::default();
         }
-    }
-
-    /// The epoch of that session.
-    pub fn epoch(&self) -> u64 {
-        self.epoch
     }
 
     /// Whether a directory is delegated to this client.
@@ -182,18 +184,28 @@ impl<O: Observer> Delegated<O> {
         self.held.contains_key(&dir)
     }
 
+    /// Whether an inode is such a directory, or is known to be in one.
+    pub fn covers(&self, inode: InodeId) -> bool {
+        self.holds(inode) || self.nodes.contains_key(&inode)
+    }
+
     /// Number of delegated directories.
     pub fn count(&self) -> usize {
         self.held.len()
     }
 
-    fn shard_of(&self, dir: InodeId) -> u8 {
-        of_inode(dir, self.shards)
+    /// The metadata shard of all delegated directories, if there are any.
+    pub fn shard(&self) -> Option<u8> {
+        (!self.held.is_empty()).then_some(self.lane.shard)
+    }
+
+    fn push(&mut self, change: Change) {
+        self.push_in(self.lane.shard, change);
     }
 
     fn push_in(&mut self, shard: u8, change: Change) {
-        let (epoch, observer) = (self.epoch, &mut self.observer);
-        self.queue.push((epoch, shard), change, |batch, new| observer.queued(epoch, batch, new));
+        self.queue
+            .push((self.session, shard), change, |batch, new| self.observer.queued(batch, new));
     }
 
     /// The attributes of an inode. `None`: they are not known here.
@@ -272,7 +284,8 @@ impl<O: Observer> Delegated<O> {
                 files.filter(|(_, called)| is_conflict || *called == name).map(|(file, _)| *file),
             );
         }
-        let request = Request { places, inode: touches.inode, has_ended: false };
+        let (inode, is_rename) = (touches.inode, touches.is_rename());
+        let request = Request { places, inode, is_rename, has_ended: false };
         self.leave_to_leader(&request);
         self.last_request += 1;
         self.requests.insert(self.last_request, request);
@@ -298,6 +311,12 @@ impl<O: Observer> Delegated<O> {
             }
         }
         request.inode.into_iter().for_each(|inode| self.forget(inode));
+        if request.is_rename {
+            // It may move any directory whose name is not known here.
+            for (dir, held) in &mut self.held {
+                held.is_exact &= self.nodes.contains_key(dir);
+            }
+        }
     }
 
     /// Leaves an inode to the leader. A file gets no body from now on, and a directory no changes:
@@ -314,8 +333,8 @@ impl<O: Observer> Delegated<O> {
         let Some(held) = self.held.get_mut(&dir).filter(|h| !h.is_exact && !h.is_closing) else {
             return;
         };
-        let mut places = self.requests.values().flat_map(|request| &request.places);
-        if let Some(attr) = places.all(|(at, _)| *at != dir).then(cached).flatten() {
+        let spares = |r: &Request| !r.is_rename && r.places.iter().all(|(at, _)| *at != dir);
+        if let Some(attr) = self.requests.values().all(spares).then(cached).flatten() {
             (held.attr, held.is_exact) = (attr, true);
         }
     }

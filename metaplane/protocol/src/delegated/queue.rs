@@ -1,6 +1,7 @@
 //! The batches that the metadata plane doesn't have yet. They leave in order, one at a time.
 
 use crate::batch::{Batch, CHANGES_MAX, Change, Wanted};
+use ebb_dataplane_protocol::SessionId;
 use std::collections::VecDeque;
 
 /// With so many batches, the one in flight included, no new change is made.
@@ -9,8 +10,7 @@ const BATCHES_MAX: usize = 3;
 /// See the head of this file.
 #[derive(Debug)]
 pub struct Queue {
-    /// Each with the epoch of its session.
-    waiting: VecDeque<(u64, Batch)>,
+    waiting: VecDeque<Batch>,
     /// Of the last waiting batch, before its changes were joined.
     bytes: usize,
     bytes_max: usize,
@@ -28,44 +28,43 @@ impl Queue {
     }
 
     /// The batch that gets so many more bytes.
-    fn open(&mut self, epoch: u64, shard: u8, bytes: usize) -> &mut Batch {
-        let fits = self.waiting.back().is_some_and(|(of, batch)| {
-            (*of, batch.shard) == (epoch, shard)
+    fn open(&mut self, (session, shard): (SessionId, u8), bytes: usize) -> &mut Batch {
+        let fits = self.waiting.back().is_some_and(|batch| {
+            (batch.session, batch.shard) == (session, shard)
                 && batch.wanted.dirs.is_empty()
                 && batch.changes.len() < CHANGES_MAX
                 && self.bytes + bytes <= self.bytes_max
         });
         if !fits {
             (self.begun, self.bytes) = (self.begun + 1, 0);
-            let batch = Batch { shard, number: self.begun, ..Batch::default() };
-            self.waiting.push_back((epoch, batch));
+            let batch = Batch { session, shard, number: self.begun, ..Batch::default() };
+            self.waiting.push_back(batch);
         }
         self.bytes += bytes;
-        &mut self.waiting.back_mut().expect("a batch waits").1
+        self.waiting.back_mut().expect("a batch waits")
     }
 
     /// Adds a change. `note` first gets it, with its batch.
     pub(super) fn push(
         &mut self,
-        (epoch, shard): (u64, u8),
+        of: (SessionId, u8),
         change: Change,
         note: impl FnOnce(&Batch, &Change),
     ) {
-        let batch = self.open(epoch, shard, change.bytes());
+        let batch = self.open(of, change.bytes());
         note(batch, &change);
         batch.push(change);
     }
 
     /// Has the last batch ask for delegations.
-    pub(super) fn want(&mut self, (epoch, shard): (u64, u8), wanted: Wanted) {
-        self.open(epoch, shard, 0).wanted = wanted;
+    pub(super) fn want(&mut self, of: (SessionId, u8), wanted: Wanted) {
+        self.open(of, 0).wanted = wanted;
     }
 
-    /// The next batch, with the epoch of its session. `None`: nothing waits, or the last batch
-    /// hasn't ended.
-    pub fn take(&mut self) -> Option<(u64, Batch)> {
+    /// The next batch. `None`: nothing waits, or the last batch hasn't ended.
+    pub fn take(&mut self) -> Option<Batch> {
         let next = self.waiting.pop_front_if(|_| self.taken == self.ended)?;
-        self.taken = next.1.number;
+        self.taken = next.number;
         Some(next)
     }
 
@@ -87,6 +86,11 @@ impl Queue {
     /// Whether a batch waits that gets no more changes.
     pub fn has_whole_batch(&self) -> bool {
         self.waiting.len() > 1
+    }
+
+    /// Whether a batch was taken, and has not ended.
+    pub(super) fn is_sending(&self) -> bool {
+        self.taken > self.ended
     }
 
     pub(super) fn is_full(&self) -> bool {

@@ -1,17 +1,20 @@
 //! When a client asks for a delegation, and when it returns one. Both go through the queue, so no
 //! late reply brings a delegation that has ended.
 
-use super::{Delegated, Held, KNOWN_MAX, Node, Observer};
+use super::{Delegated, Held, KNOWN_MAX, Lane, Node, Observer};
 use crate::attr::{Attr, FileKind};
 use crate::batch::{
     ALL, Batch, Batched, Change, KEY_ROOM, LISTED_MAX, Listing, WANTED_MAX, Wanted,
 };
+use crate::shards::of_inode;
 use ebb_dataplane_protocol::InodeId;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// A delegation is returned after this time without a change.
 pub const IDLE: Duration = Duration::from_millis(250);
+/// A wait for a server, or for the bytes of a new file, doesn't count as idle for this time.
+const WAIT_MAX: Duration = Duration::from_secs(3);
 /// A client asks for a directory at this change in a row there, and again at each doubling.
 const STREAK_MIN: u32 = 4;
 /// From here on it asks at each multiple.
@@ -46,18 +49,26 @@ impl<O: Observer> Delegated<O> {
         if self.holds(dir) {
             return self.before_look(dir, now);
         }
-        let streak = self.streak(dir).wrapping_add(1);
+        // A program that has emptied a held directory goes on in its parent.
+        let emptied = self
+            .removing
+            .take_if(|(last, _)| self.held.get(last).is_some_and(|held| held.names.is_empty()));
+        let streak = self.streak(dir).wrapping_add(1).max(emptied.map_or(0, |_| STREAK_MIN));
         self.set_streak(dir, streak, now);
         let is_due = streak.is_power_of_two() || streak.is_multiple_of(STREAK_LONG);
         if streak < STREAK_MIN || !is_due || dir == InodeId::ROOT {
             return None;
         }
         let names_max = streak.saturating_mul(NAMES_PER_CHANGE).min(LISTED_MAX);
-        self.want(Wanted { dirs: vec![dir], is_deep: false, names_max })
+        // A program that goes down from a held directory is likely to go further.
+        let is_deep = self.nodes.contains_key(&dir);
+        self.want(Wanted { dirs: vec![dir], is_deep, names_max })
     }
 
     fn streak(&self, dir: InodeId) -> u32 {
-        self.streaks.get(&dir).map_or(0, |(streak, _)| *streak)
+        // The changes in a held directory count for its subdirectories.
+        let inherited = if self.nodes.contains_key(&dir) { STREAK_MIN - 1 } else { 0 };
+        self.streaks.get(&dir).map_or(inherited, |(streak, _)| *streak)
     }
 
     fn set_streak(&mut self, dir: InodeId, streak: u32, now: Instant) {
@@ -105,35 +116,40 @@ impl<O: Observer> Delegated<O> {
         Some(dirs)
     }
 
+    /// Makes a metadata shard that of the next batches. `false`: the client is busy in another.
+    fn enter(&mut self, shard: u8) -> bool {
+        let is_free = !self.lane.may_hold && self.queue.ended() == self.queue.begun();
+        if is_free && shard != self.lane.shard {
+            self.lane = Lane { shard, ..Lane::default() };
+        }
+        shard == self.lane.shard
+    }
+
     fn want(&mut self, wanted: Wanted) -> Option<u64> {
-        let (shard, has_room) = (self.shard_of(*wanted.dirs.first()?), self.has_room());
-        let lane = self.lanes.entry(shard).or_default();
-        if self.wanting.is_some() || lane.is_recalled || self.is_return_due || !has_room {
+        let shard = of_inode(*wanted.dirs.first()?, self.shards);
+        let is_busy = self.wanting.is_some() || self.lane.is_recalled || self.is_return_due;
+        if is_busy || !self.has_room() || !self.enter(shard) {
             return None;
         }
-        self.queue.want((self.epoch, shard), wanted);
+        self.queue.want((self.session, shard), wanted);
         self.wanting = Some(self.queue.begun());
         self.wanting
     }
 
     /// Ends the batch that was taken from the queue, and first sent at `sent`. Without a reply, all
     /// delegations end.
-    pub fn ended(
-        &mut self,
-        (epoch, batch): (u64, &Batch),
-        reply: Option<Batched>,
-        sent: Instant,
-        now: Instant,
-    ) {
+    pub fn ended(&mut self, batch: &Batch, reply: Option<Batched>, sent: Instant, now: Instant) {
+        self.excuse_wait(now);
         self.queue.end();
         let has_asked = self.wanting.take_if(|number| *number == batch.number).is_some();
         match reply {
-            _ if epoch != self.epoch => {}
+            _ if batch.session != self.session => {}
             None => self.give_up(),
+            Some(_) if batch.shard != self.lane.shard => {}
             Some(Batched { applied, listings, now: leader, is_delete_denied, is_memory_short }) => {
                 self.is_memory_short = is_memory_short;
                 (self.clock, self.is_delete_denied) = (Some((leader, sent, now)), is_delete_denied);
-                let lane = self.lanes.entry(batch.shard).or_default();
+                let lane = &mut self.lane;
                 lane.may_hold |= !applied.delegated.is_empty();
                 lane.numbers = applied.numbers;
                 lane.numbers.skip_to(lane.next);
@@ -148,10 +164,6 @@ impl<O: Observer> Delegated<O> {
             }
         }
         if has_asked {
-            // A program that waits for the leader is not idle.
-            let waited = now.saturating_duration_since(sent);
-            self.held.values_mut().for_each(|held| held.used = now.min(held.used + waited));
-            self.removing.iter_mut().for_each(|(_, at)| *at = now.min(*at + waited));
             let mut requests = std::mem::take(&mut self.requests);
             requests.values().for_each(|request| self.leave_to_leader(request));
             requests.retain(|_, request| !request.has_ended);
@@ -177,6 +189,7 @@ impl<O: Observer> Delegated<O> {
         self.names += held.names.len();
         self.streaks.remove(&dir);
         self.held.insert(dir, held);
+        self.worked = Some((now, now));
     }
 
     fn take_held(&mut self, dir: InodeId) -> Option<Held> {
@@ -188,28 +201,28 @@ impl<O: Observer> Delegated<O> {
 
     /// Takes a recall of a directory, or of [`ALL`] in a metadata shard. [`Self::tend`] follows.
     pub fn recall(&mut self, shard: u8, dir: InodeId) {
-        if dir == ALL {
-            let (lane, shards) = (self.lanes.entry(shard).or_default(), self.shards);
-            (lane.may_hold, lane.is_recalled) = (true, true);
-            for (dir, held) in &mut self.held {
-                held.is_closing |= crate::shards::of_inode(*dir, shards) == shard;
-            }
+        if !self.enter(shard) {
+            // An earlier process may have had delegations there.
+            self.push_in(shard, Change::returns(ALL));
+        } else if dir == ALL {
+            (self.lane.may_hold, self.lane.is_recalled) = (true, true);
+            self.held.values_mut().for_each(|held| held.is_closing = true);
         } else if let Some(held) = self.held.get_mut(&dir) {
             held.is_closing = true;
         } else if self.wanting.is_none() {
             // The leader repeats a recall that has overtaken its delegation.
-            self.push_in(shard, Change::returns(dir));
+            self.push(Change::returns(dir));
         }
     }
 
-    /// Takes no more changes, and returns all delegations: also those of an earlier process.
-    pub fn recall_all(&mut self) {
-        (0..self.shards).for_each(|shard| self.recall(shard, ALL));
+    /// Whether a delegation is about to be returned.
+    pub fn is_returning(&self) -> bool {
+        self.held.values().any(|held| held.is_closing)
     }
 
-    /// The same after changes were lost. Only the leader knows what exists.
+    /// Returns all delegations, because changes were lost. Only the leader knows what exists.
     fn give_up(&mut self) {
-        self.recall_all();
+        self.recall(self.lane.shard, ALL);
         self.nodes.clear();
         self.held.values_mut().for_each(|held| held.is_exact = false);
     }
@@ -220,18 +233,31 @@ impl<O: Observer> Delegated<O> {
             |held: &Held| held.names.values().all(Option::is_none) && held.open.is_empty();
         if self.wanting.is_none() && self.held.get(&dir).is_some_and(is_empty) {
             self.take_held(dir);
-            self.push_in(self.shard_of(dir), Change::returns(dir));
+            self.push(Change::returns(dir));
         }
     }
 
     /// Whether [`Self::tend`] has work to do, now or later.
     pub fn needs_tending(&self) -> bool {
-        !self.streaks.is_empty() || self.lanes.values().any(|lane| lane.may_hold)
+        !self.streaks.is_empty() || self.lane.may_hold
+    }
+
+    /// Takes the time since the last call out of the idle times, if the client waits.
+    fn excuse_wait(&mut self, now: Instant) {
+        let Some((worked, accounted)) = &mut self.worked else { return };
+        let end = now.min(*worked + WAIT_MAX);
+        let waited = end.saturating_duration_since(std::mem::replace(accounted, now));
+        let is_asking = self.queue.is_sending() || !self.requests.is_empty();
+        if is_asking || self.held.values().any(|held| !held.open.is_empty()) {
+            self.held.values_mut().for_each(|held| held.used += waited);
+            self.removing.iter_mut().for_each(|(_, at)| *at += waited);
+        }
     }
 
     /// Returns the delegations that are recalled or idle. The result has the directories that wait
     /// for handles of their open files, each with such a file ([`Self::needs_no_handle`]).
     pub fn tend(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
+        self.excuse_wait(now);
         self.streaks.retain(|_, (_, last)| now < *last + IDLE);
         let (mut open, mut due) = (Vec::new(), Vec::new());
         for (dir, held) in &mut self.held {
@@ -246,15 +272,11 @@ impl<O: Observer> Delegated<O> {
             return open;
         }
         due.iter().for_each(|dir| _ = self.take_held(*dir));
-        for shard in 0..self.shards {
-            if self.held.keys().any(|dir| self.shard_of(*dir) == shard) {
-                for dir in Vec::from_iter(due.iter().filter(|dir| self.shard_of(**dir) == shard)) {
-                    self.push_in(shard, Change::returns(*dir));
-                }
-            } else if let Some(lane) = self.lanes.get_mut(&shard).filter(|lane| lane.may_hold) {
-                (lane.may_hold, lane.is_recalled) = (false, false);
-                self.push_in(shard, Change::returns(ALL));
-            }
+        if !self.held.is_empty() {
+            due.into_iter().for_each(|dir| self.push(Change::returns(dir)));
+        } else if self.lane.may_hold {
+            (self.lane.may_hold, self.lane.is_recalled) = (false, false);
+            self.push(Change::returns(ALL));
         }
         open
     }

@@ -1,4 +1,4 @@
-//! Decides which files an open fetches with its own (docs/PROTOCOL.md, R141).
+//! Decides which files an open fetches with its own (docs/PROTOCOL.md, R59).
 //!
 //! A program that reads a tree opens files in the order of their listings. Such opens make a *run*.
 //! An open that needs a request fetches twice as many files as the run has, depth first. A program

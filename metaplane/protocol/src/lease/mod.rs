@@ -19,7 +19,7 @@ mod lent_tests;
 mod loans;
 mod recent;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use client::{Cache, Counts, Ticket};
 pub use leader::{Kept, Leases};

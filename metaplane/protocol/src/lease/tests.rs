@@ -19,7 +19,7 @@ const ITEMS: usize = INODES * (1 + NAMES);
 const CLIENTS: usize = 3;
 const SHARDS: usize = 2;
 
-pub(super) fn attr(inode: usize, version: u64) -> Attr {
+pub(crate) fn attr(inode: usize, version: u64) -> Attr {
     Attr {
         inode: InodeId(inode as u64),
         kind: FileKind::File,

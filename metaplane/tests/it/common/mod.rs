@@ -305,13 +305,14 @@ impl Client {
     /// Makes an empty file.
     pub async fn touch(&self, parent: InodeId, name: &str) -> InodeId {
         let opened = self.create(parent, name).await.expect("created");
-        self.op(Op::Release { handle: opened.handle, commit: None }).await.expect("released");
+        self.op(Op::Release { handles: vec![opened.handle] }).await.expect("released");
         opened.attr.inode
     }
 
     pub async fn symlink(&self, parent: InodeId, name: &str, target: &str) -> FsResult<OpReply> {
         let (name, target) = (name.as_bytes().to_vec(), target.as_bytes().to_vec());
-        self.op(Op::Symlink { parent, name, target, uid: 1, gid: 2 }).await
+        let (kind, mode) = (FileKind::Symlink, 0o777);
+        self.op(Op::Mknod { parent, name, kind, content: target, mode, uid: 1, gid: 2 }).await
     }
 
     pub async fn rename(

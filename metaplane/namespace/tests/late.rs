@@ -1,0 +1,156 @@
+//! Batches that arrive after the end of their session (PROTOCOL R143).
+
+use crate::common::*;
+use ebb_dataplane_protocol::{Body, InodeId, Lineage, SessionId};
+use ebb_metaplane_protocol::attr::SetAttr;
+use ebb_metaplane_protocol::batch::{ALL, Act, Batch, Change, Stat};
+use ebb_metaplane_protocol::command::{Command, OpOutcome};
+use ebb_metaplane_protocol::{FsResult, Op, Time};
+
+/// A client that has made `open` and `closed` in its directory, and whose session has then ended.
+struct Paused {
+    w: World,
+    old: SessionId,
+    new: SessionId,
+    other: SessionId,
+    dir: InodeId,
+    open: InodeId,
+    closed: InodeId,
+    /// Its next inode number, and the time of its queued changes.
+    number: u64,
+    at: Time,
+}
+
+impl Paused {
+    fn new() -> Self {
+        let mut w = World::new();
+        let [old, new, other] = [(); 3].map(|()| w.session());
+        let dir = w.mkdir(old, InodeId::ROOT, "d").expect("made");
+        assert!(w.delegate(old, dir));
+        let open = w.make(old, (dir, "open"), None).expect("made");
+        let closed = w.make(old, (dir, "closed"), Some(b"closed")).expect("made");
+        let (number, at) = (w.batch(old, vec![], &[]).numbers.first().expect("left"), Time(w.now));
+        w.done(Command::EndSessions(vec![old]));
+        Self { w, old, new, other, dir, open, closed, number, at }
+    }
+
+    /// Sends its batch number `n`. `false`: changes were dropped.
+    fn send(&mut self, n: u64, changes: &[Change]) -> FsResult<bool> {
+        let batch = Batch { session: self.old, ..batch(1_000 + n, changes.to_vec(), &[]) };
+        let outcome = self.w.op(self.new, Op::Batch(batch))?;
+        Ok(matches!(outcome, OpOutcome::Applied(applied) if applied.dropped_in.is_empty()))
+    }
+
+    fn set(&self, inode: InodeId, mode: u32, body: Option<&[u8]>) -> Change {
+        let stat = Stat { mode, ctime: self.at, ..Stat::default() };
+        let act = Act::Set { lineage: Lineage(1), stat, body: body.map(|b| Body(b.to_vec())) };
+        Change { dir: self.dir, inode, act }
+    }
+
+    /// The contents of the files in the bucket, by their names.
+    fn stored(&mut self) -> Vec<String> {
+        self.w.settle_all();
+        let body = |name| self.w.bucket.objects[&format!("d/{name}")].body.clone();
+        self.w.names(self.dir).into_iter().map(body).flat_map(String::from_utf8).collect()
+    }
+}
+
+#[test]
+fn a_late_batch_is_applied_once_with_its_inode_numbers_and_waits_for_a_new_holder() {
+    let mut it = Paused::new();
+    let made = [making(it.number, it.dir, "new", Some(b"new"))];
+    assert!(it.w.delegate(it.other, it.dir));
+    assert!(is_again(&it.send(1, &made)));
+    it.w.give_back(it.other, ALL);
+    assert_eq!(it.send(1, &made), Ok(true));
+    assert_eq!(it.w.lookup(it.dir, "new").expect("there").inode, made[0].inode);
+    it.w.unlink(it.other, it.dir, "new").expect("removed");
+    assert_eq!(it.send(1, &made), Ok(true));
+    assert_eq!(it.send(2, &made), Ok(false), "the number is used");
+    assert_eq!(it.w.names(it.dir), ["closed", "open"]);
+}
+
+#[test]
+fn a_late_batch_undoes_no_change_of_another_client() {
+    let mut it = Paused::new();
+    let (dir, inode) = (it.dir, it.closed);
+    let set = SetAttr { mode: Some(0o400), ..SetAttr::default() };
+    it.w.op(it.other, Op::SetAttr { inode, set }).expect("a chmod");
+    let act = Act::Remove { name: b"closed".into(), at: it.at, lineage: Lineage(1) };
+    let again = making(it.number, dir, "closed", Some(b"again"));
+    let changes = [it.set(inode, 0o666, None), Change { dir, inode, act }, again];
+    assert_eq!(it.send(1, &changes), Ok(true));
+    assert_eq!(it.w.attr(inode).mode, 0o400);
+    assert_eq!(it.stored(), ["closed", "again", ""]);
+}
+
+#[test]
+fn a_late_body_is_stored_although_its_empty_file_was_flushed_or_written() {
+    for event in ["nothing", "a flush", "a delegation", "a write"] {
+        let mut it = Paused::new();
+        let mut right = vec!["closed", "ours"];
+        match event {
+            "a flush" => it.w.settle_all(),
+            "a delegation" => {
+                assert!(it.w.delegate(it.other, it.dir));
+                assert_eq!(it.stored(), ["closed", ""], "the flush waits for no body");
+                it.w.give_back(it.other, ALL);
+            }
+            "a write" => {
+                let mut file = it.w.open(it.other, it.open, WRITE).expect("opened");
+                it.w.write(&mut file, 0, b"theirs").expect("written");
+                it.w.close(file).expect("closed");
+                right.insert(1, "theirs");
+            }
+            _ => {}
+        }
+        let ctime = it.w.attr(it.dir).ctime;
+        assert_eq!(it.send(1, &[it.set(it.open, 0o600, Some(b"ours"))]), Ok(true), "{event}");
+        assert_eq!(it.send(2, &[it.set(it.open, 0o444, None)]), Ok(true), "{event}");
+        assert_eq!(it.w.attr(it.dir).ctime, ctime, "a late chmod of it must not be skipped");
+        assert_eq!(it.stored(), right, "{event}");
+        let name = it.w.names(it.dir).pop().expect("a name");
+        assert_eq!(it.w.lookup(it.dir, &name).expect("there").mode, 0o444, "{event}");
+    }
+}
+
+#[test]
+fn a_late_batch_gets_nothing_beyond_a_quota_and_nothing_after_that() {
+    let mut it = Paused::new();
+    it.w.volume("d", 10, 100).expect("made");
+    it.w.stamp_all();
+    assert_eq!(it.send(1, &[making(it.number, it.dir, "new", Some(&[1; 99]))]), Ok(false));
+    assert_eq!(it.send(2, &[making(it.number + 1, it.dir, "_SUCCESS", None)]), Ok(false));
+    assert_eq!(it.w.names(it.dir), ["closed", "open"]);
+}
+
+#[test]
+fn no_change_follows_a_body_that_is_lost() {
+    let mut it = Paused::new();
+    let (parent, name, new_name) = (it.dir, b"open".to_vec(), b"moved".to_vec());
+    let rename = Op::Rename { parent, name, new_parent: InodeId::ROOT, new_name, flags: 0 };
+    it.w.op(it.other, rename).expect("moved");
+    let changes = [it.set(it.open, 0, Some(b"x")), making(it.number, it.dir, "_SUCCESS", None)];
+    assert_eq!(it.send(1, &changes), Ok(false));
+    assert_eq!(it.w.names(it.dir), ["closed"]);
+}
+
+#[test]
+fn a_repeated_late_batch_reports_its_removed_directory_again() {
+    let mut it = Paused::new();
+    it.w.unlink(it.other, it.dir, "open").expect("removed");
+    assert_eq!(it.send(1, &[it.set(it.open, 0, Some(b"x"))]), Ok(true), "the unlink is later");
+    it.w.unlink(it.other, it.dir, "closed").expect("removed");
+    it.w.op(it.other, Op::Rmdir { parent: InodeId::ROOT, name: b"d".into() }).expect("removed");
+    let made = [making(it.number, it.dir, "new", None)];
+    assert_eq!([it.send(2, &made), it.send(2, &made)], [Ok(false), Ok(false)]);
+}
+
+#[test]
+fn the_late_close_of_an_empty_file_keeps_the_inode_that_others_have_open() {
+    let mut it = Paused::new();
+    it.w.open(it.other, it.open, Default::default()).expect("opened");
+    assert_eq!(it.send(1, &[it.set(it.open, 0o600, Some(b""))]), Ok(true));
+    let found = it.w.lookup(it.dir, "open").expect("there");
+    assert_eq!((found.inode, found.mode), (it.open, 0o600));
+}

@@ -1,0 +1,55 @@
+//! How long delegations last. `namespace/tests/clients` tests what their holder decides.
+
+#![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
+
+use super::*;
+use crate::batch::{ALL, Applied, Batched, Listing};
+use crate::shards::of_inode;
+
+/// A directory of one of two metadata shards.
+fn dir_in(shard: u8) -> InodeId {
+    let mut all = (0..).map(|origin| InodeId(9).with_origin(origin));
+    all.find(|dir| of_inode(*dir, 2) == shard).expect("an origin")
+}
+
+/// Makes changes in a directory until the client asks for it, and lets it have the directory.
+fn ask(core: &mut Delegated, dir: InodeId, now: Instant) -> Option<()> {
+    core.in_session(SessionId(1), 2);
+    (0..999).find_map(|_| core.before_change(dir, now))?;
+    let attr = Attr { inode: dir, kind: FileKind::Directory, ..crate::lease::tests::attr(0, 0) };
+    let numbers = Numbers(vec![(100, 200)]);
+    let applied = Applied { delegated: vec![dir], numbers, ..Applied::default() };
+    let (batch, listings) = (core.queue.take()?, vec![Listing { attr, entries: Vec::new() }]);
+    core.ended(&batch, Some(Batched { applied, listings, ..Batched::default() }), now, now);
+    Some(())
+}
+
+#[test]
+fn a_client_has_delegations_in_one_metadata_shard_at_a_time() {
+    let (mut core, now) = (Delegated::new(Queue::new(0, 999), ()), Instant::now());
+    ask(&mut core, dir_in(0), now).expect("it asks");
+    assert_eq!(ask(&mut core, dir_in(1), now), None);
+    core.tend(now + IDLE);
+    let batch = core.queue.take().expect("a return");
+    assert_eq!((batch.shard, &batch.changes[..]), (0, &[Change::returns(ALL)][..]));
+    assert_eq!(ask(&mut core, dir_in(1), now), None, "the first shard may be away");
+    core.ended(&batch, Some(Batched::default()), now, now);
+    ask(&mut core, dir_in(1), now).expect("it asks");
+}
+
+#[test]
+fn a_client_that_waits_for_a_reply_is_not_idle_for_some_seconds() {
+    for (waits_ms, held_ms) in [(0, 250), (1_000, 1_250), (60_000, 3_250)] {
+        let (mut core, now) = (Delegated::new(Queue::new(0, 999), ()), Instant::now());
+        ask(&mut core, dir_in(0), now).expect("it asks");
+        let (request, _) = core.begin_request(&Touches::default(), None);
+        let returned = (0..9_000).step_by(10).find(|ms| {
+            core.tend(now + Duration::from_millis(*ms));
+            if *ms == waits_ms {
+                core.end_request(request);
+            }
+            core.count() == 0
+        });
+        assert_eq!(returned, Some(held_ms));
+    }
+}
