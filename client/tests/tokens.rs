@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lock::{self, LockMode};
 use ebb_metaplane_protocol::object::Deleted;
-use ebb_metaplane_protocol::op::{CommitWrite, OpenMode, Publish, Replace};
+use ebb_metaplane_protocol::op::{CommitWrite, OpenMode, Publish, Replace, Source};
 use ebb_metaplane_protocol::roster::{Change, Limits, Right};
 use ebb_metaplane_protocol::xattr::XattrMode;
 use ebb_metaplane_protocol::*;
@@ -238,17 +238,7 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::Rename { parent: own, name: f(), new_parent: dir, new_name: f(), flags: 0 },
         Op::Link { inode, parent: own, name: g() },
         Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir },
-        Op::Publish(Publish {
-            object: None,
-            replace: Replace::Any,
-            handle,
-            parent,
-            name: f(),
-            mode,
-            uid,
-            gid,
-            commit: commit.clone(),
-        }),
+        publish(parent, Source::Reserved { handle, commit: commit.clone(), object: None }),
         Op::Open { inode, open: WRITE },
         Op::Open { inode, open: truncate },
         Op::Regrant { handle, write: true, write_end: 0 },
@@ -258,13 +248,13 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::SetAttr { inode, set: SetAttr { size: Some(0), ..SetAttr::default() } },
         Op::SetXattr { inode, name: b"user.a".into(), value: Some(g()), how: XattrMode::Any },
         Op::Extend { inode, size: 9 },
-        Op::Put { file: new_file(parent), replace: Replace::Any },
+        publish(parent, Source::Body(ebb_client::Body(b"new".to_vec()))),
     ]
 }
 
-fn new_file(parent: InodeId) -> batch::NewFile {
-    let body = ebb_client::Body(b"new".to_vec());
-    batch::NewFile { parent, name: b"f".into(), mode: 0o644, uid: 0, gid: 0, body }
+fn publish(parent: InodeId, source: Source) -> Op {
+    let (replace, name) = (Replace::Any, b"f".into());
+    Op::Publish(Publish { replace, parent, name, mode: 0o644, uid: 0, gid: 0, source })
 }
 
 /// Makes the file `g`.

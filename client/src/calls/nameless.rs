@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, SetAttr, TimeChange};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::object::NewObject;
-use ebb_metaplane_protocol::op::{Publish, Replace};
+use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::shards::{of_inode, of_place};
 use ebb_metaplane_protocol::{FsError, Op};
 
@@ -83,7 +83,8 @@ impl FileSystem {
         file.peek_failure()?;
         let op_of = |commit, handle| {
             let (name, object) = (name.to_vec(), object.cloned().map(Box::new));
-            Op::Publish(Publish { replace, handle, parent, name, mode, uid, gid, commit, object })
+            let source = Source::Reserved { handle, commit, object };
+            Op::Publish(Publish { replace, parent, name, mode, uid, gid, source })
         };
         let deadline = self.shared.cluster.deadline();
         let one = crate::base::deadline::turn(&inode.committing, deadline).await?;

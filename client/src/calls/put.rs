@@ -7,9 +7,8 @@ use crate::calls::fs::FileSystem;
 use crate::open::file::Owner;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::Body;
-use ebb_metaplane_protocol::batch::NewFile;
 use ebb_metaplane_protocol::delegated::New;
-use ebb_metaplane_protocol::op::Replace;
+use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op};
 use std::time::{Duration, Instant};
 
@@ -44,29 +43,26 @@ impl FileSystem {
                 return Ok(attr);
             }
         }
-        let (parent, name, mode, body) = (dir.inode, name.to_vec(), mode & 0o7777, Body(body));
-        let file = NewFile { parent, name, mode, uid, gid, body };
+        let mode = mode & 0o7777;
         let (cluster, kind) = (&self.shared.cluster, usize::from(dir.in_job));
         let full_until = cluster.queue().full_until[kind];
         if full_until.is_none_or(|until| until <= Instant::now()) {
-            match self.shared.attr_op(Op::Put { file: file.clone(), replace }).await {
+            let (parent, name, source) =
+                (dir.inode, name.to_vec(), Source::Body(Body(body.clone())));
+            let op = Op::Publish(Publish { replace, parent, name, mode, uid, gid, source });
+            match self.shared.attr_op(op).await {
                 Err(ClientError::Fs(FsError::TooLarge)) => {
                     cluster.queue().full_until[kind] = Some(Instant::now() + FULL_PAUSE);
                 }
                 result => return result,
             }
         }
-        Box::pin(self.put_on_nodes(dir, &file, replace)).await
-    }
-
-    async fn put_on_nodes(&self, dir: &Attr, file: &NewFile, replace: Replace) -> Result<Attr> {
-        let handle = self.begin_file(dir, &file.name).await?.handle;
+        let handle = Box::pin(self.begin_file(dir, name)).await?.handle;
         let named = async {
-            self.write(handle, 0, &file.body.0).await?;
-            let owner = (file.mode, Owner { uid: file.uid, gid: file.gid });
-            self.name_file(handle, (dir.inode, &file.name), owner, replace).await
+            self.write(handle, 0, &body).await?;
+            self.name_file(handle, (dir.inode, name), (mode, Owner { uid, gid }), replace).await
         };
-        let named = named.await;
+        let named = Box::pin(named).await;
         // The file is committed, or the caller gets the error.
         let _ = self.release(handle).await;
         named

@@ -12,9 +12,9 @@ use crate::inode::{Inode, Loaded};
 use crate::session::Session;
 use crate::tables::*;
 use ebb_dataplane_protocol::{Body, InodeId, SessionId, UserId, VolumeId, codec};
-use ebb_metaplane_protocol::batch::{Act, Applied, Batch, Change, NewFile};
+use ebb_metaplane_protocol::batch::{Act, Applied, Batch, Change};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::op::Replace;
+use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -205,10 +205,10 @@ impl Ctx<'_> {
             true => old.name.clone(),
             false => self.conflict_name(old.parent, &old.name, old.id)?,
         };
-        let (parent, body) = (old.parent, Body::default());
-        let file = NewFile { parent, name, mode: 0, uid: 0, gid: 0, body };
+        let (parent, source) = (old.parent, Source::Body(Body::default()));
+        let file = Publish { replace: Replace::Any, parent, name, mode: 0, uid: 0, gid: 0, source };
         let before = self.read().inode(parent)?;
-        let Ok(OpOutcome::Attr(made)) = self.put_file(&file, Replace::Any) else { return Ok(None) };
+        let Ok(OpOutcome::Attr(made)) = self.publish(SessionId(0), &file) else { return Ok(None) };
         // The present time would count as a change by another client.
         self.update(parent, |dir| (dir.mtime, dir.ctime) = (before.mtime, before.ctime))?;
         late.replaced.push((old.id, made.inode));

@@ -135,7 +135,6 @@ impl Ctx<'_> {
             Op::Reserve { purpose, dir, .. } => self.reserve_file(session, *purpose, *dir),
             Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
             Op::Publish(p) => self.publish(session, p),
-            Op::Put { file, replace } => self.put_file(file, *replace),
             Op::Batch(batch) => self.batch(session, batch),
             Op::Lock { inode, lock, wait } => {
                 self.lock(session, *inode, lock, *wait).map(|()| OpOutcome::Done)

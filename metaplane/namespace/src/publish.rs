@@ -1,5 +1,5 @@
-//! Files that appear with all their bytes: a small one by a put, which has its body (PROTOCOL
-//! R142), and any other by a name for a reserved file (R50).
+//! Files that appear with all their bytes (PROTOCOL R50): a small one has them in its body (R142),
+//! and any other was reserved before.
 //!
 //! A reserved file is an unlinked one that never had a name, open and dirty from the start (I2).
 //! When its session ends, it is fenced and removed like any other.
@@ -10,26 +10,41 @@ use crate::directory::check_name;
 use crate::handle::Handle;
 use crate::inode::{Inode, Loaded};
 use crate::tables::Ctx;
-use ebb_dataplane_protocol::{Body, GrantMode, InodeId, SessionId};
-use ebb_metaplane_protocol::batch::NewFile;
+use ebb_dataplane_protocol::{Body, GrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::object::HEADERS;
-use ebb_metaplane_protocol::op::{Name, Publish, Replace};
+use ebb_metaplane_protocol::op::{CommitWrite, Name, Publish, Replace, Source};
 use ebb_metaplane_protocol::xattr::{self, XattrMode};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
 
 impl Reader<'_> {
-    /// Checks whether a reserved file may get a name in any directory. Returns the
-    /// inode that it replaces.
-    fn check_added(&self, dir: &Inode, p: &Publish, file: &Loaded) -> FsResult<Option<Loaded>> {
+    /// The reserved file of a handle, if it can still get a name.
+    fn reserved(
+        &self,
+        session: SessionId,
+        handle: HandleId,
+        commit: &CommitWrite,
+    ) -> FsResult<Loaded> {
+        let handle = self.handle(session, handle)?.filter(|h| h.inode == commit.inode);
+        let n = self.file_inode(handle.ok_or(FsError::Stale)?.inode)?;
+        // A file that had a name before has state at that name's key.
+        if n.nlink > 0 || !n.name.is_empty() {
+            return Err(FsError::Invalid("the file has, or had, a name".into()));
+        }
+        Ok(n)
+    }
+
+    /// Checks whether a reserved file may get a name in a directory.
+    fn check_added(&self, dir: &Inode, file: &Loaded) -> FsResult<()> {
+        self.check_border(file, dir)?;
         // A reserved file is in a directory's pool only if it was made for that directory.
-        if self.policy(dir)?.is_some_and(|copies| copies.pool() != Some(file.id.pool())) {
+        let needs_other_pool =
+            self.policy(dir)?.is_some_and(|copies| copies.pool() != Some(file.id.pool()));
+        if needs_other_pool || file.is_in_job() && !dir.is_in_job() {
             return Err(FsError::CrossDevice);
         }
-        self.refuse_in_shutdown()?;
-        self.check_quota_naming(file, dir)?;
-        self.check_replacing(dir, &p.name, p.replace)
+        self.check_quota_naming(file, dir)
     }
 
     /// Checks whether a new file may get a name. Returns the inode that it replaces.
@@ -60,29 +75,6 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Makes a file with its body, in any directory.
-    pub(crate) fn put_file(&mut self, file: &NewFile, replace: Replace) -> FsResult<OpOutcome> {
-        let NewFile { parent, name, mode, uid, gid, body } = file;
-        check_name(*parent, name)?;
-        if body.0.len() > Body::BYTES_MAX {
-            return Err(FsError::TooLarge);
-        }
-        let (r, weight) = (self.read(), weight_of(body.0.len()));
-        let dir = r.dir_inode(*parent)?;
-        let replaced = r.check_replacing(&dir, name, replace)?;
-        r.check_quota(&dir, 0, body.0.len() as u64)?;
-        r.check_room_for_bodies(weight, dir.is_in_job())?;
-        let s3_key = replaced.as_ref().map(|old| r.target_key(old)).transpose()?.flatten();
-        let mut n = self.new_inode(*parent, name, FileKind::File, (*mode, *uid, *gid))?;
-        self.give_body(&mut n, body);
-        let attr = n.attr();
-        self.place(n)?;
-        if let Some(old) = replaced {
-            self.drop_name(old.id, s3_key.as_deref())?;
-        }
-        Ok(OpOutcome::Attr(attr))
-    }
-
     /// Makes a file without a name for a directory, opened for writing.
     pub(crate) fn reserve_file(
         &mut self,
@@ -110,53 +102,49 @@ impl Ctx<'_> {
         Ok(OpOutcome::Opened { attr, handle, grant, created: true })
     }
 
-    /// Names a reserved file, and commits its writes.
+    /// Makes a file appear with all its bytes. Each check comes before the first change.
     pub(crate) fn publish(&mut self, session: SessionId, p: &Publish) -> FsResult<OpOutcome> {
-        let h = self.read().handle(session, p.handle)?.ok_or(FsError::Stale)?;
-        let mut n = self.read().file_inode(h.inode)?;
-        let dir = match self.read().dir_inode(p.parent) {
+        let (r, owner) = (self.read(), (p.mode, p.uid, p.gid));
+        let is_object = matches!(p.source, Source::Reserved { object: Some(_), .. });
+        let dir = match r.dir_inode(p.parent) {
             // The file is still good, and the gateway makes the directory again (R127).
-            Err(FsError::Stale) if p.object.is_some() => return Err(FsError::NotFound),
+            Err(FsError::Stale) if is_object => return Err(FsError::NotFound),
             dir => dir?,
         };
-        if p.commit.inode != h.inode {
-            return Err(FsError::Stale);
-        }
-        // A file that had a name before has state at that name's key.
-        if n.nlink > 0 || !n.name.is_empty() {
-            return Err(FsError::Invalid("the file has, or had, a name".into()));
-        }
         check_name(p.parent, &p.name)?;
-        if dir.nlink == 0 {
-            return Err(FsError::NotFound);
-        }
-        self.read().check_job_is_open(&dir)?;
-        self.read().check_border(&n, &dir)?;
-        if n.is_in_job() && !dir.is_in_job() {
-            return Err(FsError::CrossDevice);
-        }
-        self.read().check_key_length(p.parent, p.name.len())?;
-        let (mode, uid, gid) = dir.owner_below(FileKind::File, (p.mode, p.uid, p.gid));
-        n.set_mode(mode);
-        (n.uid, n.gid) = (uid, gid);
-        (n.atime, n.mtime) = (self.now, self.now);
-        n.merge_commit(&p.commit, self.now)?;
-        let mut xattrs = Vec::new();
-        if let Some(headers) = p.object.as_ref().and_then(|object| object.headers.as_deref()) {
-            xattr::change(&mut xattrs, HEADERS, Some(headers), XattrMode::Any)?;
-        }
-        let replaced = self.read().check_added(&dir, p, &n)?;
-        // That was the last check; from here on the state changes.
-        let at = p.commit.mtime.unwrap_or(self.now);
-        let s3_key = match &replaced {
-            Some(old) => self.read().target_key(old)?,
-            None => None,
+        r.check_job_is_open(&dir)?;
+        let replaced = r.check_replacing(&dir, &p.name, p.replace)?;
+        let s3_key = replaced.as_ref().map(|old| r.target_key(old)).transpose()?.flatten();
+        let attr = match &p.source {
+            Source::Body(body) if body.0.len() > Body::BYTES_MAX => return Err(FsError::TooLarge),
+            Source::Body(body) => {
+                r.check_quota(&dir, 0, body.0.len() as u64)?;
+                r.check_room_for_bodies(weight_of(body.0.len()), dir.is_in_job())?;
+                let mut n = self.new_inode(p.parent, &p.name, FileKind::File, owner)?;
+                self.give_body(&mut n, body);
+                let attr = n.attr();
+                self.place(n)?;
+                attr
+            }
+            Source::Reserved { handle, commit, object } => {
+                let mut n = r.reserved(session, *handle, commit)?;
+                let (mode, uid, gid) = dir.owner_below(FileKind::File, owner);
+                n.set_mode(mode);
+                (n.uid, n.gid, n.atime, n.mtime) = (uid, gid, self.now, self.now);
+                n.merge_commit(commit, self.now)?;
+                r.check_added(&dir, &n)?;
+                if let Some(object) = object {
+                    let mut xattrs = Vec::new();
+                    if let Some(headers) = &object.headers {
+                        xattr::change(&mut xattrs, HEADERS, Some(headers), XattrMode::Any)?;
+                    }
+                    n.etag = object.etag;
+                    self.put_xattrs(&mut n, &xattrs);
+                }
+                let at = commit.mtime.unwrap_or(self.now);
+                self.name_file(n, (p.parent, p.name.clone()), at, is_object)?
+            }
         };
-        if let Some(object) = &p.object {
-            n.etag = object.etag;
-            self.put_xattrs(&mut n, &xattrs);
-        }
-        let attr = self.name_file(n, (p.parent, p.name.clone()), at, p.object.is_some())?;
         if let Some(old) = replaced {
             self.drop_name(old.id, s3_key.as_deref())?;
         }

@@ -27,23 +27,6 @@ pub const DELEGATED: &str = "delegated";
 /// The bytes of a change, beside its name and its body.
 const CHANGE_BYTES: usize = 160;
 
-/// A new file with all its bytes.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct NewFile {
-    /// Directory.
-    pub parent: InodeId,
-    /// Name.
-    pub name: Name,
-    /// Permission bits.
-    pub mode: u32,
-    /// Owner.
-    pub uid: u32,
-    /// Group.
-    pub gid: u32,
-    /// Its content, at most [`Body::BYTES_MAX`].
-    pub body: Body,
-}
-
 /// The attributes that the holder of a delegation decides.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Stat {

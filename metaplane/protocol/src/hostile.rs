@@ -38,18 +38,20 @@ fn create() -> Op {
 fn publish() -> Op {
     Op::Publish(op::Publish {
         replace: op::Replace::Version(InodeId(4), Time(5)),
-        handle: HandleId(3),
         parent: InodeId(1),
         name: b"name".to_vec(),
         mode: 0o644,
         uid: 1,
         gid: 2,
-        object: None,
-        commit: op::CommitWrite {
-            inode: InodeId(2),
-            ends: vec![(Generation(1), 4096)],
-            mtime: Some(Time(5)),
-            set: attr::SetAttr::default(),
+        source: op::Source::Reserved {
+            handle: HandleId(3),
+            object: None,
+            commit: op::CommitWrite {
+                inode: InodeId(2),
+                ends: vec![(Generation(1), 4096)],
+                mtime: Some(Time(5)),
+                set: attr::SetAttr::default(),
+            },
         },
     })
 }

@@ -1,12 +1,12 @@
 //! Operations of a client that change the namespace. Each is one log entry, atomic, exactly once.
 
 use crate::attr::{Attr, FileKind, SetAttr, Time};
-use crate::batch::{Batch, Batched, NewFile};
+use crate::batch::{Batch, Batched};
 use crate::job::{JobHints, JobInfo, Purpose};
 use crate::lock::Lock;
 use crate::object::{Deleted, NewObject};
 use crate::xattr::XattrMode;
-use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Lineage, SignedGrant};
+use ebb_dataplane_protocol::{Body, Generation, HandleId, InodeId, Lineage, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Rename must not replace an existing target (RENAME_NOREPLACE).
@@ -137,7 +137,7 @@ pub enum Op {
         /// it asks for. If it has moved, its new metadata shard makes the file.
         dir: InodeId,
     },
-    /// Names a reserved file, and commits what was written. Reply [`OpReply::Attr`].
+    /// Makes a file appear with all its bytes. Reply [`OpReply::Attr`].
     Publish(Publish),
     /// Locks or unlocks a range of a file that the session has open. If another owner's lock
     /// conflicts: `Again` with `wait`, else [`FsError::Locked`](crate::FsError::Locked). Reply
@@ -260,14 +260,6 @@ pub enum Op {
         /// The metadata shard.
         shard: u8,
     },
-    /// Makes a small file with all its bytes (docs/PROTOCOL.md, R142). `TooLarge` also if there is
-    /// no room for more bodies. Reply [`OpReply::Attr`].
-    Put {
-        /// The file.
-        file: NewFile,
-        /// What it may replace.
-        replace: Replace,
-    },
     /// Makes changes in directories that are delegated to the session, and asks for more (R143).
     /// Reply [`OpReply::Batched`].
     Batch(Batch),
@@ -284,13 +276,11 @@ pub enum Replace {
     Version(InodeId, Time),
 }
 
-/// Gives a reserved file its name.
+/// A file that appears with all its bytes (docs/PROTOCOL.md, R50).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Publish {
     /// What the file may replace.
     pub replace: Replace,
-    /// A handle of the reserved file.
-    pub handle: HandleId,
     /// Directory.
     pub parent: InodeId,
     /// Name.
@@ -301,10 +291,35 @@ pub struct Publish {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Ends and times of what was written so far.
-    pub commit: CommitWrite,
-    /// For a PUT of S3. The directory then gets no marker.
-    pub object: Option<Box<NewObject>>,
+    /// Its bytes.
+    pub source: Source,
+}
+
+/// Where the bytes of a [`Publish`] are.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Source {
+    /// In the request (R142). `TooLarge` above [`Body::BYTES_MAX`], and if there is no room for
+    /// more bodies.
+    Body(Body),
+    /// On the nodes, in a file of [`Op::Reserve`].
+    Reserved {
+        /// A handle of that file.
+        handle: HandleId,
+        /// Ends and times of what was written so far.
+        commit: CommitWrite,
+        /// For a PUT of S3. The directory then gets no marker.
+        object: Option<Box<NewObject>>,
+    },
+}
+
+impl Op {
+    /// The bytes of a small file that it publishes.
+    pub fn body(&self) -> Option<&Body> {
+        match self {
+            Self::Publish(Publish { source: Source::Body(body), .. }) => Some(body),
+            _ => None,
+        }
+    }
 }
 
 /// Handles of one [`Op::Release`] at most.

@@ -5,7 +5,7 @@
 
 use crate::admin::AdminCall;
 use crate::lock::{END_OWNER, LockMode, end};
-use crate::op::Op;
+use crate::op::{Op, Source};
 use crate::query::Query;
 use crate::roster::{Change, Right, Roster, is_within};
 use crate::{FsError, FsResult, xattr};
@@ -193,17 +193,19 @@ impl Op {
             | Self::Imply { parent, .. }
             | Self::Delete { parent, .. }
             | Self::Reserve { dir: parent, .. } => vec![write(parent)],
-            Self::Put { file, .. } => vec![write(&file.parent)],
             // The leader drops wanted directories that the token may not write. So the session has
             // no delegation there, and the state machine drops its changes there.
             Self::Batch(_) => Vec::new(),
             Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
-            // A token could forge an MD5 or a checksum with it.
-            Self::Publish(p) if p.object.is_some() => {
-                vec![write(&p.parent), Need::Operator("the PUT of a gateway")]
-            }
-            Self::Publish(p) => vec![write(&p.parent), write(&p.commit.inode)],
+            Self::Publish(p) => match &p.source {
+                Source::Body(_) => vec![write(&p.parent)],
+                // A token could forge an MD5 or a checksum with it.
+                Source::Reserved { object: Some(_), .. } => {
+                    vec![write(&p.parent), Need::Operator("the PUT of a gateway")]
+                }
+                Source::Reserved { commit, .. } => vec![write(&p.parent), write(&commit.inode)],
+            },
             Self::Open { inode, open } => {
                 vec![Need::Inode(*inode, right(open.write || open.truncate))]
             }

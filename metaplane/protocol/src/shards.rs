@@ -139,7 +139,7 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::Imply { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
         // The client has put the changes of only one shard into a batch.
-        Op::Put { .. } | Op::Batch(_) => None,
+        Op::Batch(_) => None,
     }
 }
 

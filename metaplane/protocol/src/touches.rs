@@ -2,7 +2,7 @@
 //! look-ups in S3, recalls and caches all use this table, so a new operation is covered everywhere.
 
 use crate::job::RESERVED;
-use crate::op::{Op, RENAME_EXCHANGE, Replace};
+use crate::op::{Op, RENAME_EXCHANGE, Replace, Source};
 use ebb_dataplane_protocol::{HandleId, InodeId};
 
 /// A name in a directory.
@@ -111,14 +111,11 @@ impl Op {
             Self::Publish(p) => Touches {
                 adds: place(p.parent, &p.name),
                 replaces: p.replace != Replace::Nothing,
-                inode: Some(p.commit.inode),
-                changes: true,
-                grows: true,
-                ..none
-            },
-            Self::Put { file, replace, .. } => Touches {
-                adds: place(file.parent, &file.name),
-                replaces: *replace != Replace::Nothing,
+                inode: match &p.source {
+                    Source::Body(_) => None,
+                    Source::Reserved { commit, .. } => Some(commit.inode),
+                },
+                changes: self.body().is_none(),
                 grows: true,
                 ..none
             },

@@ -31,7 +31,7 @@ pub(super) struct Event {
 
 fn name_of(op: &Op) -> (&'static str, bool) {
     let name = match op {
-        Op::Create { .. } | Op::Publish(_) | Op::Put { .. } => "create",
+        Op::Create { .. } | Op::Publish(_) => "create",
         Op::Batch(_) => return ("batch", true),
         Op::Open { open, .. } if open.write || open.truncate => "open-write",
         Op::Append { .. } => "open-write",

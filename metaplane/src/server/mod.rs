@@ -207,7 +207,7 @@ fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Semaphore, u3
         Request::Mutate { op: Op::Batch(batch), .. } => {
             COSTLY + batch.changes.len().min(CHANGES_MAX) as u32 / 2
         }
-        Request::Mutate { op: Op::Put { file, .. }, .. } => 1 + (file.body.0.len() >> 12) as u32,
+        Request::Mutate { op, .. } if let Some(body) = op.body() => 1 + (body.0.len() >> 12) as u32,
         Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => COSTLY,
         Request::Admin(_) | Request::Shard(_) | Request::Session(SessionCall::Watch(..)) => {
             return None;
@@ -223,8 +223,8 @@ fn too_large(request: &Request, frame: &Frame) -> Option<FsError> {
         _ if frame.body.len() <= LOGGED_BYTES_MAX => None,
         // As for any value that doesn't fit into an object's metadata.
         Request::Mutate { op: Op::SetXattr { .. }, .. } => Some(FsError::NoSpace),
-        Request::Mutate { op: Op::Put { .. }, .. }
-            if frame.body.len() <= LOGGED_BYTES_MAX + Body::BYTES_MAX =>
+        Request::Mutate { op, .. }
+            if op.body().is_some() && frame.body.len() <= LOGGED_BYTES_MAX + Body::BYTES_MAX =>
         {
             None
         }

@@ -291,7 +291,7 @@ impl Service {
         match outcome {
             OpOutcome::Done => OpReply::Done,
             OpOutcome::Attr(attr) => match op {
-                Op::Commit(_) | Op::Publish(_) | Op::Put { .. } if self.is_through(attr.inode) => {
+                Op::Commit(_) | Op::Publish(_) if self.is_through(attr.inode) => {
                     OpReply::Through(attr)
                 }
                 _ => OpReply::Attr(attr),
@@ -387,7 +387,7 @@ impl Service {
         {
             return Err(FsError::NotPermitted(BUCKET_LOST.into()));
         }
-        if touches.grows && there.is_none() || matches!(op, Op::Put { .. }) {
+        if touches.grows && there.is_none() || op.body().is_some() {
             self.may_grow()?;
         }
         if let Some(inode) = touches.inode.or(there).filter(|_| touches.opens) {

@@ -144,10 +144,7 @@ impl Service {
             Box::pin(self.take_queues(*inode)).await?;
         }
         // A new file is stored when it is closed.
-        let adds = op
-            .touches()
-            .adds
-            .filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_) | Op::Put { .. }));
+        let adds = op.touches().adds.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
         if !left_through && !adds.is_some_and(|place| self.is_through(place.dir)) {
             return Ok(());
         }

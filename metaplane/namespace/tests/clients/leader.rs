@@ -2,9 +2,8 @@
 
 use super::*;
 use crate::common::{READ, WRITE};
-use ebb_metaplane_protocol::batch::NewFile;
 use ebb_metaplane_protocol::command::{CommandReply, LogEntry, OpOutcome};
-use ebb_metaplane_protocol::op::Replace;
+use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_namespace::{Machine, why};
 
 /// The key of the counter of all bodies, and its limit.
@@ -25,8 +24,8 @@ pub(super) fn op_of(call: &Call) -> Option<Op> {
                     Op::Create { parent, name, mode, uid, gid, exclusive: true, open: READ }
                 }
                 (_, Some(bytes)) => {
-                    let file = NewFile { parent, name, mode, uid, gid, body: Body(bytes) };
-                    Op::Put { file, replace: Replace::Nothing }
+                    let (replace, source) = (Replace::Nothing, Source::Body(Body(bytes)));
+                    Op::Publish(Publish { replace, parent, name, mode, uid, gid, source })
                 }
             }
         }

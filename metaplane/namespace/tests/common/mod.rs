@@ -14,7 +14,7 @@ pub use ebb_dataplane_protocol::seeds::{is_long_form, seeds, seeds_by_form};
 use late::left_over;
 use node::Held;
 pub use states::{check, dump, load};
-pub use unnamed::{batch, making, new_file};
+pub use unnamed::{batch, making};
 
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::*;

@@ -3,17 +3,15 @@
 use super::{OpenFile, World};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::batch::{
-    Act, Applied, Batch, Change, LISTED_MAX, NewFile, Stat, Wanted,
-};
+use ebb_metaplane_protocol::batch::{Act, Applied, Batch, Change, LISTED_MAX, Stat, Wanted};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::object::NewObject;
-use ebb_metaplane_protocol::op::{CommitWrite, Op, Publish, Replace};
+use ebb_metaplane_protocol::op::{CommitWrite, Op, Publish, Replace, Source};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
 
-pub fn new_file(parent: InodeId, name: &str, bytes: &[u8]) -> NewFile {
-    NewFile { parent, name: name.into(), mode: 0o640, uid: 3, gid: 4, body: Body(bytes.to_vec()) }
+fn publishing(parent: InodeId, name: &str, replace: Replace, source: Source) -> Op {
+    Op::Publish(Publish { replace, parent, name: name.into(), mode: 0o640, uid: 3, gid: 4, source })
 }
 
 /// A batch that asks for `dirs`.
@@ -39,7 +37,7 @@ impl World {
         bytes: &[u8],
         replace: Replace,
     ) -> FsResult<Attr> {
-        match self.op(s, Op::Put { file: new_file(parent, name, bytes), replace })? {
+        match self.op(s, publishing(parent, name, replace, Source::Body(Body(bytes.to_vec()))))? {
             OpOutcome::Attr(attr) => {
                 self.expected.insert(attr.inode, bytes.to_vec());
                 Ok(attr)
@@ -130,14 +128,8 @@ impl World {
         replace: Replace,
         object: Option<Box<NewObject>>,
     ) -> FsResult<Attr> {
-        let publish = Publish {
-            replace,
+        let source = Source::Reserved {
             handle: f.handle,
-            parent,
-            name: name.into(),
-            mode: 0o640,
-            uid: 3,
-            gid: 4,
             object,
             commit: CommitWrite {
                 inode: f.inode,
@@ -146,7 +138,7 @@ impl World {
                 set: SetAttr::default(),
             },
         };
-        match self.op(f.session, Op::Publish(publish))? {
+        match self.op(f.session, publishing(parent, name, replace, source))? {
             OpOutcome::Attr(attr) => {
                 f.ends.clear();
                 Ok(attr)
