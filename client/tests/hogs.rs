@@ -228,7 +228,7 @@ async fn a_session_that_keeps_a_recalled_delegation_ends() {
     let team = Team::start(1).await;
     let (ada, _) = delegated(&team).await;
     let renew = async {
-        let call = Request::Session(SessionCall::Renew(ada.session));
+        let call = Request::Session(SessionCall::renewal(ada.session));
         while ada.call(call.clone()).await.error().is_none() {
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
@@ -317,7 +317,7 @@ async fn a_session_with_many_handles_loses_its_right_before_it_has_ended() {
     }
     let core = team.core(&bob.identity(0)).await.expect("a connection");
     team.share(None).await;
-    let renewed = bob.call(Request::Session(SessionCall::Renew(bob.session))).await;
+    let renewed = bob.call(Request::Session(SessionCall::renewal(bob.session))).await;
     assert!(renewed.error().is_some(), "{renewed:?}");
     until("the node closes the connection", || async { core.is_closed().then_some(()) }).await;
     let sessions = async || team.cluster.status().await.sessions.len();

@@ -120,7 +120,7 @@ async fn renew(meta: MetaClient, sessions: Weak<Mutex<Vec<SessionId>>>) {
     let mut tick = tokio::time::interval(Duration::from_secs(8));
     while let Some(all) = sessions.upgrade().map(|all| all.lock().expect("no panic").clone()) {
         let one =
-            async |id| drop(meta.call(&Request::Session(SessionCall::Renew(id)), PATIENCE).await);
+            async |id| drop(meta.call(&Request::Session(SessionCall::renewal(id)), PATIENCE).await);
         futures::future::join_all(all.into_iter().map(one)).await;
         tick.tick().await;
     }

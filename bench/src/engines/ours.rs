@@ -109,7 +109,7 @@ impl Ours {
     pub(crate) async fn renew(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.ttl / 3).await;
-            let call = Request::Session(SessionCall::Renew(self.session));
+            let call = Request::Session(SessionCall::renewal(self.session));
             // After a failure the next turn tries again. If the session expires, the measurement
             // fails.
             let _ = self.meta.call(&call, self.ttl / 3).await;

@@ -134,7 +134,7 @@ impl Client {
         let renewing = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(every).await;
-                let _ = meta.call(&Request::Session(SessionCall::Renew(session)), every).await;
+                let _ = meta.call(&Request::Session(SessionCall::renewal(session)), every).await;
             }
         });
         Ok(Self {

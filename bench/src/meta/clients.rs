@@ -66,7 +66,7 @@ impl Client {
         let renewing = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(every).await;
-                let _ = renewer.call(&Request::Session(SessionCall::Renew(session)), every).await;
+                let _ = renewer.call(&Request::Session(SessionCall::renewal(session)), every).await;
             }
         });
         let sequence = AtomicU64::new(0);

@@ -73,7 +73,7 @@ async fn server(voters: &Voters) -> Running {
 }
 
 async fn call(client: &MetaClient) {
-    let request = Request::Session(SessionCall::Renew(SessionId(1)));
+    let request = Request::Session(SessionCall::renewal(SessionId(1)));
     client.call(&request, PATIENCE).await.expect("a leader replies");
 }
 

@@ -8,7 +8,7 @@ use crate::connection::above::Above;
 use crate::connection::map::MapCache;
 use crate::connection::pool::Pool;
 use crate::connection::queue::Batches;
-use crate::connection::session::{self, Session};
+use crate::connection::session::Session;
 use crate::connection::watch::watch;
 use crate::journal::call::unless_given_up;
 use crate::journal::file::Journal;
@@ -25,7 +25,7 @@ use ebb_metaplane_protocol::{
 };
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{Credential, Identity, MetaClient};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -56,8 +56,7 @@ pub(crate) struct Shared {
     /// Attributes and names that are cached under leases.
     pub(crate) leased: Arc<Leased>,
     pub(crate) counters: Counters,
-    /// Tasks that renew the session, and watch for recalled leases.
-    tasks: std::sync::Mutex<Vec<JoinHandle<()>>>,
+    watching: OnceLock<JoinHandle<()>>,
 }
 
 /// What a client with a journal begins with.
@@ -74,17 +73,14 @@ pub(crate) struct Kept {
 static ALL: std::sync::Mutex<Vec<Weak<Shared>>> = std::sync::Mutex::new(Vec::new());
 
 impl Shared {
-    fn end_tasks(&self) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        for task in tasks.drain(..) {
-            task.abort();
-        }
+    fn stop_watching(&self) {
+        self.watching.get().inspect(|task| task.abort());
     }
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        self.end_tasks();
+        self.stop_watching();
     }
 }
 
@@ -152,11 +148,9 @@ impl Cluster {
             data_sequences: Sequencer::after(used.unwrap_or(0)),
             leased,
             counters: Counters::default(),
-            tasks: std::sync::Mutex::default(),
+            watching: OnceLock::new(),
         });
-        let me = || Arc::downgrade(&shared);
-        let tasks = vec![tokio::spawn(session::renew(me())), tokio::spawn(watch(me()))];
-        *shared.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
+        shared.watching.get_or_init(|| tokio::spawn(watch(Arc::downgrade(&shared))));
         if shared.config.is_listed {
             let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
             all.retain(|other| other.strong_count() > 0);
@@ -179,7 +173,7 @@ impl Cluster {
     /// Ends the session: its handles are released, and its grants become invalid. The caller must
     /// flush before that.
     pub async fn close(&self) -> Result<()> {
-        self.shared.end_tasks();
+        self.shared.stop_watching();
         self.shared.leased.reset();
         self.shared.session.close(&self.shared.meta, Duration::from_secs(5)).await
     }

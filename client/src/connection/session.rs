@@ -1,17 +1,15 @@
-//! Opens a session, renews it well before its lease ends, and replaces an expired one (PROTOCOL
-//! §5).
+//! Opens a session, and replaces an expired one (PROTOCOL §5). The watch call renews it.
 
 use crate::Result;
 use crate::base::deadline::turn;
 use crate::base::error::{ClientError, unexpected};
-use crate::connection::cluster::Shared;
 use crate::journal::file::Entry;
 use crate::journal::saved::{Record, SavedSession};
 use ebb_dataplane_protocol::{SessionId, UserId};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
-use std::sync::{Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// Room for addresses in the session's record.
@@ -104,7 +102,7 @@ impl Session {
         self.save(meta);
     }
 
-    fn save(&self, meta: &MetaClient) {
+    pub(crate) fn save(&self, meta: &MetaClient) {
         if let Some(entry) = self.entry.get() {
             // The record is made under the lock, so an older one can't be written later.
             let entry = entry.lock().unwrap_or_else(PoisonError::into_inner);
@@ -120,6 +118,11 @@ impl Session {
     pub(crate) fn current(&self) -> (SessionId, u64) {
         let s = self.state();
         (s.id, s.epoch)
+    }
+
+    /// How long the session lives without a watch call.
+    pub(crate) fn ttl(&self) -> Duration {
+        self.state().ttl
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -160,33 +163,6 @@ impl Session {
             Response::Session(Ok(_) | Err(FsError::SessionExpired)) => Ok(()),
             Response::Session(Err(e)) => Err(e.into()),
             other => Err(unexpected(&other)),
-        }
-    }
-}
-
-/// Renews the session after each third of its lease, until the client ends. A failed renewal is
-/// repeated soon: a leader that was away must hear it. An expired session is replaced.
-pub(crate) async fn renew(shared: Weak<Shared>) {
-    let mut has_failed = false;
-    loop {
-        let Some(ttl) = shared.upgrade().map(|s| s.session.state().ttl) else { return };
-        tokio::time::sleep(ttl / if has_failed { 30 } else { 3 }).await;
-        let Some(shared) = shared.upgrade() else { return };
-        let (session, epoch) = shared.session.current();
-        let request = Request::Session(SessionCall::Renew(session));
-        let renewed = shared.meta.call(&request, ttl / 3).await;
-        has_failed = renewed.is_err();
-        // The voters may have changed.
-        shared.session.save(&shared.meta);
-        match renewed {
-            Ok(Response::Session(Ok(_))) => {}
-            Ok(Response::Session(Err(FsError::SessionExpired))) => {
-                if let Err(e) = shared.reopen_session(epoch, shared.deadline()).await {
-                    tracing::warn!(error = %e, "could not open a new session yet");
-                }
-            }
-            Ok(other) => tracing::warn!(?other, "unexpected reply to a renewal"),
-            Err(e) => tracing::debug!(error = %e, "renewal failed, trying again"),
         }
     }
 }

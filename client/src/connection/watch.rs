@@ -1,7 +1,7 @@
-//! The call that keeps a client's leases, and brings recalls (docs/PROTOCOL.md, R52).
+//! The call that keeps a client's session and leases, and brings recalls (docs/PROTOCOL.md, R52).
 
 use crate::connection::cluster::Shared;
-use ebb_metaplane_protocol::lease::{LEASE, Watched};
+use ebb_metaplane_protocol::lease::Watched;
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(crate) async fn watch(shared: Weak<Shared>) {
     // These tasks end with this function.
     let mut others = JoinSet::new();
-    let mut watched = 1;
+    let (mut watched, mut saved) = (1, Vec::new());
     loop {
         let Some(strong) = shared.upgrade() else { return };
         let shards = strong.meta.shards();
@@ -23,6 +23,12 @@ pub(crate) async fn watch(shared: Weak<Shared>) {
             others.spawn(watch_other(Weak::clone(&shared), shard));
         }
         watched = watched.max(shards);
+        let addresses = strong.meta.known_addresses();
+        if addresses != saved {
+            // A successor must find the present voters.
+            strong.session.save(&strong.meta);
+            saved = addresses;
+        }
         if !once(&strong, 0).await {
             drop(strong);
             tokio::time::sleep(PAUSE).await;
@@ -53,7 +59,8 @@ async fn once(shared: &Arc<Shared>, shard: u8) -> bool {
     let sent = Instant::now();
     let watch = shared.leased.watch(shard);
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
-    let answer = shared.meta.shard(shard).call(&request, LEASE).await;
+    // A link that is too slow for a lease must still keep the session.
+    let answer = shared.meta.shard(shard).call(&request, shared.session.ttl() / 3).await;
     if !matches!(answer, Ok(Response::Session(Ok(_)))) {
         shared.leased.not_sent(&watch);
     }

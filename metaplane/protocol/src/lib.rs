@@ -128,13 +128,19 @@ pub enum SessionCall {
         /// Shown in `ebb status` (host name, mount point).
         label: String,
     },
-    /// Extends the lease. Must come well within `ttl_ms`.
-    Renew(SessionId),
     /// Ends the session: its handles are released, its write grants fenced.
     Close(SessionId),
     /// Says what the client removed from its cache, and asks what to remove next ([`lease`]). The
-    /// reply may take up to [`lease::HOLD`].
+    /// reply may take up to [`lease::HOLD`]. It renews the session, and must come well within
+    /// `ttl_ms`.
     Watch(SessionId, lease::Watch),
+}
+
+impl SessionCall {
+    /// The watch call of a tool that has no cache. It gets no lease, and its reply comes at once.
+    pub fn renewal(session: SessionId) -> Self {
+        Self::Watch(session, lease::Watch::default())
+    }
 }
 
 /// Replies to [`SessionCall`]s.
@@ -151,7 +157,7 @@ pub enum SessionReply {
         /// What data nodes ask of a client without the cluster key (docs/PROTOCOL.md, R117).
         pass: (UserId, [u8; 32]),
     },
-    /// Renewed or closed.
+    /// The session is closed.
     Done,
     /// Answers `Watch`.
     Watched(lease::Watched),

@@ -107,11 +107,9 @@ fn session_of(request: &Request) -> Option<SessionId> {
     match request {
         Request::Mutate { session, .. }
         | Request::Query { session, .. }
-        | Request::Session(
-            SessionCall::Renew(session)
-            | SessionCall::Close(session)
-            | SessionCall::Watch(session, _),
-        ) => Some(*session),
+        | Request::Session(SessionCall::Close(session) | SessionCall::Watch(session, _)) => {
+            Some(*session)
+        }
         Request::Session(SessionCall::Open { .. }) => None,
         Request::Node(_) | Request::Admin(_) | Request::Shard(_) => None,
     }

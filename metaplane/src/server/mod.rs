@@ -334,14 +334,6 @@ impl Service {
                     pass: (user, self.key.pass(session, user)),
                 })
             }
-            SessionCall::Renew(session) => {
-                let lives = self.voter.read(|_, r| r.session_exists(session)).await;
-                if !lives.map_err(fs_error)?? {
-                    return Err(FsError::SessionExpired);
-                }
-                self.sessions.renew(session);
-                Ok(SessionReply::Done)
-            }
             SessionCall::Close(session) => {
                 self.end_sessions(vec![session]).await?;
                 Ok(SessionReply::Done)
@@ -364,6 +356,9 @@ impl Service {
                 if self.shard.is_first() {
                     // So the session outlasts the lease, under which its client uses delegations.
                     self.sessions.renew(session);
+                }
+                if watch.call == 0 {
+                    return Ok(SessionReply::Watched(Default::default()));
                 }
                 let leases = self.voter.leases();
                 let answer = leases.watch(session, &watch);

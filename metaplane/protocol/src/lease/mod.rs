@@ -89,7 +89,7 @@ pub struct Changed {
 pub struct Watch {
     /// Epoch of the previous reply; 0: the cache is empty.
     pub epoch: u64,
-    /// Counts the session's calls, so that the leader recognises late ones.
+    /// Counts the session's calls from 1, so that the leader recognises late ones. 0: no cache.
     pub call: u64,
     /// Number of the last recall that the client has carried out.
     pub forgotten: u64,

@@ -197,7 +197,7 @@ impl Client {
         let Response::Session(Ok(SessionReply::Opened { session, .. })) = reply else {
             panic!("no session: {reply:?}")
         };
-        let (leader, renew) = (meta.clone(), Request::Session(SessionCall::Renew(session)));
+        let (leader, renew) = (meta.clone(), Request::Session(SessionCall::renewal(session)));
         let _renewing = AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_secs(10)).await;
