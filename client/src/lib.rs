@@ -36,6 +36,7 @@ pub use calls::takeover::Takeover;
 pub use connection::cluster::Cluster;
 pub use ebb_dataplane_protocol::{Body, InodeId};
 pub use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange};
+pub use ebb_metaplane_protocol::batch::Stat;
 pub use ebb_metaplane_protocol::job::{JobHints, JobInfo};
 pub use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
 pub use ebb_metaplane_protocol::lock::{Lock, LockMode, Locked};

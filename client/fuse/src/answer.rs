@@ -1,4 +1,4 @@
-//! Replies to the kernel, and records of them ([`crate::known`], [`crate::kernel_cache`]).
+//! Replies to the kernel, and records of them ([`crate::versions`], [`crate::kernel_cache`]).
 
 use crate::connection::Reply;
 use crate::convert::{caches, open_flags};
@@ -11,19 +11,21 @@ impl Shared {
     /// Records an inode that the kernel gets under a name in the node `parent`, and returns its
     /// node.
     pub(crate) fn node_of(&self, a: &Attr, (parent, name): (u64, &[u8])) -> u64 {
-        self.known.record(a);
-        match name {
+        let node = match name {
             b"." => parent,
             b".." => self.nodes.of(a.inode).pop().unwrap_or(a.inode.number()),
-            _ if a.kind == FileKind::Directory => {
-                self.known.found(a.inode, InodeId::of_number(parent));
-                self.nodes.look_up(a.inode, parent)
-            }
+            _ if a.kind == FileKind::Directory => self.nodes.look_up(a.inode, parent),
             _ => {
                 self.models.found(a, InodeId::of_number(parent), name);
                 a.inode.number()
             }
-        }
+        };
+        self.record(a);
+        node
+    }
+
+    fn record(&self, a: &Attr) {
+        if a.kind == FileKind::Directory { self.nodes.record(a) } else { self.versions.record(a) }
     }
 
     /// Replies with an inode that was looked up or created by a name in a node.
@@ -54,7 +56,7 @@ impl Shared {
     pub(crate) fn attributes(&self, what: &str, result: Result<Attr>, reply: Reply) {
         match result {
             Ok(a) => {
-                self.known.record(&a);
+                self.record(&a);
                 let sending = self.kernel.begin_reply(&a);
                 reply.ok(&Body::attributes(&a, sending.ttl));
                 self.kernel.end_reply(sending, a.inode);
@@ -78,7 +80,7 @@ impl Shared {
             Err(e) => return reply.fail(what, &e),
         };
         let caches = self.at_open(&attr, handle, flags).await;
-        self.known.record(&attr);
+        self.record(&attr);
         let is_taken = {
             let sending = self.kernel.begin_reply(&attr);
             let mut ttl = Duration::ZERO;
@@ -134,7 +136,7 @@ impl Shared {
     /// keep them. Old attributes are dropped.
     pub(crate) async fn at_open(&self, a: &Attr, file: FileHandle, flags: i32) -> u32 {
         let write = open_flags(flags).write;
-        let at = self.known.opened(a, Some(file), write);
+        let at = self.versions.opened(a, Some(file), write);
         self.models.opened(a, file, write, at.keep_cache).await;
         if at.attributes_old {
             self.kernel.forget(a.inode);

@@ -120,7 +120,7 @@ impl Shared {
 
     /// `.` and `..`, as far as they come from `offset` on.
     async fn dots(&self, dir: InodeId, offset: u64) -> Result<Vec<(&'static [u8], InodeId)>> {
-        let parent = match self.known.parent(dir) {
+        let parent = match self.nodes.parent(dir) {
             _ if offset >= FIRST => return Ok(Vec::new()),
             _ if dir == InodeId::ROOT => InodeId::ROOT,
             Some(parent) => parent,

@@ -102,7 +102,7 @@ impl Shared {
                 });
             }
             Operation::Read(io) => self.start(Call::Read, reply, async move |s, reply| {
-                s.known.read(inode, io.file);
+                s.versions.read(inode, io.file);
                 reply.with("read", s.read(inode, io, thread).await);
             }),
             Operation::Write(io, data) => self.write(inode, io, data, reply),
@@ -198,7 +198,7 @@ impl Shared {
         reply: Reply,
     ) {
         if set.size.is_some() {
-            self.known.written(inode);
+            self.versions.written(inode);
         }
         // For a chown, the metadata plane removes the bits.
         let ends_privileges = set.size.is_some() && ends_privileges;
@@ -256,7 +256,6 @@ impl Shared {
         self.start(Call::Rename, reply, async move |s, reply| {
             let [from, to] = [old.0, new.0].map(InodeId::of_number);
             let result = s.fs.rename(from, &old.1, to, &new.1, flags).await;
-            s.known.renamed();
             let result = s.fs.in_dirs(&[from, to], result).await;
             if result.is_ok() {
                 s.follow_rename(old.0, &new).await;
@@ -274,7 +273,6 @@ impl Shared {
         if let Ok(attr) = self.fs.lookup(parent, name).await
             && attr.kind == FileKind::Directory
         {
-            self.known.found(attr.inode, parent);
             self.nodes.moved(attr.inode, from, *to);
         }
     }

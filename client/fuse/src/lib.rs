@@ -18,7 +18,6 @@ mod filesystem;
 mod keeper;
 mod kernel;
 mod kernel_cache;
-mod known;
 mod locks;
 mod models;
 mod mount;
@@ -30,6 +29,7 @@ mod session;
 mod shim;
 mod stale;
 mod stats;
+mod versions;
 mod xattr;
 
 pub use keeper::{Handed, Role, ToKeeper, become_keeper, keep, upgrade};

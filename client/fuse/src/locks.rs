@@ -26,12 +26,12 @@ impl Shared {
     ) -> Result<()> {
         let attr = self.fs.lock(handle, wanted, waits).await?;
         if let Some(attr) = attr
-            && !self.known.opened(&attr, None, false).keep_cache
+            && !self.versions.opened(&attr, None, false).keep_cache
         {
             // The previous owner of the lock may have written to the file.
             self.models.stop(inode).await;
             self.kernel.forget_pages(inode).await;
-            self.known.dropped(&attr);
+            self.versions.dropped(&attr);
         }
         Ok(())
     }

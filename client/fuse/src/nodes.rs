@@ -6,7 +6,7 @@
 //! number, and files that are open below the old node stay valid.
 
 use crate::notes::{Noted, Notes};
-use ebb_client::{InodeId, Note};
+use ebb_client::{Attr, FileKind, InodeId, Note, Stat};
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -25,6 +25,8 @@ struct Node {
     parent: u64,
     /// Replies with this node that the kernel has not forgotten.
     lookups: u64,
+    /// What `fstat` shows once the directory is removed. No other place knows it then.
+    last: Stat,
 }
 
 #[derive(Debug, Default)]
@@ -79,6 +81,7 @@ impl Nodes {
             number,
             parent,
             lookups: 1,
+            last: Stat { mode: 0o755, ..Stat::default() },
         };
         let nodes: Vec<_> = nodes.iter().map(node).collect();
         if let Some(group) = nodes.first().map(|node| group_of(node.inode)) {
@@ -104,7 +107,13 @@ impl Nodes {
         let oldest = group.take_oldest(|_, node| free.is_none() && node.inode == inode);
         let (number, lookups) =
             oldest.map_or((free.unwrap_or(inode.number()), 0), |old| (old.number, old.lookups));
-        group.nodes.push(Node { inode, number, parent, lookups: lookups + 1 });
+        group.nodes.push(Node {
+            inode,
+            number,
+            parent,
+            lookups: lookups + 1,
+            last: Stat::default(),
+        });
         group.save(&self.notes);
         number
     }
@@ -144,6 +153,36 @@ impl Nodes {
         if numbers.is_empty() { vec![inode.number()] } else { numbers }
     }
 
+    /// The parent of a directory, if it has one node.
+    pub(crate) fn parent(&self, inode: InodeId) -> Option<InodeId> {
+        let all = self.all();
+        let mut parents = all.get(&group_of(inode))?.of(inode).map(|node| node.parent);
+        let only = parents.next().filter(|parent| *parent != 0 && parents.next().is_none());
+        only.map(InodeId::of_number)
+    }
+
+    /// Records the attributes that the kernel gets of a directory.
+    pub(crate) fn record(&self, a: &Attr) {
+        let mut all = self.all();
+        let nodes = all.get_mut(&group_of(a.inode)).into_iter().flat_map(|group| &mut group.nodes);
+        nodes.filter(|node| node.inode == a.inode).for_each(|node| node.last = a.into());
+    }
+
+    /// The attributes of a directory that was removed, if the kernel still has it.
+    pub(crate) fn removed(&self, inode: InodeId) -> Option<Attr> {
+        let last = self.all().get(&group_of(inode))?.of(inode).next()?.last;
+        let Stat { mode, uid, gid, atime, mtime, ctime } = last;
+        Some(Attr {
+            mode,
+            uid,
+            gid,
+            atime,
+            mtime,
+            ctime,
+            ..Attr::blank(inode, FileKind::Directory)
+        })
+    }
+
     /// Whether a change through one node of a directory leaves another one as it was.
     pub(crate) fn are_several(&self, inode: InodeId) -> bool {
         self.all().get(&group_of(inode)).is_some_and(|group| group.of(inode).count() > 1)
@@ -156,6 +195,17 @@ mod tests {
     use ebb_dataplane_protocol::Incarnation;
 
     #[test]
+    fn a_removed_directory_is_known_until_the_kernel_drops_it() {
+        let (nodes, inode) = (Nodes::default(), InodeId::new(7, Incarnation(1), 8));
+        let dir = Attr { mode: 0o700, nlink: 2, ..Attr::blank(inode, FileKind::Directory) };
+        assert_eq!(nodes.removed(inode), None, "never seen");
+        let node = nodes.look_up(inode, 10);
+        nodes.record(&dir);
+        assert_eq!(nodes.removed(inode), Some(Attr { nlink: 0, ..dir }));
+        assert!(nodes.forget(node, 1) && nodes.removed(inode).is_none());
+    }
+
+    #[test]
     fn a_node_has_one_parent_until_the_kernel_moves_or_forgets_it() {
         for incarnation in [1, 2, 1_000, 20_000] {
             let (nodes, dir) =
@@ -163,7 +213,9 @@ mod tests {
             assert_eq!([nodes.look_up(dir, 10), nodes.look_up(dir, 10)], [dir.number(); 2]);
             nodes.moved(dir, 10, 20);
             assert_eq!(nodes.look_up(dir, 20), dir.number(), "this mount has moved it");
+            assert_eq!(nodes.parent(dir), Some(InodeId::of_number(20)));
             let other = nodes.look_up(dir, 30);
+            assert_eq!(nodes.parent(dir), None, "another client has moved it");
             assert!(
                 other != dir.number() && InodeId::of_number(other) == dir && nodes.are_several(dir)
             );

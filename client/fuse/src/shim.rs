@@ -3,12 +3,12 @@
 use crate::connection::{Connection, Reply};
 use crate::directory::DirStream;
 use crate::kernel_cache::KernelCache;
-use crate::known::Known;
 use crate::models::Models;
 use crate::mount::MountConfig;
 use crate::nodes::Nodes;
 use crate::notes::{Noted, Notes};
 use crate::stats::{Begun, Call, Meter};
+use crate::versions::Versions;
 use ebb_client::{FileSystem, InodeId, Note};
 use futures::FutureExt;
 use std::collections::HashMap;
@@ -24,7 +24,7 @@ type Streams = HashMap<u64, Arc<tokio::sync::Mutex<DirStream>>>;
 
 pub(crate) struct Shared {
     pub(crate) fs: FileSystem,
-    pub(crate) known: Known,
+    pub(crate) versions: Versions,
     pub(crate) models: Models,
     pub(crate) nodes: Arc<Nodes>,
     /// Threads whose write to a file without a name was refused, with that file.
@@ -50,7 +50,7 @@ impl Shared {
         let nodes = Arc::new(Nodes::new(notes.clone()));
         Self {
             fs: fs.clone(),
-            known: Known::default(),
+            versions: Versions::default(),
             models: Models::default(),
             refused: Mutex::default(),
             streams: Mutex::default(),
@@ -68,12 +68,7 @@ impl Shared {
     pub(crate) fn inherit(&self, noted: Vec<(Noted, Note)>) {
         for (noted, note) in noted {
             match noted {
-                Noted::Nodes(nodes) => {
-                    nodes
-                        .iter()
-                        .for_each(|(node, _)| self.known.inherit(InodeId::of_number(*node)));
-                    self.nodes.inherit(&nodes, note);
-                }
+                Noted::Nodes(nodes) => self.nodes.inherit(&nodes, note),
                 Noted::Page { stream, first, names } => {
                     let inherited = DirStream::inherited(first, &names, note);
                     self.streams().insert(stream, Arc::new(inherited.into()));
@@ -91,7 +86,7 @@ impl Shared {
     pub(crate) fn forget(&self, nodes: &[(u64, u64)]) {
         for (node, lookups) in nodes {
             if self.nodes.forget(*node, *lookups) {
-                self.known.forget(InodeId::of_number(*node));
+                self.versions.forget(InodeId::of_number(*node));
             }
         }
     }

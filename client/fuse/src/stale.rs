@@ -63,7 +63,7 @@ impl Shared {
 
     /// Whether the error is about a removed directory that a process still has open.
     pub(crate) fn is_removed(&self, inode: InodeId, e: &ClientError) -> bool {
-        is_gone(e) && self.known.removed(inode, |_| {}).is_some()
+        is_gone(e) && self.nodes.removed(inode).is_some()
     }
 
     /// The attributes in `found`, or for a removed directory that is still open, the last ones and
@@ -75,8 +75,12 @@ impl Shared {
         set: &SetAttr,
     ) -> Result<Attr> {
         match found {
-            Err(e) if self.is_removed(inode, &e) => {
-                self.known.removed(inode, |a| change(a, set)).ok_or(e)
+            Err(e)
+                if is_gone(&e)
+                    && let Some(mut last) = self.nodes.removed(inode) =>
+            {
+                change(&mut last, set);
+                Ok(last)
             }
             found => found,
         }

@@ -256,8 +256,7 @@ impl FileSystem {
             saved.forget(changes);
         }
         saved.stale |= found.is_none();
-        let attr =
-            found.cloned().unwrap_or_else(|| crate::connection::above::blank(id, FileKind::File));
+        let attr = found.cloned().unwrap_or_else(|| Attr::blank(id, FileKind::File));
         // No node can say whether a write of an expired session was applied (R20).
         let is_unknown = |copy: &Copy| answers.made.is_none() && copy.saved.sequence.is_some();
         let has_changes = !copies.is_empty() || !saved.ends.is_empty();

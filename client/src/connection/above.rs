@@ -43,31 +43,6 @@ fn is_made_up(inode: InodeId) -> bool {
     inode.0 >> InodeId::COUNTER_BITS == 0
 }
 
-/// Attributes that are all zero.
-pub(crate) fn blank(inode: InodeId, kind: FileKind) -> Attr {
-    Attr {
-        inode,
-        kind,
-        mode: 0,
-        uid: 0,
-        gid: 0,
-        nlink: 0,
-        size: 0,
-        atime: Time(0),
-        mtime: Time(0),
-        ctime: Time(0),
-        generation: Default::default(),
-        content: Default::default(),
-        lineage: Default::default(),
-        dirty: false,
-        xattrs: false,
-        in_job: false,
-        etag: Default::default(),
-        is_implied: false,
-        volume: Default::default(),
-    }
-}
-
 fn join(dir: &str, name: &str) -> String {
     if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") }
 }
@@ -167,7 +142,7 @@ impl Shared {
     fn made_up(&self, above: &Above, path: &str) -> Attr {
         // `ebb job` tells the mounts of two clusters apart by this time.
         let time = Time(MADE.0 + (self.map.get().cluster.0 % 1_000_000_000) as i64);
-        let blank = blank(above.inode_of(path), FileKind::Directory);
+        let blank = Attr::blank(above.inode_of(path), FileKind::Directory);
         // `nlink` is for `find` and `du`: the number of subdirectories is unknown.
         Attr { mode: 0o555, nlink: 1, atime: time, mtime: time, ctime: time, ..blank }
     }

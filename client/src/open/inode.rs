@@ -422,11 +422,15 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::above::blank;
     use ebb_metaplane_protocol::attr::FileKind;
 
     fn told(size: u64, ctime: i64) -> Attr {
-        Attr { size, ctime: Time(ctime), lineage: Lineage(1), ..blank(InodeId(7), FileKind::File) }
+        Attr {
+            size,
+            ctime: Time(ctime),
+            lineage: Lineage(1),
+            ..Attr::blank(InodeId(7), FileKind::File)
+        }
     }
 
     #[test]

@@ -48,7 +48,7 @@ impl Reader<'_> {
     }
 
     /// Checks whether a new file may get a name. Returns the inode that it replaces.
-    pub(crate) fn check_replacing(
+    fn check_replacing(
         &self,
         dir: &Inode,
         name: &[u8],

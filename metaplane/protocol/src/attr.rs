@@ -157,6 +157,33 @@ pub struct Attr {
     pub volume: VolumeId,
 }
 
+impl Attr {
+    /// Attributes that are all zero.
+    pub fn blank(inode: InodeId, kind: FileKind) -> Self {
+        Self {
+            inode,
+            kind,
+            mode: 0,
+            uid: 0,
+            gid: 0,
+            nlink: 0,
+            size: 0,
+            atime: Time(0),
+            mtime: Time(0),
+            ctime: Time(0),
+            generation: Default::default(),
+            content: Default::default(),
+            lineage: Default::default(),
+            dirty: false,
+            xattrs: false,
+            in_job: false,
+            etag: Default::default(),
+            is_implied: false,
+            volume: Default::default(),
+        }
+    }
+}
+
 /// A change of attributes; `None` leaves a field as it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SetAttr {

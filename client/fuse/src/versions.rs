@@ -1,16 +1,14 @@
-//! Records what the kernel last got of each inode, to keep its caches right (close-to-open).
+//! Records which version the kernel has of each file, to keep its caches right (close-to-open).
 //!
 //! At an open, the kernel may keep its cached pages only if the file has not changed since they
 //! were read. If another client has changed the file, the kernel must also drop the old attributes.
 
-use ebb_client::{Attr, FileHandle, FileKind, InodeId, Time};
-use ebb_dataplane_protocol::{ContentId, Generation, Lineage};
+use ebb_client::{Attr, FileHandle, InodeId, Time};
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
 
 /// Limit of recorded inodes. Beyond it all records are dropped, which costs a few cache misses.
-const KNOWN_MAX: usize = 100_000;
+const FILES_MAX: usize = 100_000;
 /// Limit of recorded opens of one file. A read through an earlier one doesn't count.
 const OPENS_MAX: usize = 16;
 
@@ -22,31 +20,6 @@ fn key(a: &Attr) -> Key {
     (a.lineage.0, a.size, a.mtime, a.ctime)
 }
 
-/// Attributes that are made up.
-fn attr(inode: InodeId, kind: FileKind) -> Attr {
-    Attr {
-        inode,
-        kind,
-        mode: 0o755,
-        uid: 0,
-        gid: 0,
-        nlink: 1,
-        size: 0,
-        atime: Time(0),
-        mtime: Time(0),
-        ctime: Time(0),
-        etag: Default::default(),
-        is_implied: false,
-        generation: Generation(0),
-        content: ContentId(0),
-        lineage: Lineage(0),
-        dirty: false,
-        xattrs: false,
-        in_job: false,
-        volume: Default::default(),
-    }
-}
-
 #[derive(Default)]
 struct Entry {
     told: Option<Key>,
@@ -55,11 +28,6 @@ struct Entry {
     /// The version that they have when the old ones are gone, and the opens that drop those. The
     /// kernel does that only after the reply, so another open must not keep them before.
     next_pages: Option<(Key, Vec<FileHandle>)>,
-    /// The last attributes of a directory. The kernel may ask for them while it uses the directory,
-    /// even after it was removed.
-    last: Option<Attr>,
-    /// The parent in which a directory was found, and when.
-    parent: Option<(InodeId, Instant)>,
 }
 
 /// What the kernel's caches may keep at an open.
@@ -72,36 +40,26 @@ pub(crate) struct AtOpen {
 }
 
 #[derive(Default)]
-pub(crate) struct Known {
+pub(crate) struct Versions {
     entries: Mutex<HashMap<InodeId, Entry>>,
-    /// When this client last renamed something.
-    renamed: Mutex<Option<Instant>>,
 }
 
-impl Known {
+impl Versions {
     fn entries(&self) -> MutexGuard<'_, HashMap<InodeId, Entry>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn with<T>(&self, inode: InodeId, f: impl FnOnce(&mut Entry) -> T) -> T {
         let mut entries = self.entries();
-        if entries.len() >= KNOWN_MAX && !entries.contains_key(&inode) {
+        if entries.len() >= FILES_MAX && !entries.contains_key(&inode) {
             entries.clear();
         }
         f(entries.entry(inode).or_default())
     }
 
-    /// Records attributes that the kernel gets.
+    /// Records the version of attributes that the kernel gets.
     pub(crate) fn record(&self, a: &Attr) {
-        self.with(a.inode, |e| {
-            e.told = Some(key(a));
-            e.last = (a.kind == FileKind::Directory).then(|| a.clone());
-        });
-    }
-
-    /// Records a directory that the kernel has from an earlier process. It may be removed already.
-    pub(crate) fn inherit(&self, directory: InodeId) {
-        self.with(directory, |e| e.last = Some(attr(directory, FileKind::Directory)));
+        self.with(a.inode, |e| e.told = Some(key(a)));
     }
 
     /// Records a write of this client. The kernel's pages then match no known version.
@@ -145,32 +103,6 @@ impl Known {
         }
     }
 
-    /// Records that this client renamed something, perhaps a directory.
-    pub(crate) fn renamed(&self) {
-        *self.renamed.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-    }
-
-    /// Records the parent in which a directory was found.
-    pub(crate) fn found(&self, directory: InodeId, parent: InodeId) {
-        self.with(directory, |e| e.parent = Some((parent, Instant::now())));
-    }
-
-    /// The recorded parent of a directory, unless this client has renamed something since.
-    pub(crate) fn parent(&self, directory: InodeId) -> Option<InodeId> {
-        let (parent, since) = self.entries().get(&directory)?.parent?;
-        let renamed = *self.renamed.lock().unwrap_or_else(PoisonError::into_inner);
-        renamed.is_none_or(|renamed| since > renamed).then_some(parent)
-    }
-
-    /// The attributes of a removed directory that a process still has open, after `change`.
-    pub(crate) fn removed(&self, inode: InodeId, change: impl FnOnce(&mut Attr)) -> Option<Attr> {
-        let mut entries = self.entries();
-        let last = entries.get_mut(&inode)?.last.as_mut()?;
-        last.nlink = 0;
-        change(last);
-        Some(last.clone())
-    }
-
     /// The kernel has dropped the inode.
     pub(crate) fn forget(&self, inode: InodeId) {
         self.entries().remove(&inode);
@@ -182,12 +114,12 @@ mod tests {
     use super::*;
 
     fn file(size: u64, ctime: i64) -> Attr {
-        Attr { size, ctime: Time(ctime), ..attr(InodeId(5), FileKind::File) }
+        Attr { size, ctime: Time(ctime), ..Attr::blank(InodeId(5), ebb_client::FileKind::File) }
     }
 
     #[test]
     fn pages_are_kept_only_while_the_file_is_the_same() {
-        let k = Known::default();
+        let k = Versions::default();
         let keeps =
             |ctime, n, write| k.opened(&file(10, ctime), Some(FileHandle(n)), write).keep_cache;
         let read = |n| k.read(InodeId(5), FileHandle(n));
@@ -208,32 +140,8 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_is_known_until_something_is_renamed() {
-        let k = Known::default();
-        assert_eq!(k.parent(InodeId(5)), None);
-        k.found(InodeId(5), InodeId(1));
-        assert_eq!(k.parent(InodeId(5)), Some(InodeId(1)));
-        k.renamed();
-        assert_eq!(k.parent(InodeId(5)), None);
-        k.found(InodeId(5), InodeId(2));
-        assert_eq!(k.parent(InodeId(5)), Some(InodeId(2)));
-    }
-
-    #[test]
-    fn a_removed_directory_is_known_until_the_kernel_drops_it() {
-        let k = Known::default();
-        let dir = attr(InodeId(8), FileKind::Directory);
-        assert!(k.removed(dir.inode, |_| {}).is_none(), "never seen");
-        k.record(&dir);
-        assert_eq!(k.removed(dir.inode, |a| a.mode = 0o700).map(|a| a.nlink), Some(0));
-        assert_eq!(k.removed(dir.inode, |_| {}).map(|a| a.mode), Some(0o700));
-        k.forget(dir.inode);
-        assert!(k.removed(dir.inode, |_| {}).is_none(), "the kernel has dropped it");
-    }
-
-    #[test]
     fn old_attributes_are_noticed() {
-        let k = Known::default();
+        let k = Versions::default();
         assert!(!k.opened(&file(10, 1), None, false).attributes_old, "the kernel has none");
         k.record(&file(10, 1));
         assert!(!k.opened(&file(10, 1), None, false).attributes_old);
