@@ -103,6 +103,7 @@ def test_each_button_does_its_work():
         put(c, "/dir/c")
         b.click("#reload")
         shows_file(b, "c", "dirty")
+        b.sees("#headline", "way to S3")
         b.click("#flush-all")
         b.sees("#headline", "Everything is in S3")
         check(len(c.bucket_sizes()) == 3, f"the bucket has {c.bucket_sizes()}")
