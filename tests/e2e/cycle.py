@@ -65,6 +65,18 @@ def test_down_goes_on_as_long_as_files_get_into_the_bucket():
         return f"{took:.1f} s"
 
 
+def test_a_wait_for_zero_nodes_ends_when_nodes_are_wanted_again():
+    with cluster(nodes=1, flush_after_ms=3_600_000) as c:
+        (c.mount() / "dirty").write_bytes(os.urandom(1 << 20))
+        with standing_still(c.pid("s3")):
+            command = [harness.EBB, "scale", "0", "--wait"]
+            scale = subprocess.Popen(command, env=c.env(), stderr=subprocess.PIPE, text=True)
+            wait_for("the scale-in to begin", lambda: c.status()["desired_nodes"] == 0)
+            c.ebb("scale", 1)
+            said = scale.communicate(timeout=60)[1]
+        check(scale.returncode == 1 and "wanted again" in said, f"exit {scale.returncode}: {said}")
+
+
 def test_an_interrupted_down_lets_writers_go_on():
     """Ctrl-C while `ebb down` waits for S3."""
     with cluster(flush_after_ms=3_600_000) as c:

@@ -12,6 +12,7 @@ import subprocess
 import threading
 import time
 
+import cloud
 import harness
 from harness import Cluster, check, cluster, wait_for
 from network import HERE, Impossible, network
@@ -466,3 +467,14 @@ def test_random_cuts_lose_nothing_acked():
         began = time.monotonic()
         wait_for("all groups to have two members again", lambda: whole(c, 3), 120)
         return f"{ROUNDS} rounds, whole again after {time.monotonic() - began:.1f} s; {finish(c, net, found, others)}"
+
+
+def test_a_link_too_slow_for_a_lease_keeps_its_session():
+    if os.geteuid() or not os.path.exists("/dev/net/tun"):
+        raise harness.Skipped("a slow link needs root and /dev/net/tun")
+    with cloud.link(0.8) as (address, inside), cluster(nodes=1, address=address) as c:
+        slow, stopped = c.mount("slow", inside=inside), c.mount("stopped")
+        with harness.standing_still(harness.server_of(stopped)):
+            wait_for("the younger session to end", lambda: len(c.status()["sessions"]) < 2, 90)
+        (slow / "made").mkdir()
+        check(dict(c.status()["counters"])["sessions_expired"] == 1, "the slow one has ended, too")

@@ -104,12 +104,12 @@ ON_REAL_S3 = [
     "spills",
 ]
 # These measure, or use all processors, so they run alone.
-# The counts of an untar depend on its speed, because timers end batches and delegations.
 ALONE = ("benches.", "histories.")
 # Not in the short form: modules that repeat other tests in another way or for longer, and most
 # tests that take more than 15 s.
 LONG = ["shards", "histories", "benches", "suites", "gateway_tools", "packages"]
 LONG_TESTS = {
+    "partitions.test_a_link_too_slow_for_a_lease_keeps_its_session",
     "small_files.test_tar_notices_no_pause_that_outlasts_the_mounts_session",
     "small_files.test_an_unmount_loses_no_closed_file_while_the_leader_is_away",
     "small_files.test_closed_files_outlive_the_expiry_of_a_token",

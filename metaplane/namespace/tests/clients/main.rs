@@ -17,6 +17,7 @@ use client::Client;
 use ebb_dataplane_protocol::{Backing, Body, HandleId, InodeId, Sequence, SessionId, VolumeId};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::{ALL, Act, Batch, Batched, Change};
+use ebb_metaplane_protocol::delegated::WAIT_MAX;
 use ebb_metaplane_protocol::job::HOLD_MS_MAX;
 use ebb_metaplane_protocol::query::KnownPart;
 use ebb_metaplane_protocol::{
@@ -189,7 +190,9 @@ impl Sim {
         (0..STEPS).for_each(|_| self.step());
         self.is_ending = true;
         let is_idle = |c: &Client| c.is_drained() && c.programs.iter().all(|p| p.calls.is_empty());
-        let rests = (0..5 * STEPS).any(|_| {
+        // A file that stays open keeps its directory delegated for this time.
+        let wait = WAIT_MAX.as_nanos() as usize / (self.pace_ns as usize / 2);
+        let rests = (0..5 * STEPS + wait).any(|_| {
             self.step();
             self.clients.iter().all(|c| is_idle(c) && !c.core.needs_tending())
         });

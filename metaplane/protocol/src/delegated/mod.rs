@@ -16,7 +16,7 @@ mod tests;
 
 pub use decide::{Decided, New};
 pub use queue::Queue;
-pub use tenure::IDLE;
+pub use tenure::{IDLE, WAIT_MAX};
 
 use crate::attr::{Attr, FileKind, Time};
 use crate::batch::{Batch, Change, Numbers};

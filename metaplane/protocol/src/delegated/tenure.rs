@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// A delegation is returned after this time without a change.
 pub const IDLE: Duration = Duration::from_millis(250);
 /// A wait for a server, or for the bytes of a new file, doesn't count as idle for this time.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+pub const WAIT_MAX: Duration = Duration::from_secs(3);
 /// A client asks for a directory at this change in a row there, and again at each doubling.
 const STREAK_MIN: u32 = 4;
 /// From here on it asks at each multiple.
