@@ -164,8 +164,10 @@ impl Nodes {
     /// Records the attributes that the kernel gets of a directory.
     pub(crate) fn record(&self, a: &Attr) {
         let mut all = self.all();
-        let nodes = all.get_mut(&group_of(a.inode)).into_iter().flat_map(|group| &mut group.nodes);
-        nodes.filter(|node| node.inode == a.inode).for_each(|node| node.last = a.into());
+        let Some(Group { nodes, .. }) = all.get_mut(&group_of(a.inode)) else { return };
+        // A directory in use is the last to be dropped.
+        nodes.sort_by_key(|node| node.inode == a.inode);
+        nodes.iter_mut().filter(|node| node.inode == a.inode).for_each(|node| node.last = a.into());
     }
 
     /// The attributes of a directory that was removed, if the kernel still has it.

@@ -1,7 +1,7 @@
 //! The call that keeps a client's session and leases, and brings recalls (docs/PROTOCOL.md, R52).
 
 use crate::connection::cluster::Shared;
-use ebb_metaplane_protocol::lease::Watched;
+use ebb_metaplane_protocol::lease::{LEASE, Watched};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(crate) async fn watch(shared: Weak<Shared>) {
     // These tasks end with this function.
     let mut others = JoinSet::new();
-    let (mut watched, mut saved) = (1, Vec::new());
+    let (mut watched, mut saved, mut answered) = (1, Vec::new(), Instant::now());
     loop {
         let Some(strong) = shared.upgrade() else { return };
         let shards = strong.meta.shards();
@@ -29,7 +29,7 @@ pub(crate) async fn watch(shared: Weak<Shared>) {
             strong.session.save(&strong.meta);
             saved = addresses;
         }
-        if !once(&strong, 0).await {
+        if !once(&strong, 0, &mut answered).await {
             drop(strong);
             tokio::time::sleep(PAUSE).await;
         }
@@ -37,19 +37,20 @@ pub(crate) async fn watch(shared: Weak<Shared>) {
 }
 
 async fn watch_other(shared: Weak<Shared>, shard: u8) {
+    let mut answered = Instant::now();
     loop {
         let Some(shared) = shared.upgrade() else { return };
         // A new cluster may have fewer metadata shards.
         let is_there = shard < shared.meta.shards();
-        if !is_there || !once(&shared, shard).await {
+        if !is_there || !once(&shared, shard, &mut answered).await {
             drop(shared);
             tokio::time::sleep(PAUSE).await;
         }
     }
 }
 
-/// Makes one watch call. `false`: the reply had no lease.
-async fn once(shared: &Arc<Shared>, shard: u8) -> bool {
+/// Makes one watch call. `answered` is the time of the last reply. `false`: the reply had no lease.
+async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
     // The call says what was dropped, so it must wait until no user of the cache uses it.
     while let Some(end) = shared.leased.used_until() {
         tokio::time::sleep_until(end.into()).await;
@@ -59,10 +60,13 @@ async fn once(shared: &Arc<Shared>, shard: u8) -> bool {
     let sent = Instant::now();
     let watch = shared.leased.watch(shard);
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
-    // A link that is too slow for a lease must still keep the session.
-    let answer = shared.meta.shard(shard).call(&request, shared.session.ttl() / 3).await;
-    if !matches!(answer, Ok(Response::Session(Ok(_)))) {
-        shared.leased.not_sent(&watch);
+    // A later reply brings no lease. But a link that is so slow must still keep the session.
+    let third = shared.session.ttl() / 3;
+    let patience = if answered.elapsed() < third { LEASE } else { third };
+    let answer = shared.meta.shard(shard).call(&request, patience).await;
+    match answer {
+        Ok(Response::Session(Ok(_))) => *answered = Instant::now(),
+        _ => shared.leased.not_sent(&watch),
     }
     match answer {
         Ok(Response::Session(Ok(SessionReply::Watched(answer)))) => {

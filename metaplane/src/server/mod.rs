@@ -209,9 +209,8 @@ fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Semaphore, u3
         }
         Request::Mutate { op, .. } if let Some(body) = op.body() => 1 + (body.0.len() >> 12) as u32,
         Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => COSTLY,
-        Request::Admin(_) | Request::Shard(_) | Request::Session(SessionCall::Watch(..)) => {
-            return None;
-        }
+        Request::Session(SessionCall::Watch(_, watch)) if watch.call > 0 => return None,
+        Request::Admin(_) | Request::Shard(_) => return None,
         _ => 1,
     };
     Some((&turns.working, weight))
