@@ -214,7 +214,8 @@ def test_a_successor_knows_directories_that_are_removed_or_moved():
         p = python(
             """
 os.chdir(sys.argv[1]); file = open("x/d/f", "w"); gone = os.open("gone", os.O_RDONLY)
-os.rmdir("gone"); wait(); os.rename("y/d", "z/d"); print(os.fstat(gone).st_nlink, os.listdir(gone))
+os.chmod(gone, 0o710); os.rmdir("gone"); before = os.fstat(gone); wait()
+assert os.fstat(gone) == before; os.rename("y/d", "z/d"); print(os.fstat(gone).st_nlink, os.listdir(gone))
 """,
             a,
         )
@@ -358,8 +359,8 @@ def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
             command = [*before, program, "mount", "--upgrade", m]
             return subprocess.run(command, env=c.env(), text=True, capture_output=True)
 
-        other = copy_of_ebb(c, "other", b"ebb-journal-3", b"ebb-journal-4")
-        refused(upgrade(other), 1, "ebb-journal-4", "the old program goes on")
+        other = copy_of_ebb(c, "other", b"ebb-journal-4", b"ebb-journal-5")
+        refused(upgrade(other), 1, "ebb-journal-5", "the old program goes on")
         other.unlink()
         new = copy_of_ebb(c, "new")
         for above in c.dir.parents[:2]:

@@ -1,5 +1,6 @@
 """How mounts begin, are taken over, and outlive their cluster."""
 
+import errno
 import json
 import os
 import re
@@ -8,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from bad_input import refused
 from front import refuse
-from harness import check, cluster, kill_mount
+from harness import check, cluster, kill_mount, wait_for
 
 
 def test_a_mount_outlives_its_process_and_its_cluster():
@@ -37,6 +38,35 @@ def test_a_mount_outlives_its_process_and_its_cluster():
         check((m / "f").read_text() == "kept", "a file from the bucket")
         (m / "g").write_text("new")
         check(c.ebb("cat", "/g").stdout == "new", "a file that is written now")
+
+
+def test_a_directory_that_is_out_of_reach_never_looks_empty():
+    def is_stale(directory):
+        try:
+            check(os.listdir(directory) == ["f"], "the directory looks empty")
+        except OSError as e:
+            return e.errno == errno.ESTALE
+
+    with cluster(nodes=1) as c:
+        for user in "ada", "bob":
+            c.ebb("user", "add", user)
+        c.ebb("volume", "create", "/v", "--owner", "ada")
+        c.ebb("volume", "share", "/v", "bob")
+        m, token = c.mount(), c.dir.parent / "token"
+        token.write_text(c.ebb("token", "create", "--user", "bob").stdout)
+        (m / "v/d").mkdir()
+        (m / "v/d/f").write_text("kept")
+        mounts = m, c.mount("bob", "--token-file", token)
+        own, shared = (os.open(mount / "v/d", os.O_RDONLY) for mount in mounts)
+        try:
+            c.ebb("volume", "share", "/v", "bob", "--remove")
+            wait_for("ESTALE without the right", lambda: is_stale(shared))
+            c.ebb("down")
+            c.up()
+            wait_for("ESTALE in a new cluster", lambda: is_stale(own))
+            (m / "v/d/g").write_text("by its path")
+        finally:
+            os.close(own), os.close(shared)
 
 
 def test_wrong_mount_options_and_an_unreadable_key_are_explained():

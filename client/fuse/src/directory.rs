@@ -112,7 +112,7 @@ impl Shared {
                 Ok((dots, entries)) => {
                     s.list(node, (&dots, entries), offset, Listing::new(size, is_plus), reply)
                 }
-                Err(e) if s.is_removed(dir, &e) => drop(reply.ok(&[])),
+                Err(e) if s.removed(dir, &e).await.is_some() => drop(reply.ok(&[])),
                 Err(e) => reply.fail("readdir", &e),
             }
         });

@@ -18,7 +18,8 @@ impl Shared {
         match operation {
             Operation::Lookup(name) => self.lookup(node, name.to_vec(), reply),
             Operation::Getattr => self.start(Call::Getattr, reply, async move |s, reply| {
-                let found = s.or_removed(inode, s.fs.getattr(inode).await, &SetAttr::default());
+                let found =
+                    s.or_removed(inode, s.fs.getattr(inode).await, &SetAttr::default()).await;
                 s.attributes("getattr", found, reply);
             }),
             Operation::Setattr { set, is_by_path, ends_privileges } => {
@@ -214,7 +215,7 @@ impl Shared {
             if set.size.is_some() {
                 s.models.stop(inode).await;
             }
-            s.attributes("setattr", s.or_removed(inode, result, &set), reply);
+            s.attributes("setattr", s.or_removed(inode, result, &set).await, reply);
         });
     }
 

@@ -5,7 +5,7 @@
 //! So a directory that another client has moved gets a further node. Programs see the same inode
 //! number, and files that are open below the old node stay valid.
 
-use crate::notes::{Noted, Notes};
+use crate::notes::{Node, Noted, Notes};
 use ebb_client::{Attr, FileKind, InodeId, Note, Stat};
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,18 +16,6 @@ const GROUP_BITS: u32 = 11;
 const GROUP_NODES_MAX: usize = 50;
 /// Limit of a directory's nodes. Beyond it the kernel has to move the oldest one.
 const NODES_MAX: usize = 32;
-
-#[derive(Clone, Copy, Debug)]
-struct Node {
-    inode: InodeId,
-    number: u64,
-    /// The node of its parent; 0 if a rename has replaced it.
-    parent: u64,
-    /// Replies with this node that the kernel has not forgotten.
-    lookups: u64,
-    /// What `fstat` shows once the directory is removed. No other place knows it then.
-    last: Stat,
-}
 
 #[derive(Debug, Default)]
 struct Group {
@@ -59,8 +47,7 @@ impl Group {
     }
 
     fn save(&mut self, notes: &Notes) {
-        let nodes = self.nodes.iter().map(|node| (node.number, node.parent));
-        notes.write(&mut self.note, || Noted::Nodes(nodes.collect()));
+        notes.write(&mut self.note, || Noted::Nodes(self.nodes.clone()));
         self.note.take_if(|_| self.nodes.is_empty());
     }
 }
@@ -75,15 +62,8 @@ impl Nodes {
     }
 
     /// Takes the nodes of a group from an earlier process.
-    pub(crate) fn inherit(&self, nodes: &[(u64, u64)], note: Note) {
-        let node = |&(number, parent): &(u64, u64)| Node {
-            inode: InodeId::of_number(number),
-            number,
-            parent,
-            lookups: 1,
-            last: Stat { mode: 0o755, ..Stat::default() },
-        };
-        let nodes: Vec<_> = nodes.iter().map(node).collect();
+    pub(crate) fn inherit(&self, nodes: &[Node], note: Note) {
+        let nodes: Vec<_> = nodes.iter().map(|node| Node { lookups: 1, ..*node }).collect();
         if let Some(group) = nodes.first().map(|node| group_of(node.inode)) {
             self.all().insert(group, Group { nodes, note: Some(note) });
         }
@@ -107,13 +87,7 @@ impl Nodes {
         let oldest = group.take_oldest(|_, node| free.is_none() && node.inode == inode);
         let (number, lookups) =
             oldest.map_or((free.unwrap_or(inode.number()), 0), |old| (old.number, old.lookups));
-        group.nodes.push(Node {
-            inode,
-            number,
-            parent,
-            lookups: lookups + 1,
-            last: Stat::default(),
-        });
+        group.nodes.push(Node { inode, number, parent, lookups: lookups + 1, ..Node::default() });
         group.save(&self.notes);
         number
     }
@@ -163,16 +137,24 @@ impl Nodes {
 
     /// Records the attributes that the kernel gets of a directory.
     pub(crate) fn record(&self, a: &Attr) {
-        let mut all = self.all();
-        let Some(Group { nodes, .. }) = all.get_mut(&group_of(a.inode)) else { return };
+        let (mut all, mut is_due) = (self.all(), a.nlink == 0);
+        let Some(group) = all.get_mut(&group_of(a.inode)) else { return };
         // A directory in use is the last to be dropped.
-        nodes.sort_by_key(|node| node.inode == a.inode);
-        nodes.iter_mut().filter(|node| node.inode == a.inode).for_each(|node| node.last = a.into());
+        group.nodes.sort_by_key(|node| node.inode == a.inode);
+        for node in group.nodes.iter_mut().filter(|node| node.inode == a.inode) {
+            // The times change with each new name, which is not worth a write to the journal.
+            let Stat { mode, uid, gid, .. } = node.last;
+            is_due |= (mode, uid, gid, node.volume) != (a.mode, a.uid, a.gid, a.volume);
+            (node.last, node.volume) = (a.into(), a.volume);
+        }
+        if is_due {
+            group.save(&self.notes);
+        }
     }
 
     /// The attributes of a directory that was removed, if the kernel still has it.
     pub(crate) fn removed(&self, inode: InodeId) -> Option<Attr> {
-        let last = self.all().get(&group_of(inode))?.of(inode).next()?.last;
+        let Node { last, volume, .. } = *self.all().get(&group_of(inode))?.of(inode).next()?;
         let Stat { mode, uid, gid, atime, mtime, ctime } = last;
         Some(Attr {
             mode,
@@ -181,6 +163,7 @@ impl Nodes {
             atime,
             mtime,
             ctime,
+            volume,
             ..Attr::blank(inode, FileKind::Directory)
         })
     }

@@ -1,18 +1,32 @@
 //! What the mount itself keeps in the journal, for a successor. A change of the encoding needs a
 //! new [`ebb_client::JOURNAL_FORMAT`].
 
-use ebb_client::{Journal, Note};
-use ebb_dataplane_protocol::codec;
+use ebb_client::{InodeId, Journal, Note, Stat};
+use ebb_dataplane_protocol::{VolumeId, codec};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::sync::Arc;
+
+/// A node of a directory ([`crate::nodes`]).
+#[derive(Clone, Copy, Debug, Default, Archive, Serialize, Deserialize)]
+pub(crate) struct Node {
+    pub(crate) inode: InodeId,
+    pub(crate) number: u64,
+    /// The node of its parent; 0 if a rename has replaced it.
+    pub(crate) parent: u64,
+    /// Replies with this node that the kernel has not forgotten.
+    pub(crate) lookups: u64,
+    /// What `fstat` shows once the directory is removed. No other place knows it then.
+    pub(crate) last: Stat,
+    pub(crate) volume: VolumeId,
+}
 
 #[derive(Debug, Archive, Serialize, Deserialize)]
 pub(crate) enum Noted {
     /// The page of an open directory: the position of its first name, and its names, after the name
     /// before them. Each ends with a NUL.
     Page { stream: u64, first: u64, names: Vec<u8> },
-    /// The nodes of some directories, each with the node of its parent.
-    Nodes(Vec<(u64, u64)>),
+    /// The nodes of some directories.
+    Nodes(Vec<Node>),
     /// For a kernel that can't send requests again: the number of a recent request, and those of
     /// the earlier ones that had no reply then.
     Requests { recent: u64, unanswered: Vec<u64> },

@@ -61,24 +61,23 @@ impl Shared {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the error is about a removed directory that a process still has open.
-    pub(crate) fn is_removed(&self, inode: InodeId, e: &ClientError) -> bool {
-        is_gone(e) && self.nodes.removed(inode).is_some()
+    /// The last attributes, if the error is about a removed directory that a process still has
+    /// open. One that is only out of reach must not look empty: a backup of it would be empty, too.
+    pub(crate) async fn removed(&self, inode: InodeId, e: &ClientError) -> Option<Attr> {
+        let last = self.nodes.removed(inode).filter(|_| is_gone(e))?;
+        self.fs.is_in_reach(inode, last.volume).await.ok()?.then_some(last)
     }
 
     /// The attributes in `found`, or for a removed directory that is still open, the last ones and
     /// `set`.
-    pub(crate) fn or_removed(
+    pub(crate) async fn or_removed(
         &self,
         inode: InodeId,
         found: Result<Attr>,
         set: &SetAttr,
     ) -> Result<Attr> {
         match found {
-            Err(e)
-                if is_gone(&e)
-                    && let Some(mut last) = self.nodes.removed(inode) =>
-            {
+            Err(e) if let Some(mut last) = self.removed(inode, &e).await => {
                 change(&mut last, set);
                 Ok(last)
             }

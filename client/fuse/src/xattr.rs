@@ -42,7 +42,7 @@ impl Shared {
         self.start(Call::Setxattr, reply, async move |s, reply| {
             let changed = s.fs.set_xattr(inode, &name, &value, how).await;
             match changed {
-                Err(e) if s.is_removed(inode, &e) => reply.error(libc::ENOENT),
+                Err(e) if s.removed(inode, &e).await.is_some() => reply.error(libc::ENOENT),
                 changed => reply.done("setxattr", changed.map(drop)),
             }
         });
@@ -53,7 +53,7 @@ impl Shared {
         self.start(Call::Removexattr, reply, async move |s, reply| {
             let changed = s.fs.remove_xattr(inode, &name).await;
             match changed {
-                Err(e) if s.is_removed(inode, &e) => reply.error(libc::ENOENT),
+                Err(e) if s.removed(inode, &e).await.is_some() => reply.error(libc::ENOENT),
                 changed => reply.done("removexattr", changed.map(drop)),
             }
         });
@@ -73,7 +73,7 @@ impl Shared {
         let name = name.to_vec();
         self.start(Call::Getxattr, reply, async move |s, reply| {
             match s.fs.xattr(inode, &name).await {
-                Err(e) if s.is_removed(inode, &e) => reply.error(libc::ENODATA),
+                Err(e) if s.removed(inode, &e).await.is_some() => reply.error(libc::ENODATA),
                 value => answer("getxattr", value, size, reply),
             }
         });
@@ -95,7 +95,7 @@ impl Shared {
                 names.flat_map(|name| [name, vec![0]].concat()).collect()
             });
             match names {
-                Err(e) if s.is_removed(inode, &e) => {
+                Err(e) if s.removed(inode, &e).await.is_some() => {
                     answer("listxattr", Ok(Vec::new()), size, reply)
                 }
                 names => answer("listxattr", names, size, reply),

@@ -200,7 +200,7 @@ mod tests {
         assert!(change.len() + 4 <= most, "a batch fits into an extent");
         assert_eq!(
             (crate::journal::file::JOURNAL_FORMAT, crc32c(&[encoded.concat(), change].concat())),
-            ("ebb-journal-3", 3_630_260_628)
+            ("ebb-journal-4", 3_630_260_628)
         );
     }
 }

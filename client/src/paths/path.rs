@@ -8,7 +8,7 @@ use crate::calls::files::not_a_file;
 use crate::calls::fs::FileSystem;
 use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
 use bytes::Bytes;
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{InodeId, MapVersion, SessionId, VolumeId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::query::DirEntry;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
@@ -72,12 +72,34 @@ impl FileSystem {
                 let cluster = &self.shared.cluster;
                 let found =
                     cluster.query_as(cluster.session.current().0, Query::GetAttr(*dir)).await;
-                if let Err(ClientError::Fs(FsError::Stale)) = found {
+                if let Err(ClientError::Fs(FsError::Stale)) = found
+                    && self.is_in_reach(*dir, VolumeId::NONE).await?
+                {
                     return Err(FsError::NotFound.into());
                 }
             }
         }
         result
+    }
+
+    /// Whether ESTALE for an inode means that it was removed. `false`: it is from before an
+    /// `ebb down`, or the token has lost the volume, so its files may well exist.
+    /// [`VolumeId::NONE`] stands for an unknown volume. Takes up to two requests.
+    #[async_recursion::async_recursion]
+    pub async fn is_in_reach(&self, inode: InodeId, volume: VolumeId) -> Result<bool> {
+        // The cached map and rights may be from before.
+        let ask = |query| self.shared.cluster.query_as(SessionId(0), query);
+        if self.shared.cluster.above.is_some()
+            && volume != VolumeId::NONE
+            && let QueryReply::Rights(rights) = ask(Query::Rights(None)).await?
+            && rights.right_in(volume).is_none()
+        {
+            return Ok(false);
+        }
+        match ask(Query::Map { have: MapVersion(0), wake: false }).await? {
+            QueryReply::Map(Some(map)) => Ok(inode.incarnation() == u64::from(map.incarnation.0)),
+            _ => Err(ClientError::Metadata("no map in the reply".into())),
+        }
     }
 
     /// The inode at a path; symbolic links are not followed.

@@ -193,7 +193,7 @@ impl InodeId {
         self.origin() >> 8
     }
     /// The incarnation of the cluster that created the inode; 0 for the root.
-    const fn incarnation(self) -> u64 {
+    pub const fn incarnation(self) -> u64 {
         self.0 >> Self::COUNTER_BITS & ((1 << Self::INCARNATION_BITS) - 1)
     }
 
