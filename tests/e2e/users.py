@@ -354,6 +354,7 @@ def test_the_audit_trail_has_each_call_and_a_full_disk_fails_none():
                 )
             for i in range(200):
                 (m / f"users/ada/{i}").mkdir()
+            subprocess.run(["sync", m], check=True)
             wait_for("the warning", lambda: "audit trail loses lines" in c.logs())
             (trail / "full").unlink()
             c.ebb("user", "revoke", "bob")
