@@ -270,7 +270,7 @@ fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
     let mut all: Vec<Query> = by_inode.iter().chain(&more).map(|query| query(inode)).collect();
     all.extend([
         Query::Fetch(inode, Default::default()),
-        Query::Lookup { parent: dir, name: b"f".into() },
+        Query::Lookup { parent: dir, name: b"f".into(), ahead: 0 },
         Query::FetchName { parent: dir, name: b"f".into() },
         Query::ReadDir { inode: dir, after: Vec::new(), limit: 9 },
         Query::ReadNames { inode: dir, after: Vec::new(), limit: 9 },

@@ -76,6 +76,25 @@ def test_a_first_grep_takes_three_round_trips_for_ten_files():
     return "round trips for a file: " + ", ".join(said)
 
 
+def test_stats_in_the_order_of_names_share_round_trips_and_miss_no_change():
+    """As `git status` does: no listing comes first."""
+    with cluster(s3="any", nodes=1) as c:
+        (source, untar), m, reader = archive(c, 1000, 4096), c.mount(), c.mount("reader")
+        subprocess.run(untar, cwd=m, check=True)
+        c.ebb("flush", "/", "--wait")
+        paths = sorted(str(file.relative_to(source.parent)) for file in source.rglob("*.txt"))
+        before = round_trips(c, reader)
+        for n, path in enumerate(paths):
+            size = (source.parent / path).stat().st_size
+            if n % 50 == 49:
+                os.truncate(m / path, size := 1)
+            check((reader / path).stat().st_size == size, f"the size of {path}")
+        each = (round_trips(c, reader) - before) / len(paths)
+        # Files that are due for a comparison with the bucket come one by one, until its LIST ends.
+        check(each <= 0.6, f"{each:.2f} round trips for a file")
+    return f"{each:.2f} round trips for a file"
+
+
 def test_untar_and_rm_take_a_round_trip_and_a_synced_write_for_five_files():
     files, said = 2000, []
     with cluster(s3="any", nodes=1) as c:

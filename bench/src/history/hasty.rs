@@ -92,7 +92,7 @@ fn request(operation: Operation) -> Result<Op, Query> {
 pub(super) fn query(operation: Operation) -> Query {
     match operation {
         Operation::Lookup { parent, name } => {
-            Query::Lookup { parent: InodeId(parent), name: bytes(name) }
+            Query::Lookup { parent: InodeId(parent), name: bytes(name), ahead: 0 }
         }
         Operation::List { inode } => {
             let (inode, after) = (InodeId(inode), Vec::new());

@@ -203,7 +203,7 @@ impl Client {
             match operation {
                 Operation::Create => handles.push(self.create(dir, file(n)).await?),
                 Operation::Stat => {
-                    let query = Query::Lookup { parent: dir, name: file(n).into_bytes() };
+                    let query = Query::Lookup { parent: dir, name: file(n).into_bytes(), ahead: 0 };
                     self.query(query).await?;
                 }
                 Operation::Rename => {
@@ -370,7 +370,8 @@ impl Clients {
     /// All clients empty the large directory together.
     async fn empty_large(&self) -> Result<(), BenchError> {
         let Some((first, _)) = self.all.first() else { return Ok(()) };
-        let query = Query::Lookup { parent: self.tops[0].1, name: LARGE.as_bytes().to_vec() };
+        let query =
+            Query::Lookup { parent: self.tops[0].1, name: LARGE.as_bytes().to_vec(), ahead: 0 };
         let Ok(QueryReply::Attr(found)) = first.query(query).await else { return Ok(()) };
         let dir = found.inode;
         loop {

@@ -76,7 +76,8 @@ impl FileSystem {
         cluster
             .wish(|core, now| core.holds(parent).then(|| core.before_look(parent, now))?)
             .await?;
-        let query = Query::Lookup { parent, name: name.to_vec() };
+        let query =
+            Query::Lookup { parent, name: name.to_vec(), ahead: cluster.leased.entries_ahead() };
         self.shared.attr_query(query).await
     }
 

@@ -216,7 +216,7 @@ impl Shared {
         let inode = match query {
             _ if state.core.count() == 0 => return None,
             Query::GetAttr(inode) => *inode,
-            Query::Lookup { parent, name } | Query::FetchName { parent, name } => {
+            Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
                 self.usable(&mut state, *parent)?;
                 match state.core.entry(*parent, name, now) {
                     Some(None) => return Some(Err(FsError::NotFound.into())),

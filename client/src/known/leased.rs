@@ -149,7 +149,7 @@ impl Leased {
         let now = Instant::now();
         let attr = match query {
             Query::GetAttr(inode) => Some(cache.attr(*inode, now)?),
-            Query::Lookup { parent, name } | Query::FetchName { parent, name } => {
+            Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
                 cache.lookup(*parent, name, now)?
             }
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit }
@@ -161,6 +161,11 @@ impl Leased {
             _ => return None,
         };
         Some(attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into()))
+    }
+
+    /// How many entries to fetch with a look-up.
+    pub(crate) fn entries_ahead(&self) -> u32 {
+        self.cache().entries_ahead(Instant::now())
     }
 
     /// Must be called before a query is sent.
@@ -175,7 +180,16 @@ impl Leased {
         query: &Query,
         reply: QueryReply,
     ) -> Result<QueryReply> {
+        if let Query::Lookup { parent, name, .. } = query {
+            let exists =
+                matches!(reply, QueryReply::Leased(Some(_), _) | QueryReply::LeasedPage(_));
+            self.cache().looked_up((*parent, name), exists, Instant::now());
+        }
         let (attr, lease) = match reply {
+            QueryReply::LeasedPage(page) if let Query::Lookup { parent, name, .. } = query => {
+                self.cache().store_listed(ticket, (*parent, name), &page);
+                (page.entries.into_iter().next().map(|own| own.attr), page.lease)
+            }
             QueryReply::Leased(attr, lease) => (attr, lease),
             QueryReply::LeasedPage(page) => {
                 if let Query::ReadDir { inode, after, .. } | Query::ReadNames { inode, after, .. } =
@@ -193,7 +207,7 @@ impl Leased {
             reply => return Ok(reply),
         };
         match (query, &attr) {
-            (Query::Lookup { parent, name } | Query::FetchName { parent, name }, attr) => {
+            (Query::Lookup { parent, name, .. } | Query::FetchName { parent, name }, attr) => {
                 self.cache().store_entry(ticket, lease, (*parent, name), attr.as_ref());
             }
             (_, Some(attr)) => self.cache().store(ticket, lease, attr),

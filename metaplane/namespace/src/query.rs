@@ -18,7 +18,7 @@ impl Machine {
     pub fn query(kv: &dyn KvRead, query: &Query) -> FsResult<QueryReply> {
         let r = Reader(kv);
         match query {
-            Query::Lookup { parent, name } | Query::FetchName { parent, name } => {
+            Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
                 Ok(QueryReply::Attr(r.existing(*parent, name)?.attr()))
             }
             Query::Resolve { path } => {

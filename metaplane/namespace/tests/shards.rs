@@ -255,7 +255,7 @@ impl World {
         let Some(first) = path.first() else { return Ok((0, InodeId::ROOT)) };
         let (shard, mut at) = (of_name(first.as_bytes(), SHARDS), InodeId::ROOT);
         for name in path {
-            let query = Query::Lookup { parent: at, name: name.clone().into_bytes() };
+            let query = Query::Lookup { parent: at, name: name.clone().into_bytes(), ahead: 0 };
             match Machine::query(&self.shards[usize::from(shard)], &query)? {
                 QueryReply::Attr(attr) => at = attr.inode,
                 other => panic!("{other:?}"),

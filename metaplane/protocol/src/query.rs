@@ -26,6 +26,9 @@ pub enum Query {
         parent: InodeId,
         /// Name.
         name: Name,
+        /// If not 0, the reply may be a [`QueryReply::LeasedPage`] with the entry, and with some of
+        /// so many after it (at most [`AHEAD_MAX`]).
+        ahead: u32,
     },
     /// Looks up a path from the root; doesn't follow symbolic links. Reply [`QueryReply::Attr`].
     Resolve {

@@ -149,7 +149,7 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
         _ if count <= 1 => 0,
         Request::Mutate { op, .. } => of_op(op, count),
         Request::Query { query, .. } => match query {
-            Query::Lookup { parent, name } | Query::FetchName { parent, name } => {
+            Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
                 of_place(*parent, name, count)
             }
             Query::Resolve { path } => path.first().map_or(0, |name| of_name(name, count)),

@@ -1,5 +1,5 @@
 //! An open for reading without a log entry (docs/PROTOCOL.md, R59), and the files and listings that
-//! come with it.
+//! come with it. Also the entries that come with a look-up.
 //!
 //! Nothing but the open's own file may make it wait. So a walk first chooses what needs no request
 //! to S3 and no recall. Then one view of the state gives all of that, under one lease.
@@ -10,7 +10,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::lease::Lease;
 use ebb_metaplane_protocol::query::{
-    AHEAD_MAX, Ahead, DirEntry, Fetched, KnownPart, LentFile, PAGE_ENTRIES_MAX,
+    AHEAD_MAX, Ahead, DirEntry, Fetched, KnownPart, LeasedPage, LentFile, PAGE_ENTRIES_MAX,
 };
 use ebb_metaplane_protocol::rights::Rights;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryReply};
@@ -35,6 +35,21 @@ fn file_at(r: Reader<'_>, session: SessionId, (dir, name): Place<'_>) -> Option<
         }
         _ => None,
     }
+}
+
+/// The entry at a name, and those of the next `ahead` ones, whose look-ups would wait neither for a
+/// HEAD nor for another session.
+fn entries_from(r: Reader<'_>, session: SessionId, place: Place<'_>, ahead: u32) -> Vec<DirEntry> {
+    let (dir, name) = place;
+    let Ok((LookupState::Found { attr, needs_attrs: false }, None)) =
+        r.lookup_for(session, dir, name)
+    else {
+        return Vec::new();
+    };
+    let mut entries = vec![DirEntry { name: name.to_vec(), attr, known: KnownPart::Attrs }];
+    entries.extend(r.page(dir, name, ahead.min(AHEAD_MAX)).into_iter().flat_map(|p| p.entries));
+    entries.retain(|e| e.known == KnownPart::Attrs && !is_delegated(r, session, &e.attr));
+    entries
 }
 
 /// Something that can be sent ahead.
@@ -100,6 +115,39 @@ impl Service {
             // The look-up, or the open after it, reports any other error.
             _ => Ok(None),
         }
+    }
+
+    /// Answers a look-up with its entry and the next ones. `None`: its own entry needs a wait.
+    pub(super) async fn look_up_ahead(
+        &self,
+        session: SessionId,
+        place @ (dir, name): Place<'_>,
+        ahead: u32,
+    ) -> FsResult<Option<LeasedPage>> {
+        let leases = self.voter.leases();
+        if dir == InodeId::ROOT || !leases.has_much_room(session) {
+            return Ok(None);
+        }
+        let is_ready = |attr: &&Attr| {
+            leases.is_settled(attr.inode)
+                && (attr.kind == FileKind::Directory || self.objects.is_fresh(attr.inode, false))
+        };
+        let seen = self.voter.peek(|_, r| entries_from(r, session, place, ahead));
+        let seen = seen.map_err(fs_error)?;
+        let ready = seen.iter().map(|entry| &entry.attr).take_while(is_ready);
+        let chosen: Vec<InodeId> = ready.map(|attr| attr.inode).collect();
+        if chosen.len() < 2 {
+            return Ok(None);
+        }
+        let look = self.voter.read(|_, r| {
+            let mut entries = entries_from(r, session, place, chosen.len() as u32 - 1);
+            entries.retain(|entry| chosen.contains(&entry.attr.inode));
+            entries.first().filter(|own| own.name == name)?;
+            let shown = entries.iter().map(|entry| entry.attr.inode).chain([dir]);
+            let lease = self.lease_page(session, shown)?;
+            Some(LeasedPage { entries, end: false, lease, compared: false })
+        });
+        look.await.map_err(fs_error)
     }
 
     /// Chooses the files and directories to send ahead. Stops at the first that can't be sent.

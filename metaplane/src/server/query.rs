@@ -45,7 +45,13 @@ impl Service {
             {
                 Ok(lent)
             }
-            Query::Lookup { parent, name } | Query::FetchName { parent, name } => {
+            Query::Lookup { parent, name, ahead: ahead @ 1.. }
+                if let Some(page) =
+                    self.look_up_ahead(session, (*parent, name), *ahead).await? =>
+            {
+                Ok(QueryReply::LeasedPage(page))
+            }
+            Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
                 match self.lookup_leased(session, *parent, name).await? {
                     (attr, Some(lease)) => Ok(QueryReply::Leased(attr, lease)),
                     (attr, None) => attr.map(QueryReply::Attr).ok_or(FsError::NotFound),
@@ -230,7 +236,7 @@ impl Service {
     }
 
     /// A lease on a page of a directory, only if the session has much room for leases.
-    fn lease_page(
+    pub(super) fn lease_page(
         &self,
         session: SessionId,
         inodes: impl Iterator<Item = InodeId>,

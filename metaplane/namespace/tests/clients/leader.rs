@@ -196,7 +196,9 @@ impl Sim {
         let dir = if self.broken == Some(Break::Cover) { inode } else { self.covering(c, inode) };
         self.recall(dir, Some(c))?;
         let mut answer = self.w.query(match call {
-            Call::Lookup((_, name)) => Query::Lookup { parent: inode, name: name.clone().into() },
+            Call::Lookup((_, name)) => {
+                Query::Lookup { parent: inode, name: name.clone().into(), ahead: 0 }
+            }
             Call::List(..) => Query::ReadDir { inode, after: Vec::new(), limit: 1_000 },
             _ => Query::GetAttr(inode),
         });

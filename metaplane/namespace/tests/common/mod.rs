@@ -197,7 +197,7 @@ impl World {
         Machine::query(&self.kv, &q)
     }
     pub fn lookup(&self, parent: InodeId, name: &str) -> FsResult<Attr> {
-        match self.query(Query::Lookup { parent, name: name.into() })? {
+        match self.query(Query::Lookup { parent, name: name.into(), ahead: 0 })? {
             QueryReply::Attr(a) => Ok(a),
             other => panic!("{other:?}"),
         }

@@ -3,6 +3,9 @@
 //! A program that reads a tree opens files in the order of their listings. Such opens make a *run*.
 //! An open that needs a request fetches twice as many files as the run has, depth first. A program
 //! that picks files makes no run, and nothing is fetched for it.
+//!
+//! `git status` lists nothing first, but looks names up in their order. Such look-ups make a run of
+//! their own, and fetch the next entries of their directory.
 
 use super::client::Entry;
 use super::{Cache, Lease, Ticket};
@@ -16,17 +19,46 @@ use std::time::{Duration, Instant};
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Nothing is fetched ahead for a shorter run.
 const RUN_MIN: u32 = 2;
+/// The same for look-ups. Each path has a few.
+const LOOK_UPS_MIN: u32 = 8;
 /// Most entries that one open looks at.
 const STEPS_MAX: usize = 512;
 
-/// The opens that followed listings.
+/// The opens that followed listings, or the look-ups that followed the order of names.
 #[derive(Default)]
 pub(super) struct Run {
     length: u32,
     last: Option<Instant>,
 }
 
+impl Run {
+    fn length_at(&self, now: Instant) -> u32 {
+        let is_recent = |at| now.saturating_duration_since(at) < PAUSE_MAX;
+        if self.last.is_some_and(is_recent) { self.length } else { 0 }
+    }
+
+    fn count(&mut self, follows: bool, now: Instant) {
+        let length = self.length_at(now);
+        self.length = if follows { (length + 1).min(AHEAD_MAX) } else { length / 2 };
+        self.last = Some(now);
+    }
+}
+
 impl Cache {
+    /// Counts a look-up that has needed a request. Must come before its reply is stored.
+    pub fn looked_up(&mut self, (dir, name): (InodeId, &[u8]), exists: bool, now: Instant) {
+        let names = self.dirs.get(&dir).map(|dir| &dir.names);
+        let next = names.and_then(|n| n.range::<[u8], _>((Excluded(name), Unbounded)).next());
+        let next = next.and_then(|(_, (entry, _))| self.kind_of(entry));
+        let is_last = next.is_none_or(|(inode, _)| self.good_attr(inode, now).is_none());
+        self.look_ups.count(exists && is_last, now);
+    }
+
+    /// How many entries to fetch with a look-up.
+    pub fn entries_ahead(&self, now: Instant) -> u32 {
+        Some(self.look_ups.length_at(now)).filter(|run| *run >= LOOK_UPS_MIN).unwrap_or(0)
+    }
+
     /// Counts an open for reading. Must come before [`Self::borrow`].
     pub fn opens(&mut self, inode: InodeId, now: Instant) {
         let is_recent = |at: Instant| now.saturating_duration_since(at) < PAUSE_MAX;
@@ -36,9 +68,7 @@ impl Cache {
             Some(Some(at)) if is_recent(at) => return,
             _ => self.file_before(inode).and_then(opened).flatten().is_some_and(is_recent),
         };
-        let length = if self.run.last.is_some_and(is_recent) { self.run.length } else { 0 };
-        let length = if follows { (length + 1).min(AHEAD_MAX) } else { length / 2 };
-        self.run = Run { length, last: Some(now) };
+        self.run.count(follows, now);
     }
 
     /// An inode's directory and name, if that directory was listed.

@@ -214,3 +214,24 @@ fn offers_are_bounded_and_each_loan_is_returned() {
     }
     assert_eq!(returned, files);
 }
+
+#[test]
+fn only_look_ups_in_the_order_of_names_fetch_entries() {
+    for is_sorted in [true, false] {
+        for (seed, mut rng, mut program) in programs() {
+            let mut numbers = Vec::from_iter(1_000..2_000);
+            if !is_sorted {
+                numbers.shuffle(&mut rng);
+            }
+            let fetches = |number: &usize| {
+                let (name, attr) = (number.to_string().into_bytes(), tests::attr(*number, 0));
+                let (ticket, lease) = program.request();
+                program.cache.looked_up((TOP, &name), true, program.now);
+                program.cache.store_entry(ticket, lease, (TOP, &name), Some(&attr));
+                program.cache.entries_ahead(program.now) > 0
+            };
+            let count = numbers.into_iter().filter(fetches).count();
+            assert!(if is_sorted { count > 990 } else { count < 10 }, "seed {seed}: {count}");
+        }
+    }
+}

@@ -100,6 +100,7 @@ pub struct Cache {
     pub(super) dirs: HashMap<InodeId, Dir>,
     pub(super) loans: Loans,
     pub(super) run: Run,
+    pub(super) look_ups: Run,
     names: usize,
     /// Number of shards that share the root, if they reported its attributes together.
     root_is_of: u8,

@@ -231,7 +231,7 @@ impl Client {
     }
 
     pub async fn lookup(&self, parent: InodeId, name: &str) -> FsResult<Attr> {
-        let query = Query::Lookup { parent, name: name.as_bytes().to_vec() };
+        let query = Query::Lookup { parent, name: name.as_bytes().to_vec(), ahead: 0 };
         match self.query(query).await? {
             QueryReply::Attr(attr) => Ok(attr),
             other => panic!("not attributes: {other:?}"),
