@@ -45,13 +45,15 @@ pub struct Process {
 /// the same pid have different start times.
 fn start_ticks(pid: Pid) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is the name in parentheses and may contain spaces. State Z is a zombie.
+    // The second field is the name in parentheses and may contain spaces.
     let rest = &stat[stat.rfind(')')? + 2..];
     let mut fields = rest.split(' ');
-    if fields.next()? == "Z" {
+    let (state, threads, start) = (fields.next()?, fields.nth(16)?, fields.nth(1)?);
+    // The first thread may be a zombie while others still hold the process's locks and ports.
+    if state == "Z" && threads == "1" {
         return None;
     }
-    fields.nth(18)?.parse().ok()
+    start.parse().ok()
 }
 
 /// The process that a pid file names, if it still runs.
@@ -226,6 +228,29 @@ mod tests {
 
     fn sleeper() -> CommandSpec {
         CommandSpec { program: "/bin/sleep".into(), args: vec!["1000".into()], env: vec![] }
+    }
+
+    #[test]
+    fn a_process_lives_until_its_last_thread_has_ended() {
+        let code = "import ctypes, os, threading
+threading.Thread(target=lambda: (os.read(0, 1), os._exit(0))).start()
+ctypes.CDLL(None).pthread_exit(0)";
+        let mut python = Command::new("python3");
+        let mut child = python.args(["-c", code]).stdin(Stdio::piped()).spawn().expect("python3");
+        let pid = Pid::from_raw(child.id() as i32);
+        let until = |holds: &dyn Fn() -> bool| {
+            let deadline = Instant::now() + Duration::from_secs(60);
+            while !holds() {
+                assert!(Instant::now() < deadline);
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        };
+        let stat = format!("/proc/{pid}/stat");
+        until(&|| std::fs::read_to_string(&stat).expect("a child").contains(") Z "));
+        assert!(start_ticks(pid).is_some());
+        drop(child.stdin.take());
+        until(&|| start_ticks(pid).is_none());
+        child.wait().expect("a zombie");
     }
 
     #[tokio::test]

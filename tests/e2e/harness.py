@@ -59,7 +59,7 @@ def state(stat):
 def lives(pid):
     """Whether a thread of a process runs. A zombie doesn't count. The first thread may be one
     while another still holds the process's files, and takes a request from /dev/fuse."""
-    return any(state(t) not in ("Z", "") for t in glob.glob(f"/proc/{pid}/task/*/stat"))
+    return any(state(t) not in ("Z", "X", "") for t in glob.glob(f"/proc/{pid}/task/*/stat"))
 
 
 def stand_still(pid):
