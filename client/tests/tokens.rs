@@ -627,3 +627,23 @@ async fn a_session_outlives_its_token_only_if_the_file_gets_a_new_one() {
     assert_eq!(renewed.cluster().session(), session);
     team.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_removal_of_a_tree_fails_if_the_token_loses_its_volume() {
+    let team = Team::start(1).await;
+    team.share(Some(Right::Write)).await;
+    let (shared, owner) = (team.inode("shared").await, Owner::default());
+    let top = team.operator.mkdir(shared, b"top", 0o777, owner).await.expect("made").inode;
+    for name in (0..20).map(|n| n.to_string()) {
+        team.operator.mkdir(top, name.as_bytes(), 0o777, owner).await.expect("made");
+    }
+    let bob = team.fs("bob").await;
+    let mut removal = Box::pin(bob.remove_tree(shared, b"top"));
+    while team.operator.list(top).await.expect("there").len() == 20 {
+        assert!(futures::poll!(&mut removal).is_pending());
+        tokio::task::yield_now().await;
+    }
+    team.share(None).await;
+    removal.await.expect_err("the tree is still there");
+    team.cluster.stop().await;
+}

@@ -43,30 +43,31 @@ def test_a_mount_outlives_its_process_and_its_cluster():
 def test_a_directory_that_is_out_of_reach_never_looks_empty():
     def is_stale(directory):
         try:
-            check(os.listdir(directory) == ["f"], "the directory looks empty")
+            check(os.listdir(directory), "the directory looks empty")
         except OSError as e:
             return e.errno == errno.ESTALE
 
     with cluster(nodes=1) as c:
         for user in "ada", "bob":
             c.ebb("user", "add", user)
-        c.ebb("volume", "create", "/v", "--owner", "ada")
-        c.ebb("volume", "share", "/v", "bob")
+        c.ebb("volume", "create", "/team/v", "--owner", "ada")
+        c.ebb("volume", "share", "/team/v", "bob")
         m, token = c.mount(), c.dir.parent / "token"
         token.write_text(c.ebb("token", "create", "--user", "bob").stdout)
-        (m / "v/d").mkdir()
-        (m / "v/d/f").write_text("kept")
+        (m / "team/v/d").mkdir()
+        (m / "team/v/d/f").write_text("kept")
         mounts = m, c.mount("bob", "--token-file", token)
-        own, shared = (os.open(mount / "v/d", os.O_RDONLY) for mount in mounts)
+        own, shared = (os.open(mount / "team/v/d", os.O_RDONLY) for mount in mounts)
+        above = os.open(mounts[1] / "team", os.O_RDONLY)
         try:
-            c.ebb("volume", "share", "/v", "bob", "--remove")
-            wait_for("ESTALE without the right", lambda: is_stale(shared))
+            c.ebb("volume", "share", "/team/v", "bob", "--remove")
+            wait_for("ESTALE without the right", lambda: is_stale(shared) and is_stale(above))
             c.ebb("down")
             c.up()
             wait_for("ESTALE in a new cluster", lambda: is_stale(own))
-            (m / "v/d/g").write_text("by its path")
+            (m / "team/v/d/g").write_text("by its path")
         finally:
-            os.close(own), os.close(shared)
+            os.close(own), os.close(shared), os.close(above)
 
 
 def test_wrong_mount_options_and_an_unreadable_key_are_explained():

@@ -123,8 +123,8 @@ impl Above {
 }
 
 impl Shared {
-    async fn rights(&self, above: &Above) -> Result<Arc<Rights>> {
-        if above.state().fetched.elapsed() >= AGE_MAX {
+    async fn rights(&self, above: &Above, age_max: Duration) -> Result<Arc<Rights>> {
+        if above.state().fetched.elapsed() >= age_max {
             let QueryReply::Rights(rights) =
                 self.query_as(SessionId(0), Query::Rights(None)).await?
             else {
@@ -170,8 +170,11 @@ impl Shared {
                 _ => return Ok(None),
             },
         };
-        let rights = self.rights(above).await?;
+        let rights = self.rights(above, AGE_MAX).await?;
         let Some(dir) = above.path_of(inode) else { return Ok(None) };
+        if !is_above(&rights, &dir) {
+            return Err(FsError::Stale.into());
+        }
         Ok(Some(match query {
             Query::Lookup { name, .. } | Query::FetchName { name, .. } => {
                 let name = str::from_utf8(name).map_err(|_| FsError::NotFound)?;
@@ -249,7 +252,12 @@ impl Shared {
                 Ok(attr) => {
                     entries.push(DirEntry { name: name.into(), attr, known: KnownPart::Attrs });
                 }
-                Err(ClientError::Fs(FsError::NotFound)) => {}
+                // The token may just have lost its last volume here.
+                Err(ClientError::Fs(FsError::NotFound)) => {
+                    if !is_above(&*self.rights(above, Duration::ZERO).await?, dir) {
+                        return Err(FsError::Stale.into());
+                    }
+                }
                 Err(e) => return Err(e),
             }
         }

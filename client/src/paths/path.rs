@@ -328,7 +328,11 @@ impl FileSystem {
             let listed = self.in_dirs(&[dir], self.read_names(dir, b"", 256).await).await;
             let (page, _) = unless_removed(listed)?.unwrap_or_default();
             if page.is_empty() {
-                unless_removed(self.in_dirs(&[above], self.rmdir(above, &name).await).await)?;
+                let removed = self.in_dirs(&[above], self.rmdir(above, &name).await).await;
+                if unless_removed(removed)?.is_none() && !self.is_in_reach(dir, attr.volume).await?
+                {
+                    return Err(FsError::Stale.into());
+                }
                 stack.pop();
                 continue;
             }
