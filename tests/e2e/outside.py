@@ -37,6 +37,26 @@ def test_stat_shows_a_change_of_a_file_that_was_only_looked_up():
         wait_for("the new size", lambda: f.stat().st_size == 6, 15)
 
 
+def test_stat_shows_a_change_of_a_file_that_was_cached_when_it_was_new():
+    """A client asks again after 30 s in any case. Each way has a cluster of its own, because one
+    LIST compares all keys."""
+    for way in "dirty", "policy", "listed":
+        with cluster(nodes=1) as c:
+            d, seen = c.mount() / "d", c.mount("reader") / "d"
+            d.mkdir()
+            if way == "policy":
+                os.setxattr(d, "user.ebb.outside", b"5s")
+            (d / "f").write_text("old")
+            if way != "dirty":
+                c.ebb("flush", "/", "--wait")
+            if way == "listed":
+                os.listdir(seen)
+            check((seen / "f").stat().st_size == 3, "the first size")
+            c.ebb("flush", "/", "--wait")
+            c.s5cmd("pipe", "s3://ebb/d/f", data="longer")
+            wait_for(f"{way}: the new size", lambda: (seen / "f").stat().st_size == 6, 20)
+
+
 def test_cached_files_need_no_s3_however_far_it_is():
     """Reads names, attributes and content of 400 unchanged files again and again, with S3 25 ms
     away."""

@@ -109,6 +109,7 @@ ALONE = ("benches.", "histories.")
 # tests that take more than 15 s.
 LONG = ["shards", "histories", "benches", "suites", "gateway_tools", "packages"]
 LONG_TESTS = {
+    "outside.test_stat_shows_a_change_of_a_file_that_was_cached_when_it_was_new",
     "partitions.test_a_link_too_slow_for_a_lease_keeps_its_session",
     "small_files.test_tar_notices_no_pause_that_outlasts_the_mounts_session",
     "small_files.test_an_unmount_loses_no_closed_file_while_the_leader_is_away",

@@ -12,7 +12,8 @@ use super::{attributes, list};
 use crate::base::{Stop, count, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
-use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
+use ebb_metaplane_protocol::query::{DirEntry, KnownPart};
+use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult, Time};
 use ebb_namespace::Revalidation;
 use ebb_s3::{ListPage, ListRequest, ListedObject};
 use ebb_voter::raft::clock::now;
@@ -154,13 +155,8 @@ impl Objects {
         }
         let known = self.voter.peek(|_, r| (r.revalidation(inode), r.outside_ms(inode)));
         let (Ok(known), Ok(policy)) = known.map_err(fs_error)? else { return Ok(None) };
-        let Some(known) = known else {
-            // The bucket has no object that could be newer.
-            if policy.is_none() {
-                self.comparisons.remember(inode, Instant::now());
-            }
-            return Ok(None);
-        };
+        // The bucket has no object that could be newer.
+        let Some(known) = known else { return Ok(None) };
         let age_max = match policy {
             Some(NEVER) => return Ok(None),
             Some(0) if is_open => Duration::ZERO,
@@ -168,13 +164,13 @@ impl Objects {
         };
         let seen = self.comparisons.since(&known.key, Some(&after(&known.key)));
         let at = seen.max(instant(known.validated));
-        if at.is_some_and(|at| at.elapsed() < age_max) {
-            if let Some(at) = at.filter(|_| policy.is_none()) {
+        if let Some(at) = at.filter(|at| at.elapsed() < age_max) {
+            if policy.is_none() {
                 self.comparisons.remember(inode, at);
-                if seen.is_none() {
-                    // The client may keep the reply under a lease, so looks must watch the key.
-                    self.comparisons.compared(&known.key, at);
-                }
+            }
+            if seen.is_none() {
+                // The client may keep the reply under a lease, so looks must watch the key.
+                self.comparisons.compared(&known.key, at);
             }
             return Ok(None);
         }
@@ -209,6 +205,37 @@ impl Objects {
         }
         Box::pin(self.compare_with(inode, known)).await?;
         Ok(true)
+    }
+
+    /// Has looks watch the files of a page, whose attributes a client may keep under a lease. The
+    /// listing of a directory's own names is no look, and a new directory had none.
+    pub(crate) fn watch(&self, dir: InodeId, page: &[DirEntry]) {
+        let is_dir = |entry: &&DirEntry| entry.attr.kind == FileKind::Directory;
+        let object = |entry: &&DirEntry| {
+            let is_clean = entry.known == KnownPart::Attrs && !entry.attr.dirty;
+            is_clean
+                .then(|| self.voter.peek(|_, r| r.revalidation(entry.attr.inode)))?
+                .ok()?
+                .ok()?
+        };
+        // `since` also counts as a use.
+        let is_seen =
+            |from: &str, to: &str| self.comparisons.since(from, Some(&after(to))).is_some();
+        let is_never = || matches!(self.voter.peek(|_, r| r.outside_ms(dir)), Ok(Ok(Some(NEVER))));
+        let mut by_key = Vec::from_iter(page);
+        by_key.sort_by_cached_key(|e| [&e.name[..], if is_dir(e) { b"/" } else { b"" }].concat());
+        // One look covers the files between two subdirectories.
+        for files in by_key.split(is_dir) {
+            let ends = files.iter().find_map(object).zip(files.iter().rev().find_map(object));
+            if ends.is_some_and(|(first, last)| !is_seen(&first.key, &last.key) && !is_never())
+                && let Some(new) =
+                    files.iter().filter_map(object).find(|o| !is_seen(&o.key, &o.key))
+                && let Some(at) = instant(new.validated)
+            {
+                self.comparisons.compared(&new.key, at);
+                is_seen(&new.key, &new.key);
+            }
+        }
     }
 
     /// If the last comparison of a directory's names is too old: its prefix, and the greatest age.

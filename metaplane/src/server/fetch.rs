@@ -85,6 +85,7 @@ impl Service {
             let look = self.voter.read(|_, r| self.lend_all(r, asker, (inode, place), &chosen));
             match look.await.map_err(fs_error)?? {
                 Look::Lent(lease, files, listings) => {
+                    listings.iter().for_each(|(dir, entries)| self.objects.watch(*dir, entries));
                     let mut files = files.into_iter().map(|(attr, grant)| LentFile {
                         attr,
                         grant: SignedGrant::sign(&grant, &self.key),

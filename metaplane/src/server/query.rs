@@ -434,6 +434,7 @@ impl Service {
             if due.is_empty() {
                 return Ok(match lease {
                     Some(lease) => {
+                        self.objects.watch(dir, &entries);
                         QueryReply::LeasedPage(LeasedPage { entries, end, lease, compared })
                     }
                     None => QueryReply::Page { entries, end },

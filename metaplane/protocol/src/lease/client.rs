@@ -3,7 +3,7 @@
 use super::ahead::Run;
 use super::loans::Loans;
 use super::{DRIFT, Lease, Watch, Watched, shard_of};
-use crate::attr::Attr;
+use crate::attr::{Attr, FileKind};
 use crate::op::Name;
 use crate::query::{DirEntry, KnownPart, LeasedPage};
 use ebb_dataplane_protocol::InodeId;
@@ -17,6 +17,9 @@ const NAMES_MAX: usize = 100_000;
 /// How long attributes are used without a request. The leader compares with the bucket only inodes
 /// that clients asked for within the last minute, so clients have to ask for those in use.
 const ASKED_MAX: Duration = Duration::from_secs(30);
+/// The same for a dirty file. It may get an object at any moment, which the leader compares only
+/// from the next request on.
+const DIRTY_ASKED_MAX: Duration = Duration::from_secs(4);
 /// How long the absence of a name is cached, and so a listing. The bucket may have got the name
 /// meanwhile, and the leader looks there only for a request.
 const ABSENT_MAX: Duration = Duration::from_millis(1_000);
@@ -205,7 +208,10 @@ impl Cache {
             }
             _ => self.until(shard_of(known.number)),
         };
-        Some((&known.attr, until?.min(known.asked + ASKED_MAX)))
+        let Attr { dirty, in_job, kind, .. } = known.attr;
+        let awaits_object = dirty && !in_job && kind != FileKind::Directory;
+        let age_max = if awaits_object { DIRTY_ASKED_MAX } else { ASKED_MAX };
+        Some((&known.attr, until?.min(known.asked + age_max)))
     }
 
     /// Like [`Self::attr`], but not counted as a look-up.
