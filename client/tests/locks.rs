@@ -61,6 +61,26 @@ async fn a_locked_range_is_refused_to_other_clients() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_late_release_ends_no_lock_through_another_file() {
+    let cluster = TestCluster::start(1).await;
+    let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
+    let (theirs, all) = (open(&b, "f").await, whole(LockMode::Exclusive));
+    for has_begun in [false, true] {
+        let (old, new) = (open(&a, "f").await, open(&a, "f").await);
+        assert!(tries(&a, old, all).await);
+        a.write(old, 0, b"keeps the release busy").await.expect("buffered");
+        let locked = match has_begun {
+            true => tokio::join!(biased; a.release(old), tries(&a, new, all)).1,
+            false => (tries(&a, new, all).await, a.release(old).await).0,
+        };
+        assert!(locked && !tries(&b, theirs, all).await, "the release had begun: {has_begun}");
+        a.release(new).await.expect("a close");
+        assert_eq!(b.locked(theirs, all).await.expect("an answer"), None);
+    }
+    cluster.stop().await;
+}
+
 /// The kernel reports the last close of an open file only after the close has returned. By then
 /// another process may know that the lock should be free.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

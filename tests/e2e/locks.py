@@ -71,6 +71,19 @@ def refused(call, *args):
     return False
 
 
+def test_a_childs_copy_of_a_closed_descriptor_ends_no_later_lock():
+    with cluster(nodes=1) as c:
+        a, b = c.mount("a") / "f", c.mount("b") / "f"
+        with open(a, "w") as old:
+            fcntl.lockf(old, fcntl.LOCK_EX)
+            child = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=old)
+        with open(a, "w") as new:
+            fcntl.lockf(new, fcntl.LOCK_EX)
+            child.communicate()
+            check(not is_free(b), "the lock has ended with the child")
+        check(is_free(b), "the lock outlives its own descriptor")
+
+
 def test_programs_on_two_mounts_exclude_each_other():
     """Programs on two mounts increment a counter in a file that they keep open, under a lock."""
     with cluster() as c:

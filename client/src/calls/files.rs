@@ -386,8 +386,11 @@ impl FileSystem {
     /// Closes a handle, after its last descriptor. Returns an error that no fsync has reported.
     #[boxed]
     pub async fn release(&self, handle: FileHandle) -> Result<()> {
-        let file = self.shared.files().remove(&handle.0).ok_or(ClientError::BadHandle)?;
-        let inode = &file.inode;
+        let file = self.file(handle)?;
+        let (inode, has_locked) = (&file.inode, !file.lockers().is_empty());
+        // Before the file goes: a new lock either finds the file, or waits.
+        let releasing = if has_locked { Some(inode.releasing.lock().await) } else { None };
+        self.shared.files().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         if !inode.queue_body(true).await.unwrap_or(false) && inode.state().may_get_body() {
             // The open tells the metadata plane that no body follows, so that the file is flushed.
             let _ = inode.take_handles(self.shared.cluster.deadline()).await;
@@ -404,12 +407,12 @@ impl FileSystem {
         };
         let stored = if must_store { Self::settle(&file).await } else { Ok(()) };
         let mut committed = Ok(());
-        let has_locked = !file.lockers().is_empty();
-        if has_locked {
+        if !file.lockers().is_empty() {
             // The next owner of the lock must see what was written under it.
             committed = inode.commit().await;
             self.unlock_everybody(&file).await;
         }
+        drop(releasing);
         let result = match committed {
             Ok(()) => self.release_remote(&file).await,
             Err(e) => Err(e),

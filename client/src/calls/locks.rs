@@ -6,9 +6,10 @@
 //! closed and opened again.
 
 use crate::Result;
+use crate::base::deadline::turn;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::journal::call::SystemCall;
+use crate::journal::call::{SystemCall, unless_interrupted};
 use crate::journal::saved::Record;
 use crate::open::file::{FileHandle, OpenFile};
 use ebb_metaplane_protocol::attr::Attr;
@@ -77,12 +78,23 @@ impl FileSystem {
         // A session's locks on a file end with its last handle in the log.
         inode.take_handles(deadline).await?;
         let remote = inode.live_remote(false, deadline).await?;
-        // From here on the lock may exist, whatever the reply is.
         let unlocks = lock.mode == LockMode::Unlock;
+        let releasing = match unlocks {
+            true => None,
+            false => Some(unless_interrupted(turn(&inode.releasing, deadline)).await?),
+        };
+        // From here on the lock may exist, whatever the reply is.
         let asked = if unlocks { locks.asked(place) } else { locks.asks(place) };
         let record = Record::Locker { file: file.id, owner: lock.owner };
         let journal = self.shared.cluster.journal.as_ref();
         file.lockers().entry(lock.owner).or_insert_with(|| journal.map(|j| j.add(&record)));
+        if let Some(_releasing) = releasing {
+            // The late release of another file must not end this lock (R74).
+            let others = Vec::from_iter(inode.state().holds.keys().copied());
+            for other in others.into_iter().filter(|other| *other != file.id) {
+                let _ = self.file(FileHandle(other)).map(|f| f.lockers().remove(&lock.owner));
+            }
+        }
         let op = Op::Lock { inode: inode.id, lock, wait: permit.is_some() };
         let cluster = &self.shared.cluster;
         let answer = cluster.mutate_until(op, Some(remote.epoch), deadline, Some(LOCKED)).await;
@@ -136,7 +148,7 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Releases all locks that were made through this handle.
+    /// Releases all locks of the owners whose last lock was made through this handle.
     pub(crate) async fn unlock_everybody(&self, file: &OpenFile) {
         let lockers: Vec<u64> = file.lockers().keys().copied().collect();
         for owner in lockers {

@@ -60,7 +60,7 @@ pub(crate) struct OpenFile {
     /// Number of the inode's failed background writes that this handle has reported, or that
     /// happened before its open.
     pub(crate) seen_failures: AtomicU64,
-    /// Owners that may have a lock through this file.
+    /// Owners that may have a lock through this file, and have locked through no other since.
     pub(crate) lockers: Mutex<BTreeMap<u64, Option<Entry>>>,
     pub(crate) entry: OnceLock<Entry>,
 }
