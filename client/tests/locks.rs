@@ -81,6 +81,51 @@ async fn a_late_release_ends_no_lock_through_another_file() {
     cluster.stop().await;
 }
 
+/// The kernel gives a new open file the owner of a closed one, whose release is late.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_late_release_ends_the_locks_that_no_other_file_has_taken() {
+    let cluster = TestCluster::start(1).await;
+    let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
+    let (old, new, theirs) = (open(&a, "f").await, open(&a, "f").await, open(&b, "f").await);
+    assert!(tries(&a, old, whole(LockMode::Shared)).await);
+    assert!(tries(&b, theirs, range(0, 9, LockMode::Shared)).await);
+    assert!(tries(&a, new, range(100, 109, LockMode::Exclusive)).await);
+    assert!(!tries(&a, new, whole(LockMode::Exclusive)).await);
+    a.release(old).await.expect("a close");
+    for (start, end, is_free) in
+        [(0, 99, true), (100, 100, false), (109, 109, false), (110, u64::MAX, true)]
+    {
+        let got = tries(&b, theirs, range(start, end, LockMode::Exclusive)).await;
+        assert_eq!(got, is_free, "from {start}");
+    }
+    cluster.stop().await;
+}
+
+/// One thread waits for a lock, and another closes a second descriptor of the file.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_lock_that_is_granted_after_a_close_lasts_until_its_unlock() {
+    let cluster = TestCluster::start(1).await;
+    let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
+    let (ours, theirs) = (open(&a, "f").await, open(&b, "f").await);
+    let wanted = range(0, 9, LockMode::Exclusive);
+    for has_locked in [false, true] {
+        let other = open(&a, "f").await;
+        assert!(tries(&b, theirs, wanted).await);
+        let close = async {
+            assert!(a.locked(ours, wanted).await.expect("an answer").is_some());
+            assert!(!has_locked || tries(&a, other, range(20, 29, LockMode::Shared)).await);
+            a.unlock_all(other, ME).await.expect("a close");
+            b.unlock_all(theirs, ME).await.expect("an unlock");
+        };
+        tokio::join!(biased; a.lock(ours, wanted, true), close).0.expect("granted");
+        a.release(other).await.expect("a release");
+        assert!(!tries(&b, theirs, wanted).await, "it has ended with the other file");
+        a.unlock_all(ours, ME).await.expect("an unlock");
+        assert_eq!(b.locked(theirs, wanted).await.expect("an answer"), None);
+    }
+    cluster.stop().await;
+}
+
 /// The kernel reports the last close of an open file only after the close has returned. By then
 /// another process may know that the lock should be free.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -12,13 +12,18 @@ use crate::calls::fs::FileSystem;
 use crate::journal::call::{SystemCall, unless_interrupted};
 use crate::journal::saved::Record;
 use crate::open::file::{FileHandle, OpenFile};
+use crate::open::owners::{Locker, Range};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lock::{LOCKED, Lock, LockMode, Locked};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Pause between the requests of a caller that can't wait at the leader.
 const PAUSE: Duration = Duration::from_millis(50);
+
+/// Open files, each with the range that its release spared before a lock request.
+type Spared = Vec<(Arc<OpenFile>, Option<Range>)>;
 
 /// Unlocks a whole file.
 fn nothing(owner: u64) -> Lock {
@@ -78,47 +83,73 @@ impl FileSystem {
         // A session's locks on a file end with its last handle in the log.
         inode.take_handles(deadline).await?;
         let remote = inode.live_remote(false, deadline).await?;
-        let unlocks = lock.mode == LockMode::Unlock;
-        let releasing = match unlocks {
-            true => None,
-            false => Some(unless_interrupted(turn(&inode.releasing, deadline)).await?),
-        };
-        // From here on the lock may exist, whatever the reply is.
-        let asked = if unlocks { locks.asked(place) } else { locks.asks(place) };
-        let record = Record::Locker { file: file.id, owner: lock.owner };
-        let journal = self.shared.cluster.journal.as_ref();
-        file.lockers().entry(lock.owner).or_insert_with(|| journal.map(|j| j.add(&record)));
-        if let Some(_releasing) = releasing {
-            // The late release of another file must not end this lock (R74).
-            let others = Vec::from_iter(inode.state().holds.keys().copied());
-            for other in others.into_iter().filter(|other| *other != file.id) {
-                let _ = self.file(FileHandle(other)).map(|f| f.lockers().remove(&lock.owner));
-            }
-        }
         let op = Op::Lock { inode: inode.id, lock, wait: permit.is_some() };
         let cluster = &self.shared.cluster;
-        let answer = cluster.mutate_until(op, Some(remote.epoch), deadline, Some(LOCKED)).await;
-        match &answer {
-            Ok(_) if !unlocks => inode.state().locked = Some(remote.epoch),
-            Ok(_) if (lock.start, lock.end) == (0, u64::MAX) => {
-                locks.has_none(inode, lock.owner, asked);
+        let send = || cluster.mutate_until(op, Some(remote.epoch), deadline, Some(LOCKED));
+        if lock.mode == LockMode::Unlock {
+            let asked = locks.asked(place);
+            match send().await {
+                Ok(_) if (lock.start, lock.end) == (0, u64::MAX) => {
+                    locks.has_none(inode, lock.owner, asked);
+                }
+                // The locks ended with the session.
+                Ok(_) | Err(ClientError::Fs(FsError::SessionExpired)) => {}
+                Err(e) => return Err(e),
             }
-            Ok(_) => {}
-            // The lock was refused for certain, and the owner had none before.
+            return Ok(());
+        }
+        let releasing = unless_interrupted(turn(&inode.releasing, deadline)).await?;
+        // From here on the lock may exist, whatever the reply is.
+        let had_none = locks.asked(place) == 0;
+        let (asked, spared) = self.note_lock(file, lock);
+        drop(releasing);
+        let answer = send().await;
+        let _releasing = inode.releasing.lock().await;
+        match &answer {
+            // The lock was refused for certain.
             Err(ClientError::Fs(
                 FsError::Locked | FsError::NoLocks | FsError::Deadlock | FsError::Invalid(_),
-            )) if asked == 1 && !unlocks => {
-                locks.has_none(inode, lock.owner, asked);
+            )) => {
+                for (other, before) in spared.into_iter().filter(|_| locks.asked(place) == asked) {
+                    other.lockers().entry(lock.owner).and_modify(|l| l.spared = before);
+                }
+                if had_none {
+                    locks.has_none(inode, lock.owner, asked);
+                }
             }
-            // The locks ended with the session.
-            Err(ClientError::Fs(FsError::SessionExpired)) if unlocks => return Ok(()),
             Err(ClientError::Fs(FsError::SessionExpired)) => {
                 // All locks are lost. If there were any, the next attempt reports it.
                 return Err(FsError::Again { retry_after_ms: 0, why: LOCKED.to_owned() }.into());
             }
-            Err(_) => {}
+            // Another thread of the owner may have unlocked everything while this one waited.
+            _ => drop(self.note_lock(file, lock)),
         }
-        answer.map(|_| ())
+        answer.map(|_| inode.state().locked = Some(remote.epoch))
+    }
+
+    /// Notes a lock that may exist, so that the late release of another file spares it (R74).
+    /// Returns the request's number. The caller holds the inode's `releasing`.
+    fn note_lock(&self, file: &OpenFile, Lock { owner, start, end, .. }: Lock) -> (u64, Spared) {
+        {
+            let mut lockers = file.lockers();
+            let journal = self.shared.cluster.journal.as_ref();
+            let entry = lockers.remove(&owner).and_then(|known| known.entry);
+            let entry =
+                entry.or_else(|| Some(journal?.add(&Record::Locker { file: file.id, owner })));
+            lockers.insert(owner, Locker { entry, ..Locker::default() });
+        }
+        let spare = |other: u64| {
+            let other = self.file(FileHandle(other)).ok()?;
+            let before = other.lockers().get_mut(&owner).map(|locker| {
+                let (first, last) = locker.spared.unwrap_or((start, end));
+                locker.entry = None;
+                locker.spared.replace((first.min(start), last.max(end)))
+            })?;
+            Some((other, before))
+        };
+        let files = Vec::from_iter(file.inode.state().holds.keys().copied());
+        let spared = files.into_iter().filter(|other| *other != file.id).filter_map(spare);
+        (self.shared.locks.asks((file.inode.id, owner)), spared.collect())
     }
 
     /// A lock of another owner that conflicts with this one.
@@ -132,7 +163,9 @@ impl FileSystem {
 
     /// Releases all locks of an owner that closes an open file. Sends nothing if there are none.
     pub async fn unlock_all(&self, handle: FileHandle, owner: u64) -> Result<()> {
-        self.lock(handle, nothing(owner), false).await.map(drop)
+        self.lock(handle, nothing(owner), false).await?;
+        self.file(handle)?.lockers().entry(owner).and_modify(|locker| locker.has_closed = true);
+        Ok(())
     }
 
     /// Reports that a descriptor was closed that may have been the last one of an open file. Its
@@ -148,18 +181,20 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Releases all locks of the owners whose last lock was made through this handle.
+    /// Releases the locks that end with an open file.
     pub(crate) async fn unlock_everybody(&self, file: &OpenFile) {
-        let lockers: Vec<u64> = file.lockers().keys().copied().collect();
-        for owner in lockers {
+        let left = Vec::from_iter(file.lockers().iter().map(|(owner, of)| (*owner, of.left())));
+        for (owner, ranges) in left {
             let asked = self.shared.locks.asked((file.inode.id, owner));
-            if asked == 0 {
-                continue;
+            for &(start, end) in ranges.iter().filter(|_| asked > 0) {
+                let unlock = Lock { start, end, ..nothing(owner) };
+                if let Err(e) = self.try_lock(file, unlock, false).await {
+                    tracing::debug!(inode = file.inode.id.0, error = %e, "could not release a lock, which ends with the handle");
+                }
             }
-            if let Err(e) = self.try_lock(file, nothing(owner), false).await {
-                tracing::debug!(inode = file.inode.id.0, error = %e, "could not release a lock, which ends with the handle");
+            if ranges == [(0, u64::MAX)] {
+                self.shared.locks.has_none(&file.inode, owner, asked);
             }
-            self.shared.locks.has_none(&file.inode, owner, asked);
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::open::append::Claim;
 use crate::open::buffer::Copy;
 use crate::open::file::FileHandle;
 use crate::open::inode::{Hold, OpenInode, Remote, State};
+use crate::open::owners::Locker;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
 use ebb_metaplane_protocol::batch::ALL;
@@ -309,7 +310,7 @@ impl FileSystem {
             file.entry.get_or_init(|| entry);
             for (owner, entry) in lockers.remove(&saved.file).unwrap_or_default() {
                 self.shared.locks.asks((id, owner));
-                file.lockers().insert(owner, Some(entry));
+                file.lockers().insert(owner, Locker { entry: Some(entry), ..Locker::default() });
             }
         }
         if !saved.stale {

@@ -3,6 +3,7 @@
 use crate::Result;
 use crate::journal::file::Entry;
 use crate::open::inode::OpenInode;
+use crate::open::owners::Locker;
 use crate::open::readahead::Detector;
 use ebb_metaplane_protocol::attr::Attr;
 use std::collections::BTreeMap;
@@ -60,13 +61,13 @@ pub(crate) struct OpenFile {
     /// Number of the inode's failed background writes that this handle has reported, or that
     /// happened before its open.
     pub(crate) seen_failures: AtomicU64,
-    /// Owners that may have a lock through this file, and have locked through no other since.
-    pub(crate) lockers: Mutex<BTreeMap<u64, Option<Entry>>>,
+    /// Owners that may have a lock through this file.
+    pub(crate) lockers: Mutex<BTreeMap<u64, Locker>>,
     pub(crate) entry: OnceLock<Entry>,
 }
 
 impl OpenFile {
-    pub(crate) fn lockers(&self) -> MutexGuard<'_, BTreeMap<u64, Option<Entry>>> {
+    pub(crate) fn lockers(&self) -> MutexGuard<'_, BTreeMap<u64, Locker>> {
         self.lockers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

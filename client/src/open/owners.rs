@@ -2,9 +2,11 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::journal::file::Entry;
 use crate::open::inode::OpenInode;
 use ebb_dataplane_protocol::InodeId;
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
@@ -12,17 +14,48 @@ use tokio::sync::Semaphore;
 /// Further callers repeat their request after a pause.
 const WAITS_MAX: usize = 32;
 
+/// The first and the last byte.
+pub(crate) type Range = (u64, u64);
+
+/// An owner that has locked through an open file. It says what the file's release unlocks (R74).
+#[derive(Default)]
+pub(crate) struct Locker {
+    /// Only the file of the owner's last lock has a record in the journal.
+    pub(crate) entry: Option<Entry>,
+    /// The owner has closed a descriptor of the file since, which ended all its locks.
+    pub(crate) has_closed: bool,
+    /// Covers all that the owner has locked through other files since.
+    pub(crate) spared: Option<Range>,
+}
+
+impl Locker {
+    /// The ranges to unlock at the file's release.
+    pub(crate) fn left(&self) -> Vec<Range> {
+        match self.spared {
+            _ if self.has_closed => Vec::new(),
+            None => vec![(0, u64::MAX)],
+            Some((start, end)) => {
+                let before = start.checked_sub(1).map(|last| (0, last));
+                let after = end.checked_add(1).map(|first| (first, u64::MAX));
+                before.into_iter().chain(after).collect()
+            }
+        }
+    }
+}
+
 /// Owners that may have locks.
 pub(crate) struct Locks {
-    /// Number of lock requests by file and owner. The threads of a process are one owner. So a
-    /// reply proves that an owner has no locks only if there was no request since.
+    /// The number of the last lock request, by file and owner. The threads of a process are one
+    /// owner. So a reply proves that an owner has no locks only if there was no request since.
     owners: Mutex<HashMap<InodeId, HashMap<u64, u64>>>,
+    /// No number is used twice.
+    next: AtomicU64,
     pub(crate) waits: Semaphore,
 }
 
 impl Default for Locks {
     fn default() -> Self {
-        Self { owners: Mutex::default(), waits: Semaphore::new(WAITS_MAX) }
+        Self { owners: Mutex::default(), next: 1.into(), waits: Semaphore::new(WAITS_MAX) }
     }
 }
 
@@ -31,17 +64,16 @@ impl Locks {
         self.owners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Number of an owner's lock requests since it last had no locks.
+    /// The number of an owner's last lock request; 0: it has no locks.
     pub(crate) fn asked(&self, (inode, owner): (InodeId, u64)) -> u64 {
         self.owners().get(&inode).and_then(|o| o.get(&owner)).copied().unwrap_or(0)
     }
 
-    /// Counts another lock request.
+    /// Notes another lock request, and returns its number.
     pub(crate) fn asks(&self, (inode, owner): (InodeId, u64)) -> u64 {
-        let mut owners = self.owners();
-        let asked = owners.entry(inode).or_default().entry(owner).or_default();
-        *asked += 1;
-        *asked
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        self.owners().entry(inode).or_default().insert(owner, number);
+        number
     }
 
     /// Records that an owner has no locks, unless it has sent another request since.
