@@ -49,8 +49,8 @@ def test_a_stall_of_the_leader_ends_no_session():
         holder = start(c, "job", "run", "--label", "live", "--", "sleep", 600)
         wait_for("the job", lambda: jobs(c))
         with standing_still(holder.pid):
-            # Until the log has the last renewal.
-            time.sleep(9)
+            # Until the leader has taken the last renewal.
+            c.status()
             with standing_still(c.pid("meta")):
                 time.sleep(42)
             time.sleep(3)

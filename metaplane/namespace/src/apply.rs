@@ -81,7 +81,6 @@ impl Ctx<'_> {
             Command::OpenSession { client, label, holder } => {
                 CommandReply::Session(self.open_session(*client, label, *holder))
             }
-            Command::RenewSessions(ids) => done(self.renew_sessions(ids)),
             Command::EndSessions(ids) => done(self.end_sessions(ids)),
             Command::RegisterNode(call) => CommandReply::Node(self.maps().register_node(call)),
             Command::SetNodeState(node, state) => done(self.maps().set_node_state(*node, *state)),
@@ -94,7 +93,7 @@ impl Ctx<'_> {
                 CommandReply::Done
             }
             Command::Resize(nodes) => done(self.maps().resize(*nodes)),
-            Command::PgMoving(pg, moving) => done(self.maps().pg_moving(*pg, *moving)),
+            Command::PgMoving(pg) => done(self.maps().pg_moving(*pg)),
             Command::KeepWindows { pg, from, entries } => {
                 done(self.maps().keep_windows(*pg, *from, entries))
             }
@@ -158,10 +157,6 @@ impl Ctx<'_> {
             Command::Rescued(rescue) => done(self.rescued(rescue)),
             Command::MoveStep(limit) => done(self.move_step(*limit)),
             Command::Load(step, records) => done(Loader { ctx: self }.load(*step, records)),
-            Command::SetLeases(given) => {
-                self.kv.set_counter(Counter::Leases, u64::from(*given));
-                CommandReply::Done
-            }
             Command::Borrow(session) => done(self.borrow(*session)),
             Command::Reap(inodes) => done(self.reap(inodes)),
             Command::EndGrants(files) => done(self.end_grants(files)),

@@ -49,8 +49,6 @@ pub(crate) enum Counter {
     Repairs = 29,
     /// 1 while a dump is loaded: everything else is refused.
     Loading = 30,
-    /// 1: clients may have leases on metadata ([`ebb_metaplane_protocol::lease`]).
-    Leases = 31,
     /// The cluster map's version, so that a grant needn't read the whole map. 0: written by an
     /// older version; the map has it.
     MapVersion = 32,

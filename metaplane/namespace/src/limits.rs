@@ -11,9 +11,7 @@ pub const REPLIES_PER_TOKEN_SESSION_MAX: u64 = 4_096;
 /// The same with the cluster key. A gateway has one session for all users, and confirms nothing
 /// while one user's change waits, for up to 2 s. A leader makes fewer changes in that time.
 pub const REPLIES_PER_SESSION_MAX: u64 = 65_536;
-/// How long a session lives without renewal, in nanoseconds.
-pub const SESSION_TTL_NS: i64 = 30_000_000_000;
-/// The same in milliseconds, for replies.
+/// How long a session lives without renewal, in milliseconds.
 pub const SESSION_TTL_MS: u64 = 30_000;
 /// Remembered writes of a group that has no member. With more of them the group isn't moved to no
 /// node, until its sessions go on writing or end.

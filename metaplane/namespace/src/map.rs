@@ -219,18 +219,13 @@ impl Maps<'_> {
         Ok(())
     }
 
-    pub(crate) fn pg_moving(&mut self, pg: PgId, moving: bool) -> FsResult<()> {
+    pub(crate) fn pg_moving(&mut self, pg: PgId) -> FsResult<()> {
         let mut map = self.read().map()?;
         let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
             return refused("no such group");
         };
-        // The next map shows that the group moves, whenever it comes. The end of a move needs a new
-        // map: the primary may have seen the old one, and takes no writes until it knows.
-        let over = entry.moving && !moving;
-        entry.moving = moving;
-        if over {
-            map.version = MapVersion(map.version.0 + 1);
-        }
+        // The next map shows that the group moves, whenever it comes.
+        entry.moving = true;
         self.put_map(&map);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Reads for the leader's workers: the dirty queue, flushes of a dead leader, revalidation, counts.
 //! (Keys: `key_work`; notices: `notices`; names: `lookup_state`, `directory_origin`, `path_of`,
-//! `key_of`; sessions: `expired_sessions`; grants: `grant_view`.)
+//! `key_of`; sessions: `sessions`; grants: `grant_view`.)
 
 use crate::counters::Counter;
 use crate::dirtiness::Phase;
@@ -134,11 +134,6 @@ impl Reader<'_> {
     /// Whether the state machine was formatted.
     pub fn is_formatted(&self) -> FsResult<bool> {
         Ok(self.counter(Counter::Formatted)? != 0)
-    }
-
-    /// Whether clients may have leases on metadata ([`ebb_metaplane_protocol::lease`]).
-    pub fn has_leases(&self) -> FsResult<bool> {
-        Ok(self.counter(Counter::Leases)? != 0)
     }
 
     /// Attributes of an inode, and whether a HEAD is due first.

@@ -12,7 +12,7 @@ use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId,
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
 use ebb_metaplane_protocol::rights::Holder;
-use ebb_metaplane_protocol::{FsError, FsResult, Time};
+use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -22,14 +22,13 @@ const FORGET_SINGLY_MAX: u64 = 8;
 /// Handles that are closed at a time.
 const END_STEP: usize = 1_024;
 
-/// A client's lease.
+/// A client's session. Only the leader knows when it was last renewed.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Session {
     pub(crate) client: u128,
     pub(crate) label: String,
     /// `None`: its client has the cluster key.
     pub(crate) holder: Option<Holder>,
-    pub(crate) expires: Time,
     /// All replies below were received, and are deleted.
     pub(crate) answered_below: Sequence,
     /// Number of remembered replies.
@@ -85,9 +84,9 @@ impl Reader<'_> {
         all.iter().map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), session(v)?))).collect()
     }
 
-    /// All sessions with label and expiry.
-    pub fn sessions(&self) -> FsResult<Vec<(SessionId, String, Time)>> {
-        Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.label, s.expires)).collect())
+    /// All sessions in order, each with its label.
+    pub fn sessions(&self) -> FsResult<Vec<(SessionId, String)>> {
+        Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.label)).collect())
     }
 
     /// Number of a session's handles.
@@ -119,11 +118,6 @@ impl Reader<'_> {
         let live =
             all.filter(|(_, holder, _)| !roster.has_lost(holder)).map(|(id, ..)| id).collect();
         Ok(Some(LiveSessions { version, newest, live }))
-    }
-
-    /// Sessions whose lease ended before `now`. A new leader must first renew all sessions.
-    pub fn expired_sessions(&self, now: Time) -> FsResult<Vec<SessionId>> {
-        Ok(self.sessions()?.into_iter().filter(|s| s.2 < now).map(|s| s.0).collect())
     }
 
     /// Whether a session has an inode open that is on its way to another metadata shard.
@@ -170,10 +164,6 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    fn lease_end(&self) -> Time {
-        Time(self.now.0.saturating_add(SESSION_TTL_NS))
-    }
-
     /// Opens a session for a client. A retry finds the session that it opened, and so does a
     /// process that takes the session over.
     pub(crate) fn open_session(
@@ -182,7 +172,6 @@ impl Ctx<'_> {
         label: &str,
         holder: Option<Holder>,
     ) -> FsResult<SessionId> {
-        let expires = self.lease_end();
         let client_key = key(CLIENT, &[&client.to_be_bytes()]);
         if let Some(v) = self.kv.get(&client_key) {
             let id = SessionId(u64_at(&v, 0)?);
@@ -190,7 +179,7 @@ impl Ctx<'_> {
             if principal(self.read().holder_of(id)?) != principal(holder) {
                 return Err(FsError::Denied("this client has a session of another token".into()));
             }
-            self.update_session(id, |s| (s.expires, s.label) = (expires, shown(label)))?;
+            self.update_session(id, |s| s.label = shown(label))?;
             return Ok(id);
         }
         if self.read().counter(Counter::ShuttingDown)? != 0 {
@@ -213,12 +202,10 @@ impl Ctx<'_> {
         label: &str,
         holder: Option<Holder>,
     ) -> FsResult<()> {
-        let expires = self.lease_end();
         let session = Session {
             client,
             label: shown(label),
             holder,
-            expires,
             answered_below: Sequence(0),
             replies: 0,
             handles: 0,
@@ -227,14 +214,6 @@ impl Ctx<'_> {
         self.put_session(id, &session);
         self.kv.put(&key(CLIENT, &[&client.to_be_bytes()]), &be(id.0));
         self.kv.add(Counter::Sessions, 1)?;
-        Ok(())
-    }
-
-    pub(crate) fn renew_sessions(&mut self, ids: &[SessionId]) -> FsResult<()> {
-        let expires = self.lease_end();
-        for &id in ids {
-            self.update_session(id, |s| s.expires = expires)?;
-        }
         Ok(())
     }
 

@@ -120,7 +120,7 @@ fn an_in_sync_member_takes_over_and_a_syncing_one_never() {
     refused(&mut w, in_sync(4, c));
     // After a journaled freeze the old primary stays a member.
     w.done(in_sync(5, c));
-    w.done(Command::PgMoving(PG, true));
+    w.done(Command::PgMoving(PG));
     w.done(take_over(6, c, true));
     let e = entry(&w);
     assert_eq!((&e.members[..], e.moving), (&[c, b][..], false));
@@ -133,7 +133,7 @@ fn an_in_sync_member_takes_over_and_a_syncing_one_never() {
 fn a_move_that_is_given_up_ends_the_epoch_and_changes_nothing_else() {
     let (mut w, _) = pair();
     let was = entry(&w);
-    w.done(Command::PgMoving(PG, true));
+    w.done(Command::PgMoving(PG));
     let version = version(&w);
     w.done(Command::Stay { pg: PG, from: was.epoch });
     let epoch = PgEpoch(was.epoch.0 + 1);

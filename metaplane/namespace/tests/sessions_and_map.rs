@@ -5,7 +5,7 @@ use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::command::{Command, CommandReply};
 use ebb_metaplane_protocol::op::{Op, OpenMode, RELEASES_MAX};
-use ebb_metaplane_protocol::{FsError, NodeCall, Time};
+use ebb_metaplane_protocol::{FsError, NodeCall};
 
 fn mkdir(name: &str) -> Op {
     Op::Mkdir { parent: InodeId::ROOT, name: name.into(), mode: 0o755, uid: 0, gid: 0 }
@@ -58,18 +58,12 @@ fn the_oldest_request_is_taken_when_there_is_no_room_for_replies() {
 }
 
 #[test]
-fn sessions_are_found_again_expire_and_leave_nothing() {
+fn sessions_are_found_again_and_leave_nothing() {
     let mut w = World::new();
     let before = w.read().counts().expect("readable");
     let open = Command::OpenSession { client: 9, label: "h".into(), holder: None };
     let CommandReply::Session(Ok(s)) = w.apply(open.clone()) else { panic!("a session") };
     assert_eq!(w.apply(open), CommandReply::Session(Ok(s)));
-    let expires = w.read().sessions().expect("readable")[0].2;
-    assert!(w.read().expired_sessions(expires).expect("readable").is_empty());
-    assert_eq!(w.read().expired_sessions(Time(expires.0 + 1)).expect("readable"), [s]);
-    w.now += 1_000_000;
-    w.done(Command::RenewSessions(vec![s]));
-    assert!(w.read().expired_sessions(Time(expires.0 + 1)).expect("readable").is_empty());
     let h = w.create(s, InodeId::ROOT, "f").expect("create");
     w.unlink(s, InodeId::ROOT, "f").expect("unlink");
     assert_eq!(w.attr(h.inode).nlink, 0, "open files stay");

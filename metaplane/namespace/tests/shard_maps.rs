@@ -23,7 +23,7 @@ fn a_shard_with_an_older_map_takes_no_file_in() {
     let name = b"x".to_vec();
     let made = w.op(from, Op::Mkdir { parent: a, name: name.clone(), mode: 0o755, uid: 1, gid: 1 });
     assert!(made.is_ok());
-    w.done(from, Command::PgMoving(PgId(0), true));
+    w.done(from, Command::PgMoving(PgId(0)));
     w.done(from, Command::Stay { pg: PgId(0), from: PgEpoch(0) });
     for tx in [7, 8] {
         let prepare = Prepare { tx, to, parent: a, name: name.clone() };

@@ -77,8 +77,6 @@ pub enum Command {
         /// `None`: the client has the cluster key.
         holder: Option<Holder>,
     },
-    /// Renews sessions (batched by the leader).
-    RenewSessions(Vec<SessionId>),
     /// Ends sessions, by close or expiry: deletes handles, fences inodes open for writing (§4).
     EndSessions(Vec<SessionId>),
     /// A data node registers. Reply [`CommandReply::Node`].
@@ -87,9 +85,8 @@ pub enum Command {
     SetNodeState(NodeId, NodeState),
     /// Sets the wanted number of nodes.
     SetDesired(u32),
-    /// A group begins to move. The map version stays; `ebb status` shows the move. `false` (the
-    /// move ended) occurs only in logs of earlier versions: see `Stay`.
-    PgMoving(PgId, bool),
+    /// A group begins to move. The map version stays; `ebb status` shows the move.
+    PgMoving(PgId),
     /// Keeps the windows of a group that will have no member, until it has one again (PROTOCOL
     /// R27): entries of live sessions, page by page, before `SetPg`.
     KeepWindows {
@@ -255,9 +252,6 @@ pub enum Command {
     Repair(Vec<Repair>),
     /// Loads a part of a dump.
     Load(LoadStep, Vec<Record>),
-    /// Whether clients may have leases on metadata ([`crate::lease`]). If so, a new leader first
-    /// waits until they have ended.
-    SetLeases(bool),
     /// From now on, files may be lent to this session ([`crate::query::Query::Fetch`]). A file that
     /// loses its last name then stays until `Reap`.
     Borrow(SessionId),

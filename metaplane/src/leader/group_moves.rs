@@ -284,7 +284,7 @@ impl Service {
         };
         self.nodes.clear_for(map, pg, group, to).await?;
         if !group.moving {
-            self.submit_internal(Command::PgMoving(pg, true)).await?;
+            self.submit_internal(Command::PgMoving(pg)).await?;
         }
         for _ in 0..ROUNDS_BEFORE_FREEZE {
             let holding = self.nodes.holding(map, donor, pg).await?;

@@ -127,7 +127,6 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
     task!(run_volumes);
     task!(run_users);
     task!(run_census);
-    task!(run_leases);
     task!(run_transfers);
     if service.shard.is_first() {
         // Work that exists once in a cluster.
@@ -189,10 +188,10 @@ impl Service {
         false
     }
 
-    /// Whether all leases that an earlier leader gave have ended (R55).
+    /// Whether all leases that an earlier leader gave have ended (R55). Only sessions have any.
     fn leases_have_ended(&self, since: Instant) -> bool {
-        let given = self.voter.peek(|_, r| r.has_leases());
-        matches!(given, Ok(Ok(false))) || since.elapsed() >= LEASE
+        let sessions = self.voter.peek(|_, r| r.session_count());
+        matches!(sessions, Ok(Ok(0))) || since.elapsed() >= LEASE
     }
 
     /// Wakes the loops that have work after commands. Does so once for many commands: each look is

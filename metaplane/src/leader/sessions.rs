@@ -1,5 +1,5 @@
-//! Leases of sessions. Renewals are recorded in memory and committed in batches. A session without
-//! a renewal for a whole lease is ended, which fences its writes (PROTOCOL §5).
+//! Leases of sessions. Renewals are only in the leader's memory. A session without a renewal for a
+//! whole lease is ended, which fences its writes (PROTOCOL §5).
 //!
 //! A new leader has no renewals in memory, so it first gives every session a full lease. The
 //! leader's own stalls don't count against a session (R101).
@@ -10,14 +10,12 @@ use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::awake::Instant;
-use ebb_voter::raft::clock::now;
 use futures::StreamExt;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How often renewals are committed.
-const COMMIT_EVERY: Duration = Duration::from_millis(SESSION_TTL_MS / 4);
+const TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
 /// How often to check for expired sessions.
 const LOOK_EVERY: Duration = Duration::from_millis(1_000);
 
@@ -25,125 +23,47 @@ const LOOK_EVERY: Duration = Duration::from_millis(1_000);
 const ENDS_AT_ONCE: usize = 256;
 const FEW_HANDLES: u32 = 128;
 
-/// When no client has had a cache lease for this long, the log records that.
-const NO_LEASES_FOR: Duration = Duration::from_secs(60);
-
-#[derive(Clone, Copy, Debug)]
-struct Renewed {
-    at: Instant,
-    committed: bool,
-}
-
 /// The last renewal of each session, and the turn of those that end with many handles.
 #[derive(Debug, Default)]
-pub(crate) struct SessionClock(Mutex<HashMap<SessionId, Renewed>>, tokio::sync::Mutex<()>);
+pub(crate) struct SessionClock(Mutex<HashMap<SessionId, Instant>>, tokio::sync::Mutex<()>);
 
 impl SessionClock {
-    fn all(&self) -> MutexGuard<'_, HashMap<SessionId, Renewed>> {
+    fn all(&self) -> MutexGuard<'_, HashMap<SessionId, Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a renewal.
     pub(crate) fn renew(&self, session: SessionId) {
-        self.all().insert(session, Renewed { at: Instant::now(), committed: false });
+        self.all().insert(session, Instant::now());
     }
 
-    /// Forgets a session that ended.
-    pub(crate) fn forget(&self, session: SessionId) {
-        self.all().remove(&session);
-    }
-
-    fn uncommitted(&self) -> Vec<SessionId> {
+    /// Takes all sessions of the log, and returns those that have expired. The lease of an unknown
+    /// session begins now. Other sessions are forgotten.
+    fn expired(&self, mut sessions: Vec<SessionId>, now: Instant) -> Vec<SessionId> {
         let mut all = self.all();
-        let mut due = Vec::new();
-        for (id, r) in all.iter_mut().filter(|(_, r)| !r.committed) {
-            r.committed = true;
-            due.push(*id);
-        }
-        due.sort_unstable();
-        due
-    }
-
-    fn heard_within(&self, session: SessionId, limit: Duration) -> bool {
-        self.all().get(&session).is_some_and(|r| r.at.elapsed() < limit)
-    }
-
-    fn forget_old(&self, limit: Duration) {
-        self.all().retain(|_, r| r.at.elapsed() < limit);
+        *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
+        sessions.retain(|id| all.get(id).is_some_and(|renewed| *renewed + TTL <= now));
+        sessions
     }
 }
 
 impl Service {
     /// The leader's loop.
     pub(crate) async fn run_sessions(&self, stop: Stop) {
-        let ttl = Duration::from_millis(SESSION_TTL_MS);
-        // A new leader gives every session a full lease.
-        while let Err(e) = self.renew_all().await {
-            tracing::debug!(error = %e, "renewing all sessions failed; retrying");
-            if stop.sleep(LOOK_EVERY).await {
-                return;
-            }
-        }
-        let mut committed = Instant::now();
+        // Since an earlier lead, clients have renewed at another leader, or have reached none.
+        self.sessions.all().clear();
         while !stop.sleep(LOOK_EVERY).await {
-            if committed.elapsed() >= COMMIT_EVERY {
-                committed = Instant::now();
-                let due = self.sessions.uncommitted();
-                if !due.is_empty()
-                    && let Err(e) = self.submit(Command::RenewSessions(due)).await
-                {
-                    tracing::debug!(error = %e, "renewing sessions failed");
-                }
-                self.sessions.forget_old(ttl * 2);
-            }
-            if let Err(e) = self.expire(ttl).await {
+            if let Err(e) = self.expire().await {
                 tracing::debug!(error = %e, "ending expired sessions failed");
             }
         }
     }
 
-    /// Watches whether any client has a cache lease.
-    pub(crate) async fn run_leases(&self, stop: Stop) {
-        let mut leased = Instant::now();
-        while !stop.sleep(LOOK_EVERY).await {
-            let over = leased.elapsed() >= NO_LEASES_FOR;
-            if self.voter.leases().clients() > 0 || over && self.end_leases().await {
-                leased = Instant::now();
-            }
-        }
-    }
-
-    /// Records that no client caches metadata, so that the next leader need not wait. Returns
-    /// `false` if that isn't certain: the caller must try again, and no lease is given until then.
-    async fn end_leases(&self) -> bool {
-        let given = self.voter.peek(|_, r| r.has_leases());
-        let leases = self.voter.leases();
-        if matches!(given, Ok(Ok(true)))
-            && leases.close()
-            && let Err(e) = self.submit(Command::SetLeases(false)).await
-        {
-            tracing::debug!(error = %e, "recording that there are no leases failed");
-            return false;
-        }
-        leases.open();
-        true
-    }
-
-    async fn renew_all(&self) -> FsResult<()> {
-        // Includes sessions that were opened at the end of the last lead.
+    async fn expire(&self) -> FsResult<()> {
+        // Renewals need such a read, too. If it takes long, they have until the next look.
+        let now = Instant::now();
         let all = self.voter.read(|_, r| r.sessions()).await.map_err(fs_error)??;
-        let ids: Vec<SessionId> = all.into_iter().map(|s| s.0).collect();
-        if !ids.is_empty() {
-            self.submit(Command::RenewSessions(ids.clone())).await?;
-        }
-        ids.into_iter().for_each(|session| self.sessions.renew(session));
-        Ok(())
-    }
-
-    async fn expire(&self, ttl: Duration) -> FsResult<()> {
-        let expired = self.voter.peek(|_, r| r.expired_sessions(now())).map_err(fs_error)??;
-        let gone: Vec<SessionId> =
-            expired.into_iter().filter(|s| !self.sessions.heard_within(*s, ttl)).collect();
+        let gone = self.sessions.expired(all.into_iter().map(|(id, _)| id).collect(), now);
         if gone.is_empty() {
             return Ok(());
         }
@@ -192,9 +112,27 @@ impl Service {
         result?;
         for session in ended {
             self.voter.leases().forget(session);
-            self.sessions.forget(session);
         }
         self.wakes.lent.notify_one();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_expires_a_lease_after_its_renewal_or_after_the_first_look_at_it() {
+        let (clock, renewed, unknown) = (SessionClock::default(), SessionId(1), SessionId(2));
+        clock.renew(renewed);
+        let start = clock.all()[&renewed];
+        let expired = |after| clock.expired(vec![renewed, unknown], start + after);
+        assert_eq!(expired(TTL - LOOK_EVERY), []);
+        assert_eq!(expired(TTL), [renewed]);
+        assert_eq!(expired(2 * (TTL - LOOK_EVERY)), [renewed]);
+        assert_eq!(expired(2 * TTL), [renewed, unknown]);
+        assert_eq!(clock.expired(Vec::new(), start), []);
+        assert!(clock.all().is_empty(), "ended sessions are forgotten");
     }
 }

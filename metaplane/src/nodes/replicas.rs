@@ -55,7 +55,7 @@ impl Nodes {
         let Some(old) = group.primary() else { return Err(again("the group has no primary")) };
         let from = group.epoch;
         // Tells a later leader that the group may be frozen.
-        self.submit_internal(Command::PgMoving(pg, true)).await?;
+        self.submit_internal(Command::PgMoving(pg)).await?;
         let frozen = async {
             for request in [Control::Freeze(pg, from), Control::Yield(pg, from)] {
                 self.order(map, old, &request).await?;

@@ -114,7 +114,7 @@ fn page(moment: &Moment, dump: u64, walk: Option<Walk>, cluster: String) -> FsRe
         records.push(r.dump_root()?);
     }
     records.extend(r.dump_page(&mut walk, RECORDS_MAX - records.len())?);
-    let (taken, inodes) = (r.clock()?, r.counts()?.inodes);
+    let (taken, inodes) = (ebb_voter::raft::clock::now(), r.counts()?.inodes);
     view.check().map_err(|e| FsError::Io(e.to_string()))?;
     let next = (!walk.is_done()).then(|| codec::encode(&walk).to_vec());
     Ok(DumpPage { dump, cluster, taken, inodes, records, next })

@@ -344,10 +344,8 @@ impl Service {
             SessionCall::Watch(session, watch) => {
                 // This read proves that a majority confirmed this leader after the client sent its
                 // call. So the next leader waits until the lease has ended (R55).
-                let look =
-                    self.voter.read(|_, r| Ok((r.session_exists(session)?, r.has_leases()?)));
-                let look: FsResult<(bool, bool)> = look.await.map_err(fs_error)?;
-                let (lives, noted) = look?;
+                let lives = self.voter.read(|_, r| r.session_exists(session));
+                let lives = lives.await.map_err(fs_error)??;
                 // The session may exist in the first metadata shard and be unknown in this one.
                 if !lives && !self.admit(session).await? {
                     return Err(FsError::SessionExpired);
@@ -361,10 +359,6 @@ impl Service {
                 }
                 let leases = self.voter.leases();
                 let answer = leases.watch(session, &watch);
-                if answer.epoch != 0 && !noted {
-                    // Must be in the log before the client gets its lease (R55).
-                    self.submit(Command::SetLeases(true)).await?;
-                }
                 if answer.epoch != watch.epoch {
                     // The client can't use its cache before it knows the epoch.
                     return Ok(SessionReply::Watched(answer));

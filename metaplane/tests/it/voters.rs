@@ -174,6 +174,26 @@ async fn a_leader_that_stops_hands_over_and_no_call_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_changes_nothing_while_a_lease_of_the_old_one_lasts() {
+    let world = World::new().await;
+    let configs = configs(&world);
+    let mut running = start_all(&world, &configs).await;
+    let c = client_of_all(&configs).await;
+    let old = running[leader(&c).await].take().expect("runs");
+    let watch = SessionCall::Watch(c.session, lease::Watch { call: 1, ..Default::default() });
+    let sent = Instant::now();
+    let reply = c.meta.call(&Request::Session(watch), PATIENCE).await.expect("a reply");
+    let Response::Session(Ok(SessionReply::Watched(watched))) = reply else { panic!("{reply:?}") };
+    assert_eq!(Duration::from_millis(watched.lease_ms.into()), lease::LEASE);
+    old.stop().await;
+    c.mkdir(ROOT, "d").await.expect("made");
+    assert!(sent.elapsed() >= lease::LEASE, "changed after {:?}", sent.elapsed());
+    for meta in running.into_iter().flatten() {
+        meta.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lead_that_comes_back_to_a_process_finds_it_fit() {
     let world = World::new().await;
     let configs = configs(&world);

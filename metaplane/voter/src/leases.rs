@@ -30,8 +30,6 @@ struct State {
     lent: Lent,
     /// Waiting `Watch` calls, which the next recall answers.
     calls: HashMap<SessionId, Arc<Notify>>,
-    /// No lease is given, because the log is about to record that there are none.
-    closed: bool,
     /// Sessions that get no lease and no loan, because their user has too many (R122).
     withheld: HashSet<SessionId>,
     /// The recalled delegations, by their holder.
@@ -90,7 +88,6 @@ impl SharedLeases {
         self.with(|s| {
             s.leases.lead(shard, term);
             s.lent.lead(term);
-            s.closed = false;
         });
     }
 
@@ -239,30 +236,10 @@ impl SharedLeases {
         !self.is_idle() && self.state().leases.has_client(session)
     }
 
-    /// The number of clients that cache metadata.
-    pub fn clients(&self) -> usize {
-        self.state().leases.clients()
-    }
-
-    /// If no client has a lease, stops giving leases until `open`. Returns whether it did.
-    pub fn close(&self) -> bool {
-        let mut state = self.state();
-        state.leases.expire(Instant::now());
-        state.closed = state.leases.clients() == 0;
-        state.closed
-    }
-
-    pub fn open(&self) {
-        self.state().closed = false;
-    }
-
     /// Begins a `Watch` call of a live session. This node has led since after the call arrived.
     pub fn watch(&self, session: SessionId, watch: &Watch) -> Watched {
         self.with(|s| {
             s.lent.returned(session, &watch.returned);
-            if s.closed {
-                return Watched::default();
-            }
             let answer = s.leases.watch(session, watch, Instant::now());
             // A report about another epoch belongs to another leader, or to a lease that has ended.
             if watch.settled != 0 && watch.settled == answer.epoch {

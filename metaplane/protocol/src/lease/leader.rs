@@ -115,11 +115,6 @@ impl Leases {
         self.changes.len()
     }
 
-    /// Number of clients with a cache.
-    pub fn clients(&self) -> usize {
-        self.clients.len()
-    }
-
     /// Whether a session has a cache.
     pub fn has_client(&self, session: SessionId) -> bool {
         self.clients.contains_key(&session)

@@ -1,7 +1,7 @@
 //! The leader's clock: like the machine's clock, but without its jumps.
 //!
 //! Log entries carry its time, and ages are measured with it: how long data is dirty, until when a
-//! lost request may be applied, when a session was last renewed. So it never goes back, and ignores
+//! lost request may be applied, until when a job is held. So it never goes back, and ignores
 //! a machine whose clock is an hour ahead for ten seconds. It runs with the machine's monotonic
 //! clock, and adapts to the time of day: if that stays ahead for a minute, the clock jumps to it.
 //! If it is behind, this clock runs at half speed until both agree.

@@ -37,7 +37,7 @@ const APPLIED: &str = "applied";
 const FORMAT: &str = "format";
 /// Version of the encoding of the pairs and of the log's commands. Grows when a type changes. No
 /// other format is read.
-const FORMAT_VERSION: u32 = 27;
+const FORMAT_VERSION: u32 = 28;
 
 /// Most entries applied at once.
 const BATCH_ENTRIES_MAX: usize = 512;
