@@ -75,7 +75,8 @@ def uninstalls_only_with_all_in_the_bucket():
         -1
     ]["revision"]
     kube.run(STATE / "bin/helm", "rollback", "ebb", revision, "-n", "ebb")
-    kube.upgrade({})
+    # The default. A PUT may lose its reply in the outage, and a shutdown then waits 50 s for it.
+    kube.upgrade({"uninstall.patienceSeconds": 60})
     sh("reader", "echo last > /data/last")
     path = path_of("work")
     kubectl("delete", "pod", "writer", "reader")
