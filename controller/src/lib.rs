@@ -12,6 +12,7 @@
 //! * [`layout`]: the directory of a local cluster.
 //! * [`tuning`]: the settings of `ebb up --config`.
 //! * [`process`]: one supervised server process.
+//! * [`program`]: the program file that these processes run.
 //! * [`local`]: the provisioner, which runs a whole cluster on this machine.
 //! * [`memory`]: the memory node of this machine.
 //! * [`voters`]: the metadata servers of this machine.
@@ -29,6 +30,7 @@ pub mod memory;
 pub mod plan;
 pub mod pods;
 pub mod process;
+pub mod program;
 pub mod room;
 pub mod run;
 pub mod size;

@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 /// Pause before a restart. It doubles as long as the process dies soon after each start.
@@ -166,7 +166,7 @@ impl Process {
             .open(&log_path)
             .map_err(Error::file("open", &log_path))?;
         let log2 = log.try_clone().map_err(Error::file("open", &log_path))?;
-        let mut child = Command::new(&spec.program)
+        let mut child = crate::program::command(&spec.program)
             .args(&spec.args)
             .envs(spec.env.iter().map(|(k, v)| (k, v)))
             .stdin(Stdio::null())

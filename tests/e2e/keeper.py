@@ -25,7 +25,7 @@ from bad_input import refused
 from harness import Skipped, check, cluster, keeper_of, lives, server_of, standing_still, wait_for
 from locks import HOLD, holder, is_free
 from semantics import expect
-from users import team
+from users import User, team
 
 
 def replace_server(m):
@@ -301,13 +301,35 @@ def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
 
 def test_a_keeper_gives_up_if_no_server_stays_alive():
     with cluster(nodes=1) as c:
-        ada, _ = team(c)
-        m = ada.mount()
+        m = c.mount()
         log = Path(os.readlink(f"/proc/{keeper_of(m)}/fd/2"))
-        ada.file.unlink()
+        # The keeper has its stack already. Each program that it starts dies at once.
+        resource.prlimit(keeper_of(m), resource.RLIMIT_STACK, (32 << 10, 32 << 10))
         os.kill(server_of(m), signal.SIGKILL)
         expect((errno.ENOTCONN, errno.ECONNABORTED), lambda: os.listdir(m), "a call that waited")
         wait_for("the reason in the log", lambda: "giving up" in log.read_text())
+
+
+def test_a_successor_needs_no_token_file_and_waits_for_a_new_token():
+    with cluster(nodes=1) as c:
+        ada, _ = team(c)
+        m = ada.mount()
+        log = Path(os.readlink(f"/proc/{keeper_of(m)}/fd/2"))
+        p = python(UNSYNCED, m / "users/ada/f")
+        ada.file.unlink()
+        replace_server(m)
+        check(finish(p) == "synced and not", "the mount goes on without the file")
+
+        p = python(UNSYNCED, m / "users/ada/g")
+        with standing_still(keeper_of(m)):
+            os.kill(server_of(m), signal.SIGKILL)
+            short = User(c, "ada", "--for", "1s")
+            ada.file.write_text(short.token)
+            wait_for("the token to end", lambda: short.ebb("ls", "/", ok=False).returncode == 6)
+        # A keeper gives up after 10 s, and a successor logs this line every 10 s.
+        wait_for("two refusals", lambda: log.read_text().count("take the session over yet") > 1)
+        ada.file.write_text(ada.token)
+        check(finish(p) == "synced and not", "the mount goes on with the new token")
 
 
 def test_lost_writes_are_reported_if_the_journal_has_failed():
@@ -347,6 +369,36 @@ def copy_of_ebb(c, name, old=b"", new=b""):
     path.write_bytes(Path(shutil.which(harness.EBB)).read_bytes().replace(old, new))
     path.chmod(0o755)
     return path
+
+
+def test_a_cluster_keeps_its_program_when_another_is_installed_over_it():
+    with cluster(start=False, nodes=1) as c:
+        installed, new = copy_of_ebb(c, "ebb"), harness.EBB
+        old = installed.stat().st_ino
+
+        def runs_the_old_program(pid):
+            with contextlib.suppress(OSError):
+                return os.stat(f"/proc/{pid}/exe").st_ino == old
+
+        up = [installed, "up", "--detach", "--nodes", "1", "--size", "512MiB"]
+        subprocess.run(up, env=c.env(), check=True, capture_output=True)
+        copy_of_ebb(c, "next").rename(installed)
+        c.ebb("cp", __file__, "ebb:/f")
+        c.kill9("controller")
+        said = c.ebb("up", "--detach").stdout
+        c.kill9("node-1")
+        c.ebb("scale", 2, "--wait")
+        check(c.ebb("cat", "/f").stdout == Path(__file__).read_text(), "the file")
+        for name in ("controller", *c.servers()):
+            check(runs_the_old_program(c.pid(name)), f"{name} runs another program")
+            check(Path(f"/proc/{c.pid(name)}/comm").read_text() == "ebb\n", f"the name of {name}")
+        check("runs the program that started it" in said, said)
+        with standing_still(c.pid("meta")):
+            down = subprocess.Popen([new, "down"], env=c.env(), stdout=subprocess.PIPE)
+            wait_for("the old program to do the work", lambda: runs_the_old_program(down.pid))
+        check(b"everything is in the bucket" in down.communicate()[0], "`ebb down`")
+        c.up()
+        check(not runs_the_old_program(c.pid("meta")), "the next cluster runs the new program")
 
 
 def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():

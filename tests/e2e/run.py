@@ -117,6 +117,7 @@ LONG_TESTS = {
     "small_files.test_a_dead_mount_leaves_a_beginning_of_an_untar",
     "keeper.test_programs_notice_none_of_200_kills",
     "keeper.test_a_keeper_gives_up_if_no_server_stays_alive",
+    "keeper.test_a_successor_needs_no_token_file_and_waits_for_a_new_token",
     "gateway_users.test_one_users_large_xml_bodies_hold_up_no_other",
     "links.test_names_survive_the_bucket",
     "guest.test_changes_that_s3_refuses_are_explained_and_can_be_taken_back",

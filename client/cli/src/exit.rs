@@ -5,7 +5,7 @@
 //! | 0 | done |
 //! | 1 | failed; the message says why |
 //! | 2 | wrong usage (clap's own) |
-//! | 3 | no cluster found: it doesn't run, or the address or the key is wrong |
+//! | 3 | no cluster found: it doesn't run, or the address, the key or the version is wrong |
 //! | 4 | S3 refuses or doesn't answer |
 //! | 5 | refused, because dirty data would be lost, or a deadline has passed |
 //! | 6 | the token doesn't allow it, has ended, or was revoked |
@@ -96,6 +96,7 @@ impl From<RpcError> for CliError {
                     "{e}; is the cluster running? `ebb status` shows it, `ebb up` starts it"
                 ))
             }
+            RpcError::WireVersion { .. } => Self::no_cluster(e.to_string()),
             RpcError::Status { status: Status::Forbidden, message, .. } => {
                 FsError::Denied(message).into()
             }
@@ -108,7 +109,7 @@ impl From<ClientError> for CliError {
     fn from(e: ClientError) -> Self {
         match e {
             ClientError::Fs(e) => e.into(),
-            ClientError::WrongKey(text) => Self::no_cluster(text),
+            ClientError::WrongKey(text) | ClientError::WireVersion(text) => Self::no_cluster(text),
             ClientError::Metadata(text) => {
                 Self::no_cluster(format!("{text}; is the cluster running? (`ebb status`)"))
             }

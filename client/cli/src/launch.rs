@@ -1,6 +1,5 @@
 //! Starts the servers of a local cluster: writes their configuration files and command lines.
 
-use ebb_cli::exit::CliError;
 use ebb_controller::layout::{
     ClusterConfig, ForeignObjects, Layout, NewObjects, medium_of, write_atomically,
 };
@@ -30,19 +29,8 @@ pub(crate) struct S3Config {
     pub server: ebb_s3::server::ServerConfig,
 }
 
-/// Starts servers as processes of this program.
-pub(crate) struct LocalLaunch {
-    program: PathBuf,
-}
-
-impl LocalLaunch {
-    /// Uses the running program.
-    pub(crate) fn new() -> Result<Self, CliError> {
-        let program = std::env::current_exe()
-            .map_err(|e| CliError::new(format!("cannot find the path of this program: {e}")))?;
-        Ok(Self { program })
-    }
-}
+/// Starts servers as processes of the running program, whatever its path has by now.
+pub(crate) struct LocalLaunch;
 
 /// The bucket, as it is in the servers' configuration.
 pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_s3::BucketConfig, String> {
@@ -89,7 +77,7 @@ impl Launch for LocalLaunch {
         };
         write_atomically(&file, text.as_bytes())?;
         Ok(CommandSpec {
-            program: self.program.clone(),
+            program: ebb_controller::program::OWN.into(),
             args: vec!["serve".into(), what.into(), "--config".into(), file.into()],
             env: vec![],
         })

@@ -128,7 +128,7 @@ fn init_logging(cli: &Cli) {
 async fn run(cli: &Cli) -> Result<(), CliError> {
     match &cli.command {
         Command::Up(a) => up::up(cli, a).await,
-        Command::Down(a) => up::down(cli, a).await,
+        Command::Down(a) => up::down_command(cli, a).await,
         Command::Status => cluster_commands::status(cli).await,
         Command::Top(a) => top::top(cli, a).await,
         Command::Page(a) => page::link::print(cli, a),

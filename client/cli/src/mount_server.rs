@@ -8,6 +8,7 @@ use ebb_cli::exit::CliError;
 use ebb_cli::find;
 use ebb_client::{Cluster, Config, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::token::Token;
 use ebb_fuse::{MountConfig, MountError, Role, ToKeeper};
 use ebb_metrics::Monitor;
 use serde::{Deserialize, Serialize};
@@ -28,8 +29,11 @@ const READ_WINDOW_BYTES: u64 = 16 << 20;
 struct Memo {
     mount_point: OsString,
     addresses: Vec<String>,
-    /// `None`: the mount has a token, whose file may get a newer one.
+    /// `None`: the mount has a token.
     key: Option<String>,
+    /// The token as this server has read it, for a successor that can't read the token's file.
+    #[serde(default)]
+    token: Option<String>,
 }
 
 impl Memo {
@@ -42,9 +46,15 @@ impl Memo {
 fn cluster(cli: &Cli, memo: Option<&Memo>) -> Result<(Vec<String>, Credential), CliError> {
     let Some(memo) = memo else { return find::cluster(cli) };
     let key = memo.key.as_deref().and_then(|key| ClusterKey::from_hex(key).ok());
-    let credential = match key {
-        Some(key) => key.into(),
-        None => {
+    let token = memo.token.as_deref().and_then(|token| Token::of_text(token).ok());
+    let credential = match (key, token) {
+        (Some(key), _) => key.into(),
+        (None, Some(token)) => {
+            let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
+            Credential::Token { token, file }.renewed()
+        }
+        // The memo is from an older program.
+        (None, None) => {
             find::token(cli)?.ok_or_else(|| CliError::no_cluster("the mount's token is gone"))?
         }
     };
@@ -114,7 +124,8 @@ pub(crate) async fn serve(
         Credential::Key(key) => Some(key.to_hex()),
         _ => None,
     };
-    let memo = Memo { mount_point: dir.clone().into(), addresses: addresses.clone(), key };
+    let token = credential.token().map(Token::text);
+    let memo = Memo { mount_point: dir.clone().into(), addresses: addresses.clone(), key, token };
     let memo = serde_json::to_string(&memo).map_err(|e| failed(e.into()))?;
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let label =

@@ -2,6 +2,7 @@
 //! that panicked. The controller or systemd then restarts the process. Nothing restarts the
 //! controller, so it restarts itself; it has no state.
 
+use ebb_controller::program;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::time::Duration;
@@ -23,7 +24,6 @@ pub(crate) enum Then {
 
 /// Sets the hook for panics in any thread.
 pub(crate) fn end_the_process(then: Then) {
-    let program = std::env::current_exe();
     let say = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         say(panic);
@@ -32,9 +32,9 @@ pub(crate) fn end_the_process(then: Then) {
         {
             return;
         }
-        if let (Then::BeginAnew, Ok(program)) = (then, &program) {
+        if then == Then::BeginAnew {
             std::thread::sleep(PAUSE);
-            let mut command = std::process::Command::new(program);
+            let mut command = program::command(program::OWN);
             let error = command.args(std::env::args_os().skip(1)).exec();
             let _ = writeln!(std::io::stderr(), "cannot restart: {error}");
         }

@@ -21,6 +21,8 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
         ServeWhat::Gateway(_) => Then::EndUnlessInS3s,
         _ => Then::End,
     });
+    // The kernel names a process after its file, and that may have been /proc/self/exe.
+    let _ = nix::sys::prctl::set_name(c"ebb");
     allow_connections();
     match &args.what {
         ServeWhat::S3(file) => {
@@ -66,7 +68,7 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
             private::close(directory)?;
             let layout = Layout::new(directory);
             tokio::spawn(watched::watch_cluster(layout.clone()));
-            Ok(ebb_controller::run(layout, LocalLaunch::new()?, stop()?).await?)
+            Ok(ebb_controller::run(layout, LocalLaunch, stop()?).await?)
         }
     }
 }

@@ -5,23 +5,23 @@ use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
 use ebb_controller::layout::medium_of;
 use ebb_controller::layout::{ClusterConfig, ClusterIdHex, Layout};
-use ebb_controller::process;
 use ebb_controller::room::Room;
 use ebb_controller::run::{DOWN_FILE, admin, admin_within, status};
 use ebb_controller::size::Limit;
 use ebb_controller::tuning::Tuning;
 use ebb_controller::voters::{Voters, process_name};
+use ebb_controller::{ControllerError, process, program};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::Medium;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_metaplane_protocol::admin::{FlushReport, SHUTDOWN_LEASE};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
 use ebb_rpc::awake::Instant;
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{Identity, MetaClient, RpcError};
 use nix::sys::signal::{Signal, kill};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -366,8 +366,8 @@ fn start_controller(layout: &Layout) -> Result<bool, CliError> {
     if process::living(layout, "controller").is_some() {
         return Ok(false);
     }
-    let program = std::env::current_exe()
-        .map_err(|e| CliError::new(format!("cannot find the path of this program: {e}")))?;
+    // Servers that have outlived their controller keep their program.
+    let program = program::of_cluster(layout).unwrap_or_else(|| program::OWN.into());
     let open =
         || std::fs::OpenOptions::new().create(true).append(true).open(layout.log("controller"));
     let (out, err) = open()
@@ -375,7 +375,7 @@ fn start_controller(layout: &Layout) -> Result<bool, CliError> {
         .map_err(|e| CliError::new(format!("{}: {e}", layout.log("controller").display())))?;
     let _ = std::fs::remove_file(layout.endpoints());
     clear_failures(layout);
-    Command::new(program)
+    program::command(program)
         .args(["serve", "controller"])
         .arg(layout.dir())
         .stdin(Stdio::null())
@@ -422,6 +422,11 @@ async fn wait_until_serving(
                     last = format!("{held} of {groups} placement groups have a node");
                     s.controller_warnings.iter().for_each(|why| last += &format!("; {why}"));
                     progress(&last);
+                }
+                Err(ControllerError::Meta(e @ RpcError::WireVersion { .. })) => {
+                    // The cluster must go on: this program may be unable to read its dirty data.
+                    *started = false;
+                    return Err(e.into());
                 }
                 Err(e) => last = e.to_string(),
             }
@@ -525,6 +530,9 @@ fn announce(
     if let Some(url) = crate::watched::url(config) {
         output::line(&format!("metrics: {url}"))?;
     }
+    if program::of_cluster(layout).is_some() {
+        output::line("it runs the program that started it, until `ebb down` and `ebb up`")?;
+    }
     for warning in &status.warnings {
         output::line(&format!("warning: {warning}"))?;
     }
@@ -559,8 +567,19 @@ const SHUTDOWN_PATIENCE_MIN: Duration = Duration::from_secs(5);
 /// Time limit for the controller to stop all machines and servers.
 const STOP_PATIENCE: Duration = Duration::from_secs(120);
 
+/// `ebb down`. The program that the cluster runs does the work: this one may have another wire
+/// version.
+pub(crate) async fn down_command(cli: &Cli, args: &Down) -> Result<(), CliError> {
+    let local = crate::cluster_commands::local_layout(cli);
+    let Some(program) = local.as_ref().and_then(program::of_cluster) else {
+        return down(cli, args).await;
+    };
+    let error = program::command(&program).args(std::env::args_os().skip(1)).exec();
+    Err(CliError::new(format!("cannot run the cluster's program, {}: {error}", program.display())))
+}
+
 /// Flushes everything, then stops.
-pub(crate) async fn down(cli: &Cli, args: &Down) -> Result<(), CliError> {
+async fn down(cli: &Cli, args: &Down) -> Result<(), CliError> {
     if cli.cluster.is_some() {
         return down_elsewhere(cli, args).await;
     }

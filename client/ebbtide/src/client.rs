@@ -111,7 +111,7 @@ impl Client {
         let Config { servers, credential, label, .. } = config;
         let named = servers.join(",");
         let cluster = Cluster::connect(servers, credential, &label, limits).await.map_err(|e| {
-            if let ClientError::Fs(FsError::Denied(_)) | ClientError::WrongKey(_) = e {
+            if e.is_shut_out() {
                 return Error::on(&named)(e);
             }
             let hint = "is the cluster running? (`ebb status`)";

@@ -35,7 +35,7 @@ pub enum ErrorKind {
     NoSpace,
     /// The token doesn't allow it, has ended, or was revoked.
     Denied,
-    /// No cluster was found or reached, or the key is wrong.
+    /// No cluster was found or reached, the key is wrong, or the cluster has another wire version.
     NoCluster,
     /// The cluster or S3 did not reply in time. A later attempt may succeed. A change that fails
     /// this way may still have happened.
@@ -83,7 +83,7 @@ impl Error {
                 ClientError::Fs(FsError::Stale) | ClientError::Stale => ErrorKind::Changed,
                 ClientError::Fs(FsError::Denied(_)) => ErrorKind::Denied,
                 ClientError::NoSpace(_) => ErrorKind::NoSpace,
-                ClientError::WrongKey(_) => ErrorKind::NoCluster,
+                ClientError::WrongKey(_) | ClientError::WireVersion(_) => ErrorKind::NoCluster,
                 ClientError::OutcomeLost(_) | ClientError::WriteLost { .. } => {
                     ErrorKind::MayHaveHappened
                 }

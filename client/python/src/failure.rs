@@ -47,7 +47,7 @@ impl From<Failure> for PyErr {
                 let text = format!("{e}; look at the file before you repeat the call");
                 return UnknownResultError::new_err((libc::EIO, text));
             }
-            ErrorKind::NoCluster if e.errno() != libc::EACCES => (libc::ECONNREFUSED, ""),
+            ErrorKind::NoCluster if e.errno() == libc::ENOTCONN => (libc::ECONNREFUSED, ""),
             ErrorKind::Unavailable => (libc::ETIMEDOUT, "; see `ebb status`, then repeat the call"),
             ErrorKind::Denied => (libc::EACCES, "; `ebb token create` makes a token"),
             _ if e.errno() == libc::EXDEV => (libc::EXDEV, "; use copy(), or keep() of a job"),

@@ -119,6 +119,7 @@ impl Connection {
             let address = address.to_owned();
             Socket::connect(stream, identity).await.map_err(|e| match e {
                 HandshakeError::WrongKey => RpcError::WrongKey { address },
+                HandshakeError::Version(theirs) => RpcError::WireVersion { address, theirs },
                 HandshakeError::Refused(why) if why == crate::handshake::INVALID_TOKEN => {
                     RpcError::Status {
                         status: ebb_dataplane_protocol::Status::Forbidden,

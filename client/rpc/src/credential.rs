@@ -70,7 +70,9 @@ impl Credential {
     #[must_use]
     pub fn renewed(&self) -> Self {
         match self {
-            Self::Token { file: Some(file), .. } if let Ok(token) = read(file) => token.into(),
+            Self::Token { file: Some(file), .. } if let Ok(token) = read(file) => {
+                Self::Token { token, file: Some(file.clone()) }
+            }
             _ => self.clone(),
         }
     }

@@ -2,6 +2,7 @@
 
 use ebb_dataplane_protocol::Status;
 use ebb_dataplane_protocol::codec::Malformed;
+use ebb_dataplane_protocol::header::WIRE_VERSION;
 
 /// A failed call.
 #[derive(Debug, thiserror::Error)]
@@ -22,13 +23,25 @@ pub enum RpcError {
         /// That task's error.
         why: String,
     },
-    /// The peer uses another protocol or version, or belongs to another cluster.
+    /// The peer uses another protocol, or belongs to another cluster.
     #[error("{address} did not complete the handshake: {reason}")]
     Handshake {
         /// host:port
         address: String,
         /// The cause.
         reason: String,
+    },
+    /// The peer is a program of another wire version.
+    #[error(
+        "{address} speaks wire version {theirs}, this program {WIRE_VERSION}: install the same \
+         version of ebb on both sides. A cluster of `ebb up` gets the installed version with \
+         `ebb down` and `ebb up`"
+    )]
+    WireVersion {
+        /// host:port
+        address: String,
+        /// The peer's version.
+        theirs: u8,
     },
     /// The peer has another cluster key (I12).
     #[error("{address} has another cluster key: check --key-file, or the token")]

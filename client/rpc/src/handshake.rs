@@ -215,7 +215,10 @@ impl Calling {
             return Ok(None);
         };
         if header.status != Status::Ok {
-            return Err(HandshakeError::Refused(String::from_utf8_lossy(body).into_owned()));
+            let why = String::from_utf8_lossy(body).into_owned();
+            return Err(
+                version_in(&why).map_or(HandshakeError::Refused(why), HandshakeError::Version)
+            );
         }
         let is_due = self.has_said_hello && header.is_reply();
         match codec::decode::<Welcome>(body) {
@@ -387,6 +390,12 @@ fn version_refusal(theirs: u8, request_id: u64) -> ([u8; HEADER_BYTES], String) 
     (header.with_body(text.as_bytes()).encode_as(theirs), text)
 }
 
+/// The server's wire version, if the text is that of [`version_refusal`]. Such a refusal is in the
+/// caller's version, so only its text has the server's. Later versions must keep its first words.
+fn version_in(refusal: &str) -> Option<u8> {
+    refusal.strip_prefix("it speaks wire version ")?.split_once(',')?.0.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -496,6 +505,16 @@ mod tests {
         calling.exchange.send(&header_of(&hello).encode_as(later), &hello).expect("encrypted");
         let refused = answering.receive(&calling.output());
         assert!(matches!(refused, Err(HandshakeError::Version(v)) if v == later), "{refused:?}");
+        let told = calling.receive(&answering.output());
+        assert!(matches!(told, Err(HandshakeError::Version(v)) if v == later), "{told:?}");
+    }
+
+    #[test]
+    fn a_caller_learns_the_version_of_a_server_that_refuses_its_own() {
+        let (mut calling, mut answering, _) = before_hello();
+        let later = WIRE_VERSION + 1;
+        let (_, text) = version_refusal(WIRE_VERSION, 0);
+        answering.refuse(&text.replacen(&WIRE_VERSION.to_string(), &later.to_string(), 1));
         let told = calling.receive(&answering.output());
         assert!(matches!(told, Err(HandshakeError::Version(v)) if v == later), "{told:?}");
     }

@@ -13,8 +13,8 @@ use crate::frame::Frame;
 use crate::handshake::Identity;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::Status;
-use ebb_dataplane_protocol::token::Token;
 use ebb_metaplane_protocol::{AdminCall, Request, Response};
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -63,8 +63,37 @@ struct Current {
     connection: Option<Connection>,
     /// The leader's address, from a follower's reply.
     hint: Option<String>,
-    /// The token of the connection.
-    token: Option<Token>,
+    /// The credential of the last connection. Its token is used while its file can't be read.
+    credential: Option<Credential>,
+}
+
+/// The servers that a call has tried since one last replied. A single voter of another wire version
+/// must not fail a call that the other voters would serve.
+#[derive(Default)]
+struct UnusableServers {
+    addresses: BTreeSet<String>,
+    /// One of them, and its wire version.
+    other_version: Option<(String, u8)>,
+}
+
+impl UnusableServers {
+    /// Notes a failed attempt. Returns the call's error if all `known` servers have failed, and one
+    /// of them has another wire version.
+    fn add(&mut self, error: &RpcError, known: &[String]) -> Option<RpcError> {
+        match error {
+            RpcError::WireVersion { address, theirs } => {
+                self.addresses.insert(address.clone());
+                self.other_version = Some((address.clone(), *theirs));
+            }
+            RpcError::Connect { address, .. }
+            | RpcError::Handshake { address, .. }
+            | RpcError::Timeout { address, .. } => drop(self.addresses.insert(address.clone())),
+            _ => *self = Self::default(),
+        }
+        let (address, theirs) = self.other_version.clone()?;
+        let have_all_failed = known.iter().all(|address| self.addresses.contains(address));
+        have_all_failed.then_some(RpcError::WireVersion { address, theirs })
+    }
 }
 
 /// Addresses of present and former voters.
@@ -147,7 +176,8 @@ impl LeaderClient {
         current.connection.as_ref().map(|c| c.address().to_owned())
     }
 
-    /// Returns the leader's reply. Tries for at most `patience`; a wrong key fails at once.
+    /// Returns the leader's reply. Tries for at most `patience`. A wrong key fails at once. So
+    /// does another wire version, unless a server of this version can be reached.
     #[boxed]
     pub async fn call(&self, request: &Request, patience: Duration) -> Result<Response, RpcError> {
         self.call_in_doubt(request, patience).await.map(|(response, _)| response)
@@ -164,12 +194,16 @@ impl LeaderClient {
         let mut backoff = BACKOFF_MIN;
         let mut hints = 0;
         let (mut doubt, mut has_renewed) = (false, false);
+        let mut unusable = UnusableServers::default();
         loop {
             let error = match self.attempt(request, deadline, &mut doubt).await {
                 Ok(response) => return Ok((response, doubt)),
                 Err(e @ (RpcError::WrongKey { .. } | RpcError::Malformed(_))) => return Err(e),
                 Err(e) => e,
             };
+            if let Some(other_version) = unusable.add(&error, &self.known_addresses()) {
+                return Err(other_version);
+            }
             // The token may have ended, and its file may have the next one.
             if error.status() == Some(Status::Forbidden)
                 && let Credential::Token { file: Some(_), .. } = self.inner.identity.credential
@@ -209,7 +243,7 @@ impl LeaderClient {
     /// Drops the connection if its token is no longer the one in the file.
     async fn drop_old_token(&self) {
         let mut current = self.inner.current.lock().await;
-        if current.token.as_ref() != self.inner.identity.credential.renewed().token() {
+        if current.credential.as_ref().is_none_or(|last| last.token() != last.renewed().token()) {
             current.hint = current.connection.take().map(|c| c.address().to_owned());
         }
     }
@@ -278,10 +312,11 @@ impl LeaderClient {
         };
         let limit = if alone { CONNECT_TIMEOUT } else { CONNECT_ONE_OF_TIMEOUT };
         let left = deadline.left().max(BACKOFF_MIN);
-        let credential = self.inner.identity.credential.renewed();
+        let last = current.credential.as_ref().unwrap_or(&self.inner.identity.credential);
+        let credential = last.renewed();
         let identity = Identity { credential, ..self.inner.identity.clone() };
         let c = Connection::connect(&address, &identity, left.min(limit)).await?;
-        current.token = identity.credential.token().cloned();
+        current.credential = Some(identity.credential);
         current.connection = Some(c.clone());
         let changed = Arc::clone(&self.inner.changed);
         changed.notify_one();
@@ -344,5 +379,29 @@ async fn watch(inner: Weak<Inner>, connection: WeakConnection, changed: Arc<Noti
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_version_fails_a_call_only_if_no_server_of_this_version_replies() {
+        let known = ["a", "b", "c"].map(str::to_owned);
+        let other = |address: &str| RpcError::WireVersion { address: address.into(), theirs: 1 };
+        let silent = |address: &str| RpcError::Timeout { address: address.into(), ms: 1 };
+        let follower = || RpcError::Status {
+            status: Status::NotLeader,
+            retry_after_ms: 0,
+            message: "".into(),
+        };
+        let fails_at = |errors: &[RpcError]| {
+            let mut unusable = UnusableServers::default();
+            errors.iter().position(|error| unusable.add(error, &known).is_some())
+        };
+        assert_eq!(fails_at(&[other("a"), other("a"), silent("b"), other("c")]), Some(3));
+        assert_eq!(fails_at(&[silent("a"), silent("b"), silent("c")]), None);
+        assert_eq!(fails_at(&[other("a"), silent("b"), follower(), other("a"), silent("b")]), None);
     }
 }

@@ -81,7 +81,8 @@ impl MetaClient {
         clients.entry(shard).or_insert_with(make).clone()
     }
 
-    /// Returns the leader's reply. Tries for at most `patience`; a wrong key fails at once.
+    /// Returns the leader's reply. Tries for at most `patience`; a wrong key or wire version fails
+    /// at once.
     pub async fn call(&self, request: &Request, patience: Duration) -> Result<Response, RpcError> {
         self.call_in_doubt(request, patience).await.map(|(response, _)| response)
     }

@@ -208,3 +208,27 @@ async fn a_user_with_many_connections_does_not_come_first_with_all_of_them() {
     let begun = port.counters.requests.load(Ordering::Relaxed);
     assert!(begun < 500, "she has waited for {begun} of his 1,000 requests");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_to_a_server_of_another_wire_version_fails_at_its_first_attempt() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("its address").to_string();
+    // The server takes one connection. A second attempt would end with another error.
+    tokio::spawn(async move {
+        let (mut socket, _) = listener.accept().await.expect("a caller");
+        let port = ebb_rpc::handshake::Port::new(ClusterKey::new([1; 32]), ClusterId(7));
+        let (mut answering, mut bytes) = (port.answer().expect("begun"), [0; 4096]);
+        loop {
+            let length = socket.read(&mut bytes).await.expect("read");
+            if answering.receive(&bytes[..length]).expect("valid").is_some() {
+                answering.refuse("it speaks wire version 200, this program 1: install the same");
+                return socket.write_all(&answering.output()).await.expect("written");
+            }
+            socket.write_all(&answering.output()).await.expect("written");
+        }
+    });
+    let client = ebb_rpc::MetaClient::new(vec![address], me([1; 32]));
+    let status = ebb_metaplane_protocol::Request::Admin(ebb_metaplane_protocol::AdminCall::Status);
+    let refused = client.call(&status, 20 * SECOND).await;
+    assert!(matches!(refused, Err(RpcError::WireVersion { theirs: 200, .. })), "{refused:?}");
+}

@@ -17,6 +17,9 @@ pub enum ClientError {
     /// The cluster key does not match.
     #[error("{0}")]
     WrongKey(String),
+    /// The metadata servers have another wire version.
+    #[error("{0}")]
+    WireVersion(String),
     /// A chunk could not be read or written before the timeout.
     #[error("{what} of bytes {start}..{end} of inode {inode}: {why}")]
     Data {
@@ -90,6 +93,7 @@ impl ClientError {
             | Self::ChangesLost(_)
             | Self::OutcomeLost(_) => libc::EIO,
             Self::WrongKey(_) => libc::EACCES,
+            Self::WireVersion(_) => libc::EPROTO,
             Self::NoSpace(_) => libc::ENOSPC,
             Self::Stale => libc::ESTALE,
             Self::BadHandle => libc::EBADF,
@@ -113,6 +117,12 @@ impl ClientError {
             }
             other => other,
         }
+    }
+
+    /// Whether the cluster doesn't let this client in: its key, token or version is wrong. A retry
+    /// helps only after a person or a program has changed that.
+    pub fn is_shut_out(&self) -> bool {
+        matches!(self, Self::WrongKey(_) | Self::WireVersion(_) | Self::Fs(FsError::Denied(_)))
     }
 
     /// Whether the cluster could not carry out the call at all, so that a later retry may help.
@@ -143,6 +153,7 @@ impl From<RpcError> for ClientError {
     fn from(e: RpcError) -> Self {
         match e {
             RpcError::WrongKey { .. } => Self::WrongKey(e.to_string()),
+            RpcError::WireVersion { .. } => Self::WireVersion(e.to_string()),
             RpcError::Status { status: Status::Forbidden, message, .. } => {
                 FsError::Denied(message).into()
             }

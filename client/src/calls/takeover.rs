@@ -28,7 +28,7 @@ use ebb_metaplane_protocol::batch::ALL;
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op, OpReply, Query, QueryReply};
-use ebb_rpc::Credential;
+use ebb_rpc::{Credential, Seldom};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -126,7 +126,8 @@ impl Sorted {
 impl FileSystem {
     /// Like [`Cluster::connect`] and [`Self::new`], for a client that keeps a journal. If the
     /// journal has a session, this client goes on with it: with its open files, locks and unsynced
-    /// writes. Then it tries until the cluster answers, and fails only for a wrong key or token.
+    /// writes. Then it tries until the cluster lets it in. It fails only for a wrong key, and for a
+    /// refused token without a file: a file may get a newer token.
     /// Before this future is dropped, and after an error, the journal must be frozen.
     #[boxed]
     pub async fn take_over(
@@ -143,6 +144,9 @@ impl FileSystem {
         let others = addresses.into_iter().filter(|given| !sorted.addresses.contains(given));
         let addresses: Vec<String> = sorted.addresses.iter().cloned().chain(others).collect();
         let kept = Kept { journal: Arc::clone(&journal), session, cached_until };
+        let may_be_renewed =
+            session.is_some() && matches!(credential, Credential::Token { file: Some(_), .. });
+        let warnings = Seldom::default();
         let (cluster, answers) = loop {
             let (addresses, credential, kept) =
                 (addresses.clone(), credential.clone(), Some(kept.clone()));
@@ -155,12 +159,17 @@ impl FileSystem {
             };
             match asked.await {
                 Ok(asked) => break asked,
-                Err(e @ (ClientError::WrongKey(_) | ClientError::Fs(FsError::Denied(_)))) => {
+                Err(e @ (ClientError::WrongKey(_) | ClientError::Fs(FsError::Denied(_))))
+                    if !may_be_renewed =>
+                {
                     journal.freeze();
                     return Err(e);
                 }
                 Err(e) if session.is_none() => return Err(e),
-                Err(e) => tracing::warn!(error = %e, "cannot take the session over yet"),
+                Err(e) if warnings.due().is_some() => {
+                    tracing::warn!(error = %e, "cannot take the session over yet");
+                }
+                Err(_) => {}
             }
             tokio::time::sleep(PAUSE).await;
         };
@@ -463,6 +472,10 @@ async fn ask(cluster: &Cluster, sorted: &Sorted) -> Result<Answers> {
     let inodes = sorted.inodes.values().filter_map(|records| Some(records.files.first()?.0.inode));
     let attrs = stream::iter(Vec::from_iter(inodes.map(attr))).buffer_unordered(AT_ONCE);
     answers.attrs = attrs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
+    if shared.above.is_some() {
+        // If the token has ended meanwhile, the refusals above say nothing about the files.
+        shared.query_as(session, Query::Rights(None)).await?;
+    }
     match shared.session.current().1 == epoch {
         true => Ok(answers),
         false => Err(FsError::SessionExpired.into()),

@@ -152,9 +152,7 @@ impl Shared {
                 Err(ClientError::OutcomeLost(_) | ClientError::Fs(FsError::SessionExpired))
                     if is_used() => {}
                 Err(e) if e.is_outage() && is_used() => tokio::time::sleep(PAUSE).await,
-                Err(e @ (ClientError::WrongKey(_) | ClientError::Fs(FsError::Denied(_))))
-                    if is_used() && IS_SENDER.try_get().is_ok() =>
-                {
+                Err(e) if e.is_shut_out() && is_used() && IS_SENDER.try_get().is_ok() => {
                     self.queue().denied = Some(e);
                     self.batches.ended.notify_waiters();
                     tokio::time::sleep(PAUSE).await;

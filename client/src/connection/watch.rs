@@ -3,12 +3,15 @@
 use crate::connection::cluster::Shared;
 use ebb_metaplane_protocol::lease::{LEASE, Watched};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
+use ebb_rpc::RpcError;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// Pause after a call that returned no lease.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Pause after a refused handshake, which is expensive for the server.
+const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// Keeps the leases until the client ends. One call is always waiting at the leader of each
 /// metadata shard. The leader replies when it recalls something, or after a while.
@@ -94,6 +97,9 @@ async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
         }
         Err(e) => {
             tracing::debug!(error = %e, "a watch call failed");
+            if matches!(e, RpcError::WrongKey { .. } | RpcError::WireVersion { .. }) {
+                tokio::time::sleep(REFUSED_PAUSE).await;
+            }
             false
         }
     }

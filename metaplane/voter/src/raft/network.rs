@@ -97,9 +97,10 @@ type Refused = RPCError<TypeConfig>;
 
 fn refused(e: &RpcError) -> Refused {
     match e {
-        RpcError::Connect { .. } | RpcError::WrongKey { .. } | RpcError::Handshake { .. } => {
-            RPCError::Unreachable(Unreachable::from_string(e))
-        }
+        RpcError::Connect { .. }
+        | RpcError::WrongKey { .. }
+        | RpcError::WireVersion { .. }
+        | RpcError::Handshake { .. } => RPCError::Unreachable(Unreachable::from_string(e)),
         e => RPCError::Network(NetworkError::from_string(e)),
     }
 }

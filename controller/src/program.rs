@@ -1,0 +1,48 @@
+//! The program file that a cluster on this machine runs.
+//!
+//! A cluster keeps its program until it is stopped. An installation replaces the file at the
+//! program's path, and the new file may have another wire version or format. So servers are started
+//! from `/proc/PID/exe`, which names the file that a process runs, even if that file has no name
+//! any more (proc(5)).
+
+use crate::layout::Layout;
+use crate::process::living;
+use nix::unistd::geteuid;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The program of this process.
+pub const OWN: &str = "/proc/self/exe";
+
+/// A command for a program below `/proc`. Its command line begins as that of this process, so `ps`
+/// shows the usual name.
+pub fn command(program: impl AsRef<Path>) -> Command {
+    let mut command = Command::new(program.as_ref());
+    if let Some(name) = std::env::args_os().next().filter(|_| program.as_ref().starts_with("/proc"))
+    {
+        command.arg0(name);
+    }
+    command
+}
+
+/// The program of the cluster's running processes, if it is another file than [`OWN`].
+///
+/// Processes of other users don't count: root must not run a program that a user has chosen.
+pub fn of_cluster(layout: &Layout) -> Option<PathBuf> {
+    let files = std::fs::read_dir(layout.dir().join("run")).ok()?.flatten();
+    let names = files.filter_map(|file| {
+        Some(file.file_name().into_string().ok()?.strip_suffix(".pid")?.to_owned())
+    });
+    let mut names = std::iter::once("controller".to_owned()).chain(names);
+    let (name, pid) = names.find_map(|name| living(layout, &name).map(|pid| (name, pid)))?;
+    let process = Path::new("/proc").join(pid.to_string());
+    let is_own = |path: &Path| path.metadata().is_ok_and(|m| m.uid() == geteuid().as_raw());
+    if !is_own(&process) || !is_own(&layout.run(&format!("{name}.pid"))) {
+        return None;
+    }
+    let identity = |path: &Path| path.metadata().ok().map(|m| (m.dev(), m.ino()));
+    let program = process.join("exe");
+    (identity(&program)? != identity(Path::new(OWN))?).then_some(program)
+}
