@@ -242,10 +242,10 @@ class Cluster:
         return json.loads(self.ebb("status", "--json").stdout)
 
     def warnings(self):
-        """The warnings of `ebb status`, except the lasting ones about the S3 server, and those
-        about a slow disk: other tests share it."""
-        warnings = self.status()["warnings"]
-        return [w for w in warnings if "the S3 server lacks" not in w and "is slow: " not in w]
+        """The warnings of `ebb status`, except the lasting ones about the S3 server and about a
+        single voter, and those about a slow disk: other tests share it."""
+        usual = ("the S3 server lacks", "there is only one metadata server", "is slow: ")
+        return [w for w in self.status()["warnings"] if not any(text in w for text in usual)]
 
     def mount(self, name="mnt", *args, inside=()):
         path = self.dir.parent / name

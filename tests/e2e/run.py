@@ -113,6 +113,7 @@ LONG_TESTS = {
     "partitions.test_a_link_too_slow_for_a_lease_keeps_its_session",
     "small_files.test_tar_notices_no_pause_that_outlasts_the_mounts_session",
     "small_files.test_an_unmount_loses_no_closed_file_while_the_leader_is_away",
+    "small_files.test_a_long_queue_of_dirty_files_delays_no_other_top_level_directory",
     "small_files.test_closed_files_outlive_the_expiry_of_a_token",
     "small_files.test_a_dead_mount_leaves_a_beginning_of_an_untar",
     "keeper.test_programs_notice_none_of_200_kills",

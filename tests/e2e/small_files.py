@@ -7,9 +7,12 @@ import os
 import random
 import signal
 import subprocess
+import sys
+import threading
 
 from bad_input import refused
 from harness import check, cluster, digest, kill_mount, same, server_of, standing_still, wait_for
+from keeper import calls
 
 
 def source_tree(root, files, seed=1, size_max=1 << 20):
@@ -226,3 +229,82 @@ def test_closed_files_outlive_the_expiry_of_a_token():
         )
         last = range(closed)[-500:]
         check(last and all((reader / f"v/{n}").read_text() == "closed" for n in last), "the files")
+
+
+# Makes many changes, and leaves nothing to store.
+BUSY_WRITER = """
+import os, sys, time
+os.mkdir(sys.argv[1]); os.chdir(sys.argv[1])
+while True:
+    for n in range(50): open(str(n), "w").close()
+    for n in range(50): os.unlink(str(n))
+    time.sleep(0.05)
+"""
+
+
+def write_and_sync(path, size):
+    with open(path, "wb", buffering=0) as file:
+        file.write(bytes(size))
+        os.fsync(file.fileno())
+
+
+def test_a_synced_small_file_goes_to_s3_as_soon_as_a_large_one():
+    with cluster(s3="any", nodes=1, flush_after_ms=1500) as c:
+        m = c.mount()
+        busy = subprocess.Popen([sys.executable, "-c", BUSY_WRITER, m / "busy"])
+        try:
+            wait_for("the writer", lambda: calls(c, m, "unlink") > 100)
+            write_and_sync(m / "busy/small", 100)
+            # The second file begins only when the first is stored, so the small one is long due.
+            for name in ("large", "later"):
+                write_and_sync(m / name, 1 << 20)
+                wait_for(name, lambda: c.s3.keys(name))
+            check(c.s3.keys("busy/small"), "the small file waits for the busy writer")
+            check(busy.poll() is None, "the writer has ended")
+        finally:
+            busy.kill()
+            busy.wait()
+
+
+def test_a_long_queue_of_dirty_files_delays_no_other_top_level_directory():
+    with cluster(s3="any", nodes=1, flush_after_ms=500) as c:
+        m, files, is_open, puts = c.mount(), 5000, threading.Event(), []
+
+        def gate(request):
+            if request.op == "PUT" and not request.key.startswith(".ebb"):
+                is_open.wait()
+                puts.append(request.key)
+
+        c.s3.front.rule = gate
+        for n in range(files):
+            (m / f"busy/{n // 100}").mkdir(parents=True, exist_ok=True)
+            (m / f"busy/{n // 100}/{n}").write_text("x")
+        (m / "other").mkdir()
+        write_and_sync(m / "other/f", 100)
+        is_open.set()
+        wait_for("the other file", lambda: "other/f" in puts, 200)
+        before = puts.index("other/f")
+        check(before < files / 2, f"{before} of {files} older files were stored first")
+        return f"{before} of {files} older files were stored first"
+
+
+def test_status_and_doctor_name_the_cost_of_a_lost_disk():
+    with cluster(nodes=2, replicas=2) as c:
+
+        def costs(*texts):
+            wait_for(f"{texts}", lambda: all(text in c.status()["disk_loss"] for text in texts))
+            for command in ("status", "doctor"):
+                said = c.ebb(command, ok=False).stdout
+                check(all(text in said for text in texts), said)
+            return "only one metadata server" in said
+
+        check(costs("would now cost nothing"), "a warning of two copies with one voter")
+        m = c.mount()
+        write_and_sync(m / "small", 100)
+        write_and_sync(m / "large", 1 << 20)
+        costs("would now cost 2 changes (the metadata server's disk).")
+        c.ebb("meta", "add")
+        check(not costs("would now cost nothing", "they share would cost 2 changes"), "a warning")
+        c.ebb("scale", 1, "--wait")
+        write_and_sync(m / "later", 1 << 20)
+        costs("would now cost up to ", "(the disk of node ")

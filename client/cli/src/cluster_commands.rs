@@ -1,6 +1,7 @@
 //! Commands about the cluster: status, scale, flush, evict, warm, env.
 
 use crate::args::{Cli, FlushArgs, Nodes, OnePath, Scale};
+use crate::watch::disk_loss;
 use crate::{file_commands, meta_commands};
 use ebb_cli::exit::{CliError, DENIED};
 use ebb_cli::{find, output};
@@ -34,6 +35,8 @@ pub(crate) struct Said {
     status: ClusterStatus,
     misplaced: usize,
     voters: Vec<VoterStatus>,
+    /// What the loss of one server's disk would cost now.
+    disk_loss: String,
     /// Only if there are several.
     #[serde(skip_serializing_if = "Option::is_none")]
     metadata_shards: Option<meta_commands::Shards>,
@@ -46,7 +49,8 @@ impl Said {
         let status = status_within(meta, PATIENCE).await?;
         let voters = meta_commands::voters(meta).await?;
         let metadata_shards = meta_commands::several_shards(meta).await?;
-        Ok(Self { misplaced: status.misplaced(), status, voters, metadata_shards, metrics: None })
+        let (misplaced, disk_loss) = (status.misplaced(), disk_loss(&status, &voters));
+        Ok(Self { misplaced, status, voters, disk_loss, metadata_shards, metrics: None })
     }
 }
 
@@ -63,7 +67,7 @@ pub(crate) async fn status(cli: &Cli) -> Result<(), CliError> {
     if cli.json {
         return output::json(&said);
     }
-    print_status(&said.status, &said.voters, said.metadata_shards.as_ref(), said.metrics)
+    print_status(&said)
 }
 
 /// The cluster's directory, unless the command names a cluster by its address.
@@ -92,12 +96,8 @@ pub(crate) fn dead_controller_of(layout: &Layout) -> Option<String> {
     })
 }
 
-fn print_status(
-    s: &ClusterStatus,
-    voters: &[VoterStatus],
-    shards: Option<&meta_commands::Shards>,
-    metrics: Option<String>,
-) -> Result<(), CliError> {
+fn print_status(said: &Said) -> Result<(), CliError> {
+    let Said { status: s, voters, disk_loss, metadata_shards: shards, metrics, .. } = said;
     let held = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
     let access = if s.read_only { " (read-only)" } else { "" };
     output::line(&format!("bucket   {}{access}", s.bucket))?;
@@ -162,6 +162,7 @@ fn print_status(
         },
         s.pending_keys
     ))?;
+    output::line(&format!("risk     {disk_loss}"))?;
     if s.jobs.jobs > 0 {
         output::line(&format!(
             "jobs     {}, with hints for {} and {}/s",

@@ -65,11 +65,6 @@ impl Reader<'_> {
         if view.lacks_body() { Err(corrupt("body")) } else { Ok(view) }
     }
 
-    /// Whether bodies have less than three quarters of their limit.
-    pub fn has_much_room_for_bodies(&self) -> bool {
-        self.check_room_for_bodies(BODIES_BYTES_MAX / 4, false).is_ok()
-    }
-
     /// Refuses more bodies than the limit has room for. Their files can still go to the nodes.
     pub(crate) fn check_room_for_bodies(&self, weight: u64, in_job: bool) -> FsResult<()> {
         let fits = |counter, most| Ok::<_, FsError>(self.counter(counter)? + weight <= most);

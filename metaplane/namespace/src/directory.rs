@@ -192,6 +192,17 @@ impl Reader<'_> {
         Ok(path)
     }
 
+    /// The directory in the root that is `dir`, or is above it. For the root: the root.
+    pub fn top_level_directory(&self, mut dir: InodeId) -> FsResult<InodeId> {
+        for _ in 0..KEY_BYTES_MAX {
+            match self.find_inode(dir)? {
+                Some(n) if dir != InodeId::ROOT && n.parent != InodeId::ROOT => dir = n.parent,
+                _ => return Ok(dir),
+            }
+        }
+        Err(corrupt("path: a cycle of directories"))
+    }
+
     /// The prefix of a directory's keys: empty for the root, else ending in `/`.
     pub fn prefix_of(&self, dir: InodeId) -> FsResult<String> {
         let mut prefix = String::new();

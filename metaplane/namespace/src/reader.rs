@@ -8,7 +8,7 @@ use crate::kv::KvRead;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::tables::*;
 use crate::walks::Walk;
-use ebb_dataplane_protocol::{Generation, InodeId, Lineage};
+use ebb_dataplane_protocol::{Generation, InodeId, Lineage, VolumeId};
 use ebb_metaplane_protocol::admin::Sizing;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject};
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart, PAGE_ENTRIES_MAX};
@@ -53,8 +53,10 @@ pub struct DirtyInode {
     pub needs_attrs: bool,
     /// Some nodes haven't acknowledged its cuts: `FlushBegin` skips it until `NoticesDone`.
     pub cuts_pending: bool,
-    /// Data nodes may have the only copy of some of its bytes.
-    pub is_on_nodes: bool,
+    /// The directory of its name.
+    pub parent: InodeId,
+    /// Its volume, or [`VolumeId::NONE`].
+    pub volume: VolumeId,
 }
 
 /// The object that an open compares with S3.
@@ -220,7 +222,8 @@ impl Reader<'_> {
             stage,
             needs_attrs: !n.attrs_complete
                 || n.link_of().is_some_and(|file| self.lacks_attrs(file)),
-            is_on_nodes: n.may_hold_dirty_data(),
+            parent: n.parent,
+            volume: n.volume,
             cuts_pending: !n.view.cuts.is_empty(),
         }))
     }

@@ -6,10 +6,11 @@
 
 use super::Flusher;
 use super::failures::{Cause, Failures};
-use super::pace::{BUSY, Changed, Pace};
+use super::pace::Pace;
+use super::round::{Due, Round, Urgency};
 use super::store::length_of;
 use super::uploads::Running;
-use crate::base::{Stop, count, fs_error};
+use crate::base::{Stop, count};
 use crate::nodes::seal::{Sealed, ToSeal};
 use ebb_dataplane_protocol::control::{PutObject, StoreOutcome};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, RUN_BYTES};
@@ -114,13 +115,8 @@ impl Flushes {
         self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn pace(&self) -> MutexGuard<'_, Pace> {
+    pub(super) fn pace(&self) -> MutexGuard<'_, Pace> {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Notes a client's batch of so many changes.
-    pub(crate) fn batched(&self, changes: usize) {
-        self.pace().batched(changes, now());
     }
 
     /// Claims those inodes that are not being flushed, and returns them.
@@ -140,7 +136,7 @@ impl Flushes {
     pub(crate) fn is_active(&self, inode: InodeId) -> bool {
         self.active().contains_key(&inode)
     }
-    fn is_waiting(&self, inode: InodeId) -> bool {
+    pub(super) fn is_waiting(&self, inode: InodeId) -> bool {
         self.failures.is_waiting(&inode, std::time::Instant::now())
     }
 
@@ -195,25 +191,21 @@ impl Flusher {
             if let Err(e) = self.flush_due(&stop).await {
                 tracing::debug!(error = %e, "looking for inodes to flush failed; retrying");
             }
-            // Each round reads all inodes that give way.
-            let gives_way = self.flushes.pace().gives_way(now(), now(), &self.config.timings);
-            if gives_way && !self.nodes.liveness.pressed() && stop.sleep(BUSY).await {
-                return;
-            }
         }
     }
 
     async fn flush_due(self: &Arc<Self>, stop: &Stop) -> FsResult<()> {
         let age = i64::try_from(self.config.timings.flush_after_ms).unwrap_or(i64::MAX);
-        let mut after: Option<(Time, InodeId)> = None;
+        let mut round = Round::default();
         loop {
-            let all = self.flushes.all.load(Ordering::Acquire);
-            let is_pressed = self.nodes.liveness.pressed();
-            let older_than = if all {
-                Time(i64::MAX)
+            let before =
+                |age_ms: i64| Time(now().0.saturating_sub(age_ms.saturating_mul(1_000_000)));
+            let urgency = if self.flushes.all.load(Ordering::Acquire) {
+                Urgency::All
+            } else if self.nodes.liveness.pressed() {
+                Urgency::Pressed(before(age.min(PRESSED_AGE_MS)))
             } else {
-                let age = if is_pressed { age.min(PRESSED_AGE_MS) } else { age };
-                Time(now().0.saturating_sub(age.saturating_mul(1_000_000)))
+                Urgency::Usual(before(age))
             };
             let Ok(slot) = Arc::clone(&self.flushes.batches).acquire_owned().await else {
                 return Ok(());
@@ -221,49 +213,30 @@ impl Flusher {
             if stop.is_set() {
                 return Ok(());
             }
-            let batch = self.voter.step(|_, r| r.dirty_batch(BATCH_INODES, older_than, after));
-            let mut batch = batch.await.map_err(fs_error)??;
-            let Some(last) = batch.last() else { return Ok(()) };
-            after = Some((last.since, last.inode));
-            let again = if all || is_pressed { Vec::new() } else { self.hold_back(&mut batch)? };
-            let due = || batch.iter().filter(|d| !self.flushes.is_waiting(d.inode));
-            let ready: Vec<InodeId> = due().filter(|d| is_ready(d)).map(|d| d.inode).collect();
-            let attrs: Vec<InodeId> = due().filter(|d| d.needs_attrs).map(|d| d.inode).collect();
-            let flusher = Arc::clone(self);
+            let Due { inodes: due, stored_again: again } =
+                self.next_due(&mut round, urgency).await?;
+            if due.is_empty() {
+                return Ok(());
+            }
+            let ready: Vec<InodeId> = due.iter().filter(|d| is_ready(d)).map(|d| d.inode).collect();
+            let attrs: Vec<InodeId> =
+                due.iter().filter(|d| d.needs_attrs).map(|d| d.inode).collect();
+            let (flusher, is_full) = (Arc::clone(self), due.len() == BATCH_INODES);
             tokio::spawn(async move {
                 let _slot = slot;
                 flusher.load_attributes(attrs).await;
                 let ready = ready.into_iter().filter(|id| !flusher.flushes.is_waiting(*id));
                 for (inode, result) in flusher.flush_with_blockers(ready.collect()).await {
+                    if is_full && matches!(result, Flushed::Done(_)) {
+                        // The round may have left inodes for the next one.
+                        flusher.wakes.flush.notify_one();
+                    }
                     if matches!(result, Flushed::Done(1..)) && again.contains(&inode) {
                         flusher.flushes.pace().stored_again(inode, now(), &flusher.config.timings);
                     }
                 }
             });
         }
-    }
-
-    /// Takes the files that are still being written out of a batch (R107). Returns those of the
-    /// others whose store replaces their own object.
-    fn hold_back(&self, batch: &mut Vec<DirtyInode>) -> FsResult<Vec<InodeId>> {
-        let (mut again, now) = (Vec::new(), now());
-        let look = self.voter.peek(|_, r| {
-            let (pace, has_room) = (self.flushes.pace(), r.has_much_room_for_bodies());
-            batch.retain(|&DirtyInode { inode, since, is_on_nodes, .. }| {
-                if has_room && !is_on_nodes && pace.gives_way(since, now, &self.config.timings) {
-                    return false;
-                }
-                // The flush reports a damaged record.
-                let is_open = r.is_open_for_writing(inode).unwrap_or(false);
-                let is_stored_again = r.is_file_at_its_key(inode).unwrap_or(false);
-                let file = Changed { inode, since, is_open, is_stored_again };
-                let is_due = !pace.holds(file, now, &self.config.timings);
-                again.extend((is_due && is_stored_again).then_some(inode));
-                is_due
-            });
-        });
-        look.map_err(fs_error)?;
-        Ok(again)
     }
 
     /// Completes the attributes of inodes before their flush. Returns those for which that failed.

@@ -9,6 +9,7 @@ pub(crate) mod overdue;
 mod pace;
 mod parts;
 mod rescue;
+mod round;
 mod spill;
 mod store;
 mod uploads;

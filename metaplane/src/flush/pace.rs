@@ -6,8 +6,7 @@
 //! flush loop asks: `ebb flush`, a full node and a group that moves don't wait. Pure: the caller
 //! passes the time. A new leader begins without pauses.
 //!
-//! Small new files wait, too, while a client makes many changes ([`Pace::gives_way`]), and deletes
-//! while it removes files ([`Removals`]).
+//! Deletes wait, too, while a client removes files ([`Removals`]).
 
 use crate::config::Timings;
 use ebb_dataplane_protocol::InodeId;
@@ -17,12 +16,6 @@ use std::time::{Duration, Instant};
 
 /// Most files with a pause. When there are more, the half with the shortest pauses is forgotten.
 const PAUSED_MAX: usize = 100_000;
-/// A client's batch with so many changes shows that a program works through a tree,
-const BUSY_CHANGES_MIN: usize = 16;
-/// for this time.
-pub(super) const BUSY: Duration = Duration::from_secs(1);
-/// Meanwhile files wait up to so many times `flush_after_ms`.
-const BUSY_FACTOR: u64 = 6;
 
 /// What the decision needs to know of a file that has been dirty for `flush_after_ms`.
 #[derive(Clone, Copy, Debug)]
@@ -46,8 +39,6 @@ struct Pause {
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     pauses: HashMap<InodeId, Pause>,
-    /// When the last large batch of a client came.
-    busy: Option<Time>,
 }
 
 fn ms_between(from: Time, to: Time) -> u64 {
@@ -56,19 +47,6 @@ fn ms_between(from: Time, to: Time) -> u64 {
 }
 
 impl Pace {
-    /// Notes a client's batch.
-    pub(super) fn batched(&mut self, changes: usize, now: Time) {
-        self.busy = (changes >= BUSY_CHANGES_MIN).then_some(now).or(self.busy);
-    }
-
-    /// Whether the flush loop leaves an inode for later that has no bytes on nodes. A store for
-    /// each small file would take the leader's processors from the program that makes them.
-    pub(super) fn gives_way(&self, since: Time, now: Time, timings: &Timings) -> bool {
-        let most = timings.flush_after_ms.saturating_mul(BUSY_FACTOR);
-        self.busy.is_some_and(|at| Duration::from_millis(ms_between(at, now)) < BUSY)
-            && ms_between(since, now) < most.min(timings.flush_after_max_ms)
-    }
-
     /// Whether the flush loop leaves the file for later.
     pub(super) fn holds(&self, file: Changed, now: Time, timings: &Timings) -> bool {
         let pause = self.pauses.get(&file.inode).filter(|_| file.is_stored_again);
@@ -140,17 +118,6 @@ mod tests {
         let rounds = (2..1_200).filter(|n| works(*n, false, 1_000 + n * 10));
         assert_eq!(Vec::from_iter(rounds), [502, 1_003], "a removal every 10 ms");
         assert!(works(1_200, true, 13_000));
-    }
-
-    #[test]
-    fn small_files_wait_while_large_batches_come_but_not_for_long() {
-        let (mut pace, timings) = (Pace::default(), Timings::default());
-        let mut waits = |changes, second| {
-            pace.batched(changes, at(second));
-            pace.gives_way(at(0), at(second), &timings)
-        };
-        assert!(!waits(3, 5) && waits(99, 6) && !waits(3, 7));
-        assert_eq!((8..).find(|second| !waits(99, *second)), Some(30));
     }
 
     const DAY_S: i64 = 24 * 3_600;

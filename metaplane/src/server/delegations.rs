@@ -88,7 +88,6 @@ impl Service {
                 change.act = Act::Make { name, at, kind: FileKind::Symlink, stat, body };
             }
         }
-        self.flusher.flushes.batched(batch.changes.len());
         // The holder asks for no names, so nothing else would find those of other tools.
         if let Some(last) = batch.changes.iter().rfind(|c| matches!(c.act, Act::Make { .. }))
             && matches!(self.voter.peek(|_, r| r.stamp_of(session, last.dir)), Ok(Ok(Some(_))))

@@ -4,7 +4,7 @@ use crate::base::fs_error;
 use crate::nodes::tally::Source;
 use crate::service::Service;
 use ebb_dataplane_protocol::figures::SLOW_SYNC_MS;
-use ebb_metaplane_protocol::admin::{CutOff, GroupStates, NodeStatus, Totals};
+use ebb_metaplane_protocol::admin::{CutOff, GroupStates, NodeStatus, Totals, VoterRole};
 use ebb_metaplane_protocol::shards::ShardCounts;
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};
 use ebb_voter::raft::clock::{day, now};
@@ -43,6 +43,16 @@ fn clock_text(whose: &str, ahead_ms: i64) -> Option<String> {
         format!(
             "the clock of {whose} is {seconds} s {way} that of the leading metadata server: times of \
              files will be wrong, and S3 refuses requests that are 15 minutes off"
+        )
+    })
+}
+
+/// The warning for copies of file data that a single voter makes useless.
+fn single_voter_text(copies: u8, voters: usize) -> Option<String> {
+    (copies > 1 && voters == 1).then(|| {
+        format!(
+            "there is only one metadata server, but data has {copies} copies: if that server's \
+             disk is lost, so is each change that S3 lacks. Add two more with `ebb meta add`"
         )
     })
 }
@@ -221,6 +231,9 @@ impl Service {
                 groups.degraded
             ));
         }
+        let copies = map.groups().map(|(pg, _)| map.replicas(pg, replicas)).max();
+        let voters = self.voter.voters().into_iter().filter(|v| v.role != VoterRole::Learner);
+        warnings.extend(single_voter_text(copies.unwrap_or(replicas), voters.count()));
         let controller_warnings =
             self.controller_warnings.lock().unwrap_or_else(PoisonError::into_inner).clone();
         warnings.extend_from_slice(&controller_warnings);

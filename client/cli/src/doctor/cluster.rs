@@ -22,14 +22,17 @@ const BUCKET_PATIENCE: Duration = Duration::from_secs(30);
 const CLOCK_OFF_S: u64 = 5;
 const SET_CLOCK: &str = "set the clock: `timedatectl set-ntp true`";
 const SEE_PAGE: &str = "docs/TROUBLESHOOTING.md has more, if this doesn't say what to do";
+const SEE_OPERATIONS: &str =
+    "docs/OPERATIONS.md says how to add metadata servers on other machines";
 const SEE_BUCKETS: &str = "docs/BUCKETS.md has the policy, and what each S3 server supports";
 
 /// How a warning of the status begins, and its check, level and advice. Only the beginning counts,
 /// because the rest may have any name of a file.
-const WARNINGS: [(&str, &str, Level, &str); 6] = [
+const WARNINGS: [(&str, &str, Level, &str); 7] = [
     ("S3 fails", "bucket", Level::Error, "check the S3 server, and the rights of the servers' key"),
     ("the S3 server lacks", "bucket", Level::Warning, SEE_BUCKETS),
     ("the credentials lack", "bucket", Level::Warning, SEE_BUCKETS),
+    ("there is only one metadata server", "copies", Level::Warning, SEE_OPERATIONS),
     ("the clock of", "clocks", Level::Warning, SET_CLOCK),
     ("the disk of the metadata has", "disk", Level::Error, "`df` on the leader's machine shows it"),
     ("the disk of", "disk", Level::Warning, "`ebb doctor` on that machine times its syncs"),
@@ -158,7 +161,7 @@ async fn ask(
     check_nodes(&status.map, &status.cut_off, findings).await;
     // The verdict is that of the page.
     let safety = Safety::of(&status, &voters);
-    let verdict = format!("{}. {}", safety.headline, safety.detail);
+    let verdict = format!("{}. {} {}", safety.headline, safety.detail, safety.disk_loss);
     match safety.level {
         watch::Level::Danger => {
             let advice = "the warnings say why. Keep the servers' directories meanwhile";

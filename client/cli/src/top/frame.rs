@@ -61,7 +61,8 @@ fn safety(c: &Cluster, columns: usize) -> Lines {
     let oldest = if s.dirty_inodes > 0 { age(s.dirty_oldest_ms) } else { "none".into() };
     let state = if s.s3_failing { "fails" } else { "answers" };
     let figures = format!("Dirty: {}. Oldest: {oldest}. S3 {state}.", bytes(s.dirty_bytes));
-    lines.extend(wrapped("  ", &format!("{} {figures}", s.detail), Style::new(), columns));
+    let detail = format!("{} {} {figures}", s.detail, s.disk_loss);
+    lines.extend(wrapped("  ", &detail, Style::new(), columns));
     for warning in &s.warnings {
         lines.extend(wrapped("  warning: ", warning, Style::new().yellow(), columns));
     }

@@ -4,10 +4,12 @@
 //! (R116). No call needs a session. [`Watcher::overview`] and [`Watcher::files`] start no node and
 //! send nothing to S3, so they may be repeated for ever.
 
+mod disk_loss;
 mod files;
 mod overview;
 mod safety;
 
+pub(crate) use disk_loss::disk_loss;
 pub(crate) use files::{Action, File, PAGE_FILES};
 pub(crate) use overview::{Cluster, Overview, Point};
 pub(crate) use safety::{Level, Safety};

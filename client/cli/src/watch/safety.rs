@@ -1,6 +1,6 @@
 //! Answers "is my data safe?" from the status, in one sentence. No I/O.
 
-use super::count;
+use super::{count, disk_loss};
 use ebb_cli::output;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
@@ -38,6 +38,8 @@ pub(crate) struct Safety {
     pub(crate) level: Level,
     pub(crate) headline: String,
     pub(crate) detail: String,
+    /// What the loss of one server's disk would cost now.
+    pub(crate) disk_loss: String,
     /// On all nodes, with all copies, and with the files of jobs.
     pub(crate) dirty_bytes: u64,
     pub(crate) dirty_inodes: u64,
@@ -67,15 +69,17 @@ fn verdict(s: &ClusterStatus, dirty_bytes: u64) -> (Level, String, String) {
         let headline = format!("Node {} is away, with data that S3 may lack", away.node);
         say(Level::Danger, &headline, "Its files wait until the node is back.")
     } else if is_stuck && changes > 0 {
-        let detail = "They stay on the disks of the nodes, and the cluster keeps trying.";
+        let detail = "They stay on the cluster's disks, and the cluster keeps trying.";
         say(Level::Danger, "Your changes don't reach S3", detail)
     } else if is_stuck {
-        let detail = "Cached files can be read. New writes wait on the nodes.";
+        let detail = "Cached files can be read. New writes wait on the cluster's disks.";
         say(Level::Warning, "S3 fails, but it has all your data", detail)
     } else if changes > 0 {
         let are = if changes == 1 { "is on its" } else { "are on their" };
         let headline = format!("{} {are} way to S3", count(changes, "change"));
-        say(Level::Flushing, &headline, "Until then, synced data is on the disks of the nodes.")
+        let detail = "Until then, synced data is on the nodes, and small new files are on the \
+                      metadata servers.";
+        say(Level::Flushing, &headline, detail)
     } else if s.jobs.jobs > 0 && dirty_bytes > 0 {
         let bytes = output::bytes(dirty_bytes);
         let detail = format!("Apart from the files of jobs ({bytes}), which end with their job.");
@@ -125,6 +129,7 @@ impl Safety {
             level: if warnings.is_empty() { level } else { level.max(Level::Warning) },
             headline,
             detail,
+            disk_loss: disk_loss(s, voters),
             dirty_bytes,
             dirty_inodes: s.dirty_inodes,
             dirty_oldest_ms: s.dirty_oldest_ms,

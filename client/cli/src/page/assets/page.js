@@ -57,7 +57,7 @@ function showVerdict(level, question, headline, detail) {
 }
 
 function showSafety({ safety: s, traffic }) {
-  showVerdict(s.level, "Is my data safe?", s.headline, s.detail);
+  showVerdict(s.level, "Is my data safe?", s.headline, `${s.detail} ${s.disk_loss}`);
   show(
     $("figures"),
     figure("Dirty", bytes(s.dirty_bytes), count(s.dirty_inodes, "file")),
@@ -317,7 +317,7 @@ function showAll(top) {
       "user",
       `Signed in as ${user}`,
       "Your volumes",
-      "A dirty file is on the nodes, and on its way to S3. A flush sends it now.",
+      "A dirty file is on the cluster's disks, and on its way to S3. A flush sends it now.",
     );
     show(
       $("figures"),

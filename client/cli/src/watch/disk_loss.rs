@@ -1,0 +1,55 @@
+//! Says what the loss of one server's disk would cost now. No I/O.
+//!
+//! The metadata servers have the only record of each change that S3 lacks, and the bytes of small
+//! new files. Two or more voters keep that on at least two disks. The bytes of other files are on
+//! the members of their placement groups.
+
+use super::count;
+use ebb_cli::output;
+use ebb_dataplane_protocol::NodeId;
+use ebb_metaplane_protocol::ClusterStatus;
+use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
+use std::collections::BTreeSet;
+
+/// The cost, as a sentence or two.
+pub(crate) fn disk_loss(status: &ClusterStatus, voters: &[VoterStatus]) -> String {
+    let has_one_voter = voters.iter().filter(|v| v.role != VoterRole::Learner).count() < 2;
+    let unstored = unstored(status);
+    let of_metadata = unstored.as_ref().filter(|_| has_one_voter);
+    let of_metadata = of_metadata.map(|what| format!("{what} (the metadata server's disk)"));
+    let of_node = node_with_most_single_copies(status)
+        .map(|(bytes, node)| format!("up to {} (the disk of node {node})", output::bytes(bytes)));
+    let costs = Vec::from_iter(of_metadata.into_iter().chain(of_node));
+    let cost = if costs.is_empty() { "nothing".into() } else { costs.join(", or ") };
+    let sentence = format!("The loss of one server's disk would now cost {cost}.");
+    match unstored.filter(|_| !has_one_voter && is_on_one_host(status, voters)) {
+        Some(what) => format!(
+            "{sentence} But all servers are on one machine: a disk that they share would cost {what}."
+        ),
+        None => sentence,
+    }
+}
+
+/// All that the cluster has, and S3 lacks. `None`: nothing.
+fn unstored(status: &ClusterStatus) -> Option<String> {
+    let changes = status.dirty_inodes.max(status.pending_keys);
+    let changes = (changes > 0).then(|| count(changes, "change"));
+    let jobs = status.jobs.jobs;
+    let jobs = (jobs > 0).then(|| format!("the files of {}", count(jobs.into(), "job")));
+    changes.into_iter().chain(jobs).reduce(|changes, jobs| format!("{changes} and {jobs}"))
+}
+
+/// Of the nodes that are the only in-sync member of a group, the one with the most dirty bytes.
+fn node_with_most_single_copies(status: &ClusterStatus) -> Option<(u64, NodeId)> {
+    let single = status.map.groups().filter(|(_, group)| group.members.len() == 1);
+    let single = BTreeSet::from_iter(single.map(|(_, group)| group.members[0].node));
+    let nodes = status.nodes.iter().filter(|n| single.contains(&n.node));
+    let dirty = nodes.map(|n| (n.cores.iter().map(|core| core.dirty_bytes).sum(), n.node));
+    dirty.filter(|(bytes, _)| *bytes > 0).max()
+}
+
+fn is_on_one_host(status: &ClusterStatus, voters: &[VoterStatus]) -> bool {
+    let of_voters = voters.iter().filter_map(|v| Some(v.address.rsplit_once(':')?.0));
+    let of_nodes = status.map.nodes.iter().map(|node| node.host.as_str());
+    BTreeSet::from_iter(of_voters.chain(of_nodes)).len() == 1
+}

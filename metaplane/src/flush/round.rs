@@ -1,0 +1,158 @@
+//! One round of the flush loop: which of the dirty inodes it takes (PROTOCOL R107).
+//!
+//! A round reads the dirty queue from the oldest inode to the youngest that is due. Programs can
+//! make files faster than S3 takes them, and a round that took them all would never end. So it
+//! takes only a share of each *tree*: a volume, or else a top-level directory. The other inodes of
+//! that tree wait for a later round.
+
+use super::Flusher;
+use super::flusher::{BATCH_INODES, is_ready};
+use super::pace::Changed;
+use crate::base::fs_error;
+use ebb_dataplane_protocol::{InodeId, VolumeId};
+use ebb_metaplane_protocol::{FsResult, Time};
+use ebb_namespace::{DirtyInode, Reader};
+use ebb_voter::raft::clock::now;
+use std::collections::HashMap;
+
+/// A round takes so many of the oldest inodes of a tree,
+const TREE_INODES: u64 = 400;
+/// and one in so many of the others. So reading a long queue costs little for each flushed inode.
+const THEN_ONE_IN: u64 = 64;
+/// A round ends when it has met so many trees.
+const TREES_MAX: usize = 100_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Tree {
+    Volume(VolumeId),
+    Directory(InodeId),
+}
+
+/// Which inodes are due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Urgency {
+    /// Those that were dirty at this time, unless they are still being written.
+    Usual(Time),
+    /// All that were dirty at this time, because a node fills up.
+    Pressed(Time),
+    /// All, because a caller waits for them.
+    All,
+}
+
+/// The inodes for one batch.
+#[derive(Debug, Default)]
+pub(super) struct Due {
+    pub(super) inodes: Vec<DirtyInode>,
+    /// Those whose store replaces their own object.
+    pub(super) stored_again: Vec<InodeId>,
+}
+
+/// How far a round has come.
+#[derive(Debug, Default)]
+pub(super) struct Round {
+    /// The last entry of the dirty queue that was read.
+    after: Option<(Time, InodeId)>,
+    /// The number of due inodes of each tree so far.
+    met: HashMap<Tree, u64>,
+    /// The last directory that was looked up, and its top-level directory.
+    last_directory: Option<(InodeId, InodeId)>,
+}
+
+impl Round {
+    fn tree_of(&mut self, r: &Reader<'_>, dirty: &DirtyInode) -> Tree {
+        if dirty.volume != VolumeId::NONE {
+            return Tree::Volume(dirty.volume);
+        }
+        let top = match self.last_directory {
+            Some((dir, top)) if dir == dirty.parent => top,
+            // The flush reports a damaged record.
+            _ => r.top_level_directory(dirty.parent).unwrap_or(dirty.parent),
+        };
+        self.last_directory = Some((dirty.parent, top));
+        Tree::Directory(top)
+    }
+
+    /// Counts a due inode of a tree. Returns whether this round takes it.
+    fn takes(&mut self, tree: Tree) -> bool {
+        let met = self.met.entry(tree).or_default();
+        *met += 1;
+        *met <= TREE_INODES || met.is_multiple_of(THEN_ONE_IN)
+    }
+}
+
+impl Flusher {
+    /// The round's next batch. It is empty at the end of the round.
+    pub(super) async fn next_due(&self, round: &mut Round, urgency: Urgency) -> FsResult<Due> {
+        let older_than = match urgency {
+            Urgency::Usual(time) | Urgency::Pressed(time) => time,
+            Urgency::All => Time(i64::MAX),
+        };
+        let mut due = Due::default();
+        while due.inodes.len() < BATCH_INODES && round.met.len() < TREES_MAX {
+            let is_at_end = self.voter.step(|_, r| -> FsResult<bool> {
+                let page = r.dirty_batch(BATCH_INODES, older_than, round.after)?;
+                let is_at_end = page.is_empty();
+                for dirty in page {
+                    if due.inodes.len() == BATCH_INODES {
+                        break;
+                    }
+                    round.after = Some((dirty.since, dirty.inode));
+                    self.consider(&r, round, urgency, dirty, &mut due);
+                }
+                Ok(is_at_end)
+            });
+            if is_at_end.await.map_err(fs_error)?? {
+                break;
+            }
+        }
+        Ok(due)
+    }
+
+    /// Adds an inode to `due`, unless it has to wait.
+    fn consider(
+        &self,
+        r: &Reader<'_>,
+        round: &mut Round,
+        urgency: Urgency,
+        dirty: DirtyInode,
+        due: &mut Due,
+    ) {
+        let DirtyInode { inode, since, .. } = dirty;
+        let has_work = is_ready(&dirty) || dirty.needs_attrs;
+        if !has_work || self.flushes.is_waiting(inode) || self.flushes.is_active(inode) {
+            return;
+        }
+        let mut is_stored_again = false;
+        if matches!(urgency, Urgency::Usual(_)) {
+            // The flush reports a damaged record.
+            let is_open = r.is_open_for_writing(inode).unwrap_or(false);
+            is_stored_again = r.is_file_at_its_key(inode).unwrap_or(false);
+            let file = Changed { inode, since, is_open, is_stored_again };
+            if self.flushes.pace().holds(file, now(), &self.config.timings) {
+                return;
+            }
+        }
+        if urgency != Urgency::All {
+            let tree = round.tree_of(r, &dirty);
+            if !round.takes(tree) {
+                return;
+            }
+        }
+        due.stored_again.extend(is_stored_again.then_some(inode));
+        due.inodes.push(dirty);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_takes_few_inodes_of_a_large_tree_and_all_of_a_small_one() {
+        let mut round = Round::default();
+        let (large, small) = (Tree::Volume(VolumeId(1)), Tree::Directory(InodeId(1)));
+        let taken = (0..100_000).filter(|_| round.takes(large)).count();
+        assert!((1_500..2_000).contains(&taken), "{taken}");
+        assert!((0..TREE_INODES).all(|_| round.takes(small)));
+    }
+}
