@@ -6,6 +6,7 @@ told. A broken switch behaves like this: in one direction, between two machines.
 """
 
 import contextlib
+import ctypes
 import itertools
 import json
 import os
@@ -17,6 +18,7 @@ import sys
 
 HERE = "here"  # the machine that the tests, and mounts without a word, run on
 PREFIX = "ebb-e2e-"
+CLONE_NEWNET = 0x40000000
 NOBODY = "02:eb:bb:00:00:ff"
 
 
@@ -203,3 +205,23 @@ def network(*names):
         yield net
     finally:
         net.destroy()
+
+
+def own_loopback():
+    """Moves this process into a new network namespace, which has only a loopback device. Must come
+    before the process starts threads or servers."""
+    if not shutil.which("tc") or ctypes.CDLL(None).unshare(CLONE_NEWNET) != 0:
+        raise Impossible("a network namespace with slow links needs root and tc")
+    ip("link", "set", "lo", "mtu", 1500, "up")
+
+
+def limit_ports(ports, mbit):
+    """After `own_loopback`: each of these ports receives so many Mbit/s, and no other is limited."""
+    subprocess.run(["tc", "qdisc", "del", "dev", "lo", "root"], stderr=subprocess.DEVNULL)
+    lines = ["qdisc add dev lo root handle 1: htb"]
+    for n, port in enumerate(ports, 1):
+        lines += [
+            f"class add dev lo parent 1: classid 1:{n} htb rate {mbit}mbit quantum 1500 burst 128k",
+            f"filter add dev lo parent 1: protocol ip u32 match ip dport {port} 0xffff flowid 1:{n}",
+        ]
+    subprocess.run(["tc", "-batch", "-"], input="\n".join(lines), text=True, check=True)

@@ -51,6 +51,7 @@ MODULES = [
     "voters",
     "shards",
     "histories",
+    "soak",
     "leases",
     "lent",
     "links",
@@ -107,7 +108,7 @@ ON_REAL_S3 = [
 ALONE = ("benches.", "histories.")
 # Not in the short form: modules that repeat other tests in another way or for longer, and most
 # tests that take more than 15 s.
-LONG = ["shards", "histories", "benches", "suites", "gateway_tools", "packages"]
+LONG = ["shards", "histories", "soak", "benches", "suites", "gateway_tools", "packages"]
 LONG_TESTS = {
     "outside.test_stat_shows_a_change_of_a_file_that_was_cached_when_it_was_new",
     "partitions.test_a_link_too_slow_for_a_lease_keeps_its_session",
