@@ -19,6 +19,7 @@ mod credentials;
 mod foreign_xml;
 mod headers;
 mod link;
+mod list;
 mod multipart;
 mod read;
 mod self_signed;
@@ -146,7 +147,8 @@ impl Bucket {
     #[boxed]
     pub async fn check(&self) -> Result<(), S3Error> {
         let (delimiter, max_keys) = (Some("/".to_owned()), Some(1));
-        self.list(&crate::ListRequest { delimiter, max_keys, ..Default::default() }).await.map(drop)
+        let request = crate::ListRequest { delimiter, max_keys, ..Default::default() };
+        self.list_once(&request).await.map(drop)
     }
 
     /// Creates the bucket, unless it exists.

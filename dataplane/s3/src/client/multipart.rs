@@ -10,6 +10,7 @@ use aws_sdk_s3::types::{CompletedMultipartUpload, CompletedPart, EncodingType};
 
 use super::{
     Bucket, UploadBody, foreign_xml, headers,
+    list::PAGES_MAX,
     read::{decode, system_time},
     write::{is_sealed, length, made, sdk_metadata},
 };
@@ -20,8 +21,6 @@ use crate::{
     types::{Condition, Etag, ListedPart, ListedUpload, Metadata, PART_NUMBER_MAX, Part, UploadId},
 };
 
-/// A listing with more pages counts as endless.
-const PAGES_MAX: usize = 10_000;
 /// The slowest speed at which S3 may copy a part.
 const COPY_BYTES_PER_S: u64 = 4 << 20;
 /// S3 may need so long for each part when it completes an upload.
@@ -206,7 +205,7 @@ impl Bucket {
         let op = Operation::ListParts;
         let full = self.full_key(op, key)?;
         let mut parts = Vec::new();
-        let mut marker: Option<String> = None;
+        let mut marker: Option<u32> = None;
         for _ in 0..PAGES_MAX {
             let (reply, _permit) = self
                 .read(op, key, || {
@@ -215,7 +214,7 @@ impl Bucket {
                         .bucket(self.name())
                         .key(&full)
                         .upload_id(upload.as_str())
-                        .set_part_number_marker(marker.clone())
+                        .set_part_number_marker(marker.map(|number| number.to_string()))
                         .customize()
                         .interceptor(foreign_xml::LIST_PARTS)
                         .send()
@@ -233,7 +232,9 @@ impl Bucket {
             if reply.is_truncated() != Some(true) {
                 return Ok(parts);
             }
-            marker = reply.next_part_number_marker().map(str::to_owned);
+            // An empty page may name no next marker, or 0.
+            let next = reply.next_part_number_marker().and_then(|text| text.parse().ok());
+            marker = marker.max(next).max(parts.last().map(|part| part.number));
         }
         Err(S3Error::new(ErrorKind::Integrity, op, key, "the listing does not end"))
     }
@@ -273,8 +274,14 @@ impl Bucket {
             if reply.is_truncated() != Some(true) {
                 return Ok(uploads);
             }
-            key_marker = reply.next_key_marker().map(|k| decode(k, encoded));
-            id_marker = reply.next_upload_id_marker().map(str::to_owned);
+            // An empty page may name no next marker.
+            if let Some(key) = reply.next_key_marker().filter(|key| !key.is_empty()) {
+                key_marker = Some(decode(key, encoded));
+                id_marker = reply.next_upload_id_marker().map(str::to_owned);
+            } else if let Some(last) = reply.uploads().last() {
+                key_marker = last.key().map(|key| decode(key, encoded));
+                id_marker = last.upload_id().map(str::to_owned);
+            }
         }
         Err(S3Error::new(ErrorKind::Integrity, op, prefix, "the listing does not end"))
     }

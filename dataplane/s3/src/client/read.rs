@@ -1,4 +1,4 @@
-//! Reads: GET of a range under If-Match, HEAD, LIST.
+//! Reads: GET of a range under If-Match, and HEAD.
 //!
 //! I10: a reply's etag, range and length are compared with the request, in case a server ignores a
 //! header, and the bytes with their checksums. The parent module retries.
@@ -7,9 +7,7 @@ use async_recursion::async_recursion as boxed;
 use std::{ops::Range, time::SystemTime};
 
 use aws_sdk_s3::{
-    operation::get_object::GetObjectOutput,
-    primitives::DateTime,
-    types::{ChecksumMode, EncodingType},
+    operation::get_object::GetObjectOutput, primitives::DateTime, types::ChecksumMode,
 };
 use bytes::Bytes;
 
@@ -18,7 +16,7 @@ use crate::{
     checksums::{Checksums, Comparison, UNIT_BYTES},
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::{Etag, ListPage, ListRequest, ListedObject, Metadata, ObjectInfo},
+    types::{Etag, ListRequest, Metadata, ObjectInfo},
 };
 
 /// How often bytes are read that do not match their checksums. This succeeds even if every third
@@ -258,10 +256,8 @@ impl Bucket {
     /// 403, if the right to list is limited to a prefix.
     async fn is_unlisted(&self, key: &str) -> bool {
         let request = ListRequest { prefix: key.into(), max_keys: Some(1), ..Default::default() };
-        self.list(&request).await.is_ok_and(|page| match page.objects.first() {
-            Some(first) => first.key != key,
-            None => page.next.is_none(),
-        })
+        let page = self.list(&request).await;
+        page.is_ok_and(|page| page.objects.first().is_none_or(|first| first.key != key))
     }
 
     /// The reason why a HEAD was refused: the reply to a GET of one byte has it.
@@ -274,59 +270,6 @@ impl Bucket {
             // The reason has passed, as with credentials that were renewed meanwhile.
             _ => S3Error { kind: ErrorKind::Server, ..refused },
         }
-    }
-
-    /// One page of keys in byte order.
-    #[boxed]
-    pub async fn list(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
-        let op = Operation::List;
-        let prefix = format!("{}{}", self.inner.prefix, request.prefix);
-        let start_after =
-            request.start_after.as_ref().map(|key| format!("{}{key}", self.inner.prefix));
-        let max_keys = request.max_keys.map(|n| i32::try_from(n.min(1000)).unwrap_or(1000));
-        let (reply, _permit) = self
-            .read(op, &request.prefix, || {
-                self.client()
-                    .list_objects_v2()
-                    .bucket(self.name())
-                    .set_prefix((!prefix.is_empty()).then(|| prefix.clone()))
-                    .set_delimiter(request.delimiter.clone())
-                    .set_start_after(start_after.clone())
-                    .set_continuation_token(request.continuation.clone())
-                    .set_max_keys(max_keys)
-                    // Keys may have characters that XML does not allow.
-                    .encoding_type(EncodingType::Url)
-                    .send()
-            })
-            .await?;
-        let encoded = reply.encoding_type() == Some(&EncodingType::Url);
-        let fail = |text: &str| Err(S3Error::new(ErrorKind::Integrity, op, &request.prefix, text));
-        let mut page = ListPage::default();
-        for object in reply.contents() {
-            let (Some(key), Some(Ok(size)), Some(etag)) =
-                (object.key(), object.size().map(u64::try_from), object.e_tag())
-            else {
-                return fail("a listed object lacks key, size or etag");
-            };
-            page.objects.push(ListedObject {
-                key: self.relative(op, decode(key, encoded))?,
-                size,
-                etag: Etag::new(etag),
-                last_modified: system_time(object.last_modified()),
-            });
-        }
-        for prefix in reply.common_prefixes() {
-            if let Some(prefix) = prefix.prefix() {
-                page.prefixes.push(self.relative(op, decode(prefix, encoded))?);
-            }
-        }
-        if reply.is_truncated() == Some(true) {
-            match reply.next_continuation_token() {
-                Some(token) if !token.is_empty() => page.next = Some(token.to_owned()),
-                _ => return fail("a truncated listing lacks its continuation token"),
-            }
-        }
-        Ok(page)
     }
 }
 

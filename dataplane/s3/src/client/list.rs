@@ -1,0 +1,146 @@
+//! LIST: one page of keys.
+//!
+//! A server may answer with a page that is truncated and has no key. AWS does so after many deletes
+//! in a bucket with versions. Callers never see such a page: a page with a `next` has an entry
+//! after `start_after`. Callers take all keys before a page's last one as listed, so a page that is
+//! out of order is refused.
+
+use async_recursion::async_recursion as boxed;
+use aws_sdk_s3::types::EncodingType;
+
+use super::{
+    Bucket,
+    read::{decode, system_time},
+};
+use crate::{
+    error::{ErrorKind, S3Error},
+    operation::Operation,
+    types::{Etag, ListPage, ListRequest, ListedObject},
+};
+
+/// A listing counts as endless after so many requests of one call.
+pub(super) const PAGES_MAX: usize = 10_000;
+
+impl Bucket {
+    /// One page of keys in byte order. It is empty only if the listing has no more keys.
+    #[boxed]
+    pub async fn list(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
+        let fail =
+            |text| S3Error::new(ErrorKind::Integrity, Operation::List, &request.prefix, text);
+        let mut request = request.clone();
+        for _ in 0..PAGES_MAX {
+            let page = self.list_once(&request).await?;
+            if !is_in_order(&page) {
+                return Err(fail("the server doesn't list keys in order"));
+            }
+            if page.next.is_none() || has_entry_after(&page, request.start_after.as_deref()) {
+                return Ok(page);
+            }
+            if page.next == request.continuation {
+                break;
+            }
+            request.continuation = page.next;
+        }
+        Err(fail("the server sends empty pages without end"))
+    }
+
+    /// Sends one LIST, and returns the server's page.
+    #[boxed]
+    pub(super) async fn list_once(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
+        let op = Operation::List;
+        let prefix = format!("{}{}", self.inner.prefix, request.prefix);
+        let start_after =
+            request.start_after.as_ref().map(|key| format!("{}{key}", self.inner.prefix));
+        let max_keys = request.max_keys.map(|n| i32::try_from(n.min(1000)).unwrap_or(1000));
+        let (reply, _permit) = self
+            .read(op, &request.prefix, || {
+                self.client()
+                    .list_objects_v2()
+                    .bucket(self.name())
+                    .set_prefix((!prefix.is_empty()).then(|| prefix.clone()))
+                    .set_delimiter(request.delimiter.clone())
+                    .set_start_after(start_after.clone())
+                    .set_continuation_token(request.continuation.clone())
+                    .set_max_keys(max_keys)
+                    // Keys may have characters that XML does not allow.
+                    .encoding_type(EncodingType::Url)
+                    .send()
+            })
+            .await?;
+        let encoded = reply.encoding_type() == Some(&EncodingType::Url);
+        let fail = |text: &str| Err(S3Error::new(ErrorKind::Integrity, op, &request.prefix, text));
+        let mut page = ListPage::default();
+        for object in reply.contents() {
+            let (Some(key), Some(Ok(size)), Some(etag)) =
+                (object.key(), object.size().map(u64::try_from), object.e_tag())
+            else {
+                return fail("a listed object lacks key, size or etag");
+            };
+            page.objects.push(ListedObject {
+                key: self.relative(op, decode(key, encoded))?,
+                size,
+                etag: Etag::new(etag),
+                last_modified: system_time(object.last_modified()),
+            });
+        }
+        for prefix in reply.common_prefixes() {
+            if let Some(prefix) = prefix.prefix() {
+                page.prefixes.push(self.relative(op, decode(prefix, encoded))?);
+            }
+        }
+        if reply.is_truncated() == Some(true) {
+            match reply.next_continuation_token() {
+                Some(token) if !token.is_empty() => page.next = Some(token.to_owned()),
+                _ => return fail("a truncated listing lacks its continuation token"),
+            }
+        }
+        Ok(page)
+    }
+}
+
+/// Whether a server may list `earlier` before `later`. SeaweedFS sorts by the names between the
+/// slashes, so it lists `a/b` before `a.txt`.
+fn precedes(earlier: &str, later: &str) -> bool {
+    earlier < later || earlier.split('/').lt(later.split('/'))
+}
+
+/// Markers don't count: a server with real folders may list one anywhere among its files.
+fn is_in_order(page: &ListPage) -> bool {
+    let keys = page.objects.iter().map(|object| object.key.as_str());
+    keys.filter(|key| !key.ends_with('/')).is_sorted_by(|a, b| a == b || precedes(a, b))
+}
+
+/// Some servers repeat the common prefix that `start_after` names.
+fn has_entry_after(page: &ListPage, start_after: Option<&str>) -> bool {
+    let mut entries = page.objects.iter().map(|object| &object.key).chain(&page.prefixes);
+    entries.any(|entry| start_after.is_none_or(|start| precedes(start, entry)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(keys: &[&str]) -> ListPage {
+        let object = |key: &&str| ListedObject {
+            key: (*key).to_owned(),
+            size: 0,
+            etag: Etag::new("e"),
+            last_modified: std::time::UNIX_EPOCH,
+        };
+        ListPage { objects: keys.iter().map(object).collect(), ..ListPage::default() }
+    }
+
+    #[test]
+    fn a_page_is_in_the_order_of_bytes_or_of_names() {
+        assert!(is_in_order(&page(&["a.txt", "a/b", "b"])));
+        assert!(is_in_order(&page(&["a/b", "a/", "a.txt", "b"])));
+        assert!(!is_in_order(&page(&["a/b", "b", "a.txt"])));
+    }
+
+    #[test]
+    fn a_page_that_repeats_the_start_key_has_no_entry() {
+        let repeated = ListPage { prefixes: vec!["d/".into()], ..ListPage::default() };
+        assert!(!has_entry_after(&repeated, Some("d/")) && !has_entry_after(&page(&[]), None));
+        assert!(has_entry_after(&repeated, Some("c")) && has_entry_after(&repeated, None));
+    }
+}
