@@ -219,7 +219,8 @@ impl NodeConfig {
     /// Lowers the budgets until the node needs at most `limit` bytes of memory.
     pub fn fit(&mut self, limit: u64) -> Result<(), ConfigError> {
         let cores = u64::from(self.cores.max(1));
-        let fixed = UNBUDGETED_BYTES + FLUSH_BYTES.max(cores * SHARE_MIN);
+        let uploads = FLUSH_BYTES.max(cores * SHARE_MIN) + cores * crate::core::SMALL_RESERVE_BYTES;
+        let fixed = UNBUDGETED_BYTES + uploads;
         let least = fixed + cores * (ARENA_BYTES_MIN + SHARE_MIN);
         let room = limit.checked_sub(least).ok_or(ConfigError::Memory { limit, least })?;
         let budgets = [

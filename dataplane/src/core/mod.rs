@@ -57,7 +57,8 @@ use grants::Grants;
 use lru::Lru;
 use placement::{Placement, Refusal};
 use std::collections::{BTreeMap, VecDeque};
-use upload::{PutTask, Upload, UploadId};
+pub(crate) use upload::SMALL_RESERVE_BYTES;
+use upload::{PutTask, Upload, UploadId, UploadQueue};
 use warm::{WarmId, WarmTask};
 use write::{WriteKey, WriteTask};
 
@@ -75,9 +76,10 @@ const RETRY_BUSY_MS: u32 = 20;
 /// Limits of a core.
 #[derive(Clone, Copy, Debug)]
 pub struct CoreLimits {
-    /// Bytes of upload bodies in memory at once; one upload is always allowed.
+    /// Bytes of upload bodies in memory at once, beside a reserve for small PUTs. One upload is
+    /// always allowed.
     pub flush_bytes: u64,
-    /// S3 uploads in progress at once.
+    /// Small PUTs in progress at once, and as many other uploads.
     pub uploads: usize,
     /// Grants in memory at most.
     pub grants: usize,
@@ -215,9 +217,7 @@ pub struct Core<B> {
     await_map: VecDeque<control::AwaitsMap>,
     puts: HashMap<u64, PutTask>,
     uploads: HashMap<UploadId, Upload<B>>,
-    upload_queue: VecDeque<UploadId>,
-    uploads_active: usize,
-    flush_bytes: u64,
+    upload_queue: UploadQueue,
     warms: HashMap<WarmId, WarmTask>,
     journal: journal::Driver,
     scrub: scrub::Scrub,
@@ -265,9 +265,7 @@ impl<B: Buffer> Core<B> {
             await_map: VecDeque::new(),
             puts: HashMap::default(),
             uploads: HashMap::default(),
-            upload_queue: VecDeque::new(),
-            uploads_active: 0,
-            flush_bytes: 0,
+            upload_queue: UploadQueue::default(),
             warms: HashMap::default(),
             journal: journal::Driver::default(),
             scrub: scrub::Scrub::default(),

@@ -4,17 +4,24 @@
 //! grant names. Bytes that neither has are zero. Bodies are assembled chunk by chunk in memory that
 //! the core counts (`flush_bytes`); then one job sends them. The reply of S3 goes back unchanged:
 //! the leader decides whether to retry, to look the object up, or to give up.
+//!
+//! Small PUTs have places and memory of their own, so they wait for no large upload (R146).
 
 use super::assembly::{Assembled, For, Wanted};
 use super::placement::Refusal;
-use super::{Buffer, Command, Core, Job, Owed, Pending, Piece, Purpose, Work};
+use super::{Buffer, Command, Core, CoreLimits, Job, Owed, Pending, Piece, Purpose, Work};
 use ebb_dataplane_protocol::control::{
     ControlReply, PutCondition, PutObject, StoreOutcome, UploadPart,
 };
 use ebb_dataplane_protocol::{
     CHUNK_BYTES, ChunkIndex, Generation, InodeId, RUN_BYTES, RunIndex, SignedGrant, Status,
 };
+use ebb_s3::SMALL_PUT_BYTES_MAX;
 use ebb_store::BLOCK;
+use std::collections::VecDeque;
+
+/// Memory of a core for the bodies of small PUTs, beside `flush_bytes`.
+pub(crate) const SMALL_RESERVE_BYTES: u64 = 2 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct UploadId(u64);
@@ -73,6 +80,81 @@ pub(crate) struct Upload<B> {
     started: bool,
 }
 
+impl<B> Upload<B> {
+    fn is_small(&self) -> bool {
+        matches!(self.kind, Kind::Put { .. }) && self.bytes <= SMALL_PUT_BYTES_MAX
+    }
+}
+
+/// An upload that has not started.
+#[derive(Clone, Copy, Debug)]
+struct Waiting {
+    id: UploadId,
+    bytes: u64,
+}
+
+/// Uploads in progress, and the bytes of their bodies.
+#[derive(Clone, Copy, Debug, Default)]
+struct Load {
+    count: usize,
+    bytes: u64,
+}
+
+/// Decides which upload starts next.
+#[derive(Debug, Default)]
+pub(crate) struct UploadQueue {
+    small: VecDeque<Waiting>,
+    /// Large PUTs, and parts. The two queues take turns: a PUT is a whole file, and would else wait
+    /// behind the parts of many.
+    large: [VecDeque<Waiting>; 2],
+    /// The index in `large` of the queue whose turn it is.
+    turn: usize,
+    small_load: Load,
+    large_load: Load,
+}
+
+impl UploadQueue {
+    fn push<B>(&mut self, id: UploadId, upload: &Upload<B>) {
+        let queue = match upload.kind {
+            _ if upload.is_small() => &mut self.small,
+            Kind::Put { .. } => &mut self.large[0],
+            Kind::Part { .. } => &mut self.large[1],
+        };
+        queue.push_back(Waiting { id, bytes: upload.bytes });
+    }
+
+    fn load_of<B>(&mut self, upload: &Upload<B>) -> &mut Load {
+        if upload.is_small() { &mut self.small_load } else { &mut self.large_load }
+    }
+
+    /// The bytes in progress that count against `flush_bytes`.
+    fn shared_bytes(&self) -> u64 {
+        self.large_load.bytes + self.small_load.bytes.saturating_sub(SMALL_RESERVE_BYTES)
+    }
+
+    fn pop_small(&mut self, limits: &CoreLimits) -> Option<UploadId> {
+        let bytes = self.small.front()?.bytes;
+        // Beyond the reserve a small PUT takes only memory that no large upload waits for.
+        let fits = self.small_load.bytes + bytes <= SMALL_RESERVE_BYTES
+            || self.large.iter().all(VecDeque::is_empty)
+                && self.shared_bytes() + bytes <= limits.flush_bytes;
+        let may_start = fits && self.small_load.count < limits.uploads.max(1);
+        self.small.pop_front_if(|_| may_start).map(|waiting| waiting.id)
+    }
+
+    fn pop_large(&mut self, limits: &CoreLimits) -> Option<UploadId> {
+        let turn = if self.large[self.turn].is_empty() { 1 - self.turn } else { self.turn };
+        let Waiting { id, bytes } = *self.large[turn].front()?;
+        let fits = self.shared_bytes() == 0 || self.shared_bytes() + bytes <= limits.flush_bytes;
+        if !fits || self.large_load.count >= limits.uploads.max(1) {
+            return None;
+        }
+        self.large[turn].pop_front();
+        self.turn = 1 - turn;
+        Some(id)
+    }
+}
+
 impl<B: Buffer> Core<B> {
     pub(crate) fn put_objects(&mut self, task: PutTask) {
         let id = self.io.next_id();
@@ -127,24 +209,17 @@ impl<B: Buffer> Core<B> {
 
     fn queue_upload(&mut self, upload: Upload<B>) {
         let id = UploadId(self.io.next_id());
+        self.upload_queue.push(id, &upload);
         self.uploads.insert(id, upload);
-        self.upload_queue.push_back(id);
         self.start_uploads();
     }
 
-    /// Starts uploads in order, while there is memory for one more body.
+    /// Starts uploads while there is memory for one more body.
     pub(crate) fn start_uploads(&mut self) {
-        while let Some(&id) = self.upload_queue.front() {
-            let Some(upload) = self.uploads.get(&id) else {
-                self.upload_queue.pop_front();
-                continue;
-            };
-            let fits = self.flush_bytes + upload.bytes <= self.limits.flush_bytes;
-            let room = self.uploads_active < self.limits.uploads.max(1);
-            if self.uploads_active > 0 && !(fits && room) {
-                return;
-            }
-            self.upload_queue.pop_front();
+        while let Some(id) = self.upload_queue.pop_small(&self.limits) {
+            self.start_upload(id);
+        }
+        while let Some(id) = self.upload_queue.pop_large(&self.limits) {
             self.start_upload(id);
         }
     }
@@ -152,8 +227,9 @@ impl<B: Buffer> Core<B> {
     fn start_upload(&mut self, id: UploadId) {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
         upload.started = true;
-        self.uploads_active += 1;
-        self.flush_bytes += upload.bytes;
+        let load = self.upload_queue.load_of(upload);
+        load.count += 1;
+        load.bytes += upload.bytes;
         let signed = upload.grant.clone();
         let (inode, generation) = (upload.inode, upload.generation);
         let (start, bytes) = (upload.start, upload.bytes);
@@ -260,8 +336,9 @@ impl<B: Buffer> Core<B> {
     fn end_upload(&mut self, id: UploadId, outcome: StoreOutcome) {
         let Some(upload) = self.uploads.remove(&id) else { return };
         debug_assert!(upload.started);
-        self.uploads_active -= 1;
-        self.flush_bytes -= upload.bytes;
+        let load = self.upload_queue.load_of(&upload);
+        load.count -= 1;
+        load.bytes -= upload.bytes;
         self.settle(upload.asker, outcome);
     }
 

@@ -19,8 +19,9 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 /// Jobs in the queue at most.
 const QUEUE_MAX: usize = 1024;
-/// Jobs in progress at most.
-const JOBS_MAX: usize = 256;
+/// Fetches in progress at most. Uploads don't count: each core bounds its own, and slow ones would
+/// hold up the queue (R146).
+const FETCHES_MAX: usize = 256;
 /// The pause before a retry when a core's mailbox is full.
 const FULL_PAUSE: Duration = Duration::from_millis(2);
 
@@ -81,9 +82,12 @@ pub(crate) async fn run(
     mailboxes: Mailboxes,
     trouble: Arc<Trouble>,
 ) {
-    let slots = Arc::new(Semaphore::new(JOBS_MAX));
+    let slots = Arc::new(Semaphore::new(FETCHES_MAX));
     while let Some((core, job)) = jobs.recv().await {
-        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
+        let slot = match job.work {
+            Work::Fetch { .. } => Arc::clone(&slots).acquire_owned().await.ok(),
+            Work::Put { .. } | Work::UploadPart { .. } => None,
+        };
         let bucket = bucket.borrow().clone();
         let (mailboxes, trouble) = (Arc::clone(&mailboxes), Arc::clone(&trouble));
         tokio::spawn(async move {

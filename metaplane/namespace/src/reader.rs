@@ -53,6 +53,8 @@ pub struct DirtyInode {
     pub needs_attrs: bool,
     /// Some nodes haven't acknowledged its cuts: `FlushBegin` skips it until `NoticesDone`.
     pub cuts_pending: bool,
+    /// Data nodes may have the only copy of some of its bytes.
+    pub is_on_nodes: bool,
     /// The directory of its name.
     pub parent: InodeId,
     /// Its volume, or [`VolumeId::NONE`].
@@ -222,6 +224,7 @@ impl Reader<'_> {
             stage,
             needs_attrs: !n.attrs_complete
                 || n.link_of().is_some_and(|file| self.lacks_attrs(file)),
+            is_on_nodes: n.may_hold_dirty_data(),
             parent: n.parent,
             volume: n.volume,
             cuts_pending: !n.view.cuts.is_empty(),

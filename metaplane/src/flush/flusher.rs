@@ -2,18 +2,20 @@
 //!
 //! Begin → seal → plan → store → commit, for batches of some hundred inodes, several batches at
 //! once. A flush is triggered by age, an explicit request, a group that moves, or a shutdown. An
-//! inode is in one batch at a time. After a failure it waits before the next attempt.
+//! inode is in one batch at a time. After a failure it waits before the next attempt. Large
+//! stores run beside the batches (`lanes.rs`).
 
 use super::Flusher;
 use super::failures::{Cause, Failures};
+use super::group::{BRIEF_FAILED, Group, STORES_MAX, Store};
+use super::lanes::{Lane, Slot};
 use super::pace::Pace;
 use super::round::{Due, Round, Urgency};
 use super::store::length_of;
 use super::uploads::Running;
-use crate::base::{Stop, count};
+use crate::base::Stop;
 use crate::nodes::seal::{Sealed, ToSeal};
-use ebb_dataplane_protocol::control::{PutObject, StoreOutcome};
-use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, RUN_BYTES};
+use ebb_dataplane_protocol::{InodeId, RUN_BYTES};
 use ebb_metaplane_protocol::admin::Conflict;
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Time};
@@ -21,7 +23,7 @@ use ebb_namespace::{Change, DirtyInode, FlushStage};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random;
 use futures::StreamExt;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -29,17 +31,8 @@ use tokio::sync::Semaphore;
 
 /// Inodes of one batch. Its commands take some milliseconds each, and other requests wait.
 pub(crate) const BATCH_INODES: usize = 200;
-/// Batches in flight at once.
+/// Batches of the flush loop whose small stores are in flight at once.
 const BATCHES_MAX: usize = 4;
-/// Most files of one PutObjects call, and their bytes.
-const PUT_ITEMS_MAX: usize = 32;
-const PUT_BYTES_MAX: u64 = 32 << 20;
-/// A body counts as so many times its bytes there. It is in the request, which has 256 KiB at most.
-const BODY_WEIGHT: u64 = 512;
-/// Most stores of one batch in flight (a PutObjects call counts as one).
-pub(super) const STORES_MAX: usize = 16;
-/// The outcome of a store waits so long for the others of its batch, to share their log entry.
-const GATHER: Duration = Duration::from_millis(500);
 /// While a node fills up, dirty data is flushed at this age in ms, if it isn't due before. Younger
 /// data would probably be overwritten and stored again.
 const PRESSED_AGE_MS: i64 = 1_000;
@@ -47,20 +40,20 @@ const PRESSED_AGE_MS: i64 = 1_000;
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
 /// The PUTs of an inode that has been failing for this long aren't brief any more.
 const BRIEF_FOR: Duration = Duration::from_secs(60);
-/// Ends the reason of a failure after which the next PUT isn't brief.
-const BRIEF_FAILED: &str = "; the next attempt gets more time";
-/// A proxy may hold a PUT until it has the whole body, and on a slow link a brief one expires
-/// meanwhile. So large PUTs are brief only on a link that has shown this many bytes a second, or if
-/// no more than [`RUN_BYTES`] are sent in all.
-const FAST_LINK: f64 = 8e6;
 /// Longest chain of names that wait for each other.
 const CHAIN_MAX: usize = 16;
+
+/// The flush of one inode.
+#[derive(Debug)]
+pub(super) struct Active {
+    pub(super) begun: Instant,
+    lane: Lane,
+}
 
 /// The inodes that this process is flushing, and those that failed.
 #[derive(Debug)]
 pub(crate) struct Flushes {
-    /// With the time at which the flush of each began.
-    active: Mutex<HashMap<InodeId, Instant>>,
+    active: Mutex<HashMap<InodeId, Active>>,
     /// The count of stored files and upload steps, and when it was last seen to change.
     pub(super) progress: Mutex<(u64, Instant)>,
     pace: Mutex<Pace>,
@@ -75,8 +68,8 @@ pub(crate) struct Flushes {
     /// The last conflicts, with their files, and when each was found.
     pub(super) conflicts: Mutex<VecDeque<(Conflict, InodeId, Instant)>>,
     batches: Arc<Semaphore>,
-    /// Whether the last batch with a large PUT had the speed of [`FAST_LINK`].
-    is_link_fast: AtomicBool,
+    /// Whether the last batch with a large PUT had the speed of a fast link.
+    pub(super) is_link_fast: AtomicBool,
     /// Everything dirty is flushed, whatever its age.
     pub(crate) all: AtomicBool,
 }
@@ -111,7 +104,7 @@ impl Flushes {
         !self.active().is_empty()
     }
 
-    pub(super) fn active(&self) -> MutexGuard<'_, HashMap<InodeId, Instant>> {
+    pub(super) fn active(&self) -> MutexGuard<'_, HashMap<InodeId, Active>> {
         self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -119,13 +112,24 @@ impl Flushes {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Claims those inodes that are not being flushed, and returns them.
-    fn claim(&self, inodes: impl IntoIterator<Item = InodeId>) -> Vec<InodeId> {
+    /// Claims those inodes that are not being flushed. `is_limited`: only while their lanes have
+    /// room.
+    fn claim(&self, inodes: Vec<(InodeId, Lane)>, is_limited: bool) -> Claim<'_> {
         let mut active = self.active();
-        let now = Instant::now();
-        let mut claims =
-            |id: &InodeId| !active.contains_key(id) && active.insert(*id, now).is_none();
-        inodes.into_iter().filter(&mut claims).collect()
+        let mut in_lane: HashMap<Lane, usize> = HashMap::new();
+        for flush in active.values().filter(|flush| flush.lane != Lane::Small) {
+            *in_lane.entry(flush.lane).or_default() += 1;
+        }
+        let (begun, mut claimed) = (Instant::now(), Vec::new());
+        for (inode, lane) in inodes {
+            let files = in_lane.entry(lane).or_default();
+            if !active.contains_key(&inode) && (!is_limited || *files < lane.files_max()) {
+                *files += 1;
+                active.insert(inode, Active { begun, lane });
+                claimed.push(inode);
+            }
+        }
+        Claim(self, claimed)
     }
     fn release(&self, inodes: &[InodeId]) {
         let mut active = self.active();
@@ -154,10 +158,44 @@ impl Flushes {
 }
 
 /// Releases the claimed inodes, however the flush ends.
-struct Claim<'a>(&'a Flushes, Vec<InodeId>);
+pub(super) struct Claim<'a>(&'a Flushes, pub(super) Vec<InodeId>);
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         self.0.release(&self.1);
+    }
+}
+
+/// A batch that is sealed and planned.
+struct Planned<'a> {
+    /// The small stores, and the inodes that need no store.
+    small: Group<'a>,
+    /// One group of large PUTs, and one for each multipart upload.
+    large: Vec<Group<'a>>,
+}
+
+impl Planned<'_> {
+    /// Moves a store to the group of its lane. Until then its inode is in the small group.
+    fn add(&mut self, store: Store) {
+        let (inode, small) = (store.plan.inode, &mut self.small);
+        let lane = if store.is_rescue { Lane::PartUpload } else { Lane::of_plan(&store.plan) };
+        let flushes = small.claim.0;
+        flushes.active().entry(inode).and_modify(|flush| flush.lane = lane);
+        if lane == Lane::Small {
+            return small.stores.push(store);
+        }
+        small.claim.1.retain(|other| *other != inode);
+        small.results.remove(&inode);
+        let shared = self.large.iter().position(|g| g.lane == lane && lane == Lane::LargePut);
+        let at = shared.unwrap_or_else(|| {
+            let (claim, is_little) = (Claim(flushes, Vec::new()), small.is_little);
+            let (stores, results) = Default::default();
+            self.large.push(Group { claim, lane, stores, results, is_little });
+            self.large.len() - 1
+        });
+        let group = &mut self.large[at];
+        group.claim.1.push(inode);
+        group.results.insert(inode, Flushed::Skipped);
+        group.stores.push(store);
     }
 }
 
@@ -223,10 +261,9 @@ impl Flusher {
                 due.iter().filter(|d| d.needs_attrs).map(|d| d.inode).collect();
             let (flusher, is_full) = (Arc::clone(self), due.len() == BATCH_INODES);
             tokio::spawn(async move {
-                let _slot = slot;
                 flusher.load_attributes(attrs).await;
                 let ready = ready.into_iter().filter(|id| !flusher.flushes.is_waiting(*id));
-                for (inode, result) in flusher.flush_with_blockers(ready.collect()).await {
+                let ended = |inode, result: &Flushed| {
                     if is_full && matches!(result, Flushed::Done(_)) {
                         // The round may have left inodes for the next one.
                         flusher.wakes.flush.notify_one();
@@ -234,7 +271,8 @@ impl Flusher {
                     if matches!(result, Flushed::Done(1..)) && again.contains(&inode) {
                         flusher.flushes.pace().stored_again(inode, now(), &flusher.config.timings);
                     }
-                }
+                };
+                flusher.flush_in_lanes(ready.collect(), Some(&Slot::new(slot)), ended).await;
             });
         }
     }
@@ -266,18 +304,48 @@ impl Flusher {
         &self,
         inodes: Vec<InodeId>,
     ) -> Vec<(InodeId, Flushed)> {
-        let mut results = self.flush_batch(inodes, false).await;
-        for (inode, result) in &mut results {
-            let Flushed::Blocked(blocker) = result else { continue };
-            *result = self.unblock(*inode, *blocker).await;
-        }
-        self.note(&results);
-        results
+        self.flush_in_lanes(inodes, None, |_, _| {}).await
+    }
+
+    /// The same, and calls `ended` for each inode as soon as its group has ended. Only the flush
+    /// loop has a slot.
+    async fn flush_in_lanes(
+        &self,
+        inodes: Vec<InodeId>,
+        slot: Option<&Slot>,
+        ended: impl Fn(InodeId, &Flushed) + Sync,
+    ) -> Vec<(InodeId, Flushed)> {
+        let Planned { small, large } = self.plan_batch(inodes, false, slot).await;
+        let note = |results: &[(InodeId, Flushed)]| {
+            self.note(results);
+            results.iter().for_each(|(inode, result)| ended(*inode, result));
+        };
+        let small = async {
+            let stored = self.store_group(small).await;
+            let (mut blocked, mut results): (Vec<_>, Vec<_>) =
+                stored.into_iter().partition(|(_, result)| matches!(result, Flushed::Blocked(_)));
+            note(&results);
+            for (inode, result) in &mut blocked {
+                let Flushed::Blocked(blocker) = result else { continue };
+                *result = self.unblock(*inode, *blocker, slot).await;
+            }
+            note(&blocked);
+            slot.into_iter().for_each(Slot::release);
+            results.append(&mut blocked);
+            results
+        };
+        let (small, large) = futures::join!(small, self.store_large(large, &note));
+        [small, large].concat()
     }
 
     /// Flushes a chain of inodes that block each other, the last one first. In a cycle, or for an
     /// inode without a name, the blocking object moves to a temporary key.
-    async fn unblock(&self, inode: InodeId, blocker: Option<InodeId>) -> Flushed {
+    async fn unblock(
+        &self,
+        inode: InodeId,
+        blocker: Option<InodeId>,
+        slot: Option<&Slot>,
+    ) -> Flushed {
         let mut chain = vec![inode];
         let mut next = blocker;
         // Other renames may keep blocking the key. After so many steps the inode waits.
@@ -289,7 +357,7 @@ impl Flusher {
                 let (path, why) = (self.path_text(at), failure.why);
                 return Flushed::Refused(format!("the object of {path} has its key: {why}"));
             }
-            let result = self.flush_one(at, through_temporary).await;
+            let result = self.flush_one(at, through_temporary, slot).await;
             match result {
                 Flushed::Refused(_) => {
                     self.note(&[(at, result)]);
@@ -302,13 +370,13 @@ impl Flusher {
                 }
                 // The blocker has no name to move to: it is an unlinked file that is still open.
                 Flushed::Skipped if !through_temporary => {
-                    self.flush_one(at, true).await;
+                    self.flush_one(at, true, slot).await;
                 }
                 _ => {}
             }
             // Retries the inode before it in the chain. If its key is taken, it is blocked again.
             match chain.pop() {
-                Some(first) if chain.is_empty() => return self.flush_one(first, false).await,
+                Some(first) if chain.is_empty() => return self.flush_one(first, false, slot).await,
                 Some(waiting) => next = Some(waiting),
                 None => break,
             }
@@ -316,13 +384,17 @@ impl Flusher {
         Flushed::Blocked(None)
     }
 
-    async fn flush_one(&self, inode: InodeId, via_temporary: bool) -> Flushed {
+    async fn flush_one(&self, inode: InodeId, via_temporary: bool, slot: Option<&Slot>) -> Flushed {
         if let Some(shard) = self.shard_of(inode) {
             // The blocker moved to another metadata shard, but its object is still at this shard's
             // key.
             return self.ask_for_way(shard, inode, via_temporary).await;
         }
-        let mut result = self.flush_batch(vec![inode], via_temporary).await;
+        let Planned { small, large } = self.plan_batch(vec![inode], via_temporary, slot).await;
+        if let Some(slot) = slot.filter(|_| !large.is_empty()) {
+            slot.release();
+        }
+        let mut result = self.store_groups(Planned { small, large }).await;
         result.pop().map_or(Flushed::Skipped, |(_, r)| r)
     }
 
@@ -332,42 +404,58 @@ impl Flusher {
         inodes: Vec<InodeId>,
         via_temporary: bool,
     ) -> Vec<(InodeId, Flushed)> {
-        if inodes.is_empty() {
-            return Vec::new();
-        }
-        if !self.objects.may_store() {
-            let not_owner = || Flushed::Failed("the cluster doesn't own the bucket now".into());
-            return inodes.into_iter().map(|id| (id, not_owner())).collect();
-        }
-        let mut results: HashMap<InodeId, Flushed> =
-            inodes.iter().map(|id| (*id, Flushed::Skipped)).collect();
-        let claim = Claim(&self.flushes, self.flushes.claim(inodes));
-        if let Err(e) = self.flush_claimed(&claim.1, via_temporary, &mut results).await {
-            for id in &claim.1 {
-                if results.get(id) == Some(&Flushed::Skipped) {
-                    results.insert(*id, Flushed::Failed(e.to_string()));
-                }
-            }
-        }
-        for result in results.values() {
-            match result {
-                Flushed::Done(bytes) => {
-                    count(&self.counts.flushed);
-                    self.counts.flushed_bytes.fetch_add(*bytes, Ordering::Relaxed);
-                }
-                Flushed::Failed(_) | Flushed::Refused(_) => count(&self.counts.flush_failures),
-                _ => {}
-            }
-        }
-        results.into_iter().collect()
+        self.store_groups(self.plan_batch(inodes, via_temporary, None).await).await
     }
 
-    async fn flush_claimed(
+    /// Claims, seals and plans a batch. With a slot, it skips the files whose lanes are full.
+    async fn plan_batch(
+        &self,
+        inodes: Vec<InodeId>,
+        via_temporary: bool,
+        slot: Option<&Slot>,
+    ) -> Planned<'_> {
+        // The flush reports a damaged record.
+        let lane_of = |inode| match self.voter.peek(|_, r| Lane::expected(r, inode)) {
+            Ok(Ok(lane)) => lane,
+            _ => Lane::Small,
+        };
+        let expected = inodes.iter().map(|inode| (*inode, lane_of(*inode))).collect();
+        let mut small = Group {
+            claim: self.flushes.claim(expected, slot.is_some()),
+            lane: Lane::Small,
+            stores: Vec::new(),
+            results: inodes.into_iter().map(|inode| (inode, Flushed::Skipped)).collect(),
+            is_little: false,
+        };
+        let mut stores = Vec::new();
+        if !self.objects.may_store() {
+            small.fail("the cluster doesn't own the bucket now");
+        } else if !small.claim.1.is_empty() {
+            match self.seal_and_plan(&small.claim.1, via_temporary, &mut small.results).await {
+                Ok(planned) => stores = planned,
+                Err(e) => small.fail(&e.to_string()),
+            }
+        }
+        small.is_little = self.flushes.active().len() <= small.claim.1.len()
+            && stores.iter().map(|store| length_of(&store.plan)).sum::<u64>() <= RUN_BYTES;
+        let mut planned = Planned { small, large: Vec::new() };
+        stores.into_iter().for_each(|store| planned.add(store));
+        planned
+    }
+
+    async fn store_groups(&self, planned: Planned<'_>) -> Vec<(InodeId, Flushed)> {
+        let large = self.store_large(planned.large, &|_| {});
+        let (small, large) = futures::join!(self.store_group(planned.small), large);
+        [small, large].concat()
+    }
+
+    /// Returns the stores of claimed inodes. An inode that needs none gets its result.
+    async fn seal_and_plan(
         &self,
         inodes: &[InodeId],
         via_temporary: bool,
         results: &mut HashMap<InodeId, Flushed>,
-    ) -> FsResult<()> {
+    ) -> FsResult<Vec<Store>> {
         let begin = Command::FlushBegin { inodes: inodes.to_vec(), via_temporary };
         let reply = self.submit_internal(begin).await?;
         let CommandReply::Tickets(tickets) = reply else { return Err(misfit(&reply)) };
@@ -414,13 +502,14 @@ impl Flusher {
             self.submit_internal(Command::FlushAbort(aborted)).await?;
         }
         if seals.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let order: Vec<InodeId> = seals.iter().map(|s| s.inode).collect();
         let reply = self.submit_internal(Command::FlushSealed(seals)).await?;
         let CommandReply::Plans(plans) = reply else { return Err(misfit(&reply)) };
         let mut stores = Vec::new();
         for (inode, plan) in order.into_iter().zip(plans) {
+            let sealed = extents.remove(&inode).unwrap_or_default();
             match plan {
                 FlushPlan::Clean => drop(results.insert(inode, Flushed::Done(0))),
                 FlushPlan::Gone => drop(results.insert(inode, Flushed::Done(0))),
@@ -428,238 +517,19 @@ impl Flusher {
                     results.insert(inode, Flushed::Blocked(blocker));
                 }
                 FlushPlan::Rescue(plan) => {
-                    let sealed = extents.remove(&inode).unwrap_or_default();
-                    let outcome = self.flush_ranges(&plan, &sealed).await?;
-                    results.insert(inode, outcome);
+                    stores.push(Store { plan: *plan, sealed, is_rescue: true });
                 }
                 FlushPlan::Store(plan) => {
-                    stores.push((*plan, extents.remove(&inode).unwrap_or_default()));
+                    stores.push(Store { plan: *plan, sealed, is_rescue: false });
                 }
             }
         }
-        self.store_all(stores, results).await
-    }
-
-    /// Stores the dirty ranges of a file whose clean bytes are lost (R36).
-    async fn flush_ranges(&self, plan: &StorePlan, sealed: &Sealed) -> FsResult<Flushed> {
-        let map = self.map()?;
-        let rescue: futures::future::BoxFuture<'_, _> = Box::pin(self.rescue(plan, sealed, &map));
-        match rescue.await {
-            Ok(ranges) => {
-                let bytes = ranges.iter().map(|r| r.length).sum();
-                let (inode, generation) = (plan.inode, plan.generation);
-                let rescue = Rescue { inode, generation, ranges };
-                self.submit_internal(Command::Rescued(rescue)).await?;
-                Ok(Flushed::Done(bytes))
-            }
-            Err(why) => {
-                self.submit_internal(Command::FlushAbort(vec![plan.inode])).await?;
-                Ok(Flushed::Failed(why))
-            }
-        }
-    }
-
-    /// Executes the plans, and commits the outcomes as they arrive.
-    async fn store_all(
-        &self,
-        plans: Vec<(StorePlan, Sealed)>,
-        results: &mut HashMap<InodeId, Flushed>,
-    ) -> FsResult<()> {
-        if plans.is_empty() {
-            return Ok(());
-        }
-        let map = self.map()?;
-        let map = &map;
-        self.cache_bodies(&plans, map).await;
-        let mut work: Vec<futures::future::BoxFuture<'_, Vec<(StorePlan, StoreOutcome)>>> =
-            Vec::new();
-        let mut puts = Vec::new();
-        // No other batch runs, and this one is small: see `FAST_LINK`.
-        let is_little = self.flushes.active().len() <= results.len()
-            && plans.iter().map(|(plan, _)| length_of(plan)).sum::<u64>() <= RUN_BYTES;
-        let is_quick = is_little || self.flushes.is_link_fast.load(Ordering::Relaxed);
-        for (mut plan, sealed) in plans {
-            if !is_quick && length_of(&plan) > BRIEF_PUT_BYTES_MAX {
-                plan.expires_s = None;
-            }
-            match plan.way() {
-                _ if self.is_bare_marker(&plan) => work.push(Box::pin(async move {
-                    let outcome = self.store_bare_marker(&plan).await;
-                    vec![(plan, outcome)]
-                })),
-                Way::Own => work.push(Box::pin(async move {
-                    let outcome = self.store_own(&plan).await;
-                    vec![(plan, outcome)]
-                })),
-                Way::Copy => work.push(Box::pin(async move {
-                    let outcome = self.store_copy(&plan).await;
-                    vec![(plan, outcome)]
-                })),
-                Way::Multipart => work.push(Box::pin(async move {
-                    let outcome = self.store_multipart(&plan, &sealed, map).await;
-                    vec![(plan, outcome)]
-                })),
-                Way::Put => puts.push(plan),
-            }
-        }
-        let mut by_core: BTreeMap<_, Vec<(StorePlan, PutObject)>> = BTreeMap::new();
-        let mut settled = Vec::new();
-        let mut items = futures::stream::iter(puts)
-            .map(|plan| async move { (self.put_item(&plan, map).await, plan) })
-            .buffered(STORES_MAX);
-        while let Some((item, plan)) = items.next().await {
-            match item {
-                Ok((core, item)) => by_core.entry(core).or_default().push((plan, item)),
-                Err(outcome) => settled.push((plan, outcome)),
-            }
-        }
-        drop(items);
-        if !settled.is_empty() {
-            work.push(Box::pin(async move { settled }));
-        }
-        for (core, items) in by_core {
-            for batch in batches(items) {
-                work.push(Box::pin(self.put_all(map, core, batch)));
-            }
-        }
-        let mut running = futures::stream::iter(work).buffer_unordered(STORES_MAX).fuse();
-        let mut failed = Ok(());
-        while let Some(mut ended) = running.next().await {
-            let more = running.by_ref().take_until(tokio::time::sleep(GATHER));
-            ended.extend(more.concat().await);
-            if let Err(e) = self.commit(ended, results).await {
-                // This leader can't commit any more. The next one looks up in S3 what happened.
-                failed = Err(e);
-            }
-        }
-        failed
-    }
-
-    /// Lets a core send a batch of PUTs, and notes their speed.
-    async fn put_all(
-        &self,
-        map: &ClusterMap,
-        core: CoreRef,
-        batch: Vec<(StorePlan, PutObject)>,
-    ) -> Vec<(StorePlan, StoreOutcome)> {
-        let (plans, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let begun = Instant::now();
-        let Some(outcomes) = self.put_batch(map, core, items).await else {
-            // The node may still send a body, so its signature bounds nothing.
-            let lost = |plan| (StorePlan { expires_s: None, ..plan }, StoreOutcome::Ambiguous);
-            return plans.into_iter().map(lost).collect();
-        };
-        if plans.iter().any(|plan| length_of(plan) > BRIEF_PUT_BYTES_MAX)
-            && outcomes.iter().all(|outcome| matches!(outcome, StoreOutcome::Stored { .. }))
-        {
-            let speed =
-                plans.iter().map(length_of).sum::<u64>() as f64 / begun.elapsed().as_secs_f64();
-            self.flushes.is_link_fast.store(speed >= FAST_LINK, Ordering::Relaxed);
-        }
-        plans.into_iter().zip(outcomes).collect()
-    }
-
-    /// Whether a brief PUT has used a quarter of its time. Then it may have failed for lack of it.
-    fn has_waited(&self, plan: &StorePlan) -> bool {
-        let times = plan.expires_s.zip(self.objects.bucket.server_time_s());
-        times.is_some_and(|(expires_s, now_s)| now_s + BRIEF_PUT_S * 3 / 4 > expires_s)
-    }
-
-    async fn commit(
-        &self,
-        ended: Vec<(StorePlan, StoreOutcome)>,
-        results: &mut HashMap<InodeId, Flushed>,
-    ) -> FsResult<()> {
-        let mut looked = futures::stream::iter(ended)
-            .map(|(plan, mut outcome)| async move {
-                let (result, may_land) = self.certain(&plan, &mut outcome).await;
-                (plan, outcome, result, may_land)
-            })
-            .buffer_unordered(STORES_MAX);
-        let mut outcomes = Vec::new();
-        let (mut without_base, mut contested) = (Vec::new(), Vec::new());
-        while let Some((plan, outcome, result, may_land)) = looked.next().await {
-            if may_land {
-                // Recorded before the result: from now on the key waits for the late request (R33).
-                self.doubt(plan.nonce, plan.expires_s.map(|_| BRIEF_PUT_LANDS_MS)).await?;
-            }
-            let flushed = match &outcome {
-                StoreOutcome::Refused(why) => Flushed::Refused(why.clone()),
-                StoreOutcome::Failed(why) if self.has_waited(&plan) => {
-                    Flushed::Failed(format!("{why}{BRIEF_FAILED}"))
-                }
-                _ => flushed(&result, length_of(&plan)),
-            };
-            results.insert(plan.inode, flushed);
-            if outcome == StoreOutcome::BaseGone || matches!(result, AttemptResult::Foreign(_)) {
-                let base = plan.view.backing.as_ref().map(|base| base.key.clone());
-                let source =
-                    base.filter(|key| outcome == StoreOutcome::BaseGone && *key != plan.key);
-                contested.push((plan.inode, plan.key.clone(), source));
-            }
-            outcomes.push(FlushOutcome {
-                inode: plan.inode,
-                generation: plan.generation,
-                nonce: plan.nonce,
-                result,
-            });
-            if outcome == StoreOutcome::BaseGone {
-                without_base.push(plan);
-            }
-        }
-        drop(looked);
-        self.submit_internal(Command::FlushCommit(outcomes)).await?;
-        for plan in &without_base {
-            if let Err(e) = self.look_at_base(plan).await {
-                tracing::debug!(inode = %plan.inode, error = %e, "looking up a base object failed");
-            }
-        }
-        contested
-            .into_iter()
-            .for_each(|(inode, key, source)| self.note_if_conflict(inode, &key, source));
-        Ok(())
-    }
-}
-
-fn flushed(result: &AttemptResult, bytes: u64) -> Flushed {
-    match result {
-        AttemptResult::Stored { .. } => Flushed::Done(bytes),
-        AttemptResult::Failed(why) => Flushed::Failed(why.clone()),
-        AttemptResult::Foreign(_) => {
-            Flushed::Failed("another program's object has its key; it gets another name".into())
-        }
-        AttemptResult::Missing | AttemptResult::Deleted => {
-            Flushed::Failed("another program deleted its object; the next flush stores it".into())
-        }
-        AttemptResult::LeftOver(_) => Flushed::Failed(
-            "S3 applied an earlier, lost request; the next flush stores it again".into(),
-        ),
-        AttemptResult::Ambiguous => Flushed::Failed("no reply from S3; a HEAD follows".into()),
+        Ok(stores)
     }
 }
 
 fn misfit(reply: &CommandReply) -> FsError {
     FsError::Io(format!("the state machine answered {reply:?}"))
-}
-
-/// Splits a list by count and bytes.
-fn batches(items: Vec<(StorePlan, PutObject)>) -> Vec<Vec<(StorePlan, PutObject)>> {
-    let mut all = Vec::new();
-    let mut batch = Vec::new();
-    let mut bytes = 0;
-    for item in items {
-        let size = item.1.size + u64::from(item.0.view.body_bytes) * BODY_WEIGHT;
-        if !batch.is_empty() && (batch.len() >= PUT_ITEMS_MAX || bytes + size > PUT_BYTES_MAX) {
-            all.push(std::mem::take(&mut batch));
-            bytes = 0;
-        }
-        bytes += size;
-        batch.push(item);
-    }
-    if !batch.is_empty() {
-        all.push(batch);
-    }
-    all
 }
 
 /// Whether a flush may begin.

@@ -121,9 +121,7 @@ impl Flusher {
             if held.is_some() || !self.objects.owns_bucket() {
                 continue;
             }
-            let (swept, worked) =
-                tokio::join!(self.sweep_uploads(), self.work_keys(&stop, &mut doubts));
-            if let Err(e) = swept.and(worked) {
+            if let Err(e) = self.work_keys(&stop, &mut doubts).await {
                 tracing::debug!(error = %e, "working on S3 keys failed; retrying");
             }
         }

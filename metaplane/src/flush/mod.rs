@@ -4,7 +4,9 @@
 mod anywhere;
 pub(crate) mod failures;
 pub(crate) mod flusher;
+mod group;
 mod keys;
+mod lanes;
 pub(crate) mod overdue;
 mod pace;
 mod parts;

@@ -136,7 +136,8 @@ impl Flusher {
             *progress = (count, now);
         }
         let (progressed, active) = (progress.1, self.flushes.active());
-        let (inode, begun) = active.iter().map(|(id, at)| (*id, *at)).min_by_key(|(_, at)| *at)?;
+        let (inode, begun) =
+            active.iter().map(|(id, a)| (*id, a.begun)).min_by_key(|(_, at)| *at)?;
         let (files, silent) = (active.len(), now - begun.max(progressed));
         drop((progress, active));
         (silent >= STALLED_AFTER).then(|| {

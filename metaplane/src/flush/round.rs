@@ -3,10 +3,12 @@
 //! A round reads the dirty queue from the oldest inode to the youngest that is due. Programs can
 //! make files faster than S3 takes them, and a round that took them all would never end. So it
 //! takes only a share of each *tree*: a volume, or else a top-level directory. The other inodes of
-//! that tree wait for a later round.
+//! that tree wait for a later round. Each [`Lane`] has a share of its own, so that files which wait
+//! for a full lane don't use it up.
 
 use super::Flusher;
 use super::flusher::{BATCH_INODES, is_ready};
+use super::lanes::Lane;
 use super::pace::Changed;
 use crate::base::fs_error;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
@@ -52,8 +54,8 @@ pub(super) struct Due {
 pub(super) struct Round {
     /// The last entry of the dirty queue that was read.
     after: Option<(Time, InodeId)>,
-    /// The number of due inodes of each tree so far.
-    met: HashMap<Tree, u64>,
+    /// The number of due inodes of each tree and lane so far.
+    met: HashMap<(Tree, Lane), u64>,
     /// The last directory that was looked up, and its top-level directory.
     last_directory: Option<(InodeId, InodeId)>,
 }
@@ -73,8 +75,8 @@ impl Round {
     }
 
     /// Counts a due inode of a tree. Returns whether this round takes it.
-    fn takes(&mut self, tree: Tree) -> bool {
-        let met = self.met.entry(tree).or_default();
+    fn takes(&mut self, tree: Tree, lane: Lane) -> bool {
+        let met = self.met.entry((tree, lane)).or_default();
         *met += 1;
         *met <= TREE_INODES || met.is_multiple_of(THEN_ONE_IN)
     }
@@ -134,7 +136,7 @@ impl Flusher {
         }
         if urgency != Urgency::All {
             let tree = round.tree_of(r, &dirty);
-            if !round.takes(tree) {
+            if !round.takes(tree, Lane::expected(*r, inode).unwrap_or(Lane::Small)) {
                 return;
             }
         }
@@ -151,8 +153,9 @@ mod tests {
     fn a_round_takes_few_inodes_of_a_large_tree_and_all_of_a_small_one() {
         let mut round = Round::default();
         let (large, small) = (Tree::Volume(VolumeId(1)), Tree::Directory(InodeId(1)));
-        let taken = (0..100_000).filter(|_| round.takes(large)).count();
+        let taken = (0..100_000).filter(|_| round.takes(large, Lane::Small)).count();
         assert!((1_500..2_000).contains(&taken), "{taken}");
-        assert!((0..TREE_INODES).all(|_| round.takes(small)));
+        assert!((0..TREE_INODES).all(|_| round.takes(small, Lane::Small)));
+        assert!((0..TREE_INODES).all(|_| round.takes(large, Lane::LargePut)));
     }
 }

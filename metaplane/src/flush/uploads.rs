@@ -5,7 +5,7 @@
 //! are never listed.
 
 use super::Flusher;
-use crate::base::fs_error;
+use crate::base::{Stop, fs_error};
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_metaplane_protocol::flush::Upload;
 use ebb_metaplane_protocol::{Command, FsResult};
@@ -105,8 +105,20 @@ impl Flusher {
         Ok(uploads.iter().any(|upload| upload.key == key))
     }
 
+    /// The leader's loop. No delete waits for it: S3 may answer an abort only when the upload's
+    /// parts have arrived.
+    pub(crate) async fn run_upload_sweeps(&self, stop: Stop) {
+        while !stop.sleep(self.config.timings.tick()).await {
+            if self.objects.owns_bucket()
+                && let Err(error) = self.sweep_uploads().await
+            {
+                tracing::debug!(%error, "looking for uploads to abort failed; retrying");
+            }
+        }
+    }
+
     /// Ends the logged uploads that no flush of this process is using.
-    pub(super) async fn sweep_uploads(&self) -> FsResult<()> {
+    async fn sweep_uploads(&self) -> FsResult<()> {
         let mut left = self.voter.peek(|_, r| r.uploads(SWEPT_MAX)).map_err(fs_error)??;
         left.retain(|upload| !self.flushes.uploads.all().contains(upload));
         let end = |upload| async move {

@@ -237,8 +237,9 @@ impl Service {
             }
         }
         self.objects.settled_in.store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
-        futures::future::join(
+        futures::future::join3(
             self.flusher.run_keys(stop.clone()),
+            self.flusher.run_upload_sweeps(stop.clone()),
             self.flusher.run_flusher(stop.clone()),
         )
         .await;

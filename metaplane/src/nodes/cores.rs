@@ -3,9 +3,11 @@
 use ebb_dataplane_protocol::control::{Control, ControlReply};
 use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, RUN_CHUNKS, RunIndex};
 use ebb_rpc::{Connection, Identity, RpcError};
+use ebb_s3::SMALL_PUT_BYTES_MAX;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// The timeout to connect and authenticate.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -14,6 +16,9 @@ const PING_EVERY: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(50);
 /// The timeout of a call for uploads. The node itself ends each upload much sooner.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+/// Most calls for parts at one core, and as many for large PUTs. A connection has 256 calls in
+/// flight at most, and seals and small PUTs need some of them (R146).
+const LARGE_CALLS_MAX: usize = 32;
 
 /// A failed call to a core.
 #[derive(Debug, thiserror::Error)]
@@ -39,12 +44,24 @@ pub(crate) enum CoreError {
     },
 }
 
-type Slot = Arc<tokio::sync::Mutex<Option<(String, Connection)>>>;
+/// The connection to one core, and the calls for large uploads on it.
+struct Slot {
+    connection: tokio::sync::Mutex<Option<(String, Connection)>>,
+    parts: Semaphore,
+    large_puts: Semaphore,
+}
+
+impl Default for Slot {
+    fn default() -> Self {
+        let [parts, large_puts] = [LARGE_CALLS_MAX; 2].map(Semaphore::new);
+        Self { connection: Default::default(), parts, large_puts }
+    }
+}
 
 /// The connections to all cores.
 pub(crate) struct Cores {
     identity: Identity,
-    slots: Mutex<HashMap<CoreRef, Slot>>,
+    slots: Mutex<HashMap<CoreRef, Arc<Slot>>>,
 }
 
 impl Cores {
@@ -52,15 +69,18 @@ impl Cores {
         Self { identity, slots: Mutex::new(HashMap::new()) }
     }
 
+    fn slot(&self, map: &ClusterMap, core: CoreRef) -> Arc<Slot> {
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        // The map of a long upload lacks the nodes that have joined since.
+        slots.retain(|s, slot| map.node(s.node).is_some() || Arc::strong_count(slot) > 1);
+        Arc::clone(slots.entry(core).or_default())
+    }
+
     async fn connection(&self, map: &ClusterMap, core: CoreRef) -> Result<Connection, CoreError> {
         let (host, port) = map.address(core).ok_or(CoreError::Unknown(core))?;
         let address = format!("{host}:{port}");
-        let slot = {
-            let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-            slots.retain(|s, _| map.node(s.node).is_some());
-            Arc::clone(slots.entry(core).or_default())
-        };
-        let mut slot = slot.lock().await;
+        let slot = self.slot(map, core);
+        let mut slot = slot.connection.lock().await;
         if let Some((at, connection)) = slot.as_ref()
             && *at == address
             && !connection.is_closed()
@@ -102,6 +122,14 @@ impl Cores {
         core: CoreRef,
         request: &Control,
     ) -> Result<ControlReply, CoreError> {
+        let slot = self.slot(map, core);
+        let _permit = match request {
+            Control::UploadPart(_) => slot.parts.acquire().await.ok(),
+            Control::PutObjects(items) if items.iter().any(|i| i.size > SMALL_PUT_BYTES_MAX) => {
+                slot.large_puts.acquire().await.ok()
+            }
+            _ => None,
+        };
         let pings = async {
             loop {
                 tokio::time::sleep(PING_EVERY).await;

@@ -3,6 +3,8 @@
 //! Uploads that run together share the link. On a slow link all of them would time out, and begin
 //! again. So a *window* limits the bytes in flight to what the link carries in 40 s, and the
 //! timeout of an upload grows with the bytes in flight. Each large upload measures the speed.
+//!
+//! A few small PUTs may be in flight beside a full window, so they wait for no large upload (R146).
 
 use std::{
     sync::{
@@ -12,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use crate::error::S3Error;
 
@@ -26,18 +28,29 @@ const SLACK: f64 = 4.0;
 /// An upload counts as progress for this many times as long as expected.
 const SENDING_SLACK: f64 = 1.5;
 /// Smaller uploads don't wait for the window.
-const SMALL_BYTES: u64 = 64 << 10;
+const TINY_BYTES: u64 = 64 << 10;
+/// Most small PUTs beside the window. With more, a part's share of the link would fall below what
+/// [`SLACK`] allows.
+const BESIDE_MAX: usize = 3;
 /// An upload measures the link, and not the latency, if it has so many bytes or takes so long.
 const MEASURES_BYTES: u64 = 1 << 20;
 const MEASURES_TIME: Duration = Duration::from_secs(2);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Link {
     state: Mutex<State>,
     /// Uploads wait here, in order.
     queue: tokio::sync::Mutex<()>,
     freed: Notify,
+    beside: Semaphore,
     steps: StepCounter,
+}
+
+impl Default for Link {
+    fn default() -> Self {
+        let (state, queue, freed, steps) = Default::default();
+        Self { state, queue, freed, beside: Semaphore::new(BESIDE_MAX), steps }
+    }
 }
 
 #[derive(Debug)]
@@ -81,6 +94,8 @@ pub(super) struct Share<'a> {
     /// The bytes in flight when the upload began, with its own.
     among: u64,
     begun: Instant,
+    /// The permit of an upload beside the window. Such an upload has no bytes in the window.
+    beside: Option<SemaphorePermit<'a>>,
 }
 
 impl Link {
@@ -103,7 +118,7 @@ impl Link {
 
     /// Waits until the window has room for an upload.
     pub(super) async fn admit(&self, bytes: u64) -> Share<'_> {
-        let _first = if bytes < SMALL_BYTES { None } else { Some(self.queue.lock().await) };
+        let _first = if bytes < TINY_BYTES { None } else { Some(self.queue.lock().await) };
         loop {
             if let Some(share) = self.try_admit(bytes) {
                 return share;
@@ -112,20 +127,32 @@ impl Link {
         }
     }
 
+    /// Waits until a small PUT has room in the window, or beside it.
+    pub(super) async fn admit_small(&self, bytes: u64) -> Share<'_> {
+        tokio::select! {
+            biased;
+            share = self.admit(bytes) => share,
+            Ok(permit) = self.beside.acquire() => {
+                let among = self.state().in_flight_bytes + bytes;
+                Share { link: self, bytes: 0, among, begun: Instant::now(), beside: Some(permit) }
+            }
+        }
+    }
+
     fn try_admit(&self, bytes: u64) -> Option<Share<'_>> {
         let mut state = self.state();
         let among = state.in_flight_bytes + bytes;
         // An upload that is larger than the window goes nearly alone.
-        let fits = bytes < SMALL_BYTES
+        let fits = bytes < TINY_BYTES
             || state.in_flight_bytes < MEASURES_BYTES
             || among as f64 <= state.bytes_per_s * WINDOW_S;
         fits.then(|| {
             let begun = Instant::now();
             state.in_flight_bytes = among;
-            if bytes >= SMALL_BYTES {
+            if bytes >= TINY_BYTES {
                 state.admitted = begun;
             }
-            Share { link: self, bytes, among, begun }
+            Share { link: self, bytes, among, begun, beside: None }
         })
     }
 }
@@ -140,7 +167,9 @@ impl Share<'_> {
     pub(super) fn end(self, error: Option<&S3Error>) {
         self.link.steps.0.1.store(error.is_some(), Ordering::Relaxed);
         self.link.steps.step();
-        self.measure(self.begun.elapsed(), error.is_none());
+        if self.beside.is_none() {
+            self.measure(self.begun.elapsed(), error.is_none());
+        }
     }
 
     fn measure(&self, took: Duration, arrived: bool) {
@@ -154,8 +183,8 @@ impl Share<'_> {
         } else {
             return;
         };
-        // A small upload that was slow says little: S3 may have paused.
-        let least = if self.bytes < SMALL_BYTES { SPEED_FIRST } else { SPEED_MIN };
+        // A tiny upload that was slow says little: S3 may have paused.
+        let least = if self.bytes < TINY_BYTES { SPEED_FIRST } else { SPEED_MIN };
         state.bytes_per_s = speed.max(least.min(state.bytes_per_s));
     }
 }
@@ -193,6 +222,20 @@ mod tests {
         let share = link.try_admit(PART).expect("the window is empty");
         assert!(link.steps() < link.steps());
         assert!(!link.state().is_sending(share.begun + Duration::from_secs(61)));
+    }
+
+    #[test]
+    fn a_few_small_puts_pass_a_full_window_and_its_queue() {
+        use futures::FutureExt;
+        let link = Link::default();
+        let part = link.try_admit(PART).expect("the window is empty");
+        let mut queued = Box::pin(link.admit(PART));
+        assert!(queued.as_mut().now_or_never().is_none());
+        let small = || link.admit_small(1 << 20).now_or_never();
+        let passed: Vec<_> = std::iter::from_fn(small).take(100).collect();
+        assert_eq!(passed.len(), BESIDE_MAX);
+        drop(part);
+        assert!(queued.now_or_never().is_some(), "small PUTs keep a part out of the window");
     }
 
     #[test]

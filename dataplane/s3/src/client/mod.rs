@@ -6,7 +6,8 @@
 //!   never sent again (I3, I7): only the owner of the key's state may retry, after it has looked at
 //!   the object. After a SlowDown S3 did nothing, so every request is repeated (`throttle.rs`).
 //! * Bounded (I9): at most `concurrency` requests are in flight. A GET counts until its body is
-//!   read or dropped, so never hold more open bodies than that.
+//!   read or dropped, so never hold more open bodies than that. Requests that move many bytes
+//!   leave a quarter of that number to the others (R146).
 //! * To drop the future of a mutation is the same as to lose its reply.
 
 mod blank;
@@ -39,7 +40,7 @@ use aws_sdk_s3::{Client, error::SdkError, primitives::ByteStream};
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
 use ebb_dataplane_protocol::figures::S3Requests;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use body::{GetBody, UploadBody};
 pub use brief::BRIEF_LIFE;
@@ -50,7 +51,7 @@ use crate::{
     config::BucketConfig,
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::KEY_BYTES_MAX,
+    types::{KEY_BYTES_MAX, SMALL_PUT_BYTES_MAX},
 };
 
 /// The first pause between two tries of a read; it doubles up to `RETRY_PAUSE_MAX`.
@@ -72,6 +73,8 @@ struct Inner {
     config: BucketConfig,
     prefix: String,
     permits: Arc<Semaphore>,
+    /// A large PUT, and each change of a multipart upload, takes one of these first.
+    large_permits: Semaphore,
     sums: sums::Remembered,
     shared: Arc<Shared>,
     /// The same bucket with permits of its own, for reads by callers that already hold one.
@@ -103,12 +106,13 @@ impl Bucket {
     pub async fn connect(config: BucketConfig) -> Self {
         let shared = Arc::new(Shared::default());
         let client = shared.clock.set_by(&connect::client(&config).await);
-        let over = |most, beside| {
+        let over = |most: usize, beside| {
             let inner = Inner {
                 client: client.clone(),
                 config: config.clone(),
                 prefix: config.key_prefix(),
                 permits: Arc::new(Semaphore::new(most)),
+                large_permits: Semaphore::new(most - most / 4),
                 sums: sums::Remembered::default(),
                 shared: Arc::clone(&shared),
                 beside,
@@ -217,6 +221,11 @@ impl Bucket {
         })
     }
 
+    /// Waits until one more large request may begin. The semaphore is never closed.
+    async fn large_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.inner.large_permits.acquire().await.ok()
+    }
+
     /// Sends a read with retries. Also returns the permit, because a GET keeps it.
     async fn read<T, E, F>(
         &self,
@@ -244,7 +253,10 @@ impl Bucket {
         E: ProvideErrorMetadata + std::error::Error + 'static,
     {
         let link = &self.inner.shared.link;
-        let share = link.admit(body.len()).await;
+        let (_large, share) = match op == Operation::Put && body.len() <= SMALL_PUT_BYTES_MAX {
+            true => (None, link.admit_small(body.len()).await),
+            false => (self.large_permit().await, link.admit(body.len()).await),
+        };
         let with_body = || call(body.clone().into_stream(link.step_counter()));
         let result = self.send(op, key, share.allowance(), with_body).await;
         if !result.as_ref().is_err_and(|e| e.kind == ErrorKind::Late) {
@@ -267,6 +279,14 @@ impl Bucket {
         E: ProvideErrorMetadata + std::error::Error + 'static,
     {
         let (config, throttle) = (&self.inner.config, &self.inner.shared.throttle);
+        use Operation::{AbortMultipart, CompleteMultipart, CreateMultipart, UploadPartCopy};
+        // Requests with a body have taken theirs before the link's window.
+        let _large = match op {
+            CreateMultipart | UploadPartCopy | CompleteMultipart | AbortMultipart => {
+                self.large_permit().await
+            }
+            _ => None,
+        };
         let permit = self.permit(op, key).await?;
         let attempts = if op.is_mutation() { 1 } else { config.read_attempts.clamp(1, 16) };
         let (begun, mut attempt) = (Instant::now(), 1);

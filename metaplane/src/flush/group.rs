@@ -1,0 +1,333 @@
+//! Stores a group of planned files, and commits the outcomes (PROTOCOL §3).
+//!
+//! A group is the part of a batch that is in one lane (`lanes.rs`). Its PUTs share calls to the
+//! cores, and its outcomes share log entries. `store.rs` executes a single plan.
+
+use super::Flusher;
+use super::flusher::{Claim, Flushed};
+use super::lanes::{Lane, MULTIPARTS_MAX};
+use super::store::length_of;
+use crate::base::count;
+use crate::nodes::seal::Sealed;
+use ebb_dataplane_protocol::control::{PutObject, StoreOutcome};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId};
+use ebb_metaplane_protocol::flush::*;
+use ebb_metaplane_protocol::{Command, FsResult};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// Most files of one PutObjects call, and their bytes.
+const PUT_ITEMS_MAX: usize = 32;
+const PUT_BYTES_MAX: u64 = 32 << 20;
+/// A body counts as so many times its bytes there. It is in the request, which has 256 KiB at most.
+const BODY_WEIGHT: u64 = 512;
+/// Most stores of one group in flight (a PutObjects call counts as one).
+pub(super) const STORES_MAX: usize = 16;
+/// The outcome of a store waits so long for the others of its batch, to share their log entry.
+const GATHER: Duration = Duration::from_millis(500);
+/// Ends the reason of a failure after which the next PUT isn't brief.
+pub(super) const BRIEF_FAILED: &str = "; the next attempt gets more time";
+/// A proxy may hold a PUT until it has the whole body, and on a slow link a brief one expires
+/// meanwhile. So large PUTs are brief only on a link that has shown this many bytes a second, or if
+/// no more than one run is sent in all.
+const FAST_LINK: f64 = 8e6;
+
+/// An object to write, with the dirty ranges that its seal found.
+pub(super) struct Store {
+    pub(super) plan: StorePlan,
+    pub(super) sealed: Sealed,
+    /// The file's clean bytes are lost, so only those ranges are stored (R36).
+    pub(super) is_rescue: bool,
+}
+
+/// Stores of one lane that end together.
+pub(super) struct Group<'a> {
+    pub(super) claim: Claim<'a>,
+    pub(super) lane: Lane,
+    pub(super) stores: Vec<Store>,
+    /// One for each inode of the group. It is `Skipped` until the inode's flush has ended.
+    pub(super) results: HashMap<InodeId, Flushed>,
+    /// No other batch runs, and this one has few bytes: see [`FAST_LINK`].
+    pub(super) is_little: bool,
+}
+
+impl Group<'_> {
+    /// Ends the flushes that have no result yet.
+    pub(super) fn fail(&mut self, why: &str) {
+        for inode in &self.claim.1 {
+            if let Some(result @ Flushed::Skipped) = self.results.get_mut(inode) {
+                *result = Flushed::Failed(why.to_owned());
+            }
+        }
+    }
+}
+
+impl Flusher {
+    /// Stores the large groups of a batch. Calls `ended` with the results of each.
+    pub(super) async fn store_large(
+        &self,
+        groups: Vec<Group<'_>>,
+        ended: &(impl Fn(&[(InodeId, Flushed)]) + Sync),
+    ) -> Vec<(InodeId, Flushed)> {
+        let mut lanes: HashMap<Lane, Vec<BoxFuture<'_, _>>> = HashMap::new();
+        for group in groups {
+            lanes.entry(group.lane).or_default().push(Box::pin(self.store_group(group)));
+        }
+        let mut running = futures::stream::SelectAll::new();
+        for lane in lanes.into_values() {
+            running.push(futures::stream::iter(lane).buffer_unordered(MULTIPARTS_MAX));
+        }
+        let mut all = Vec::new();
+        while let Some(results) = running.next().await {
+            ended(&results);
+            all.extend(results);
+            // The lane has room again.
+            self.wakes.flush.notify_one();
+        }
+        all
+    }
+
+    /// Stores and commits a group, and releases its inodes.
+    pub(super) async fn store_group(&self, mut group: Group<'_>) -> Vec<(InodeId, Flushed)> {
+        let stores = std::mem::take(&mut group.stores);
+        if let Err(e) = self.store_all(stores, group.is_little, &mut group.results).await {
+            group.fail(&e.to_string());
+        }
+        for result in group.results.values() {
+            match result {
+                Flushed::Done(bytes) => {
+                    count(&self.counts.flushed);
+                    self.counts.flushed_bytes.fetch_add(*bytes, Ordering::Relaxed);
+                }
+                Flushed::Failed(_) | Flushed::Refused(_) => count(&self.counts.flush_failures),
+                _ => {}
+            }
+        }
+        group.results.into_iter().collect()
+    }
+
+    /// Stores the dirty ranges of a file whose clean bytes are lost (R36).
+    async fn flush_ranges(&self, plan: &StorePlan, sealed: &Sealed) -> FsResult<Flushed> {
+        let map = self.map()?;
+        let rescue: BoxFuture<'_, _> = Box::pin(self.rescue(plan, sealed, &map));
+        match rescue.await {
+            Ok(ranges) => {
+                let bytes = ranges.iter().map(|r| r.length).sum();
+                let (inode, generation) = (plan.inode, plan.generation);
+                let rescue = Rescue { inode, generation, ranges };
+                self.submit_internal(Command::Rescued(rescue)).await?;
+                Ok(Flushed::Done(bytes))
+            }
+            Err(why) => {
+                self.submit_internal(Command::FlushAbort(vec![plan.inode])).await?;
+                Ok(Flushed::Failed(why))
+            }
+        }
+    }
+
+    /// Executes the plans, and commits the outcomes as they arrive.
+    async fn store_all(
+        &self,
+        stores: Vec<Store>,
+        is_little: bool,
+        results: &mut HashMap<InodeId, Flushed>,
+    ) -> FsResult<()> {
+        let mut plans = Vec::with_capacity(stores.len());
+        for Store { plan, sealed, is_rescue } in stores {
+            if is_rescue {
+                results.insert(plan.inode, self.flush_ranges(&plan, &sealed).await?);
+            } else {
+                plans.push((plan, sealed));
+            }
+        }
+        if plans.is_empty() {
+            return Ok(());
+        }
+        let map = self.map()?;
+        let map = &map;
+        self.cache_bodies(&plans, map).await;
+        let mut work: Vec<BoxFuture<'_, Vec<(StorePlan, StoreOutcome)>>> = Vec::new();
+        let mut puts = Vec::new();
+        let is_quick = is_little || self.flushes.is_link_fast.load(Ordering::Relaxed);
+        for (mut plan, sealed) in plans {
+            if !is_quick && length_of(&plan) > BRIEF_PUT_BYTES_MAX {
+                plan.expires_s = None;
+            }
+            match plan.way() {
+                _ if self.is_bare_marker(&plan) => work.push(Box::pin(async move {
+                    let outcome = self.store_bare_marker(&plan).await;
+                    vec![(plan, outcome)]
+                })),
+                Way::Own => work.push(Box::pin(async move {
+                    let outcome = self.store_own(&plan).await;
+                    vec![(plan, outcome)]
+                })),
+                Way::Copy => work.push(Box::pin(async move {
+                    let outcome = self.store_copy(&plan).await;
+                    vec![(plan, outcome)]
+                })),
+                Way::Multipart => work.push(Box::pin(async move {
+                    let outcome = self.store_multipart(&plan, &sealed, map).await;
+                    vec![(plan, outcome)]
+                })),
+                Way::Put => puts.push(plan),
+            }
+        }
+        let mut by_core: BTreeMap<_, Vec<(StorePlan, PutObject)>> = BTreeMap::new();
+        let mut settled = Vec::new();
+        let mut items = futures::stream::iter(puts)
+            .map(|plan| async move { (self.put_item(&plan, map).await, plan) })
+            .buffered(STORES_MAX);
+        while let Some((item, plan)) = items.next().await {
+            match item {
+                Ok((core, item)) => by_core.entry(core).or_default().push((plan, item)),
+                Err(outcome) => settled.push((plan, outcome)),
+            }
+        }
+        drop(items);
+        if !settled.is_empty() {
+            work.push(Box::pin(async move { settled }));
+        }
+        for (core, items) in by_core {
+            for batch in batches(items) {
+                work.push(Box::pin(self.put_all(map, core, batch)));
+            }
+        }
+        let mut running = futures::stream::iter(work).buffer_unordered(STORES_MAX).fuse();
+        let mut failed = Ok(());
+        while let Some(mut ended) = running.next().await {
+            let more = running.by_ref().take_until(tokio::time::sleep(GATHER));
+            ended.extend(more.concat().await);
+            if let Err(e) = self.commit(ended, results).await {
+                // This leader can't commit any more. The next one looks up in S3 what happened.
+                failed = Err(e);
+            }
+        }
+        failed
+    }
+
+    /// Lets a core send a batch of PUTs, and notes their speed.
+    async fn put_all(
+        &self,
+        map: &ClusterMap,
+        core: CoreRef,
+        batch: Vec<(StorePlan, PutObject)>,
+    ) -> Vec<(StorePlan, StoreOutcome)> {
+        let (plans, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        let begun = Instant::now();
+        let Some(outcomes) = self.put_batch(map, core, items).await else {
+            // The node may still send a body, so its signature bounds nothing.
+            let lost = |plan| (StorePlan { expires_s: None, ..plan }, StoreOutcome::Ambiguous);
+            return plans.into_iter().map(lost).collect();
+        };
+        if plans.iter().any(|plan| length_of(plan) > BRIEF_PUT_BYTES_MAX)
+            && outcomes.iter().all(|outcome| matches!(outcome, StoreOutcome::Stored { .. }))
+        {
+            let speed =
+                plans.iter().map(length_of).sum::<u64>() as f64 / begun.elapsed().as_secs_f64();
+            self.flushes.is_link_fast.store(speed >= FAST_LINK, Ordering::Relaxed);
+        }
+        plans.into_iter().zip(outcomes).collect()
+    }
+
+    /// Whether a brief PUT has used a quarter of its time. Then it may have failed for lack of it.
+    fn has_waited(&self, plan: &StorePlan) -> bool {
+        let times = plan.expires_s.zip(self.objects.bucket.server_time_s());
+        times.is_some_and(|(expires_s, now_s)| now_s + BRIEF_PUT_S * 3 / 4 > expires_s)
+    }
+
+    async fn commit(
+        &self,
+        ended: Vec<(StorePlan, StoreOutcome)>,
+        results: &mut HashMap<InodeId, Flushed>,
+    ) -> FsResult<()> {
+        let mut looked = futures::stream::iter(ended)
+            .map(|(plan, mut outcome)| async move {
+                let (result, may_land) = self.certain(&plan, &mut outcome).await;
+                (plan, outcome, result, may_land)
+            })
+            .buffer_unordered(STORES_MAX);
+        let mut outcomes = Vec::new();
+        let (mut without_base, mut contested) = (Vec::new(), Vec::new());
+        while let Some((plan, outcome, result, may_land)) = looked.next().await {
+            if may_land {
+                // Recorded before the result: from now on the key waits for the late request (R33).
+                self.doubt(plan.nonce, plan.expires_s.map(|_| BRIEF_PUT_LANDS_MS)).await?;
+            }
+            let flushed = match &outcome {
+                StoreOutcome::Refused(why) => Flushed::Refused(why.clone()),
+                StoreOutcome::Failed(why) if self.has_waited(&plan) => {
+                    Flushed::Failed(format!("{why}{BRIEF_FAILED}"))
+                }
+                _ => flushed(&result, length_of(&plan)),
+            };
+            results.insert(plan.inode, flushed);
+            if outcome == StoreOutcome::BaseGone || matches!(result, AttemptResult::Foreign(_)) {
+                let base = plan.view.backing.as_ref().map(|base| base.key.clone());
+                let source =
+                    base.filter(|key| outcome == StoreOutcome::BaseGone && *key != plan.key);
+                contested.push((plan.inode, plan.key.clone(), source));
+            }
+            outcomes.push(FlushOutcome {
+                inode: plan.inode,
+                generation: plan.generation,
+                nonce: plan.nonce,
+                result,
+            });
+            if outcome == StoreOutcome::BaseGone {
+                without_base.push(plan);
+            }
+        }
+        drop(looked);
+        self.submit_internal(Command::FlushCommit(outcomes)).await?;
+        for plan in &without_base {
+            if let Err(e) = self.look_at_base(plan).await {
+                tracing::debug!(inode = %plan.inode, error = %e, "looking up a base object failed");
+            }
+        }
+        contested
+            .into_iter()
+            .for_each(|(inode, key, source)| self.note_if_conflict(inode, &key, source));
+        Ok(())
+    }
+}
+
+fn flushed(result: &AttemptResult, bytes: u64) -> Flushed {
+    match result {
+        AttemptResult::Stored { .. } => Flushed::Done(bytes),
+        AttemptResult::Failed(why) => Flushed::Failed(why.clone()),
+        AttemptResult::Foreign(_) => {
+            Flushed::Failed("another program's object has its key; it gets another name".into())
+        }
+        AttemptResult::Missing | AttemptResult::Deleted => {
+            Flushed::Failed("another program deleted its object; the next flush stores it".into())
+        }
+        AttemptResult::LeftOver(_) => Flushed::Failed(
+            "S3 applied an earlier, lost request; the next flush stores it again".into(),
+        ),
+        AttemptResult::Ambiguous => Flushed::Failed("no reply from S3; a HEAD follows".into()),
+    }
+}
+
+/// Splits a list by count and bytes.
+fn batches(items: Vec<(StorePlan, PutObject)>) -> Vec<Vec<(StorePlan, PutObject)>> {
+    let mut all = Vec::new();
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    for item in items {
+        let size = item.1.size + u64::from(item.0.view.body_bytes) * BODY_WEIGHT;
+        if !batch.is_empty() && (batch.len() >= PUT_ITEMS_MAX || bytes + size > PUT_BYTES_MAX) {
+            all.push(std::mem::take(&mut batch));
+            bytes = 0;
+        }
+        bytes += size;
+        batch.push(item);
+    }
+    if !batch.is_empty() {
+        all.push(batch);
+    }
+    all
+}

@@ -1,0 +1,84 @@
+//! Keeps small stores from waiting for large ones (PROTOCOL R146).
+//!
+//! A batch is sealed and planned as a whole. Then its stores are divided into groups by their lane,
+//! and each group ends by itself. Only the small stores of a batch hold its [`Slot`]. Each other
+//! lane has a limit of its own: while it is full, the flush loop leaves its files dirty.
+
+use super::store::length_of;
+use ebb_dataplane_protocol::{InodeId, RUN_BYTES};
+use ebb_metaplane_protocol::flush::{StorePlan, Way};
+use ebb_metaplane_protocol::{FileKind, FsResult};
+use ebb_namespace::Reader;
+use ebb_s3::SMALL_PUT_BYTES_MAX;
+use std::sync::{Mutex, PoisonError};
+use tokio::sync::OwnedSemaphorePermit;
+
+/// Most files in [`Lane::LargePut`].
+const LARGE_PUTS_MAX: usize = 400;
+/// Most files in [`Lane::PartUpload`], and as many in [`Lane::PartCopy`].
+pub(super) const MULTIPARTS_MAX: usize = 64;
+
+/// A class of stores that may wait for each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Lane {
+    /// One request that sends few bytes: a small PUT, or a copy within S3.
+    Small,
+    /// One PUT of more than [`SMALL_PUT_BYTES_MAX`].
+    LargePut,
+    /// A multipart upload with new data.
+    PartUpload,
+    /// A multipart upload that only copies an object, as after a rename.
+    PartCopy,
+}
+
+impl Lane {
+    pub(super) fn of_plan(plan: &StorePlan) -> Self {
+        match plan.way() {
+            Way::Put if length_of(plan) > SMALL_PUT_BYTES_MAX => Self::LargePut,
+            Way::Own | Way::Copy | Way::Put => Self::Small,
+            Way::Multipart if plan.has_data => Self::PartUpload,
+            Way::Multipart => Self::PartCopy,
+        }
+    }
+
+    /// The lane that an inode will probably have. The seal may find writes that no commit has
+    /// reported yet, so only the plan decides.
+    pub(super) fn expected(r: Reader<'_>, inode: InodeId) -> FsResult<Self> {
+        let (attr, _) = r.attr(inode)?;
+        if attr.kind != FileKind::File || attr.size <= SMALL_PUT_BYTES_MAX {
+            return Ok(Self::Small);
+        }
+        let has_data = r.dirty_walk(inode)?.1.is_some_and(|dirty| dirty.is_on_nodes);
+        Ok(match (attr.size > RUN_BYTES, has_data) {
+            (false, false) => Self::Small,
+            (false, true) => Self::LargePut,
+            (true, true) => Self::PartUpload,
+            (true, false) => Self::PartCopy,
+        })
+    }
+
+    /// The flush loop adds no file to a lane that has so many.
+    pub(super) fn files_max(self) -> usize {
+        match self {
+            // The slots bound these.
+            Self::Small => usize::MAX,
+            Self::LargePut => LARGE_PUTS_MAX,
+            Self::PartUpload | Self::PartCopy => MULTIPARTS_MAX,
+        }
+    }
+}
+
+/// The place of a batch among those that the flush loop runs at once.
+#[derive(Debug)]
+pub(super) struct Slot(Mutex<Option<OwnedSemaphorePermit>>);
+
+impl Slot {
+    pub(super) fn new(permit: OwnedSemaphorePermit) -> Self {
+        Self(Mutex::new(Some(permit)))
+    }
+
+    /// Lets the next batch begin.
+    pub(super) fn release(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
+}
