@@ -25,6 +25,9 @@ use crate::{
 /// Folder of the test objects, relative to the bucket's prefix.
 pub const PROBE_PREFIX: &str = ".ebb/probe/";
 
+/// A part copy counts as unsupported after so many replies that have no result.
+const PART_COPY_ATTEMPTS: usize = 3;
+
 /// The conditions that a server supports. `false` also if it refuses the whole request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Conditions {
@@ -40,6 +43,8 @@ pub struct Conditions {
     /// Not a condition, but tested here too: whether UploadPartCopy works. Without it, clean ranges
     /// are downloaded and uploaded again.
     pub part_copy: bool,
+    /// Whether UploadPartCopy has a condition on its source. Without it, a HEAD follows each part.
+    pub part_copy_if_match: bool,
     /// The credentials lack s3:DeleteObject.
     pub delete_denied: bool,
     /// The credentials lack s3:AbortMultipartUpload.
@@ -66,6 +71,7 @@ impl Conditions {
         copy_if_absent: true,
         copy_if_match: true,
         part_copy: true,
+        part_copy_if_match: true,
         delete_denied: false,
         abort_denied: false,
         tags_denied: false,
@@ -73,7 +79,7 @@ impl Conditions {
         bare_markers: false,
     };
 
-    /// Names of the unsupported conditions, for warnings.
+    /// Names of the unsupported conditions that nothing replaces, for warnings.
     pub fn missing(&self) -> Vec<&'static str> {
         let all = [
             ("put_if_absent", self.put_if_absent),
@@ -85,7 +91,6 @@ impl Conditions {
             ("copy_source_if_match", self.copy_source_if_match),
             ("copy_if_absent", self.copy_if_absent),
             ("copy_if_match", self.copy_if_match),
-            ("part_copy", self.part_copy),
         ];
         all.into_iter().filter(|(_, honoured)| !honoured).map(|(name, _)| name).collect()
     }
@@ -250,7 +255,7 @@ impl Run<'_> {
     /// Runs the tests side by side: each has keys of its own, except the source of copies.
     async fn all(&self) -> Result<Conditions, S3Error> {
         let source = &self.fresh("copy-source").await?;
-        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 13] = [
+        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 14] = [
             Box::pin(self.put("put-absent", Condition::IfAbsent, false)),
             Box::pin(self.put("put-match", Condition::IfMatch(wrong()), true)),
             Box::pin(self.get()),
@@ -260,7 +265,8 @@ impl Run<'_> {
             Box::pin(self.copy_source()),
             Box::pin(self.copy("copy-absent", source, Condition::IfAbsent)),
             Box::pin(self.copy("copy-match", source, Condition::IfMatch(wrong()))),
-            Box::pin(self.part_copy(source)),
+            Box::pin(self.part_copy()),
+            Box::pin(self.part_copy_if_match(source)),
             Box::pin(self.brief_requests()),
             Box::pin(async { self.bucket.are_tags_denied(&self.key("copy-source")).await }),
             Box::pin(self.bare_markers()),
@@ -272,7 +278,8 @@ impl Run<'_> {
         let (get_if_match, delete_if_match) = (next()?, next()?);
         let (complete_if_absent, complete_if_match) = (next()?, next()?);
         let (copy_source_if_match, copy_if_absent, copy_if_match) = (next()?, next()?, next()?);
-        let (part_copy, brief_requests, tags_denied) = (next()?, next()?, next()?);
+        let (part_copy, part_copy_if_match) = (next()?, next()?);
+        let (brief_requests, tags_denied) = (next()?, next()?);
         Ok(Conditions {
             brief_requests,
             tags_denied,
@@ -287,6 +294,7 @@ impl Run<'_> {
             copy_if_absent,
             copy_if_match,
             part_copy,
+            part_copy_if_match,
             delete_denied: self.delete_denied,
             abort_denied: self.abort_denied.load(Ordering::Relaxed),
         })
@@ -314,13 +322,36 @@ impl Run<'_> {
         worked(self.bucket.delete(&key, Some(&etag)).await)
     }
 
-    async fn part_copy(&self, source: &Etag) -> Result<bool, S3Error> {
-        let (from, to) = (self.key("copy-source"), self.key("parts"));
+    /// Copies one part into a new upload, and ends the upload. Returns the reply to the copy.
+    async fn copy_part(
+        &self,
+        name: &str,
+        source: Option<&Etag>,
+    ) -> Result<Result<Part, S3Error>, S3Error> {
+        let (from, to) = (self.key("copy-source"), self.key(name));
         let upload = self.bucket.create_multipart(&to, &Metadata::new()).await?;
-        let reply =
-            self.bucket.upload_part_copy(&to, &upload, 1, &from, Some(source), Some(0..4)).await;
+        let copy = || self.bucket.upload_part_copy(&to, &upload, 1, &from, source, Some(0..4));
+        let mut reply = copy().await;
+        for _ in 1..PART_COPY_ATTEMPTS {
+            if reply.as_ref().is_err_and(S3Error::is_ambiguous) {
+                reply = copy().await;
+            }
+        }
         self.end(&to, &upload, reply.as_ref().map_or(&[], std::slice::from_ref)).await?;
-        worked(reply)
+        // A server that doesn't know the request may take it for an UploadPart without bytes.
+        Ok(reply.map_err(|e| match e.is_ambiguous() {
+            true => S3Error { kind: ErrorKind::Invalid, ..e },
+            false => e,
+        }))
+    }
+
+    async fn part_copy(&self) -> Result<bool, S3Error> {
+        worked(self.copy_part("parts", None).await?)
+    }
+
+    async fn part_copy_if_match(&self, source: &Etag) -> Result<bool, S3Error> {
+        Ok(refused(self.copy_part("parts-match", Some(&wrong())).await?)?
+            && worked(self.copy_part("parts-match", Some(source)).await?)?)
     }
 
     async fn brief_requests(&self) -> Result<bool, S3Error> {
@@ -375,6 +406,7 @@ impl Run<'_> {
             "copy-absent",
             "copy-match",
             "parts",
+            "parts-match",
             "brief",
         ];
         let keys = names.into_iter().filter(|_| !self.delete_denied).map(|name| self.key(name));

@@ -139,6 +139,11 @@ fn lacks(found: &Conditions) -> Vec<String> {
             found.missing().join(", ")
         ));
     }
+    if !found.part_copy {
+        let why = "the S3 server lacks UploadPartCopy: after a rename or a change of a file above \
+                   16 MiB, its unchanged bytes go through the metadata leader";
+        lacks.push(why.into());
+    }
     if found.bare_markers {
         let why = "the S3 server lacks metadata for folders: after `ebb down`, a directory has \
                        lost its mode, owner, times and extended attributes. If it is \

@@ -65,6 +65,8 @@ pub(crate) struct Flushes {
     /// A caller waits for the next round of work on keys.
     pub(super) keys_are_awaited: AtomicBool,
     pub(super) uploads: Running,
+    /// Memory for the parts that the leader copies itself.
+    pub(super) relayed_bytes: Semaphore,
     /// The last conflicts, with their files, and when each was found.
     pub(super) conflicts: Mutex<VecDeque<(Conflict, InodeId, Instant)>>,
     batches: Arc<Semaphore>,
@@ -85,6 +87,7 @@ impl Flushes {
             key_failures: Failures::default(),
             keys_are_awaited: AtomicBool::new(false),
             uploads: Running::default(),
+            relayed_bytes: Semaphore::new(super::parts::RELAYED_BYTES_MAX),
             conflicts: Mutex::default(),
             batches: Arc::new(Semaphore::new(BATCHES_MAX)),
             is_link_fast: AtomicBool::new(false),

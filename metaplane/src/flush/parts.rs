@@ -4,6 +4,8 @@
 //! parts, so a part of a file above 156 GiB has several runs, which are on different nodes. If such
 //! a part isn't clean, its runs first become a *staged* object, from which S3 copies the part. So
 //! each byte still leaves its node once.
+//!
+//! If the server can't copy parts, the leader downloads their bytes and uploads them (R147).
 
 use super::Flusher;
 use super::store::length_of;
@@ -13,7 +15,7 @@ use crate::nodes::seal::Sealed;
 use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome, UploadPart};
 use ebb_dataplane_protocol::{Backing, ClusterMap, RUN_BYTES, RunIndex};
 use ebb_metaplane_protocol::flush::StorePlan;
-use ebb_s3::{Condition, Etag, Metadata, Part};
+use ebb_s3::{Condition, ErrorKind, Etag, Metadata, Part};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -22,6 +24,9 @@ use std::ops::Range;
 pub(super) const PARTS_IN_FLIGHT: usize = 8;
 /// Attempts for one part. A repeated part replaces the first one.
 const PART_ATTEMPTS: usize = 3;
+
+/// Most bytes of parts that the leader has downloaded and not uploaded yet.
+pub(super) const RELAYED_BYTES_MAX: usize = 128 << 20;
 
 // Each line of an object's checksums covers one run.
 const _: () = assert!(RUN_BYTES == ebb_s3::SUMMED_PART_BYTES);
@@ -54,6 +59,16 @@ impl<'a> Source<'a> {
         let base = self.plan.view.backing.as_ref().filter(|_| self.plan.is_on_nodes());
         base.filter(|base| is_clean && self.bytes_of(runs).end <= base.valid_bytes())
     }
+}
+
+/// The bytes of an object that become a part.
+pub(super) struct Copied<'a> {
+    pub(super) key: &'a str,
+    /// `None`: the object is staged, so it never changes.
+    pub(super) etag: Option<&'a Etag>,
+    /// The length of the whole object.
+    pub(super) length: u64,
+    pub(super) bytes: Range<u64>,
 }
 
 /// The runs of each part of an object, if S3 allows `parts_max` parts.
@@ -116,8 +131,9 @@ impl Flusher {
         }
         let bytes = source.bytes_of(&runs);
         let (staged, sums) = self.stage(source, runs.map(RunIndex).collect(), 1).await?;
-        let all = Some(0..bytes.end - bytes.start);
-        let copied = self.copy_part(upload, number, (staged.key(), None), all).await;
+        let length = bytes.end - bytes.start;
+        let from = Copied { key: staged.key(), etag: None, length, bytes: 0..length };
+        let copied = self.copy_part(upload, number, from).await;
         self.end_upload(staged, true).await;
         match copied {
             Err(StoreOutcome::ConditionFailed) => {
@@ -162,21 +178,59 @@ impl Flusher {
         }
     }
 
-    /// Has S3 copy a part from an object. `ConditionFailed`: the object has changed.
+    /// Copies a part from an object. `ConditionFailed`: the object has changed.
     pub(super) async fn copy_part(
         &self,
         upload: &Begun<'_>,
         number: u32,
-        (key, etag): (&str, Option<&Etag>),
-        range: Option<Range<u64>>,
+        from: Copied<'_>,
     ) -> Result<Part, StoreOutcome> {
-        let bucket = &self.objects.bucket;
+        let (bucket, conditions) = (&self.objects.bucket, self.objects.conditions());
+        let condition = from.etag.filter(|_| conditions.part_copy_if_match);
         let copy = || async {
-            let (to, id, range) = (upload.key(), &upload.id, range.clone());
-            let copied = bucket.upload_part_copy(to, id, number, key, etag, range).await;
+            if !conditions.part_copy {
+                return self.relay_part(upload, number, &from).await;
+            }
+            let range = (from.bytes != (0..from.length)).then(|| from.bytes.clone());
+            let (to, id) = (upload.key(), &upload.id);
+            let copied = bucket.upload_part_copy(to, id, number, from.key, condition, range).await;
             super::store::outcome(self.objects.health.note(copied).map(|part| part.etag))
         };
-        with_attempts(number, copy).await
+        let copied = with_attempts(number, copy).await;
+        // A GET compares the etag of its reply, but a copy without a condition takes any object.
+        // And S3 may have refused the range because the object is shorter now.
+        let is_checked = condition.is_some() || !conditions.part_copy && copied.is_ok();
+        if let Some(etag) = from.etag.filter(|_| !is_checked) {
+            let found = self.objects.head_known(from.key).await.map_err(|e| e.prevents())?;
+            if found.is_none_or(|info| info.etag != *etag) {
+                return Err(StoreOutcome::ConditionFailed);
+            }
+        }
+        copied
+    }
+
+    /// Downloads the bytes of a part and uploads them, once.
+    async fn relay_part(&self, upload: &Begun<'_>, number: u32, from: &Copied<'_>) -> StoreOutcome {
+        let length = (from.bytes.end - from.bytes.start) as usize;
+        if length > RELAYED_BYTES_MAX {
+            let why = "the S3 server lacks UploadPartCopy, which a file of this size needs";
+            return StoreOutcome::Refused(why.into());
+        }
+        let _memory = self.flushes.relayed_bytes.acquire_many(length as u32).await;
+        let (bucket, mut body) = (&self.objects.bucket, Vec::with_capacity(length));
+        let take = |at, piece: &[u8]| {
+            body.truncate(at);
+            body.extend_from_slice(piece);
+        };
+        let read = bucket.fetch(from.key, from.etag, from.bytes.clone(), Some(from.length), take);
+        match self.objects.health.note(read.await) {
+            Ok(bytes) if bytes == length as u64 => {}
+            Ok(bytes) => return StoreOutcome::Failed(format!("S3 sent {bytes} of {length} bytes")),
+            Err(e) if e.kind == ErrorKind::Corrupt => return StoreOutcome::Damaged(e.to_string()),
+            Err(e) => return e.outcome(),
+        }
+        let sent = bucket.upload_part(upload.key(), &upload.id, number, body).await;
+        super::store::outcome(self.objects.health.note(sent).map(|part| part.etag))
     }
 
     /// Has S3 copy runs from the file's object. `None`: they aren't clean, or the object has
@@ -190,8 +244,9 @@ impl Flusher {
     ) -> Result<Option<(Part, Sums)>, StoreOutcome> {
         let Some(base) = source.base_of(runs) else { return Ok(None) };
         let (bytes, etag) = (source.bytes_of(runs), Etag::new(&base.etag));
-        let range = (bytes != (0..base.length)).then(|| bytes.clone());
-        let part = match self.copy_part(upload, number, (&base.key, Some(&etag)), range).await {
+        let from =
+            Copied { key: &base.key, etag: Some(&etag), length: base.length, bytes: bytes.clone() };
+        let part = match self.copy_part(upload, number, from).await {
             Err(StoreOutcome::ConditionFailed) => return Ok(None),
             part => part?,
         };

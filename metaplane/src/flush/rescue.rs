@@ -6,7 +6,7 @@
 //! Each object comes from an upload that is aborted when in doubt, so nothing takes effect late.
 
 use super::Flusher;
-use super::parts::{PARTS_IN_FLIGHT, Source};
+use super::parts::{Copied, PARTS_IN_FLIGHT, Source};
 use crate::bucket::attributes;
 use crate::nodes::seal::Sealed;
 use ebb_dataplane_protocol::control::StoreOutcome;
@@ -115,9 +115,17 @@ impl Flusher {
         let upload = self.begin_upload(&key, &metadata).await?;
         let copy = async {
             let (from, mut parts) = (place(runs, range.start), Vec::new());
-            for (at, number) in (0..length).step_by(COPY_PART_BYTES as usize).zip(1..) {
-                let bytes = from + at..from + (at + COPY_PART_BYTES).min(length);
-                parts.push(self.copy_part(&upload, number, (staged, None), Some(bytes)).await?);
+            let step = match self.objects.conditions().part_copy {
+                true => COPY_PART_BYTES,
+                // Each part goes through the leader's memory.
+                false => RUN_BYTES.max(length.div_ceil(self.config.bucket.parts_max.max(1).into())),
+            };
+            let last = runs.last().map_or(0, |run| run.start());
+            let staged_bytes = place(runs, last) + RUN_BYTES.min(plan.attr.size - last);
+            for (at, number) in (0..length).step_by(step as usize).zip(1..) {
+                let bytes = from + at..from + (at + step).min(length);
+                let part = Copied { key: staged, etag: None, length: staged_bytes, bytes };
+                parts.push(self.copy_part(&upload, number, part).await?);
             }
             let done = self.objects.bucket.complete_multipart(&key, &upload.id, &parts, &condition);
             self.objects.health.note(done.await).map_err(|e| e.prevents())
