@@ -244,7 +244,9 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         mover::run(job_queue, bucket_rx.clone(), Arc::clone(&mailboxes), Arc::clone(&trouble));
     let mover = tokio::spawn(moving);
     let resolver = tokio::spawn(resolve::run(resolve_queue, Arc::clone(&mailboxes)));
-    let _ = bucket_tx.send(Some(Bucket::connect(bucket_config).await));
+    let bucket = Bucket::connect(bucket_config).await;
+    let _ = bucket_tx.send(Some(bucket.clone()));
+    let probe = tokio::spawn(mover::find_etag_form(bucket, node));
     let lease_until_ms = Arc::default();
     monitor.watch(WatchedNode {
         node,
@@ -293,6 +295,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         }
     }
     mover.abort();
+    probe.abort();
     resolver.abort();
     outcome
 }

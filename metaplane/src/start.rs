@@ -135,7 +135,7 @@ impl Shared {
             wakes: Default::default(),
             counts: Default::default(),
         });
-        let objects = Arc::new(Objects::new(Arc::clone(&base), self.bucket.clone())?);
+        let objects = Arc::new(Objects::new(Arc::clone(&base), self.bucket.clone()));
         let nodes = Arc::new(Nodes::new(Arc::clone(&base), self.identity.clone()));
         let flusher = Flusher::new(Arc::clone(&base), Arc::clone(&objects), Arc::clone(&nodes));
         Ok(Service {

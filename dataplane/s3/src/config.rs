@@ -71,6 +71,23 @@ pub struct BucketConfig {
     /// Parts of one object at most. Some servers allow fewer than the 10,000 of AWS.
     #[serde(default = "parts_max_default")]
     pub parts_max: u32,
+    /// How `If-Match` is sent until a probe has found the server's form.
+    #[serde(default)]
+    pub etag_form: EtagForm,
+}
+
+/// How an etag is written in `If-Match`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EtagForm {
+    /// With quotes, as HTTP defines it.
+    #[default]
+    Quoted,
+    /// Without quotes. Some versions of Ceph match no other form.
+    Bare,
+    /// With quotes until a data node has tested the server. A leader sends this to a node that
+    /// registers before the leader's own probe has ended.
+    Untested,
 }
 
 /// The values of [`BucketConfig::sse`]: SSE-S3, SSE-KMS, and SSE-KMS with two layers.
@@ -173,11 +190,20 @@ impl BucketConfig {
             file_mode: file_mode_default(),
             dir_mode: dir_mode_default(),
             parts_max: parts_max_default(),
+            etag_form: EtagForm::default(),
         }
     }
 
     /// Checks the rules that serde can't check. The error says what to change.
     pub fn validate(&self) -> Result<(), String> {
+        // The names of AWS for a directory bucket, and for an access point of one.
+        if self.bucket.ends_with("--x-s3") || self.bucket.ends_with("--xa-s3") {
+            return Err(format!(
+                "{} is a directory bucket of S3 Express, which lists keys in no order and from no \
+                 start key: use a general purpose bucket",
+                self.bucket
+            ));
+        }
         let sse = self.sse.as_deref();
         if let Some(sse) = sse.filter(|sse| !ENCRYPTIONS.contains(sse)) {
             return Err(format!("sse {sse:?} is unknown: use one of {}", ENCRYPTIONS.join(", ")));

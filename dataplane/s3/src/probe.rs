@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     client::Bucket,
+    config::EtagForm,
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::{Condition, Etag, Metadata, Part, UploadId},
@@ -98,10 +99,23 @@ impl Conditions {
 
 /// Tests every condition. Returns an error only if plain requests fail (no bucket, no access, no
 /// server); an unsupported condition is not an error. `who` differs between callers that may probe
-/// at the same time.
+/// at the same time. Afterwards `bucket` sends `If-Match` in the form that the server takes.
 #[boxed]
 pub async fn probe(bucket: &Bucket, who: &str) -> Result<Conditions, S3Error> {
-    let (bucket, mut random) = (&bucket.probing(), [0u8; 8]);
+    let (mut form, mut found) = (EtagForm::Quoted, test(bucket, who, EtagForm::Quoted).await?);
+    if !(found.put_if_match && found.complete_if_match) {
+        let bare = test(bucket, who, EtagForm::Bare).await?;
+        if bare.missing().len() < found.missing().len() {
+            (form, found) = (EtagForm::Bare, bare);
+        }
+    }
+    bucket.set_etag_form(form);
+    Ok(found)
+}
+
+/// Tests every condition with one form of `If-Match`.
+async fn test(bucket: &Bucket, who: &str, form: EtagForm) -> Result<Conditions, S3Error> {
+    let (bucket, mut random) = (&bucket.probing(form), [0u8; 8]);
     getrandom::fill(&mut random).map_err(|e| {
         let text = format!("no random bytes for a test key: {e}");
         S3Error::new(ErrorKind::Invalid, Operation::Put, PROBE_PREFIX, text)

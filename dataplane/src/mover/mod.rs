@@ -9,10 +9,11 @@ mod work;
 use crate::clock;
 use crate::core::{FetchError, Job, JobDone, Work};
 use crate::reactor_glue::Mail;
+use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_ring::{Buf, MailSender, SendRefused};
 use ebb_rpc::Seldom;
-use ebb_s3::Bucket;
+use ebb_s3::{Bucket, EtagForm};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -24,6 +25,8 @@ const QUEUE_MAX: usize = 1024;
 const FETCHES_MAX: usize = 256;
 /// The pause before a retry when a core's mailbox is full.
 const FULL_PAUSE: Duration = Duration::from_millis(2);
+/// The pause after a probe of S3 has failed.
+const PROBE_PAUSE: Duration = Duration::from_secs(5);
 
 /// The mailboxes of the cores; set once the cores run.
 pub(crate) type Mailboxes = Arc<OnceLock<Vec<MailSender<Mail>>>>;
@@ -73,6 +76,17 @@ pub(crate) fn queue(cores: usize) -> (Vec<JobSender>, JobQueue) {
     let (tx, rx) = mpsc::channel(QUEUE_MAX);
     let senders = (0..cores).map(|core| JobSender { core, queue: tx.clone() }).collect();
     (senders, rx)
+}
+
+/// Probes the server if the leader could not say which form of `If-Match` it takes (R147). Until
+/// then the server may refuse a PUT, which the leader repeats.
+pub(crate) async fn find_etag_form(bucket: Bucket, node: NodeId) {
+    while bucket.config().etag_form == EtagForm::Untested
+        && let Err(error) = ebb_s3::probe::probe(&bucket, &format!("node-{}", node.0)).await
+    {
+        tracing::debug!(%error, "probing S3 failed; trying again");
+        tokio::time::sleep(PROBE_PAUSE).await;
+    }
 }
 
 /// Runs jobs until every core has ended.

@@ -16,12 +16,11 @@ pub(crate) mod seen;
 mod sweep;
 
 use crate::base::Base;
-use crate::error::MetaError;
 use crate::s3_health::S3Health;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::command::Access;
-use ebb_s3::{Bucket, Conditions, ErrorKind, S3Error};
+use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_s3::{Bucket, Conditions, ErrorKind, EtagForm, S3Error};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Semaphore;
@@ -38,8 +37,6 @@ pub(crate) struct Objects {
     pub(crate) bucket: Bucket,
     /// The conditions that the S3 server supports, found when the bucket is attached.
     pub(crate) conditions: OnceLock<Conditions>,
-    /// The bucket's configuration for data nodes.
-    pub(crate) bucket_json: String,
     pub(crate) health: S3Health,
     heads: Semaphore,
     /// Directories that are being listed.
@@ -67,12 +64,10 @@ impl std::ops::Deref for Objects {
 }
 
 impl Objects {
-    pub(crate) fn new(base: Arc<Base>, bucket: Bucket) -> Result<Self, MetaError> {
-        let json = serde_json::to_string(&base.config.bucket);
-        Ok(Self {
+    pub(crate) fn new(base: Arc<Base>, bucket: Bucket) -> Self {
+        Self {
             base,
             bucket,
-            bucket_json: json.map_err(|e| MetaError::Config(e.to_string()))?,
             heads: Semaphore::new(HEADS_MAX),
             conditions: Default::default(),
             health: Default::default(),
@@ -84,7 +79,16 @@ impl Objects {
             settled_in: Default::default(),
             ownership: Default::default(),
             roster_stored: Default::default(),
-        })
+        }
+    }
+
+    /// The bucket's configuration for data nodes, as JSON.
+    pub(crate) fn config_for_nodes(&self) -> FsResult<String> {
+        let mut config = self.config.bucket.clone();
+        if !config.read_only {
+            config.etag_form = self.bucket.etag_form().unwrap_or(EtagForm::Untested);
+        }
+        serde_json::to_string(&config).map_err(|e| FsError::Io(e.to_string()))
     }
 
     /// The conditional requests that the S3 server honours. Before the probe: none, which is safe.

@@ -25,7 +25,7 @@ impl Service {
                 self.wakes.groups.notify_one();
                 let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
                 tracing::info!(%node, "a data node registered");
-                let bucket_config = self.objects.bucket_json.clone();
+                let bucket_config = self.objects.config_for_nodes()?;
                 Ok(NodeReply::Registered { node, map, bucket_config })
             }
             NodeCall::Heartbeat {

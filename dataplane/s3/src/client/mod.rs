@@ -32,7 +32,7 @@ mod write;
 use async_recursion::async_recursion as boxed;
 use std::{
     future::Future,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant, SystemTime},
 };
 
@@ -48,10 +48,10 @@ pub(crate) use read::decode;
 pub use sums::SUMMED_PART_BYTES;
 
 use crate::{
-    config::BucketConfig,
+    config::{BucketConfig, EtagForm},
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::{KEY_BYTES_MAX, SMALL_PUT_BYTES_MAX},
+    types::{Etag, KEY_BYTES_MAX, SMALL_PUT_BYTES_MAX},
 };
 
 /// The first pause between two tries of a read; it doubles up to `RETRY_PAUSE_MAX`.
@@ -66,6 +66,8 @@ pub struct Bucket {
     signed_at: Option<SystemTime>,
     /// The failures of this value's requests count as no errors: see [`Bucket::probing`].
     is_probing: bool,
+    /// The form that a probe tries, in place of the one in [`Shared`].
+    tried_form: Option<EtagForm>,
 }
 
 struct Inner {
@@ -88,6 +90,8 @@ struct Shared {
     link: link::Link,
     clock: brief::ServerClock,
     counts: counts::Counts,
+    /// The result of the first probe.
+    etag_form: OnceLock<EtagForm>,
 }
 
 /// Requests in flight at most through `Inner::beside`.
@@ -117,7 +121,7 @@ impl Bucket {
                 shared: Arc::clone(&shared),
                 beside,
             };
-            Self { inner: Arc::new(inner), signed_at: None, is_probing: false }
+            Self { inner: Arc::new(inner), signed_at: None, is_probing: false, tried_form: None }
         };
         over(config.concurrency.clamp(1, 4096), Some(over(BESIDE, None)))
     }
@@ -128,8 +132,25 @@ impl Bucket {
     }
 
     /// The same bucket, for requests that are meant to be refused.
-    pub(crate) fn probing(&self) -> Self {
-        Self { is_probing: true, ..self.clone() }
+    pub(crate) fn probing(&self, form: EtagForm) -> Self {
+        Self { is_probing: true, tried_form: Some(form), ..self.clone() }
+    }
+
+    /// The form of `If-Match` that a probe of this process has found.
+    pub fn etag_form(&self) -> Option<EtagForm> {
+        self.inner.shared.etag_form.get().copied()
+    }
+
+    pub(crate) fn set_etag_form(&self, form: EtagForm) {
+        let _ = self.inner.shared.etag_form.set(form);
+    }
+
+    /// The value of `If-Match` for an etag.
+    fn if_match(&self, etag: &Etag) -> String {
+        match self.tried_form.or(self.etag_form()).unwrap_or(self.config().etag_form) {
+            EtagForm::Bare => etag.as_str().to_owned(),
+            EtagForm::Quoted | EtagForm::Untested => etag.quoted(),
+        }
     }
 
     /// The requests that were sent so far.

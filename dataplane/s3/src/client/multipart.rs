@@ -160,7 +160,7 @@ impl Bucket {
                     .build(),
             );
         }
-        let (if_match, if_none_match) = condition.headers();
+        let (if_match, if_none_match) = condition.headers(self);
         let request = self
             .client()
             .complete_multipart_upload()

@@ -53,7 +53,7 @@ impl Bucket {
                     .get_object()
                     .bucket(self.name())
                     .key(&full)
-                    .set_if_match(etag.map(Etag::quoted))
+                    .set_if_match(etag.map(|etag| self.if_match(etag)))
                     .set_range(header.clone())
                     // S3 has no checksums of ranges. The SDK compares those of whole objects.
                     .set_checksum_mode(range.is_none().then_some(ChecksumMode::Enabled))

@@ -18,11 +18,11 @@ use crate::{
 
 impl Condition {
     /// The values of (If-Match, If-None-Match).
-    pub(super) fn headers(&self) -> (Option<String>, Option<String>) {
+    pub(super) fn headers(&self, bucket: &Bucket) -> (Option<String>, Option<String>) {
         match self {
             Condition::None => (None, None),
             Condition::IfAbsent => (None, Some("*".to_owned())),
-            Condition::IfMatch(etag) => (Some(etag.quoted()), None),
+            Condition::IfMatch(etag) => (Some(bucket.if_match(etag)), None),
         }
     }
 }
@@ -83,7 +83,7 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let op = Operation::Put;
         let full = self.full_key(op, key)?;
-        let (if_match, if_none_match) = condition.headers();
+        let (if_match, if_none_match) = condition.headers(self);
         let checksums = self.config().content_md5.then(|| body.checksums());
         let mut metadata = self.as_configured(key, metadata);
         if let Some(checksums) = &checksums {
@@ -145,7 +145,7 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let op = Operation::Copy;
         let full = self.full_key(op, key)?;
-        let (if_match, if_none_match) = condition.headers();
+        let (if_match, if_none_match) = condition.headers(self);
         let directive = match metadata {
             Some(_) => MetadataDirective::Replace,
             None => MetadataDirective::Copy,
@@ -184,7 +184,7 @@ impl Bucket {
             .delete_object()
             .bucket(self.name())
             .key(full)
-            .set_if_match(if_match.map(Etag::quoted));
+            .set_if_match(if_match.map(|etag| self.if_match(etag)));
         let delete = || self.signed(request.clone().customize()).send();
         match self.send(op, key, Duration::ZERO, delete).await {
             Ok(_) => Ok(()),
