@@ -90,9 +90,10 @@ pub enum MetaError {
     },
     /// Another cluster owns the bucket.
     #[error(
-        "the bucket '{bucket}' belongs to cluster {owner}, which was not taken down (last seen {age}); \
-         run `ebb down` there first, or, if that cluster is gone for good, start this one with \
-         --steal-bucket (what it had not flushed is lost)"
+        "the bucket '{bucket}' belongs to cluster {owner}, which was not taken down (last seen \
+         {age}; a running cluster shows itself each 10 minutes); run `ebb down` there first, or, \
+         if that cluster is gone for good, start this one with --steal-bucket (what it had not \
+         flushed is lost)"
     )]
     Owned {
         /// The bucket.

@@ -22,8 +22,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// How often the owner object is renewed.
-const RENEW_EVERY: Duration = Duration::from_secs(10);
+/// How often the leader checks that the owner object is still its own.
+const CHECK_EVERY: Duration = Duration::from_secs(10);
+/// How often an unchanged owner object is written again. Each PUT is a version in the bucket.
+const RENEW_EVERY: Duration = Duration::from_secs(600);
 /// The key of the owner object.
 const KEY: &str = ".ebb/owner";
 /// Largest owner object that is read.
@@ -352,14 +354,14 @@ impl Objects {
         }
         let mut attached = self.is_attached().await;
         loop {
-            if !attached && !self.take_over_bucket(&stop, RENEW_EVERY).await {
+            if !attached && !self.take_over_bucket(&stop, CHECK_EVERY).await {
                 return;
             }
             attached = true;
             // Wakes the work that waits for the bucket, which would else wait for a tick.
             self.wakes.stirred.notify_one();
             self.wakes.flush.notify_one();
-            if stop.wait(&self.wakes.owner, RENEW_EVERY).await {
+            if stop.wait(&self.wakes.owner, CHECK_EVERY).await {
                 return;
             }
             let renewed = self.health.watched("the renewal of .ebb/owner", self.renew(Swap::Keep));
@@ -380,7 +382,7 @@ impl Objects {
         }
     }
 
-    /// Swaps the owner object.
+    /// Swaps the owner object. For [`Swap::Keep`] a HEAD is enough while it is young and unchanged.
     async fn renew(&self, what: Swap) -> Result<Renewed, S3Error> {
         let mut slot = self.ownership.held.lock().await;
         let lead = self.voter.leading_term();
@@ -395,6 +397,15 @@ impl Objects {
         let next = Owner { n: owner.n + 1, asleep, renewed_ms: millis(), ..owner.clone() };
         if self.ownership.is_lost() {
             return Ok(Renewed::Lost);
+        }
+        let age_ms = u128::from(millis().abs_diff(held.owner.renewed_ms));
+        if what == Swap::Keep && age_ms < RENEW_EVERY.as_millis() {
+            match self.bucket.head(KEY).await {
+                Ok(info) if info.etag == held.etag => return Ok(Renewed::Kept),
+                Err(e) if e.is_transient() => return Err(e),
+                // The swap finds out what has happened.
+                _ => {}
+            }
         }
         let mut from = Some(held.etag.clone());
         let found = loop {
