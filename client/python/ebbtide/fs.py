@@ -15,7 +15,7 @@ from typing import Any
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.spec import AbstractBufferedFile
-from fsspec.utils import isfilelike, stringify_path
+from fsspec.utils import isfilelike, stringify_path, tokenize
 
 from . import _steps
 from ._client import Client, _made
@@ -51,6 +51,8 @@ def _details(meta: Meta) -> dict[str, Any]:
         "type": meta.kind,
         "mtime": meta.modified,
         "version": meta.version,
+        # The name that s3fs has for it. Caches of files and of rows look for this one.
+        "ETag": f'"{meta.version}"',
     }
 
 
@@ -436,3 +438,7 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def ukey(self, path: Path) -> str:
         return str(self.info(path)["version"])
+
+    def checksum(self, path: Path) -> int:
+        """A number that changes with the `ETag`. It is no checksum of the bytes."""
+        return int(tokenize(self.ukey(path)), 16)

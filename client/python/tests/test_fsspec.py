@@ -64,6 +64,22 @@ def test_ranges_and_files_are_read_together_and_errors_stay_in_their_place(fs, t
     assert dict(fs.get_mapper(top)) == {"a": b"0123456789", "b": b"abc"}
 
 
+def test_the_etag_changes_with_the_content_and_only_then(fs, top):
+    path, seen = f"{top}/rows", []
+
+    def tags():
+        listed = fs.ls(top)[0], fs.find(top, detail=True)[path], fs.glob(path, detail=True)[path]
+        assert {entry["ETag"] for entry in listed} == {fs.info(path)["ETag"]}
+        return fs.info(path)["ETag"], fs.ukey(path), fs.checksum(path)
+
+    for mode, data in ("wb", b"1"), ("wb", b"2"), ("ab", b"3"), ("wb", b"1"):
+        with fs.open(path, mode) as file:
+            file.write(data)
+        seen.append(tags())
+        assert tags() == seen[-1]
+    assert all(len(set(values)) == len(seen) for values in zip(*seen))
+
+
 def test_a_move_is_a_rename_and_copies_only_out_of_a_job(fs, client, top):
     fs.pipe(f"{top}/a/file", b"1")
     inode = fs.ukey(f"{top}/a/file").split("-")[0]
