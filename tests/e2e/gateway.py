@@ -361,6 +361,42 @@ def test_two_gateways_serve_one_cluster():
         check(get(client(c), "d/f") == b"5", "the new gateway has the same address")
 
 
+def uploads(s3, page=1000, **more):
+    pages = s3.get_paginator("list_multipart_uploads").paginate(
+        Bucket="ebb", **more, PaginationConfig={"PageSize": page}
+    )
+    return [
+        entry.get("Prefix") or (entry["Key"], entry["UploadId"])
+        for p in pages
+        for entry in p.get("Uploads", []) + p.get("CommonPrefixes", [])
+    ]
+
+
+def test_each_gateway_lists_the_uploads_of_all():
+    with cluster(nodes=1) as c, another_gateway(c) as (address, process):
+        one, two = both = [client(c), client(c, f"http://{address}")]
+        # A registry of container images keeps no id: it finds its upload by the key.
+        Upload(two, "blob +&é").part(1, b"layer")
+        found = uploads(one, Prefix="blob +&é")
+        check(len(found) == 1, f"the other gateway's upload is missing: {found}")
+        names = {"Bucket": "ebb", "Key": found[0][0], "UploadId": found[0][1]}
+        parts = [{"PartNumber": 1, "ETag": one.list_parts(**names)["Parts"][0]["ETag"]}]
+        one.complete_multipart_upload(**names, MultipartUpload={"Parts": parts})
+        check(get(two, "blob +&é") == b"layer" and not uploads(one), "the upload has not ended")
+
+        # The second gateway has more than it sends in one reply.
+        made = at_once(lambda n: Upload(both[n % 10 > 0], f"d{n % 3}/{n % 7}"), range(300))
+        wanted = sorted((u.names["Key"], u.names["UploadId"]) for u in made)
+        for s3 in both:
+            check(uploads(s3) == uploads(s3, 37) == wanted, "the listings differ")
+            check(uploads(s3, 1, Delimiter="/") == ["d0/", "d1/", "d2/"], "the folders differ")
+            check(uploads(s3, Prefix="d1") == [u for u in wanted if "d1" in u[0]], "the prefix")
+
+        process.kill()
+        process.wait()
+        check(len(uploads(one)) == 30, "the uploads of a dead gateway have not ended")
+
+
 def test_an_upload_is_exactly_its_listed_parts():
     with cluster(nodes=1) as c:
         m, s3 = c.mount(), client(c, signature_version="s3v4")

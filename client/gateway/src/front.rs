@@ -7,7 +7,7 @@ use crate::access::{Caller, Gate};
 use crate::server::Gateway;
 use crate::service::Service;
 use crate::shares::Share;
-use crate::{lock, peers, sts};
+use crate::{lock, peers, sts, upload_lists};
 use bytes::Bytes;
 use ebb_s3::server::access::{OnProof, is_form};
 use ebb_s3::server::port::Answer;
@@ -299,6 +299,10 @@ impl Front {
         let from = request.extensions().get().copied();
         if sts::is_login(&request) {
             return Ok(Box::pin(sts::answer(&self.gateway, request, from)).await);
+        }
+        if !passes_on && let Some(page) = upload_lists::answer(&self.gateway, &request) {
+            request.extensions().get().into_iter().for_each(|OnProof(proved)| proved());
+            return Ok(page);
         }
         lock(&intake.0).from = from;
         let source = request.headers().get("x-amz-copy-source").cloned();

@@ -34,6 +34,7 @@ mod shares;
 mod sts;
 mod sums;
 mod tree;
+mod upload_lists;
 mod uploads;
 mod watched;
 

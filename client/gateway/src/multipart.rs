@@ -8,6 +8,7 @@ use crate::put::Conditions;
 use crate::receive::{Received, Source, source_conditions};
 use crate::sums::{Algorithm, with_sum};
 use crate::tree::{Open, Tree};
+use crate::upload_lists::{AllUploads, Listed, PageRequest};
 use crate::uploads::{Part, Target, Upload, no_such_upload};
 use crate::{lock, peers};
 use ebb_metaplane_protocol::object::Etag;
@@ -238,7 +239,7 @@ impl Tree {
         })
     }
 
-    /// Lists the caller's uploads at this gateway.
+    /// Lists the caller's uploads at all gateways.
     pub(crate) async fn list_uploads(
         &self,
         input: ListMultipartUploadsInput,
@@ -256,7 +257,15 @@ impl Tree {
         let marker = input.key_marker.as_deref().unwrap_or_default();
         let (mut uploads, mut groups, mut last) = (Vec::new(), Vec::new(), None);
         let mut is_truncated = false;
-        for (key, id, begun) in self.gateway.uploads.list(&self.caller.name, &input.bucket) {
+        let request = PageRequest {
+            user: self.caller.name.to_string(),
+            bucket: input.bucket.clone(),
+            prefix: query.prefix.to_owned(),
+            after_key: marker.to_owned(),
+            after_id: input.upload_id_marker.clone().unwrap_or_default(),
+        };
+        let mut all = AllUploads::new(&self.gateway, request).await?;
+        while let Some(Listed { key, id, begun }) = all.next().await? {
             let group = query.group_of(&key).map(str::to_owned);
             let is_later = input.upload_id_marker.as_ref().is_some_and(|after| id > *after);
             let is_new = match &group {
@@ -267,7 +276,7 @@ impl Tree {
                 let path = self.path(&input.bucket, &key)?;
                 self.folders((path.split().0, path.of_bucket), Right::Read).await
             };
-            if !is_new || !key.starts_with(query.prefix) || is_allowed.await.is_err() {
+            if !is_new || is_allowed.await.is_err() {
                 continue;
             }
             is_truncated = uploads.len() + groups.len() >= max;

@@ -1,17 +1,21 @@
-//! Passes the requests of a multipart upload on to the gateway that began it (R129).
+//! Finds other gateways, and passes the requests of a multipart upload on to the one that began it
+//! (R129).
 //!
 //! The upload's id names that gateway, under a MAC: else a client could have a gateway call any
 //! address. The request goes on unchanged, within the cluster's TLS, and the owner checks it.
 
+use crate::error::of_client;
 use crate::server::Gateway;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_metaplane_protocol::admin::{AdminCall, AdminReply};
 use ebb_rpc::tls::{client_config, public_key};
 use hyper::body::Incoming;
 use hyper::header::EXPECT;
 use hyper_util::rt::TokioIo;
 use s3s::{Body, HttpResponse, S3Result, s3_error};
+use std::collections::BTreeSet;
 use std::io::{Error, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -21,6 +25,26 @@ use tokio::net::TcpStream;
 /// Time to reach another gateway.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
 const PURPOSE: &[u8] = b"ebb-gateway-upload";
+/// In the label of a gateway's session, these precede its two addresses.
+const LABEL_START: &str = "gateway at ";
+const LABEL_PEERS: &str = ", for gateways at ";
+
+/// The label of a gateway's session.
+pub(crate) fn label(for_clients: SocketAddr, for_peers: SocketAddr) -> String {
+    format!("{LABEL_START}{for_clients}{LABEL_PEERS}{for_peers}")
+}
+
+/// The other gateways that may have uploads. The files of an upload end with its gateway's session,
+/// so the sessions name them all.
+pub(crate) async fn others(gateway: &Gateway) -> S3Result<BTreeSet<SocketAddr>> {
+    let (cluster, call) = (gateway.fs().await?.cluster(), AdminCall::Labels(LABEL_START.into()));
+    let reply = Box::pin(cluster.admin(call, gateway.patience)).await.map_err(of_client)?;
+    let AdminReply::Labels(labels) = reply else {
+        return Err(s3_error!(InternalError, "the leader has not named the gateways"));
+    };
+    let all = labels.iter().filter_map(|label| label.split_once(LABEL_PEERS)?.1.parse().ok());
+    Ok(all.filter(|address| *address != gateway.uploads.owner).collect())
+}
 
 /// A new id for a user's upload at the gateway `owner`. It begins with a letter, so that no program
 /// takes it for an option.
@@ -56,28 +80,39 @@ pub(crate) async fn pass_on(
     if !signed.and_then(|value| value.to_str().ok()).is_some_and(|text| text.contains("expect")) {
         request.headers_mut().remove(EXPECT);
     }
-    let connect = async {
-        let stream = TcpStream::connect(owner).await?;
-        stream.set_nodelay(true)?;
-        let tls = tokio_rustls::TlsConnector::from(client_config(public_key(key))?);
-        // rustls needs a name. An address is not sent.
-        tls.connect(Ipv4Addr::UNSPECIFIED.into(), stream).await
-    };
-    let reply = async {
-        let stream = TokioIo::new(tokio::time::timeout(CONNECT_PATIENCE, connect).await??);
-        let mut builder = hyper::client::conn::http1::Builder::new();
-        let begun = builder.max_buf_size(128 << 10).handshake(stream).await;
-        let (mut sender, connection) = begun.map_err(Error::other)?;
-        tokio::spawn(connection);
-        sender.send_request(request).await.map_err(Error::other)
-    };
-    match reply.await {
+    match send(key, owner, request).await {
         Ok(reply) => Ok(reply.map(Body::from)),
         Err(e) if e.kind() == ErrorKind::ConnectionRefused => {
             Err(s3_error!(NoSuchUpload, "the upload has ended with its gateway: begin it again"))
         }
         Err(e) => Err(s3_error!(ServiceUnavailable, "the upload's gateway doesn't answer: {e}")),
     }
+}
+
+/// Sends a request to another gateway, within the cluster's TLS.
+pub(crate) async fn send<B>(
+    key: &ClusterKey,
+    peer: SocketAddr,
+    request: hyper::Request<B>,
+) -> Result<hyper::Response<Incoming>, Error>
+where
+    B: hyper::body::Body + Send + 'static,
+    B::Data: Send,
+    B::Error: Into<s3s::StdError>,
+{
+    let connect = async {
+        let stream = TcpStream::connect(peer).await?;
+        stream.set_nodelay(true)?;
+        let tls = tokio_rustls::TlsConnector::from(client_config(public_key(key))?);
+        // rustls needs a name. An address is not sent.
+        tls.connect(Ipv4Addr::UNSPECIFIED.into(), stream).await
+    };
+    let stream = TokioIo::new(tokio::time::timeout(CONNECT_PATIENCE, connect).await??);
+    let mut builder = hyper::client::conn::http1::Builder::new();
+    let begun = builder.max_buf_size(128 << 10).handshake(stream).await;
+    let (mut sender, connection) = begun.map_err(Error::other)?;
+    tokio::spawn(connection);
+    sender.send_request(request).await.map_err(Error::other)
 }
 
 #[cfg(test)]

@@ -96,7 +96,7 @@ impl Gateway {
         let no_bucket = || format!("bucket {:?} is not s3://BUCKET[/PREFIX]", config.bucket);
         Ok(Self {
             meta: config.meta.clone(),
-            label: format!("gateway at {address}"),
+            label: crate::peers::label(address, for_peers),
             patience: ebb_client::Config::default().patience,
             fs: OnceCell::new(),
             access: Access::new(&key),

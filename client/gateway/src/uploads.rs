@@ -11,6 +11,7 @@ use crate::receive::Received;
 use crate::shares::{Share, Shares};
 use crate::sums::{Algorithm, Sum};
 use crate::tree::Open;
+use crate::upload_lists::{Listed, PAGE_UPLOADS, PageRequest};
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;
 use ebb_metaplane_protocol::object::{Etag, Headers};
 use s3s::{S3Result, s3_error};
@@ -194,15 +195,16 @@ impl Uploads {
         (of == target).then(|| outcome.clone())
     }
 
-    /// The keys, ids and beginnings of a user's uploads to a bucket, in that order.
-    pub(crate) fn list(&self, user: &str, bucket: &str) -> Vec<(String, String, SystemTime)> {
+    /// The first uploads that a request asks for, in order.
+    pub(crate) fn list(&self, request: &PageRequest) -> Vec<Listed> {
         let table = lock(&self.table);
-        let all = table.open.iter().map(|(id, entry)| (id, &entry.upload));
-        let own = all.filter(|(_, u)| *u.target.user == *user && u.target.bucket == bucket);
-        let mut found: Vec<_> =
-            own.map(|(id, u)| (u.target.key.clone(), id.clone(), u.begun)).collect();
-        found.sort();
-        found
+        let all = table.open.iter().map(|(id, entry)| (&entry.upload.target, id, &entry.upload));
+        let mut found: Vec<_> = all.filter(|(target, id, _)| request.matches(target, id)).collect();
+        found.sort_unstable_by_key(|(target, id, _)| (&target.key, *id));
+        let first = found.into_iter().take(PAGE_UPLOADS);
+        first
+            .map(|(t, id, u)| Listed { key: t.key.clone(), id: id.clone(), begun: u.begun })
+            .collect()
     }
 
     /// Aborts the uploads that nobody continues. Returns the others, each with who has begun it.

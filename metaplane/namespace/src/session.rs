@@ -89,6 +89,13 @@ impl Reader<'_> {
         Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.label)).collect())
     }
 
+    /// The labels that begin with `start`, of the sessions whose clients have the cluster's key.
+    pub fn labels_with_key(&self, start: &str) -> FsResult<Vec<String>> {
+        let all = self.all_sessions()?.into_iter().map(|(_, session)| session);
+        let wanted = all.filter(|s| s.holder.is_none() && s.label.starts_with(start));
+        Ok(wanted.map(|session| session.label).collect())
+    }
+
     /// Number of a session's handles.
     pub fn handle_count(&self, id: SessionId) -> FsResult<Option<u32>> {
         Ok(self.session(id)?.map(|s| s.handles))

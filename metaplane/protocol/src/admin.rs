@@ -175,6 +175,9 @@ pub enum AdminCall {
     },
     /// The last hour, as far as this leader has seen it. Reply [`AdminReply::History`].
     History,
+    /// The labels of the sessions that have the cluster's key, if they begin with this text.
+    /// Gateways find each other by it. Reply [`AdminReply::Labels`].
+    Labels(String),
 }
 
 impl AdminCall {
@@ -634,4 +637,6 @@ pub enum AdminReply {
     },
     /// The last hour.
     History(History),
+    /// Labels of sessions.
+    Labels(Vec<String>),
 }

@@ -295,6 +295,7 @@ impl AdminCall {
             | Self::Revert
             | Self::Status
             | Self::History
+            | Self::Labels(_)
             | Self::SetDesired { .. }
             | Self::Size(_)
             | Self::Resize { .. }

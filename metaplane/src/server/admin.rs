@@ -98,6 +98,10 @@ impl Service {
         match call {
             AdminCall::Status => Ok(AdminReply::Status(Box::new(self.status().await?))),
             AdminCall::History => Ok(AdminReply::History(self.history_now())),
+            AdminCall::Labels(start) => {
+                let labels = self.voter.read(|_, r| r.labels_with_key(&start)).await;
+                Ok(AdminReply::Labels(labels.map_err(fs_error)??))
+            }
             AdminCall::SetDesired { nodes } => {
                 self.check_copies(nodes).await?;
                 let before = self.counts_now()?;

@@ -63,7 +63,7 @@ fn name_of(op: &Op) -> (&'static str, bool) {
 fn is_routine(call: &AdminCall) -> bool {
     use AdminCall::*;
     matches!(call, Status | Voters | Shards | Users | Volumes | Usage { .. } | Store { .. })
-        || matches!(call, Resize { .. } | Warn(_) | SetNodeState { .. } | MovePg { .. })
+        || matches!(call, Resize { .. } | Warn(_) | SetNodeState { .. } | MovePg { .. } | Labels(_))
         || matches!(call, Check(Some(_)) | Dump(Some(_)) | Strays | StoreLost { .. } | History)
 }
 

@@ -1,0 +1,143 @@
+//! Lists a user's multipart uploads at all gateways (R129).
+//!
+//! Each gateway knows only the uploads that it has begun. The one that has the client's request
+//! asks the others for a page each, and merges the pages. It signs its requests with the cluster's
+//! key, and checks the client's rights itself. If a gateway doesn't answer, the listing fails: a
+//! client would take a missing upload for one that has ended.
+
+use crate::peers;
+use crate::server::Gateway;
+use crate::uploads::Target;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use http_body_util::{BodyExt, Empty};
+use s3s::{Body, HttpResponse, S3Result, s3_error};
+use serde::{Deserialize, Serialize};
+use std::io::{Error, ErrorKind};
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+/// Uploads in one page of one gateway.
+pub(crate) const PAGE_UPLOADS: usize = 256;
+/// Most gateways that one listing asks at once.
+const ASKED_MAX: usize = 4;
+/// The time in which a gateway must send its page.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The header with the MAC of a request's query.
+const MAC_HEADER: &str = "x-ebb-uploads";
+const PURPOSE: &[u8] = b"ebb-gateway-list-uploads";
+
+/// An upload in a listing. Uploads are ordered by key, and then by id.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Listed {
+    pub(crate) key: String,
+    pub(crate) id: String,
+    pub(crate) begun: SystemTime,
+}
+
+/// The request for one gateway's next uploads.
+pub(crate) struct PageRequest {
+    pub(crate) user: String,
+    pub(crate) bucket: String,
+    pub(crate) prefix: String,
+    pub(crate) after_key: String,
+    pub(crate) after_id: String,
+}
+
+impl PageRequest {
+    pub(crate) fn matches(&self, target: &Target, id: &str) -> bool {
+        *target.user == self.user
+            && target.bucket == self.bucket
+            && target.key.starts_with(&self.prefix)
+            && (target.key.as_str(), id) > (self.after_key.as_str(), self.after_id.as_str())
+    }
+
+    fn to_query(&self) -> String {
+        form_urlencoded::Serializer::new(String::new())
+            .append_pair("user", &self.user)
+            .append_pair("bucket", &self.bucket)
+            .append_pair("prefix", &self.prefix)
+            .append_pair("key", &self.after_key)
+            .append_pair("id", &self.after_id)
+            .finish()
+    }
+
+    fn of_query(query: &str) -> Option<Self> {
+        let values = form_urlencoded::parse(query.as_bytes()).map(|(_, value)| value.into_owned());
+        let [user, bucket, prefix, after_key, after_id] = Vec::from_iter(values).try_into().ok()?;
+        Some(Self { user, bucket, prefix, after_key, after_id })
+    }
+}
+
+/// The reply to another gateway's request for a page. `None`: it is no such request.
+pub(crate) fn answer<B>(gateway: &Gateway, request: &hyper::Request<B>) -> Option<HttpResponse> {
+    let mac = hex::decode(request.headers().get(MAC_HEADER)?).ok()?;
+    let query = request.uri().query()?;
+    gateway.key.verify(&[PURPOSE, query.as_bytes()], &mac.try_into().ok()?).then_some(())?;
+    let page = gateway.uploads.list(&PageRequest::of_query(query)?);
+    Some(HttpResponse::new(Body::from(serde_json::to_vec(&page).ok()?)))
+}
+
+/// Asks another gateway for a page.
+async fn ask(gateway: &Gateway, peer: SocketAddr, query: &str) -> S3Result<Vec<Listed>> {
+    let page = async {
+        let mac = hex::encode(gateway.key.sign(&[PURPOSE, query.as_bytes()]));
+        let request = hyper::Request::get(format!("/?{query}")).header(MAC_HEADER, mac);
+        let request = request.body(Empty::<Bytes>::new()).map_err(Error::other)?;
+        let reply = peers::send(&gateway.key, peer, request).await?;
+        let body = reply.into_body().collect().await.map_err(Error::other)?;
+        serde_json::from_slice(&body.to_bytes()).map_err(Error::other)
+    };
+    match tokio::time::timeout(PAGE_TIMEOUT, page).await.unwrap_or_else(|e| Err(e.into())) {
+        Ok(page) => Ok(page),
+        // The gateway has ended, and its session has not expired yet.
+        Err(e) if e.kind() == ErrorKind::ConnectionRefused => Ok(Vec::new()),
+        Err(e) => Err(s3_error!(ServiceUnavailable, "another gateway doesn't answer: {e}")),
+    }
+}
+
+/// The uploads of all gateways that match a request, in order.
+pub(crate) struct AllUploads<'a> {
+    gateway: &'a Gateway,
+    peers: Vec<SocketAddr>,
+    /// `None`: `page` is the last one.
+    request: Option<PageRequest>,
+    page: std::vec::IntoIter<Listed>,
+}
+
+impl<'a> AllUploads<'a> {
+    pub(crate) async fn new(gateway: &'a Gateway, request: PageRequest) -> S3Result<Self> {
+        let peers = peers::others(gateway).await?.into_iter().collect();
+        Ok(Self { gateway, peers, request: Some(request), page: Default::default() })
+    }
+
+    pub(crate) async fn next(&mut self) -> S3Result<Option<Listed>> {
+        if self.page.as_slice().is_empty()
+            && let Some(request) = self.request.take()
+        {
+            let page = self.merged_page(&request).await?;
+            self.request = page.get(PAGE_UPLOADS - 1).map(|last| PageRequest {
+                after_key: last.key.clone(),
+                after_id: last.id.clone(),
+                ..request
+            });
+            self.page = page.into_iter();
+        }
+        Ok(self.page.next())
+    }
+
+    /// The first uploads of all gateways. Each of them is among the first of its own gateway.
+    async fn merged_page(&self, request: &PageRequest) -> S3Result<Vec<Listed>> {
+        let (mut merged, query) = (self.gateway.uploads.list(request), request.to_query());
+        let asks = Vec::from_iter(self.peers.iter().map(|peer| ask(self.gateway, *peer, &query)));
+        let mut pages = futures::stream::iter(asks).buffer_unordered(ASKED_MAX);
+        while let Some(page) = pages.try_next().await? {
+            merged.extend(page);
+            merged.sort();
+            // Two addresses may lead to one gateway.
+            merged.dedup();
+            merged.truncate(PAGE_UPLOADS);
+        }
+        Ok(merged)
+    }
+}
