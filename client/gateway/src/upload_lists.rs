@@ -141,3 +141,25 @@ impl<'a> AllUploads<'a> {
         Ok(merged)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::GatewayConfig;
+    use ebb_dataplane_protocol::auth::ClusterKey;
+
+    #[test]
+    fn a_page_is_sent_only_for_a_query_that_the_clusters_key_has_signed() {
+        let (key, address) = (ClusterKey::new([1; 32]), ([127, 0, 0, 1], 1).into());
+        let config = GatewayConfig::new(address, Vec::new(), "key".into(), "s3://b".into());
+        let gateway = Gateway::new(&config, key.clone(), [address; 2]).expect("a gateway");
+        let query = |user| format!("user={user}&bucket=b&prefix=&key=&id=");
+        let is_answered = |signer: &ClusterKey, user| {
+            let mac = hex::encode(signer.sign(&[PURPOSE, query("ada").as_bytes()]));
+            let request = hyper::Request::get(format!("/?{}", query(user))).header(MAC_HEADER, mac);
+            answer(&gateway, &request.body(()).expect("a request")).is_some()
+        };
+        assert!(is_answered(&key, "ada"));
+        assert!(!is_answered(&key, "bob") && !is_answered(&ClusterKey::new([2; 32]), "ada"));
+    }
+}
