@@ -278,8 +278,8 @@ impl Shared {
         }
     }
 
-    /// Copies a write into the client's buffer. For an append, `io.offset` is the end of the file
-    /// as the kernel knows it, which may be old.
+    /// Copies a write into the client's buffer, and syncs it if the kernel won't. For an append,
+    /// `io.offset` is the end of the file as the kernel knows it, which may be old.
     fn write(self: &Arc<Self>, inode: InodeId, io: Io, data: &[u8], reply: Reply) {
         let call = self.meter.begin(Call::Write);
         // Pages written through a mapping have an offset, even if the file is open for appending.
@@ -287,7 +287,7 @@ impl Shared {
         let ends_privileges =
             io.ends_privileges && self.fs.has_privileges(io.file).unwrap_or(false);
         let copy = || match is_append {
-            _ if ends_privileges => Ok(None),
+            _ if ends_privileges || io.needs_sync() => Ok(None),
             true => Ok(self.fs.try_append(io.file, data)?.map(|a| (a.offset, a.unsent))),
             false => {
                 Ok(self.fs.try_write(io.file, io.offset, data)?.map(|unsent| (io.offset, unsent)))
@@ -317,7 +317,11 @@ impl Shared {
             };
             let written = written.await;
             let was_elsewhere = written.as_ref().is_ok_and(|at| *at != io.offset);
-            reply.with("write", written.map(|_| Body::size(io.size)));
+            let done = match written {
+                Ok(_) if io.needs_sync() => s.fs.fsync(io.file).await,
+                written => written.map(drop),
+            };
+            reply.with("write", done.map(|()| Body::size(io.size)));
             if was_elsewhere {
                 // In a task of its own: the call has ended.
                 s.spawn(async move |s| s.kernel.forget_pages(inode).await);

@@ -64,6 +64,11 @@ impl Hold {
     }
 }
 
+/// Limit of [`State::writers`], so that the inode's record fits into a slot of the journal. A
+/// successor repeats the writes of older calls. Those have offsets, so that does no harm: the
+/// kernel begins no other call that writes the file while an append waits for its reply.
+const WRITERS_MAX: usize = 32;
+
 /// A running or finished readahead of one block.
 pub(crate) type Fetch = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
 
@@ -301,6 +306,9 @@ impl State {
     pub(crate) fn note_writer(&mut self, offset: u64) {
         if let Some(call) = self.journal.as_ref().and_then(|_| SystemCall::current()) {
             self.writers.retain(|(call, ..)| call.strong_count() > 0);
+            if self.writers.len() >= WRITERS_MAX {
+                self.writers.remove(0);
+            }
             self.writers.push((Arc::downgrade(&call), call.id(), offset));
         }
     }

@@ -1,7 +1,7 @@
 //! Writes the bodies of replies.
 
 use super::REQUEST_BYTES;
-use super::request::{Init, OFFSET_MAX};
+use super::request::{DIRECT_HANDLE, Init, OFFSET_MAX};
 use ebb_client::{Attr, FileKind, Locked, StatFs};
 use std::time::Duration;
 
@@ -148,7 +148,8 @@ impl Body {
 
     /// Adds a `fuse_open_out`.
     pub(crate) fn opened(self, handle: u64, flags: u32) -> Self {
-        self.u64(handle).u32(flags).u32(0)
+        let direct = if flags & open::DIRECT_IO != 0 { DIRECT_HANDLE } else { 0 };
+        self.u64(handle | direct).u32(flags).u32(0)
     }
 
     /// `fuse_write_out`, or `fuse_getxattr_out`.

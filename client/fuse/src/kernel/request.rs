@@ -6,6 +6,9 @@ use ebb_client::{FileHandle, Lock, LockMode, Owner, SetAttr, Time, TimeChange};
 pub(crate) const RESENT: u64 = 1 << 63;
 /// The kernel's largest offset; in a lock it means the end of the file.
 pub(super) const OFFSET_MAX: u64 = i64::MAX as u64;
+/// Set in the kernel's handle of a file that was opened with [`super::open::DIRECT_IO`]. The flags
+/// of a write don't show that: `fcntl` can remove O_APPEND. A successor gets the same handles.
+pub(super) const DIRECT_HANDLE: u64 = 1 << 63;
 
 /// A request.
 #[derive(Debug)]
@@ -39,8 +42,21 @@ pub(crate) struct Io {
     pub(crate) is_of_cache: bool,
     /// A write that must remove the set-user-ID and set-group-ID bits.
     pub(crate) ends_privileges: bool,
-    /// The flags of the open file.
+    /// The flags of the open file, with those of `pwritev2` for syncs.
     pub(crate) flags: i32,
+    /// The file was opened with [`super::open::DIRECT_IO`].
+    bypasses_cache: bool,
+}
+
+impl Io {
+    /// Whether a write must be durable before its reply. After a write through its page cache, the
+    /// kernel sends an FSYNC for O_SYNC and O_DSYNC. It sends none for a file that bypasses the
+    /// cache, or after an asynchronous write with O_DIRECT.
+    pub(crate) fn needs_sync(&self) -> bool {
+        // O_SYNC includes the bit of O_DSYNC.
+        let is_synchronous = self.flags & libc::O_DSYNC != 0 && !self.is_of_cache;
+        is_synchronous && (self.bypasses_cache || self.flags & libc::O_DIRECT != 0)
+    }
 }
 
 /// The requests that a mount answers.
@@ -162,7 +178,7 @@ impl<'a> Fields<'a> {
     }
 
     fn file(&mut self) -> Option<FileHandle> {
-        self.u64().map(FileHandle)
+        self.u64().map(|handle| FileHandle(handle & !DIRECT_HANDLE))
     }
 
     fn name(&mut self) -> Option<&'a [u8]> {
@@ -172,16 +188,17 @@ impl<'a> Fields<'a> {
 
     /// `fuse_read_in` or `fuse_write_in`.
     fn io(&mut self) -> Option<Io> {
-        let (file, offset, size, how) = (self.file()?, self.u64()?, self.u32()?, self.u32()?);
+        let (handle, offset, size, how) = (self.u64()?, self.u64()?, self.u32()?, self.u32()?);
         let flags = self.skip(8)?.u32()? as i32;
         self.skip(4)?;
         Some(Io {
-            file,
+            file: FileHandle(handle & !DIRECT_HANDLE),
             offset,
             size,
             is_of_cache: how & 1 != 0,
             ends_privileges: how & 4 != 0,
             flags,
+            bypasses_cache: handle & DIRECT_HANDLE != 0,
         })
     }
 
