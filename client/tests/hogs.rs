@@ -270,7 +270,14 @@ async fn a_reader_stops_no_writer_and_puts_nothing_large_into_the_log() {
     let team = Team::start(1).await;
     let (bob, inode) = (team.liar(team.token("bob").await).await, team.inode("shared/f").await);
     bob.open(inode, OpenMode::default()).await;
-    let claim = bob.op(Op::Lock { inode, lock: lock::end(LockMode::Exclusive), wait: false }).await;
+    let claim = bob
+        .op(Op::Lock {
+            inode,
+            file: lock::NO_FILE,
+            lock: lock::end(LockMode::Exclusive),
+            wait: false,
+        })
+        .await;
     assert!(matches!(claim, Err(FsError::Denied(_))), "{claim:?}");
     let large = bob.op(Op::Release { handles: vec![HandleId(7); 24_000] }).await;
     assert!(matches!(large, Err(FsError::Invalid(_))), "{large:?}");
@@ -415,7 +422,7 @@ async fn a_request_waits_for_a_turn_of_its_user_and_then_has_only_the_present_ri
     let (ada, inode) = (team.liar(team.token("ada").await).await, team.inode("shared/f").await);
     let lock = lock::Lock { owner: 1, start: 0, end: 9, mode: LockMode::Exclusive, pid: 1 };
     ada.open(inode, WRITE).await;
-    ada.op(Op::Lock { inode, lock, wait: false }).await.expect("free");
+    ada.op(Op::Lock { inode, file: 1, lock, wait: false }).await.expect("free");
     // A question about a lock waits while its owner says that it may be about to end.
     ada.query(Query::Closing(inode)).await.expect("noted");
     let closing =

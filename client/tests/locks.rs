@@ -1,7 +1,9 @@
 //! Locks on ranges of files among clients (docs/PROTOCOL.md, R57).
 
 use crate::common::{TestCluster, until};
-use ebb_client::{ClientError, FileHandle, FileSystem, InodeId, Lock, LockMode, OpenFlags, Owner};
+use ebb_client::{
+    ClientError, FileHandle, FileSystem, InodeId, Lock, LockMode, OpenFlags, Owner, SystemCall,
+};
 use ebb_metaplane_protocol::FsError;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -90,14 +92,70 @@ async fn a_late_release_ends_the_locks_that_no_other_file_has_taken() {
     assert!(tries(&a, old, whole(LockMode::Shared)).await);
     assert!(tries(&b, theirs, range(0, 9, LockMode::Shared)).await);
     assert!(tries(&a, new, range(100, 109, LockMode::Exclusive)).await);
+    assert!(tries(&a, new, range(200, 209, LockMode::Exclusive)).await);
     assert!(!tries(&a, new, whole(LockMode::Exclusive)).await);
     a.release(old).await.expect("a close");
-    for (start, end, is_free) in
-        [(0, 99, true), (100, 100, false), (109, 109, false), (110, u64::MAX, true)]
-    {
+    for (start, end, is_free) in [
+        (0, 99, true),
+        (100, 100, false),
+        (109, 109, false),
+        (110, 199, true),
+        (200, 209, false),
+        (210, u64::MAX, true),
+    ] {
         let got = tries(&b, theirs, range(start, end, LockMode::Exclusive)).await;
         assert_eq!(got, is_free, "from {start}");
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_late_release_ends_its_locks_while_the_next_file_of_its_owner_waits_for_them() {
+    let cluster = TestCluster::start(1).await;
+    let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
+    let (old, new, theirs) = (open(&a, "f").await, open(&a, "f").await, open(&b, "f").await);
+    let all = whole(LockMode::Exclusive);
+    assert!(tries(&a, old, whole(LockMode::Shared)).await);
+    assert!(tries(&b, theirs, whole(LockMode::Shared)).await);
+    let waiting = SystemCall::new(1, false);
+    let release = async {
+        assert!(a.locked(new, all).await.expect("an answer").is_some());
+        a.release(old).await.expect("a close");
+        waiting.interrupt();
+    };
+    let (gave_up, ()) = tokio::join!(biased; waiting.clone().run(a.lock(new, all, true)), release);
+    assert!(matches!(gave_up, Err(ClientError::Interrupted)), "{gave_up:?}");
+    assert_eq!(b.locked(theirs, all).await.expect("an answer"), None);
+    cluster.stop().await;
+}
+
+/// The kernel releases the file of a killed program, although its request has no reply yet.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_lock_that_is_granted_after_the_release_of_its_file_ends_at_once() {
+    let cluster = TestCluster::start(1).await;
+    let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
+    let (killed, stays, theirs) = (open(&a, "f").await, open(&a, "f").await, open(&b, "f").await);
+    let all = whole(LockMode::Exclusive);
+    assert!(tries(&b, theirs, all).await);
+    let release = async {
+        assert!(a.locked(stays, all).await.expect("an answer").is_some());
+        a.release(killed).await.expect("a close");
+        b.unlock_all(theirs, ME).await.expect("an unlock");
+    };
+    let _ = tokio::join!(biased; a.lock(killed, all, true), release);
+    assert_eq!(b.locked(theirs, all).await.expect("an answer"), None);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn adjacent_locks_of_one_owner_through_two_files_are_shown_as_one() {
+    let cluster = TestCluster::start(1).await;
+    let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
+    for start in [0, 10, 20] {
+        assert!(tries(&a, open(&a, "f").await, range(start, start + 9, LockMode::Shared)).await);
+    }
+    let found = b.locked(open(&b, "f").await, range(15, 15, LockMode::Exclusive)).await;
+    assert_eq!(found.expect("an answer").map(|lock| (lock.start, lock.end)), Some((0, 29)));
     cluster.stop().await;
 }
 
@@ -185,7 +243,7 @@ async fn an_unlock_wakes_the_waiting_client() {
     assert!(waits[10] < Duration::from_millis(200), "{waits:?}");
     // The client gives up, and has no lock then.
     assert!(tries(&a, fa, whole(LockMode::Shared)).await);
-    let call = ebb_client::SystemCall::new(1, false);
+    let call = SystemCall::new(1, false);
     let waiting = call.clone().run(b.lock(fb, whole(LockMode::Exclusive), true));
     let (gave_up, _) = tokio::join!(biased; waiting, async { call.interrupt() });
     assert!(matches!(gave_up, Err(ClientError::Interrupted)), "{gave_up:?}");

@@ -324,6 +324,31 @@ async fn a_successor_whose_session_has_expired_reports_lost_files_and_locks() {
     cluster.stop().await;
 }
 
+/// The kernel has given a new open file the owner of a closed one, whose release is late (R74).
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_successor_ends_the_locks_of_a_closed_file_whose_owner_has_locked_again() {
+    let cluster = TestCluster::start(1).await;
+    let (client, (tell, told)) = (Client::of(&cluster), mpsc::channel());
+    let (flags, part) = (OpenFlags { exclusive: false, ..NEW }, Lock { end: 9, ..LOCK });
+    let work = async move |fs: FileSystem, _| {
+        for (id, lock) in [(1, LOCK), (2, part)] {
+            let open = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, flags);
+            let file = SystemCall::new(id, false).run(open).await.expect("an open").handle;
+            fs.lock(file, lock, false).await.expect("a lock");
+            tell.send(file).expect("the test waits");
+        }
+    };
+    let _dead = client.live(work).await;
+    let ((fs, _), other) = (client.start(Vec::new()).await, cluster.fs("other").await);
+    let theirs = other.create(InodeId::ROOT, b"f", 0o644, OWNER, flags).await.expect("an open");
+    for end in [Some(part.end), None] {
+        fs.release(told.recv().expect("a file")).await.expect("a close");
+        let left = other.locked(theirs.handle, LOCK).await.expect("an answer");
+        assert_eq!(left.map(|lock| lock.end), end);
+    }
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn lost_changes_are_reported_although_the_process_that_found_them_lost_dies() {
     let cluster = TestCluster::start(1).await;

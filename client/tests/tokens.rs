@@ -347,6 +347,7 @@ async fn guessed_inodes_and_handles_reach_nothing_and_a_reader_changes_nothing()
             }
             let lock = Op::Lock {
                 inode: file,
+                file: 1,
                 lock: lock::Lock { owner: 1, ..lock::end(LockMode::Exclusive) },
                 wait: false,
             };

@@ -223,7 +223,6 @@ impl FileSystem {
             write,
             detector: Mutex::default(),
             seen_failures: AtomicU64::new(failures),
-            lockers: Mutex::default(),
             entry: OnceLock::new(),
         };
         self.shared.files().insert(id, Arc::new(file));
@@ -386,11 +385,8 @@ impl FileSystem {
     /// Closes a handle, after its last descriptor. Returns an error that no fsync has reported.
     #[boxed]
     pub async fn release(&self, handle: FileHandle) -> Result<()> {
-        let file = self.file(handle)?;
-        let (inode, has_locked) = (&file.inode, !file.lockers().is_empty());
-        // Before the file goes: a new lock either finds the file, or waits.
-        let releasing = if has_locked { Some(inode.releasing.lock().await) } else { None };
-        self.shared.files().remove(&handle.0).ok_or(ClientError::BadHandle)?;
+        let file = self.shared.files().remove(&handle.0).ok_or(ClientError::BadHandle)?;
+        let inode = &file.inode;
         if !inode.queue_body(true).await.unwrap_or(false) && inode.state().may_get_body() {
             // The open tells the metadata plane that no body follows, so that the file is flushed.
             let _ = inode.take_handles(self.shared.cluster.deadline()).await;
@@ -407,12 +403,11 @@ impl FileSystem {
         };
         let stored = if must_store { Self::settle(&file).await } else { Ok(()) };
         let mut committed = Ok(());
-        if !file.lockers().is_empty() {
+        if self.shared.locks.has_file(inode.id, file.id) {
             // The next owner of the lock must see what was written under it.
             committed = inode.commit().await;
-            self.unlock_everybody(&file).await;
+            self.release_locks(&file).await;
         }
-        drop(releasing);
         let result = match committed {
             Ok(()) => self.release_remote(&file).await,
             Err(e) => Err(e),

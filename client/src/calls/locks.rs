@@ -6,24 +6,19 @@
 //! closed and opened again.
 
 use crate::Result;
-use crate::base::deadline::turn;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::journal::call::{SystemCall, unless_interrupted};
+use crate::journal::call::SystemCall;
 use crate::journal::saved::Record;
 use crate::open::file::{FileHandle, OpenFile};
-use crate::open::owners::{Locker, Range};
+use crate::open::owners::{Locker, Note};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lock::{LOCKED, Lock, LockMode, Locked};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Pause between the requests of a caller that can't wait at the leader.
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// Open files, each with the range that its release spared before a lock request.
-type Spared = Vec<(Arc<OpenFile>, Option<Range>)>;
 
 /// Unlocks a whole file.
 fn nothing(owner: u64) -> Lock {
@@ -39,7 +34,7 @@ impl FileSystem {
     pub async fn lock(&self, handle: FileHandle, lock: Lock, wait: bool) -> Result<Option<Attr>> {
         let file = self.file(handle)?;
         let inode = &file.inode;
-        let has_some = self.shared.locks.asked((inode.id, lock.owner)) > 0;
+        let has_some = self.shared.locks.has_owner(inode.id, lock.owner);
         if lock.mode == LockMode::Unlock && !has_some {
             return Ok(None);
         }
@@ -77,20 +72,20 @@ impl FileSystem {
     async fn try_lock(&self, file: &OpenFile, lock: Lock, wait: bool) -> Result<()> {
         let inode = &file.inode;
         let locks = &self.shared.locks;
-        let place = (inode.id, lock.owner);
+        let locker = Locker { owner: lock.owner, file: file.id };
         let permit = if wait { locks.waits.try_acquire().ok() } else { None };
         let deadline = self.shared.cluster.deadline();
         // A session's locks on a file end with its last handle in the log.
         inode.take_handles(deadline).await?;
         let remote = inode.live_remote(false, deadline).await?;
-        let op = Op::Lock { inode: inode.id, lock, wait: permit.is_some() };
+        let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };
         let cluster = &self.shared.cluster;
         let send = || cluster.mutate_until(op, Some(remote.epoch), deadline, Some(LOCKED));
         if lock.mode == LockMode::Unlock {
-            let asked = locks.asked(place);
+            let sent = locks.next_number();
             match send().await {
                 Ok(_) if (lock.start, lock.end) == (0, u64::MAX) => {
-                    locks.has_none(inode, lock.owner, asked);
+                    locks.forget(inode, |other, noted| other.owner == lock.owner && noted < sent);
                 }
                 // The locks ended with the session.
                 Ok(_) | Err(ClientError::Fs(FsError::SessionExpired)) => {}
@@ -98,23 +93,16 @@ impl FileSystem {
             }
             return Ok(());
         }
-        let releasing = unless_interrupted(turn(&inode.releasing, deadline)).await?;
         // From here on the lock may exist, whatever the reply is.
-        let had_none = locks.asked(place) == 0;
-        let (asked, spared) = self.note_lock(file, lock);
-        drop(releasing);
+        let note = self.note_lock(file, locker);
         let answer = send().await;
-        let _releasing = inode.releasing.lock().await;
         match &answer {
             // The lock was refused for certain.
             Err(ClientError::Fs(
                 FsError::Locked | FsError::NoLocks | FsError::Deadlock | FsError::Invalid(_),
             )) => {
-                for (other, before) in spared.into_iter().filter(|_| locks.asked(place) == asked) {
-                    other.lockers().entry(lock.owner).and_modify(|l| l.spared = before);
-                }
-                if had_none {
-                    locks.has_none(inode, lock.owner, asked);
+                if note.is_first {
+                    locks.forget(inode, |_, noted| noted == note.number);
                 }
             }
             Err(ClientError::Fs(FsError::SessionExpired)) => {
@@ -122,34 +110,24 @@ impl FileSystem {
                 return Err(FsError::Again { retry_after_ms: 0, why: LOCKED.to_owned() }.into());
             }
             // Another thread of the owner may have unlocked everything while this one waited.
-            _ => drop(self.note_lock(file, lock)),
+            _ => _ = self.note_lock(file, locker),
         }
-        answer.map(|_| inode.state().locked = Some(remote.epoch))
+        if answer.is_ok() {
+            inode.state().locked = Some(remote.epoch);
+        }
+        // A killed program doesn't wait for this request, so its release may have overtaken it.
+        if self.file(FileHandle(file.id)).is_err() {
+            self.release_locks(file).await;
+            return Err(ClientError::BadHandle);
+        }
+        answer.map(drop)
     }
 
-    /// Notes a lock that may exist, so that the late release of another file spares it (R74).
-    /// Returns the request's number. The caller holds the inode's `releasing`.
-    fn note_lock(&self, file: &OpenFile, Lock { owner, start, end, .. }: Lock) -> (u64, Spared) {
-        {
-            let mut lockers = file.lockers();
-            let journal = self.shared.cluster.journal.as_ref();
-            let entry = lockers.remove(&owner).and_then(|known| known.entry);
-            let entry =
-                entry.or_else(|| Some(journal?.add(&Record::Locker { file: file.id, owner })));
-            lockers.insert(owner, Locker { entry, ..Locker::default() });
-        }
-        let spare = |other: u64| {
-            let other = self.file(FileHandle(other)).ok()?;
-            let before = other.lockers().get_mut(&owner).map(|locker| {
-                let (first, last) = locker.spared.unwrap_or((start, end));
-                locker.entry = None;
-                locker.spared.replace((first.min(start), last.max(end)))
-            })?;
-            Some((other, before))
-        };
-        let files = Vec::from_iter(file.inode.state().holds.keys().copied());
-        let spared = files.into_iter().filter(|other| *other != file.id).filter_map(spare);
-        (self.shared.locks.asks((file.inode.id, owner)), spared.collect())
+    /// Notes a lock that may exist, also in the journal.
+    fn note_lock(&self, file: &OpenFile, locker: Locker) -> Note {
+        let record = Record::Locker { file: locker.file, owner: locker.owner };
+        let entry = || Some(self.shared.cluster.journal.as_ref()?.add(&record));
+        self.shared.locks.note(file.inode.id, locker, entry)
     }
 
     /// A lock of another owner that conflicts with this one.
@@ -163,9 +141,7 @@ impl FileSystem {
 
     /// Releases all locks of an owner that closes an open file. Sends nothing if there are none.
     pub async fn unlock_all(&self, handle: FileHandle, owner: u64) -> Result<()> {
-        self.lock(handle, nothing(owner), false).await?;
-        self.file(handle)?.lockers().entry(owner).and_modify(|locker| locker.has_closed = true);
-        Ok(())
+        self.lock(handle, nothing(owner), false).await.map(drop)
     }
 
     /// Reports that a descriptor was closed that may have been the last one of an open file. Its
@@ -174,27 +150,19 @@ impl FileSystem {
     pub async fn closing(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         let inode = file.inode.id;
-        let has_some = |owner: &u64| self.shared.locks.asked((inode, *owner)) > 0;
-        if file.lockers().keys().any(has_some) {
+        if self.shared.locks.has_file(inode, file.id) {
             self.shared.cluster.query(Query::Closing(inode)).await?;
         }
         Ok(())
     }
 
-    /// Releases the locks that end with an open file.
-    pub(crate) async fn unlock_everybody(&self, file: &OpenFile) {
-        let left = Vec::from_iter(file.lockers().iter().map(|(owner, of)| (*owner, of.left())));
-        for (owner, ranges) in left {
-            let asked = self.shared.locks.asked((file.inode.id, owner));
-            for &(start, end) in ranges.iter().filter(|_| asked > 0) {
-                let unlock = Lock { start, end, ..nothing(owner) };
-                if let Err(e) = self.try_lock(file, unlock, false).await {
-                    tracing::debug!(inode = file.inode.id.0, error = %e, "could not release a lock, which ends with the handle");
-                }
-            }
-            if ranges == [(0, u64::MAX)] {
-                self.shared.locks.has_none(&file.inode, owner, asked);
-            }
+    /// Unlocks the ranges that were locked through an open file, at its release (R74).
+    pub(crate) async fn release_locks(&self, file: &OpenFile) {
+        let inode = file.inode.id;
+        let op = Op::ReleaseLocks { inode, file: file.id };
+        if let Err(error) = self.shared.cluster.mutate(op, None).await {
+            tracing::debug!(%inode, %error, "a closed file's locks end with the last handle");
         }
+        self.shared.locks.forget(&file.inode, |locker, _| locker.file == file.id);
     }
 }

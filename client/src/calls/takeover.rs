@@ -318,8 +318,7 @@ impl FileSystem {
             file.seen_failures.store(saved.seen_failures, Ordering::Release);
             file.entry.get_or_init(|| entry);
             for (owner, entry) in lockers.remove(&saved.file).unwrap_or_default() {
-                self.shared.locks.asks((id, owner));
-                file.lockers().insert(owner, Locker { entry: Some(entry), ..Locker::default() });
+                self.shared.locks.note(id, Locker { owner, file: file.id }, || Some(entry));
             }
         }
         if !saved.stale {

@@ -11,7 +11,7 @@ use crate::base::error::ClientError;
 use crate::open::inode::{OpenInode, State};
 use crate::open::shared::Shared;
 use crate::open::writer::{Unsent, check_end};
-use ebb_metaplane_protocol::lock::{LockMode, end};
+use ebb_metaplane_protocol::lock::{LockMode, NO_FILE, end};
 use ebb_metaplane_protocol::{FsError, Op};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -128,7 +128,8 @@ impl OpenInode {
             // This inode's object was replaced. The claim now belongs to the new inode.
             return committed;
         }
-        let op = Op::Lock { inode: self.id, lock: end(LockMode::Unlock), wait: false };
+        let op =
+            Op::Lock { inode: self.id, file: NO_FILE, lock: end(LockMode::Unlock), wait: false };
         match self.shared.cluster.mutate_by(op, Some(claim.epoch), deadline).await {
             // The claim ended with the session, or with the last handle.
             Ok(_) | Err(ClientError::Fs(FsError::SessionExpired | FsError::Stale)) => committed,

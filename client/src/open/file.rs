@@ -3,12 +3,10 @@
 use crate::Result;
 use crate::journal::file::Entry;
 use crate::open::inode::OpenInode;
-use crate::open::owners::Locker;
 use crate::open::readahead::Detector;
 use ebb_metaplane_protocol::attr::Attr;
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// Owner of a new file or directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,16 +59,10 @@ pub(crate) struct OpenFile {
     /// Number of the inode's failed background writes that this handle has reported, or that
     /// happened before its open.
     pub(crate) seen_failures: AtomicU64,
-    /// Owners that may have a lock through this file.
-    pub(crate) lockers: Mutex<BTreeMap<u64, Locker>>,
     pub(crate) entry: OnceLock<Entry>,
 }
 
 impl OpenFile {
-    pub(crate) fn lockers(&self) -> MutexGuard<'_, BTreeMap<u64, Locker>> {
-        self.lockers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The error of a failed background write that this handle has not reported yet. An fsync
     /// returns it once per handle.
     pub(crate) fn take_failure(&self) -> Result<()> {

@@ -84,8 +84,6 @@ pub(crate) struct OpenInode {
     pub(crate) granting: tokio::sync::Mutex<()>,
     /// Only one commit runs at a time.
     pub(crate) committing: tokio::sync::Mutex<()>,
-    /// A release has it until its file's locks have ended. A new lock waits for that (R74).
-    pub(crate) releasing: tokio::sync::Mutex<()>,
     /// Its writes count there, too. It is set before the first one.
     pub(crate) share: OnceLock<Arc<WriteShare>>,
 }
@@ -196,7 +194,6 @@ impl OpenInode {
             changed: Notify::new(),
             granting: tokio::sync::Mutex::default(),
             committing: tokio::sync::Mutex::default(),
-            releasing: tokio::sync::Mutex::default(),
             share: OnceLock::new(),
         }
     }

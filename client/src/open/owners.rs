@@ -1,11 +1,11 @@
-//! The owners that may have locks on open files (docs/PROTOCOL.md, R57).
+//! The owners that may have locks on open files (docs/PROTOCOL.md, R57 and R74).
 
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::journal::file::Entry;
 use crate::open::inode::OpenInode;
 use ebb_dataplane_protocol::InodeId;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
@@ -14,40 +14,34 @@ use tokio::sync::Semaphore;
 /// Further callers repeat their request after a pause.
 const WAITS_MAX: usize = 32;
 
-/// The first and the last byte.
-pub(crate) type Range = (u64, u64);
-
-/// An owner that has locked through an open file. It says what the file's release unlocks (R74).
-#[derive(Default)]
+/// An owner, and the open file through which it locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Locker {
-    /// Only the file of the owner's last lock has a record in the journal.
-    pub(crate) entry: Option<Entry>,
-    /// The owner has closed a descriptor of the file since, which ended all its locks.
-    pub(crate) has_closed: bool,
-    /// Covers all that the owner has locked through other files since.
-    pub(crate) spared: Option<Range>,
+    pub(crate) owner: u64,
+    pub(crate) file: u64,
 }
 
-impl Locker {
-    /// The ranges to unlock at the file's release.
-    pub(crate) fn left(&self) -> Vec<Range> {
-        match self.spared {
-            _ if self.has_closed => Vec::new(),
-            None => vec![(0, u64::MAX)],
-            Some((start, end)) => {
-                let before = start.checked_sub(1).map(|last| (0, last));
-                let after = end.checked_add(1).map(|first| (first, u64::MAX));
-                before.into_iter().chain(after).collect()
-            }
-        }
-    }
+/// A locker that may have locks.
+struct Noted {
+    /// The number of its latest note. The threads of a process are one owner. So a reply proves
+    /// that an owner has no locks only if there was no note since the request.
+    number: u64,
+    entry: Option<Entry>,
 }
 
-/// Owners that may have locks.
+/// The result of [`Locks::note`].
+#[derive(Clone, Copy)]
+pub(crate) struct Note {
+    pub(crate) number: u64,
+    /// The locker had no locks before.
+    pub(crate) is_first: bool,
+}
+
+type Lockers = HashMap<InodeId, BTreeMap<Locker, Noted>>;
+
+/// The lockers that may have locks. The log has the ranges; this table only saves requests.
 pub(crate) struct Locks {
-    /// The number of the last lock request, by file and owner. The threads of a process are one
-    /// owner. So a reply proves that an owner has no locks only if there was no request since.
-    owners: Mutex<HashMap<InodeId, HashMap<u64, u64>>>,
+    lockers: Mutex<Lockers>,
     /// No number is used twice.
     next: AtomicU64,
     pub(crate) waits: Semaphore,
@@ -55,37 +49,54 @@ pub(crate) struct Locks {
 
 impl Default for Locks {
     fn default() -> Self {
-        Self { owners: Mutex::default(), next: 1.into(), waits: Semaphore::new(WAITS_MAX) }
+        Self { lockers: Mutex::default(), next: 1.into(), waits: Semaphore::new(WAITS_MAX) }
     }
 }
 
 impl Locks {
-    pub(crate) fn owners(&self) -> MutexGuard<'_, HashMap<InodeId, HashMap<u64, u64>>> {
-        self.owners.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lockers(&self) -> MutexGuard<'_, Lockers> {
+        self.lockers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The number of an owner's last lock request; 0: it has no locks.
-    pub(crate) fn asked(&self, (inode, owner): (InodeId, u64)) -> u64 {
-        self.owners().get(&inode).and_then(|o| o.get(&owner)).copied().unwrap_or(0)
+    /// Whether an owner may have locks on a file.
+    pub(crate) fn has_owner(&self, inode: InodeId, owner: u64) -> bool {
+        let own = Locker { owner, file: 0 }..=Locker { owner, file: u64::MAX };
+        self.lockers().get(&inode).is_some_and(|all| all.range(own).next().is_some())
     }
 
-    /// Notes another lock request, and returns its number.
-    pub(crate) fn asks(&self, (inode, owner): (InodeId, u64)) -> u64 {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        self.owners().entry(inode).or_default().insert(owner, number);
-        number
+    /// Whether there may be locks that were made through an open file.
+    pub(crate) fn has_file(&self, inode: InodeId, file: u64) -> bool {
+        self.lockers().get(&inode).is_some_and(|all| all.keys().any(|locker| locker.file == file))
     }
 
-    /// Records that an owner has no locks, unless it has sent another request since.
-    pub(crate) fn has_none(&self, inode: &OpenInode, owner: u64, asked: u64) {
-        let mut owners = self.owners();
-        let Some(of_file) = owners.get_mut(&inode.id) else { return };
-        if of_file.get(&owner) == Some(&asked) {
-            of_file.remove(&owner);
-        }
-        if of_file.is_empty() {
-            owners.remove(&inode.id);
-            // The lock on `owners` is still held, so no new request can come between.
+    /// A number above those of all earlier notes.
+    pub(crate) fn next_number(&self) -> u64 {
+        self.next.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Notes that a locker may have locks. `entry` makes its record in the journal, if it has none.
+    pub(crate) fn note(
+        &self,
+        inode: InodeId,
+        locker: Locker,
+        entry: impl FnOnce() -> Option<Entry>,
+    ) -> Note {
+        let mut lockers = self.lockers();
+        let (all, number) = (lockers.entry(inode).or_default(), self.next_number());
+        let known = all.remove(&locker);
+        let is_first = known.is_none();
+        all.insert(locker, Noted { number, entry: known.map_or_else(entry, |known| known.entry) });
+        Note { number, is_first }
+    }
+
+    /// Forgets the lockers that have no locks. `has_none` also gets the number of the latest note.
+    pub(crate) fn forget(&self, inode: &OpenInode, has_none: impl Fn(Locker, u64) -> bool) {
+        let mut lockers = self.lockers();
+        let Some(all) = lockers.get_mut(&inode.id) else { return };
+        all.retain(|locker, noted| !has_none(*locker, noted.number));
+        if all.is_empty() {
+            lockers.remove(&inode.id);
+            // The table is still locked, so no new note can come between.
             inode.state().locked = None;
         }
     }

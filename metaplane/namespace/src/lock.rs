@@ -1,9 +1,10 @@
 //! Advisory locks on ranges of files: fcntl's and flock's, for programs on all clients
 //! (docs/PROTOCOL.md, R57).
 //!
-//! A lock is in the log, so a new leader doesn't end it. It ends with an unlock, with its session's
-//! last handle of the file, or with the session. The end of a session also fences the files that it
-//! had open for writing: a client without its locks can't write any more.
+//! A lock is in the log, so a new leader doesn't end it. It ends with an unlock, with the open file
+//! through which it was made (R74), with its session's last handle of the file, or with the
+//! session. The end of a session also fences the files that it had open for writing: a client
+//! without its locks can't write any more.
 //!
 //! Ranges follow POSIX: a later lock of an owner replaces what it covers of the owner's earlier
 //! ones. Both kinds share one space, as with NFS: a program that uses both on one file can block
@@ -14,7 +15,7 @@ use crate::limits::LOCKS_PER_INODE_MAX;
 use crate::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::lock::{END_OWNER, Lock, LockMode, Locked, end};
+use ebb_metaplane_protocol::lock::{END_OWNER, Lock, LockMode, Locked, NO_FILE, end};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -27,6 +28,8 @@ pub(crate) struct Held {
     pub(crate) end: u64,
     pub(crate) session: SessionId,
     pub(crate) owner: u64,
+    /// The client's number of the open file through which the range was last locked.
+    pub(crate) file: u64,
     pub(crate) exclusive: bool,
     pub(crate) pid: u32,
 }
@@ -55,8 +58,27 @@ fn in_the_way<'h>(held: &'h [Held], session: SessionId, lock: &Lock) -> Option<&
     all_in_the_way(held, session, *lock).next()
 }
 
-/// Applies `lock` to a file's locks: they stay sorted, with adjacent ranges of an owner joined.
-fn change(held: &mut Vec<Held>, session: SessionId, lock: &Lock) {
+/// A range as programs see it: joined with the adjacent ones of the same owner and kind, which were
+/// locked through other open files.
+fn joined(held: &[Held], mut range: Held) -> Held {
+    let Held { session, owner, exclusive, .. } = range;
+    let alike = held.iter().filter(|h| h.is_of(session, owner) && h.exclusive == exclusive);
+    for h in alike.clone() {
+        if range.end.checked_add(1) == Some(h.start) {
+            range.end = h.end;
+        }
+    }
+    for h in alike.rev() {
+        if h.end.checked_add(1) == Some(range.start) {
+            range.start = h.start;
+        }
+    }
+    range
+}
+
+/// Applies `lock` to a file's locks. They stay sorted. Adjacent ranges of an owner are joined if
+/// they were locked through the same open file.
+fn change(held: &mut Vec<Held>, session: SessionId, file: u64, lock: &Lock) {
     let (own, mut rest): (Vec<Held>, Vec<Held>) =
         held.iter().partition(|h| h.is_of(session, lock.owner));
     let mut after = Vec::with_capacity(own.len() + 2);
@@ -75,14 +97,14 @@ fn change(held: &mut Vec<Held>, session: SessionId, lock: &Lock) {
     let exclusive = lock.mode == LockMode::Exclusive;
     let (Lock { start, end, owner, pid, .. }, mode) = (*lock, lock.mode);
     if mode != LockMode::Unlock {
-        after.push(Held { start, end, session, owner, exclusive, pid });
+        after.push(Held { start, end, session, owner, file, exclusive, pid });
     }
     after.sort_unstable();
     for h in after {
         match rest.last_mut() {
             Some(last)
                 if last.is_of(session, owner)
-                    && last.exclusive == h.exclusive
+                    && (last.file, last.exclusive) == (h.file, h.exclusive)
                     && last.end.checked_add(1) == Some(h.start) =>
             {
                 last.end = h.end;
@@ -134,7 +156,7 @@ impl Reader<'_> {
         lock: &Lock,
     ) -> FsResult<Option<Locked>> {
         let held = self.locks(inode)?;
-        Ok(in_the_way(&held, session, lock).map(|h| Locked {
+        Ok(in_the_way(&held, session, lock).map(|h| joined(&held, *h)).map(|h| Locked {
             start: h.start,
             end: h.end,
             exclusive: h.exclusive,
@@ -150,6 +172,7 @@ impl Ctx<'_> {
         &mut self,
         session: SessionId,
         inode: InodeId,
+        file: u64,
         lock: &Lock,
         wait: bool,
     ) -> FsResult<()> {
@@ -167,20 +190,38 @@ impl Ctx<'_> {
             });
         }
         let before = held.len();
-        change(&mut held, session, lock);
+        change(&mut held, session, file, lock);
         // An unlock in the middle of a range makes two of it.
         let adds = lock.mode != LockMode::Unlock || held.len() > before;
         let is_bounded = adds && lock.owner != END_OWNER;
         if held.len() > LOCKS_PER_INODE_MAX && is_bounded {
             return Err(FsError::NoLocks);
         }
-        self.put_locks(inode, &held);
+        self.put_locks_of(session, inode, &held);
+        Ok(())
+    }
+
+    /// Unlocks the ranges that were locked through an open file of a session.
+    pub(crate) fn release_locks(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        file: u64,
+    ) -> FsResult<()> {
+        let mut held = self.read().locks(inode)?;
+        held.retain(|h| h.session != session || h.file != file);
+        self.put_locks_of(session, inode, &held);
+        Ok(())
+    }
+
+    /// Stores a file's locks after a change by `session`.
+    fn put_locks_of(&mut self, session: SessionId, inode: InodeId, held: &[Held]) {
+        self.put_locks(inode, held);
         let place = key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]);
         match held.iter().any(|h| h.session == session) {
             true => self.kv.put(&place, &[]),
             false => self.kv.delete(&place),
         }
-        Ok(())
     }
 
     /// Claims the end of a file. Opens the file, unless `handle` has it open.
@@ -201,7 +242,7 @@ impl Ctx<'_> {
             None => self.open(session, inode, OpenMode { write: true, truncate: false })?,
             Some(handle) => self.regrant(session, handle, true, 0)?,
         };
-        self.lock(session, inode, &end(LockMode::Exclusive), false)?;
+        self.lock(session, inode, NO_FILE, &end(LockMode::Exclusive), false)?;
         Ok(opened)
     }
 
@@ -274,7 +315,8 @@ mod tests {
                 if clash {
                     continue;
                 }
-                change(&mut held, SessionId(session), &lock);
+                let file = rng.random_range(1..3);
+                change(&mut held, SessionId(session), file, &lock);
                 for byte in covered {
                     byte.retain(|(s, o, _)| (*s, *o) != (session, owner));
                     if mode != LockMode::Unlock {
@@ -292,13 +334,23 @@ mod tests {
                 }
                 let most = 4 * (BYTES + 1);
                 assert!(held.len() <= most && held.is_sorted(), "seed {seed}: {held:?}");
-                let joined = held.iter().all(|a| {
-                    let next = |b: &&Held| a.end.checked_add(1) == Some(b.start);
+                let is_joined = held.iter().all(|a| {
+                    let a = joined(&held, *a);
+                    let next = |b: &&Held| {
+                        a.end.checked_add(1) == Some(b.start)
+                            || b.end.checked_add(1) == Some(a.start)
+                    };
                     let alike =
                         |b: &Held| b.is_of(a.session, a.owner) && b.exclusive == a.exclusive;
                     !held.iter().filter(next).any(alike)
                 });
-                assert!(joined, "seed {seed}: {held:?}");
+                assert!(is_joined, "seed {seed}: as shown, {held:?}");
+                let is_joined = held.iter().all(|a| {
+                    let next = |b: &&Held| a.end.checked_add(1) == Some(b.start);
+                    let alike = |b: &Held| *b == Held { start: b.start, end: b.end, ..*a };
+                    !held.iter().filter(next).any(alike)
+                });
+                assert!(is_joined, "seed {seed}: {held:?}");
             }
         }
     }

@@ -136,8 +136,11 @@ impl Ctx<'_> {
             Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
             Op::Publish(p) => self.publish(session, p),
             Op::Batch(batch) => self.batch(session, batch),
-            Op::Lock { inode, lock, wait } => {
-                self.lock(session, *inode, lock, *wait).map(|()| OpOutcome::Done)
+            Op::Lock { inode, file, lock, wait } => {
+                self.lock(session, *inode, *file, lock, *wait).map(|()| OpOutcome::Done)
+            }
+            Op::ReleaseLocks { inode, file } => {
+                self.release_locks(session, *inode, *file).map(|()| OpOutcome::Done)
             }
             Op::Append { inode, handle } => self.append(session, *inode, *handle),
             Op::BeginJob { label, hints, hold_ms } => {

@@ -79,7 +79,7 @@ impl Reader<'_> {
         if !self.shard()?.has_others() {
             return Ok(());
         }
-        if let Op::Lock { inode, .. } = op {
+        if let Op::Lock { inode, .. } | Op::ReleaseLocks { inode, .. } = op {
             // A lock needs no inode, so nothing else would notice that the file has moved.
             self.inode(*inode)?;
         }

@@ -38,7 +38,7 @@ fn world() -> World {
     for (owner, start) in [(1, 0), (2, 50)] {
         let lock = Lock { owner, start, end: start + 9, mode: LockMode::Exclusive, pid: 3 };
         let inode = f.grant.inode;
-        w.op(s, Op::Lock { inode, lock, wait: false }).expect("locked");
+        w.op(s, Op::Lock { inode, file: 1, lock, wait: false }).expect("locked");
     }
     for (inode, value) in [(f.inode, "one"), (a, "two")] {
         w.set_xattr(inode, "user.a", Some(value.as_bytes())).expect("set");

@@ -17,7 +17,7 @@ fn lock(owner: u64, (start, end): (u64, u64), mode: LockMode) -> Lock {
 }
 
 fn take(w: &mut World, s: SessionId, inode: InodeId, lock: Lock, wait: bool) -> FsResult<()> {
-    w.op(s, Op::Lock { inode, lock, wait }).map(drop)
+    w.op(s, Op::Lock { inode, file: 1, lock, wait }).map(drop)
 }
 
 fn locks(w: &World) -> usize {
@@ -76,7 +76,7 @@ fn a_repeated_lock_is_not_taken_again() {
         session: a,
         sequence: Sequence(1_000 + n),
         answered_below: Sequence(1_000),
-        op: Op::Lock { inode: f, lock, wait: false },
+        op: Op::Lock { inode: f, file: 1, lock, wait: false },
     };
     let first = w.apply(command(0, all));
     assert!(matches!(first, CommandReply::Op(Ok(_))));

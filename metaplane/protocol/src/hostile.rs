@@ -123,9 +123,11 @@ fn requests() -> Vec<Vec<u8>> {
         mutate(Op::Reserve { purpose: crate::job::Purpose::Job, shard: 1, dir: InodeId(2) }),
         mutate(Op::Lock {
             inode: InodeId(2),
+            file: 7,
             lock: Lock { owner: 3, start: 4, end: 5, mode: LockMode::Exclusive, pid: 6 },
             wait: true,
         }),
+        mutate(Op::ReleaseLocks { inode: InodeId(2), file: 7 }),
         mutate(set_xattr()),
         mutate(Op::BeginJob { label: "sort".into(), hints: JobHints::default(), hold_ms: 1 }),
         query,

@@ -35,6 +35,9 @@ pub struct Lock {
 /// each other.
 pub const END_OWNER: u64 = u64::MAX;
 
+/// Stands for the open file of a claim: a claim belongs to all open files of its session.
+pub const NO_FILE: u64 = 0;
+
 /// Claims the end of a file for a session, or returns the claim.
 pub const fn end(mode: LockMode) -> Lock {
     Lock { owner: END_OWNER, start: 0, end: u64::MAX, mode, pid: 0 }

@@ -145,6 +145,9 @@ pub enum Op {
     Lock {
         /// File.
         inode: InodeId,
+        /// The client's number of the open file through which the owner locks. A session uses no
+        /// such number twice.
+        file: u64,
         /// The range, and the kind of lock.
         lock: Lock,
         /// On a conflict, the leader replies when the lock is free.
@@ -263,6 +266,14 @@ pub enum Op {
     /// Makes changes in directories that are delegated to the session, and asks for more (R143).
     /// Reply [`OpReply::Batched`].
     Batch(Batch),
+    /// Unlocks the ranges that the session's owners have locked through an open file (R74). Reply
+    /// [`OpReply::Done`].
+    ReleaseLocks {
+        /// File.
+        inode: InodeId,
+        /// As in [`Op::Lock`].
+        file: u64,
+    },
 }
 
 /// Which existing file a new one may replace. If it may not: `Exists`.

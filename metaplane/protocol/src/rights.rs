@@ -229,7 +229,9 @@ impl Op {
             {
                 vec![Need::Operator("this owner of a lock")]
             }
-            Self::Lock { inode, .. } => vec![Need::Inode(*inode, Right::Read)],
+            Self::Lock { inode, .. } | Self::ReleaseLocks { inode, .. } => {
+                vec![Need::Inode(*inode, Right::Read)]
+            }
             Self::BeginJob { .. } => vec![Need::NewJob],
             Self::HoldJob { job, .. } | Self::EndJob { job } => vec![Need::Job(*job)],
             // These only give up what the session has.

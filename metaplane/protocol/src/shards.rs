@@ -136,6 +136,7 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::Open { .. } | Op::Append { .. } | Op::Regrant { .. } => None,
         Op::Commit(_) | Op::Publish(_) | Op::Reserve { .. } | Op::Lock { .. } => None,
         Op::SetAttr { .. } | Op::SetXattr { .. } | Op::Extend { .. } => None,
+        Op::ReleaseLocks { .. } => None,
         Op::Imply { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
         // The client has put the changes of only one shard into a batch.

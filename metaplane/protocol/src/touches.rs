@@ -157,6 +157,9 @@ impl Op {
             Self::Lock { inode, .. } => {
                 Touches { inode: Some(*inode), waits: true, is_private: true, ..none }
             }
+            Self::ReleaseLocks { inode, .. } => {
+                Touches { inode: Some(*inode), is_private: true, ..none }
+            }
             Self::Reserve { .. } => Touches { grows: true, is_private: true, ..none },
             Self::Cancel { .. } => Touches { is_private: true, ..none },
             // If its session has ended, so has the first job, unless it is held for longer.

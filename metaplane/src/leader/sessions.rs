@@ -60,7 +60,8 @@ impl Service {
     }
 
     async fn expire(&self) -> FsResult<()> {
-        // Renewals need such a read, too. If it takes long, they have until the next look.
+        // The time is taken before the read. A slow read delays renewals, too, so its duration must
+        // not count against the sessions.
         let now = Instant::now();
         let all = self.voter.read(|_, r| r.sessions()).await.map_err(fs_error)??;
         let gone = self.sessions.expired(all.into_iter().map(|(id, _)| id).collect(), now);

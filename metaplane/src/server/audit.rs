@@ -50,7 +50,7 @@ fn name_of(op: &Op) -> (&'static str, bool) {
         Op::EndJob { .. } => "job-end",
         Op::HoldJob { .. } => return ("job-hold", true),
         Op::Cancel { .. } => return ("cancel", true),
-        Op::Lock { .. } => return ("lock", true),
+        Op::Lock { .. } | Op::ReleaseLocks { .. } => return ("lock", true),
         Op::Regrant { .. } | Op::Reserve { .. } => return ("grant", true),
         Op::Release { .. } => {
             return ("close", true);

@@ -203,7 +203,10 @@ fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Semaphore, u3
             query: Query::Locked(..) | Query::Held(_) | Query::Handles { .. },
             ..
         }
-        | Request::Mutate { op: Op::Release { .. } | Op::Lock { .. }, .. } => COSTLY,
+        | Request::Mutate {
+            op: Op::Release { .. } | Op::Lock { .. } | Op::ReleaseLocks { .. },
+            ..
+        } => COSTLY,
         Request::Mutate { op: Op::Batch(batch), .. } => {
             COSTLY + batch.changes.len().min(CHANGES_MAX) as u32 / 2
         }

@@ -93,8 +93,8 @@ impl Service {
             };
             let why = match decided {
                 Ok(outcome) => {
-                    if let Op::Lock { lock, .. } = &op
-                        && lock.mode != LockMode::Exclusive
+                    if matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Exclusive)
+                        || matches!(op, Op::ReleaseLocks { .. })
                     {
                         self.wakes.unlocked.notify_waiters();
                     }
@@ -151,7 +151,7 @@ impl Service {
     /// One attempt. Inner result: the log's decision. Outer error: found outside of the log.
     async fn attempt(self: &Arc<Self>, call: Call, op: &Op) -> FsResult<FsResult<OpOutcome>> {
         let mut turns = None;
-        if let Op::Lock { inode, lock, wait } = op {
+        if let Op::Lock { inode, lock, wait, .. } = op {
             Box::pin(self.until_unlocked(call.session, *inode, lock, *wait)).await?;
             if *wait && call.session.is_of_token() {
                 let holder =
