@@ -241,6 +241,37 @@ async fn a_batch_in_doubt_brings_back_nothing_that_another_client_has_removed() 
     cluster.stop().await;
 }
 
+/// The reader has both files on loan, so the log knows of neither open (R59).
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_late_unlink_spares_a_file_only_while_another_client_reads_it() {
+    let cluster = TestCluster::start_hidden().await;
+    let (reader, how) = (cluster.leased_fs("reader").await, (queueing(), Cut::DelaysRequests));
+    let unlink = async |fs: &FileSystem, dir: &Attr| {
+        fs.unlink(dir.inode, b"old").await.expect("an unlink");
+        fs.unlink(dir.inode, b"kept").await.expect("an unlink");
+    };
+    let (holder, ()) = Holder::cut_off((&cluster, ""), how, unlink).await;
+    cluster.end_session(holder.fs.cluster().session()).await;
+    let open = async |name: &[u8]| {
+        let inode = reader.lookup(holder.dir.inode, name).await.expect("still there").inode;
+        reader.open(inode, OpenFlags::default()).await.expect("an open").handle
+    };
+    let _kept = until("the opens need no log entry", || async {
+        let before = cluster.count("mutations").await;
+        let (old, kept) = (open(b"old").await, open(b"kept").await);
+        reader.release(old).await.expect("a close");
+        if cluster.count("mutations").await == before {
+            return Some(kept);
+        }
+        reader.release(kept).await.expect("a close");
+        None
+    })
+    .await;
+    holder.sync().await;
+    assert_eq!(Vec::from_iter(names(&reader, holder.dir.inode).await), ["kept"]);
+    cluster.stop().await;
+}
+
 /// The session expires, and another client removes the directory of queued files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn after_a_lost_put_each_change_and_each_sync_fails() {

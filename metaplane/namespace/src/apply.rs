@@ -37,11 +37,12 @@ impl Machine {
 /// Increments the sequence and advances the clock.
 fn begin(kv: &mut dyn Kv, now: Time) -> FsResult<Ctx<'_>> {
     let clock = Reader(&*kv).clock()?;
-    let mut ctx = Ctx { kv, now: now.max(clock), sequence: 0 };
+    let mut ctx = Ctx { kv, now: now.max(clock), sequence: 0, made_at: 0 };
     if ctx.now != clock {
         ctx.kv.set_counter(Counter::Clock, ctx.now.0 as u64);
     }
     ctx.sequence = ctx.kv.next(Counter::Sequence)?;
+    ctx.made_at = ctx.sequence;
     Ok(ctx)
 }
 

@@ -144,13 +144,12 @@ impl Ctx<'_> {
     /// `false`: the change breaks a rule.
     fn change(&mut self, run: &mut Run<'_>, change: &Change) -> FsResult<bool> {
         let (dir, id) = (change.dir, change.inode);
-        let (lineage, at) = match &change.act {
+        let lineage = match &change.act {
             Act::Make { name, at, kind, stat, body } => {
                 run.touched = Some(*at);
                 return self.make_queued(run, (id, name), *kind, stat, body.as_ref());
             }
-            Act::Set { lineage, stat: Stat { ctime: at, .. }, .. }
-            | Act::Remove { lineage, at, .. } => (*lineage, *at),
+            Act::Set { lineage, .. } | Act::Remove { lineage, .. } => *lineage,
             Act::Return => return Ok(false),
         };
         let id = run.late.as_ref().map_or(id, |late| late.inode(id));
@@ -166,12 +165,17 @@ impl Ctx<'_> {
         let mut body = change.body();
         if let Some(late) = run.late.as_deref_mut() {
             body = body.filter(|body| !body.0.is_empty());
+            let is_removal = matches!(change.act, Act::Remove { .. });
             match &found {
                 // A removal by another client counts as the later change.
                 None if is_gone => return Ok(true),
-                Some(n) if body.is_none() && late.is_overtaken(n, at) => return Ok(true),
-                Some(n) if body.is_some() && (late.is_overtaken(n, at) || !n.awaits_body()) => {
-                    found = self.file_for_body(late, n, at)?;
+                // The handles of the batch's own session have ended with it.
+                Some(n) if is_removal && (late.is_used(n) || self.read().is_open(id)) => {
+                    return Ok(true);
+                }
+                Some(n) if body.is_none() && late.is_changed(n) => return Ok(true),
+                Some(n) if body.is_some() && (late.is_used(n) || !n.awaits_body()) => {
+                    found = self.file_for_body(late, n)?;
                 }
                 _ => {}
             }

@@ -10,6 +10,7 @@ use crate::body::Kept;
 use crate::counters::Counter;
 use crate::directory::Directory;
 use crate::dirtiness::Phase;
+use crate::late::LastUse;
 use crate::quota::Charge;
 use crate::tables::*;
 use ebb_dataplane_protocol::{codec, *};
@@ -48,6 +49,8 @@ pub(crate) struct Inode {
     pub(crate) atime: Time,
     pub(crate) mtime: Time,
     pub(crate) ctime: Time,
+    /// Its place in the log's order, for late batches.
+    pub(crate) last: LastUse,
     pub(crate) etag: Etag,
     /// The directory of its name (of its last name, once unlinked).
     pub(crate) parent: InodeId,
@@ -106,6 +109,7 @@ impl Inode {
             atime: now,
             mtime: now,
             ctime: now,
+            last: LastUse::default(),
             etag: Etag::default().next(id, now),
             parent,
             name: name.to_vec(),
@@ -281,6 +285,7 @@ pub(crate) struct Loaded {
     body: Kept,
     /// The directory of its name, if it had one.
     named_in: Option<InodeId>,
+    saved_ctime: Time,
     is_new: bool,
 }
 
@@ -288,6 +293,7 @@ impl Loaded {
     pub(crate) fn created(inode: Inode) -> Self {
         let (charge, named_in) = (Charge::NONE, None);
         Self {
+            saved_ctime: inode.ctime,
             inode,
             queued: None,
             used: 0,
@@ -339,6 +345,7 @@ impl Reader<'_> {
             charge: inode.charge(),
             body: inode.kept_body(),
             named_in: (inode.nlink > 0).then_some(inode.parent),
+            saved_ctime: inode.ctime,
             is_new: false,
             inode,
         }))
@@ -401,6 +408,12 @@ impl Ctx<'_> {
         if n.is_new {
             let in_job = self.read().belongs_to_job(&n)?;
             n.set_in_job(in_job);
+            // An inode from another metadata shard has the sequences of that one.
+            n.last = LastUse::default();
+        }
+        // Each visible change gives the inode another ctime, whatever a clock shows.
+        if n.is_new || n.ctime != n.saved_ctime {
+            n.last.note_change(self.made_at);
         }
         if n.named_in != Some(n.parent) {
             n.volume = self.read().stamp_for(&n)?;

@@ -3,7 +3,11 @@
 //!
 //! The state keeps the tenure of an ended session. So a late batch, too, is applied once, and its
 //! inodes get the numbers that programs know. Other clients may have used the directories since.
-//! What they have changed stays.
+//! What they have changed or have open stays.
+//!
+//! The log's order decides what "since" means, and no clock does. A delegation lasts until its
+//! session ends. So a late change counts as made by the command that ended the session, and each
+//! use by another client has a higher sequence ([`LastUse`]).
 
 use crate::Reader;
 use crate::body::weight_of;
@@ -12,7 +16,7 @@ use crate::inode::{Inode, Loaded};
 use crate::session::Session;
 use crate::tables::*;
 use ebb_dataplane_protocol::{Body, InodeId, SessionId, UserId, VolumeId, codec};
-use ebb_metaplane_protocol::batch::{Act, Applied, Batch, Change};
+use ebb_metaplane_protocol::batch::{Act, Applied, Batch, CHANGES_MAX, Change};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::rights::Holder;
@@ -28,7 +32,8 @@ const REPLACED_MAX: usize = 64;
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
 pub(crate) struct Late {
     holder: Option<Holder>,
-    ended: Time,
+    /// The sequence of the command that ended the session.
+    ended: u64,
     /// A change was dropped, so all later ones are.
     is_cut: bool,
     /// The first directory in which the last batch was dropped.
@@ -49,9 +54,34 @@ impl Late {
         self.replaced.iter().find(|(old, _)| *old == known_as).map_or(known_as, |(_, new)| *new)
     }
 
-    /// Whether another client has changed an inode after a change of this time.
-    pub(crate) fn is_overtaken(&self, n: &Inode, at: Time) -> bool {
-        n.ctime > at && n.ctime >= self.ended
+    /// Whether another client has changed an inode since the session ended.
+    pub(crate) fn is_changed(&self, n: &Inode) -> bool {
+        n.last.changed > self.ended
+    }
+
+    /// Whether another client has changed an inode, opened it for writing, or locked it since.
+    pub(crate) fn is_used(&self, n: &Inode) -> bool {
+        n.last.used > self.ended
+    }
+}
+
+/// The sequences of the last commands that have used an inode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct LastUse {
+    /// The last change of its content, its attributes or its names.
+    changed: u64,
+    /// The last change, open for writing, or lock.
+    used: u64,
+}
+
+impl LastUse {
+    pub(crate) fn note_change(&mut self, sequence: u64) {
+        self.changed = self.changed.max(sequence);
+        self.note_use(sequence);
+    }
+
+    pub(crate) fn note_use(&mut self, sequence: u64) {
+        self.used = self.used.max(sequence);
     }
 }
 
@@ -125,6 +155,17 @@ impl Reader<'_> {
         }
         Ok(Some(dirs))
     }
+
+    /// The files that a batch removes.
+    pub fn removed_by(&self, batch: &Batch) -> Vec<InodeId> {
+        // The leader has checked a token's right in the directory, but not the inode.
+        let is_there = |change: &&Change| {
+            matches!(change.act, Act::Remove { .. })
+                && change.dir != InodeId::ROOT
+                && self.file_inode(change.inode).is_ok_and(|n| n.parent == change.dir)
+        };
+        batch.changes.iter().take(CHANGES_MAX).filter(is_there).map(|change| change.inode).collect()
+    }
 }
 
 impl Ctx<'_> {
@@ -144,7 +185,7 @@ impl Ctx<'_> {
         self.kv.put(&slot, &be(id.0));
         let late = Late {
             holder: s.holder,
-            ended: self.now,
+            ended: self.sequence,
             is_cut: false,
             dropped_in: None,
             replaced: Vec::new(),
@@ -171,6 +212,7 @@ impl Ctx<'_> {
             Some(dirs) if dirs.is_empty() => ended.tenure.batch = batch.number,
             Some(_) => return Err(crate::again(crate::why::DELEGATED)),
         }
+        self.made_at = ended.late.ended;
         for run in changes_of(batch) {
             let dir = self.read().late_dir(of, &ended, run[0].dir)?;
             let dir = dir.filter(|dir| !ended.late.is_cut && self.read().has_room_for(dir, run));
@@ -190,17 +232,16 @@ impl Ctx<'_> {
     }
 
     /// Makes a new file for a late body, because its own file was flushed or opened since. The new
-    /// file replaces that one if it is unchanged, and else gets a name beside it.
+    /// file replaces that one, unless another client has used it. Then it gets a name beside it.
     pub(crate) fn file_for_body(
         &mut self,
         late: &mut Late,
         old: &Inode,
-        at: Time,
     ) -> FsResult<Option<Loaded>> {
         if old.kind != FileKind::File || late.replaced.len() >= REPLACED_MAX {
             return Ok(None);
         }
-        let is_unchanged = old.is_untouched() && !late.is_overtaken(old, at);
+        let is_unchanged = old.is_untouched() && !late.is_used(old);
         let name = match is_unchanged {
             true => old.name.clone(),
             false => self.conflict_name(old.parent, &old.name, old.id)?,
@@ -209,10 +250,11 @@ impl Ctx<'_> {
         let file = Publish { replace: Replace::Any, parent, name, mode: 0, uid: 0, gid: 0, source };
         let before = self.read().inode(parent)?;
         let Ok(OpOutcome::Attr(made)) = self.publish(SessionId(0), &file) else { return Ok(None) };
-        // The present time would count as a change by another client.
+        // The client has added no name, so the directory keeps the times that programs have seen.
         self.update(parent, |dir| (dir.mtime, dir.ctime) = (before.mtime, before.ctime))?;
         late.replaced.push((old.id, made.inode));
         let mut new = self.read().inode(made.inode)?;
+        // The body brings the ctime that the client has shown.
         new.ctime = Time(0);
         new.set_awaits_body(true);
         Ok(Some(new))

@@ -197,6 +197,10 @@ impl Ctx<'_> {
         if held.len() > LOCKS_PER_INODE_MAX && is_bounded {
             return Err(FsError::NoLocks);
         }
+        if lock.mode != LockMode::Unlock && lock.owner != END_OWNER {
+            let made_at = self.made_at;
+            self.update(inode, |n| n.last.note_use(made_at))?;
+        }
         self.put_locks_of(session, inode, &held);
         Ok(())
     }

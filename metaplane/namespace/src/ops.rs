@@ -311,6 +311,7 @@ impl Ctx<'_> {
         }
         if open.write {
             n.grant_write(0, self.now)?;
+            n.last.note_use(self.made_at);
         }
         let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
         let grant = self.read().grant_up_to(&n, session, mode, 0)?;

@@ -190,6 +190,9 @@ pub(crate) struct Ctx<'a> {
     pub(crate) kv: &'a mut dyn Kv,
     pub(crate) now: Time,
     pub(crate) sequence: u64,
+    /// The sequence at which the command's changes count as made. That is its own, except in a late
+    /// batch ([`crate::late`]).
+    pub(crate) made_at: u64,
 }
 
 impl Ctx<'_> {

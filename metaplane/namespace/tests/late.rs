@@ -5,7 +5,10 @@ use ebb_dataplane_protocol::{Body, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::{ALL, Act, Batch, Change, Stat};
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
-use ebb_metaplane_protocol::{FsResult, Op, Time};
+use ebb_metaplane_protocol::lock::{Lock, LockMode};
+use ebb_metaplane_protocol::op::CommitWrite;
+use ebb_metaplane_protocol::xattr::XattrMode;
+use ebb_metaplane_protocol::{FileKind, FsResult, Op, Time};
 
 /// A client that has made `open` and `closed` in its directory, and whose session has then ended.
 struct Paused {
@@ -20,6 +23,39 @@ struct Paused {
     number: u64,
     at: Time,
 }
+
+/// What another client does with a file. Except with `KeepOpen`, it closes the file afterwards.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Use {
+    Read,
+    KeepOpen,
+    OpenToWrite,
+    Lock,
+    Write,
+    WriteWithSlowClock,
+    Truncate,
+    SetXattr,
+    Link,
+    RenameAndBack,
+}
+
+const USES: [Use; 10] = {
+    use Use::*;
+    [
+        Read,
+        KeepOpen,
+        OpenToWrite,
+        Lock,
+        Write,
+        WriteWithSlowClock,
+        Truncate,
+        SetXattr,
+        Link,
+        RenameAndBack,
+    ]
+};
+/// The paused client's clock is right, or an hour ahead.
+const AHEAD_NS: [i64; 2] = [0, 3_600_000_000_000];
 
 impl Paused {
     fn new() -> Self {
@@ -45,6 +81,48 @@ impl Paused {
         let stat = Stat { mode, ctime: self.at, ..Stat::default() };
         let act = Act::Set { lineage: Lineage(1), stat, body: body.map(|b| Body(b.to_vec())) };
         Change { dir: self.dir, inode, act }
+    }
+
+    fn remove(&self, inode: InodeId, name: &str) -> Change {
+        let act = Act::Remove { name: name.into(), at: self.at, lineage: Lineage(1) };
+        Change { dir: self.dir, inode, act }
+    }
+
+    /// Another client uses a file of the directory.
+    fn use_file(&mut self, name: &str, how: Use) {
+        let (w, other, dir) = (&mut self.w, self.other, self.dir);
+        let inode = w.lookup(dir, name).expect("there").inode;
+        let writes = matches!(how, Use::OpenToWrite | Use::Write | Use::WriteWithSlowClock);
+        let mut file = w.open(other, inode, if writes { WRITE } else { READ }).expect("opened");
+        let done = match how {
+            Use::KeepOpen => return,
+            Use::Read | Use::OpenToWrite => Ok(()),
+            Use::Write => w.write(&mut file, 0, b"theirs, longer"),
+            Use::WriteWithSlowClock => {
+                let (ends, mtime, set) = (Vec::new(), Some(Time(1)), SetAttr::default());
+                w.op(other, Op::Commit(CommitWrite { inode, ends, mtime, set })).map(drop)
+            }
+            Use::Lock => {
+                let lock = Lock { owner: 1, start: 0, end: 9, mode: LockMode::Shared, pid: 1 };
+                w.op(other, Op::Lock { inode, file: 1, lock, wait: false }).map(drop)
+            }
+            Use::Truncate => w.truncate(other, inode, 1),
+            Use::SetXattr => {
+                let (name, value, how) = (b"user.a".into(), Some(vec![1]), XattrMode::Any);
+                w.op(other, Op::SetXattr { inode, name, value, how }).map(drop)
+            }
+            Use::Link => w.link(other, inode, InodeId::ROOT, "link").map(drop),
+            Use::RenameAndBack => {
+                [(name, "away"), ("away", name)].into_iter().try_for_each(|(from, to)| {
+                    let (name, new_name) = (from.into(), to.into());
+                    let rename =
+                        Op::Rename { parent: dir, name, new_parent: dir, new_name, flags: 0 };
+                    w.op(other, rename).map(drop)
+                })
+            }
+        };
+        done.expect("used");
+        w.close(file).expect("closed");
     }
 
     /// The contents of the files in the bucket, by their names.
@@ -76,12 +154,85 @@ fn a_late_batch_undoes_no_change_of_another_client() {
     let (dir, inode) = (it.dir, it.closed);
     let set = SetAttr { mode: Some(0o400), ..SetAttr::default() };
     it.w.op(it.other, Op::SetAttr { inode, set }).expect("a chmod");
-    let act = Act::Remove { name: b"closed".into(), at: it.at, lineage: Lineage(1) };
     let again = making(it.number, dir, "closed", Some(b"again"));
-    let changes = [it.set(inode, 0o666, None), Change { dir, inode, act }, again];
+    let changes = [it.set(inode, 0o666, None), it.remove(inode, "closed"), again];
     assert_eq!(it.send(1, &changes), Ok(true));
     assert_eq!(it.w.attr(inode).mode, 0o400);
     assert_eq!(it.stored(), ["closed", "again", ""]);
+}
+
+/// Runs a check for each use of the file `name`, and each clock. Names all for which it fails.
+fn check_each_use(name: &str, holds: impl Fn(Paused, Use) -> bool) {
+    let cases = USES.into_iter().flat_map(|how| AHEAD_NS.map(|ahead_ns| (how, ahead_ns)));
+    let failed = Vec::from_iter(cases.filter(|&(how, ahead_ns)| {
+        let mut it = Paused::new();
+        it.at.0 += ahead_ns;
+        it.use_file(name, how);
+        !holds(it, how)
+    }));
+    assert_eq!(failed, []);
+}
+
+#[test]
+fn a_late_unlink_spares_a_file_that_another_client_has_used_whatever_the_clocks_show() {
+    check_each_use("closed", |mut it, how| {
+        assert_eq!(it.send(1, &[it.remove(it.closed, "closed")]), Ok(true));
+        it.w.lookup(it.dir, "closed").is_ok() == (how != Use::Read)
+    });
+}
+
+#[test]
+fn a_late_chmod_is_skipped_only_after_a_change_whatever_the_clocks_show() {
+    check_each_use("closed", |mut it, how| {
+        assert_eq!(it.send(1, &[it.set(it.closed, 0o123, None)]), Ok(true));
+        let is_unchanged = matches!(how, Use::Read | Use::KeepOpen | Use::OpenToWrite | Use::Lock);
+        (it.w.attr(it.closed).mode == 0o123) == is_unchanged
+    });
+}
+
+#[test]
+fn a_late_body_replaces_no_file_that_another_client_has_changed_or_locked() {
+    check_each_use("open", |mut it, how| {
+        assert_eq!(it.send(1, &[it.set(it.open, 0o600, Some(b"ours"))]), Ok(true));
+        let stays = it.w.lookup(it.dir, "open").expect("there").inode == it.open;
+        let is_ours = |name: &String| it.w.lookup(it.dir, name).expect("there").size == 4;
+        it.w.names(it.dir).iter().any(is_ours) && stays != matches!(how, Use::Read | Use::KeepOpen)
+    });
+}
+
+#[test]
+fn a_late_rmdir_spares_a_directory_in_which_another_client_has_made_a_name() {
+    for (is_used, ahead_ns) in [(false, 0), (true, 0), (true, AHEAD_NS[1])] {
+        let mut it = Paused::new();
+        let mut mkdir = making(it.number, it.dir, "sub", None);
+        if let Act::Make { kind, .. } = &mut mkdir.act {
+            *kind = FileKind::Directory;
+        }
+        let sub = mkdir.inode;
+        assert_eq!(it.send(1, &[mkdir]), Ok(true));
+        if is_used {
+            it.w.put_file(it.other, sub, "brief", b"");
+            it.w.unlink(it.other, sub, "brief").expect("removed");
+        }
+        it.at.0 += ahead_ns;
+        assert_eq!(it.send(2, &[it.remove(sub, "sub")]), Ok(true));
+        assert_eq!(it.w.lookup(it.dir, "sub").is_ok(), is_used, "{ahead_ns} ns ahead");
+    }
+}
+
+#[test]
+fn late_batches_of_two_sessions_count_in_the_order_of_their_delegations() {
+    for order in [[0, 1], [1, 0]] {
+        let mut it = Paused::new();
+        assert!(it.w.delegate(it.other, it.dir));
+        it.w.done(Command::EndSessions(vec![it.other]));
+        let chmods = [(it.old, 0o111), (it.other, 0o222)];
+        for (session, mode) in order.map(|n| chmods[n]) {
+            it.old = session;
+            assert_eq!(it.send(1, &[it.set(it.closed, mode, None)]), Ok(true));
+        }
+        assert_eq!(it.w.attr(it.closed).mode, 0o222, "{order:?}");
+    }
 }
 
 #[test]

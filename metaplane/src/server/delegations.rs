@@ -79,6 +79,9 @@ impl Service {
             true => self.make_way(session, batch)?,
             false => !matches!(self.voter.peek(|_, r| r.stamp_of(session, ALL)), Ok(Ok(None))),
         };
+        if may_change && batch.is_late_in(session) {
+            self.recall_removed(batch).await?;
+        }
         if !may_change {
             // The log would apply no change, so it needn't store their bytes.
             batch.changes.dedup_by_key(|change| change.dir);
@@ -120,6 +123,14 @@ impl Service {
             true => Ok(true),
             false => Err(ebb_namespace::again(ebb_namespace::why::DELEGATED)),
         }
+    }
+
+    /// Recalls the lent files that a late batch removes (R59). A client that has one open gets a
+    /// handle, so that the log keeps the file. A silent client delays the batch only for a moment.
+    async fn recall_removed(&self, batch: &Batch) -> FsResult<()> {
+        let files = self.voter.peek(|_, r| r.removed_by(batch)).map_err(fs_error)?;
+        let are_returned = || Ok(self.voter.leases().may_go(&files).len() == files.len());
+        wait_until(RETURN_WAIT_MAX, are_returned).await.map(drop)
     }
 
     /// The reply to a batch. The log doesn't remember the listings.

@@ -197,7 +197,7 @@ impl SharedLeases {
         self.state().lent.holders(files)
     }
 
-    /// Returns those of these unnamed files that only handles keep open. Recalls the others.
+    /// Returns those of these files that only handles keep open. Recalls the others.
     pub fn may_go(&self, files: &[InodeId]) -> Vec<InodeId> {
         let mut state = self.state();
         let State { lent, calls, .. } = &mut *state;

@@ -167,6 +167,8 @@ impl Cache {
     pub fn wanted(&mut self, files: &[(InodeId, u64)]) {
         for &(inode, number) in files {
             self.begin_loan(inode, number);
+            // The file may still have its name, and so an offer (R143).
+            self.withdraw(inode);
             self.end_loan(inode);
         }
     }
