@@ -420,6 +420,18 @@ def test_differences_from_posix_are_as_documented():
         expect(errno.EINVAL, lambda: os.mkdir(bytes(m) + b"/\xff"), "a name that isn't UTF-8")
 
 
+def test_inotify_reports_only_the_changes_through_its_own_mount():
+    with cluster(nodes=1) as c:
+        m, other, libc, in_create = c.mount(), c.mount("other"), ctypes.CDLL(None), 0x100
+        with open(libc.inotify_init(), "rb", buffering=0) as events:
+            check(libc.inotify_add_watch(events.fileno(), bytes(m), in_create) > 0, "a watch")
+            (other / "theirs").touch()
+            check(os.listdir(m) == ["theirs"], "the mount sees the other's file")
+            (m / "ours").touch()
+            told = events.read(4096)
+        check(b"ours" in told and b"theirs" not in told, told)
+
+
 def test_a_reader_sees_the_writes_to_a_file_that_stays_open():
     with cluster(nodes=1) as c:
         one, two = c.mount("one"), c.mount("two")
