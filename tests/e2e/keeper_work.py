@@ -45,7 +45,8 @@ def names(rounds, rng):
 def appends(rounds, rng):
     fd = os.open("log", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     for n in rounds:
-        os.write(fd, b"%d %d %s\n" % (os.getpid(), n, b"x" * rng.choice([1, 100, 3_000])))
+        line = b"%d %d %s\n" % (os.getpid(), n, b"x" * rng.choice([1, 100, 3_000]))
+        os.pwritev(fd, [line], -1, os.RWF_DSYNC if rng.random() < 0.05 else 0)
         if rng.random() < 0.02:
             os.fsync(fd)
     os.close(fd)

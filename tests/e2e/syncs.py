@@ -170,7 +170,7 @@ class Cell(threading.Thread):
         self.is_old, self.is_large = age == "old", size == "large"
         self.rounds, self.error, self.aio_context = 0, None, ctypes.c_ulong()
         self.is_through, self.goal = "through" in prefix, 0
-        self.repeats = self.is_dead = False
+        self.repeats = self.is_dead = self.is_stored = False
         self.fd = self.path = self.source = None
         # By path: the parts of the file that are promised.
         self.synced = {self.name: [OLD]} if self.is_old else {}
@@ -201,7 +201,7 @@ class Cell(threading.Thread):
                     is_costly = self.is_through or not self.rounds
                     with self.turns if is_costly else contextlib.nullcontext():
                         self.add_record()
-                time.sleep(0.5)
+                time.sleep(0.1 if self.repeats else 0.5)
         except (OSError, AssertionError) as e:
             self.error = e
 
@@ -268,7 +268,7 @@ def sync_until_death(c, machine, is_taken_over):
             "a first reply", lambda: any(cell.rounds >= cell.goal for cell in cells), 240, 0.001
         )
         replace_server(m)
-    wait_for_goals()
+        wait_for_goals()
     repeating = [cell for cell in cells if not cell.is_through]
     for cell in repeating:
         cell.repeats = True
@@ -280,6 +280,11 @@ def sync_until_death(c, machine, is_taken_over):
     for thread in *cells, busy:
         thread.join()
     os.chdir("/")
+    # Now, because the next machine's flush would store the files.
+    bucket = c.dir.parent / "bucket"
+    c.s5cmd("cp", f"s3://ebb/{prefixes[2]}*", f"{bucket}/{prefixes[2]}")
+    for cell in cells:
+        cell.is_stored = cell.is_through and cell.is_kept(bucket)
     return cells
 
 
@@ -288,11 +293,9 @@ def test_each_way_to_sync_outlives_the_mounts_machine():
     resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
     with cluster(nodes=1) as c:
         cells = sync_until_death(c, "first", False) + sync_until_death(c, "taken-over", True)
-        bucket = c.dir.parent / "bucket"
-        c.s5cmd("cp", "s3://ebb/*-through/*", f"{bucket}/")
-        unstored = [cell.name for cell in cells if cell.is_through and not cell.is_kept(bucket)]
         reader = c.mount("reader")
         wait_for("the end of their sessions", lambda: len(c.status()["sessions"]) == 1, 120)
         lost = [cell.name for cell in cells if not cell.is_kept(reader)]
+        unstored = [cell.name for cell in cells if cell.is_through and not cell.is_stored]
         check(not lost and not unstored, f"lost: {lost}; not in the bucket: {unstored}")
     return f"{sum(cell.rounds for cell in cells)} records in {len(cells)} cells"
