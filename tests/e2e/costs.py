@@ -9,7 +9,7 @@ import subprocess
 import time
 
 from front import refuse
-from harness import check, cluster, wait_for
+from harness import also_delegated, check, cluster, directory, wait_for
 from pages import ROOT
 
 MIB = 1 << 20
@@ -55,24 +55,25 @@ def test_a_file_that_is_written_once_is_sent_once_when_it_is_closed():
             check(c.s3.get("open") == b"so far", "`ebb flush` left an open file out")
 
 
+@also_delegated
 def test_a_log_is_stored_less_and_less_often_and_within_the_limit():
     with cluster(s3="any", nodes=1, flush_after_ms=250, flush_after_max_ms=4000) as c:
-        mnt = c.mount()
+        mnt = directory(c.mount() / "d")
 
         def append():
             with open(mnt / "reopened", "ab") as log:
                 log.write(b"a line\n")
             held.write(b"a line\n")
-            return len(stores(c, "reopened")) >= 6 and len(stores(c, "held")) >= 2
+            return len(stores(c, "d/reopened")) >= 6 and len(stores(c, "d/held")) >= 2
 
         with open(mnt / "held", "ab", buffering=0) as held:
             wait_for("some stores of both logs", append, 120, pause=0.6)
         # The pauses are 0, 0.5, 1, 2 and 4 s. A busy machine makes their sum only larger.
-        for key, least in ("reopened", 7), ("held", 4):
+        for key, least in ("d/reopened", 7), ("d/held", 4):
             times = [r.at for r in stores(c, key)]
             pauses = [b - a for a, b in zip(times, times[1:])]
             check(sum(pauses) >= least, f"{key} was stored after {pauses} s")
-            whole = (mnt / key).read_bytes()
+            whole = (mnt.parent / key).read_bytes()
             wait_for("the last line in the bucket", lambda: c.s3.get(key) == whole)
 
 

@@ -8,7 +8,7 @@ import struct
 import subprocess
 
 import harness
-from harness import check, cluster, kill_mount, wait_for
+from harness import also_delegated, check, cluster, directory, kill_mount, wait_for
 from locks import FLOCK
 from semantics import expect
 
@@ -113,9 +113,10 @@ def test_a_directory_that_another_mount_removed_has_no_names():
             check(not any(said) and not (a / "old").exists(), f"{said}")
 
 
+@also_delegated
 def test_no_lock_is_shown_after_its_close():
     with cluster(nodes=1) as c:
-        a, b = c.mount("a"), c.mount("b")
+        a, b = directory(c.mount("a") / "d"), c.mount("b") / "d"
         (a / "f").touch()
         whole = struct.pack(FLOCK, fcntl.F_WRLCK, 0, 0, 0, 0)
         for m in (a, b):

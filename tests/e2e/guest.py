@@ -10,7 +10,7 @@ import threading
 import time
 
 from front import LOSE_REPLY, LOSE_REQUEST, refuse, reply
-from harness import check, cluster, wait_for
+from harness import also_delegated, check, cluster, directory, wait_for
 
 MIB = 1 << 20
 ALL_RIGHTS = {"Effect": "Allow", "Action": ["s3:*"], "Resource": ["arn:aws:s3:::*"]}
@@ -186,11 +186,12 @@ def test_a_silent_s3_is_named_by_commands_and_by_the_status():
         c.ebb("flush", "--wait")
 
 
+@also_delegated
 def test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing():
     with cluster(s3="any", nodes=1, size="256MiB") as c:
-        m, data, waits = c.mount(), random.randbytes(60 * MIB), []
+        m, data, waits = directory(c.mount() / "d"), random.randbytes(60 * MIB), []
         full = refuse(400, "QuotaExceeded")
-        c.s3.front.rule = lambda r: full if r.changes and r.key.startswith("f") else None
+        c.s3.front.rule = lambda r: full if r.changes and r.key.startswith("d/f") else None
         for n in range(5):
             begun = time.monotonic()
             if code := errno_of(lambda: (m / f"f{n}").write_bytes(data)):
@@ -200,7 +201,7 @@ def test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing():
         check(any("is full of data" in w for w in c.warnings()), c.warnings())
         c.s3.front.rule = None
         c.ebb("flush", "--wait")
-        check(all(c.s3.get(f"f{n}") == data for n in range(3)), "the whole files are stored")
+        check(all(c.s3.get(f"d/f{n}") == data for n in range(3)), "the whole files are stored")
         return f"the writers waited for {waits} s"
 
 

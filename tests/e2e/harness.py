@@ -16,6 +16,7 @@ import socket
 import stat
 import subprocess
 import tempfile
+import threading
 import time
 from pathlib import Path
 
@@ -125,6 +126,72 @@ def waits_for_mount(process):
     """Whether a program waits for the reply to a request of FUSE."""
     place = Path(f"/proc/{process.pid}/wchan").read_text()
     return "request_wait" in place or "fuse_" in place
+
+
+# -- second runs, in delegated directories ---------------------------------
+
+IS_DELEGATED_RUN = False  # set by run.py
+# The subdirectory in which a `Holder` works. Its key comes last: a LIST that begins there shows
+# no neighbour.
+BUSY = "~busy"
+holders = []
+
+
+def also_delegated(test):
+    """Has run.py run a test a second time, in which each `directory` is delegated to its mount."""
+    test.also_delegated = True
+    return test
+
+
+def directory(path):
+    """Makes a directory on a mount. In a second run it is delegated when this returns."""
+    path.mkdir(parents=True)
+    if IS_DELEGATED_RUN:
+        (path / BUSY).mkdir()
+        holders.append(Holder(path))
+        expect_delegated(path)
+    return path
+
+
+def is_delegated(path):
+    return os.getxattr(path, "system.ebb.delegated") == b"1"
+
+
+def expect_delegated(path):
+    """In a second run, waits until a `directory` is delegated. After a call of another client
+    there, that takes 10 s."""
+    if IS_DELEGATED_RUN:
+        wait_for(f"the delegation of {path.name}", lambda: is_delegated(path), pause=0.01)
+
+
+def names_in(path):
+    """The names in a `directory`, without those of its `Holder`."""
+    return sorted(name for name in os.listdir(path) if not name.startswith(BUSY))
+
+
+class Holder(threading.Thread):
+    """Keeps a directory delegated by changes below it. It gets a lost delegation again by changes
+    in the directory itself."""
+
+    def __init__(self, path):
+        super().__init__(daemon=True)
+        self.path, self.stop_asked = path, threading.Event()
+        self.start()
+
+    def run(self):
+        while not self.stop_asked.wait(0.04):
+            # A test may kill the mount, or take its rights.
+            with contextlib.suppress(OSError):
+                scratch = self.path / (f"{BUSY}/x" if is_delegated(self.path) else f"{BUSY}-x")
+                scratch.mkdir(exist_ok=True)
+                scratch.rmdir()
+
+
+def stop_holders(below):
+    for holder in holders:
+        if holder.path.is_relative_to(below):
+            holder.stop_asked.set()
+            holder.join(10)
 
 
 class Cluster:
@@ -255,6 +322,7 @@ class Cluster:
         return path
 
     def umount(self, path):
+        stop_holders(path)
         self.ebb("umount", path)
         self.mounts.remove(path)
 
@@ -366,6 +434,7 @@ def cluster(start=True, kind=Cluster, s3=None, within=None, **up):
         if start:
             c.up()
         yield c
+        stop_holders(base)
         c.check_sound()
     except BaseException as e:
         print(f"{e or type(e).__name__}\n{c.logs(12)}", flush=True)

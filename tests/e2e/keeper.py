@@ -22,7 +22,19 @@ from pathlib import Path
 import harness
 import keeper_work
 from bad_input import refused
-from harness import Skipped, check, cluster, keeper_of, lives, server_of, standing_still, wait_for
+from harness import (
+    Skipped,
+    also_delegated,
+    check,
+    cluster,
+    directory,
+    keeper_of,
+    lives,
+    server_of,
+    standing_still,
+    stop_holders,
+    wait_for,
+)
 from locks import HOLD, holder, is_free
 from semantics import expect
 from users import User, team
@@ -67,7 +79,7 @@ def work_under_kills(c, kills, more=()):
     seed = int(os.environ.get("EBB_SEED", random.randrange(1 << 30)))
     print(f"EBB_SEED={seed}")
     rng, stop, a, b = random.Random(seed), c.dir.parent / "stop", c.mount("a"), c.mount("b")
-    (a / "w").mkdir()
+    directory(a / "w")
     (a / "w/counter").write_bytes(bytes(8))
     (a / "w/mapped").write_bytes(bytes(keeper_work.PAGE * keeper_work.PAGES))
     with contextlib.closing(sqlite3.connect(a / "w/bank.db")) as db, db:
@@ -95,6 +107,7 @@ def work_under_kills(c, kills, more=()):
         stalls.append(replace_server(a))
         check(all(p.poll() is None for _, p in programs), f"a program has failed after kill {n}")
     stop.touch()
+    stop_holders(a)
     rounds, appended = collections.Counter(), {}
     for name, p in programs:
         done = p.communicate(timeout=120)[0]
@@ -137,6 +150,7 @@ def work_under_kills(c, kills, more=()):
     )
 
 
+@also_delegated
 def test_programs_notice_no_kill_of_the_server():
     with cluster(flush_after_ms=2000) as c:
         return work_under_kills(c, 15)

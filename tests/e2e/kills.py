@@ -5,7 +5,7 @@ import os
 import random
 import threading
 
-from harness import Failure, check, cluster, wait_for
+from harness import Failure, also_delegated, check, cluster, directory, wait_for
 
 ROUNDS = int(os.environ.get("EBB_SOAK", "1"))
 
@@ -56,12 +56,12 @@ class Writer(threading.Thread):
             raise self.error
 
 
+@also_delegated
 def test_kill9_of_each_server_loses_nothing_acked():
     """Kills each server process in turn. The controller restarts it."""
     with cluster(flush_after_ms=2000, flush_after_max_ms=0) as c:
         m = c.mount()
-        (m / "w").mkdir()
-        writer = Writer(m / "w", seed=7)
+        writer = Writer(directory(m / "w"), seed=7)
         writer.start()
         kills = 0
         for _ in range(ROUNDS):
@@ -109,10 +109,11 @@ def test_a_killed_controller_is_taken_over():
         wait_for("reads to work", lambda: (m / "f").read_text() == "without a controller", 30)
 
 
+@also_delegated
 def test_fsynced_data_survives_a_kill_of_all_processes():
     """All processes die at once, as in a power cut."""
     with cluster() as c:
-        m = c.mount()
+        m = directory(c.mount() / "d")
         for i in range(20):
             with open(m / f"f{i}", "wb") as f:
                 f.write(bytes([i]) * (i * 10_000))

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 
-from harness import check, cluster, kill_mount, wait_for
+from harness import also_delegated, check, cluster, directory, kill_mount, wait_for
 from voters import complete, leader
 
 # struct flock on 64-bit Linux: type, whence, start, length, pid.
@@ -134,9 +134,10 @@ def test_ranges_are_as_posix_has_them():
         os.close(fa)
 
 
+@also_delegated
 def test_locks_end_with_their_programs_and_waits_with_a_signal():
     with cluster() as c:
-        a, b = c.mount("a"), c.mount("b")
+        a, b = directory(c.mount("a") / "d"), c.mount("b") / "d"
         first = holder(a / "f")
         check(not is_free(b / "f"), "it is locked on the other mount")
         check(not is_free(a / "f"), "it is locked on the same mount")
@@ -167,11 +168,12 @@ def test_locks_end_with_their_programs_and_waits_with_a_signal():
         return f"a wait ends {max(ended):.1f} s after a signal, a dead program's lock after {freed:.1f} s, who waits has it after {handed:.2f} s"
 
 
+@also_delegated
 def test_locks_outlive_leaders_and_end_with_their_mount():
     """The leader dies, twice. Then the mount of a program that has a lock dies."""
     with cluster(meta=3) as c:
         a, b = c.mount("a"), c.mount("b")
-        first = holder(a / "f")
+        first, b = holder(directory(a / "d") / "f"), b / "d"
         for _ in range(2):
             name = leader(c)
             old = c.kill9(name)

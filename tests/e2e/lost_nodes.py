@@ -7,7 +7,7 @@ import shutil
 import threading
 import time
 
-from harness import check, cluster, standing_still, wait_for
+from harness import also_delegated, check, cluster, directory, standing_still, wait_for
 
 
 def nodes(c):
@@ -20,9 +20,9 @@ def id_of(c, name):
 
 def lose(c, name):
     """kill -9 of a node, and deletes its directory. The controller starts it again."""
-    directory = (c.dir / "nodes" / name).resolve()
+    home = (c.dir / "nodes" / name).resolve()
     # In one step, because the node and the controller still write there.
-    gone = directory.rename(directory.with_name(f"lost-{directory.name}"))
+    gone = home.rename(home.with_name(f"lost-{home.name}"))
     pid = c.kill9(name)
     shutil.rmtree(gone)
     return pid
@@ -44,11 +44,12 @@ def write(path, data):
         os.fsync(f.fileno())
 
 
+@also_delegated
 def test_a_cluster_heals_when_a_node_loses_its_directory():
     """Data that is in S3 can be read again without an operator. A new store replaces the lost
     one."""
     with cluster() as c:
-        m = c.mount()
+        m = directory(c.mount() / "d")
         for i in range(40):
             write(m / f"f{i}", bytes([i]) * (i * 5_000))
         c.ebb("flush", "/", "--wait")
@@ -61,7 +62,7 @@ def test_a_cluster_heals_when_a_node_loses_its_directory():
         wait_for("the new store to take its place", lambda: healed(c, lost), 60)
         write(m / "after", b"and on it goes")
         c.ebb("flush", "/", "--wait")
-        check(c.bucket_sizes()["after"] == 14, "the file was flushed")
+        check(c.bucket_sizes()["d/after"] == 14, "the file was flushed")
         check(not c.warnings(), f"warnings: {c.warnings()}")
         return f"readable again after {took:.1f} s"
 

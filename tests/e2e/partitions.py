@@ -14,7 +14,7 @@ import time
 
 import cloud
 import harness
-from harness import Cluster, check, cluster, wait_for
+from harness import Cluster, also_delegated, check, cluster, wait_for
 from network import HERE, Impossible, network
 from replicas import GROUPS, read_back, whole, writers
 
@@ -265,6 +265,7 @@ def seeded():
 
 
 @in_namespaces
+@also_delegated
 def test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up():
     """A node that clients and other nodes still reach is cut off. One client is cut off, too. The
     node must not serve past its lease."""
@@ -311,6 +312,7 @@ def test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up():
 
 
 @in_namespaces
+@also_delegated
 def test_members_that_do_not_reach_each_other_go_on_one_without_the_other():
     """Primary and backup are cut off from each other, in both directions, then in one. Both reach
     clients and the metadata plane."""
@@ -350,6 +352,7 @@ def test_members_that_do_not_reach_each_other_go_on_one_without_the_other():
 
 
 @in_namespaces
+@also_delegated
 def test_a_client_that_does_not_reach_a_node_waits_and_others_do_not():
     """A client is cut off from a node, then from the metadata plane. No group moves because of
     it."""
@@ -379,6 +382,7 @@ def test_a_client_that_does_not_reach_a_node_waits_and_others_do_not():
 
 
 @in_namespaces
+@also_delegated
 def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
     """With one copy: other nodes serve data that S3 has, and overwrite it. The rest can be read
     again when the node is back."""
@@ -443,6 +447,7 @@ def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
 
 
 @in_namespaces
+@also_delegated
 def test_random_cuts_lose_nothing_acked():
     """Up to three cuts at a time, some in one direction, between any machines, for up to eight
     seconds."""

@@ -6,7 +6,7 @@ import os
 import random
 import time
 
-from harness import check, cluster, standing_still, wait_for
+from harness import also_delegated, check, cluster, directory, standing_still, wait_for
 from kills import Writer
 from lost_nodes import lose
 
@@ -51,8 +51,7 @@ class Timed(Writer):
 def writers(m, count, seed, names=40):
     found = []
     for i in range(count):
-        (m / f"w{i}").mkdir()
-        found.append(Timed(m / f"w{i}", seed + i, names))
+        found.append(Timed(directory(m / f"w{i}"), seed + i, names))
         found[-1].start()
     return found
 
@@ -71,6 +70,7 @@ def read_back(m, found):
     return files, size
 
 
+@also_delegated
 def test_a_lost_device_takes_nothing_acked_along():
     """kill -9 of a node, and its device is deleted, while programs write and fsync. An empty node
     joins each time."""

@@ -258,6 +258,8 @@ LONG_TESTS = {
     "users.test_the_day_of_two_users_on_the_page_works_and_its_bill_is_right",
     "voters.test_kill9_and_pauses_of_the_leader_fail_no_call",
 }
+# The end of the name of a second run (`harness.also_delegated`). All of these are in the long form.
+DELEGATED = ".delegated"
 # If this many tests hang, all tests have the same problem.
 MOST_HUNG = 3
 # The exit code of a test that this machine can't run, as in Automake.
@@ -270,13 +272,15 @@ def tests():
     for name in MODULES:
         module = importlib.import_module(name)
         found.update({f"{name}.{n}": f for n, f in vars(module).items() if n.startswith("test_")})
-    return found
+    second = {name: test for name, test in found.items() if hasattr(test, "also_delegated")}
+    return found | {name + DELEGATED: test for name, test in second.items()}
 
 
 def form_of(name):
     if name.startswith("kubernetes."):
         return "kubernetes"
-    return "long" if name.split(".")[0] in LONG or name in LONG_TESTS else "short"
+    is_long = name.split(".")[0] in LONG or name in LONG_TESTS or name.endswith(DELEGATED)
+    return "long" if is_long else "short"
 
 
 def run_one(name):
@@ -287,9 +291,14 @@ def run_one(name):
     started = time.monotonic()
     if name.split(".")[0] in ON_REAL_S3 and os.environ["EBB_E2E_S3"] != "ebb":
         os.environ["EBB_E2E_S3_ALWAYS"] = "1"
+    harness.IS_DELEGATED_RUN = name.endswith(DELEGATED)
     try:
         try:
             said = tests()[name]()
+            harness.check(
+                harness.holders or not harness.IS_DELEGATED_RUN or "SKIPPED" in str(said),
+                "the test has made no `harness.directory`",
+            )
         except harness.Skipped as why:
             said = f"SKIPPED: {why}"
     except Exception as e:  # noqa: BLE001 -- every failure is reported

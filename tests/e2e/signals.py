@@ -8,7 +8,16 @@ import threading
 import time
 from pathlib import Path
 
-from harness import check, cluster, server_of, standing_still, wait_for, waits_for_mount
+from harness import (
+    also_delegated,
+    check,
+    cluster,
+    directory,
+    server_of,
+    standing_still,
+    wait_for,
+    waits_for_mount,
+)
 
 # Calls the C library, which doesn't repeat a call after EINTR.
 CALL = """
@@ -91,9 +100,10 @@ def test_an_interrupted_change_is_never_made_later():
         (a / "d/e").rmdir()
 
 
+@also_delegated
 def test_a_killed_writer_dies_while_the_nodes_are_away():
     with cluster(nodes=1) as c:
-        m = c.mount()
+        m = directory(c.mount() / "d")
         (m / "f").touch()
         with standing_still(c.pid("node-1")):
             took = killed(waiting("dd", "if=/dev/zero", f"of={m}/f", "bs=1M", "count=200"))

@@ -14,6 +14,8 @@ use std::time::Instant;
 
 /// The extended attribute.
 pub(crate) const XATTR: &str = "system.ebb.stats";
+/// Another one, for tests: `1` at a directory that is delegated to this mount, else `0`.
+pub(crate) const DELEGATED_XATTR: &str = "system.ebb.delegated";
 /// The kernel passes on no larger value.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 

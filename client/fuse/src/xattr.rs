@@ -69,6 +69,9 @@ impl Shared {
         if name == stats::XATTR.as_bytes() {
             let text = serde_json::to_vec(&self.meter.stats(&self.fs));
             return answer("getxattr", Ok(text.unwrap_or_default()), size, reply);
+        } else if name == stats::DELEGATED_XATTR.as_bytes() {
+            let digit = if self.fs.is_delegated(inode) { b"1" } else { b"0" };
+            return answer("getxattr", Ok(digit.to_vec()), size, reply);
         }
         let name = name.to_vec();
         self.start(Call::Getxattr, reply, async move |s, reply| {
