@@ -51,6 +51,7 @@ pub use journal::sequence::first_number;
 pub use known::leased::{Forget, Why};
 pub use open::append::Appended;
 pub use open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
+pub use open::refresh::DropBytes;
 pub use open::writer::{Unsent, WriteShare};
 pub use paths::copy::Copied;
 pub use paths::path::{self, WalkEntry};

@@ -21,6 +21,7 @@ mod objects;
 mod outages;
 mod pocket;
 mod queued;
+mod refresh;
 mod relay;
 mod reopen;
 mod shards;

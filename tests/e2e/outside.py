@@ -1,10 +1,12 @@
 """Other tools write to the bucket, too."""
 
 import errno
+import itertools
 import os
 import time
 
-from harness import check, cluster, wait_for
+from guest import errno_of
+from harness import also_delegated, check, cluster, directory, expect_delegated, names_in, wait_for
 
 
 def test_an_overwritten_object_is_seen_at_the_next_open():

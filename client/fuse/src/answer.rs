@@ -3,6 +3,7 @@
 use crate::connection::Reply;
 use crate::convert::{caches, open_flags};
 use crate::kernel::{Body, Entry, open};
+use crate::nodes::file_node;
 use crate::shim::Shared;
 use ebb_client::{Attr, ClientError, FileHandle, FileKind, InodeId, OpenedFile, Result};
 use std::time::Duration;
@@ -17,7 +18,7 @@ impl Shared {
             _ if a.kind == FileKind::Directory => self.nodes.look_up(a.inode, parent),
             _ => {
                 self.models.found(a, InodeId::of_number(parent), name);
-                a.inode.number()
+                file_node(a)
             }
         };
         self.record(a);
@@ -87,8 +88,7 @@ impl Shared {
             if let Some((dir, name)) = name.filter(|_| !sending.ttl.is_zero()) {
                 ttl = sending.ttl.min(sending.name_ttl(dir, name, attr.inode));
             }
-            let entry =
-                Entry { node: attr.inode.number(), attr: &attr, name_ttl: ttl, attr_ttl: ttl };
+            let entry = Entry { node: file_node(&attr), attr: &attr, name_ttl: ttl, attr_ttl: ttl };
             let is_taken = reply.ok(&Body::default().entry(&entry).opened(handle.0, caches));
             self.kernel.end_reply(sending, attr.inode);
             is_taken

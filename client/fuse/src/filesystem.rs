@@ -6,7 +6,7 @@ use crate::convert::{appends, open_flags, special};
 use crate::kernel::{Body, Io, Operation, Request};
 use crate::shim::Shared;
 use crate::stats::Call;
-use ebb_client::{FileKind, InodeId, OpenFlags, Owner, Result, SetAttr};
+use ebb_client::{ClientError, FileKind, InodeId, OpenFlags, Owner, Result, SetAttr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -17,9 +17,14 @@ impl Shared {
         let inode = InodeId::of_number(node);
         match operation {
             Operation::Lookup(name) => self.lookup(node, name.to_vec(), reply),
-            Operation::Getattr => self.start(Call::Getattr, reply, async move |s, reply| {
+            Operation::Getattr(file) => self.start(Call::Getattr, reply, async move |s, reply| {
                 let found =
                     s.or_removed(inode, s.fs.getattr(inode).await, &SetAttr::default()).await;
+                // The end of another object must not end a read of the old one without an error.
+                let found = found.and_then(|attr| match file {
+                    Some(file) if s.fs.is_replaced(file, &attr) => Err(ClientError::Stale),
+                    _ => Ok(attr),
+                });
                 s.attributes("getattr", found, reply);
             }),
             Operation::Setattr { set, is_by_path, ends_privileges } => {
@@ -76,7 +81,7 @@ impl Shared {
             }
             Operation::Open { flags, ends_privileges } => {
                 self.start(Call::Open, reply, async move |s, reply| {
-                    let opened = s.open(inode, thread, open_flags(flags), appends(flags)).await;
+                    let opened = s.open(node, thread, open_flags(flags), appends(flags)).await;
                     match s.opened(opened, ends_privileges).await {
                         Ok(file) => {
                             let caches = s.at_open(&file.attr, file.handle, flags).await;
@@ -104,7 +109,7 @@ impl Shared {
             }
             Operation::Read(io) => self.start(Call::Read, reply, async move |s, reply| {
                 s.versions.read(inode, io.file);
-                reply.with("read", s.read(inode, io, thread).await);
+                reply.with("read", s.read(node, io, thread).await);
             }),
             Operation::Write(io, data) => self.write(inode, io, data, reply),
             Operation::Flush(file, owner) => {

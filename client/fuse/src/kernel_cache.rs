@@ -9,8 +9,8 @@
 //! look-up.
 
 use crate::connection::Connection;
-use crate::nodes::Nodes;
-use ebb_client::{Attr, FileSystem, InodeId, Why};
+use crate::nodes::{Nodes, file_node, file_nodes};
+use ebb_client::{Attr, FileKind, FileSystem, InodeId, Why};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
@@ -171,7 +171,8 @@ impl KernelCache {
     pub(crate) async fn forget_pages(&self, inode: InodeId) {
         let connection = Arc::clone(&self.connection);
         // In a blocking thread: the kernel may wait for reads and writes that this process serves.
-        let forget = move || connection.device.invalidate(inode.number(), true);
+        let nodes = file_nodes(inode, self.fs.open_lineage(inode));
+        let forget = move || nodes.for_each(|node| connection.device.invalidate(node, true));
         let _ = tokio::task::spawn_blocking(forget).await;
     }
 }
@@ -179,7 +180,12 @@ impl KernelCache {
 impl Turn<'_> {
     /// Lifetime of attributes that the kernel gets now.
     pub(crate) fn attr_ttl(&self, a: &Attr) -> Duration {
-        let left = self.kernel.fs.lease_on(a).filter(|_| !self.kernel.nodes.are_several(a.inode));
+        // A recall reaches only the usual node of a file.
+        let has_one_node = match a.kind {
+            FileKind::Directory => !self.kernel.nodes.are_several(a.inode),
+            _ => file_node(a) == a.inode.number(),
+        };
+        let left = self.kernel.fs.lease_on(a).filter(|_| has_one_node);
         left.and_then(|left| left.checked_sub(KERNEL_TICK)).unwrap_or_default().min(ATTRIBUTES)
     }
 

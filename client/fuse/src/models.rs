@@ -66,7 +66,8 @@ struct Blocks {
 }
 
 struct Stream {
-    inode: InodeId,
+    /// The kernel's node that gets the pages.
+    node: u64,
     size: u64,
     reader: Reader,
     connection: Arc<Connection>,
@@ -151,10 +152,11 @@ impl Shared {
     /// Reads for the kernel, and begins a stream if the file is a model.
     pub(crate) async fn read(
         self: &Arc<Self>,
-        inode: InodeId,
+        node: u64,
         io: crate::kernel::Io,
         thread: u32,
     ) -> Result<Bytes> {
+        let inode = InodeId::of_number(node);
         let range = io.offset..io.offset.saturating_add(io.size.into());
         // These reads bypass the kernel's pages.
         let is_direct = io.flags & libc::O_DIRECT != 0;
@@ -167,7 +169,7 @@ impl Shared {
             (stream, is_watched) = (watched.stream.clone(), !watched.is_tried);
             leaps = is_watched && is_leap && watched.leaps == LEAPS;
         }
-        if let Some(stream) = stream
+        if let Some(stream) = stream.filter(|stream| stream.node == node)
             && let Some(bytes) = stream.read(range).await
         {
             return Ok(bytes);
@@ -176,17 +178,18 @@ impl Shared {
             let s = Arc::clone(self);
             // It may wait for the page fault that this read is for.
             tokio::task::spawn_blocking(move || {
-                is_mapped(thread, inode).then(|| s.begin_stream(inode, io.file))
+                is_mapped(thread, inode).then(|| s.begin_stream(node, io.file))
             });
         }
         let bytes = self.fs.read(io.file, io.offset, io.size.into()).await?;
         if is_watched && io.offset == 0 && is_model(&bytes) {
-            self.begin_stream(inode, io.file);
+            self.begin_stream(node, io.file);
         }
         Ok(bytes)
     }
 
-    fn begin_stream(self: &Arc<Self>, inode: InodeId, file: FileHandle) {
+    fn begin_stream(self: &Arc<Self>, node: u64, file: FileHandle) {
+        let inode = InodeId::of_number(node);
         let (Ok(reader), room) = (self.fs.reader(file), available_bytes() / 5 * 4) else { return };
         let mut files = lock(&self.models.files);
         let Some(watched) = files.get_mut(&inode).filter(|w| !w.is_tried && w.stream.is_none())
@@ -206,7 +209,7 @@ impl Shared {
         let (blocks, is_stopped, storing) = Default::default();
         let connection = Arc::clone(&self.kernel.connection);
         let stream =
-            Arc::new(Stream { inode, size, reader, connection, blocks, is_stopped, storing });
+            Arc::new(Stream { node, size, reader, connection, blocks, is_stopped, storing });
         watched.stream = Some(Arc::clone(&stream));
         let s = Arc::clone(self);
         self.runtime.spawn(async move {
@@ -279,7 +282,7 @@ impl Stream {
                     without(range.clone(), asked.unwrap_or_default()).into_iter().all(|part| {
                         let bytes = &bytes[(part.start - range.start) as usize
                             ..(part.end - range.start) as usize];
-                        stream.connection.device.store(stream.inode.number(), part.start, bytes)
+                        stream.connection.device.store(stream.node, part.start, bytes)
                     })
                 };
                 if stream.is_stopped.load(SeqCst) || !bytes.is_some_and(store) {

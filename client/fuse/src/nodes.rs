@@ -1,12 +1,16 @@
-//! The numbers under which the kernel knows directories (docs/PROTOCOL.md, R134).
+//! The numbers under which the kernel knows directories and files (docs/PROTOCOL.md, R134).
 //!
 //! The kernel has one name for each node of a directory. If a look-up finds the node in another
 //! parent, the kernel moves it there, but only if no rename runs; else the call fails with ESTALE.
 //! So a directory that another client has moved gets a further node. Programs see the same inode
 //! number, and files that are open below the old node stay valid.
+//!
+//! All handles of a node share its pages. So a file whose object was replaced gets a further node,
+//! too. That node follows from the file's lineage, and needs no record.
 
 use crate::notes::{Node, Noted, Notes};
 use ebb_client::{Attr, FileKind, InodeId, Note, Stat};
+use ebb_dataplane_protocol::Lineage;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -14,7 +18,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 const GROUP_BITS: u32 = 11;
 /// Limit of a group's nodes. Beyond it the oldest directory with only its usual node is dropped.
 const GROUP_NODES_MAX: usize = 50;
-/// Limit of a directory's nodes. Beyond it the kernel has to move the oldest one.
+/// Limit of an inode's nodes. Beyond it the oldest one is used again.
 const NODES_MAX: usize = 32;
 
 #[derive(Debug, Default)]
@@ -29,6 +33,22 @@ struct Group {
 pub(crate) struct Nodes {
     groups: Mutex<HashMap<u64, Group>>,
     notes: Notes,
+}
+
+/// The nodes that an inode can have, the usual one first.
+fn numbers(inode: InodeId) -> impl Iterator<Item = u64> {
+    [inode.number()].into_iter().chain(inode.other_numbers()).take(NODES_MAX)
+}
+
+/// The node of an inode that is no directory.
+pub(crate) fn file_node(a: &Attr) -> u64 {
+    let replaced = a.lineage.0.saturating_sub(1) as usize;
+    numbers(a.inode).nth(replaced % NODES_MAX).unwrap_or(a.inode.number())
+}
+
+/// The nodes that a file has had up to a lineage. For `None`: all that it can have.
+pub(crate) fn file_nodes(inode: InodeId, lineage: Option<Lineage>) -> impl Iterator<Item = u64> {
+    numbers(inode).take(lineage.map_or(NODES_MAX, |lineage| lineage.0.max(1) as usize))
 }
 
 /// A successor must find the same group.
@@ -82,8 +102,7 @@ impl Nodes {
             let is_usual = |node: &Node| node.number == node.inode.number();
             group.take_oldest(|all, node| node.inode != inode && all.of(node.inode).all(is_usual));
         }
-        let mut numbers = [inode.number()].into_iter().chain(inode.other_numbers()).take(NODES_MAX);
-        let free = numbers.find(|number| group.of(inode).all(|node| node.number != *number));
+        let free = numbers(inode).find(|number| group.of(inode).all(|node| node.number != *number));
         let oldest = group.take_oldest(|_, node| free.is_none() && node.inode == inode);
         let (number, lookups) =
             oldest.map_or((free.unwrap_or(inode.number()), 0), |old| (old.number, old.lookups));

@@ -103,7 +103,9 @@ impl Session {
         let Server { connection, config, runtime, notes, .. } = &*self.server;
         let shared = Shared::new(fs, connection, config, runtime, notes);
         shared.inherit(std::mem::take(&mut self.noted));
-        let _ = self.server.shared.set(Arc::new(shared));
+        let shared = Arc::new(shared);
+        shared.drop_old_pages();
+        let _ = self.server.shared.set(shared);
     }
 
     /// Returns when the file system is not mounted any more.

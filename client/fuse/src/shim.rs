@@ -27,7 +27,7 @@ pub(crate) struct Shared {
     pub(crate) versions: Versions,
     pub(crate) models: Models,
     pub(crate) nodes: Arc<Nodes>,
-    /// Threads whose write to a file without a name was refused, with that file.
+    /// Threads whose open or truncate was refused once, with its file.
     pub(crate) refused: Mutex<HashMap<u32, InodeId>>,
     streams: Mutex<Streams>,
     pub(crate) next_stream: AtomicU64,

@@ -1,14 +1,15 @@
 //! Handles inodes that other clients have changed or removed while the kernel still uses them.
 
+use crate::nodes::file_node;
 use crate::shim::Shared;
 use ebb_client::{
     Attr, ClientError, FileKind, InodeId, OpenFlags, OpenedFile, Result, SetAttr, Time, TimeChange,
 };
 use std::collections::HashMap;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-/// Limit of recorded threads whose writes were refused.
+/// Limit of recorded threads whose calls were refused.
 const REFUSED_MAX: usize = 10_000;
 
 /// Whether the error means that the inode no longer exists.
@@ -17,44 +18,76 @@ fn is_gone(e: &ClientError) -> bool {
 }
 
 impl Shared {
-    /// Opens a file.
+    /// From now on the kernel drops the pages of open files that others change (R153).
+    pub(crate) fn drop_old_pages(self: &Arc<Self>) {
+        // The file system outlives the mount, and must not keep its device open.
+        let mount = Arc::downgrade(self);
+        self.fs.on_changed_bytes(Box::new(move |inode| {
+            let mount = mount.upgrade();
+            Box::pin(async move {
+                let Some(mount) = mount else { return };
+                mount.models.stop(inode).await;
+                mount.kernel.forget_pages(inode).await;
+            })
+        }));
+    }
+
+    /// Opens a file. If the node has the pages of an object that was replaced, the open is refused
+    /// once (R134).
     pub(crate) async fn open(
         &self,
-        inode: InodeId,
+        node: u64,
         thread: u32,
         flags: OpenFlags,
         append: bool,
     ) -> Result<OpenedFile> {
-        if flags.write || flags.truncate {
-            self.refuse_once(inode, thread).await?;
+        let inode = InodeId::of_number(node);
+        let is_again = self.was_refused(inode, thread);
+        if (flags.write || flags.truncate) && !is_again {
+            self.check_named(inode, thread).await?;
         }
-        match append && flags.write && !flags.truncate {
-            true => self.fs.open_to_append(inode).await,
-            false => self.fs.open(inode, flags).await,
+        let file = match append && flags.write && !flags.truncate {
+            true => self.fs.open_to_append(inode).await?,
+            false => self.fs.open(inode, flags).await?,
+        };
+        if is_again || node == file_node(&file.attr) {
+            return Ok(file);
         }
+        self.release_unless(false, inode, file.handle).await;
+        Err(self.refuse_once(inode, thread))
     }
 
     /// Handles truncate(2), which finds the file by its path, like an open.
     pub(crate) async fn truncate(&self, inode: InodeId, thread: u32, set: SetAttr) -> Result<Attr> {
-        self.refuse_once(inode, thread).await?;
+        if !self.was_refused(inode, thread) {
+            self.check_named(inode, thread).await?;
+        }
         self.fs.setattr(inode, set).await
     }
 
     /// Refuses to write to a file without a name, because the data would be lost (docs/PROTOCOL.md,
     /// R72). The kernel may have found the file by a name that another client has just removed.
-    /// After ESTALE it looks up the whole path again. If the same thread then asks for the same
-    /// file once more, it uses a descriptor (`/proc/self/fd`), and the write is allowed.
-    async fn refuse_once(&self, inode: InodeId, thread: u32) -> Result<()> {
-        let is_again = self.refused().remove(&thread) == Some(inode);
-        if is_again || self.fs.getattr(inode).await?.nlink > 0 {
-            return Ok(());
+    async fn check_named(&self, inode: InodeId, thread: u32) -> Result<()> {
+        match self.fs.getattr(inode).await?.nlink {
+            0 => Err(self.refuse_once(inode, thread)),
+            _ => Ok(()),
         }
+    }
+
+    /// After this error the kernel looks up the whole path again. If the same thread then asks for
+    /// the same node once more, it uses a descriptor (`/proc/self/fd`), and the call is allowed.
+    fn refuse_once(&self, inode: InodeId, thread: u32) -> ClientError {
         let mut refused = self.refused();
         if refused.len() >= REFUSED_MAX {
             refused.clear();
         }
         refused.insert(thread, inode);
-        Err(ClientError::Stale)
+        ClientError::Stale
+    }
+
+    /// Whether the last call of a thread was refused for this file.
+    fn was_refused(&self, inode: InodeId, thread: u32) -> bool {
+        self.refused().remove(&thread) == Some(inode)
     }
 
     fn refused(&self) -> MutexGuard<'_, HashMap<u32, InodeId>> {

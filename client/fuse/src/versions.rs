@@ -4,6 +4,7 @@
 //! were read. If another client has changed the file, the kernel must also drop the old attributes.
 
 use ebb_client::{Attr, FileHandle, InodeId, Time};
+use ebb_metaplane_protocol::object::Etag;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -13,11 +14,11 @@ const FILES_MAX: usize = 100_000;
 const OPENS_MAX: usize = 16;
 
 /// Two equal keys mean the same bytes. Each commit, truncate and change by another tool changes the
-/// ctime or the lineage; a flush to S3 changes neither.
-type Key = (u64, u64, Time, Time);
+/// etag or the lineage. The ctime changes earlier: a commit may report a write before its bytes.
+type Key = (u64, Etag, Time);
 
 fn key(a: &Attr) -> Key {
-    (a.lineage.0, a.size, a.mtime, a.ctime)
+    (a.lineage.0, a.etag, a.ctime)
 }
 
 #[derive(Default)]

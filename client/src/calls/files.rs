@@ -252,7 +252,7 @@ impl FileSystem {
         state.opens += 1;
         // If the file was changed elsewhere, its readahead data is invalid.
         let old = state.effective();
-        let changed = (old.size, old.mtime) != (attr.size, attr.mtime);
+        let changed = old.etag != attr.etag || old.mtime != attr.mtime;
         let freed = if changed { state.blocks.clear() } else { 0 };
         drop(state);
         self.shared.read_budget.give(freed as usize);
@@ -464,6 +464,7 @@ impl FileSystem {
             file.inode.commit().await?;
         }
         let extend = Op::Extend { inode: file.inode.id, size: end };
+        let _own = file.inode.own_extension(end);
         if let (OpReply::Attr(attr), _) = self.shared.cluster.mutate(extend, None).await? {
             file.inode.state().see(&attr);
         }

@@ -9,7 +9,7 @@ use crate::connection::cluster::Cluster;
 use crate::open::file::{FileHandle, Owner};
 use crate::open::inode::OpenInode;
 use crate::open::shared::Shared;
-use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
+use ebb_dataplane_protocol::{InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, device_text};
 use ebb_metaplane_protocol::delegated::New;
 use ebb_metaplane_protocol::query::{DirEntry, StatFs};
@@ -133,6 +133,22 @@ impl FileSystem {
     /// until when names in them may be used. It must not call this file system.
     pub fn on_forget(&self, forget: crate::known::leased::Forget) {
         self.shared.cluster.leased.on_forget(forget);
+    }
+
+    /// Sets a function that is called when another client or tool has changed the bytes of an open
+    /// file. Reads that begin after the call return the new bytes, or ESTALE.
+    pub fn on_changed_bytes(&self, drop_bytes: crate::DropBytes) {
+        self.shared.add_byte_cache(drop_bytes);
+    }
+
+    /// Whether these attributes are of an object that has replaced that of an open file.
+    pub fn is_replaced(&self, handle: FileHandle, attr: &Attr) -> bool {
+        self.file(handle).is_ok_and(|file| file.inode.state().is_replaced_by(attr))
+    }
+
+    /// The lineage of the newest object of a file that is open.
+    pub fn open_lineage(&self, inode: InodeId) -> Option<Lineage> {
+        self.shared.inode(inode).map(|open| open.state().lineage)
     }
 
     /// The parent of a directory.

@@ -40,10 +40,10 @@ impl Content {
     }
 
     /// Whether these attributes are of this version. Each commit, truncate and change by another
-    /// tool changes the ctime or the lineage. A writer that dies makes no commit. So the content of
+    /// tool changes the etag or the lineage. A writer that dies makes no commit. So the content of
     /// a clean file ends with its generation, and that of a dirty file after a while.
     pub(crate) fn is_of(&self, attr: &Attr) -> bool {
-        let version = |a: &Attr| (a.inode, a.lineage, a.generation, a.size, a.mtime, a.ctime);
+        let version = |a: &Attr| (a.inode, a.lineage, a.generation, a.etag, a.ctime);
         version(&self.version) == version(attr)
             && (!self.version.dirty || self.since.elapsed() < READ_AGE_MAX)
     }

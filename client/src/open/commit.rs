@@ -55,7 +55,9 @@ impl OpenInode {
     /// Removes what `done` included. `changes`: the number of changes in it.
     fn forget(&self, done: &CommitWrite, changes: u64) {
         let mut state = self.state();
-        for (generation, end) in &done.ends {
+        // A later write needs a commit with an end, too: that tells readers of it (R153).
+        let kept = state.ends.keys().next_back().copied().filter(|_| state.last_ack > changes);
+        for (generation, end) in done.ends.iter().filter(|(of, _)| Some(*of) != kept) {
             if state.ends.get(generation).is_some_and(|now| now <= end) {
                 state.ends.remove(generation);
             }
@@ -133,6 +135,7 @@ impl OpenInode {
                 }
             })?;
             let op = op_of(commit.clone(), remote.handle);
+            let _own = self.own_commit(&commit);
             let (reply, _ticket) = self.send_commit(&op, changes, remote.epoch, deadline).await;
             match reply {
                 Ok((ref reply @ (OpReply::Attr(ref attr) | OpReply::Through(ref attr)), _)) => {

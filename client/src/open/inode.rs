@@ -15,6 +15,7 @@ use crate::open::append::Claim;
 use crate::open::buffer::WriteBuffer;
 use crate::open::grant::GrantState;
 use crate::open::readahead::Blocks;
+use crate::open::refresh::Refresh;
 use crate::open::shared::Shared;
 use crate::open::writer::WriteShare;
 use bytes::Bytes;
@@ -94,6 +95,7 @@ pub(crate) struct State {
     pub(crate) attr_at: Instant,
     /// Another client has changed the attributes since then.
     pub(crate) attr_is_old: bool,
+    pub(crate) refresh: Refresh,
     pub(crate) lineage: Lineage,
     /// The bytes of a small file, from its last open under a loan.
     pub(crate) content: Option<Content>,
@@ -127,6 +129,8 @@ pub(crate) struct State {
     pub(crate) changes: u64,
     /// The number of the last change that was a write.
     pub(crate) last_write: u64,
+    /// The number of the last change that was the acknowledgement of a write.
+    pub(crate) last_ack: u64,
     /// The number of the last change of `set`.
     pub(crate) last_set: u64,
     pub(crate) committed_changes: u64,
@@ -233,6 +237,7 @@ impl State {
             locked: None,
             attr_at: Instant::now(),
             attr_is_old: false,
+            refresh: Refresh::default(),
             holds: BTreeMap::new(),
             opens: 0,
             grant: None,
@@ -248,6 +253,7 @@ impl State {
             uncommitted_since: None,
             changes: 0,
             last_write: 0,
+            last_ack: 0,
             last_set: 0,
             committed_changes: 0,
             end: None,
@@ -315,6 +321,7 @@ impl State {
     pub(crate) fn see(&mut self, attr: &Attr) {
         let rank = |a: &Attr| (a.ctime, a.generation);
         if attr.lineage == self.lineage && rank(attr) >= rank(&self.attr) {
+            self.refresh.see(&self.attr, attr);
             self.attr = attr.clone();
             self.attr_at = Instant::now();
             self.attr_is_old = false;

@@ -12,6 +12,7 @@ pub(crate) mod lent;
 pub(crate) mod owners;
 pub(crate) mod readahead;
 pub(crate) mod reader;
+pub(crate) mod refresh;
 pub(crate) mod shared;
 pub(crate) mod status;
 pub(crate) mod transfer;

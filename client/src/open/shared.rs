@@ -9,6 +9,7 @@ use crate::known::leased::{Borrower, Why};
 use crate::open::file::{FileHandle, OpenFile};
 use crate::open::inode::{OpenInode, Remote};
 use crate::open::owners::Locks;
+use crate::open::refresh::Refreshes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::Attr;
@@ -26,7 +27,7 @@ use tokio::sync::Semaphore;
 /// further ranges is ignored.
 const RANGES_MAX: usize = 64;
 /// Interval at which buffers are checked for old data.
-const TURN: Duration = Duration::from_millis(250);
+pub(crate) const TURN: Duration = Duration::from_millis(250);
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
@@ -54,6 +55,7 @@ pub(crate) struct Shared {
     /// Opens for reading since the last read.
     pub(crate) unread_opens: AtomicU32,
     pub(crate) locks: Locks,
+    pub(crate) refreshes: Refreshes,
     /// Locks: only one task at a time claims or returns the end of a file.
     ending: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
     /// When this client last removed a name. Link counts from before are old.
@@ -82,6 +84,7 @@ impl Shared {
             lingering: Mutex::default(),
             unread_opens: AtomicU32::new(0),
             locks: Locks::default(),
+            refreshes: Refreshes::default(),
             ending: Mutex::default(),
             names_went: Mutex::default(),
             cluster: Arc::clone(cluster),
@@ -226,7 +229,7 @@ impl Shared {
     }
 }
 
-/// Sends and commits old changes, and drops old readahead data.
+/// Sends and commits old changes, drops old readahead data, and refreshes open files.
 async fn look_after(shared: Weak<Shared>) {
     let mut turn = tokio::time::interval(TURN);
     turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -234,6 +237,7 @@ async fn look_after(shared: Weak<Shared>) {
         turn.tick().await;
         let Some(shared) = shared.upgrade() else { return };
         shared.release_lingering();
+        shared.refresh_open_files();
         shared.cluster.journal.as_ref().inspect(|journal| journal.look_after());
         let open: Vec<_> = shared.inodes().values().cloned().collect();
         let config = &shared.cluster.config;
@@ -258,6 +262,8 @@ async fn look_after(shared: Weak<Shared>) {
             if commit_due && inode.committing.try_lock().is_ok() {
                 let inode = Arc::clone(&inode);
                 tokio::spawn(async move {
+                    // Readers on other clients learn only of the writes that a commit includes.
+                    let _ = tokio::time::timeout(TURN, inode.drain()).await;
                     if let Err(e) = inode.commit().await {
                         tracing::warn!(inode = inode.id.0, error = %e, "commit failed");
                     }

@@ -206,6 +206,7 @@ impl OpenInode {
                     let known = state.ends.entry(generation).or_default();
                     *known = end.max(*known);
                     state.note_uncommitted();
+                    state.last_ack = state.changes;
                 }
                 Err(e) => {
                     tracing::error!(inode = self.id.0, start, end, error = %e, "a write has failed");

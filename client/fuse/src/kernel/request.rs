@@ -69,7 +69,8 @@ pub(crate) enum Operation<'a> {
     /// Nodes, each with the number of look-ups that the kernel has dropped. It gets no reply.
     Forget(Vec<(u64, u64)>),
     Lookup(&'a [u8]),
-    Getattr,
+    /// With the open file, if the kernel asks for a read or a seek.
+    Getattr(Option<FileHandle>),
     Setattr {
         set: SetAttr,
         is_by_path: bool,
@@ -246,7 +247,10 @@ impl<'a> Fields<'a> {
         Some(match opcode {
             1 => Lookup(self.name()?),
             2 => Forget(vec![(node, self.u64()?)]),
-            3 => Getattr,
+            3 => {
+                let has_file = self.u32()? & 1 != 0;
+                Getattr(Some(self.skip(4)?.file()?).filter(|_| has_file))
+            }
             4 => self.setattr()?,
             5 => Readlink,
             6 => Symlink { name: self.name()?, target: self.name()? },
