@@ -1,12 +1,28 @@
 """Mounts and clients that remember names and attributes under leases (docs/PROTOCOL.md, R52 to
 R55)."""
 
+import errno
+import fcntl
+import json
+import mmap
 import os
+import shutil
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
-from harness import check, cluster, server_of, standing_still, wait_for
+from guest import errno_of
+from harness import (
+    also_delegated,
+    check,
+    cluster,
+    directory,
+    expect_delegated,
+    server_of,
+    standing_still,
+    wait_for,
+)
 from voters import leader
 
 
@@ -202,3 +218,194 @@ def test_a_mount_can_at_once_use_directories_that_another_moved_or_filled():
                     f"{n}: the mode of a file that is being written",
                 )
         return f"half of the looks at what was just made took {took[5] * 1000:.0f} ms at most"
+
+
+def stats(mount):
+    """What `ebb stats` shows."""
+    return json.loads(os.getxattr(mount, "system.ebb.stats"))
+
+
+def overwrite(path):
+    with open(path, "r+b") as file:
+        file.write(b"new!")
+
+
+def overwrite_with_the_same_times(path):
+    old = path.stat()
+    with open(path, "r+b", buffering=0) as file:
+        file.write(b"new!")
+        os.utime(file.fileno(), ns=(old.st_atime_ns, old.st_mtime_ns))
+
+
+def overwrite_through_a_mapping(path):
+    with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        mapped[:4] = b"new!"
+        mapped.flush()
+
+
+def cut_and_extend(path):
+    size = path.stat().st_size
+    os.truncate(path, 0)
+    os.truncate(path, size)
+
+
+def write_anew(path):
+    path.write_bytes(b"new!" * (path.stat().st_size // 4))
+
+
+@also_delegated
+def test_open_files_and_mappings_show_the_changes_of_another_mount():
+    """Each file is read in one way only, so that no other call makes the kernel drop its pages."""
+    changes = {
+        overwrite: b"new!",
+        overwrite_with_the_same_times: b"new!",
+        overwrite_through_a_mapping: b"new!",
+        write_anew: b"new!",
+        cut_and_extend: bytes(4),
+    }
+    with cluster(nodes=1) as c:
+        reader, writer, cases = c.mount("reader"), c.mount("writer"), []
+        for maker in reader, writer:
+            d = directory(maker / f"of-{maker.name}")
+            for change in changes:
+                for size in 400, 400_000:
+                    for way in "read", "map":
+                        name = f"{d.name}/{change.__name__}-{size}-{way}"
+                        expect_delegated(d)
+                        (maker / name).write_bytes(b"old!" * (size // 4))
+                        cases.append((name, change, way))
+        looks = {}
+        for name, _, way in cases:
+            fd = os.open(reader / name, os.O_RDONLY)
+            if way == "map":
+                mapped = mmap.mmap(fd, 0, prot=mmap.PROT_READ)
+                looks[name] = lambda mapped=mapped: mapped[:4]
+            else:
+                looks[name] = lambda fd=fd: os.pread(fd, 4, 0)
+            check(looks[name]() == b"old!", f"{name}: the first bytes")
+        for name, change, _ in cases:
+            change(writer / name)
+        for name, change, _ in cases:
+            wait_for(f"the change of {name}", lambda: looks[name]() == changes[change], 20)
+
+
+def test_a_mount_keeps_the_pages_of_a_file_that_only_it_changes():
+    with cluster(nodes=1) as c:
+        m, other, size = c.mount(), c.mount("other"), 1 << 20
+        (m / "clock").write_bytes(b"0")
+        with open(m / "f", "w+b", buffering=0) as file, open(m / "clock", "rb", 0) as clock:
+            fd = file.fileno()
+            file.write(bytes(size))
+
+            def read_bytes():
+                return stats(m)["node_reads"]["bytes"]
+
+            changes = [
+                lambda: os.pwrite(fd, bytes(4096), 0),
+                lambda: os.pwrite(fd, bytes(4096), size),
+                lambda: os.posix_fallocate(fd, 0, 3 * size),
+                lambda: (other / "f").chmod(0o600),
+            ]
+            for n, change in enumerate(changes, 1):
+                os.pread(fd, size, 0)
+                before = read_bytes()
+                change()
+                os.fsync(fd)
+                # When this shows, the mount has looked at its other open file, too.
+                os.pread(clock.fileno(), 1, 0)
+                (other / "clock").write_bytes(b"%d" % n)
+                wait_for("a refresh", lambda: os.pread(clock.fileno(), 1, 0) == b"%d" % n)
+                os.pread(fd, size, 0)
+                check(read_bytes() - before < size / 2, f"change {n} has dropped the pages")
+
+
+def test_a_mount_waits_for_no_lease_or_delegation_of_its_own():
+    """As the caches of compilers work. A call that waits has the leader recall something."""
+
+    def temporary(top, n):
+        folder = top / f"tmp{n}"
+        folder.mkdir()
+        (folder / "f").write_text("x")
+        return folder
+
+    def move_out(top, n):
+        folder = temporary(top, n)
+        (folder / "f").rename(top / f"f{n}")
+        folder.rmdir()
+
+    def move_out_while_open(top, n):
+        (folder := top / f"tmp{n}").mkdir()
+        with open(folder / "f", "w"):
+            (folder / "f").rename(top / f"f{n}")
+            folder.rmdir()
+
+    def remove_parents(top, n):
+        (key := top / f"key{n}").mkdir()
+        move_out(key, n)
+        check(errno_of(key.rmdir) == errno.ENOTEMPTY, "the parent has the file")
+
+    def remove_too_early(top, n):
+        folder = temporary(top, n)
+        check(errno_of(folder.rmdir) == errno.ENOTEMPTY, "the folder has the file")
+        shutil.rmtree(folder)
+
+    def publish_a_folder(top, n):
+        folder = temporary(top, n)
+        (folder / "f").rename(folder / "g")
+        folder.rename(top / f"done{n}")
+
+    def lose_a_race(top, n):
+        winner, loser = temporary(top, f"{n}a"), temporary(top, f"{n}b")
+        check(errno_of(lambda: loser.rename(winner)) == errno.ENOTEMPTY, "the target has a file")
+        shutil.rmtree(loser)
+
+    def replace_an_emptied_folder(top, n):
+        old, new = temporary(top, f"{n}a"), temporary(top, f"{n}b")
+        (old / "f").rename(new / "old")
+        new.rename(old)
+
+    def replace_and_link(top, n):
+        folder = temporary(top, n)
+        (folder / "g").write_text("y")
+        (folder / "f").read_text()
+        (folder / "g").rename(folder / "f")
+        os.link(folder / "f", top / f"f{n}")
+        shutil.rmtree(folder)
+
+    def change_a_file(top, n):
+        path = temporary(top, n) / "f"
+        with open(path, "a") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            file.write(path.read_text())
+            os.posix_fallocate(file.fileno(), 0, path.stat().st_size + 9)
+        os.truncate(path, 1)
+        for each in path, path.parent:
+            each.chmod(0o700)
+            os.setxattr(each, "user.note", b"x")
+        os.mkfifo(path.parent / "pipe")
+        shutil.rmtree(path.parent)
+
+    def set_copies(top, n):
+        (folder := top / f"tmp{n}").mkdir()
+        os.setxattr(folder, "user.ebb.replicas", b"1")
+
+    ways = [move_out, move_out_while_open, remove_parents, remove_too_early, publish_a_folder]
+    ways += [lose_a_race, replace_an_emptied_folder, replace_and_link, change_a_file, set_copies]
+    with cluster(nodes=1) as c:
+        m, recalls, rounds = c.mount(), {}, 12
+
+        def count(name, work):
+            (top := m / name).mkdir()
+            before = stats(m)["recalls"]
+            work(top)
+            recalls[name] = stats(m)["recalls"] - before
+
+        for way in ways:
+            count(way.__name__, lambda top: [way(top, n) for n in range(rounds)])
+        # A stall of a second ends a lease, and with it what the mount knows.
+        check(max(recalls.values()) <= 2, f"recalls in {rounds} rounds: {recalls}")
+        with ThreadPoolExecutor(4) as threads:
+            count("threads", lambda top: list(threads.map(lambda n: move_out(top, n), range(100))))
+        # The stat of one thread can still overtake the change of another one.
+        check(recalls["threads"] <= 25, f"recalls in 100 rounds: {recalls}")
+        return recalls

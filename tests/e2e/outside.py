@@ -237,3 +237,50 @@ def test_outside_changes_at_a_renamed_files_old_key_do_not_touch_the_file():
         )
         check((m / "replaced").read_text() == "theirs", "the other object has the old name")
         check(len(os.listdir(m)) == 5, f"there are no other names: {os.listdir(m)}")
+
+
+@also_delegated
+def test_an_open_file_whose_object_is_replaced_gets_estale_and_never_the_new_bytes():
+    with cluster(s3="any", nodes=1, outside_ms=1000) as c:
+        d, old = directory(c.mount() / "d"), b"old!" * 50_000
+        objects = {"same": b"new!" * 50_000, "shorter": b"new!"}
+        for name in objects:
+            (d / name).write_bytes(old)
+        c.ebb("flush", "--wait")
+        expect_delegated(d)
+        fds = {name: os.open(d / name, os.O_RDONLY) for name in objects}
+        for name, new in objects.items():
+            check(os.pread(fds[name], len(old), 0) == old, "the first bytes")
+            c.s3.put(f"d/{name}", new)
+        for name, new in objects.items():
+
+            def is_stale(offset):
+                return errno_of(lambda: os.pread(fds[name], 4, offset)) == errno.ESTALE
+
+            wait_for(f"{name}: ESTALE", lambda: is_stale(0), 20)
+            check((d / name).read_bytes() == new, f"{name}: the next open sees the new object")
+            check(is_stale(0), f"{name}: the old handle reads the pages of the new one")
+            os.fstat(fds[name])
+            check(is_stale(100_000), f"{name}: the old handle ends with the new object")
+            with open(f"/proc/self/fd/{fds[name]}", "rb") as again:
+                check(again.read() == new, f"{name}: an open by the old descriptor")
+
+
+def test_a_program_that_writes_below_a_directory_sees_the_objects_of_other_tools_there():
+    """Its mount has the delegation of both directories, and each has new names all the time."""
+    with cluster(s3="any", nodes=1, outside_ms=1000) as c:
+        m, numbers = c.mount(), itertools.count()
+        for top, busy in ("above", ["parts"]), ("beside", [".", "parts"]):
+            for n in range(20):
+                (m / top / f"early{n}").mkdir(parents=True)
+            (m / top / "parts").mkdir()
+
+            def work():
+                for name in busy:
+                    (m / top / name / str(next(numbers))).write_text("x")
+                return (m / top / "STOP").exists()
+
+            check(not any(work() for _ in range(20)), "no object is there yet")
+            c.s3.put(f"{top}/STOP")
+            wait_for(f"{top}: the object", work, 20, pause=0.02)
+            check(all(work() for _ in range(20)) and "STOP" in names_in(m / top), "it stays")

@@ -70,10 +70,9 @@ impl Shared {
             Operation::Rmdir(name) => {
                 let name = name.to_vec();
                 self.start(Call::Rmdir, reply, async move |s, reply| {
-                    reply.done(
-                        "rmdir",
-                        s.fs.in_dirs(&[inode], s.fs.rmdir(inode, &name).await).await,
-                    );
+                    let result = s.fs.in_dirs(&[inode], s.fs.rmdir(inode, &name).await).await;
+                    s.follow_refusal(&result, inode, &name).await;
+                    reply.done("rmdir", result);
                 });
             }
             Operation::Rename { to, flags, name, new_name } => {
@@ -269,8 +268,18 @@ impl Shared {
                     s.follow_rename(new.0, &old).await;
                 }
             }
+            s.follow_refusal(&result, from, &old.1).await;
+            s.follow_refusal(&result, to, &new.1).await;
             reply.done("rename", result);
         });
+    }
+
+    /// After ENOTEMPTY the kernel keeps a name that the client has forgotten. The client must know
+    /// it again, or the next change of the name would wait for a recall (R84).
+    async fn follow_refusal(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
+        if result.as_ref().is_err_and(|e| e.errno() == libc::ENOTEMPTY) {
+            let _ = self.fs.lookup(dir, name).await;
+        }
     }
 
     /// The kernel moves its own entry after a rename. The records of a directory must follow.

@@ -47,6 +47,9 @@ pub struct Figures {
     pub metadata_hits: u64,
     /// Look-ups that it didn't answer.
     pub metadata_misses: u64,
+    /// Leases and delegations that the leader has recalled, because a call waited for them.
+    #[serde(default)]
+    pub recalls: u64,
     /// Written bytes that no node has acknowledged yet.
     pub write_buffer_bytes: u64,
     /// Batches with changes whose calls have returned, and which the leader has not confirmed.
@@ -72,6 +75,7 @@ impl Figures {
             s3_stores: self.s3_stores.since(earlier.s3_stores),
             metadata_hits: self.metadata_hits.saturating_sub(earlier.metadata_hits),
             metadata_misses: self.metadata_misses.saturating_sub(earlier.metadata_misses),
+            recalls: self.recalls.saturating_sub(earlier.recalls),
             ..*self
         }
     }
@@ -120,4 +124,5 @@ pub(crate) struct Counters {
     pub(crate) node_writes: Counter,
     pub(crate) s3_reads: Counter,
     pub(crate) s3_stores: Counter,
+    pub(crate) delegation_recalls: AtomicU64,
 }

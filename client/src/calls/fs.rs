@@ -16,6 +16,7 @@ use ebb_metaplane_protocol::query::{DirEntry, StatFs};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// A file system. Clones are cheap, and share open files and buffers.
@@ -354,6 +355,7 @@ impl FileSystem {
             s3_stores: counters.s3_stores.read(),
             metadata_hits: leases.hits,
             metadata_misses: leases.misses,
+            recalls: leases.recalls + counters.delegation_recalls.load(Ordering::Relaxed),
             write_buffer_bytes: self.shared.write_budget.used() as u64,
             queued_batches,
             has_lost_changes,

@@ -176,8 +176,8 @@ impl Shared {
         if let Some(refusal) = self.above.as_ref().and_then(|above| above.refusal(op)) {
             return Err(refusal.into());
         }
-        let _announced = self.announce(op).await?;
-        self.send_until_decided(ticket, op, how, &self.leased.forgets(op), &mut None).await
+        let announced = self.announce(op, how.deadline).await?;
+        self.send_until_decided(ticket, op, how, &announced.forgotten, &mut None).await
     }
 
     /// `in_doubt` is set while an attempt may have been applied without a reply.

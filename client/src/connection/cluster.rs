@@ -258,7 +258,9 @@ impl Shared {
             let asked = self.leased.asks();
             let session = self.session.current().0;
             if let Some(reply) = unless_given_up(self.ask(session, &query, deadline)).await? {
-                return self.leased.store(asked, &query, reply);
+                let reply = self.leased.store(asked, &query, reply);
+                self.note_reply(&query, &reply, asked.at());
+                return reply;
             }
         }
     }

@@ -11,13 +11,15 @@ use crate::journal::call::{SystemCall, unless_interrupted};
 use crate::journal::file::{Entry, Journal};
 use crate::journal::saved::Record;
 use crate::journal::sequence::first_number;
-use crate::known::leased::Leased;
+use crate::known::leased::{Forgotten, Leased, Named};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{ALL, Act, BYTES_MAX, Batch, Change, TOKEN_BYTES_MAX};
 use ebb_metaplane_protocol::delegated::{Decided, Delegated, LENT, Now, Observer, Queue};
 use ebb_metaplane_protocol::job::RESERVED;
 use ebb_metaplane_protocol::query::{KnownPart, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::shards::of_name;
+use ebb_metaplane_protocol::touches::Place;
+use ebb_metaplane_protocol::xattr::REPLICAS;
 use ebb_metaplane_protocol::{Attr, FsError, Op, Query, QueryReply};
 use ebb_rpc::awake;
 use std::collections::{BTreeMap, BTreeSet};
@@ -184,11 +186,15 @@ impl Batches {
 }
 
 /// A change that is being sent as a request.
-pub(crate) struct Announced<'a>(&'a Shared, u64);
+pub(crate) struct Announced<'a> {
+    shared: &'a Shared,
+    number: u64,
+    pub(crate) forgotten: Forgotten,
+}
 
 impl Drop for Announced<'_> {
     fn drop(&mut self) {
-        self.0.queue().core.end_request(self.1);
+        self.shared.queue().core.end_request(self.number);
     }
 }
 
@@ -315,25 +321,55 @@ impl Shared {
         decided
     }
 
-    /// Must come before a change is sent as a request.
-    pub(crate) async fn announce(&self, op: &Op) -> Result<Announced<'_>> {
+    /// Must come before a change is sent as a request. Gives up the leases and the delegations that
+    /// the leader would otherwise have to recall from this client (R84).
+    pub(crate) async fn announce(
+        &self,
+        op: &Op,
+        deadline: awake::Instant,
+    ) -> Result<Announced<'_>> {
         let touches = op.touches();
-        let (number, open) = {
-            let mut state = self.queue();
-            touches.names().for_each(|place| state.report_loss_in(place.dir));
-            let ends = touches.ends().and_then(|place| self.leased.remembers(place));
-            if matches!(op, Op::EndJob { .. }) && state.core.count() > 0 {
-                state.core.recall(of_name(RESERVED, self.meta.shards()), ALL);
-            }
-            let begun = state.core.begin_request(&touches, ends);
-            self.start_tasks(&mut state);
-            begun
+        let sets_copies = matches!(op, Op::SetXattr { name, .. } if name == REPLICAS);
+        let (number, open, named) = loop {
+            let batch = {
+                let mut state = self.queue();
+                let may_return = touches.ends().is_some() || sets_copies;
+                match state.core.wanting().filter(|_| may_return && !state.is_stuck(BYPASSED)) {
+                    Some(batch) => batch,
+                    None => {
+                        touches.names().for_each(|place| state.report_loss_in(place.dir));
+                        let named = Named::of(&touches, |place| {
+                            state.core.remembers(place).or_else(|| self.leased.remembers(place))
+                        });
+                        if matches!(op, Op::EndJob { .. }) && state.core.count() > 0 {
+                            state.core.recall(of_name(RESERVED, self.meta.shards()), ALL);
+                        }
+                        let ends = if sets_copies { touches.inode } else { named.ends };
+                        let (number, open) = state.core.begin_request(&touches, ends);
+                        self.start_tasks(&mut state);
+                        break (number, open, named);
+                    }
+                }
+            };
+            Box::pin(self.wait_for(batch, |_| false, deadline)).await?;
         };
-        let announced = Announced(self, number);
+        let mut announced = Announced { shared: self, number, forgotten: Forgotten::default() };
         for file in open {
             self.leased.take_handles(file).await?;
+            let mut state = self.queue();
+            touches.names().for_each(|place| state.core.needs_no_handle(place.dir, file));
         }
+        announced.forgotten = self.leased.forgets(&touches, named);
         Ok(announced)
+    }
+
+    /// Takes the leader's reply to a query, if it is a look-up in a delegated directory.
+    pub(crate) fn note_reply(&self, query: &Query, reply: &Result<QueryReply>, sent: Instant) {
+        if let Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } = query
+            && let Ok(_) | Err(ClientError::Fs(FsError::NotFound)) = reply
+        {
+            self.queue().core.looked_up(Place { dir: *parent, name }, reply.is_ok(), sent);
+        }
     }
 
     /// Waits until the batches of all changes so far have ended. While a metadata shard is away, it

@@ -4,6 +4,7 @@ use crate::connection::cluster::Shared;
 use ebb_metaplane_protocol::lease::{LEASE, Watched};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::RpcError;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -76,6 +77,10 @@ async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
             if shared.session.current().1 == epoch {
                 shared.leased.answered(shard, &watch, sent, &answer);
                 if !shared.leased.is_taking_over() {
+                    shared
+                        .counters
+                        .delegation_recalls
+                        .fetch_add(answer.names.len() as u64, Relaxed);
                     shared.recalled(shard, &answer.names);
                     shared.leased.heed(&answer.wanted, answer.epoch);
                 } else if !answer.wanted.is_empty() {

@@ -10,7 +10,7 @@ use ebb_metaplane_protocol::lease::{
     Borrowed, Cache, Changed, Counts, Lease, Ticket, Watch, Watched,
 };
 use ebb_metaplane_protocol::query::{Ahead, Fetched, LeasedPage, PAGE_ENTRIES_MAX};
-use ebb_metaplane_protocol::touches::Place;
+use ebb_metaplane_protocol::touches::{Place, Touches};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use futures::future::BoxFuture;
 use std::collections::{BTreeMap, HashSet};
@@ -73,6 +73,21 @@ pub(crate) struct Forgotten {
     pub(crate) dropped: Vec<(InodeId, u64)>,
     /// Directories of which other names are still cached.
     pub(crate) kept: Vec<(InodeId, u64)>,
+}
+
+/// The inodes at the names of an operation, as far as this client knows them.
+#[derive(Clone, Copy)]
+pub(crate) struct Named {
+    /// The inode that loses its name.
+    pub(crate) ends: Option<InodeId>,
+    all: [Option<InodeId>; 2],
+}
+
+impl Named {
+    pub(crate) fn of(touches: &Touches<'_>, at: impl Fn(Place<'_>) -> Option<InodeId>) -> Self {
+        let all = [touches.removes, touches.adds].map(|place| at(place?));
+        Self { ends: touches.ends().and_then(at), all }
+    }
 }
 
 /// The cache, and the files that were lent to the client.
@@ -392,16 +407,12 @@ impl Leased {
 
     /// Must be called before an operation is sent. Drops what the operation surely changes, and
     /// returns it for the leader.
-    pub(crate) fn forgets(&self, op: &Op) -> Forgotten {
+    pub(crate) fn forgets(&self, touches: &Touches<'_>, named: Named) -> Forgotten {
         let mut forgotten = Forgotten::default();
         let mut cache = self.cache();
-        let touches = op.touches();
-        let named = |place: Option<Place<'_>>| {
-            place.and_then(|place| cache.remembers(place.dir, place.name))
-        };
-        let ends = named(touches.ends());
-        let stay = [named(touches.removes), named(touches.adds)].into_iter().flatten();
-        let stay = stay.chain(touches.inode.filter(|_| touches.changes));
+        // A directory with entries will stay, and a kernel may go on using their names.
+        let ends = named.ends.filter(|inode| !cache.has_entry(*inode));
+        let stay = named.all.into_iter().flatten().chain(touches.inode.filter(|_| touches.changes));
         let own: Vec<InodeId> = stay.filter(|inode| Some(*inode) != ends).collect();
         let changed = touches.names().map(|place| (place.dir, place.name));
         let mut leases = BTreeMap::new();

@@ -111,6 +111,14 @@ impl Reader<'_> {
         self.check_names(dir, SessionId(0))
     }
 
+    /// Checks that a session may remove a directory. The holder's request comes after its queue, so
+    /// the holder hears of entries without a return.
+    pub(crate) fn check_removable(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
+        self.check_names(dir, session)?;
+        self.check_empty(dir)?;
+        self.check_undelegated(dir)
+    }
+
     /// Refuses for now to use names that are delegated to another session.
     pub(crate) fn check_names(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
         match self.holder_besides(dir, session)? {

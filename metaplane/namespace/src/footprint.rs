@@ -29,7 +29,10 @@ pub fn is_shown_alike(key: &[u8], before: &[u8], after: &[u8]) -> bool {
     if before == after {
         return true;
     }
-    if key.first() != Some(&INODE) {
+    if key.first() == Some(&ENTRY) {
+        // An entry begins with the inode that clients see. A further name has its own after that.
+        return before.get(..8) == after.get(..8);
+    } else if key.first() != Some(&INODE) {
         return false;
     }
     let (Ok(before), Ok(after)) = (codec::decode::<Inode>(before), codec::decode::<Inode>(after))

@@ -7,7 +7,7 @@ use crate::Reader;
 use crate::dirtiness::Phase;
 use crate::inode::{Inode, Loaded};
 use crate::tables::Ctx;
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::Deleted;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
@@ -74,6 +74,7 @@ impl Ctx<'_> {
 
     pub(crate) fn delete(
         &mut self,
+        session: SessionId,
         parent: InodeId,
         name: &[u8],
         what: Deleted,
@@ -90,10 +91,7 @@ impl Ctx<'_> {
             (_, false) => return Err(FsError::NotDirectory),
             (Deleted::Marker, true) if self.read().has_entries(n.id) => return self.unmark(n),
             (Deleted::Implied, true) if !n.is_implied() => return Err(FsError::NotEmpty),
-            (_, true) => {
-                self.read().check_undelegated(&n)?;
-                self.read().check_empty(&n)?;
-            }
+            (_, true) => self.read().check_removable(&n, session)?,
         }
         let key = self.read().target_key(&n)?;
         self.delete_entry(parent, name);

@@ -162,7 +162,7 @@ impl Ctx<'_> {
             Op::Imply { parent, name, mode, uid, gid } => {
                 self.imply(*parent, name, (*mode, *uid, *gid))
             }
-            Op::Delete { parent, name, what } => self.delete(*parent, name, *what),
+            Op::Delete { parent, name, what } => self.delete(session, *parent, name, *what),
             Op::Mknod { parent, name, kind, content, mode, uid, gid } => {
                 self.read().check_new_name(*parent, name, false)?;
                 if !kind.may_hold(content) {
@@ -191,12 +191,11 @@ impl Ctx<'_> {
                 if !n.is_dir() {
                     return Err(FsError::NotDirectory);
                 }
-                self.read().check_undelegated(&n)?;
-                self.read().check_empty(&n)?;
+                self.read().check_removable(&n, session)?;
                 self.remove_name(&n)
             }
             Op::Rename { parent, name, new_parent, new_name, flags } => {
-                self.rename((*parent, name), (*new_parent, new_name), *flags)
+                self.rename(session, (*parent, name), (*new_parent, new_name), *flags)
             }
         }
     }

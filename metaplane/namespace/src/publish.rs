@@ -69,7 +69,9 @@ impl Reader<'_> {
             Replace::Version(inode, ctime) if shown()? == (inode, ctime) => {}
             Replace::Nothing | Replace::Version(..) => return Err(FsError::Exists),
         }
-        self.check_replaced(false, &n)?;
+        if n.is_dir() {
+            return Err(FsError::IsDirectory);
+        }
         Ok(Some(n))
     }
 }

@@ -8,7 +8,7 @@ use crate::delegation::PREFIX_BYTES_MAX;
 use crate::directory::{Origin, check_name};
 use crate::inode::Inode;
 use crate::tables::Ctx;
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_NOREPLACE};
 use ebb_metaplane_protocol::{FsError, FsResult};
@@ -29,15 +29,17 @@ impl Reader<'_> {
     }
 
     /// Checks whether an inode may replace `target`.
-    pub(crate) fn check_replaced(&self, is_dir: bool, target: &Inode) -> FsResult<()> {
+    pub(crate) fn check_replaced(
+        &self,
+        session: SessionId,
+        is_dir: bool,
+        target: &Inode,
+    ) -> FsResult<()> {
         match (is_dir, target.is_dir()) {
             (true, false) => Err(FsError::NotDirectory),
             (false, true) => Err(FsError::IsDirectory),
             (false, false) => Ok(()),
-            (true, true) => {
-                self.check_undelegated(target)?;
-                self.check_empty(target)
-            }
+            (true, true) => self.check_removable(target, session),
         }
     }
 
@@ -74,6 +76,7 @@ impl Reader<'_> {
 impl Ctx<'_> {
     pub(crate) fn rename(
         &mut self,
+        session: SessionId,
         from: Place<'_>,
         to: Place<'_>,
         flags: u32,
@@ -113,7 +116,7 @@ impl Ctx<'_> {
                 return Ok(OpOutcome::Done);
             }
             if !exchange {
-                self.read().check_replaced(source.is_dir(), t)?;
+                self.read().check_replaced(session, source.is_dir(), t)?;
             }
         }
         self.read().check_move(&source, to)?;

@@ -516,7 +516,7 @@ impl Ctx<'_> {
             None => None,
         };
         if let Some(t) = &target {
-            self.read().check_replaced(first.inode.is_dir(), t)?;
+            self.read().check_replaced(session, first.inode.is_dir(), t)?;
         }
         for t in &payload.inodes {
             if self.read().find_inode(t.inode.id)?.is_some() {

@@ -55,6 +55,11 @@ impl<'a> Touches<'a> {
         [self.removes, self.adds].into_iter().flatten()
     }
 
+    /// The inodes in its arguments whose attributes it may change.
+    pub fn changed(&self) -> impl Iterator<Item = InodeId> + use<'a> {
+        self.names().map(|place| place.dir).chain(self.inode.filter(|_| self.changes))
+    }
+
     /// The name whose inode may be deleted, because the name is removed or replaced.
     pub fn ends(&self) -> Option<Place<'a>> {
         let replaced = self.adds.filter(|_| self.replaces || self.removes.is_some());

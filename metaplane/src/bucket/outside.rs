@@ -115,9 +115,16 @@ impl Objects {
         Duration::from_millis(self.config.timings.outside_ms)
     }
 
-    /// Greatest age of names and attributes in a directory with this policy, or with none.
+    /// Greatest age of names and attributes in a directory with this policy, or with none. A client
+    /// may use a reply for one more second.
     fn age_max(&self, policy: Option<u64>) -> Duration {
-        policy.filter(|ms| *ms > 0).map_or(self.outside(), Duration::from_millis)
+        let of_policy = |ms: u64| Duration::from_millis(ms.saturating_sub(1_000).max(ms / 2));
+        policy.filter(|ms| *ms > 0).map_or(self.outside(), of_policy)
+    }
+
+    /// Forgets which inodes need no comparison, because a directory's policy has changed.
+    pub(crate) fn policy_changed(&self) {
+        self.comparisons.state().inodes.clear();
     }
 
     /// Whether a client may get a file, or a directory's names, a second before it asks for them:
@@ -132,9 +139,13 @@ impl Objects {
 
     /// Whether no policy asks for more comparisons of an inode than usual.
     pub(crate) fn has_usual_age(&self, inode: InodeId) -> bool {
-        let is_usual =
-            |policy: Option<u64>| policy.is_none_or(|ms| ms >= self.config.timings.outside_ms);
-        self.voter.peek(|_, r| r.outside_ms(inode).is_ok_and(is_usual)).unwrap_or(false)
+        self.has_shorter_age(inode) == Some(false)
+    }
+
+    /// Whether a policy asks for more of them. `None`: this metadata shard doesn't know.
+    pub(crate) fn has_shorter_age(&self, inode: InodeId) -> Option<bool> {
+        let policy = self.voter.peek(|_, r| r.outside_ms(inode)).ok()?.ok()?;
+        Some(policy.is_some_and(|ms| ms < self.config.timings.outside_ms))
     }
 
     /// Whether a directory is compared less often than usual, because its listing takes long.

@@ -8,7 +8,7 @@ use ebb_metaplane_protocol::batch::{ALL, Act, Applied, Batch, Batched, Change};
 use ebb_metaplane_protocol::lease::LEASE;
 use ebb_metaplane_protocol::{FileKind, FsResult, Op};
 use ebb_namespace::LookupState;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -91,11 +91,13 @@ impl Service {
                 change.act = Act::Make { name, at, kind: FileKind::Symlink, stat, body };
             }
         }
-        // The holder asks for no names, so nothing else would find those of other tools.
-        if let Some(last) = batch.changes.iter().rfind(|c| matches!(c.act, Act::Make { .. }))
-            && matches!(self.voter.peek(|_, r| r.stamp_of(session, last.dir)), Ok(Ok(Some(_))))
-        {
-            self.objects.refresh_names_soon(last.dir);
+        // The holder asks for no names where it makes some, so nothing else would find those of
+        // other tools.
+        let makes = batch.changes.iter().filter(|change| matches!(change.act, Act::Make { .. }));
+        for dir in BTreeSet::from_iter(makes.map(|change| change.dir)) {
+            if matches!(self.voter.peek(|_, r| r.stamp_of(session, dir)), Ok(Ok(Some(_)))) {
+                self.objects.refresh_names_soon(dir);
+            }
         }
         let Some(&first) = batch.wanted.dirs.first() else { return Ok(()) };
         let is_free = |dir| !self.withheld.has(dir);

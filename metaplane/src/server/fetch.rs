@@ -78,6 +78,10 @@ impl Service {
         ahead: &Ahead,
         rights: Option<&Rights>,
     ) -> FsResult<QueryReply> {
+        if self.objects.has_shorter_age(inode) == Some(true) {
+            // A client opens a lent file again without a request, and so without a comparison.
+            return Ok(QueryReply::Fetched(None));
+        }
         Box::pin(self.freshen(inode)).await?;
         let asker = Asker(session, rights);
         let chosen = self.walk_ahead(asker, ahead);

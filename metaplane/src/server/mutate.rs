@@ -13,6 +13,7 @@ use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lease::Changed;
 use ebb_metaplane_protocol::lock::{Lock, LockMode};
 use ebb_metaplane_protocol::touches::Place;
+use ebb_metaplane_protocol::xattr::OUTSIDE;
 use ebb_metaplane_protocol::{Attr, Command, CommandReply, FsError, FsResult, Op, OpReply, Opened};
 use ebb_namespace::{LookupState, why};
 use std::sync::Arc;
@@ -63,6 +64,7 @@ impl Service {
         mut op: Op,
     ) -> FsResult<(OpReply, Option<Changed>)> {
         let session = call.session;
+        let changing = self.voter.leases().changing(session, op.touches().changed());
         let mut refusal = self.prepare(call.session, &op).await.err().map(answer_of).transpose()?;
         if let Op::Reserve { purpose: purpose @ Purpose::JobInMemory, .. } = &mut op
             && self.flusher.is_memory_short()
@@ -93,6 +95,10 @@ impl Service {
             };
             let why = match decided {
                 Ok(outcome) => {
+                    drop(changing);
+                    if matches!(&op, Op::SetXattr { name, .. } if name == OUTSIDE) {
+                        self.objects.policy_changed();
+                    }
                     if matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Exclusive)
                         || matches!(op, Op::ReleaseLocks { .. })
                     {
@@ -331,11 +337,9 @@ impl Service {
         if !affects_cache || matches!(op, Op::BeginJob { .. }) || !leases.has_client(session) {
             return None;
         }
-        let changed = touches.names().map(|place| place.dir);
-        let changed = changed.chain(touches.inode.filter(|_| touches.changes));
         let look = self.voter.peek(|_, r| -> FsResult<Option<Changed>> {
             let mut attrs: Vec<Attr> = Vec::new();
-            for inode in changed {
+            for inode in touches.changed() {
                 if attrs.iter().any(|a| a.inode == inode) {
                     continue;
                 }

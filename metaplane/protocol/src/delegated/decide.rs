@@ -1,7 +1,7 @@
 //! The changes that the holder of a delegation makes by itself. It refuses none: whatever might
 //! fail is left to a request.
 
-use super::{Delegated, Held, Node, Now, Observer};
+use super::{Delegated, Held, KNOWN_MAX, Node, Now, Observer};
 use crate::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
 use crate::batch::{Act, Change, Stat, origin_on_devices};
 use crate::object::Etag;
@@ -168,6 +168,11 @@ impl<O: Observer> Delegated<O> {
         let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
         let awaits_body = kind == FileKind::File && new.body.is_none();
         held.names.insert(name.to_vec(), Some(inode));
+        // The leader compares each directory in which a batch makes a name. The batch doesn't wait
+        // for S3, so this only continues comparisons that a request has begun.
+        if now.instant < held.compared.max(held.looked_up) + KNOWN_MAX {
+            held.compared = held.compared.max(now.instant);
+        }
         held.open.extend(awaits_body.then(|| (inode, name.to_vec())));
         if is_dir {
             let below = Held::new(attr.clone(), held.room - name.len() - 1, now.instant);

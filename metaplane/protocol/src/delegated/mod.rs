@@ -22,15 +22,15 @@ use crate::attr::{Attr, FileKind, Time};
 use crate::batch::{Batch, Change, Numbers};
 use crate::op::Name;
 use crate::query::{DirEntry, KnownPart};
-use crate::touches::Touches;
+use crate::touches::{Place, Touches};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
-/// How long a listing and the attributes of a file are used. Other tools change the bucket, and the
-/// leader looks there only for a request.
+/// How long a listing, the absence of a name and the attributes of a file are used. Other tools
+/// change the bucket, and the leader looks there only for a request.
 const KNOWN_MAX: Duration = Duration::from_secs(1);
 /// How long a kernel may use the names and attributes that it has got.
 pub const LENT: Duration = Duration::from_millis(60);
@@ -81,6 +81,10 @@ struct Held {
     listed: Instant,
     /// When the client last asked for its listing.
     asked: Instant,
+    /// When the leader last had a reason to compare all its names with the bucket.
+    compared: Instant,
+    /// When the leader last compared one of them.
+    looked_up: Instant,
     used: Instant,
     /// Until then a kernel may use what it has got of it.
     lent_until: Instant,
@@ -221,14 +225,37 @@ impl<O: Observer> Delegated<O> {
 
     /// The inode of a name, or `Some(None)` if the name doesn't exist. `None`: not known here.
     pub fn entry(&self, dir: InodeId, name: &[u8], now: Instant) -> Option<Option<InodeId>> {
-        match self.held.get(&dir)?.names.get(name) {
-            None => Some(None),
+        let held = self.held.get(&dir)?;
+        match held.names.get(name) {
+            None => (now < held.compared + KNOWN_MAX).then_some(None),
             Some(inode) => {
                 let node = self.nodes.get(&(*inode)?)?;
                 let is_sure = self.holds(node.attr.inode) || now < node.since + KNOWN_MAX;
                 (is_sure || node.awaits_body).then_some(*inode)
             }
         }
+    }
+
+    /// Takes the leader's reply to a look-up that was sent at `sent`. If the name exists and is new
+    /// here, another tool has made it.
+    pub fn looked_up(&mut self, place: Place<'_>, exists: bool, sent: Instant) {
+        let Some(held) = self.held.get_mut(&place.dir) else { return };
+        if !exists {
+            held.looked_up = held.looked_up.max(sent);
+        } else if !held.names.contains_key(place.name) {
+            held.names.insert(place.name.to_vec(), None);
+            self.names += 1;
+        }
+    }
+
+    /// The inode that a name had when it was last known here.
+    pub fn remembers(&self, place: Place<'_>) -> Option<InodeId> {
+        *self.held.get(&place.dir)?.names.get(place.name)?
+    }
+
+    /// The batch in flight that asks for delegations. No directory is returned before its end.
+    pub fn wanting(&self) -> Option<u64> {
+        self.wanting
     }
 
     /// At most `limit` entries after a name, and whether they are the last.
@@ -264,13 +291,14 @@ impl<O: Observer> Delegated<O> {
 
     /// Announces a change that is sent as a request. Returns its number, for
     /// [`Self::end_request`], and the open files that must get handles before it is sent.
-    /// `ends`: the inode that it removes, if the cache knows it.
+    /// `ends`: an inode that the request needs without a delegation, such as the one that it
+    /// removes, if the cache knows it.
     pub fn begin_request(
         &mut self,
         touches: &Touches<'_>,
         ends: Option<InodeId>,
     ) -> (u64, Vec<InodeId>) {
-        let own = touches.ends().and_then(|at| *self.held.get(&at.dir)?.names.get(at.name)?);
+        let own = touches.ends().and_then(|at| self.remembers(at));
         if let Some(dir) = own.or(ends) {
             self.return_empty(dir);
         }

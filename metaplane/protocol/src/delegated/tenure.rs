@@ -34,6 +34,8 @@ impl Held {
             room,
             listed: now,
             asked: now,
+            compared: now,
+            looked_up: now,
             used: now,
             lent_until: now,
             doomed: 0,

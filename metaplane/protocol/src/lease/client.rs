@@ -111,6 +111,9 @@ pub struct Cache {
     /// Counts removals from the cache.
     clock: u64,
     dropped: HashMap<InodeId, u64>,
+    /// For some of these inodes: the latest lease whose reply came too late to be cached. The leader
+    /// has noted it, and would recall it at this client's next change (R84).
+    unused: HashMap<InodeId, u64>,
     /// Replies to requests from before this time aren't cached.
     floor: u64,
     counts: Counts,
@@ -191,6 +194,7 @@ impl Cache {
         self.clock += 1;
         self.floor = self.clock;
         self.dropped.clear();
+        self.unused.clear();
         self.counts.resets += 1;
     }
 
@@ -282,6 +286,17 @@ impl Cache {
             && self.dropped.get(&inode).is_none_or(|at| *at <= ticket.clock)
     }
 
+    /// Like [`Self::may_keep`], and notes the lease of a reply that isn't cached.
+    fn takes(&mut self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
+        let may_keep = self.may_keep(ticket, lease, inode);
+        let is_of_epoch = lease.epoch == self.epoch(shard_of(lease.epoch));
+        if !may_keep && is_of_epoch && self.dropped.contains_key(&inode) {
+            let latest = self.unused.entry(inode).or_default();
+            *latest = lease.number.max(*latest);
+        }
+        may_keep
+    }
+
     /// The epoch of a shard's new loans; 0: no loans.
     pub fn epoch(&self, shard: u8) -> u64 {
         self.grantors.get(&shard).map_or(0, |of| of.epoch)
@@ -289,7 +304,7 @@ impl Cache {
 
     /// Caches attributes from a reply.
     pub fn store(&mut self, ticket: Ticket, lease: Lease, attr: &Attr) {
-        if !self.may_keep(ticket, lease, attr.inode) {
+        if !self.takes(ticket, lease, attr.inode) {
             return;
         }
         if self.attrs.len() >= ATTRS_MAX && !self.attrs.contains_key(&attr.inode) {
@@ -333,7 +348,7 @@ impl Cache {
         if let Some(attr) = attr {
             self.store(ticket, lease, attr);
         }
-        if !self.may_keep(ticket, lease, dir) {
+        if !self.takes(ticket, lease, dir) {
             return;
         }
         if self.names >= NAMES_MAX {
@@ -366,7 +381,7 @@ impl Cache {
         for e in page.iter().filter(|e| e.known == KnownPart::Attrs) {
             self.store_entry(ticket, lease, (dir, &e.name), Some(&e.attr));
         }
-        if self.may_keep(ticket, lease, dir) {
+        if self.takes(ticket, lease, dir) {
             // An empty directory counts as a name, so that their number is bounded, too.
             let cached = self.dirs.entry(dir).or_default();
             self.names += usize::from(!std::mem::replace(&mut cached.was_listed, true));
@@ -421,6 +436,7 @@ impl Cache {
         self.clock += 1;
         if self.dropped.len() >= DROPPED_MAX {
             self.dropped.clear();
+            self.unused.clear();
             self.floor = self.clock;
         }
         self.dropped.insert(inode, self.clock);
@@ -431,7 +447,12 @@ impl Cache {
         self.note_drop(inode);
         self.withdraw(inode);
         let names = self.drop_names(inode);
-        self.attrs.remove(&inode).map(|a| a.number).max(names)
+        self.drop_attr(inode).max(names)
+    }
+
+    /// Removes attributes. Returns the number of the latest lease on them.
+    fn drop_attr(&mut self, inode: InodeId) -> Option<u64> {
+        self.attrs.remove(&inode).map(|a| a.number).max(self.unused.remove(&inode))
     }
 
     /// Removes the names in a directory. Returns the number of the latest lease on them.
@@ -449,6 +470,12 @@ impl Cache {
         }
     }
 
+    /// Whether a directory had an entry when it was cached.
+    pub fn has_entry(&self, dir: InodeId) -> bool {
+        let exists = |(entry, _): &(Entry, u8)| matches!(entry, Entry::There(_));
+        self.dirs.get(&dir).is_some_and(|dir| dir.names.values().any(exists))
+    }
+
     /// Removes the inodes that an operation is about to change. Returns those that were cached, for
     /// the operation to list, so that the leader needn't recall them.
     pub fn forgets(&mut self, inodes: &[InodeId]) -> Vec<(InodeId, u64)> {
@@ -462,7 +489,7 @@ impl Cache {
     pub fn forgets_name(&mut self, dir: InodeId, name: &[u8]) -> Option<(u64, bool)> {
         self.note_drop(dir);
         self.withdraw(dir);
-        let number = self.attrs.remove(&dir).map(|a| a.number);
+        let number = self.drop_attr(dir);
         let Some(Dir { names, number: latest, complete, .. }) = self.dirs.get_mut(&dir) else {
             return Some((number?, false));
         };
