@@ -56,6 +56,7 @@ MODULES = [
     "histories",
     "soak",
     "leases",
+    "promises",
     "lent",
     "links",
     "locks",
@@ -111,7 +112,7 @@ ON_REAL_S3 = [
 ALONE = ("benches.", "histories.")
 # Not in the short form: modules that repeat other tests in another way or for longer, and most
 # tests that take more than 15 s.
-LONG = ["shards", "histories", "soak", "benches", "suites", "gateway_tools", "packages"]
+LONG = ["shards", "histories", "soak", "benches", "suites", "gateway_tools", "packages", "promises"]
 LONG_TESTS = {
     "outside.test_stat_shows_a_change_of_a_file_that_was_cached_when_it_was_new",
     "partitions.test_a_link_too_slow_for_a_lease_keeps_its_session",
@@ -241,7 +242,6 @@ LONG_TESTS = {
     "python.test_the_package_and_the_examples_have_strict_types",
     "partitions.test_members_that_do_not_reach_each_other_go_on_one_without_the_other",
     "partitions.test_random_cuts_lose_nothing_acked",
-    "semantics.test_a_reader_sees_the_writes_to_a_file_that_stays_open",
     "sizing.test_no_call_fails_while_the_cluster_is_resized",
     "memory.test_lost_memory_takes_only_files_of_its_jobs_along",
     "spills.test_a_dead_node_hangs_no_reader",

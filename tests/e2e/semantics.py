@@ -432,15 +432,6 @@ def test_inotify_reports_only_the_changes_through_its_own_mount():
         check(b"ours" in told and b"theirs" not in told, told)
 
 
-def test_a_reader_sees_the_writes_to_a_file_that_stays_open():
-    with cluster(nodes=1) as c:
-        one, two = c.mount("one"), c.mount("two")
-        with open(one / "f", "wb", buffering=0) as writer, open(two / "f", "rb") as reader:
-            for text in b"first", b"second":
-                os.pwrite(writer.fileno(), text, 0)
-                wait_for("the write", lambda text=text: os.pread(reader.fileno(), 9, 0) == text)
-
-
 def test_a_file_that_replaces_another_keeps_its_own_headers():
     with cluster(s3="any", nodes=1) as c:
         for key in "new", "old":

@@ -643,6 +643,36 @@ fn each_promise_has_a_row_with_tests_that_exist() {
 }
 
 #[test]
+fn each_promised_time_has_a_row_with_its_test_in_a_delegated_directory() {
+    let sources = sources();
+    let tests: BTreeSet<_> = tests(&sources).into_iter().map(|(name, _)| name).collect();
+    let (_, table) = page(&sources, PROOFS).split_once("| sentence |").expect("a table");
+    let pages = [PROMISES, "docs/SECURITY.md"].map(|path| promises(page(&sources, path))).concat();
+    let units = ["s", "ms", "seconds", "minutes", "days", "durable"];
+    let has_time = |text: &&String| {
+        let words = Vec::from_iter(words(text));
+        let is_number = |word: &str| word.parse::<u32>().is_ok();
+        words.windows(2).any(|w| units.contains(&w[1]) && (w[1] != "s" || is_number(w[0])))
+    };
+    let (mut left, mut offenders) = (Vec::from_iter(pages.iter().filter(has_time)), Vec::new());
+    for row in table.lines().skip(2).take_while(|line| line.starts_with('|')) {
+        let cells = Vec::from_iter(row.split('|').map(str::trim));
+        let (quote, checks) = (plain(cells[1]), cells[2]);
+        left.retain(|promise| !promise.contains(&quote));
+        let runs_twice = |name: &str| {
+            let marked = format!("@also_delegated\ndef {name}(");
+            sources.iter().any(|s| s.text.contains(&marked))
+        };
+        let is_right = pages.iter().any(|promise| promise.contains(&quote))
+            && (checks == "no test" || words(checks).all(|name| tests.contains(name)))
+            && (cells[3] != "second run" || words(checks).any(runs_twice));
+        offenders.extend((!is_right).then(|| format!("no such sentence, test or run: {row}")));
+    }
+    offenders.extend(left.iter().map(|promise| format!("no row: {promise:.80}")));
+    none(&format!("{PROOFS} has the tests of each time and durability"), &offenders);
+}
+
+#[test]
 fn each_rule_is_stated_once_and_the_contents_lead_to_it() {
     let sources = sources();
     let mut listed = Vec::new();
