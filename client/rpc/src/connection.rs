@@ -16,6 +16,7 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::header::BODY_BYTES_MAX_META;
 use ebb_dataplane_protocol::{ClusterId, Header, Opcode, Status, codec};
 use ebb_metaplane_protocol::{Request, Response};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -28,6 +29,9 @@ const IN_FLIGHT_MAX: usize = 256;
 
 /// With more calls in flight than this, several callers probably send at the same time.
 const CROWD_MIN: usize = 2;
+
+/// So many times within its timeout, a ping checks whether other bytes have arrived.
+const PING_CHECKS: u32 = 4;
 
 /// A connection to one port.
 #[derive(Clone)]
@@ -51,6 +55,8 @@ struct Inner {
     writer: FrameWriter,
     pending: Mutex<HashMap<u64, oneshot::Sender<Frame>>>,
     next_id: AtomicU64,
+    /// Counts the bytes from the peer.
+    received: Arc<AtomicU64>,
     closed: AtomicBool,
     in_flight: Semaphore,
     stop: CancellationToken,
@@ -143,6 +149,7 @@ impl Connection {
             writer: FrameWriter::new(write, stop.clone()),
             pending: Mutex::default(),
             next_id: AtomicU64::new(1),
+            received: Arc::clone(&read.received),
             closed: AtomicBool::new(false),
             in_flight: Semaphore::new(IN_FLIGHT_MAX),
             stop,
@@ -250,26 +257,32 @@ impl Connection {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Frame, RpcError> {
-        let reply = self.call(header, body, payload, timeout).await?;
-        match reply.header.status {
-            Status::Ok => Ok(reply),
-            status => Err(RpcError::Status {
-                status,
-                retry_after_ms: reply.header.retry_after_ms,
-                message: String::from_utf8_lossy(&reply.body).into_owned(),
-            }),
-        }
+        require_ok(self.call(header, body, payload, timeout).await?)
     }
 
     /// Checks that the peer is alive. A metadata server replies with the addresses of all voters,
     /// separated by commas (empty: an earlier version). `None`: the limit of calls in flight is
     /// reached, so the peer could not read the ping.
+    ///
+    /// On a slow link the ping and its reply wait behind large frames. So `timeout` counts only
+    /// time in which no byte arrives (R144). While a request arrives, its server sends receipts.
     pub async fn ping(&self, timeout: Duration) -> Result<Option<Frame>, RpcError> {
         if self.inner.in_flight.available_permits() == 0 {
             return Ok(None);
         }
         let header = Header::request(Opcode::Ping, 0);
-        self.call_ok(header, Bytes::new(), Bytes::new(), timeout).await.map(Some)
+        let mut call = pin!(self.call_all([Frame::new(header, Bytes::new(), Bytes::new())]));
+        let mut silent_checks = 0;
+        while silent_checks < PING_CHECKS {
+            let before = self.inner.received.load(Ordering::Relaxed);
+            if let Ok(replies) = crate::awake::timeout(timeout / PING_CHECKS, &mut call).await {
+                let [reply] = replies?;
+                return require_ok(reply).map(Some);
+            }
+            let is_silent = self.inner.received.load(Ordering::Relaxed) == before;
+            silent_checks = if is_silent { silent_checks + 1 } else { 0 };
+        }
+        Err(self.timed_out(timeout))
     }
 
     /// Sends a control request to a core (role `Meta`).
@@ -299,6 +312,17 @@ impl Connection {
         let body = codec::encode(request).into();
         let reply = self.call_ok(header, body, Bytes::new(), timeout).await?;
         Ok((codec::decode(&reply.body)?, reply.header.membership()))
+    }
+}
+
+fn require_ok(reply: Frame) -> Result<Frame, RpcError> {
+    match reply.header.status {
+        Status::Ok => Ok(reply),
+        status => Err(RpcError::Status {
+            status,
+            retry_after_ms: reply.header.retry_after_ms,
+            message: String::from_utf8_lossy(&reply.body).into_owned(),
+        }),
     }
 }
 

@@ -15,6 +15,7 @@ mod error;
 mod frame;
 pub mod handshake;
 mod meta;
+mod receipts;
 mod seldom;
 pub mod server;
 mod shards;

@@ -8,6 +8,7 @@
 
 use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USERS_FRAME_MAX};
 use crate::handshake::Port;
+use crate::receipts::Receipts;
 use crate::seldom::Seldom;
 use crate::socket::Socket;
 use crate::users::Users;
@@ -218,6 +219,7 @@ impl<H: Handler> Serving<H> {
         let _end = ended.clone().drop_guard();
         let writer = Arc::new(FrameWriter::new(write, ended.clone()));
         let permits = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
+        let mut receipts = Receipts::new(&read, &writer);
         loop {
             let next = async {
                 match user {
@@ -225,7 +227,7 @@ impl<H: Handler> Serving<H> {
                     None => Frame::read(&mut read, self.body_bytes_max).await,
                 }
             };
-            let frame = match ended.run_until_cancelled(next).await {
+            let frame = match ended.run_until_cancelled(receipts.during(next)).await {
                 Some(Ok(Some(frame))) if !frame.header.is_reply() => frame,
                 None | Some(Ok(None)) => break,
                 Some(Ok(Some(_))) => {

@@ -10,6 +10,7 @@ use ebb_dataplane_protocol::auth::Hello;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, ReadBuf};
@@ -93,7 +94,10 @@ impl Socket {
         let (read, half) = self.stream.into_split();
         let tls = self.tls.map(|tls| Arc::new(Mutex::new(tls)));
         let read = BufReader::with_capacity(read_ahead_bytes, read);
-        (ReadHalf { read, tls: tls.clone() }, WriteHalf { half, tls, records: VecDeque::new() })
+        (
+            ReadHalf { read, tls: tls.clone(), received: Arc::default() },
+            WriteHalf { half, tls, records: VecDeque::new() },
+        )
     }
 }
 
@@ -105,6 +109,8 @@ pub(crate) fn lock(tls: &Mutex<Tls>) -> MutexGuard<'_, Tls> {
 pub(crate) struct ReadHalf {
     read: BufReader<OwnedReadHalf>,
     tls: Option<Arc<Mutex<Tls>>>,
+    /// Counts the bytes that were read. It shows that a large frame is still arriving.
+    pub(crate) received: Arc<AtomicU64>,
 }
 
 impl AsyncRead for ReadHalf {
@@ -113,7 +119,20 @@ impl AsyncRead for ReadHalf {
         cx: &mut Context<'_>,
         plain: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { read, tls } = self.get_mut();
+        let (half, room) = (self.get_mut(), plain.remaining());
+        ready!(half.poll_plain(cx, plain))?;
+        half.received.fetch_add((room - plain.remaining()) as u64, Ordering::Relaxed);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl ReadHalf {
+    fn poll_plain(
+        &mut self,
+        cx: &mut Context<'_>,
+        plain: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { read, tls, .. } = self;
         let Some(tls) = tls else { return Pin::new(read).poll_read(cx, plain) };
         let room = plain.remaining();
         loop {

@@ -1,0 +1,59 @@
+//! Tells a client that its requests are arriving, while a slow link carries them (PROTOCOL R144).
+//!
+//! A client's ping waits behind its large requests. Without a sign of life the client would close
+//! the connection, and send the same requests again, without end. A *receipt* is an empty reply to
+//! the request id 0, which no call has.
+
+use crate::frame::Frame;
+use crate::socket::ReadHalf;
+use crate::writer::FrameWriter;
+use bytes::Bytes;
+use ebb_dataplane_protocol::{Header, Opcode, Status};
+use futures::FutureExt;
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// Least time between two receipts.
+const EVERY: Duration = Duration::from_millis(250);
+
+/// The receipts of one connection.
+pub(crate) struct Receipts<'w> {
+    received: Arc<AtomicU64>,
+    writer: &'w FrameWriter,
+    /// The time of the last receipt, or of the first incomplete frame.
+    since: Option<Instant>,
+}
+
+impl<'w> Receipts<'w> {
+    pub(crate) fn new(read: &ReadHalf, writer: &'w FrameWriter) -> Self {
+        Self { received: Arc::clone(&read.received), writer, since: None }
+    }
+
+    /// Runs the read of one frame. Sends receipts while bytes arrive that don't complete it.
+    pub(crate) async fn during<T>(&mut self, read: impl Future<Output = T>) -> T {
+        let mut read = pin!(read);
+        poll_fn(|cx| {
+            let before = self.received.load(Ordering::Relaxed);
+            let polled = read.as_mut().poll(cx);
+            if polled.is_pending() && self.received.load(Ordering::Relaxed) != before {
+                self.send_if_due();
+            }
+            polled
+        })
+        .await
+    }
+
+    fn send_if_due(&mut self) {
+        let now = Instant::now();
+        if now - *self.since.get_or_insert(now) < EVERY {
+            return;
+        }
+        self.since = Some(now);
+        let header = Header::request(Opcode::Ping, 0).reply(Status::Ok);
+        // If the writer is busy, the client gets other bytes.
+        self.writer.send([Frame::new(header, Bytes::new(), Bytes::new())], false).now_or_never();
+    }
+}
