@@ -44,7 +44,7 @@ pub struct Call<B> {
     pub payload: Vec<(Arc<B>, Range<usize>)>,
     /// Where the answer's payload goes. If `None`, an answer with a payload breaks the link.
     pub want: Option<Want<B>>,
-    /// An answer that takes longer breaks the link.
+    /// An answer that takes longer breaks the link. Waiting behind other payloads doesn't count.
     pub timeout_ms: u32,
 }
 

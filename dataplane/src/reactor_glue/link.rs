@@ -30,6 +30,8 @@ pub(super) struct Sent {
     pub(super) token: crate::core::Token,
     pub(super) opcode: Opcode,
     pub(super) deadline_ms: u64,
+    pub(super) timeout_ms: u32,
+    pub(super) payload_bytes: usize,
     pub(super) want: Option<Want<Buf>>,
 }
 

@@ -347,6 +347,37 @@ fn a_call_without_an_answer_in_its_time_ends_the_link() {
 }
 
 #[test]
+fn calls_behind_large_payloads_time_out_only_when_the_answers_stop() {
+    let (answer, may_answer) = std::sync::mpsc::channel::<()>();
+    let may_answer = std::sync::Mutex::new(may_answer);
+    let (port, thread) = server(1, move |_, mut stream| {
+        while let Some((h, ..)) = read_frame(&mut stream) {
+            if may_answer.lock().expect("whole").recv().is_ok() {
+                stream.write_all(&reply_bytes(&h, b"", &[])).expect("replied");
+            }
+        }
+    });
+    let mut core = TestCore::new("127.0.0.1", port);
+    (core.now, core.stopped) = (now_ms(), true);
+    let slot = Arc::new(core.slot());
+    for _ in 0..7 {
+        let payload = vec![(Arc::clone(&slot), 0..1 << 20)];
+        core.call(b"", |c| (c.payload, c.timeout_ms) = (payload, 1_000));
+    }
+    // A link of 20 Mbit/s.
+    for _ in 0..6 {
+        core.now += 420;
+        core.turn();
+        answer.send(()).expect("a server");
+        assert!(core.answers(1)[0].outcome.is_ok());
+    }
+    core.now += 1_000;
+    assert_eq!(core.answers(1)[0].outcome, Err(PeerError::TimedOut));
+    drop((slot, core, answer));
+    thread.join().expect("no panic");
+}
+
+#[test]
 fn a_break_of_one_channel_leaves_the_other_alone() {
     let (port, thread) = server(1, move |_, mut stream| {
         while let Some((h, ..)) = read_frame(&mut stream) {

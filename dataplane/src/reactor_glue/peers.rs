@@ -39,6 +39,10 @@ const GREETING_MS: u64 = 5000;
 /// The pause after the first failure. It doubles with each further one, up to the maximum.
 const PAUSE_MS: u64 = 20;
 const PAUSE_MAX_MS: u64 = 2000;
+/// Calls behind an answered one get a further ms for so many bytes of its payload.
+const BYTES_PER_MS_MIN: usize = 2_000;
+/// Smaller payloads don't count: all calls to a core take the slowest link less than a timeout.
+const COUNTED_BYTES_MIN: usize = 16 << 10;
 
 /// A core, and the channel to it.
 type Key = (CoreRef, Channel);
@@ -259,7 +263,9 @@ impl Peers {
                 std::iter::once(head).chain(parts).collect::<Vec<_>>().into()
             };
             let (token, opcode, want) = (call.token, header.opcode, call.want);
-            link.sent.insert(id, Sent { token, opcode, deadline_ms, want });
+            let (timeout_ms, payload_bytes) = (call.timeout_ms, payload);
+            let sent = Sent { token, opcode, deadline_ms, timeout_ms, payload_bytes, want };
+            link.sent.insert(id, sent);
             link.unsent += 1;
             if net.send(link.conn, segments).is_err() {
                 link.unsent -= 1;
@@ -384,7 +390,7 @@ impl Peers {
         };
         let State::Up(link) = &mut peer.state else { return };
         if let Some(Step::Reply(sent, header, body)) = link.arrived(buf, &range, n) {
-            self.replied(key, sent, header, body);
+            self.replied(key, sent, header, body, now_ms);
         }
         self.read(net, key, now_ms);
     }
@@ -398,7 +404,7 @@ impl Peers {
             let posted = match link.step() {
                 Step::Wait => return,
                 Step::Reply(sent, header, body) => {
-                    self.replied(key, sent, header, body);
+                    self.replied(key, sent, header, body, now_ms);
                     continue;
                 }
                 Step::Bad(why) => return self.end(net, key, why, None, now_ms),
@@ -413,11 +419,24 @@ impl Peers {
         }
     }
 
-    fn replied(&mut self, key: Key, sent: Sent, header: Header, body: Vec<u8>) {
+    fn replied(&mut self, key: Key, sent: Sent, header: Header, body: Vec<u8>, now_ms: u64) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         let State::Up(link) = &mut peer.state else { return };
         if !std::mem::replace(&mut link.proved_useful, true) {
             peer.failures = 0;
+        }
+        if sent.payload_bytes >= COUNTED_BYTES_MIN {
+            // Later calls have waited for these bytes. A silent core still gets only one timeout.
+            let waited_ms = (sent.payload_bytes / BYTES_PER_MS_MIN) as u64;
+            let extend = |deadline_ms: &mut u64, timeout_ms: u32| {
+                *deadline_ms = (*deadline_ms + waited_ms).min(now_ms + u64::from(timeout_ms));
+            };
+            for (_, later) in link.sent.iter_mut().filter(|(id, _)| **id > header.request_id) {
+                extend(&mut later.deadline_ms, later.timeout_ms);
+            }
+            for later in &mut peer.waiting {
+                extend(&mut later.deadline_ms, later.call.timeout_ms);
+            }
         }
         let (token, buf) = (sent.token, sent.want.map(|w| w.buf));
         self.answers.push(Answer { token, link: link.name, outcome: Ok((header, body)), buf });
