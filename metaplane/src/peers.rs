@@ -11,6 +11,8 @@ use std::time::Duration;
 
 /// The timeout for another metadata shard's leader: longer than an election.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// The same for the records of a rename. 2 MiB take a slow link some seconds.
+const RECORDS_TIMEOUT: Duration = Duration::from_secs(15);
 /// The same for requests that store files or wait for a new voter.
 const PATIENCE_LONG: Duration = Duration::from_secs(120);
 
@@ -56,6 +58,7 @@ impl Base {
             | ShardCall::Abandon { .. }
             | ShardCall::AddVoter(..)
             | ShardCall::RemoveVoter(..) => PATIENCE_LONG,
+            ShardCall::Prepare(_) => RECORDS_TIMEOUT,
             _ => PATIENCE,
         };
         match self.request_shard(shard, &Request::Shard(call), patience).await? {

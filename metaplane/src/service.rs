@@ -39,6 +39,7 @@ pub(crate) struct Service {
     pub(crate) port: Arc<ebb_rpc::server::Counters>,
     pub(crate) withheld: crate::server::delegations::Withheld,
     pub(crate) checks: crate::server::check::Checks,
+    pub(crate) transactions: crate::shards::transfer::Running,
     pub(crate) dumps: crate::server::dump::Dumps,
 }
 

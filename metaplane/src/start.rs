@@ -156,6 +156,7 @@ impl Shared {
             controller_warnings: Default::default(),
             withheld: Default::default(),
             checks: Default::default(),
+            transactions: Default::default(),
             dumps: Default::default(),
         })
     }

@@ -16,7 +16,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
-use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
+use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -128,12 +128,7 @@ impl Service {
                 let finish = Command::Shard(ShardCommand::Finish(tx, committed));
                 self.submit_internal(finish).await.map(done)?
             }
-            ShardCall::Decide(tx) => {
-                match self.submit(Command::Shard(ShardCommand::Decide(tx))).await? {
-                    CommandReply::Decided(committed) => ShardReply::Decided(committed),
-                    other => return Err(crate::server::unexpected(&other)),
-                }
-            }
+            ShardCall::Decide(tx) => ShardReply::Decided(self.decide_rename(tx).await?),
             ShardCall::Messages(from, messages) => {
                 let released = messages.iter().filter_map(|m| m.fact.released());
                 let released = released.map(str::to_owned).collect();

@@ -5,7 +5,7 @@
 //! All lasting state is in the two state machines. So a new leader of either shard can continue
 //! from any step.
 
-use crate::base::{Stop, fs_error};
+use crate::base::{Stop, again, fs_error};
 use crate::server::Call;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -16,8 +16,8 @@ use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Op, Time}
 use ebb_namespace::{Prepared, why};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random;
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a request waits for files that are being stored, before the client has to retry.
@@ -28,6 +28,30 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 const ASK_AFTER_NS: i64 = 2_000_000_000;
 /// Most transactions, and most messages, of one round.
 const PAGE: usize = 1_000;
+
+/// The transactions that requests of this server are executing.
+#[derive(Debug, Default)]
+pub(crate) struct Running(Mutex<BTreeSet<u128>>);
+
+/// A transaction is running until this is dropped.
+struct Runs<'r>(&'r Running, u128);
+
+impl Running {
+    fn all(&self) -> MutexGuard<'_, BTreeSet<u128>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn begin(&self, tx: u128) -> Runs<'_> {
+        self.all().insert(tx);
+        Runs(self, tx)
+    }
+}
+
+impl Drop for Runs<'_> {
+    fn drop(&mut self) {
+        self.0.all().remove(&self.1);
+    }
+}
 
 /// Sleeps, and doubles the pause for the next time.
 async fn rest(pause: &mut Duration) {
@@ -72,6 +96,7 @@ impl Service {
             return Ok(decided);
         }
         let (tx, to) = (random(), self.shard.own);
+        let _runs = self.transactions.begin(tx);
         let payload = loop {
             self.rest_before_step().await;
             let prepare = Prepare { tx, to, parent: *parent, name: name.clone() };
@@ -119,6 +144,18 @@ impl Service {
             return Err(FsError::Again { retry_after_ms: 1, why: why::MOVING.to_owned() });
         }
         Ok(decided)
+    }
+
+    /// Whether a transaction is committed. If not, it never will be. One that is still running gets
+    /// no decision: its records may need longer to arrive than its source waits (R65).
+    pub(super) async fn decide_rename(&self, tx: u128) -> FsResult<bool> {
+        if self.transactions.all().contains(&tx) {
+            return Err(again(why::MOVING));
+        }
+        match self.submit(Command::Shard(ShardCommand::Decide(tx))).await? {
+            CommandReply::Decided(committed) => Ok(committed),
+            other => Err(crate::server::unexpected(&other)),
+        }
     }
 
     async fn rest_before_step(&self) {
@@ -249,12 +286,14 @@ impl Service {
         let old = Time(now().0.saturating_sub(ASK_AFTER_NS));
         let undecided = self.voter.peek(|_, r| r.undecided(old, PAGE)).map_err(fs_error)??;
         for (tx, Prepared { to, .. }) in undecided {
-            match self.ask_shard(to, ShardCall::Decide(tx)).await? {
-                ShardReply::Decided(committed) => {
+            match self.ask_shard(to, ShardCall::Decide(tx)).await {
+                Ok(ShardReply::Decided(committed)) => {
                     let finish = ShardCommand::Finish(tx, committed);
                     self.submit_internal(Command::Shard(finish)).await?;
                 }
-                other => return unexpected(&other),
+                Ok(other) => return unexpected(&other),
+                Err(FsError::Again { why, .. }) if why == why::MOVING => {}
+                Err(e) => return Err(e),
             }
         }
         // Most of these are being finished already. A repeated report has no effect.

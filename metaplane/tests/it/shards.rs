@@ -64,6 +64,26 @@ fn top(shard: u8) -> &'static str {
     names.find(|n| of_name(n.as_bytes(), SHARDS) == shard).expect("they are spread")
 }
 
+/// PROTOCOL R65. The pause stands for records on a slow link.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rename_whose_records_take_long_is_not_given_up() {
+    let world = World::new().await;
+    let mut config = world.config(7, "meta");
+    config.shards = SHARDS;
+    config.timings.rename_rest_ms = 3_000;
+    let meta = world.start_with(config).await;
+    let c = meta.session().await;
+    let a = c.mkdir(ROOT, top(0)).await.expect("made").inode;
+    let b = c.mkdir(ROOT, top(1)).await.expect("made").inode;
+    c.symlink(a, "f", "moved").await.expect("made");
+    let (name, new_name) = (b"f".to_vec(), b"f".to_vec());
+    let rename = c.request(Op::Rename { parent: a, name, new_parent: b, new_name, flags: 0 });
+    let reply = c.meta.call(&rename, PATIENCE).await.expect("an answer");
+    assert_eq!(reply.error(), None);
+    assert_eq!(target(&c, b, "f").await.as_deref(), Some("moved"));
+    meta.stop().await;
+}
+
 /// PROTOCOL R70 with real leaders: attempts of one rename run at the same time, while another file
 /// gets the name that it leaves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
