@@ -140,6 +140,7 @@ pub(crate) fn fs_error(e: ProposeError) -> FsError {
     match e {
         ProposeError::NotLeader(hint) => FsError::NotLeader(hint),
         ProposeError::Stopped(why) => FsError::Again { retry_after_ms: 100, why },
+        ProposeError::Busy => FsError::Again { retry_after_ms: 200, why: e.to_string() },
     }
 }
 

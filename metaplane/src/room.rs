@@ -3,25 +3,31 @@
 //! A voter that can't write its log stops. If a majority stops, the whole cluster does, not only
 //! the client that filled the disk. So the leader keeps a reserve. While less is free, new names
 //! are refused (ENOSPC, in `prepare` and where the bucket is listed). All else continues: writes to
-//! existing files, removals, renames, flushes.
+//! existing files, removals, renames, flushes. Each voter meanwhile gives back the space that its
+//! log, snapshot and state don't need (`ebb_voter::raft::compaction`).
 
 use crate::base::Base;
 use ebb_dataplane_protocol::disk::reserve_bytes;
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_voter::raft::disk;
+use ebb_voter::raft::disk::{Disk, Machine};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// The fastest clients write some 30 MB of log between two checks.
+/// Longest pause between two checks.
 const EVERY: Duration = Duration::from_secs(1);
+/// A request checks at once if the log has grown by this many bytes since the last check. Clients
+/// with small files could write the whole reserve in a second.
+const EVERY_LOG_BYTES: u64 = 4 << 20;
 
 /// The result of the last check.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
     short: AtomicBool,
     free: AtomicU64,
+    /// The bytes that had been appended to the log then.
+    appended: AtomicU64,
 }
 
 impl Room {
@@ -48,17 +54,21 @@ impl Room {
 impl Base {
     /// Checks the disk periodically until `stop`.
     pub(crate) async fn watch_room(self: Arc<Self>, stop: CancellationToken) {
-        let dir = &self.config.dir;
         loop {
-            let space = disk::space(dir).ok();
-            match space.and_then(|(free, total)| self.room.note(free, total)) {
-                Some(true) => tracing::error!(dir = %dir.display(), "{}", self.short_of_room()),
-                Some(false) => tracing::info!(dir = %dir.display(), "the disk has space again"),
-                None => {}
-            }
+            self.check_room();
             if stop.run_until_cancelled(tokio::time::sleep(EVERY)).await.is_none() {
                 return;
             }
+        }
+    }
+
+    fn check_room(&self) {
+        self.room.appended.store(self.voter.log.appended_bytes(), Ordering::Relaxed);
+        let dir = &self.config.dir;
+        match Machine.space(dir).ok().and_then(|(free, total)| self.room.note(free, total)) {
+            Some(true) => tracing::error!(dir = %dir.display(), "{}", self.short_of_room()),
+            Some(false) => tracing::info!(dir = %dir.display(), "the disk has space again"),
+            None => {}
         }
     }
 
@@ -77,6 +87,10 @@ impl Base {
 
     /// Refuses an operation that would make the namespace grow, if space is short.
     pub(crate) fn may_grow(&self) -> FsResult<()> {
+        let checked = self.room.appended.load(Ordering::Relaxed);
+        if self.voter.log.appended_bytes().abs_diff(checked) >= EVERY_LOG_BYTES {
+            self.check_room();
+        }
         if self.room.is_short() { Err(FsError::NoSpace) } else { Ok(()) }
     }
 }

@@ -4,6 +4,7 @@ import contextlib
 import errno
 import hashlib
 import os
+import shutil
 import subprocess
 import tempfile
 import time
@@ -12,6 +13,7 @@ from pathlib import Path
 import harness
 from harness import check, cluster, wait_for
 from users import volumes
+from voters import write_small_files
 
 
 def test_more_is_written_than_a_node_holds_long_before_it_is_due():
@@ -112,6 +114,42 @@ def test_a_full_disk_of_the_metadata_refuses_new_names_and_nothing_else():
         for i in range(3, 50):
             check((m / f"file{i}").read_text() == f"{i}", f"file{i}")
         (m / "after").write_text("after")
+
+
+def test_scratch_files_do_not_fill_the_disk_of_the_metadata():
+    """More bytes go through the log than the disk has."""
+    with small_disk("400m") as meta, cluster(start=False) as c:
+        c.dir.mkdir()
+        (c.dir / "meta").symlink_to(meta)
+        c.up(nodes=1)
+        write_small_files(c.mount() / "scratch", 4500, 38)
+
+
+def test_a_short_disk_of_the_metadata_gets_the_space_of_removed_files_back():
+    """Log, snapshot and state have all grown with small files. Only the server can free that space,
+    and it gets no more entries than those of the removals."""
+    with small_disk("1g") as meta, cluster(start=False) as c:
+
+        def used():
+            space = os.statvfs(meta)
+            return (space.f_blocks - space.f_bavail) * space.f_frsize
+
+        c.dir.mkdir()
+        (c.dir / "meta").symlink_to(meta)
+        c.up(nodes=1)
+        m = c.mount()
+        write_small_files(m / "small", 1500, 2000)
+        (m / "kept").write_text("kept")
+        wait_for("a snapshot", lambda: list(Path(meta).glob("snapshots/*.snapshot")))
+        check(used() > 300 << 20, f"the files have taken only {used() >> 20} MiB")
+        # The shortage ends at 288 MiB, so the server must free 220 MiB.
+        with filled(meta, 68 << 20):
+            wait_for("the shortage", lambda: any("ENOSPC" in w for w in c.warnings()))
+            shutil.rmtree(m / "small")
+            wait_for("new names to be allowed", lambda: not refused((m / "new").touch))
+        c.down("--keep")
+        c.up()
+        check((c.mount() / "kept").read_text() == "kept", "the state is whole after a restart")
 
 
 def test_a_quota_limits_the_names_and_bytes_of_a_directory():

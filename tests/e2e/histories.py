@@ -175,7 +175,10 @@ def voters_apart():
     and all their addresses."""
     ids = [2, 3, 4]
     with machines(*(f"v{i}" for i in ids)) as (c, net), contextlib.ExitStack() as stack:
-        servers = {i: (f"v{i}", stack.enter_context(voter_elsewhere(c, net, i))) for i in ids}
+        servers = {}
+        for i in ids:
+            server = voter_elsewhere(c, i, net.address(f"v{i}"), net.inside(f"v{i}"))
+            servers[i] = (f"v{i}", stack.enter_context(server))
         complete(c, 4)
         addresses = ",".join(v["address"] for v in voters(c) if v["id"] in ids)
         c.ebb("--cluster", addresses, "meta", "remove", 1)

@@ -1,5 +1,5 @@
 """Three voters of the metadata plane while programs work: leaders die, servers restart one after
-another, a disk is lost."""
+another, a disk is lost, links are slow."""
 
 import contextlib
 import hashlib
@@ -12,7 +12,10 @@ import signal
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
+import cloud
 import harness
 from harness import Failure, check, cluster, standing_still, wait_for
 from partitions import in_namespaces, machines
@@ -281,10 +284,10 @@ def test_one_voter_becomes_three_and_five_and_one():
 
 
 @contextlib.contextmanager
-def voter_elsewhere(c, net, number):
+def voter_elsewhere(c, number, host, inside):
     """A server on a machine of its own, started as an operator would, and added to the group."""
     name = f"v{number}"
-    address, ready = f"{net.address(name)}:7700", c.dir / "run" / f"{name}.ready"
+    address, ready = f"{host}:{7700 + number}", c.dir / "run" / f"{name}.ready"
     text = (c.dir / "run" / "meta.toml").read_text()
     for key, value in [
         ("dir", f'"{c.dir.parent / name}"'),
@@ -298,7 +301,7 @@ def voter_elsewhere(c, net, number):
     config = c.dir / "run" / f"{name}.toml"
     config.write_text(text)
     with open(c.dir / "log" / f"{name}.log", "a") as log:
-        command = [*net.inside(name), harness.EBB, "serve", "meta", "--config", str(config)]
+        command = [*inside, harness.EBB, "serve", "meta", "--config", str(config)]
         server = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=c.env()
         )
@@ -318,7 +321,11 @@ def voter_elsewhere(c, net, number):
 def test_a_leader_that_its_voters_do_not_hear_serves_no_client():
     """The leader is cut off from the other voters, while clients and nodes reach all. Then only the
     leader's own messages are lost."""
-    with machines("v2", "v3") as (c, net), voter_elsewhere(c, net, 2), voter_elsewhere(c, net, 3):
+    with (
+        machines("v2", "v3") as (c, net),
+        voter_elsewhere(c, 2, net.address("v2"), net.inside("v2")),
+        voter_elsewhere(c, 3, net.address("v3"), net.inside("v3")),
+    ):
         loads = Loads(c.mount())
         loads.gets_on()
         took = []
@@ -339,3 +346,71 @@ def test_a_leader_that_its_voters_do_not_hear_serves_no_client():
         c.ebb("flush", "/", "--wait")
         loads.verify()
         return f"another led after {', '.join(f'{t:.1f} s' for t in took)}; {loads.said()}"
+
+
+def write_small_files(directory, count, kept):
+    """Writes files of 100 kB, which go into the log. Removes them whenever there are `kept`."""
+    directory.mkdir()
+    block = os.urandom(100_000)
+    for n in range(count):
+        (directory / str(n % kept)).write_bytes(block)
+        if n % kept == kept - 1:
+            for k in range(kept):
+                (directory / str(k)).unlink()
+    fd = os.open(directory, os.O_RDONLY)
+    os.fsync(fd)
+    os.close(fd)
+
+
+def test_voters_behind_a_slow_link_take_small_files_and_keep_their_leader():
+    """Both followers share one link of 20 Mbit/s, with 30 ms in each direction."""
+    if os.geteuid() or not os.path.exists("/dev/net/tun") or not shutil.which("tc"):
+        raise harness.Skipped("a slow link needs root, tc and /dev/net/tun")
+    with cloud.link(0.06) as (address, inside), cluster(nodes=1, address=address) as c:
+        far, device = address.replace(".253", ".254"), f"ebbc{os.getpid()}253"
+        limit = ["tbf", "rate", "20mbit", "burst", "128k", "latency", "2s"]
+        cloud.run("tc", "qdisc", "add", "dev", device, "root", *limit)
+        cloud.run(*inside, "ip", "link", "set", "lo", "up")
+        with voter_elsewhere(c, 2, far, inside), voter_elsewhere(c, 3, far, inside):
+            tree = c.dir.parent / "tree"
+            tree.mkdir()
+            for n in range(200):
+                (tree / str(n)).write_bytes(os.urandom(30_000))
+            began = time.monotonic()
+            with ThreadPoolExecutor() as pool:
+                copy = ["cp", "-r", "--jobs", 64, tree]
+                copies = [pool.submit(c.ebb, *copy, f"ebb:/{n}", timeout=120) for n in range(3)]
+                while not all(one.done() for one in copies):
+                    c.ebb("mkdir", f"/other{time.monotonic()}", timeout=30)
+                for one in copies:
+                    one.result()
+            took = time.monotonic() - began
+            complete(c)
+            log = (c.dir / "log" / "meta.log").read_text()
+            check("no longer the leader" not in log, "the leader has served all the time")
+            sent = int(Path(f"/sys/class/net/{device}/statistics/tx_bytes").read_text())
+            segments = (c.dir / "meta" / "log").glob("*.log")
+            logged = sum(len(file.read_bytes().rstrip(b"\0")) for file in segments)
+            check(logged > 2e6, f"only {logged} bytes went into the log, and the rest to the node")
+            check(sent < 3 * logged, f"{sent} bytes were sent for {logged} and two followers")
+            return f"{logged / 1e6:.0f} MB of log in {took:.0f} s; {sent / 1e6:.0f} MB were sent"
+
+
+def test_a_follower_that_was_away_costs_the_leader_little_memory_and_disk():
+    def figure(file, name):
+        return int(re.search(rf"{name}:\s*(\d+)", Path(f"/proc/{pid}/{file}").read_text())[1])
+
+    with cluster(meta=3, nodes=1) as c:
+        m, name = c.mount(), leader(c)
+        pid = c.pid(name)
+        away = next(process(v) for v in voters(c) if v["role"] == "follower")
+        with standing_still(c.pid(away)):
+            write_small_files(m / "scratch", 3000, 100)
+            log = sum(file.stat().st_size for file in (c.dir / name / "log").glob("*.log"))
+            check(log < 200 << 20, f"the log has {log >> 20} MiB")
+            before = figure("io", "rchar")
+        complete(c)
+        read, peak = figure("io", "rchar") - before, figure("status", "VmHWM") << 10
+        check(read < 400 << 20, f"the leader has read {read >> 20} MiB")
+        check(peak < 600 << 20, f"the leader has had {peak >> 20} MiB of memory")
+        return f"a log of {log >> 20} MiB, {read >> 20} MiB read, {peak >> 20} MiB of memory"

@@ -217,6 +217,8 @@ pub struct VoterStatus {
     pub role: VoterRole,
     /// Log entries that it may still lack; `None`: it hasn't replied to this leader yet.
     pub lag: Option<u64>,
+    /// Bytes of the committed entries among them, as far as the leader's log still has these.
+    pub lag_bytes: u64,
     /// Age of its last acknowledgement, in ms; `None`: none yet.
     pub heard_ms: Option<u64>,
 }

@@ -8,8 +8,8 @@ use crate::raft::propose::Clock;
 use ebb_rpc::Identity;
 use std::sync::Arc;
 
-/// Log entries kept behind a snapshot, so that a voter that lags a little needs no snapshot.
-const ENTRIES_BEHIND_SNAPSHOT: u64 = 1_000;
+/// A connection between voters is replaced if a small message gets no reply in this time.
+const REPLY_MS: u64 = 1_000;
 
 /// Timing of Raft, and sizes of its log.
 #[derive(Clone, Debug)]
@@ -27,8 +27,12 @@ pub struct Pace {
     pub persist_ms: u64,
     /// How much the log grows before the next snapshot, in percent of the last snapshot's size.
     pub log_growth: u64,
-    /// Entries kept behind a snapshot.
-    pub entries_behind_snapshot: u64,
+    /// The most log that a leader keeps for a follower, in intervals between two snapshots.
+    pub lag_intervals: u64,
+    /// The timeout of a reply to a small message, after which its connection is replaced.
+    pub reply_ms: u64,
+    /// The least size of the pieces of large messages.
+    pub piece_bytes: usize,
     /// Bytes of one log file.
     pub segment_bytes: u64,
 }
@@ -44,7 +48,9 @@ impl Default for Pace {
             quiet_ms: 800,
             persist_ms: 5_000,
             log_growth: 100,
-            entries_behind_snapshot: ENTRIES_BEHIND_SNAPSHOT,
+            lag_intervals: crate::raft::compaction::LAG_INTERVALS_MAX,
+            reply_ms: REPLY_MS,
+            piece_bytes: crate::raft::pieces::PIECE_BYTES_MIN,
             segment_bytes: crate::raft::log::LogOptions::default().segment_bytes,
         }
     }

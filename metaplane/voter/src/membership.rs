@@ -17,7 +17,7 @@ use futures::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
-use openraft::{ChangeMembers, ReadPolicy};
+use openraft::{ChangeMembers, LogIdOptionExt, ReadPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -30,6 +30,8 @@ const SAY_EVERY: Duration = Duration::from_secs(10);
 const HEARD_MAX: Duration = Duration::from_millis(500);
 /// A voter that lacks more entries than this doesn't get the lead, if there is another.
 const LAG_MAX: u64 = 100;
+/// The same for the bytes of the committed entries that it lacks.
+const LAG_BYTES_MAX: u64 = 2 << 20;
 /// The timeout for another voter to take over the lead.
 const HAND_OVER_MAX: Duration = Duration::from_millis(1_500);
 /// A leader that no majority confirmed for this long stops serving clients. Longer than an election
@@ -49,9 +51,14 @@ fn may_hear(v: &VoterStatus) -> bool {
     v.heard_ms.is_some_and(|ms| u128::from(ms) < HEARD_MAX.as_millis())
 }
 
+/// Whether a voter lacks only a little of the log.
+fn has_caught_up(v: &VoterStatus) -> bool {
+    v.lag.is_some_and(|lag| lag < LAG_MAX) && v.lag_bytes < LAG_BYTES_MAX
+}
+
 /// Whether a voter could take the lead over now.
 pub fn may_lead(v: &VoterStatus) -> bool {
-    v.role != VoterRole::Learner && may_hear(v) && v.lag.is_some_and(|lag| lag < LAG_MAX)
+    v.role != VoterRole::Learner && may_hear(v) && has_caught_up(v)
 }
 
 /// The voter that gets the lead from this one: the first after it by address that could lead now,
@@ -224,7 +231,7 @@ impl Voter {
         let m = metrics.borrow_watched();
         let members = m.membership_config.membership();
         let voters: BTreeSet<u64> = members.voter_ids().collect();
-        let last = m.last_log_index.unwrap_or(0);
+        let (last, committed) = (m.last_log_index.unwrap_or(0), m.local_committed.next_index());
         members
             .nodes()
             .map(|(id, node)| {
@@ -240,6 +247,11 @@ impl Voter {
                         (_, false) => VoterRole::Learner,
                     },
                     lag: if own { Some(0) } else { has.map(|h| last.saturating_sub(h.index)) },
+                    lag_bytes: if own {
+                        0
+                    } else {
+                        self.log.between(has.next_index(), committed).bytes
+                    },
                     heard_ms: if own {
                         Some(0)
                     } else {
@@ -298,7 +310,7 @@ impl Voter {
             if voter.role != VoterRole::Learner {
                 return Ok(());
             }
-            if voter.lag.is_some_and(|lag| lag < LAG_MAX) {
+            if has_caught_up(&voter) {
                 break;
             }
             if begun.elapsed() > CATCH_UP_MAX {
@@ -390,6 +402,7 @@ mod tests {
             address: format!("meta-{id}:7400"),
             role: if id == leader { VoterRole::Leader } else { VoterRole::Follower },
             lag: Some(0),
+            lag_bytes: 0,
             heard_ms: Some(0),
         };
         (0..count).map(voter).collect()
@@ -407,7 +420,9 @@ mod tests {
     #[test]
     fn a_silent_voter_is_no_heir_and_a_lagging_one_is_the_last() {
         let mut all = voters(0, 3);
-        all[1].lag = Some(LAG_MAX);
+        (all[1].lag, all[1].lag_bytes) = (Some(3), LAG_BYTES_MAX);
+        assert_eq!(heir(all.clone()), Some(2), "a few large entries");
+        (all[1].lag, all[1].lag_bytes) = (Some(LAG_MAX), 0);
         assert_eq!(heir(all.clone()), Some(2));
         all[2].heard_ms = None;
         assert_eq!(heir(all.clone()), Some(1));

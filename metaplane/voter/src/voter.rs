@@ -2,17 +2,18 @@
 
 use crate::environment::Environment;
 use crate::leases::{SharedLeases, Waits};
-use crate::raft::compaction;
+use crate::raft::compaction::Compaction;
 use crate::raft::disk::{self, Disk};
 use crate::raft::identity::VoterIdentity;
 use crate::raft::kv::{Moment, Reader as View};
 use crate::raft::log::{LogOptions, LogStore};
-use crate::raft::network::Network;
+use crate::raft::network::{Network, Peers, send_heartbeats};
+use crate::raft::pieces::Assembly;
 use crate::raft::propose::{ProposeError, Proposer, ReadIndex};
-use crate::raft::snapshot::Incoming;
+use crate::raft::snapshot::{Incoming, SnapshotPiece};
 use crate::raft::state::{StateReader, StateStore};
 use crate::raft::wire::{self, Greeting, Message};
-use crate::raft::{Raft, TypeConfig, Vote, VoterNode};
+use crate::raft::{Raft, TypeConfig, VoterNode};
 use crate::{VoterConfig, VoterError, random};
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -54,8 +55,8 @@ pub struct Voter {
     reads: ReadIndex,
     state: StateReader,
     pub log: LogStore,
-    snapshots: PathBuf,
-    incoming: Mutex<Option<(Vote, Incoming)>>,
+    incoming: Arc<Mutex<Incoming>>,
+    assembly: Mutex<Assembly>,
     load: Arc<AtomicUsize>,
     /// No votes until then: after a restart the last confirmed leader isn't known (PROTOCOL R62).
     votes_from: Instant,
@@ -108,16 +109,17 @@ impl Voter {
             return Err(VoterError::OtherVoter { dir, found, wanted: id });
         }
         let state = store.reader();
-        let snapshots = store.snapshot_dir();
+        let incoming = Arc::new(Mutex::new(Incoming::new(&env.disk, &store.snapshot_dir())));
         let settings = Config {
             cluster_name: config.cluster.clone(),
-            heartbeat_interval: env.pace.heartbeat_ms,
+            // The timeout of a heartbeat. `send_heartbeats` sends them more often.
+            heartbeat_interval: env.pace.election_ms.0 * 3 / 4,
             election_timeout_min: env.pace.election_ms.0,
             election_timeout_max: env.pace.election_ms.1,
             max_payload_entries: 512,
-            // `compaction` makes snapshots, by the size of the log.
+            // `compaction` makes snapshots and purges, by the bytes of the log.
             snapshot_policy: SnapshotPolicy::Never,
-            max_in_snapshot_log_to_keep: env.pace.entries_behind_snapshot,
+            max_in_snapshot_log_to_keep: u64::MAX,
             enable_pre_vote: Some(true),
             // A restarted leader leads only in a new term. In its old term it wouldn't know which
             // entries it committed (only a leader's first entry shows that), and its reads would
@@ -129,7 +131,8 @@ impl Voter {
         let settings =
             Arc::new(settings.validate().map_err(|e| VoterError::Config(e.to_string()))?);
         let network = Network::new(env.dial, own.clone());
-        let raft = Raft::new(id, settings, network.clone(), log.clone(), store)
+        let peers = Peers::new(network.clone(), log.clone(), &env.pace);
+        let raft = Raft::new(id, settings, peers, log.clone(), store)
             .await
             .map_err(|e| VoterError::Raft(e.to_string()))?;
         let initialized =
@@ -139,9 +142,11 @@ impl Voter {
             return Err(VoterError::LostDirectory { id, dir });
         }
         tokio::spawn(persist(Arc::clone(&env.disk), state.clone(), env.pace.persist_ms));
-        let sizes = (config.snapshot_log_bytes, env.pace.log_growth);
-        tokio::spawn(compaction::run(raft.clone(), log.clone(), state.clone(), sizes));
-        let pace = &env.pace;
+        let (pace, least) = (&env.pace, config.snapshot_log_bytes);
+        let compaction =
+            Compaction::new(raft.clone(), log.clone(), state.clone(), least, pace.clone());
+        tokio::spawn(compaction.run());
+        tokio::spawn(send_heartbeats(raft.clone(), Duration::from_millis(pace.heartbeat_ms)));
         let quiet = Duration::from_millis(if own.joined { pace.quiet_ms } else { 0 });
         let lease = config.lease_reads.then(|| Duration::from_millis(pace.read_lease_ms));
         let voter = Self {
@@ -157,8 +162,8 @@ impl Voter {
             taking_part: Mutex::default(),
             state,
             log,
-            snapshots,
-            incoming: Mutex::new(None),
+            incoming,
+            assembly: Mutex::default(),
             load,
             votes_from: Instant::now() + quiet,
             serving: AtomicU64::new(0),
@@ -459,8 +464,19 @@ impl Voter {
     async fn handle(&self, request: &Frame) -> Result<Vec<u8>, (Status, String)> {
         let bad = |e: String| (Status::BadRequest, e);
         let failed = |e: String| (Status::Internal, e);
-        let (message, entries) = wire::decode(&request.body).map_err(|e| bad(e.to_string()))?;
+        let decode = |body| wire::decode(body).map_err(|e| bad(e.to_string()));
+        let whole;
+        let (message, rest) = match decode(&request.body)? {
+            (Message::Piece(piece), bytes) => {
+                let added = self.assembly.lock().await.add(piece, bytes).map_err(bad)?;
+                let Some(body) = added else { return Ok(Vec::new()) };
+                whole = body;
+                decode(&whole)?
+            }
+            other => other,
+        };
         let json = match message {
+            Message::Piece(_) => return Err(bad("a piece within a piece".into())),
             Message::Greet { id, store } => {
                 tracing::debug!(id, store, "greeting from a voter");
                 let failure = |e: openraft::errors::Fatal<TypeConfig>| failed(e.to_string());
@@ -476,11 +492,11 @@ impl Voter {
                 let answer = self.raft.handle_transfer_leader(rpc).await;
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
-            Message::Append { vote, previous, commit, .. } => {
+            Message::Append { vote, previous, commit, entries } => {
                 let rpc = AppendEntriesRequest::<TypeConfig> {
                     vote,
                     prev_log_id: previous,
-                    entries,
+                    entries: wire::decode_entries(entries, rest).map_err(|e| bad(e.to_string()))?,
                     leader_commit: commit,
                 };
                 let answer = self.raft.append_entries(rpc).await;
@@ -501,11 +517,10 @@ impl Voter {
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
             Message::Snapshot { vote, meta, offset, total } => {
-                let answer = self
-                    .snapshot_piece(vote, meta, (offset, total), &request.payload)
-                    .await
-                    .map_err(failed)?;
-                serde_json::to_vec(&answer)
+                let bytes = request.payload.clone();
+                let piece = SnapshotPiece { vote, meta, offset, total, bytes };
+                let answer = self.snapshot_piece(piece).await;
+                serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
         };
         // Recorded after the vote is on disk and before the reply leaves. A voter that stops
@@ -524,32 +539,21 @@ impl Voter {
         metrics.membership_config.membership().get_node(&id).cloned()
     }
 
+    /// Takes a piece of a snapshot, and installs the snapshot after its last piece.
     async fn snapshot_piece(
         &self,
-        vote: Vote,
-        meta: crate::raft::SnapshotMeta,
-        (offset, total): (u64, u64),
-        bytes: &[u8],
-    ) -> Result<Option<SnapshotResponse<TypeConfig>>, String> {
-        let mut incoming = self.incoming.lock().await;
-        if offset == 0 {
-            let begun = Incoming::begin(&self.disk, &self.snapshots, meta.clone(), total);
-            *incoming = Some((vote, begun.map_err(|e| e.to_string())?));
-        }
-        let Some((from, current)) = incoming.as_mut() else {
-            return Err("a piece of a snapshot whose start is missing".into());
-        };
-        if *from != vote || current.meta != meta {
-            return Err("a piece of another snapshot".into());
-        }
-        if !current.piece(offset, bytes).map_err(|e| e.to_string())? {
-            return Ok(None);
-        }
-        let Some((_, whole)) = incoming.take() else { return Ok(None) };
-        let file = whole.finish().map_err(|e| e.to_string())?;
-        let snapshot = Snapshot { meta, snapshot: file };
-        let answer = self.raft.install_full_snapshot(vote, snapshot).await;
-        answer.map(Some).map_err(|e| e.to_string())
+        piece: SnapshotPiece,
+    ) -> io::Result<Option<SnapshotResponse<TypeConfig>>> {
+        let (vote, meta) = (piece.vote, piece.meta.clone());
+        // Locked until the end: another snapshot would overwrite the file that is being installed.
+        let mut incoming = Arc::clone(&self.incoming).lock_owned().await;
+        let add = move || incoming.add(piece).map(|file| (incoming, file));
+        let (mut incoming, file) = disk::work(&*self.disk, add).await??;
+        let Some(snapshot) = file else { return Ok(None) };
+        let answer = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
+        let answer = answer.map_err(io::Error::other)?;
+        disk::work(&*self.disk, move || incoming.discard()).await??;
+        Ok(Some(answer))
     }
 
     /// Returns the reason when this voter fails: its log or its state could not be written.

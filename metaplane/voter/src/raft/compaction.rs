@@ -1,63 +1,232 @@
-//! Decides when to build a snapshot, after which the log before it may be deleted.
+//! Keeps a voter's files within their bounds: builds snapshots, and purges the log (PROTOCOL R145).
 //!
 //! A snapshot has the whole state. If one were built every few entries, it would cost more than the
 //! entries when the namespace is large. So a snapshot is due when the log has grown by the size of
-//! the last one. Then both together write at most twice as much as the log alone, for any size of
-//! the state. (Redis rewrites its append-only file at 100 % growth in the same way.) I9: for any
-//! size, the log is limited by [`LOG_BYTES_MAX`] and [`LOG_ENTRIES_MAX`].
+//! the last one: the *interval*. Then both together write at most twice as much as the log alone,
+//! for any size of the state. (Redis rewrites its append-only file at 100 % growth in the same
+//! way.) I9: for any size, the interval is limited by [`LOG_BYTES_MAX`] and [`LOG_ENTRIES_MAX`].
+//!
+//! Of the entries that a snapshot covers, every voter keeps the newest few. A leader also keeps
+//! those that a follower lacks, up to two intervals. That is enough for a follower that is faster
+//! than the load: its snapshot is at most one interval old, and takes less than another to arrive.
+//!
+//! On a *tight* disk, which is at its reserve or close to it, the log may not grow any more. There
+//! a snapshot is due as soon as it frees space, and a state file that is mostly empty is rewritten.
 
 use super::Raft;
-use super::log::{Grown, LogStore};
-use super::state::StateReader;
+use super::log::{Amount, LogStore};
+use super::state::{StateReader, StateSize};
+use crate::environment::Pace;
+use ebb_dataplane_protocol::disk::reserve_bytes;
+use openraft::LogIdOptionExt;
+use openraft::async_runtime::WatchReceiver;
+use std::io;
 use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
 
-/// Most bytes of log, which a start reads again in some seconds.
+/// Most bytes of an interval. A start reads them again in some seconds.
 const LOG_BYTES_MAX: u64 = 2 << 30;
-/// Most entries of the log's index, which takes some 60 MB of memory for them.
+/// Most entries of an interval. The log's index takes some 70 MB of memory for them.
 const LOG_ENTRIES_MAX: u64 = 1_000_000;
+/// A leader keeps at most this many intervals of log for a follower.
+pub(crate) const LAG_INTERVALS_MAX: u64 = 2;
+/// Every voter keeps this fraction of the least interval, so that a follower that lags a little
+/// needs no snapshot from a new leader.
+const KEPT_SHARE: u64 = 4;
+/// Longest pause between two rounds. A log that grows gets more of them.
+const ROUND_EVERY: Duration = Duration::from_secs(1);
+/// Measuring the state reads all of it. The pause afterwards is this multiple of its duration.
+const MEASURE_REST: u32 = 10;
 /// Pause between two checks whether a snapshot has space.
-const ROOM_EVERY: Duration = Duration::from_secs(10);
+const ROOM_EVERY: Duration = Duration::from_secs(5);
 
-/// Whether a snapshot is due after the log has grown by `log`: by at least `enough` and `least`
-/// bytes.
-fn is_due(log: Grown, enough: u64, least: u64) -> bool {
-    log.bytes >= enough.clamp(least, LOG_BYTES_MAX.max(least)) || log.entries >= LOG_ENTRIES_MAX
+/// The bytes of log between two snapshots: `wanted`, but at least `least`.
+fn interval(wanted: u64, least: u64) -> u64 {
+    wanted.clamp(least, LOG_BYTES_MAX.max(least))
 }
 
-/// Lets Raft build snapshots when they are due, until the state is closed. `least`: bytes of log
-/// before the next one. `growth`: the same, in percent of the last snapshot.
-pub(crate) async fn run(
+/// Whether a snapshot is due after the log has grown by `log`.
+fn is_due(log: Amount, interval: u64) -> bool {
+    log.bytes >= interval || log.entries >= LOG_ENTRIES_MAX
+}
+
+/// The space on a voter's disk.
+#[derive(Clone, Copy, Debug)]
+struct Space {
+    free: u64,
+    reserve: u64,
+}
+
+impl Space {
+    /// Begins before the leader refuses new names, and ends after it allows them again.
+    fn is_tight(self) -> bool {
+        self.free < self.reserve + self.reserve / 4
+    }
+
+    /// Whether a new file fits. The log grows while the file is written, and a voter that can't
+    /// write its log or its snapshot stops.
+    fn fits(self, bytes: u64) -> bool {
+        self.free >= bytes + bytes / 8 + bytes.min(self.reserve / 4)
+    }
+}
+
+/// Positions in the log. Each is the index of the first entry that isn't included.
+struct Progress {
+    snapshot: u64,
+    applied: u64,
+    /// What all followers are known to have. `u64::MAX`: this voter leads none.
+    replicated: u64,
+}
+
+/// The task.
+pub(crate) struct Compaction {
     raft: Raft,
     log: LogStore,
     state: StateReader,
-    (least, growth): (u64, u64),
-) {
-    let mut seen = Grown::default();
-    loop {
-        // Registered before the check, so that the end isn't missed.
-        let applied = state.applied().notified();
-        if state.is_closed() {
-            return;
-        }
-        applied.await;
-        let grown = log.grown();
-        let (snapshot, building) = state.snapshot();
-        if building || !is_due(grown.since(seen), snapshot * growth / 100, least) {
-            continue;
-        }
-        // A snapshot that doesn't fit would stop this voter. Without one, only the log grows.
-        match state.has_room(snapshot.max(grown.since(seen).bytes)).await {
-            Ok(true) => {}
-            other => {
-                tracing::error!(?other, "no space for a metadata snapshot: the log grows");
-                tokio::time::sleep(ROOM_EVERY).await;
+    /// The least interval.
+    least: u64,
+    pace: Pace,
+    /// The position at which the last snapshot was requested.
+    requested: u64,
+    /// The last measurement, and the position of the state then.
+    measured: Option<(u64, StateSize)>,
+    measure_at: Instant,
+    /// Bytes of the state file after it was rewritten last.
+    rewritten: u64,
+}
+
+impl Compaction {
+    /// `least`: the least bytes of log between two snapshots.
+    pub(crate) fn new(
+        raft: Raft,
+        log: LogStore,
+        state: StateReader,
+        least: u64,
+        pace: Pace,
+    ) -> Self {
+        let (requested, measured, measure_at, rewritten) = (0, None, Instant::now(), 0);
+        Self { raft, log, state, least, pace, requested, measured, measure_at, rewritten }
+    }
+
+    /// Runs until the state is closed.
+    pub(crate) async fn run(mut self) {
+        let state = self.state.clone();
+        let (mut seen, mut next) = (0, Instant::now());
+        loop {
+            // Registered before the check, so that the end isn't missed.
+            let applied = state.applied().notified();
+            if state.is_closed() {
+                return;
+            }
+            let appended = self.log.appended_bytes();
+            if appended.abs_diff(seen) <= self.step() && Instant::now() < next {
+                let _ = timeout_at(next, applied).await;
                 continue;
             }
+            (seen, next) = (appended, Instant::now() + ROUND_EVERY);
+            if let Err(error) = self.round().await {
+                if state.is_closed() || self.raft.is_initialized().await.is_err() {
+                    return;
+                }
+                tracing::warn!(%error, "the metadata could not be compacted");
+                sleep(ROOM_EVERY).await;
+            }
         }
-        seen = grown;
-        if raft.trigger().snapshot().await.is_err() {
-            return;
+    }
+
+    /// The bytes of log that every voter keeps.
+    fn kept(&self) -> u64 {
+        self.least / KEPT_SHARE
+    }
+
+    /// The growth of the log that is worth a round, or a purge.
+    fn step(&self) -> u64 {
+        self.kept() / 4
+    }
+
+    fn progress(&self) -> Progress {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let followers = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
+        Progress {
+            snapshot: metrics.snapshot.next_index(),
+            applied: metrics.last_applied.next_index(),
+            replicated: followers.map(|(_, has)| has.next_index()).min().unwrap_or(u64::MAX),
         }
+    }
+
+    async fn round(&mut self) -> io::Result<()> {
+        let (free, total) = self.state.space()?;
+        let space = Space { free, reserve: reserve_bytes(total) };
+        let (snapshot_bytes, is_building) = self.state.snapshot();
+        let at = self.progress();
+        let interval = interval(snapshot_bytes * self.pace.log_growth / 100, self.least);
+        let lag = if space.is_tight() { 0 } else { interval * self.pace.lag_intervals };
+        self.purge(&at, lag).await?;
+        if is_building {
+            return Ok(());
+        }
+        let grown = self.log.between(at.snapshot.max(self.requested), at.applied);
+        let is_due = is_due(grown, interval);
+        if is_due && space.fits(self.state.bytes_at_most()?) {
+            return self.request_snapshot(&at).await;
+        }
+        if !(is_due || space.is_tight()) || Instant::now() < self.measure_at {
+            return Ok(());
+        }
+        let size = self.measure(&at).await?;
+        // A new file may be twice as large as its pages, and these may be half empty.
+        let needed = (2 * size.pages).max(self.rewritten);
+        if size.file > needed + self.kept() && space.fits(2 * size.pages) {
+            self.measured = None;
+            if let Some(bytes) = self.state.rewrite().await? {
+                tracing::info!(before = size.file, bytes, "the state file was rewritten");
+                self.rewritten = bytes;
+                return Ok(());
+            }
+        }
+        let freed = (grown.bytes + snapshot_bytes).saturating_sub(size.snapshot);
+        if !is_due && (grown.entries == 0 || freed < self.kept().max(size.snapshot / 4)) {
+            return Ok(());
+        }
+        if space.fits(size.snapshot) {
+            return self.request_snapshot(&at).await;
+        }
+        tracing::error!(free, size.snapshot, "no space for a metadata snapshot: the log grows");
+        self.measure_at = self.measure_at.max(Instant::now() + ROOM_EVERY);
+        Ok(())
+    }
+
+    /// Purges what the snapshot covers. Keeps up to `lag` bytes of log for followers.
+    async fn purge(&self, at: &Progress, lag: u64) -> io::Result<()> {
+        let newest =
+            |bytes| self.log.newest(Amount { bytes, entries: LAG_INTERVALS_MAX * LOG_ENTRIES_MAX });
+        let wanted = newest(self.kept()).min(at.replicated);
+        let until = wanted.max(newest(lag.max(self.kept()))).min(at.snapshot);
+        let freed = self.log.between(self.log.kept_from(), until);
+        if freed.entries == 0 || freed.bytes < self.step() && until < at.snapshot {
+            return Ok(());
+        }
+        self.raft.trigger().purge_log(until - 1).await.map_err(io::Error::other)?;
+        // After the trigger: a stream of appends that this ends must not begin again.
+        self.log.keep_from(until);
+        Ok(())
+    }
+
+    async fn request_snapshot(&mut self, at: &Progress) -> io::Result<()> {
+        self.requested = at.applied;
+        self.raft.trigger().snapshot().await.map_err(io::Error::other)
+    }
+
+    async fn measure(&mut self, at: &Progress) -> io::Result<StateSize> {
+        let begun = Instant::now();
+        let size = match self.measured {
+            Some((applied, size)) if applied == at.applied => size,
+            _ => self.state.measure().await?,
+        };
+        self.measured = Some((at.applied, size));
+        self.measure_at = Instant::now() + (begun.elapsed() * MEASURE_REST).max(ROUND_EVERY / 2);
+        Ok(size)
     }
 }
 
@@ -68,7 +237,9 @@ mod tests {
     #[test]
     fn a_snapshot_is_due_when_the_log_is_as_large() {
         let (mib, gib) = (1 << 20, 1 << 30);
-        let due = |bytes, entries, snapshot| is_due(Grown { bytes, entries }, snapshot, 64 * mib);
+        let due = |bytes, entries, snapshot| {
+            is_due(Amount { bytes, entries }, interval(snapshot, 64 * mib))
+        };
         assert!(!due(64 * mib - 1, 1, 0) && due(64 * mib, 1, 0), "no snapshot for a few entries");
         assert!(!due(900 * mib, 1, gib) && due(gib, 1, gib));
         assert!(due(2 * gib, 1, 100 * gib), "a start reads the log");

@@ -59,10 +59,8 @@ pub trait Disk: Debug + Send + Sync {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// Opens or makes a database.
     fn database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError>;
-    /// The free bytes of the disk that has a directory.
-    fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
-        Ok(u64::MAX)
-    }
+    /// The free and the total bytes of the disk that has a directory.
+    fn space(&self, dir: &Path) -> io::Result<(u64, u64)>;
     /// The duration of the next operation on a simulated disk, which never blocks: its caller
     /// sleeps for this time on the runtime's clock. `None`: a real disk, whose work runs on a
     /// thread that may block.
@@ -129,16 +127,19 @@ impl Disk for Machine {
     fn database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
         Database::builder().set_cache_size(cache_bytes).create(path)
     }
-    fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        Ok(space(dir)?.0)
+    fn space(&self, dir: &Path) -> io::Result<(u64, u64)> {
+        let s = statvfs(dir)?;
+        let bytes = |blocks| blocks * s.fragment_size();
+        Ok((bytes(s.blocks_available()), bytes(s.blocks())))
     }
 }
 
-/// The free and the total bytes of the disk that has a directory.
-pub fn space(dir: &Path) -> io::Result<(u64, u64)> {
-    let s = statvfs(dir)?;
-    let bytes = |blocks| blocks * s.fragment_size();
-    Ok((bytes(s.blocks_available()), bytes(s.blocks())))
+/// Removes a file. No error if it doesn't exist.
+pub(super) fn discard(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    match disk.remove(path) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+        _ => Ok(()),
+    }
 }
 
 /// Reads a whole file.

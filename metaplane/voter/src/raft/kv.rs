@@ -14,6 +14,7 @@ use redb::{ReadOnlyTable, StorageError};
 use std::cell::RefCell;
 use std::io;
 use std::ops::Deref;
+use std::sync::Arc;
 
 /// The table under the layers, as of one transaction.
 pub(super) type Base = ReadOnlyTable<&'static [u8], &'static [u8]>;
@@ -72,16 +73,20 @@ impl<'s> Reader<'s> {
 
 /// A frozen state, for scans of the whole state while commands continue. It keeps the old pages of
 /// the file, which grows with each change meanwhile.
-pub struct Moment(Layers);
+pub struct Moment {
+    layers: Layers,
+    /// The file isn't rewritten while this exists.
+    _reader: Arc<()>,
+}
 
 impl Moment {
-    pub(super) fn new(base: Base) -> Self {
-        Self(Layers::new(base))
+    pub(super) fn new(base: Base, reader: Arc<()>) -> Self {
+        Self { layers: Layers::new(base), _reader: reader }
     }
 
     /// A view of the frozen state.
     pub fn view(&self) -> Reader<'_> {
-        Reader::new(&self.0)
+        Reader::new(&self.layers)
     }
 }
 

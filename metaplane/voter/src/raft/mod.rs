@@ -15,6 +15,7 @@ pub mod kv;
 mod layers;
 pub mod log;
 pub mod network;
+pub(crate) mod pieces;
 pub mod propose;
 mod rows;
 mod skips;

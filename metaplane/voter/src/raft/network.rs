@@ -1,17 +1,25 @@
 //! Raft messages between voters, in the cluster's own frames (opcode `Raft`, role `Meta`).
 //!
-//! A single voter uses nothing of this. Snapshots have a connection of their own, so they don't
-//! delay heartbeats. Each connection begins with a greeting: a voter whose id or directory differs
-//! from the membership gets no messages and doesn't count for a majority.
+//! A single voter uses nothing of this. Heartbeats and votes share one *control* connection to each
+//! voter, which outlives their short timeouts. Entries and snapshots have connections of their own,
+//! and travel in [`super::pieces`] (PROTOCOL R144). Each connection begins with a greeting: a voter
+//! whose id or directory differs from the membership gets no messages and doesn't count for a
+//! majority.
 
 use super::dial::{Dial, Line};
 use super::identity::VoterIdentity;
+use super::log::LogStore;
+use super::pieces::{PieceSize, travel_time};
 use super::snapshot::SnapshotFile;
-use super::wire::{self, Greeting, Message};
-use super::{LogId, TypeConfig, Vote, VoterNode};
+use super::wire::{self, Greeting, Message, Piece};
+use super::{Raft, SnapshotMeta, TypeConfig, Vote, VoterNode};
+use crate::environment::Pace;
 use bytes::Bytes;
-use ebb_dataplane_protocol::{Header, Opcode};
-use ebb_rpc::RpcError;
+use ebb_dataplane_protocol::{Header, Opcode, crc32c};
+use ebb_rpc::{Frame, RpcError};
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -19,21 +27,68 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
-use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
+use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, ServerState};
 use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::time::Instant;
 
-/// Bytes of a snapshot in one frame.
-const SNAPSHOT_PIECE_BYTES: u64 = 1 << 20;
-/// The timeout of one piece, whatever openraft allows for the whole snapshot.
-const SNAPSHOT_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that a voter has to write a piece of a snapshot, beyond the timeout of any piece.
+const SNAPSHOT_WRITE_TIME: Duration = Duration::from_secs(10);
 /// The reply to the last piece comes after the installation. For that, the timeout grows by a
 /// second per this many bytes.
 const INSTALL_BYTES_PER_S: u64 = 8 << 20;
 /// The timeout to connect and greet where no Raft message sets one.
 const GREET_TIMEOUT: Duration = Duration::from_secs(1);
+
+type Refused = RPCError<TypeConfig>;
+
+fn refused(e: &RpcError) -> Refused {
+    match e {
+        RpcError::Connect { .. }
+        | RpcError::WrongKey { .. }
+        | RpcError::WireVersion { .. }
+        | RpcError::Handshake { .. } => RPCError::Unreachable(Unreachable::from_string(e)),
+        e => failed(e),
+    }
+}
+
+fn failed(why: impl ToString) -> Refused {
+    RPCError::Network(NetworkError::from_string(why.to_string()))
+}
+
+fn parse<T: DeserializeOwned>(reply: &Frame) -> Result<T, Refused> {
+    serde_json::from_slice(&reply.body).map_err(failed)
+}
+
+fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
+    of.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A connection to a voter of the membership.
+struct Greeted {
+    line: Arc<dyn Line>,
+    /// The time that the greeting took.
+    round_trip: Duration,
+    /// The time of the last reply.
+    heard: Mutex<Instant>,
+}
+
+impl Greeted {
+    async fn call(
+        &self,
+        body: Vec<u8>,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Result<Frame, RpcError> {
+        let header = Header::request(Opcode::Raft, 0);
+        let reply = self.line.call(header, Bytes::from(body), payload, timeout).await?;
+        *lock(&self.heard) = Instant::now();
+        Ok(reply)
+    }
+}
 
 /// Makes connections to voters.
 #[derive(Clone)]
@@ -55,18 +110,6 @@ impl Network {
         self.greet_on(&*connection, GREET_TIMEOUT).await
     }
 
-    /// Connects to a voter of the membership, for requests outside of Raft.
-    pub async fn line(
-        &self,
-        target: u64,
-        node: &VoterNode,
-        timeout: Duration,
-    ) -> Result<Arc<dyn Line>, String> {
-        let (network, node) = (self.clone(), node.clone());
-        let peer = Peer { target, node, network, connection: None };
-        peer.connect(timeout).await.map_err(|e| e.to_string())
-    }
-
     async fn greet_on(&self, on: &dyn Line, timeout: Duration) -> Result<Greeting, String> {
         let hello = Message::Greet { id: self.own.id, store: self.own.store.clone() };
         let body = Bytes::from(wire::encode(&hello, &[]));
@@ -75,73 +118,212 @@ impl Network {
         let reply = reply.map_err(|e| e.to_string())?;
         serde_json::from_slice(&reply.body).map_err(|e| e.to_string())
     }
-}
 
-/// The connection to one voter.
-pub struct Peer {
-    target: u64,
-    node: VoterNode,
-    network: Network,
-    connection: Option<Arc<dyn Line>>,
-}
-
-impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Peer;
-
-    async fn new_client(&mut self, target: u64, node: &VoterNode) -> Peer {
-        Peer { target, node: node.clone(), network: self.clone(), connection: None }
-    }
-}
-
-type Refused = RPCError<TypeConfig>;
-
-fn refused(e: &RpcError) -> Refused {
-    match e {
-        RpcError::Connect { .. }
-        | RpcError::WrongKey { .. }
-        | RpcError::WireVersion { .. }
-        | RpcError::Handshake { .. } => RPCError::Unreachable(Unreachable::from_string(e)),
-        e => RPCError::Network(NetworkError::from_string(e)),
-    }
-}
-
-impl Peer {
-    /// Connects, and checks that the voter is the one in the membership.
-    async fn connect(&self, timeout: Duration) -> Result<Arc<dyn Line>, Refused> {
+    /// Connects, and checks that the voter is the one in the membership. `timeout` is that of one
+    /// reply. The handshake has several round trips, and gets twice as long.
+    async fn connect(
+        self,
+        target: u64,
+        node: VoterNode,
+        timeout: Duration,
+    ) -> Result<Arc<Greeted>, Refused> {
         let other = |why: String| RPCError::Unreachable(Unreachable::from_string(why));
-        let address = &self.node.addr;
-        let connection = self.network.dial.connect(address, timeout).await;
-        let connection = connection.map_err(|e| refused(&e))?;
-        let there = self.network.greet_on(&*connection, timeout).await.map_err(other)?;
-        if there.id != self.target {
-            return Err(other(format!("voter {} is at {address}, not {}", there.id, self.target)));
+        let address = &node.addr;
+        let line = self.dial.connect(address, timeout * 2).await.map_err(|e| refused(&e))?;
+        let begun = Instant::now();
+        let there = self.greet_on(&*line, timeout).await.map_err(other)?;
+        if there.id != target {
+            return Err(other(format!("voter {} is at {address}, not {target}", there.id)));
         }
-        if !self.node.store.is_empty() && there.store != self.node.store {
-            let why = format!("voter {} at {address} has lost its directory", self.target);
+        if !node.store.is_empty() && there.store != node.store {
+            let why = format!("voter {target} at {address} has lost its directory");
             tracing::warn!(why, "the voter is ignored until it is replaced");
             return Err(other(why));
         }
-        Ok(connection)
+        let (round_trip, heard) = (begun.elapsed(), Mutex::new(Instant::now()));
+        Ok(Arc::new(Greeted { line, round_trip, heard }))
+    }
+}
+
+/// The control connection to a voter, which may still be connecting.
+struct Control {
+    node: VoterNode,
+    connection: Shared<BoxFuture<'static, Result<Arc<Greeted>, Refused>>>,
+}
+
+impl Control {
+    /// A connection without a reply for `timeout` may be dead, so it is replaced.
+    fn is_usable(&self, timeout: Duration) -> bool {
+        match self.connection.peek() {
+            None => true,
+            Some(Ok(open)) => !open.line.is_closed() && lock(&open.heard).elapsed() < timeout,
+            Some(Err(_)) => false,
+        }
+    }
+}
+
+/// The connections of one Raft node.
+#[derive(Clone)]
+pub(crate) struct Peers {
+    network: Network,
+    log: LogStore,
+    /// The timeout of a reply to a small message.
+    timeout: Duration,
+    piece_bytes_min: usize,
+    controls: Arc<Mutex<BTreeMap<u64, Control>>>,
+}
+
+impl Peers {
+    pub(crate) fn new(network: Network, log: LogStore, pace: &Pace) -> Self {
+        let (timeout, piece_bytes_min) = (Duration::from_millis(pace.reply_ms), pace.piece_bytes);
+        Self { network, log, timeout, piece_bytes_min, controls: Arc::default() }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for Peers {
+    type Network = Peer;
+
+    async fn new_client(&mut self, target: u64, node: &VoterNode) -> Peer {
+        let (peers, node) = (self.clone(), node.clone());
+        Peer { target, node, peers, is_for_heartbeats: false, bulk: None, snapshot: None }
     }
 
-    async fn call<T: DeserializeOwned>(
+    async fn new_heartbeat_client(&mut self, target: u64, node: &VoterNode) -> Peer {
+        Peer { is_for_heartbeats: true, ..self.new_client(target, node).await }
+    }
+}
+
+/// Sends heartbeats while this voter leads others, until Raft stops. openraft has one setting for
+/// their interval and their timeout. That setting is the timeout, and this task is the interval.
+pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration) {
+    let mut metrics = raft.server_metrics();
+    loop {
+        let leads_others = {
+            let now = metrics.borrow_watched();
+            let members = now.membership_config.membership();
+            now.state == ServerState::Leader && members.nodes().any(|(id, _)| *id != now.id)
+        };
+        let is_running = if leads_others {
+            tokio::time::sleep(interval).await;
+            raft.trigger().heartbeat().await.is_ok()
+        } else {
+            metrics.changed().await.is_ok()
+        };
+        if !is_running {
+            return;
+        }
+    }
+}
+
+/// The connection for entries, or for a snapshot.
+struct Bulk {
+    connection: Arc<Greeted>,
+    size: PieceSize,
+}
+
+impl Bulk {
+    /// Sends one piece. `time` is the timeout, without the time for the bytes.
+    async fn call(
         &mut self,
         body: Vec<u8>,
         payload: Bytes,
-        timeout: Duration,
+        time: Duration,
+    ) -> Result<Frame, RpcError> {
+        let (bytes, begun) = (body.len() + payload.len(), Instant::now());
+        let reply = self.connection.call(body, payload, time + travel_time(bytes)).await?;
+        self.size.record(bytes, begun.elapsed());
+        Ok(reply)
+    }
+
+    /// Sends a message of any size. Returns the reply to its last piece.
+    async fn send(&mut self, body: Vec<u8>, time: Duration) -> Result<Frame, RpcError> {
+        if body.len() <= self.size.bytes() {
+            return self.call(body, Bytes::new(), time).await;
+        }
+        let mut piece = Piece { crc: crc32c(&body), offset: 0, total: body.len() };
+        loop {
+            let end = body.len().min(piece.offset + self.size.bytes());
+            let part = wire::encode(&Message::Piece(piece), &body[piece.offset..end]);
+            let reply = self.call(part, Bytes::new(), time).await?;
+            if end == body.len() {
+                return Ok(reply);
+            }
+            piece.offset = end;
+        }
+    }
+}
+
+/// The part of a snapshot that a voter has confirmed.
+struct Confirmed {
+    meta: SnapshotMeta,
+    bytes: u64,
+}
+
+/// Sends the messages of one task of Raft to one voter.
+pub(crate) struct Peer {
+    target: u64,
+    node: VoterNode,
+    peers: Peers,
+    is_for_heartbeats: bool,
+    bulk: Option<Bulk>,
+    /// After a broken connection, the same snapshot continues from here.
+    snapshot: Option<Confirmed>,
+}
+
+impl Peer {
+    fn connect(&self) -> impl Future<Output = Result<Arc<Greeted>, Refused>> + use<> {
+        self.peers.network.clone().connect(self.target, self.node.clone(), self.peers.timeout)
+    }
+
+    /// Sends a heartbeat or a vote. If Raft can't wait any longer, a task finishes the call. So the
+    /// next message finds a connection, also if the handshake takes longer than a message may.
+    async fn control<T: DeserializeOwned>(
+        &self,
+        body: Vec<u8>,
+        option: &RPCOption,
     ) -> Result<T, Refused> {
-        let connection = match self.connection.take().filter(|c| !c.is_closed()) {
-            Some(connection) => connection,
-            None => self.connect(timeout).await?,
+        let timeout = self.peers.timeout;
+        let connection = {
+            let mut controls = lock(&self.peers.controls);
+            controls.retain(|id, control| {
+                control.is_usable(timeout) && (*id != self.target || control.node == self.node)
+            });
+            let connect =
+                || Control { node: self.node.clone(), connection: self.connect().boxed().shared() };
+            controls.entry(self.target).or_insert_with(connect).connection.clone()
         };
-        let header = Header::request(Opcode::Raft, 0);
-        let reply = connection
-            .call(header, Bytes::from(body), payload, timeout)
-            .await
-            .map_err(|e| refused(&e))?;
-        self.connection = Some(connection);
-        serde_json::from_slice(&reply.body)
-            .map_err(|e| RPCError::Network(NetworkError::from_string(e)))
+        let mut call = Box::pin(async move {
+            connection.await?.call(body, Bytes::new(), timeout).await.map_err(|e| refused(&e))
+        });
+        // Raft drops this future at the hard limit.
+        match tokio::time::timeout(option.hard_ttl() * 15 / 16, &mut call).await {
+            Ok(reply) => parse(&reply?),
+            Err(late) => {
+                tokio::spawn(call);
+                Err(failed(late))
+            }
+        }
+    }
+
+    /// Takes the connection for large messages. The caller puts it back, unless a call fails.
+    async fn take_bulk(&mut self) -> Result<Bulk, Refused> {
+        if let Some(bulk) = self.bulk.take().filter(|bulk| !bulk.connection.line.is_closed()) {
+            return Ok(bulk);
+        }
+        let connection = self.connect().await?;
+        let size = PieceSize::new(self.peers.piece_bytes_min, connection.round_trip);
+        Ok(Bulk { connection, size })
+    }
+
+    async fn send_append(
+        &mut self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, Refused> {
+        let mut bulk = self.take_bulk().await?;
+        let reply = bulk.send(wire::encode_append(request), self.peers.timeout).await;
+        let reply = reply.map_err(|e| refused(&e))?;
+        self.bulk = Some(bulk);
+        parse(&reply)
     }
 
     async fn send_snapshot(
@@ -149,33 +331,32 @@ impl Peer {
         vote: Vote,
         snapshot: &SnapshotOf<TypeConfig, SnapshotFile>,
     ) -> Result<SnapshotResponse<TypeConfig>, Refused> {
-        let total = snapshot.snapshot.bytes();
-        let mut offset = 0;
-        loop {
-            let n = (total - offset).min(SNAPSHOT_PIECE_BYTES);
-            let piece = snapshot
-                .snapshot
-                .read_piece(offset, n as usize)
-                .await
-                .map_err(|e| RPCError::Network(NetworkError::from_string(e)))?;
-            let meta = snapshot.meta.clone();
-            let body = wire::encode(&Message::Snapshot { vote, meta, offset, total }, &[]);
-            let mut limit = SNAPSHOT_PIECE_TIMEOUT;
-            if offset + n >= total {
-                limit += Duration::from_secs(total / INSTALL_BYTES_PER_S);
+        let (meta, total) = (&snapshot.meta, snapshot.snapshot.bytes());
+        let mut bulk = self.take_bulk().await?;
+        let confirmed = self.snapshot.take().filter(|confirmed| confirmed.meta == *meta);
+        let mut offset = confirmed.map_or(0, |confirmed| confirmed.bytes);
+        while offset < total {
+            let bytes = (total - offset).min(bulk.size.bytes() as u64);
+            let piece = snapshot.snapshot.read_piece(offset, bytes as usize).await;
+            let message = Message::Snapshot { vote, meta: meta.clone(), offset, total };
+            let mut time = self.peers.timeout + SNAPSHOT_WRITE_TIME;
+            if offset + bytes == total {
+                time += Duration::from_secs(total / INSTALL_BYTES_PER_S);
             }
-            let answer: Option<SnapshotResponse<TypeConfig>> =
-                self.call(body, piece, limit).await?;
-            offset += n;
-            // A voter with a later term replies before the end.
-            if let Some(answer) = answer {
+            let reply = bulk.call(wire::encode(&message, &[]), piece.map_err(failed)?, time).await;
+            let reply = reply.map_err(|e| {
+                // A voter that refuses a piece has lost the earlier ones.
+                if !matches!(e, RpcError::Status { .. }) {
+                    self.snapshot = Some(Confirmed { meta: meta.clone(), bytes: offset });
+                }
+                refused(&e)
+            })?;
+            if let Some(answer) = parse(&reply)? {
                 return Ok(answer);
             }
-            if offset >= total {
-                let text = "the voter got the whole snapshot but didn't confirm it";
-                return Err(RPCError::Network(NetworkError::from_string(text)));
-            }
+            offset += bytes;
         }
+        Err(failed("the voter got the whole snapshot but didn't confirm it"))
     }
 }
 
@@ -187,14 +368,20 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, Refused> {
-        let (body, partial): (_, Option<LogId>) = wire::encode_append(&rpc);
-        let answer = self.call(body, Bytes::new(), option.soft_ttl()).await?;
-        Ok(match (answer, partial) {
-            (AppendEntriesResponse::Success, Some(last)) => {
-                AppendEntriesResponse::PartialSuccess(Some(last))
+        if self.is_for_heartbeats {
+            return self.control(wire::encode_append(&rpc), &option).await;
+        }
+        let Some(first) = rpc.entries.first() else { return self.send_append(&rpc).await };
+        // Raft purges no entry that a stream of appends still uses. After this error it purges, and
+        // sends a snapshot (R145).
+        let log = self.peers.log.clone();
+        tokio::select! {
+            biased;
+            () = log.until_dropped(first.log_id.index) => {
+                Err(failed("the voter lacks more entries than the log keeps"))
             }
-            (answer, _) => answer,
-        })
+            reply = self.send_append(&rpc) => reply,
+        }
     }
 
     async fn vote(
@@ -202,7 +389,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Refused> {
-        self.call(wire::encode(&Message::Vote(rpc), &[]), Bytes::new(), option.soft_ttl()).await
+        self.control(wire::encode(&Message::Vote(rpc), &[]), &option).await
     }
 
     async fn pre_vote(
@@ -210,7 +397,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Refused> {
-        self.call(wire::encode(&Message::PreVote(rpc), &[]), Bytes::new(), option.soft_ttl()).await
+        self.control(wire::encode(&Message::PreVote(rpc), &[]), &option).await
     }
 
     async fn transfer_leader(
@@ -220,7 +407,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<TransferLeaderResponse<TypeConfig>, Refused> {
         let (vote, to) = (*rpc.from_leader(), *rpc.to_node_id());
         let message = Message::Transfer { vote, to, last: rpc.last_log_id().copied() };
-        self.call(wire::encode(&message, &[]), Bytes::new(), option.soft_ttl()).await
+        self.control(wire::encode(&message, &[]), &option).await
     }
 
     async fn full_snapshot(
@@ -231,6 +418,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         tokio::select! {
+            biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = self.send_snapshot(vote, &snapshot) => Ok(sent?),
         }

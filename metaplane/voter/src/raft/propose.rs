@@ -3,11 +3,16 @@
 //! Commands that wait together become one entry: one log write, one sync, one transaction. A few
 //! entries may be in flight at once, so the next batch is written while the last one is applied.
 //! Reads that arrive together share one confirmation of the lead.
+//!
+//! The queue keeps the order of its commands. Large commands of clients wait before it, until few
+//! bytes are ahead of them. So a small command doesn't wait for all clients' files (PROTOCOL R144).
 
 use super::turn::{Taken, Turn};
 use super::{Applied, Proposal, Raft, TypeConfig};
 use crate::leases::Waits;
-use ebb_metaplane_protocol::{Command, CommandReply, LogEntry, Time};
+use ebb_dataplane_protocol::codec;
+use ebb_metaplane_protocol::batch::Change;
+use ebb_metaplane_protocol::{Command, CommandReply, LogEntry, Op, Time};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
@@ -23,13 +28,19 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 /// Most commands of one entry.
 const BATCH_COMMANDS_MAX: usize = 256;
-/// Most bytes of an entry with several commands. No other voter would take a frame with an entry
-/// of more than 4 MiB, and the log would end there.
+/// Most bytes of an entry with several commands.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Most commands that wait. More callers wait for room (I9).
 const QUEUE_MAX: usize = 8192;
 /// Most entries in flight.
 const ENTRIES_IN_FLIGHT_MAX: usize = 4;
+/// A client's command with more bytes than this is *large*.
+const SMALL_BYTES_MAX: usize = 4 << 10;
+/// Most bytes of large commands that are queued or in flight. Further ones wait.
+const LARGE_BYTES_MAX: usize = 2 << 20;
+/// Most bytes of large commands, including those that wait. Further ones are refused (I9). A slow
+/// link commits these before their clients send them again.
+const WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// Why a command failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -40,6 +51,9 @@ pub enum ProposeError {
     /// The node is stopping, or its storage failed.
     #[error("this metadata node has stopped: {0}")]
     Stopped(String),
+    /// Too many large commands wait. This one is not in the log.
+    #[error("the metadata log is busy with large changes")]
+    Busy,
 }
 
 /// Returns the time for entries.
@@ -49,7 +63,31 @@ pub type Clock = Arc<dyn Fn() -> Time + Send + Sync>;
 /// command itself, which is not in the log: this node leads, but no majority has replied lately.
 pub type Outcome = Result<(CommandReply, Waits), Box<Command>>;
 
-type Answer = oneshot::Sender<Result<Outcome, ProposeError>>;
+/// The way to a command's caller.
+struct Answer {
+    caller: oneshot::Sender<Result<Outcome, ProposeError>>,
+    /// The bytes of a large command count until its outcome, even if the caller is gone.
+    _bytes: Option<[OwnedSemaphorePermit; 2]>,
+}
+
+impl Answer {
+    /// If the caller is gone, it will repeat the command with the same sequence.
+    fn send(self, outcome: Result<Outcome, ProposeError>) {
+        drop(self.caller.send(outcome));
+    }
+}
+
+/// The bytes of a command whose size clients decide: files, and the listings that they ask for.
+fn client_bytes(command: &Command) -> usize {
+    match command {
+        Command::Client { op: Op::Batch(batch), .. } => {
+            batch.changes.iter().map(Change::bytes).sum()
+        }
+        Command::Client { op, .. } => op.body().map_or(0, |body| body.0.len()),
+        Command::Ingest { .. } => codec::encode(command).len(),
+        _ => 0,
+    }
+}
 
 /// Raft calls this with an entry's outcome, on the task that applied it. Saves a channel.
 pub struct Callback<T>(Box<dyn FnOnce(T) + Send>);
@@ -74,6 +112,9 @@ struct Way {
 pub struct Proposer {
     way: Way,
     queue: mpsc::Sender<(Command, Answer)>,
+    /// What is left of [`WAITING_BYTES_MAX`], and of [`LARGE_BYTES_MAX`].
+    waiting_bytes: Arc<Semaphore>,
+    large_bytes: Arc<Semaphore>,
 }
 
 impl Proposer {
@@ -83,13 +124,28 @@ impl Proposer {
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
         let way = Way { raft, clock, slots, turn };
         tokio::spawn(way.clone().propose(waiting));
-        Self { way, queue }
+        let waiting_bytes = Arc::new(Semaphore::new(WAITING_BYTES_MAX));
+        Self { way, queue, waiting_bytes, large_bytes: Arc::new(Semaphore::new(LARGE_BYTES_MAX)) }
+    }
+
+    /// Waits until a large command may join the queue.
+    async fn admit(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
+        let at_most = |limit: usize| bytes.min(limit) as u32;
+        let waiting = Arc::clone(&self.waiting_bytes);
+        let waiting = waiting.try_acquire_many_owned(at_most(WAITING_BYTES_MAX)).ok()?;
+        let large = Arc::clone(&self.large_bytes).acquire_many_owned(at_most(LARGE_BYTES_MAX));
+        Some([waiting, large.await.ok()?])
     }
 
     /// Executes a command. Returns its reply after the command was committed and applied. Dropping
-    /// the future doesn't cancel the command.
+    /// the future cancels the command only if it isn't in the queue yet.
     pub async fn submit(&self, command: Command) -> Result<Outcome, ProposeError> {
-        let (answer, reply) = oneshot::channel();
+        let bytes = match client_bytes(&command) {
+            ..=SMALL_BYTES_MAX => None,
+            bytes => Some(Box::pin(self.admit(bytes)).await.ok_or(ProposeError::Busy)?),
+        };
+        let (caller, reply) = oneshot::channel();
+        let answer = Answer { caller, _bytes: bytes };
         let stopped = || ProposeError::Stopped("shutting down".into());
         // No command waits and an entry may be sent: skips the queue.
         let slot = (self.queue.capacity() == QUEUE_MAX).then(|| self.way.try_slot()).flatten();
@@ -121,7 +177,7 @@ impl Way {
             let mut answers = Vec::with_capacity(1);
             let (mut next, mut bytes) = (Some(first), 0);
             while let Some((command, answer)) = next.take() {
-                bytes += ebb_dataplane_protocol::codec::encode(&command).len();
+                bytes += codec::encode(&command).len();
                 if bytes > BATCH_BYTES_MAX && !commands.is_empty() {
                     left = Some((command, answer));
                     break;
@@ -149,7 +205,7 @@ impl Way {
                     if f.reason == ForwardReason::LeaseExpired =>
                 {
                     for (answer, command) in answers.into_iter().zip(&sent.entry().commands) {
-                        drop(answer.send(Ok(Err(Box::new(command.clone())))));
+                        answer.send(Ok(Err(Box::new(command.clone()))));
                     }
                 }
                 Err(e) => refuse(answers, &refusal(&e)),
@@ -169,14 +225,13 @@ fn distribute(answers: Vec<Answer>, applied: Applied) {
         let reply = reply.ok_or_else(|| {
             ProposeError::Stopped("the state machine gave fewer replies than commands".into())
         });
-        // If the caller is gone, it will repeat the command with the same sequence.
-        drop(answer.send(reply.map(Ok)));
+        answer.send(reply.map(Ok));
     }
 }
 
 fn refuse(answers: Vec<Answer>, why: &ProposeError) {
     for answer in answers {
-        drop(answer.send(Err(why.clone())));
+        answer.send(Err(why.clone()));
     }
 }
 

@@ -7,8 +7,8 @@
 //! then the end: u32 0xffff_ffff, u32 CRC-32C of all pairs, u64 number of pairs
 //! ```
 
-use super::SnapshotMeta;
 use super::disk::{self, Disk, DiskFile, Open};
+use super::{SnapshotMeta, Vote};
 use bytes::Bytes;
 use ebb_dataplane_protocol::{crc32c, crc32c_append};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const MAGIC: &[u8; 8] = b"EBBSNAP2";
+/// The name of a snapshot while it arrives.
+const INCOMING: &str = "incoming.tmp";
 const END: u32 = u32::MAX;
 /// Longest key or value of the state machine. A greater length means damage.
 const FIELD_BYTES_MAX: u32 = 64 << 20;
@@ -218,12 +220,18 @@ fn publish(disk: &Arc<dyn Disk>, dir: &Path, from: &Path, name: &str) -> io::Res
     let path = dir.join(name);
     disk.rename(from, &path)?;
     disk.sync_dir(dir)?;
-    for old in list(&**disk, dir)? {
-        if old != path {
-            disk.remove(&old)?;
-        }
+    let file = SnapshotFile::open(disk, path)?;
+    // The newest may be another one, which the leader sent while this one was built.
+    for old in list(&**disk, dir)?.iter().rev().skip(1) {
+        disk::discard(&**disk, old)?;
     }
-    SnapshotFile::open(disk, path)
+    Ok(file)
+}
+
+/// Removes the incomplete snapshots of an earlier process.
+pub(super) fn discard_incomplete(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    disk::discard(disk, &temporary(dir))?;
+    disk::discard(disk, &dir.join(INCOMING))
 }
 
 /// Makes a received file the current snapshot.
@@ -248,41 +256,66 @@ pub(super) fn current(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<Option<Sna
     list(&**disk, dir)?.pop().map(|path| SnapshotFile::open(disk, path)).transpose()
 }
 
-/// A snapshot that arrives from a leader in pieces, under a temporary name.
-pub struct Incoming {
-    disk: Arc<dyn Disk>,
-    path: PathBuf,
+/// A piece of a snapshot from a leader.
+pub(crate) struct SnapshotPiece {
+    pub(crate) vote: Vote,
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) offset: u64,
+    /// Bytes of the whole file.
+    pub(crate) total: u64,
+    pub(crate) bytes: Bytes,
+}
+
+/// The snapshot that is arriving.
+struct Arriving {
+    vote: Vote,
+    meta: SnapshotMeta,
     file: Arc<dyn DiskFile>,
-    /// The log position and membership of the snapshot.
-    pub meta: SnapshotMeta,
     received: u64,
     total: u64,
 }
 
+/// Receives snapshots in pieces, under a temporary name.
+pub(crate) struct Incoming {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    current: Option<Arriving>,
+}
+
 impl Incoming {
-    /// Begins a snapshot. Overwrites an older incomplete one.
-    pub fn begin(
-        disk: &Arc<dyn Disk>,
-        dir: &Path,
-        meta: SnapshotMeta,
-        total: u64,
-    ) -> io::Result<Self> {
-        let path = dir.join("incoming.tmp");
-        let file = disk.open(&path, Open::Create)?;
-        Ok(Self { disk: Arc::clone(disk), path, file, meta, received: 0, total })
+    pub(crate) fn new(disk: &Arc<dyn Disk>, dir: &Path) -> Self {
+        Self { disk: Arc::clone(disk), path: dir.join(INCOMING), current: None }
     }
-    /// Writes the next piece. Returns `true` if it was the last one.
-    pub fn piece(&mut self, offset: u64, bytes: &[u8]) -> io::Result<bool> {
-        if offset != self.received || bytes.len() as u64 > self.total - self.received {
-            return Err(damaged(format!("a piece at {offset}, expected {}", self.received)));
+
+    /// Writes a piece. Returns the complete file, synced, after the last one. A first piece
+    /// replaces an incomplete snapshot. A piece whose reply was lost may come again. Blocks on disk.
+    pub(crate) fn add(&mut self, piece: SnapshotPiece) -> io::Result<Option<SnapshotFile>> {
+        let SnapshotPiece { vote, meta, offset, total, bytes } = piece;
+        if offset == 0 {
+            self.current = None;
+            let file = self.disk.open(&self.path, Open::Create)?;
+            self.current = Some(Arriving { vote, meta: meta.clone(), file, received: 0, total });
         }
-        self.file.write_at(bytes, offset)?;
-        self.received += bytes.len() as u64;
-        Ok(self.received == self.total)
+        let is_same = |c: &&mut Arriving| c.vote == vote && c.meta == meta && c.total == total;
+        let Some(current) = self.current.as_mut().filter(is_same) else {
+            return Err(io::Error::other("a piece of a snapshot whose start is missing"));
+        };
+        if offset > current.received || bytes.len() as u64 > total - offset {
+            return Err(damaged(format!("a piece at {offset}, expected {}", current.received)));
+        }
+        if let Err(e) = current.file.write_at(&bytes, offset) {
+            // The disk may be full, and the log needs the space.
+            return self.discard().and(Err(e));
+        }
+        current.received = current.received.max(offset + bytes.len() as u64);
+        let Some(whole) = self.current.take_if(|c| c.received == total) else { return Ok(None) };
+        whole.file.sync()?;
+        SnapshotFile::open(&self.disk, self.path.clone()).map(Some)
     }
-    /// Returns the complete file, synced.
-    pub fn finish(self) -> io::Result<SnapshotFile> {
-        self.file.sync()?;
-        SnapshotFile::open(&self.disk, self.path)
+
+    /// Removes the file, unless it was installed. Blocks on disk.
+    pub(crate) fn discard(&mut self) -> io::Result<()> {
+        self.current = None;
+        disk::discard(&*self.disk, &self.path)
     }
 }

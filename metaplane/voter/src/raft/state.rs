@@ -12,6 +12,7 @@
 use super::disk::{self, Disk, Open};
 use super::kv::{Base, Moment, Reader, Writer};
 use super::layers::Layers;
+use super::log::entry_bytes;
 use super::snapshot::{self, SnapshotFile, SnapshotWriter};
 use super::{Applied, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::leases::SharedLeases;
@@ -19,7 +20,8 @@ use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use redb::{
-    Database, Durability, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
+    Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
+    TableDefinition, WriteTransaction,
 };
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -39,8 +41,14 @@ const FORMAT: &str = "format";
 /// other format is read.
 const FORMAT_VERSION: u32 = 28;
 
+/// The state's file, and its name while it is made.
+const FILE: &str = "state.redb";
+const TEMPORARY: &str = "state.tmp";
+
 /// Most entries applied at once.
 const BATCH_ENTRIES_MAX: usize = 512;
+/// Entries are applied as soon as they have this many bytes.
+const BATCH_BYTES: usize = 1 << 20;
 /// With this many bytes of changes, they are written in the background.
 const CHANGES_SOFT_BYTES: usize = 16 << 20;
 /// The same for all changes, including those that later ones replaced. Together with
@@ -88,6 +96,10 @@ struct Shared {
     state: RwLock<State>,
     /// `None` when closed. Locked while changes are written, so only one task does that.
     database: Mutex<Option<Database>>,
+    /// Each long read transaction has a clone, which it takes while the database is locked.
+    readers: Arc<()>,
+    dir: PathBuf,
+    cache_bytes: usize,
     /// A background write is due or running.
     writing_soon: AtomicBool,
     snapshots: PathBuf,
@@ -159,6 +171,86 @@ impl Shared {
         }
         Ok(())
     }
+
+    /// Persists all changes, and begins a long read of the file. Blocks on disk.
+    fn begin_read(&self) -> io::Result<(ReadTransaction, Arc<()>)> {
+        let database = self.database();
+        let database = database.as_ref().ok_or_else(closed)?;
+        self.persist_into(database)?;
+        Ok((database.begin_read().map_err(failed)?, Arc::clone(&self.readers)))
+    }
+
+    fn file_bytes(&self) -> io::Result<u64> {
+        self.disk.open(&self.dir.join(FILE), Open::Read)?.bytes()
+    }
+
+    /// Reads the whole state. Blocks on disk.
+    fn measure(&self) -> io::Result<StateSize> {
+        let (txn, _reader) = self.begin_read()?;
+        let pairs = txn.open_table(PAIRS).map_err(failed)?;
+        let stats = pairs.stats().map_err(failed)?;
+        Ok(StateSize {
+            snapshot: stats.stored_bytes() + 8 * pairs.len().map_err(failed)?,
+            pages: stats.stored_bytes() + stats.metadata_bytes() + stats.fragmented_bytes(),
+            file: self.file_bytes()?,
+        })
+    }
+
+    /// Replaces the file by a copy without its free pages. Reads and commands continue meanwhile,
+    /// which they couldn't during redb's own compaction. Blocks on disk.
+    fn rewrite(&self) -> io::Result<Option<u64>> {
+        let mut database = self.database();
+        let old = database.as_ref().ok_or_else(closed)?;
+        self.read().usable()?;
+        if Arc::strong_count(&self.readers) > 1 {
+            return Ok(None);
+        }
+        let temporary = self.dir.join(TEMPORARY);
+        let copied = (|| {
+            disk::discard(&*self.disk, &temporary)?;
+            let new = self.disk.database(&temporary, self.cache_bytes).map_err(failed)?;
+            let (from, to) = (old.begin_read().map_err(failed)?, begin(&new)?);
+            copy_table(&from, &to, PAIRS)?;
+            copy_table(&from, &to, RAFT)?;
+            to.commit().map_err(failed)?;
+            let base = base(&new)?;
+            self.disk.rename(&temporary, &self.dir.join(FILE)).map(|()| (new, base))
+        })();
+        let (new, base) = copied.inspect_err(|_| drop(disk::discard(&*self.disk, &temporary)))?;
+        // Both files have the same state. Only after this sync may the new one get ahead.
+        if let Err(e) = self.disk.sync_dir(&self.dir) {
+            self.write().broken = Some(e.to_string());
+            self.failed.notify_one();
+            return Err(e);
+        }
+        self.write().layers.replace(base);
+        *database = Some(new);
+        self.file_bytes().map(Some)
+    }
+}
+
+/// The sizes of the state on disk, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StateSize {
+    /// A snapshot of it.
+    pub(crate) snapshot: u64,
+    /// The pages of its file that are in use.
+    pub(crate) pages: u64,
+    /// Its file.
+    pub(crate) file: u64,
+}
+
+fn copy_table<K: redb::Key + 'static>(
+    from: &ReadTransaction,
+    to: &WriteTransaction,
+    table: TableDefinition<'_, K, &'static [u8]>,
+) -> io::Result<()> {
+    let mut to = to.open_table(table).map_err(failed)?;
+    for pair in from.open_table(table).map_err(failed)?.iter().map_err(failed)? {
+        let (key, value) = pair.map_err(failed)?;
+        to.insert(key.value(), value.value()).map_err(failed)?;
+    }
+    Ok(())
 }
 
 /// Begins a durable transaction that also saves redb's allocator state. Without that, opening the
@@ -172,11 +264,7 @@ fn begin(database: &Database) -> io::Result<WriteTransaction> {
 
 /// Makes an empty database. It is renamed when it is complete: an incomplete one can't be opened.
 fn make(disk: &dyn Disk, dir: &Path, path: &Path) -> io::Result<()> {
-    let temporary = dir.join("state.tmp");
-    match disk.remove(&temporary) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    let temporary = dir.join(TEMPORARY);
     drop(disk.database(&temporary, 1 << 20).map_err(failed)?);
     disk.rename(&temporary, path)?;
     disk.sync_dir(dir)
@@ -252,10 +340,8 @@ impl StateReader {
 
     /// The last applied state, frozen while commands continue. Blocks on disk.
     pub fn moment(&self) -> io::Result<Moment> {
-        let database = self.shared.database();
-        let database = database.as_ref().ok_or_else(closed)?;
-        self.shared.persist_into(database)?;
-        base(database).map(Moment::new)
+        let (txn, reader) = self.shared.begin_read()?;
+        Ok(Moment::new(txn.open_table(PAIRS).map_err(failed)?, reader))
     }
 
     /// Bytes of the last snapshot, and whether one is being built.
@@ -264,12 +350,27 @@ impl StateReader {
         (bytes, self.shared.building.load(Ordering::Acquire))
     }
 
-    /// Whether a snapshot of about this size fits on the disk beside the last one, which is deleted
-    /// only later. If a voter needs a snapshot and there is none, Raft stops.
-    pub(crate) async fn has_room(&self, bytes: u64) -> io::Result<bool> {
+    /// The free and the total bytes of the disk.
+    pub(crate) fn space(&self) -> io::Result<(u64, u64)> {
+        self.shared.disk.space(&self.shared.snapshots)
+    }
+
+    /// An upper limit of the size of a snapshot, which is cheap to get.
+    pub(crate) fn bytes_at_most(&self) -> io::Result<u64> {
+        Ok(self.shared.file_bytes()? + 2 * CHANGES_HARD_BYTES as u64)
+    }
+
+    /// The exact sizes. Reads the whole state.
+    pub(crate) async fn measure(&self) -> io::Result<StateSize> {
         let shared = Arc::clone(&self.shared);
-        let free = move || shared.disk.free_bytes(&shared.snapshots);
-        Ok(disk::work(&*self.shared.disk, free).await?? >= bytes + bytes / 8)
+        disk::work(&*self.shared.disk, move || shared.measure()).await?
+    }
+
+    /// Gives the free pages of the file back to the disk, and returns its new size. `None`: a scan
+    /// still reads the file.
+    pub(crate) async fn rewrite(&self) -> io::Result<Option<u64>> {
+        let shared = Arc::clone(&self.shared);
+        disk::work(&*self.shared.disk, move || shared.rewrite()).await?
     }
 
     /// Wakes after entries were applied.
@@ -313,11 +414,14 @@ impl StateStore {
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, cache_bytes: usize) -> io::Result<Self> {
         let snapshots = dir.join("snapshots");
         disk.create_dirs(&snapshots)?;
-        let path = dir.join("state.redb");
+        let path = dir.join(FILE);
+        disk::discard(&**disk, &dir.join(TEMPORARY))?;
         if disk.open(&path, Open::Read).is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
             make(&**disk, dir, &path)?;
         }
         let database = disk.database(&path, cache_bytes).map_err(failed)?;
+        // The open database is locked, so no other process writes these.
+        snapshot::discard_incomplete(&**disk, &snapshots)?;
         let txn = begin(&database)?;
         let position = {
             txn.open_table(PAIRS).map_err(failed)?;
@@ -344,6 +448,9 @@ impl StateStore {
             disk: Arc::clone(disk),
             state: RwLock::new(state),
             database: Mutex::new(Some(database)),
+            readers: Arc::default(),
+            dir: dir.to_owned(),
+            cache_bytes,
             writing_soon: AtomicBool::new(false),
             snapshots,
             snapshot_bytes: AtomicU64::new(snapshot),
@@ -383,7 +490,7 @@ impl StateStore {
     }
 
     /// Applies a batch, then sends the replies.
-    fn apply_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+    async fn apply_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let mut answers = Vec::with_capacity(batch.len());
         let ((bytes, replay), entries) = {
             let mut guard = self.shared.write();
@@ -419,24 +526,26 @@ impl StateStore {
             }
         }
         self.shared.applied.notify_waiters();
-        self.persist_when_due(bytes, replay, entries)
+        self.persist_when_due(bytes, replay, entries).await
     }
 
-    fn persist_when_due(&self, bytes: usize, replay: usize, entries: u64) -> io::Result<()> {
+    async fn persist_when_due(&self, bytes: usize, replay: usize, entries: u64) -> io::Result<()> {
         if bytes >= CHANGES_HARD_BYTES {
-            return self.shared.persist();
+            let shared = Arc::clone(&self.shared);
+            return disk::work(&*self.shared.disk, move || shared.persist()).await?;
         }
         let due =
             bytes >= CHANGES_SOFT_BYTES || replay >= REPLAY_SOFT_BYTES || entries >= ENTRIES_SOFT;
         if due && !self.shared.writing_soon.swap(true, Ordering::AcqRel) {
-            let shared = Arc::clone(&self.shared);
-            tokio::task::spawn_blocking(move || {
+            let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(&self.shared.disk));
+            let persist = move || {
                 // The failure is recorded in the state, which stops the next batch.
                 if let Err(e) = shared.persist() {
                     tracing::error!(error = %e, "the metadata store failed");
                 }
                 shared.writing_soon.store(false, Ordering::Release);
-            });
+            };
+            tokio::spawn(async move { disk::work(&*disk, persist).await });
         }
         Ok(())
     }
@@ -470,13 +579,8 @@ pub struct SnapshotBuilder {
 
 impl SnapshotBuilder {
     fn build(&self) -> io::Result<Snapshot<super::LeaderId, u64, super::VoterNode, SnapshotFile>> {
-        let txn = {
-            let database = self.shared.database();
-            let database = database.as_ref().ok_or_else(closed)?;
-            // The log before this point may be deleted as soon as the snapshot is reported.
-            self.shared.persist_into(database)?;
-            database.begin_read().map_err(failed)?
-        };
+        // The log before this point may be deleted as soon as the snapshot is reported.
+        let (txn, _reader) = self.shared.begin_read()?;
         let position: Position = {
             let raft = txn.open_table(RAFT).map_err(failed)?;
             match raft.get(APPLIED).map_err(failed)? {
@@ -525,14 +629,19 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut batch = Vec::new();
+        let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(entry) = entries.next().await {
-            batch.push(entry?);
-            if batch.len() >= BATCH_ENTRIES_MAX {
-                self.apply_batch(std::mem::take(&mut batch))?;
+            let entry = entry?;
+            bytes += entry_bytes(&entry.0);
+            batch.push(entry);
+            if batch.len() >= BATCH_ENTRIES_MAX || bytes >= BATCH_BYTES {
+                self.apply_batch(std::mem::take(&mut batch)).await?;
+                bytes = 0;
+                // Heartbeats may wait for this thread.
+                tokio::task::yield_now().await;
             }
         }
-        if batch.is_empty() { Ok(()) } else { self.apply_batch(batch) }
+        if batch.is_empty() { Ok(()) } else { self.apply_batch(batch).await }
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {

@@ -8,9 +8,6 @@ use super::{Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::{Deserialize, Serialize};
 
-/// Most bytes of entries in one request. The next request has the rest.
-const ENTRIES_BYTES_MAX: usize = 2 << 20;
-
 /// A message without its entries.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Message {
@@ -57,6 +54,19 @@ pub enum Message {
         /// Bytes of the whole file.
         total: u64,
     },
+    /// A piece of a large append, whose bytes follow. The last piece gets the append's reply.
+    Piece(Piece),
+}
+
+/// The place of a piece in its message.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Piece {
+    /// CRC-32C of the whole message. It also tells the pieces of two messages apart.
+    pub crc: u32,
+    /// Offset of this piece in the message.
+    pub offset: usize,
+    /// Bytes of the whole message.
+    pub total: usize,
 }
 
 /// The reply to [`Message::Greet`].
@@ -88,43 +98,35 @@ pub fn encode(message: &Message, entries: &[u8]) -> Vec<u8> {
     body
 }
 
-/// Decodes and checks a body.
-pub fn decode(body: &[u8]) -> Result<(Message, Vec<Entry>), BadMessage> {
+/// Decodes a body. Also returns the bytes that follow the message.
+pub fn decode(body: &[u8]) -> Result<(Message, &[u8]), BadMessage> {
     let bad = |what: &str| BadMessage(what.to_owned());
     let (length, rest) = body.split_first_chunk::<4>().ok_or_else(|| bad("too short"))?;
     let length = u32::from_le_bytes(*length) as usize;
-    let (json, mut bytes) = rest.split_at_checked(length).ok_or_else(|| bad("too short"))?;
-    let message: Message = serde_json::from_slice(json).map_err(|e| bad(&e.to_string()))?;
-    let mut entries = Vec::new();
-    if let Message::Append { entries: count, .. } = &message {
-        for _ in 0..*count {
-            let (entry, taken) = decode_entry(bytes).map_err(|e| bad(&e))?;
-            entries.push(entry);
-            bytes = &bytes[taken..];
-        }
-    }
-    Ok((message, entries))
+    let (json, bytes) = rest.split_at_checked(length).ok_or_else(|| bad("too short"))?;
+    Ok((serde_json::from_slice(json).map_err(|e| bad(&e.to_string()))?, bytes))
 }
 
-/// Encodes an append. If not all entries fit, also returns the id of the last one that does.
-pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> (Vec<u8>, Option<LogId>) {
-    let mut bytes = Vec::new();
-    let mut sent = 0;
-    for entry in &request.entries {
-        let before = bytes.len();
-        encode_entry(entry, &mut bytes);
-        if sent > 0 && bytes.len() > ENTRIES_BYTES_MAX {
-            bytes.truncate(before);
-            break;
-        }
-        sent += 1;
+/// Decodes and checks the entries of an append.
+pub fn decode_entries(count: u32, mut bytes: &[u8]) -> Result<Vec<Entry>, BadMessage> {
+    let mut entries = Vec::new();
+    for _ in 0..count {
+        let (entry, taken) = decode_entry(bytes).map_err(BadMessage)?;
+        entries.push(entry);
+        bytes = &bytes[taken..];
     }
+    Ok(entries)
+}
+
+/// Encodes an append. The read from the log has limited its bytes.
+pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
     let message = Message::Append {
         vote: request.vote,
         previous: request.prev_log_id,
         commit: request.leader_commit,
-        entries: sent as u32,
+        entries: request.entries.len() as u32,
     };
-    let partial = (sent < request.entries.len()).then(|| request.entries[sent - 1].log_id);
-    (encode(&message, &bytes), partial)
+    let mut body = encode(&message, &[]);
+    request.entries.iter().for_each(|entry| encode_entry(entry, &mut body));
+    body
 }

@@ -254,6 +254,8 @@ pub(super) struct SimDisk {
     pub(super) lie: Option<Lie>,
     /// Whether writes can bypass the cache.
     pub(super) direct: bool,
+    /// Whether the disk says that it is at its reserve. No write fails for that.
+    pub(super) is_short: bool,
     /// Longest duration of an operation.
     pub(super) slow_ms: Arc<AtomicU64>,
 }
@@ -446,6 +448,9 @@ impl Disk for SimDisk {
         let file = self.file(path, Open::Write);
         let file = SimFile { paged: true, ..file.or_else(|_| self.file(path, Open::Create))? };
         Database::builder().set_cache_size(cache_bytes).create_with_backend(file)
+    }
+    fn space(&self, _dir: &Path) -> io::Result<(u64, u64)> {
+        Ok((if self.is_short { 200 << 20 } else { 100 << 30 }, 100 << 30))
     }
     fn takes(&self) -> Option<Duration> {
         let most = self.slow_ms.load(Ordering::SeqCst).max(1);

@@ -36,6 +36,7 @@ impl World {
                 dice: self.dice.clone(),
                 lie: self.lie(),
                 direct: node.direct,
+                is_short: node.is_short,
                 slow_ms: Arc::clone(&slow_ms),
             };
             let dial = SimDial { world: Arc::downgrade(self), id, power: Arc::clone(&power) };
@@ -185,6 +186,7 @@ impl World {
                 dice: self.dice.clone(),
                 lie: None,
                 direct: false,
+                is_short: false,
                 slow_ms: Arc::default(),
             };
             let identity = VoterIdentity::open(&disk, &node.config.dir, id, 0);

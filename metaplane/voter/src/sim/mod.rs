@@ -24,6 +24,7 @@ mod net;
 pub(crate) mod runtime;
 mod seen;
 mod silence;
+mod slow_links;
 mod troubles;
 mod world;
 
@@ -42,7 +43,7 @@ use world::{Break, World};
 const CALM_MAX: Duration = Duration::from_secs(60);
 
 /// The events that must occur in a run of many seeds.
-const EVENTS: [&str; 22] = [
+const EVENTS: [&str; 24] = [
     "acked changes",
     "crashes",
     "crashes in the middle of an operation",
@@ -57,8 +58,10 @@ const EVENTS: [&str; 22] = [
     "orderly stops",
     "partitions",
     "pauses",
+    "pieces of appends",
     "reads",
     "slow disks",
+    "slow links",
     "snapshots received",
     "starts",
     "torn writes",

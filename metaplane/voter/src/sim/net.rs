@@ -1,9 +1,11 @@
 //! The network, with delays, losses, duplicates, links that are cut in one or both directions, and
 //! paused nodes. Messages may overtake each other. A request whose reply is lost has been executed.
+//! A [`Link`] with little bandwidth has one queue for all connections, and drops nothing.
 
 use super::dice::Dice;
 use super::world::{Life, World};
 use crate::raft::dial::{Dial, Line};
+use crate::raft::wire::{self, Message};
 use bytes::Bytes;
 use ebb_dataplane_protocol::{Header, Status};
 use ebb_rpc::{Frame, RpcError};
@@ -17,6 +19,32 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+/// The round trips of TCP, TLS and the cluster's handshake.
+const HANDSHAKE_ROUND_TRIPS: u64 = 4;
+
+/// The link on which a voter sends to all other voters.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Link {
+    pub(super) bytes_per_ms: u64,
+    pub(super) latency_ms: u64,
+}
+
+/// The bytes that went into the queue of a link.
+#[derive(Debug)]
+struct Queue {
+    bytes: u64,
+    empty_at: Instant,
+}
+
+/// Adds bytes to an end's queue. Returns when they will have left it.
+fn enqueue(queues: &Mutex<BTreeMap<u64, Queue>>, end: u64, bytes: u64, per_ms: u64) -> Instant {
+    let (mut queues, now) = (queues.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+    let queue = queues.entry(end).or_insert(Queue { bytes: 0, empty_at: now });
+    queue.bytes += bytes;
+    queue.empty_at = queue.empty_at.max(now) + Duration::from_micros(bytes * 1_000 / per_ms);
+    queue.empty_at
+}
+
 /// The present state of the network. An end is a voter's id. Clients have larger numbers.
 #[derive(Debug)]
 pub(super) struct Weather {
@@ -28,26 +56,57 @@ pub(super) struct Weather {
     pub(super) delay_ms: u64,
     /// Paused nodes, with the ends of their pauses.
     pub(super) still: BTreeMap<u64, Instant>,
+    /// The voters whose links have limits.
+    pub(super) links: BTreeMap<u64, Link>,
+    /// The voters that receive only so many bytes per ms.
+    pub(super) narrow: BTreeMap<u64, u64>,
 }
 
 impl Default for Weather {
     fn default() -> Self {
         let (cut, still) = (BTreeSet::new(), BTreeMap::new());
-        Self { cut, loss: 0.0, duplicates: 0.0, delay_ms: 3, still }
+        let (links, narrow) = (BTreeMap::new(), BTreeMap::new());
+        Self { cut, loss: 0.0, duplicates: 0.0, delay_ms: 3, still, links, narrow }
     }
 }
 
 pub(super) struct Net {
     dice: Dice,
     weather: Mutex<Weather>,
+    sending: Mutex<BTreeMap<u64, Queue>>,
+    receiving: Mutex<BTreeMap<u64, Queue>>,
 }
 
 impl Net {
     pub(super) fn new(dice: Dice) -> Self {
-        Self { dice, weather: Mutex::default() }
+        Self {
+            dice,
+            weather: Mutex::default(),
+            sending: Mutex::default(),
+            receiving: Mutex::default(),
+        }
     }
     pub(super) fn weather(&self) -> MutexGuard<'_, Weather> {
         self.weather.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The bytes that a voter has sent on a link with limits.
+    pub(super) fn sent_by(&self, voter: u64) -> u64 {
+        let queues = self.sending.lock().unwrap_or_else(PoisonError::into_inner);
+        queues.get(&voter).map_or(0, |queue| queue.bytes)
+    }
+
+    /// Waits until the links have carried a message from one voter to another.
+    async fn carry(&self, from: u64, to: u64, bytes: usize) {
+        let link = self.weather().links.get(&from).copied();
+        if let Some(link) = link {
+            let sent = enqueue(&self.sending, from, bytes as u64, link.bytes_per_ms);
+            tokio::time::sleep_until(sent + Duration::from_millis(link.latency_ms)).await;
+        }
+        let narrow = self.weather().narrow.get(&to).copied();
+        if let Some(per_ms) = narrow {
+            tokio::time::sleep_until(enqueue(&self.receiving, to, bytes as u64, per_ms)).await;
+        }
     }
 
     async fn wake(&self, end: u64) {
@@ -149,7 +208,13 @@ impl Dial for SimDial {
             let world = self.world.upgrade().ok_or_else(|| no_way(address))?;
             let there = world.life_at(address);
             let to = there.as_ref().map_or(0, |l| l.id);
-            let way = world.net.hop(&world, self.id, to);
+            let way = async {
+                for _ in 0..HANDSHAKE_ROUND_TRIPS {
+                    world.net.carry(self.id, to, 500).await;
+                    world.net.carry(to, self.id, 500).await;
+                }
+                world.net.hop(&world, self.id, to).await;
+            };
             let ms = timeout.as_millis() as u64;
             let late = |_| RpcError::Timeout { address: address.to_owned(), ms };
             tokio::time::timeout(timeout, way).await.map_err(late)?;
@@ -176,8 +241,22 @@ impl Line for SimLine {
                 return Err(closed());
             }
             let world = self.world.upgrade().ok_or_else(closed)?;
-            // Only pieces of snapshots have a payload, and small snapshots have one piece.
-            let last_piece = !payload.is_empty();
+            let last_piece = match wire::decode(&body) {
+                Ok((Message::Snapshot { meta, offset, total, .. }, _)) => {
+                    if offset == 0 {
+                        let (from, to) = (self.from, self.there.id);
+                        world.trace(|| format!("voter {from} sends {to} {total} bytes: {meta}"));
+                        world.count("snapshots begun");
+                    }
+                    offset + payload.len() as u64 == total
+                }
+                Ok((Message::Piece(_), _)) => {
+                    world.count("pieces of appends");
+                    false
+                }
+                _ => false,
+            };
+            let bytes = body.len() + payload.len();
             let frame = Arc::new(Frame::new(header, body, payload));
             if last_piece && !world.calm.load(Ordering::SeqCst) && world.dice.chance(0.2) {
                 self.there.power.cut_after(world.dice.between(1, 12));
@@ -186,8 +265,13 @@ impl Line for SimLine {
                 let (life, frame) = (Arc::clone(&self.there), Arc::clone(&frame));
                 async move { life.voter.answer(&frame).await }
             };
-            let ends = (self.from, self.there.id);
-            let exchange = world.net.exchange(&world, ends, &self.there, answer);
+            let (from, to) = (self.from, self.there.id);
+            let exchange = async {
+                world.net.carry(from, to, bytes).await;
+                let reply = world.net.exchange(&world, (from, to), &self.there, answer).await?;
+                world.net.carry(to, from, reply.body.len()).await;
+                Some(reply)
+            };
             let ms = timeout.as_millis() as u64;
             let late = |_| RpcError::Timeout { address: self.address.clone(), ms };
             let reply = tokio::time::timeout(timeout, exchange).await.map_err(late)?;

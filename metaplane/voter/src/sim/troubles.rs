@@ -1,8 +1,8 @@
 //! The faults of a run: crashes between and within disk operations, orderly stops, lost
-//! directories, slow disks, bad networks, partitions, paused nodes, unexpected elections, and
+//! directories, slow disks and links, bad networks, partitions, paused nodes, unexpected elections, and
 //! changes of the voters.
 
-use super::net::Weather;
+use super::net::{Link, Weather};
 use super::world::{World, address};
 use ebb_metaplane_protocol::FsError;
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ impl World {
     fn trouble(self: &Arc<Self>) {
         let Some(id) = self.some_voter() else { return };
         let d = &self.dice;
-        match d.below(20) {
+        match d.below(21) {
             0..3 => self.crash(id),
             3..8 => {
                 if let Some(life) = self.life(id) {
@@ -92,6 +92,12 @@ impl World {
                 }
             }
             18 => self.lose_some(id),
+            19 => {
+                // The entries and pieces of these runs are small, and so are the links.
+                self.count("slow links");
+                let link = Link { bytes_per_ms: d.between(20, 200), latency_ms: d.below(31) };
+                self.net.weather().links.insert(id, link);
+            }
             _ => self.clear(),
         }
     }

@@ -86,6 +86,8 @@ pub(super) struct Node {
     pub(super) config: VoterConfig,
     pub(super) device: Device,
     pub(super) direct: bool,
+    /// Its disk is at its reserve.
+    pub(super) is_short: bool,
     pub(super) pace: Pace,
     /// Added to the time in its log entries.
     pub(super) skew_ns: i64,
@@ -121,7 +123,8 @@ pub(super) struct World {
     pub(super) started: Instant,
     traced: bool,
     snapshot_log_bytes: u64,
-    behind: u64,
+    lag_intervals: u64,
+    piece_bytes: usize,
     segment_bytes: u64,
     /// Greatest difference between two clocks.
     skew_ns: u64,
@@ -151,7 +154,8 @@ impl World {
             started: Instant::now(),
             traced: std::env::var_os("EBB_SIM_TRACE").is_some(),
             snapshot_log_bytes: dice.between(1_000, 12_000),
-            behind: dice.below(20),
+            lag_intervals: dice.below(3),
+            piece_bytes: [256, 4096][dice.below(2) as usize],
             segment_bytes: [4096, 8192, 32768][dice.below(3) as usize],
             skew_ns: [0, 1_000_000, 2_000_000_000][dice.below(3) as usize],
             dice,
@@ -187,6 +191,7 @@ impl World {
             config,
             device: Device::default(),
             direct: d.chance(0.5),
+            is_short: d.chance(0.2),
             pace,
             skew_ns: d.between(0, 2 * self.skew_ns) as i64 - self.skew_ns as i64,
             life: None,
@@ -208,7 +213,10 @@ impl World {
             persist_ms: 2 * speed,
             // Makes many snapshots, for any size of the state.
             log_growth: 0,
-            entries_behind_snapshot: self.behind,
+            lag_intervals: self.lag_intervals,
+            // Messages are lost here, which TCP would send again. So the timeout is short.
+            reply_ms: 2 * speed,
+            piece_bytes: self.piece_bytes,
             segment_bytes: self.segment_bytes,
         }
     }

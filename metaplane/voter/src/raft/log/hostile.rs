@@ -2,6 +2,7 @@
 //! (`ebb_dataplane_protocol::hostile`). Checksums are corrected after every change, so that the
 //! code behind them is tested. Servers don't use this module.
 
+use super::super::pieces::Assembly;
 use super::super::{Entry, LeaderId, LogId, Membership, Proposal, wire};
 use super::frame::{
     OP_HEADER_BYTES, Op, SEGMENT_HEADER_BYTES, SegmentHeader, decode_frame, decode_op,
@@ -62,8 +63,16 @@ pub fn operations(bytes: &[u8]) {
 
 /// A message between voters.
 pub fn message(bytes: &[u8]) {
-    if let Ok((_, entries)) = wire::decode(bytes) {
-        assert!(entries.len() * OP_HEADER_BYTES <= bytes.len(), "each took its bytes");
+    match wire::decode(bytes) {
+        Ok((wire::Message::Append { entries, .. }, rest)) => {
+            let entries = wire::decode_entries(entries, rest).unwrap_or_default();
+            assert!(entries.len() * OP_HEADER_BYTES <= bytes.len(), "each took its bytes");
+        }
+        Ok((wire::Message::Piece(piece), rest)) => {
+            let whole = Assembly::default().add(piece, rest).ok().flatten();
+            assert!(whole.is_none_or(|whole| whole == rest), "a message has only its own bytes");
+        }
+        _ => {}
     }
 }
 
@@ -105,7 +114,8 @@ fn frames() -> Vec<Vec<u8>> {
 fn messages() -> Vec<Vec<u8>> {
     let vote = super::super::Vote::new(3, 1);
     let append = wire::Message::Append { vote, previous: Some(id(5)), commit: None, entries: 3 };
-    vec![wire::encode(&append, &operations_of())]
+    let piece = wire::Message::Piece(wire::Piece { crc: 7, offset: 0, total: 9 });
+    vec![wire::encode(&append, &operations_of()), wire::encode(&piece, b"piece")]
 }
 
 /// This crate's decoders.

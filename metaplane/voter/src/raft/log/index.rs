@@ -1,12 +1,12 @@
 //! The log's index in memory: the id of every entry, its position on disk, and the newest entries
 //! themselves. No I/O.
 //!
-//! Bounded (I9): ids and positions take some 60 bytes per entry and are dropped by purges. Cached
+//! Bounded (I9): ids and positions take some 70 bytes per entry and are dropped by purges. Cached
 //! entries are limited in bytes, except for those that aren't on disk yet.
 
 use super::super::{Entry, LogId};
-use super::Grown;
-use super::frame::Op;
+use super::Amount;
+use super::frame::{OP_HEADER_BYTES, Op};
 use openraft::EntryPayload;
 use std::collections::VecDeque;
 
@@ -21,6 +21,8 @@ pub(super) struct Location {
 #[derive(Debug)]
 struct Slot {
     log_id: LogId,
+    /// [`Index::appended_bytes`] before this entry.
+    offset: u64,
     location: Option<Location>,
     cached: Option<Entry>,
 }
@@ -41,7 +43,15 @@ pub(super) struct Index {
     cache_bytes_max: usize,
     /// Slots before this position have no cached entry.
     uncached: usize,
-    grown: Grown,
+    appended_bytes: u64,
+}
+
+/// The bytes of an entry's commands, with its header.
+pub(crate) fn entry_bytes(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(p) => OP_HEADER_BYTES + p.encoded().len(),
+        _ => OP_HEADER_BYTES,
+    }
 }
 
 fn weight(entry: &Entry) -> usize {
@@ -54,8 +64,14 @@ fn weight(entry: &Entry) -> usize {
 
 impl Index {
     pub(super) fn new(cache_bytes_max: usize) -> Self {
-        let (slots, grown) = (VecDeque::new(), Grown::default());
-        Self { slots, purged: None, cache_bytes: 0, cache_bytes_max, uncached: 0, grown }
+        Self {
+            slots: VecDeque::new(),
+            purged: None,
+            cache_bytes: 0,
+            cache_bytes_max,
+            uncached: 0,
+            appended_bytes: 0,
+        }
     }
 
     pub(super) fn purged(&self) -> Option<LogId> {
@@ -64,8 +80,9 @@ impl Index {
     pub(super) fn set_purged(&mut self, purged: Option<LogId>) {
         self.purged = purged;
     }
-    pub(super) fn grown(&self) -> Grown {
-        self.grown
+    /// The bytes of all entries since the log was opened, including purged ones.
+    pub(super) fn appended_bytes(&self) -> u64 {
+        self.appended_bytes
     }
     /// The last entry, or the last purged one.
     pub(super) fn last(&self) -> Option<LogId> {
@@ -73,6 +90,33 @@ impl Index {
     }
     fn first_index(&self) -> u64 {
         self.slots.front().map_or(0, |s| s.log_id.index)
+    }
+
+    /// The number of slots before an index.
+    fn position(&self, index: u64) -> usize {
+        index.saturating_sub(self.first_index()).min(self.slots.len() as u64) as usize
+    }
+    fn offset(&self, position: usize) -> u64 {
+        self.slots.get(position).map_or(self.appended_bytes, |s| s.offset)
+    }
+
+    /// The amount of the entries of `[start, end)` that exist.
+    pub(super) fn between(&self, start: u64, end: u64) -> Amount {
+        let (from, to) = (self.position(start.min(end)), self.position(end));
+        Amount { bytes: self.offset(to) - self.offset(from), entries: (to - from) as u64 }
+    }
+
+    /// The lowest index from which on the log has at most this amount.
+    pub(super) fn newest(&self, most: Amount) -> u64 {
+        let by_bytes = self.slots.partition_point(|s| self.appended_bytes - s.offset > most.bytes);
+        let by_entries = (self.slots.len() as u64).saturating_sub(most.entries);
+        self.first_index() + by_entries.max(by_bytes as u64)
+    }
+
+    /// The end of the entries that begin within `bytes` from `start` on.
+    pub(super) fn end_within(&self, start: u64, bytes: u64) -> u64 {
+        let limit = self.offset(self.position(start)) + bytes;
+        self.first_index() + self.slots.partition_point(|s| s.offset < limit) as u64
     }
 
     /// Appends an entry. Fails if entries before it are missing.
@@ -87,12 +131,12 @@ impl Index {
         if !(self.slots.is_empty() && index >= next) && index != next {
             return Err(format!("entry {index} where {next} should be"));
         }
-        let log_id = entry.log_id;
-        self.grow(location);
+        let (log_id, offset) = (entry.log_id, self.appended_bytes);
+        self.appended_bytes += entry_bytes(&entry) as u64;
         // An entry that is on disk already is read from there when it is needed.
         let cached = location.is_none().then_some(entry);
         self.cache_bytes += cached.as_ref().map_or(0, weight);
-        self.slots.push_back(Slot { log_id, location, cached });
+        self.slots.push_back(Slot { log_id, offset, location, cached });
         self.trim();
         Ok(())
     }
@@ -118,6 +162,7 @@ impl Index {
     pub(super) fn truncate_after(&mut self, keep: Option<LogId>) {
         while self.slots.back().is_some_and(|s| keep.is_none_or(|k| s.log_id.index > k.index)) {
             if let Some(slot) = self.slots.pop_back() {
+                self.appended_bytes = slot.offset;
                 self.cache_bytes -= slot.cached.as_ref().map_or(0, weight);
             }
         }
@@ -143,14 +188,8 @@ impl Index {
         let slot = at.and_then(|at| self.slots.get_mut(at as usize));
         if let Some(slot) = slot.filter(|s| s.log_id == *log_id) {
             slot.location = Some(location);
-            self.grow(Some(location));
         }
         self.trim();
-    }
-
-    fn grow(&mut self, written: Option<Location>) {
-        self.grown.entries += u64::from(written.is_some());
-        self.grown.bytes += written.map_or(0, |l| l.bytes.into());
     }
 
     fn trim(&mut self) {
@@ -166,9 +205,7 @@ impl Index {
 
     /// The entries of `[start, end)` that exist.
     pub(super) fn range(&self, start: u64, end: u64) -> Vec<Found> {
-        let first = self.first_index();
-        let from = start.saturating_sub(first).min(self.slots.len() as u64) as usize;
-        let to = end.saturating_sub(first).min(self.slots.len() as u64) as usize;
+        let (from, to) = (self.position(start), self.position(end));
         if from >= to {
             return Vec::new();
         }

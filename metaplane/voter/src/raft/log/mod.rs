@@ -15,9 +15,11 @@ mod segment;
 mod vote;
 mod writer;
 
-use super::disk::Disk;
+use super::disk::{self, Disk};
 use super::turn::Turn;
 use super::{Entry, LogId, TypeConfig, Vote};
+use futures::{Stream, TryStreamExt, stream};
+pub(super) use index::entry_bytes;
 use index::{Found, Index};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
@@ -29,7 +31,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use writer::{Job, Syncs, Writer};
 
 /// Encodes an entry as in the log, and appends its bytes.
@@ -68,8 +70,23 @@ fn ended() -> io::Error {
     io::Error::other("the Raft log's thread has ended")
 }
 
-/// Most entries that one read for replication returns.
-const READ_ENTRIES_MAX: u64 = 512;
+/// A read for a follower or for the state machine ends with the entry that reaches this size.
+const READ_BYTES: u64 = 1 << 20;
+
+/// The first index of a range, and the one after its last.
+fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+    let start = match range.start_bound() {
+        Bound::Included(&i) => i,
+        Bound::Excluded(&i) => i.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    let end = match range.end_bound() {
+        Bound::Included(&i) => i.saturating_add(1),
+        Bound::Excluded(&i) => i,
+        Bound::Unbounded => u64::MAX,
+    };
+    (start, end)
+}
 
 /// The queue of the thread or task that writes.
 #[derive(Clone)]
@@ -88,18 +105,12 @@ impl Jobs {
     }
 }
 
-/// The amount of log that was appended since the log was opened, plus what it had then.
+/// An amount of log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Grown {
+pub(crate) struct Amount {
     /// Bytes on disk, without frame headers.
     pub(crate) bytes: u64,
     pub(crate) entries: u64,
-}
-
-impl Grown {
-    pub(crate) fn since(self, earlier: Self) -> Self {
-        Self { bytes: self.bytes - earlier.bytes, entries: self.entries - earlier.entries }
-    }
 }
 
 /// The log. Clones share it.
@@ -116,6 +127,8 @@ pub struct LogStore {
     load: Option<Arc<AtomicUsize>>,
     turn: Turn,
     syncs: Arc<Syncs>,
+    /// Entries before this index are purged, or will be as soon as Raft doesn't use them.
+    kept_from: watch::Sender<u64>,
 }
 
 impl LogStore {
@@ -168,7 +181,8 @@ impl LogStore {
         let vote = Arc::new(Mutex::new(vote));
         let dir = dir.to_owned();
         let (disk, load) = (Arc::clone(disk), options.load);
-        Ok(Self { disk, dir, index, vote, jobs, writer, outstanding, load, turn, syncs })
+        let kept_from = watch::Sender::new(0);
+        Ok(Self { disk, dir, index, vote, jobs, writer, outstanding, load, turn, syncs, kept_from })
     }
 
     /// The number of the log's syncs, and their summed time in ms.
@@ -214,9 +228,35 @@ impl LogStore {
         self.index().last()
     }
 
-    /// How much the log has grown.
-    pub(crate) fn grown(&self) -> Grown {
-        self.index().grown()
+    /// The bytes of all entries since the log was opened, including purged ones.
+    pub fn appended_bytes(&self) -> u64 {
+        self.index().appended_bytes()
+    }
+
+    /// The amount of the entries of `[start, end)` that exist.
+    pub(crate) fn between(&self, start: u64, end: u64) -> Amount {
+        self.index().between(start, end)
+    }
+
+    /// The lowest index from which on the log has at most this amount.
+    pub(crate) fn newest(&self, most: Amount) -> u64 {
+        self.index().newest(most)
+    }
+
+    /// Records that Raft was told to purge the entries before an index.
+    pub(crate) fn keep_from(&self, index: u64) {
+        self.kept_from.send_replace(index);
+    }
+
+    /// No follower gets the entries before this index any more.
+    pub(crate) fn kept_from(&self) -> u64 {
+        *self.kept_from.borrow()
+    }
+
+    /// Returns when the log doesn't keep an entry any more.
+    pub(crate) async fn until_dropped(&self, index: u64) {
+        // The sender is part of `self`, so this doesn't fail.
+        let _ = self.kept_from.subscribe().wait_for(|from| index < *from).await;
     }
 
     /// Whether a vote is stable: this node has voted, or has followed a leader.
@@ -229,8 +269,8 @@ impl LogStore {
         self.wait(|done| Job::Close { done }).await
     }
 
-    fn read(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let found = self.index().range(start, end);
+    /// Blocks on disk, unless all entries are cached.
+    fn load(&self, found: Vec<Found>) -> io::Result<Vec<Entry>> {
         found
             .into_iter()
             .map(|f| match f {
@@ -241,6 +281,25 @@ impl LogStore {
             })
             .collect()
     }
+
+    /// Reads the first entries of `[start, end)`, up to [`READ_BYTES`]. Returns none if the log
+    /// doesn't have `start`.
+    async fn read_some(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let is_purged = |index: &Index| index.purged().is_some_and(|p| p.index >= start);
+        let found = match self.index() {
+            index if is_purged(&index) => Vec::new(),
+            index => index.range(start, end.min(index.end_within(start, READ_BYTES))),
+        };
+        if found.iter().all(|f| matches!(f, Found::Cached(_))) {
+            return self.load(found);
+        }
+        let log = self.clone();
+        match disk::work(&*self.disk, move || log.load(found)).await? {
+            // The task that reads may belong to a lead that has ended. No purge waits for it.
+            Err(_) if is_purged(&self.index()) => Ok(Vec::new()),
+            read => read,
+        }
+    }
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
@@ -248,17 +307,26 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        let start = match range.start_bound() {
-            Bound::Included(&i) => i,
-            Bound::Excluded(&i) => i.saturating_add(1),
-            Bound::Unbounded => 0,
-        };
-        let end = match range.end_bound() {
-            Bound::Included(&i) => i.saturating_add(1),
-            Bound::Excluded(&i) => i,
-            Bound::Unbounded => u64::MAX,
-        };
-        self.read(start, end)
+        let (start, end) = bounds(&range);
+        let found = self.index().range(start, end);
+        self.load(found)
+    }
+
+    /// The entries to apply. After a restart, or on a follower that catches up, these may be the
+    /// whole log. So they are read as they are applied.
+    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend {
+        let (log, (start, end)) = (&*self, bounds(&range));
+        let start = start.max(log.index().purged().map_or(0, |p| p.index + 1));
+        let parts = stream::try_unfold(start, move |next| async move {
+            let entries = if next < end { log.read_some(next, end).await? } else { Vec::new() };
+            let next = entries.last().map(|last| last.log_id.index + 1);
+            let part = stream::iter(entries.into_iter().map(Ok::<_, io::Error>));
+            Ok::<_, io::Error>(next.map(|next| (part, next)))
+        });
+        parts.try_flatten()
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -270,7 +338,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read(start, end.min(start.saturating_add(READ_ENTRIES_MAX)))
+        self.read_some(start, end).await
     }
 }
 

@@ -4,7 +4,7 @@
 //! temporary name, is synced and renamed, and its directory is synced. Because it was filled
 //! before, the sync of an append has no file system metadata to write.
 
-use super::super::disk::{Disk, Open};
+use super::super::disk::{self, Disk, Open};
 use super::appender::Appender;
 use super::frame::{SEGMENT_HEADER_BYTES, SegmentHeader};
 use std::io;
@@ -68,8 +68,5 @@ pub(super) fn create(
 
 /// Removes a segment. No error if it doesn't exist.
 pub(super) fn remove(disk: &dyn Disk, dir: &Path, number: u64) -> io::Result<()> {
-    match disk.remove(&path(dir, number)) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
-    }
+    disk::discard(disk, &path(dir, number))
 }

@@ -3,8 +3,9 @@
 use super::super::disk::{Disk, Machine};
 use super::super::state::StateStore;
 use super::super::{Entry, LeaderId, LogId, Proposal, TypeConfig, Vote};
-use super::{LogOptions, LogStore, frame, segment};
+use super::{Amount, LogOptions, LogStore, frame, segment};
 use ebb_metaplane_protocol::{Command, LogEntry, Time};
+use futures::{StreamExt, TryStreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
@@ -236,4 +237,31 @@ async fn a_missing_segment_is_refused() {
     let numbers = segment::list(&Machine, dir.path()).expect("listed");
     segment::remove(&Machine, dir.path(), numbers[numbers.len() / 2]).expect("removed");
     assert!(LogStore::open(&disk(), dir.path(), small()).is_err());
+}
+
+#[tokio::test]
+async fn reads_for_followers_and_for_the_state_are_bounded_in_bytes() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut log = LogStore::open(&disk(), dir.path(), medium()).expect("a log");
+    for index in 0..20 {
+        append(&mut log, vec![entry(1, index, 400_000)]).await;
+    }
+    for start in [0, 16] {
+        let some = log.limited_get_log_entries(start, 20).await.expect("read");
+        assert_eq!(Vec::from_iter(some.iter().map(|e| e.log_id.index - start)), [0, 1, 2]);
+    }
+    let most = Amount { bytes: 1_000_000, entries: 100 };
+    assert_eq!((log.newest(most), log.newest(Amount { entries: 1, ..most })), (18, 19));
+    let mut reader = log.clone();
+    let all: Vec<Entry> = reader.entries_stream(2..19).await.try_collect().await.expect("read");
+    assert!(all.iter().map(|e| e.log_id.index).eq(2..19));
+    // The stream hasn't read the later entries yet, so it ends where the log ends now.
+    let mut stream = std::pin::pin!(reader.entries_stream(0..20).await);
+    stream.try_next().await.expect("read");
+    log.truncate_after(Some(entry(1, 9, 0).log_id)).await.expect("truncated");
+    assert_eq!(stream.count().await, 9);
+    assert_eq!(log.between(0, 20).bytes, log.appended_bytes());
+    log.purge(entry(1, 4, 0).log_id).await.expect("purged");
+    assert!(log.limited_get_log_entries(4, 9).await.expect("read").is_empty(), "no later entries");
+    log.close().await.expect("closed");
 }

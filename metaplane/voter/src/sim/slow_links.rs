@@ -1,0 +1,214 @@
+//! Voters behind slow links, while clients fill the log with files (PROTOCOL R144, R145). The
+//! timeouts are those of a server.
+
+use super::net::Link;
+use super::runtime::Seeded;
+use super::world::{Life, World, address};
+use crate::environment::Pace;
+use crate::raft::propose::ProposeError;
+use ebb_dataplane_protocol::seeds::seeds_by_form;
+use ebb_dataplane_protocol::{Body, ClusterId, Incarnation, InodeId, Sequence, SessionId};
+use ebb_metaplane_protocol::op::{Publish, Replace, Source};
+use ebb_metaplane_protocol::{Command, CommandReply, Op};
+use futures::future::join_all;
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// 20 Mbit/s, and 30 ms in each direction.
+const SLOW: Link = Link { bytes_per_ms: 2_500, latency_ms: 30 };
+const FAST: Link = Link { bytes_per_ms: 125_000, latency_ms: 0 };
+const FILE_BYTES: usize = 100_000;
+/// The least bytes of log between two snapshots.
+const INTERVAL: u64 = 2 << 20;
+
+fn simulate<F: Future<Output = ()>>(play: impl Fn(u64) -> F) {
+    for seed in seeds_by_form(2, 20) {
+        println!("seed {seed}");
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
+        runtime.block_on(Seeded::scope(seed, play(seed)));
+    }
+}
+
+async fn wait_for(what: &str, seconds: u64, mut is_true: impl FnMut() -> bool) {
+    let wait = async {
+        while !is_true() {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(Duration::from_secs(seconds), wait).await.expect(what);
+}
+
+/// Three voters, each with this link. Returns their leader.
+async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Life>) {
+    let world = World::new(seed, None);
+    world.calm.store(true, Ordering::SeqCst);
+    world.nodes().clear();
+    let members = BTreeMap::from_iter((1..=3).map(|id| (id.to_string(), address(id))));
+    for id in 1..=3 {
+        world.make(id, members.clone(), false);
+        world.net.weather().links.insert(id, link);
+    }
+    for node in world.nodes().values_mut() {
+        node.pace = Pace { segment_bytes: 1 << 20, ..Pace::default() };
+        (node.config.snapshot_log_bytes, node.is_short) = (INTERVAL, false);
+    }
+    (1..=3).for_each(|id| world.start(id));
+    wait_for("a leader", 10, || world.leader().is_some()).await;
+    let leader = world.leader().expect("a leader");
+    world.look(false);
+    let (cluster, incarnation, access) = (ClusterId(7), Incarnation(1), Default::default());
+    let format = Command::Format { cluster, pg_count: 1, incarnation, backed: false, access };
+    leader.voter.submit(format).await.expect("formatted");
+    (world, leader)
+}
+
+fn follower_of(leader: &Life) -> u64 {
+    leader.id % 3 + 1
+}
+
+async fn open_session(leader: &Life, client: u128) -> SessionId {
+    let open = Command::OpenSession { client, label: "sim".into(), holder: None };
+    match leader.voter.submit(open).await {
+        Ok(CommandReply::Session(Ok(session))) => session,
+        other => panic!("no session: {other:?}"),
+    }
+}
+
+/// A client's put of its one file.
+fn put(session: SessionId, sequence: u64) -> Command {
+    let op = Op::Publish(Publish {
+        replace: Replace::Any,
+        parent: InodeId::ROOT,
+        name: session.0.to_string().into_bytes(),
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+        source: Source::Body(Body(vec![sequence as u8; FILE_BYTES])),
+    });
+    let sequence = Sequence(sequence);
+    Command::Client { session, sequence, answered_below: sequence, op }
+}
+
+/// Each client replaces its file so many times. Returns the bytes of all files.
+async fn load(leader: &Life, clients: std::ops::Range<u128>, rounds: u64) -> u64 {
+    let client = async |client| {
+        let session = open_session(leader, client).await;
+        for sequence in 1..=rounds {
+            let reply = leader.voter.submit(put(session, sequence)).await;
+            assert!(matches!(reply, Ok(CommandReply::Op(Ok(_)))), "{reply:?}");
+        }
+        rounds * FILE_BYTES as u64
+    };
+    let all = timeout(Duration::from_secs(120), join_all(clients.map(client))).await;
+    all.expect("the files are committed").into_iter().sum()
+}
+
+/// Runs `check` again and again until `work` is done.
+async fn beside<T>(work: impl Future<Output = T>, mut check: impl AsyncFnMut()) -> T {
+    let checks = async {
+        loop {
+            check().await;
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! { biased; done = work => done, never = checks => never }
+}
+
+async fn all_agree(world: &Arc<World>) {
+    wait_for("all voters to catch up", 60, || world.agree()).await;
+    world.look(true);
+    assert_eq!(world.failure(), None);
+}
+
+#[test]
+fn files_on_a_slow_link_are_sent_once_and_hold_up_no_small_command() {
+    simulate(async |seed| {
+        let (world, leader) = group(seed, SLOW).await;
+        let term = leader.leads();
+        let probe = async || {
+            let begun = Instant::now();
+            leader.voter.read(|_, _| ()).await.expect("a majority confirms the leader");
+            assert!(begun.elapsed() < Duration::from_millis(600), "a read: {:?}", begun.elapsed());
+            leader.voter.submit(Command::FlushAbort(Vec::new())).await.expect("committed");
+            assert!(begun.elapsed() < Duration::from_secs(5), "a command: {:?}", begun.elapsed());
+        };
+        // One file of each client takes the link eight seconds.
+        let bytes = beside(load(&leader, 0..100, 1), probe).await;
+        all_agree(&world).await;
+        assert_eq!(leader.leads(), term);
+        let sent = world.net.sent_by(leader.id);
+        assert!(sent < 2 * bytes + bytes / 4, "{sent} bytes for {bytes} and two followers");
+    });
+}
+
+#[test]
+fn a_leader_is_elected_over_slow_links_and_its_snapshot_arrives() {
+    simulate(async |seed| {
+        let (world, first) = group(seed, FAST).await;
+        let away = follower_of(&first);
+        world.crash(away);
+        load(&first, 0..30, 5).await;
+        assert!(first.voter.log.kept_from() > 0, "the follower needs a snapshot");
+        world.net.weather().links.values_mut().for_each(|link| *link = SLOW);
+        world.crash(first.id);
+        world.start(away);
+        wait_for("another leader", 15, || world.leader().is_some()).await;
+        let leader = world.leader().expect("a leader");
+        let term = leader.leads();
+        wait_for("the first piece", 30, || world.tally().contains_key("snapshots begun")).await;
+        let before = world.net.sent_by(leader.id);
+        let sent = || world.net.sent_by(leader.id) - before;
+        wait_for("a third of the snapshot", 30, || sent() > 10 * FILE_BYTES as u64).await;
+        // A piece is lost, and with it the connection.
+        world.net.weather().cut.insert((leader.id, away));
+        sleep(Duration::from_millis(300)).await;
+        world.net.weather().cut.clear();
+        let has_all = || world.life(away).is_some_and(|l| l.sequence() > 150);
+        wait_for("the snapshot", 60, has_all).await;
+        assert_eq!(leader.leads(), term);
+        assert_eq!(world.tally().get("snapshots begun"), Some(&1), "it continues where it was");
+        world.start(first.id);
+        all_agree(&world).await;
+    });
+}
+
+#[test]
+fn a_follower_that_is_slow_or_away_does_not_make_the_log_grow() {
+    for is_away in [false, true] {
+        simulate(async |seed| {
+            let (world, leader) = group(seed, FAST).await;
+            let behind = follower_of(&leader);
+            match is_away {
+                true => world.crash(behind),
+                false => drop(world.net.weather().narrow.insert(behind, SLOW.bytes_per_ms)),
+            }
+            let log_is_bounded = async || {
+                let bytes = leader.voter.log.between(0, u64::MAX).bytes;
+                assert!(bytes < 4 * INTERVAL, "the log has {bytes} bytes");
+            };
+            beside(load(&leader, 0..4, 75), log_is_bounded).await;
+            world.start(behind);
+            all_agree(&world).await;
+        });
+    }
+}
+
+#[test]
+fn large_commands_that_wait_are_bounded_in_bytes() {
+    simulate(async |seed| {
+        let (_world, leader) = group(seed, SLOW).await;
+        let submit = |number| {
+            timeout(Duration::from_millis(10), leader.voter.submit(put(SessionId(number), 1)))
+        };
+        let replies = join_all((0..400).map(submit)).await;
+        let refused = replies.iter().filter(|r| matches!(r, Ok(Err(ProposeError::Busy)))).count();
+        assert_eq!(400 - refused, (32 << 20) / FILE_BYTES);
+        // The callers are gone, and have left their room.
+        load(&leader, 0..30, 1).await;
+    });
+}
