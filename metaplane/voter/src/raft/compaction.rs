@@ -50,6 +50,13 @@ fn is_due(log: Amount, interval: u64) -> bool {
     log.bytes >= interval || log.entries >= LOG_ENTRIES_MAX
 }
 
+/// Whether a copy of the state file would be smaller by at least `gain` bytes. A new file may be
+/// twice as large as its pages. `last` is the result of the last copy, which may have been larger.
+fn is_worth_rewriting(size: StateSize, last: Option<StateSize>, gain: u64) -> bool {
+    let has_changed = |last: StateSize| size.pages < last.pages / 2 || size.file > last.file + gain;
+    size.file > 2 * size.pages + gain && last.is_none_or(has_changed)
+}
+
 /// The space on a voter's disk.
 #[derive(Clone, Copy, Debug)]
 struct Space {
@@ -91,8 +98,8 @@ pub(crate) struct Compaction {
     /// The last measurement, and the position of the state then.
     measured: Option<(u64, StateSize)>,
     measure_at: Instant,
-    /// Bytes of the state file after it was rewritten last.
-    rewritten: u64,
+    /// The size of the state after its file was rewritten last.
+    rewritten: Option<StateSize>,
 }
 
 impl Compaction {
@@ -104,7 +111,7 @@ impl Compaction {
         least: u64,
         pace: Pace,
     ) -> Self {
-        let (requested, measured, measure_at, rewritten) = (0, None, Instant::now(), 0);
+        let (requested, measured, measure_at, rewritten) = (0, None, Instant::now(), None);
         Self { raft, log, state, least, pace, requested, measured, measure_at, rewritten }
     }
 
@@ -175,13 +182,11 @@ impl Compaction {
             return Ok(());
         }
         let size = self.measure(&at).await?;
-        // A new file may be twice as large as its pages, and these may be half empty.
-        let needed = (2 * size.pages).max(self.rewritten);
-        if size.file > needed + self.kept() && space.fits(2 * size.pages) {
+        if is_worth_rewriting(size, self.rewritten, self.kept()) && space.fits(2 * size.pages) {
             self.measured = None;
             if let Some(bytes) = self.state.rewrite().await? {
                 tracing::info!(before = size.file, bytes, "the state file was rewritten");
-                self.rewritten = bytes;
+                self.rewritten = Some(StateSize { file: bytes, ..size });
                 return Ok(());
             }
         }
@@ -244,5 +249,14 @@ mod tests {
         assert!(!due(900 * mib, 1, gib) && due(gib, 1, gib));
         assert!(due(2 * gib, 1, 100 * gib), "a start reads the log");
         assert!(due(mib, 1_000_000, gib), "each entry takes memory");
+    }
+
+    #[test]
+    fn a_state_file_is_rewritten_again_only_after_it_has_grown_or_emptied() {
+        let size = |pages, file| StateSize { snapshot: pages, pages, file };
+        assert!(!is_worth_rewriting(size(100, 210), None, 16));
+        assert!(is_worth_rewriting(size(100, 900), None, 16));
+        let again = |now| is_worth_rewriting(now, Some(size(100, 256)), 16);
+        assert!(!again(size(100, 256)) && again(size(100, 512)) && again(size(1, 256)));
     }
 }

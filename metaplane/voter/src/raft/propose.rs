@@ -12,6 +12,7 @@ use super::{Applied, Proposal, Raft, TypeConfig};
 use crate::leases::Waits;
 use ebb_dataplane_protocol::codec;
 use ebb_metaplane_protocol::batch::Change;
+use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, CommandReply, LogEntry, Op, Time};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -22,7 +23,7 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use openraft::raft::responder::Responder;
 use openraft::type_config::alias::WatchReceiverOf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -67,7 +68,19 @@ pub type Outcome = Result<(CommandReply, Waits), Box<Command>>;
 struct Answer {
     caller: oneshot::Sender<Result<Outcome, ProposeError>>,
     /// The bytes of a large command count until its outcome, even if the caller is gone.
-    _bytes: Option<[OwnedSemaphorePermit; 2]>,
+    _bytes: Option<(Counted, OwnedSemaphorePermit)>,
+}
+
+/// The bytes of a large command. They are part of a total until this is dropped.
+struct Counted {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl Answer {
@@ -77,14 +90,17 @@ impl Answer {
     }
 }
 
-/// The bytes of a command whose size clients decide: files, and the listings that they ask for.
+/// The bytes of a command whose size clients decide: files, listings, trees that change shards.
 fn client_bytes(command: &Command) -> usize {
     match command {
         Command::Client { op: Op::Batch(batch), .. } => {
             batch.changes.iter().map(Change::bytes).sum()
         }
+        Command::Client { op: Op::SetXattr { .. }, .. } | Command::Ingest { .. } => {
+            codec::encode(command).len()
+        }
         Command::Client { op, .. } => op.body().map_or(0, |body| body.0.len()),
-        Command::Ingest { .. } => codec::encode(command).len(),
+        Command::Shard(ShardCommand::Commit { payload, .. }) => payload.len(),
         _ => 0,
     }
 }
@@ -112,8 +128,9 @@ struct Way {
 pub struct Proposer {
     way: Way,
     queue: mpsc::Sender<(Command, Answer)>,
-    /// What is left of [`WAITING_BYTES_MAX`], and of [`LARGE_BYTES_MAX`].
-    waiting_bytes: Arc<Semaphore>,
+    /// The bytes of all large commands.
+    waiting_bytes: Arc<AtomicUsize>,
+    /// What is left of [`LARGE_BYTES_MAX`].
     large_bytes: Arc<Semaphore>,
 }
 
@@ -124,17 +141,20 @@ impl Proposer {
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
         let way = Way { raft, clock, slots, turn };
         tokio::spawn(way.clone().propose(waiting));
-        let waiting_bytes = Arc::new(Semaphore::new(WAITING_BYTES_MAX));
-        Self { way, queue, waiting_bytes, large_bytes: Arc::new(Semaphore::new(LARGE_BYTES_MAX)) }
+        let large_bytes = Arc::new(Semaphore::new(LARGE_BYTES_MAX));
+        Self { way, queue, waiting_bytes: Arc::default(), large_bytes }
     }
 
-    /// Waits until a large command may join the queue.
-    async fn admit(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
-        let at_most = |limit: usize| bytes.min(limit) as u32;
-        let waiting = Arc::clone(&self.waiting_bytes);
-        let waiting = waiting.try_acquire_many_owned(at_most(WAITING_BYTES_MAX)).ok()?;
-        let large = Arc::clone(&self.large_bytes).acquire_many_owned(at_most(LARGE_BYTES_MAX));
-        Some([waiting, large.await.ok()?])
+    /// Waits until a large command may join the queue. `None`: too many wait.
+    async fn admit(&self, bytes: usize) -> Option<(Counted, OwnedSemaphorePermit)> {
+        let before = self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let counted = Counted { total: Arc::clone(&self.waiting_bytes), bytes };
+        // Its own size doesn't matter. Otherwise smaller commands could keep it out for ever.
+        if before >= WAITING_BYTES_MAX {
+            return None;
+        }
+        let permits = bytes.min(LARGE_BYTES_MAX) as u32;
+        Some((counted, Arc::clone(&self.large_bytes).acquire_many_owned(permits).await.ok()?))
     }
 
     /// Executes a command. Returns its reply after the command was committed and applied. Dropping

@@ -207,7 +207,7 @@ fn large_commands_that_wait_are_bounded_in_bytes() {
         };
         let replies = join_all((0..400).map(submit)).await;
         let refused = replies.iter().filter(|r| matches!(r, Ok(Err(ProposeError::Busy)))).count();
-        assert_eq!(400 - refused, (32 << 20) / FILE_BYTES);
+        assert_eq!(400 - refused, (32usize << 20).div_ceil(FILE_BYTES));
         // The callers are gone, and have left their room.
         load(&leader, 0..30, 1).await;
     });
