@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use tokio::task::{JoinHandle, JoinSet};
 
 /// A new session of Ada writes a file and reads it. Prints how long that took.
-async fn ada_is_served(team: &Team) -> FileSystem {
+pub(crate) async fn ada_is_served(team: &Team) -> FileSystem {
     let (began, data) = (Instant::now(), vec![7; 5 << 20]);
     let ada = team.fs("ada").await;
     ada.write_file(b"/users/ada/g", &data, 0o600, Owner::default()).await.expect("written");
@@ -71,7 +71,7 @@ async fn one_user_gets_three_quarters_of_the_sessions_and_the_jobs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_user_gets_three_quarters_of_the_connections() {
+async fn one_user_gets_three_quarters_of_the_connections_and_clients_leave_some_to_servers() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
     setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("raised");
@@ -97,6 +97,17 @@ async fn one_user_gets_three_quarters_of_the_connections() {
         held.push(got);
     }
     ada_is_served(&team).await;
+    // Clients with the cluster key take the rest.
+    let connect = async |role| {
+        let identity = Identity::new(team.cluster.key.clone(), role);
+        let connection =
+            Connection::connect(&team.cluster.address, &identity, PATIENCE).await.ok()?;
+        connection.ping(PATIENCE).await.ok().map(|_| connection)
+    };
+    while let Some(connection) = connect(Role::Client).await {
+        held[0].push(connection);
+    }
+    assert!(connect(Role::Data).await.is_some() && connect(Role::Meta).await.is_some());
     team.cluster.stop().await;
 }
 
@@ -402,8 +413,15 @@ async fn a_change_that_waits_for_a_delegation_holds_up_no_other_of_its_session()
 
 /// Sends Bob's requests on a new connection. Returns when the leader has begun all of them.
 async fn send(team: &Team, requests: Vec<Request>) -> JoinHandle<Vec<Response>> {
-    let identity = Identity::new(team.token("bob").await, Role::Client);
-    let connection = Connection::connect(&team.cluster.address, &identity, PATIENCE).await;
+    send_as(team, &Identity::new(team.token("bob").await, Role::Client), requests).await
+}
+
+pub(crate) async fn send_as(
+    team: &Team,
+    identity: &Identity,
+    requests: Vec<Request>,
+) -> JoinHandle<Vec<Response>> {
+    let connection = Connection::connect(&team.cluster.address, identity, PATIENCE).await;
     let (connection, (begun, has_begun)) =
         (connection.expect("connected"), tokio::sync::oneshot::channel());
     let replies = tokio::spawn(async move {

@@ -6,6 +6,7 @@ mod ahead;
 mod append;
 mod bodies;
 mod common;
+mod crowds;
 mod full_queue;
 mod handles;
 mod hogs;

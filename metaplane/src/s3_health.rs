@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 const FAILURES: u32 = 3;
 /// A request without a reply for this long counts as a failure, though the reply may still come.
 const SILENCE: Duration = Duration::from_secs(3);
+/// S3 is busy, and not silent, if its last reply is younger than this.
+const BUSY: Duration = Duration::from_millis(500);
 /// How long the breaker stays open before it lets one call through.
 const OPEN_FOR: Duration = Duration::from_secs(2);
 
@@ -20,6 +22,7 @@ struct State {
     failures: u32,
     open_until: Option<Instant>,
     last: Option<(String, Instant)>,
+    answered: Option<Instant>,
 }
 
 /// The circuit breaker.
@@ -49,8 +52,16 @@ impl S3Health {
         self.state().open_until.is_none()
     }
 
-    /// Opens the breaker at once: a request waited the full time without a reply.
+    pub(crate) fn has_answered_within(&self, time: Duration) -> bool {
+        self.state().answered.is_some_and(|at| at.elapsed() < time)
+    }
+
+    /// Opens the breaker at once: a request waited the full time without a reply. It stays closed if
+    /// S3 has answered others meanwhile: then the request has waited for its turn.
     pub(crate) fn silent(&self, why: &str) {
+        if self.has_answered_within(BUSY) {
+            return;
+        }
         self.state().failures = FAILURES;
         self.failed(why);
     }
@@ -74,7 +85,7 @@ impl S3Health {
         if s.open_until.take().is_some() {
             tracing::info!("S3 is available again");
         }
-        s.failures = 0;
+        (s.failures, s.answered) = (0, Some(Instant::now()));
     }
 
     /// Waits for a periodic call, however long it takes. If S3 is silent meanwhile, records that.

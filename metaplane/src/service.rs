@@ -20,6 +20,8 @@ pub(crate) struct Service {
     pub(crate) objects: Arc<Objects>,
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) flusher: Arc<Flusher>,
+    /// One permit for each command of a client on its way through the log.
+    pub(crate) commands: tokio::sync::Semaphore,
     /// The requests that wait for a lock.
     pub(crate) lock_waits: crate::server::lock_waits::LockWaits,
     pub(crate) sessions: SessionClock,

@@ -10,6 +10,7 @@ use crate::background::Background;
 use crate::base::Base;
 use crate::bucket::Objects;
 use crate::bucket::owner::down;
+use crate::bucket::turns::Turns;
 use crate::config::MetaConfig;
 use crate::error::MetaError;
 use crate::flush::Flusher;
@@ -91,7 +92,9 @@ async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaEr
         servers.push(address.clone());
     }
     let key = key.clone();
-    let shared = Shared { cluster, key, identity, address, servers, background, bucket, port };
+    let turns = Turns::new(config.bucket.concurrency);
+    let shared =
+        Shared { cluster, key, identity, address, servers, background, bucket, turns, port };
     let mut shards = Vec::new();
     for shard in 0..config.shards {
         shards.push(Arc::new(shared.service(config.of_shard(shard)).await?));
@@ -110,6 +113,7 @@ struct Shared {
     servers: Vec<String>,
     background: Arc<Background>,
     bucket: Bucket,
+    turns: Arc<Turns>,
     port: Arc<ebb_rpc::server::Counters>,
 }
 
@@ -135,7 +139,8 @@ impl Shared {
             wakes: Default::default(),
             counts: Default::default(),
         });
-        let objects = Arc::new(Objects::new(Arc::clone(&base), self.bucket.clone()));
+        let turns = Arc::clone(&self.turns);
+        let objects = Arc::new(Objects::new(Arc::clone(&base), self.bucket.clone(), turns));
         let nodes = Arc::new(Nodes::new(Arc::clone(&base), self.identity.clone()));
         let flusher = Flusher::new(Arc::clone(&base), Arc::clone(&objects), Arc::clone(&nodes));
         Ok(Service {
@@ -147,6 +152,7 @@ impl Shared {
             access: Default::default(),
             users: Default::default(),
             roster_change: Default::default(),
+            commands: tokio::sync::Semaphore::new(crate::server::COMMANDS_MAX),
             lock_waits: Default::default(),
             sessions: Default::default(),
             stalls_added: Default::default(),

@@ -133,7 +133,7 @@ def test_a_crowd_of_strangers_locks_no_client_out():
         for name, number, size in [
             ("S3", port(endpoints["s3"]), 512),
             ("data node", s["map"]["nodes"][0]["ports"][0], 1536),
-            ("metadata server", port(endpoints["meta"][0]), 4096),
+            ("metadata server", port(endpoints["meta"][0]), 5120),
         ]:
             if size + 500 > most:
                 return f"SKIPPED, only {most} open files here"

@@ -171,6 +171,21 @@ def test_wrong_users_volumes_and_tokens_are_told_in_words():
             check(words in refused.stderr, refused.stderr)
 
 
+def test_a_quota_for_jobs_limits_their_names():
+    with cluster(nodes=1) as c:
+        ada, bob = team(c)
+        c.ebb("user", "add", "bob", "--job-quota", "1GiB")
+        c.ebb("user", "add", "ada", "--job-quota", "1GiB", "--job-names", "3")
+        users = json.loads(c.ebb("user", "list", "--json").stdout)
+        names = {user["name"]: user["job_names"] for user in users}
+        check(names == {"ada": 3, "bob": 16384}, names)
+        hers, more, his = (who.ebb("job", "begin").stdout.strip() for who in (ada, ada, bob))
+        ada.ebb("mkdir", f"{hers}/last")
+        refused = ada.ebb("mkdir", f"{more}/beyond", ok=False)
+        check("quota" in refused.stderr, refused.stderr)
+        bob.ebb("mkdir", f"{his}/d")
+
+
 def test_a_revoked_token_is_dead_at_once_and_in_the_next_cluster():
     with cluster(s3="any", nodes=1) as c:
         ada, bob = team(c)

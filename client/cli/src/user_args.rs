@@ -18,9 +18,13 @@ pub(crate) enum User {
         /// An identity of an OpenID Connect provider that gets tokens of this user
         #[arg(long, value_name = "ISSUER=SUBJECT", value_parser = parse_login)]
         login: Vec<Login>,
-        /// Space for all jobs of this user together, or "none"
+        /// Space for all jobs of this user together, or "none"; it also limits their names
         #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
         job_quota: Option<u64>,
+        /// Most files and directories in those jobs, or "none"; default: one for each 64 KiB, at
+        /// least 10,000 and at most 1,000,000
+        #[arg(long, value_name = "N", value_parser = parse_count, requires = "job_quota")]
+        job_names: Option<u64>,
     },
     /// List the users
     List,

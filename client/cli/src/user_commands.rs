@@ -53,15 +53,24 @@ pub(crate) async fn volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliE
     }
 }
 
+/// The names that go with a quota of bytes for jobs. Empty files take no bytes, but each takes some
+/// of the metadata servers' disks.
+fn default_job_names(bytes: u64) -> u64 {
+    limit(bytes).map_or(u64::MAX, |bytes| (bytes / (64 << 10)).clamp(10_000, 1_000_000))
+}
+
 /// `ebb user`
 pub(crate) async fn user(cli: &Cli, what: &args::User) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let change = match what {
-        args::User::Add { name, admin, login, job_quota } => Change::AddUser {
+        args::User::Add { name, admin, login, job_quota, job_names } => Change::AddUser {
             name: name.clone(),
             is_admin: *admin,
             logins: login.clone(),
-            job_limits: job_quota.map(|bytes| Limits { bytes, ..Limits::default() }),
+            job_limits: job_quota.map(|bytes| Limits {
+                bytes,
+                names: job_names.unwrap_or(default_job_names(bytes)),
+            }),
         },
         args::User::Revoke { name } => Change::Revoke(name.clone()),
         args::User::List => return list_users(cli, &meta).await,
@@ -92,6 +101,7 @@ async fn list_users(cli: &Cli, meta: &MetaClient) -> Result<(), CliError> {
         notes.extend(user.is_revoked.then(|| "revoked".to_owned()));
         notes
             .extend(limit(user.job_limits.bytes).map(|n| format!("{} for jobs", output::bytes(n))));
+        notes.extend(limit(user.job_limits.names).map(|n| format!("{n} names in jobs")));
         notes.extend(user.logins.iter().map(|l| format!("login {}={}", l.issuer, l.subject)));
         output::line(format!("{:<16} {}", user.name, notes.join(", ")).trim_end())?;
     }
@@ -102,6 +112,7 @@ pub(crate) fn user_json(user: &User) -> serde_json::Value {
     serde_json::json!({
         "name": user.name, "admin": user.is_admin, "revoked": user.is_revoked,
         "logins": user.logins, "job_quota": limit(user.job_limits.bytes),
+        "job_names": limit(user.job_limits.names),
     })
 }
 

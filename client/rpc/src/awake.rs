@@ -5,6 +5,9 @@
 //! By the machine's clock all its peers would be late. So a thread ticks, and this clock never gets
 //! more than [`LEAD`] ahead of the last tick. So the first reader after a stall needs no tick.
 //!
+//! A server that can't keep up has heard its peers too late, or not at all. So its runtime ticks in
+//! place of the thread, and only if its tasks run without much delay.
+//!
 //! This clock is never fast, so it may also time the wait for the end of another's lease. A lease
 //! that this process holds must use the machine's clock.
 //!
@@ -20,6 +23,15 @@ use std::time::Duration;
 const TICK: Duration = Duration::from_millis(250);
 /// The most that one stall counts.
 const LEAD: Duration = Duration::from_secs(1);
+
+/// A runtime can't keep up if a task needs longer than this for [`STEPS`] steps. A data node has
+/// twice this time to connect and send a heartbeat, which takes as many.
+const LAG_MAX: Duration = Duration::from_millis(500);
+const STEPS: usize = 5;
+/// So many late ticks in a row cause a warning. One stall causes one late tick.
+const LATE_TICKS_WARNED: u64 = 3;
+/// Least pause between two checks of a deadline. While the clock stands, deadlines come no nearer.
+const RECHECK_MIN: Duration = Duration::from_millis(50);
 
 /// The state of the clock. Its caller passes the machine's time, in ns.
 struct Clock {
@@ -112,14 +124,27 @@ impl Process {
     }
 }
 
-/// From now on, time in which the caller's runtime is blocked is a stall, too: by a log on a disk
-/// that hangs, for example. The runtime must live as long as the process.
+/// From now on, time in which the caller's runtime is blocked or overloaded is a stall, too: by a
+/// log on a disk that hangs, or by a crowd of clients. The runtime must live as long as the
+/// process.
 pub fn follow_runtime() {
     tokio::spawn(async {
         PROCESS.has_runtime.store(true, SeqCst);
+        let mut late_ticks = 0;
         loop {
-            PROCESS.tick();
+            match late_ticks {
+                0 => PROCESS.tick(),
+                LATE_TICKS_WARNED => tracing::warn!(
+                    "this server can't keep up; until it does, it takes no peer for dead"
+                ),
+                _ => {}
+            }
+            let due = std::time::Instant::now() + TICK;
             tokio::time::sleep(TICK).await;
+            for _ in 1..STEPS {
+                tokio::task::yield_now().await;
+            }
+            late_ticks = if due.elapsed() > LAG_MAX { late_ticks + 1 } else { 0 };
         }
     });
 }
@@ -173,11 +198,12 @@ pub fn timeout<F: Future>(
 /// Like [`tokio::time::timeout_at`], on this clock.
 pub async fn timeout_at<F: Future>(deadline: Instant, work: F) -> Result<F::Output, Elapsed> {
     let mut work = std::pin::pin!(work);
+    let mut pause = deadline.left();
     loop {
-        match tokio::time::timeout(deadline.left(), &mut work).await {
+        match tokio::time::timeout(pause, &mut work).await {
             Ok(output) => return Ok(output),
             Err(_) if deadline.left().is_zero() => return Err(Elapsed),
-            Err(_) => {}
+            Err(_) => pause = deadline.left().max(RECHECK_MIN),
         }
     }
 }

@@ -15,7 +15,8 @@ use ebb_dataplane_protocol::control::{Control, ControlReply};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::header::BODY_BYTES_MAX_META;
 use ebb_dataplane_protocol::{ClusterId, Header, Opcode, Status, codec};
-use ebb_metaplane_protocol::{Request, Response};
+use ebb_metaplane_protocol::shards::ShardCall;
+use ebb_metaplane_protocol::{Request, Response, SessionCall};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -26,6 +27,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Limit of calls in flight on one connection. Further calls wait (I9).
 const IN_FLIGHT_MAX: usize = 256;
+/// So many of them are reserved for the metadata requests that renew a lease (R150).
+const RENEWALS_RESERVED: usize = 16;
 
 /// With more calls in flight than this, several callers probably send at the same time.
 const CROWD_MIN: usize = 2;
@@ -59,6 +62,8 @@ struct Inner {
     received: Arc<AtomicU64>,
     closed: AtomicBool,
     in_flight: Semaphore,
+    /// The part of `in_flight` that other metadata requests may have.
+    unreserved: Semaphore,
     stop: CancellationToken,
 }
 
@@ -152,6 +157,7 @@ impl Connection {
             received: Arc::clone(&read.received),
             closed: AtomicBool::new(false),
             in_flight: Semaphore::new(IN_FLIGHT_MAX),
+            unreserved: Semaphore::new(IN_FLIGHT_MAX - RENEWALS_RESERVED),
             stop,
         });
         tokio::spawn(read_replies(Arc::downgrade(&inner), inner.stop.clone(), read));
@@ -262,12 +268,13 @@ impl Connection {
 
     /// Checks that the peer is alive. A metadata server replies with the addresses of all voters,
     /// separated by commas (empty: an earlier version). `None`: the limit of calls in flight is
-    /// reached, so the peer could not read the ping.
+    /// reached, so the peer may not read the ping.
     ///
     /// On a slow link the ping and its reply wait behind large frames. So `timeout` counts only
     /// time in which no byte arrives (R144). While a request arrives, its server sends receipts.
     pub async fn ping(&self, timeout: Duration) -> Result<Option<Frame>, RpcError> {
-        if self.inner.in_flight.available_permits() == 0 {
+        let Inner { in_flight, unreserved, .. } = &*self.inner;
+        if in_flight.available_permits().min(unreserved.available_permits()) == 0 {
             return Ok(None);
         }
         let header = Header::request(Opcode::Ping, 0);
@@ -308,9 +315,18 @@ impl Connection {
         request: &Request,
         timeout: Duration,
     ) -> Result<(Response, u64), RpcError> {
+        let deadline = crate::awake::Instant::now() + timeout;
+        let mut _permit = None;
+        if !is_renewal(request) {
+            let permit = crate::awake::timeout_at(deadline, self.inner.unreserved.acquire()).await;
+            _permit = permit.map_err(|_| self.timed_out(timeout))?.ok();
+        }
         let header = Header::request(Opcode::Meta, 0);
         let body = codec::encode(request).into();
-        let reply = self.call_ok(header, body, Bytes::new(), timeout).await?;
+        let reply = match self.call_ok(header, body, Bytes::new(), deadline.left()).await {
+            Err(RpcError::Timeout { .. }) => return Err(self.timed_out(timeout)),
+            reply => reply?,
+        };
         Ok((codec::decode(&reply.body)?, reply.header.membership()))
     }
 }
@@ -324,6 +340,16 @@ fn require_ok(reply: Frame) -> Result<Frame, RpcError> {
             message: String::from_utf8_lossy(&reply.body).into_owned(),
         }),
     }
+}
+
+/// Whether a request keeps a session, a data node or a metadata shard in service.
+fn is_renewal(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Session(SessionCall::Watch(..))
+            | Request::Node(_)
+            | Request::Shard(ShardCall::Follow(..))
+    )
 }
 
 async fn read_replies(inner: std::sync::Weak<Inner>, stop: CancellationToken, mut read: ReadHalf) {

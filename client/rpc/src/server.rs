@@ -2,9 +2,9 @@
 //!
 //! Every connection starts with the handshake (I12). Garbage, a wrong length or a wrong key only
 //! closes that connection and raises a counter. If the limit of connections is reached, a new one
-//! replaces the oldest without a finished handshake (R83). Requests of one connection run
-//! concurrently up to a limit. Above it the port stops reading from the connection, which slows the
-//! sender.
+//! replaces the oldest without a finished handshake (R83). Clients can't take all connections
+//! (R150). Requests of one connection run concurrently up to a limit. Above it the port stops
+//! reading from the connection, which slows the sender.
 
 use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USERS_FRAME_MAX};
 use crate::handshake::Port;
@@ -14,7 +14,7 @@ use crate::socket::Socket;
 use crate::users::Users;
 use crate::writer::FrameWriter;
 use ebb_dataplane_protocol::ClusterId;
-use ebb_dataplane_protocol::auth::{ClusterKey, Hello, Proof};
+use ebb_dataplane_protocol::auth::{ClusterKey, Hello, Proof, Role};
 use ebb_dataplane_protocol::token::Claims;
 use futures::FutureExt;
 use std::collections::BTreeMap;
@@ -30,7 +30,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Limit of connections (I9). If all of them have finished the handshake, a further one is closed
 /// at once.
-const CONNECTIONS_MAX: usize = 4096;
+const CONNECTIONS_MAX: usize = 5120;
+/// Limit of those of clients. The others stay for servers, operators' commands and handshakes.
+const CLIENTS_MAX: usize = 4096;
 /// Limit of running requests per connection.
 const REQUESTS_PER_CONNECTION_MAX: usize = 256;
 /// Timeout of the handshake.
@@ -92,6 +94,7 @@ pub async fn serve<H: Handler>(
 ) {
     let port = Port::new(key, cluster).with_tokens();
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
     let strangers = Arc::new(Strangers::default());
     let users = Arc::new(Users::default());
     let mut connection = 0u64;
@@ -121,12 +124,12 @@ pub async fn serve<H: Handler>(
         connection += 1;
         let (port, handler, counters) = (port.clone(), Arc::clone(&handler), Arc::clone(&counters));
         let stop = shutdown.child_token();
-        let (others, users, slots) =
-            (Arc::clone(&strangers), Arc::clone(&users), Arc::clone(&slots));
+        let (others, users, clients) =
+            (Arc::clone(&strangers), Arc::clone(&users), Arc::clone(&clients));
         let serving = async move {
             let _slot = slot;
             let serving =
-                Serving { body_bytes_max, handler, counters, strangers: others, users, slots };
+                Serving { body_bytes_max, handler, counters, strangers: others, users, clients };
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = serving.connection(stream, address, connection, &port) => {}
@@ -144,7 +147,7 @@ struct Serving<H> {
     counters: Arc<Counters>,
     strangers: Arc<Strangers>,
     users: Arc<Users>,
-    slots: Arc<Semaphore>,
+    clients: Arc<Semaphore>,
 }
 
 impl<H: Handler> Serving<H> {
@@ -182,16 +185,25 @@ impl<H: Handler> Serving<H> {
             Proof::Token(..) | Proof::Pass(..) => return,
         };
         let mut user = None;
+        let is_valid = token.as_deref().is_none_or(|(claims, _)| self.handler.is_valid(claims));
         if let Some((claims, _)) = token.as_deref() {
             // Dead tokens share one part of the port, and give way as strangers do.
-            let is_valid = self.handler.is_valid(claims);
-            let used = CONNECTIONS_MAX - self.slots.available_permits();
-            user =
-                self.users.admit(if is_valid { &claims.user } else { "" }, CONNECTIONS_MAX, used);
+            user = match is_valid {
+                true => {
+                    let used = CLIENTS_MAX - self.clients.available_permits();
+                    self.users.admit(&claims.user, CLIENTS_MAX, used)
+                }
+                false => self.users.admit("", CLIENTS_MAX, CLIENTS_MAX),
+            };
             if user.is_none() {
                 return self.refused(address, "its user has too many connections");
             }
             strangers().extend(stranger.filter(|_| !is_valid).map(|task| (connection, task)));
+        }
+        let client = (is_valid && hello.role == Role::Client).then(|| self.clients.try_acquire());
+        if matches!(client, Some(Err(_))) {
+            self.counters.over_limit.fetch_add(1, Ordering::Relaxed);
+            return self.refused(address, "there are too many clients");
         }
         let peer = Peer { hello: Arc::new(hello), token, address, connection };
         let until_dead = async {

@@ -10,6 +10,7 @@ use crate::directory::check_name;
 use crate::inode::{Inode, Loaded};
 use crate::late::Late;
 use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
+use crate::quota::quota_account;
 use crate::tables::Ctx;
 use ebb_dataplane_protocol::{Body, Incarnation, InodeId, SessionId, ViewVersion};
 use ebb_metaplane_protocol::batch::{
@@ -25,7 +26,7 @@ const NUMBERS_MIN: u64 = 32;
 /// A client's time counts as a ctime if it is at most so many ns ahead of the leader's.
 const AHEAD_NS_MAX: i64 = 10_000_000_000;
 /// A session may send so many full batches after a reply with a recall. Its queue has fewer.
-const RECALLED_BATCHES_MAX: usize = 4;
+pub(crate) const RECALLED_BATCHES_MAX: usize = 4;
 
 /// Changes that follow each other in one directory. The directory is saved once, after them.
 struct Run<'t> {
@@ -62,6 +63,7 @@ impl Ctx<'_> {
         let mut applied = Applied::default();
         if batch.number > tenure.batch {
             tenure.batch = batch.number;
+            let reserved = tenure.reservation(session);
             for run in batch.runs() {
                 let id = run[0].dir;
                 let dir = self.read().find_inode(id)?.filter(|n| n.is_marked(session, &tenure));
@@ -76,6 +78,7 @@ impl Ctx<'_> {
                         (tenure.stamp + 1, Vec::new(), None);
                 }
             }
+            self.accounts().reserve(&reserved, &tenure.reservation(session))?;
             if batch.must_end {
                 tenure.recall();
             } else if tenure.recalled_bytes.is_none() {
@@ -88,7 +91,12 @@ impl Ctx<'_> {
             && applied.dropped_in.is_empty()
             && tenure.numbers.count() < wanted
         {
-            tenure.numbers.0.extend(self.new_numbers(wanted)?);
+            let mut count = wanted;
+            for account in tenure.reservation(session).accounts {
+                count = count.min(self.read().reservable_names(account)?.unwrap_or(count));
+            }
+            let numbers = self.new_numbers(count)?;
+            self.change_tenure(session, &mut tenure, |tenure| tenure.numbers.0.extend(numbers))?;
         }
         (applied.numbers, applied.is_recalled) =
             (tenure.numbers.clone(), tenure.recalled_bytes.is_some());
@@ -131,7 +139,13 @@ impl Ctx<'_> {
             })?;
             self.note_depth(id, run.longest)?;
         }
-        if !self.read().may_stay_delegated(&run.dir)? {
+        // The directory may have got into a volume since it was delegated.
+        let (r, volume) = (self.read(), run.dir.volume);
+        let is_reserved =
+            run.tenure.reserves_in(volume) || r.reservable_names(quota_account(volume))?.is_none();
+        if run.tenure.recalled_bytes.is_none()
+            && !(is_reserved && r.may_stay_delegated(&run.dir)?)
+        {
             run.tenure.recall();
         }
         Ok(is_whole)
@@ -262,11 +276,11 @@ impl Ctx<'_> {
         self.save(n).map(|()| true)
     }
 
-    /// `None`: the numbers are used up.
+    /// `None`: `count` is 0, or the numbers are used up.
     fn new_numbers(&mut self, count: u64) -> FsResult<Option<(u64, u64)>> {
         let incarnation = Incarnation(self.read().counter(Counter::Incarnation)? as u16);
         let first = self.read().counter(Counter::NextInode)? + 1;
-        if first + count >= InodeId::counter_end(incarnation) {
+        if count == 0 || first + count >= InodeId::counter_end(incarnation) {
             return Ok(None);
         }
         self.kv.add(Counter::NextInode, count as i64)?;

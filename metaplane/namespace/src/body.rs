@@ -2,20 +2,56 @@
 //!
 //! A body is its file's base, as an object is. It never changes, and later writes go to the nodes
 //! on top of it. A cut shortens it. It ends with its inode, or with the commit of a flush. Bodies
-//! are limited in all (I9).
+//! are limited in all (I9), and the volumes and jobs of one user have a share of them (R151).
 
 use crate::Reader;
 use crate::counters::Counter;
 use crate::dirtiness::Phase;
 use crate::inode::{Inode, Loaded};
+use crate::quota::Account;
 use crate::tables::*;
-use ebb_dataplane_protocol::{Body, ContentId, FileView, InodeId, Lineage};
+use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::{Body, ContentId, FileView, InodeId, Lineage, UserId, VolumeId};
+use ebb_metaplane_protocol::roster::Roster;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 /// Limit of all bodies of a metadata shard. Those of jobs may have half of it.
 const BODIES_BYTES_MAX: u64 = 256 << 20;
 /// So many bytes of each body don't count: the other records of its file are no smaller.
 const FREE_BYTES: u64 = 2 << 10;
+
+/// A table of bodies that refuses some.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CrowdedBodies {
+    /// The weight of all bodies.
+    pub bytes: u64,
+    /// The user with the most, and their weight.
+    pub largest: Option<(UserId, u64)>,
+}
+
+/// The weight of some bodies.
+#[derive(Clone, Copy, Debug, Default)]
+struct Weight {
+    stored: u64,
+    /// What the holders of delegations may still send.
+    reserved: u64,
+}
+
+impl Weight {
+    fn with(self, account: Option<Account>) -> Self {
+        let Account { used, reserved, .. } = account.unwrap_or_default();
+        Self {
+            stored: self.stored + used.body_bytes,
+            reserved: self.reserved + reserved.body_bytes,
+        }
+    }
+
+    /// Whether a user with these bodies may add `more` to a table with `used` of `size` bytes.
+    fn has_share(self, more: u64, used: u64, size: u64) -> bool {
+        let more = more + self.reserved;
+        has_room(size as usize, (used + more) as usize, (self.stored + more) as usize)
+    }
+}
 
 /// What the table and the counters have of an inode's body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,13 +101,84 @@ impl Reader<'_> {
         if view.lacks_body() { Err(corrupt("body")) } else { Ok(view) }
     }
 
-    /// Refuses more bodies than the limit has room for. Their files can still go to the nodes.
-    pub(crate) fn check_room_for_bodies(&self, weight: u64, in_job: bool) -> FsResult<()> {
-        let fits = |counter, most| Ok::<_, FsError>(self.counter(counter)? + weight <= most);
-        let has_room = weight == 0
-            || fits(Counter::BodyBytes, BODIES_BYTES_MAX)?
-                && (!in_job || fits(Counter::JobBodyBytes, BODIES_BYTES_MAX / 2)?);
-        if has_room { Ok(()) } else { Err(FsError::TooLarge) }
+    /// The bodies in a user's jobs.
+    fn bodies_in_jobs_of(&self, user: UserId) -> FsResult<Weight> {
+        Ok(Weight::default().with(self.account(VolumeId::of_jobs(user))?))
+    }
+
+    /// The bodies in a user's volumes and jobs.
+    fn bodies_of(&self, roster: &Roster, user: UserId) -> FsResult<Weight> {
+        let mut own = roster.volumes.iter().filter(|volume| volume.owner == user);
+        own.try_fold(self.bodies_in_jobs_of(user)?, |sum, v| Ok(sum.with(self.account(v.id)?)))
+    }
+
+    /// The bodies of a volume's owner. Files outside of volumes have no owner.
+    fn bodies_of_owner(&self, volume: VolumeId) -> FsResult<Weight> {
+        let roster = self.roster()?;
+        let of_roster = || roster.volumes.iter().find(|v| v.id == volume).map(|v| v.owner);
+        let owner = volume.job_owner().or_else(of_roster);
+        owner.map_or(Ok(Weight::default()), |owner| self.bodies_of(&roster, owner))
+    }
+
+    /// Refuses more bodies in a directory than the table, and its owner's share of the table, have
+    /// room for. Their files can still go to the nodes.
+    pub(crate) fn check_room_for_bodies(&self, weight: u64, dir: &Inode) -> FsResult<()> {
+        if weight == 0 || self.has_room_for_bodies(weight, dir)? {
+            return Ok(());
+        }
+        Err(FsError::TooLarge)
+    }
+
+    fn has_room_for_bodies(&self, weight: u64, dir: &Inode) -> FsResult<bool> {
+        if dir.is_in_job() {
+            let (used, size) = (self.counter(Counter::JobBodyBytes)?, BODIES_BYTES_MAX / 2);
+            let own = self.bodies_in_jobs_of(dir.volume.job_owner().unwrap_or_default())?;
+            if used + weight > size || !own.has_share(weight, used, size) {
+                return Ok(false);
+            }
+        }
+        let (used, size) = (self.counter(Counter::BodyBytes)?, BODIES_BYTES_MAX);
+        // The roster may be large. It isn't read if a user who had all bodies would have room.
+        let all = Weight { stored: used, reserved: self.counter(Counter::ReservedBodyBytes)? };
+        Ok(used + weight <= size
+            && (all.has_share(weight, used, size)
+                || self.bodies_of_owner(dir.volume)?.has_share(weight, used, size)))
+    }
+
+    /// Whether a token's late batch may add bodies in a directory. Its programs have their results
+    /// already, so the bodies of other users don't count, and the owner's may exceed its share.
+    pub(crate) fn has_room_for_late_bodies(&self, weight: u64, dir: &Inode) -> FsResult<bool> {
+        let fits = |own: Weight, size: u64| own.stored + weight <= size - size / 8;
+        if weight == 0 {
+            return Ok(true);
+        }
+        if let Some(owner) = dir.volume.job_owner()
+            && !fits(self.bodies_in_jobs_of(owner)?, BODIES_BYTES_MAX / 2)
+        {
+            return Ok(false);
+        }
+        let all = Weight { stored: self.counter(Counter::BodyBytes)?, reserved: 0 };
+        Ok(fits(all, BODIES_BYTES_MAX) || fits(self.bodies_of_owner(dir.volume)?, BODIES_BYTES_MAX))
+    }
+
+    /// The state of the table, if it would refuse the largest body in some directory.
+    pub fn crowded_bodies(&self) -> FsResult<Option<CrowdedBodies>> {
+        let (more, size) = (weight_of(Body::BYTES_MAX), BODIES_BYTES_MAX);
+        let bytes = self.counter(Counter::BodyBytes)?;
+        let in_jobs = self.counter(Counter::JobBodyBytes)?;
+        if bytes < size / 4 {
+            return Ok(None);
+        }
+        let mut is_crowded = bytes + more > size || in_jobs + more > size / 2;
+        let (roster, mut largest) = (self.roster()?, (0, UserId::OPERATOR));
+        for user in roster.users.iter().map(|user| user.id).chain([UserId::OPERATOR]) {
+            let own = self.bodies_of(&roster, user)?;
+            is_crowded |= !own.has_share(more, bytes, size)
+                || !self.bodies_in_jobs_of(user)?.has_share(more, in_jobs, size / 2);
+            largest = largest.max((own.stored, user));
+        }
+        let largest = (largest.0 > 0).then_some((largest.1, largest.0));
+        Ok(is_crowded.then_some(CrowdedBodies { bytes, largest }))
     }
 }
 

@@ -80,6 +80,8 @@ pub(crate) enum Counter {
     /// The weight of all bodies ([`crate::body`]), and of those in jobs.
     BodyBytes = 46,
     JobBodyBytes = 47,
+    /// The weight of bodies that all accounts have reserved ([`crate::quota`]).
+    ReservedBodyBytes = 48,
 }
 
 impl Counter {

@@ -6,13 +6,15 @@
 //! of another session uses these.
 
 use crate::Reader;
+use crate::batch::RECALLED_BATCHES_MAX;
 use crate::inode::{Inode, Loaded};
 use crate::limits::KEY_BYTES_MAX;
+use crate::quota::{Reservation, Reserved, quota_account};
 use crate::tables::Ctx;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::batch::{
-    ALL, KEY_ROOM, LISTED_MAX, Listing, Numbers, WANTED_MAX, Wanted,
+    ALL, KEY_ROOM, LISTED_MAX, Listing, Numbers, TOKEN_BYTES_MAX, WANTED_MAX, Wanted,
 };
 use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::of_inode;
@@ -96,9 +98,11 @@ impl Reader<'_> {
     }
 
     /// The sessions that may have delegations in a volume, with their stamps. For
-    /// [`VolumeId::NONE`]: anywhere.
+    /// [`VolumeId::NONE`]: anywhere. For the account of a user's jobs: in any of them.
     pub fn delegates(&self, volume: VolumeId) -> FsResult<Vec<(SessionId, u64)>> {
-        let meets = |own: VolumeId| own == volume || [own, volume].contains(&VolumeId::NONE);
+        let meets = |own: VolumeId| {
+            [own, quota_account(own)].contains(&volume) || [own, volume].contains(&VolumeId::NONE)
+        };
         let all = self
             .all_sessions()?
             .into_iter()
@@ -131,9 +135,17 @@ impl Reader<'_> {
     /// be refused nor wait for S3.
     pub(crate) fn may_stay_delegated(&self, dir: &Inode) -> FsResult<bool> {
         Ok(self.refuse_in_shutdown().is_ok()
-            && self.check_room_for_bodies(1, dir.is_in_job()).is_ok()
+            && self.check_room_for_bodies(1, dir).is_ok()
             && !self.is_tight(dir.volume)
             && !self.is_through(dir.id)?)
+    }
+
+    /// Whether a tenure may be extended to a volume: the names that it can make there are reserved,
+    /// or can be.
+    fn may_reserve(&self, tenure: &Tenure, volume: VolumeId) -> FsResult<bool> {
+        let Some(room) = self.reservable_names(quota_account(volume))? else { return Ok(true) };
+        let has_place = tenure.volumes.contains(&volume) || tenure.volumes.len() < VOLUMES_MAX;
+        Ok(has_place && (tenure.reserves_in(volume) || tenure.numbers.count() <= room))
     }
 
     /// Whether a batch can make inodes in a directory as a request would.
@@ -232,6 +244,9 @@ impl Ctx<'_> {
         let (mut given, mut room) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
         for dir in wanted.dirs.iter().take(WANTED_MAX) {
             let Some((mut n, inodes)) = self.read().delegable(session, *dir, room)? else { break };
+            if !self.read().may_reserve(tenure, n.volume)? {
+                break;
+            }
             room -= inodes.len() as u32;
             // The reply waits until other clients have forgotten what it covers (R53).
             inodes.iter().filter(|n| !n.is_dir()).for_each(|file| self.kv.recall(file.id));
@@ -243,14 +258,26 @@ impl Ctx<'_> {
                 self.save(file)?;
             }
             let volume = if tenure.volumes.len() < VOLUMES_MAX { n.volume } else { VolumeId::NONE };
-            if !tenure.volumes.contains(&volume) {
-                tenure.volumes.push(volume);
+            if !tenure.volumes.contains(&n.volume) && !tenure.volumes.contains(&volume) {
+                self.change_tenure(session, tenure, |tenure| tenure.volumes.push(volume))?;
             }
             n.set_delegation(Some((session, tenure.stamp)));
             self.save(n)?;
             given.push(*dir);
         }
         Ok(given)
+    }
+
+    /// Changes the tenure of a live session, and its reservation with it.
+    pub(crate) fn change_tenure(
+        &mut self,
+        session: SessionId,
+        tenure: &mut Tenure,
+        change: impl FnOnce(&mut Tenure),
+    ) -> FsResult<()> {
+        let before = tenure.reservation(session);
+        change(tenure);
+        self.accounts().reserve(&before, &tenure.reservation(session))
     }
 
     /// Notes a name that no client has added. The holder of the directory doesn't know it, so the
@@ -264,6 +291,22 @@ impl Ctx<'_> {
 }
 
 impl Tenure {
+    /// What the session may still add in its volumes: a name for each number, and the bodies of the
+    /// batch that gets a recall and of those after it. Only tokens are held to a share of bodies.
+    pub(crate) fn reservation(&self, session: SessionId) -> Reservation {
+        let volumes = self.volumes.iter().filter(|volume| **volume != VolumeId::NONE);
+        let batches = if session.is_of_token() { RECALLED_BATCHES_MAX + 1 } else { 0 };
+        let body_bytes = (batches * TOKEN_BYTES_MAX) as u64;
+        Reservation {
+            accounts: volumes.copied().map(quota_account).collect(),
+            each: Reserved { names: self.numbers.count(), body_bytes },
+        }
+    }
+
+    pub(crate) fn reserves_in(&self, volume: VolumeId) -> bool {
+        self.volumes.iter().any(|own| quota_account(*own) == quota_account(volume))
+    }
+
     pub(crate) fn recall(&mut self) {
         self.recalled_bytes = self.recalled_bytes.or(self.volumes.first().map(|_| 0));
     }

@@ -89,18 +89,21 @@ fn changes_of(batch: &Batch) -> impl Iterator<Item = &[Change]> {
     batch.runs().filter(|run| run[0].act != Act::Return)
 }
 
+fn names(changes: &[Change]) -> u64 {
+    changes.iter().filter(|c| matches!(c.act, Act::Make { .. })).count() as u64
+}
+
 fn weight(changes: &[Change]) -> u64 {
     changes.iter().filter_map(Change::body).map(|body| weight_of(body.0.len())).sum()
 }
 
 impl Reader<'_> {
-    /// Whether changes are within a directory's quota, and within the share of jobs. A token could
-    /// otherwise collect ended sessions, and use them when there is no room.
-    fn has_room_for(&self, dir: &Inode, run: &[Change]) -> bool {
-        let names = run.iter().filter(|c| matches!(c.act, Act::Make { .. })).count() as u64;
+    /// Whether changes are within a directory's quota, and near its owner's share of bodies. A token
+    /// could otherwise collect ended sessions, and use them when there is no room.
+    fn has_room_for(&self, of: SessionId, dir: &Inode, run: &[Change]) -> bool {
         let bytes = run.iter().filter_map(Change::body).map(|body| body.0.len() as u64).sum();
-        self.check_quota(dir, names, bytes) != Err(FsError::QuotaExceeded)
-            && (!dir.is_in_job() || self.check_room_for_bodies(weight(run), true).is_ok())
+        self.check_quota(dir, names(run), bytes) != Err(FsError::QuotaExceeded)
+            && (!of.is_of_token() || self.has_room_for_late_bodies(weight(run), dir) == Ok(true))
     }
 
     /// The record of a late batch's session, if `sender` has the same token.
@@ -142,11 +145,12 @@ impl Reader<'_> {
         let is_new = |ended: &Ended| batch.number > ended.tenure.batch;
         let Some(ended) = self.ended(sender, batch)?.filter(is_new) else { return Ok(None) };
         self.refuse_in_shutdown()?;
-        if self.check_room_for_bodies(weight(&batch.changes).min(1), false).is_err() {
-            return Err(crate::again("there is no room for bodies"));
-        }
-        let mut dirs = Vec::new();
+        let (mut dirs, mut made) = (Vec::new(), 0);
         for run in changes_of(batch) {
+            made += names(run);
+            if let Some(dir) = self.late_dir(batch.session, &ended, run[0].dir)? {
+                self.check_unreserved(dir.volume, made)?;
+            }
             for id in run.iter().map(|change| change.inode).chain([run[0].dir]) {
                 if let Some(dir) = self.late_dir(batch.session, &ended, id)? {
                     dirs.extend(self.delegate_of(&dir)?.map(|_| id));
@@ -215,7 +219,8 @@ impl Ctx<'_> {
         self.made_at = ended.late.ended;
         for run in changes_of(batch) {
             let dir = self.read().late_dir(of, &ended, run[0].dir)?;
-            let dir = dir.filter(|dir| !ended.late.is_cut && self.read().has_room_for(dir, run));
+            let dir =
+                dir.filter(|dir| !ended.late.is_cut && self.read().has_room_for(of, dir, run));
             if !self.run((of, &mut ended.tenure, Some(&mut ended.late)), dir, run)? {
                 applied.dropped_in.push(run[0].dir);
                 // The removal of a directory, or the end of its job, would have taken them anyway.

@@ -72,11 +72,12 @@ mod windows;
 mod xattr;
 
 pub use abandon::GivenUp;
+pub use body::CrowdedBodies;
 pub use check::Check;
 pub use directory::{LookupState, Origin};
 pub use kv::{Kv, KvRead, MemKv};
 pub use query::again;
-pub use quota::FAR_BYTES;
+pub use quota::{FAR_BYTES, quota_account};
 pub use reader::{DirPage, DirtyInode, FlushStage, Left, MachineCounts, Reader, Revalidation};
 pub use revert::Change;
 pub use transfer::Prepared;
@@ -112,6 +113,8 @@ pub mod why {
     pub const BODIES: &str = "bodies";
     /// A quota has room only after the last close of files without a name.
     pub const NAMELESS: &str = "nameless";
+    /// A quota has room only after delegations are returned. The number of its account follows.
+    pub const RESERVED: &str = "reserved ";
     /// The lock must wait for another owner's lock.
     pub use ebb_metaplane_protocol::lock::LOCKED;
 }

@@ -121,7 +121,7 @@ impl Ctx<'_> {
             Source::Body(body) if body.0.len() > Body::BYTES_MAX => return Err(FsError::TooLarge),
             Source::Body(body) => {
                 r.check_quota(&dir, 0, body.0.len() as u64)?;
-                r.check_room_for_bodies(weight_of(body.0.len()), dir.is_in_job())?;
+                r.check_room_for_bodies(weight_of(body.0.len()), &dir)?;
                 let mut n = self.new_inode(p.parent, &p.name, FileKind::File, owner)?;
                 self.give_body(&mut n, body);
                 let attr = n.attr();

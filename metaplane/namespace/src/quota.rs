@@ -4,19 +4,26 @@
 //! job also counts in the account of all its owner's jobs. A file without a name has its bytes
 //! until its last close.
 //!
-//! Names are limited exactly. Bytes are checked at the grant, not at the write: a client may write
+//! Names are limited exactly: a session with delegations in a volume *reserves* a name there for
+//! each inode number that it has (R152). Bytes are checked at the grant, not at the write: a client may write
 //! to the end of a file's last 16 MiB without a new grant.
 
 use crate::Reader;
+use crate::body::weight_of;
+use crate::counters::Counter;
 use crate::inode::{Inode, Loaded};
 use crate::tables::*;
 use ebb_dataplane_protocol::{Grant, GrantMode, SessionId, VolumeId, codec};
 use ebb_metaplane_protocol::roster::Limits;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// A volume with less room than this is *tight*: each new name needs the leader's consent.
 const TIGHT: Limits = Limits { bytes: 256 << 20, names: 4_096 };
+
+/// A volume may have as many files without a name as it may have names, and at least so many.
+const NAMELESS_FILES_MIN: u64 = 16_384;
 
 /// A volume with so many bytes more than its quota is *far over* it: its grants end.
 pub const FAR_BYTES: u64 = 1 << 30;
@@ -36,21 +43,37 @@ pub(crate) struct Usage {
     /// The part of `bytes` that files without a name have.
     pub(crate) nameless_bytes: u64,
     pub(crate) nameless_files: u64,
+    /// The weight of its bodies ([`crate::body`]).
+    pub(crate) body_bytes: u64,
+}
+
+/// What the holders of delegations may still add without a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Reserved {
+    pub(crate) names: u64,
+    pub(crate) body_bytes: u64,
+}
+
+/// What one session has reserved in each of some accounts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Reservation {
+    pub(crate) accounts: BTreeSet<VolumeId>,
+    pub(crate) each: Reserved,
 }
 
 impl Usage {
-    pub(crate) fn parts(self) -> [u64; 4] {
-        [self.names, self.bytes, self.nameless_bytes, self.nameless_files]
+    pub(crate) fn parts(self) -> [u64; 5] {
+        [self.names, self.bytes, self.nameless_bytes, self.nameless_files, self.body_bytes]
     }
 
     /// What has to be added to `before` to get this.
-    pub(crate) fn since(self, before: Self) -> [i64; 4] {
+    pub(crate) fn since(self, before: Self) -> [i64; 5] {
         std::array::from_fn(|i| self.parts()[i].wrapping_sub(before.parts()[i]) as i64)
     }
 
-    pub(crate) fn add(&mut self, by: [i64; 4]) {
+    pub(crate) fn add(&mut self, by: [i64; 5]) {
         let sums = std::array::from_fn(|i| self.parts()[i].saturating_add_signed(by[i]));
-        [self.names, self.bytes, self.nameless_bytes, self.nameless_files] = sums;
+        [self.names, self.bytes, self.nameless_bytes, self.nameless_files, self.body_bytes] = sums;
     }
 }
 
@@ -59,7 +82,13 @@ impl Usage {
 pub(crate) struct Account {
     pub(crate) limits: Limits,
     pub(crate) used: Usage,
+    pub(crate) reserved: Reserved,
     pub(crate) meter: crate::bill::Meter,
+}
+
+/// The account that has a volume's quota. All jobs of a user share one.
+pub fn quota_account(volume: VolumeId) -> VolumeId {
+    volume.job_owner().map_or(volume, VolumeId::of_jobs)
 }
 
 /// The accounts in which an inode of this volume counts, if they exist.
@@ -84,6 +113,7 @@ impl Inode {
                 bytes,
                 nameless_bytes,
                 nameless_files: (!is_named).into(),
+                body_bytes: weight_of(self.view.body_bytes as usize),
             },
         }
     }
@@ -122,6 +152,7 @@ impl Reader<'_> {
     /// full.
     pub fn is_tight(&self, volume: VolumeId) -> bool {
         self.check_room(volume, TIGHT.names, TIGHT.bytes, 0).is_err()
+            || self.has_many_nameless(volume) != Ok(false)
     }
 
     /// Whether an account's limit is below so many bytes.
@@ -136,7 +167,40 @@ impl Reader<'_> {
 
     /// Refuses more names and bytes in a directory than its volume has room for.
     pub(crate) fn check_quota(&self, dir: &Inode, names: u64, bytes: u64) -> FsResult<()> {
-        self.check_room(dir.volume, names, bytes, 0)
+        self.check_room(dir.volume, names, bytes, 0)?;
+        self.check_unreserved(dir.volume, names)?;
+        match self.has_many_nameless(dir.volume)? {
+            true => Err(crate::again(crate::why::NAMELESS)),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether a volume has its limit of files without a name. Each has records, even if it is empty.
+    fn has_many_nameless(&self, volume: VolumeId) -> FsResult<bool> {
+        let is_full = |a: Account| a.used.nameless_files >= a.limits.names.max(NAMELESS_FILES_MIN);
+        Ok(self.account(quota_account(volume))?.is_some_and(is_full))
+    }
+
+    /// Says `Again` if only reserved names are in the way of more names. Their sessions may return
+    /// them unused.
+    pub(crate) fn check_unreserved(&self, volume: VolumeId, names: u64) -> FsResult<()> {
+        let id = quota_account(volume);
+        let Some(Account { limits, used, reserved, .. }) = self.account(id)? else { return Ok(()) };
+        let room = limits.names.saturating_sub(used.names);
+        let is_in_the_way = (1..=room).contains(&names) && names + reserved.names > room;
+        // A repair may have removed a session without its reservation.
+        match is_in_the_way && !self.delegates(id)?.is_empty() {
+            true => Err(crate::again(&format!("{}{}", crate::why::RESERVED, id.0))),
+            false => Ok(()),
+        }
+    }
+
+    /// How many more names sessions may reserve in an account. Some stay for requests, so that these
+    /// rarely wait for a recall. `None`: there is no limit.
+    pub(crate) fn reservable_names(&self, account: VolumeId) -> FsResult<Option<u64>> {
+        let limited = self.account(account)?.filter(|a| a.limits.names != u64::MAX);
+        let taken = |a: &Account| a.used.names + a.reserved.names + TIGHT.names;
+        Ok(limited.map(|a| a.limits.names.saturating_sub(taken(&a))))
     }
 
     /// The same for a write to a file up to `end`.
@@ -201,7 +265,7 @@ impl Accounts<'_> {
     }
 
     /// Adds to the sums of one account, if it exists.
-    pub(crate) fn add(&mut self, volume: VolumeId, by: [i64; 4]) -> FsResult<()> {
+    pub(crate) fn add(&mut self, volume: VolumeId, by: [i64; 5]) -> FsResult<()> {
         if let Some(mut account) = self.read().account(volume)? {
             account.run_meter(self.now);
             account.used.add(by);
@@ -209,6 +273,24 @@ impl Accounts<'_> {
             self.put(volume, &account);
         }
         Ok(())
+    }
+
+    /// Replaces a session's reservation.
+    pub(crate) fn reserve(&mut self, old: &Reservation, new: &Reservation) -> FsResult<()> {
+        for id in old.accounts.union(&new.accounts) {
+            let part = |r: &Reservation| r.accounts.contains(id).then_some(r.each);
+            let (old, new) = (part(old).unwrap_or_default(), part(new).unwrap_or_default());
+            if old != new
+                && let Some(mut account) = self.read().account(*id)?
+            {
+                let Reserved { names, body_bytes } = &mut account.reserved;
+                *names = names.saturating_sub(old.names) + new.names;
+                *body_bytes = body_bytes.saturating_sub(old.body_bytes) + new.body_bytes;
+                self.put(*id, &account);
+            }
+        }
+        let sum = |r: &Reservation| (r.each.body_bytes * r.accounts.len() as u64) as i64;
+        self.kv.add(Counter::ReservedBodyBytes, sum(new) - sum(old)).map(drop)
     }
 
     /// Updates the accounts after a change of an inode's name, size or stamp.
@@ -229,6 +311,6 @@ impl Charge {
     /// The charge of an inode that doesn't exist.
     pub(crate) const NONE: Self = Self {
         volume: VolumeId::NONE,
-        usage: Usage { names: 0, bytes: 0, nameless_bytes: 0, nameless_files: 0 },
+        usage: Usage { names: 0, bytes: 0, nameless_bytes: 0, nameless_files: 0, body_bytes: 0 },
     };
 }

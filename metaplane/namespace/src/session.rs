@@ -351,6 +351,7 @@ impl Ctx<'_> {
             self.kv.delete(&key(SESSION, &[&be(id.0)]));
             self.kv.add(Counter::Sessions, -1)?;
             self.kv.add(Counter::SessionsEnded, s.holder.is_some().into())?;
+            self.accounts().reserve(&s.tenure.reservation(id), &Default::default())?;
             self.keep_tenure(id, s)?;
         }
         Ok(())

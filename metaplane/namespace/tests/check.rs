@@ -222,7 +222,7 @@ fn repairs_of_sound_records_change_nothing() {
             b'S' => vec![Repair::Session(SessionId(id()))],
             b'T' => vec![Repair::Tombstone(String::from_utf8_lossy(&k[1..]).into_owned())],
             b'K' => vec![Repair::Key(String::from_utf8_lossy(&k[1..]).into_owned())],
-            b'Q' => vec![Repair::Usage { volume: VolumeId(id()), by: [1; 4], repairs: 7 }],
+            b'Q' => vec![Repair::Usage { volume: VolumeId(id()), by: [1; 5], repairs: 7 }],
             b'M' if v.len() == 8 => vec![Repair::AtLeast(k[1], 0)],
             _ => vec![Repair::Record(k.clone())],
         });

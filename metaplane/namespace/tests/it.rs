@@ -25,5 +25,6 @@ mod sessions_and_map;
 mod shard_maps;
 mod shard_names;
 mod shards;
+mod shares;
 mod volumes;
 mod xattrs;

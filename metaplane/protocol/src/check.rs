@@ -138,8 +138,9 @@ pub enum Repair {
     Usage {
         /// The volume.
         volume: VolumeId,
-        /// Right minus found: names, bytes, bytes without a name, and files without one.
-        by: [i64; 4],
+        /// Right minus found: names, bytes, bytes without a name, files without one, and bytes of
+        /// bodies.
+        by: [i64; 5],
         /// As in `Count`.
         repairs: u64,
     },

@@ -365,6 +365,8 @@ pub struct ShardCounts {
     pub wake_wanted: bool,
     /// Its changes that didn't get into the bucket.
     pub unstored: Unstored,
+    /// Its warnings for operators.
+    pub warnings: Vec<String>,
 }
 
 /// Replies to [`ShardCall`]s.

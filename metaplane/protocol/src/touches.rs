@@ -40,8 +40,6 @@ pub struct Touches<'a> {
     pub opens: bool,
     /// Whether it may make a file shorter.
     pub truncates: bool,
-    /// Whether it may wait long for another session.
-    pub waits: bool,
     /// Whether a nearly full log refuses it, if the name `adds` doesn't exist yet.
     pub grows: bool,
     /// Whether it concerns only its session, or changes nothing that other sessions see. If its
@@ -159,10 +157,7 @@ impl Op {
             Self::Release { handles } => {
                 Touches { handle: handles.first().copied(), is_private: true, ..none }
             }
-            Self::Lock { inode, .. } => {
-                Touches { inode: Some(*inode), waits: true, is_private: true, ..none }
-            }
-            Self::ReleaseLocks { inode, .. } => {
+            Self::Lock { inode, .. } | Self::ReleaseLocks { inode, .. } => {
                 Touches { inode: Some(*inode), is_private: true, ..none }
             }
             Self::Reserve { .. } => Touches { grows: true, is_private: true, ..none },

@@ -5,14 +5,14 @@
 //! that changed since then are skipped. In a long listing the LIST of the next page is in flight
 //! while a page is committed.
 
-use super::{Objects, attributes};
+use super::{Objects, attributes, turns};
 use crate::base::count;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::Origin;
-use ebb_s3::{BucketConfig, ListPage, ListRequest, ListedObject, S3Error};
+use ebb_s3::{BucketConfig, ListPage, ListRequest, ListedObject, Operation, S3Error};
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -34,7 +34,8 @@ struct Asked {
     at: Instant,
     /// The state machine's sequence before that.
     listed_at: u64,
-    page: JoinHandle<Result<ListPage, S3Error>>,
+    /// The outer error: the LIST got no turn, which says nothing about S3.
+    page: JoinHandle<Result<Result<ListPage, S3Error>, S3Error>>,
 }
 
 /// The next pages of long listings, by their prefix and the key before them.
@@ -97,7 +98,7 @@ impl Objects {
         let Asked { listed_at, page, .. } =
             early.unwrap_or_else(|| self.ask_for_page(&prefix, &continuation, sequence));
         let page = page.await.map_err(|e| FsError::Io(format!("a listing ended early: {e}")))?;
-        let page = self.health.note(page).map_err(|e| super::fs_error(&e))?;
+        let page = page.and_then(|page| self.health.note(page)).map_err(|e| super::fs_error(&e))?;
         let (entries, last) = entries_of(&self.config.bucket, &page, &prefix);
         let next = page.next.is_some().then_some(last);
         let complete = next.is_none();
@@ -133,8 +134,11 @@ impl Objects {
             continuation: None,
             max_keys: Some(PAGE_KEYS),
         };
-        let bucket = self.bucket.clone();
-        let page = tokio::spawn(async move { bucket.list(&request).await });
+        let (bucket, turns) = (self.bucket.clone(), Arc::clone(&self.turns));
+        let page = turns::spawn(async move {
+            let _turn = turns.take(Operation::List, &request.prefix).await?;
+            Ok(bucket.list(&request).await)
+        });
         Asked { at: Instant::now(), listed_at, page }
     }
 
@@ -191,7 +195,7 @@ impl Objects {
             return;
         }
         let objects = Arc::clone(self);
-        tokio::spawn(async move {
+        turns::spawn(async move {
             for _ in 0..BACKGROUND_PAGES_MAX {
                 match objects.list_page(dir).await {
                     Ok(false) => {}

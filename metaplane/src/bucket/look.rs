@@ -10,7 +10,7 @@ use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::LookupState;
 use ebb_rpc::awake;
-use ebb_s3::{ErrorKind, ListRequest, ObjectInfo, Operation, S3Error};
+use ebb_s3::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use std::time::Duration;
 
 /// The time limit of a HEAD with its retries. So a client hears that S3 is away, and not that the
@@ -22,7 +22,7 @@ const PING_EVERY: Duration = Duration::from_secs(3);
 impl Objects {
     /// The HEAD of an object. `None`: there is no such object.
     pub(crate) async fn head(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        let _permit = self.heads.acquire().await;
+        let _turn = self.turns.take(Operation::Head, key).await?;
         count(&self.counts.heads);
         let silent = || S3Error::new(ErrorKind::Timeout, Operation::Head, key, "no reply in time");
         let found = awake::timeout(HEAD_PATIENCE, self.bucket.head(key)).await;
@@ -54,14 +54,24 @@ impl Objects {
     pub(super) async fn until_silent(&self) -> S3Error {
         loop {
             tokio::time::sleep(PING_EVERY).await;
+            if self.health.has_answered_within(PING_EVERY) {
+                continue;
+            }
             if let Some(error) = self.head(".ebb/owner").await.err().filter(S3Error::is_transient) {
                 return error;
             }
         }
     }
 
+    /// Sends a LIST when it has its turn.
+    pub(super) async fn list_in_turn(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
+        let _turn = self.turns.take(Operation::List, &request.prefix).await?;
+        self.health.note(self.bucket.list(request).await)
+    }
+
     /// Whether any key begins with a prefix (a directory's marker counts).
     async fn any_below(&self, prefix: &str) -> Result<bool, S3Error> {
+        let _turn = self.turns.take(Operation::List, prefix).await?;
         count(&self.counts.lists);
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };

@@ -14,6 +14,7 @@ pub(crate) mod revalidate;
 mod roster;
 pub(crate) mod seen;
 mod sweep;
+pub(crate) mod turns;
 
 use crate::base::Base;
 use crate::s3_health::S3Health;
@@ -23,10 +24,7 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_s3::{Bucket, Conditions, ErrorKind, EtagForm, S3Error};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use tokio::sync::Semaphore;
 
-/// Most HEAD requests in flight for listings and look-ups.
-const HEADS_MAX: usize = 32;
 /// Why a name can't be removed or renamed.
 pub(crate) const NO_DELETE: &str = "the credentials lack s3:DeleteObject: files and directories \
     that are in S3 can be overwritten, but not removed or renamed";
@@ -38,7 +36,7 @@ pub(crate) struct Objects {
     /// The conditions that the S3 server supports, found when the bucket is attached.
     pub(crate) conditions: OnceLock<Conditions>,
     pub(crate) health: S3Health,
-    heads: Semaphore,
+    turns: Arc<turns::Turns>,
     /// Directories that are being listed.
     listings: list::Locks<InodeId>,
     early_pages: list::EarlyPages,
@@ -64,11 +62,11 @@ impl std::ops::Deref for Objects {
 }
 
 impl Objects {
-    pub(crate) fn new(base: Arc<Base>, bucket: Bucket) -> Self {
+    pub(crate) fn new(base: Arc<Base>, bucket: Bucket, turns: Arc<turns::Turns>) -> Self {
         Self {
             base,
             bucket,
-            heads: Semaphore::new(HEADS_MAX),
+            turns,
             conditions: Default::default(),
             health: Default::default(),
             listings: Default::default(),

@@ -8,7 +8,7 @@
 
 use super::Objects;
 use super::seen::{Seen, after, before, below};
-use super::{attributes, list};
+use super::{attributes, list, turns};
 use crate::base::{Stop, count, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
@@ -200,7 +200,7 @@ impl Objects {
         if lacks_attrs.map_err(fs_error)? && !age_max.is_zero() && self.health.may_wait() {
             // The listing is enough for this file, and one look serves its neighbours, too.
             let objects = Arc::clone(self);
-            let look = tokio::spawn(async move { objects.look_from(&known.key).await });
+            let look = turns::spawn(async move { objects.look_from(&known.key).await });
             if ebb_rpc::awake::timeout(OUTSIDE_WAIT, look).await.is_err() {
                 self.health.silent("a LIST took too long");
             }
@@ -303,7 +303,7 @@ impl Objects {
             return Ok(false);
         }
         let objects = Arc::clone(self);
-        let refresh = tokio::spawn(async move {
+        let refresh = turns::spawn(async move {
             if name.is_some() || !objects.look_on(dir, &prefix, age_max).await {
                 objects.refresh_now(dir, &prefix, name).await;
             }
@@ -319,7 +319,7 @@ impl Objects {
         let Ok(Some((prefix, _))) = self.names_due(dir) else { return };
         if self.health.may_wait() && self.begin_ahead(&prefix) {
             let objects = Arc::clone(self);
-            tokio::spawn(async move {
+            turns::spawn(async move {
                 objects.refresh_now(dir, &prefix, None).await;
                 objects.comparisons.state().ahead.remove(&prefix);
             });
@@ -370,7 +370,7 @@ impl Objects {
                 let _ = self.look_from(&key).await;
             }
             let objects = Arc::clone(self);
-            tokio::spawn(async move { objects.list_names(dir).await });
+            turns::spawn(async move { objects.list_names(dir).await });
             return;
         }
         self.list_names(dir).await;
@@ -403,7 +403,7 @@ impl Objects {
             return;
         }
         let (objects, from) = (Arc::clone(self), from.to_owned());
-        tokio::spawn(async move {
+        turns::spawn(async move {
             if objects.health.is_worth_trying()
                 && let Err(e) = objects.look_from(&from).await
             {
@@ -469,7 +469,7 @@ impl Objects {
             max_keys: Some(super::list::PAGE_KEYS),
             ..ListRequest::default()
         };
-        self.health.note(self.bucket.list(&request).await).map_err(|e| super::fs_error(&e))
+        self.list_in_turn(&request).await.map_err(|e| super::fs_error(&e))
     }
 
     /// Compares the known files with a listing, and checks each one that differs. Returns the key

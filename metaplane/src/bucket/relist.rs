@@ -52,7 +52,7 @@ impl Objects {
                 continuation: None,
                 max_keys: Some(super::list::PAGE_KEYS),
             };
-            let page = self.health.note(self.bucket.list(&request).await);
+            let page = self.list_in_turn(&request).await;
             let page = page.map_err(|e| super::fs_error(&e))?;
             let (entries, last) = entries_of(&self.config.bucket, &page, &prefix);
             names.extend(entries.iter().map(|e| e.name.clone()));

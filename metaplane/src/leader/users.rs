@@ -8,15 +8,15 @@ use crate::service::Service;
 use ebb_dataplane_protocol::share::has_room;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Request, SessionCall};
-use ebb_namespace::FAR_BYTES;
 use ebb_namespace::limits::SESSIONS_MAX;
+use ebb_namespace::{CrowdedBodies, FAR_BYTES, quota_account};
 use ebb_rpc::awake::Instant;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// A user's requests that the leader works on. That is a quarter of all.
+/// A user's requests that the leader works on. That is a quarter of the log's commands.
 const WORKING_MAX: usize = 1_024;
 /// A user's requests that wait for a lock. Each takes its turn for a second.
 const WAITING_MAX: usize = 256;
@@ -32,8 +32,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// One user's turns.
 pub(crate) struct Turns {
-    pub(crate) working: Semaphore,
-    pub(crate) waiting: Semaphore,
+    pub(crate) working: Arc<Semaphore>,
+    pub(crate) waiting: Arc<Semaphore>,
     errands: Arc<Semaphore>,
     /// Locked while a session is opened, so that the count of the user's sessions stays right.
     pub(crate) opening: tokio::sync::Mutex<()>,
@@ -69,8 +69,8 @@ impl Users {
 
     pub(crate) fn turns(&self, user: UserId) -> Arc<Turns> {
         let new = || Turns {
-            working: Semaphore::new(WORKING_MAX),
-            waiting: Semaphore::new(WAITING_MAX),
+            working: Arc::new(Semaphore::new(WORKING_MAX)),
+            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
             errands: Arc::new(Semaphore::new(ERRANDS_MAX)),
             opening: tokio::sync::Mutex::default(),
         };
@@ -91,16 +91,11 @@ impl Users {
     /// Refuses a grant to write in a volume whose dirty data is over its quota. Its clients don't
     /// commit what they write, so the sizes of its files don't show it.
     pub(crate) fn check_dirty(&self, volume: VolumeId) -> FsResult<()> {
-        match self.state().overfull.contains_key(&account_of(volume)) {
+        match self.state().overfull.contains_key(&quota_account(volume)) {
             true => Err(FsError::QuotaExceeded),
             false => Ok(()),
         }
     }
-}
-
-/// All jobs of a user share a quota.
-fn account_of(volume: VolumeId) -> VolumeId {
-    volume.job_owner().map_or(volume, VolumeId::of_jobs)
 }
 
 impl Service {
@@ -109,7 +104,7 @@ impl Service {
     pub(super) async fn note_dirty(&self, dirty: Vec<(VolumeId, u64)>) -> FsResult<()> {
         let mut sums: HashMap<VolumeId, u64> = HashMap::new();
         for (volume, bytes) in dirty.into_iter().filter(|(_, bytes)| *bytes > 0) {
-            *sums.entry(account_of(volume)).or_default() += bytes;
+            *sums.entry(quota_account(volume)).or_default() += bytes;
         }
         let look = self.voter.peek(|_, r| {
             let over = sums.into_iter().filter_map(|(id, bytes)| {
@@ -126,7 +121,7 @@ impl Service {
         while !over.is_empty() {
             let step = self.voter.step(|_, r| r.written_files(&mut from, STEP)).await;
             let files = step.map_err(fs_error)??.into_iter();
-            let files = files.filter(|(_, volume)| over.contains_key(&account_of(*volume)));
+            let files = files.filter(|(_, volume)| over.contains_key(&quota_account(*volume)));
             self.end_grants(files.map(|(file, _)| file).collect()).await?;
             if from.is_none() {
                 break;
@@ -154,6 +149,23 @@ impl Service {
             true => Ok(()),
             false => Err(FsError::NotPermitted("this user has too many sessions".into())),
         }
+    }
+
+    /// The warning for `ebb status` while the table of bodies takes no more of some user's files.
+    pub(crate) fn bodies_warning(&self) -> FsResult<Option<String>> {
+        let crowded = self.voter.peek(|_, r| r.crowded_bodies()).map_err(fs_error)??;
+        let Some(CrowdedBodies { bytes, largest }) = crowded else { return Ok(None) };
+        let roster = self.roster()?;
+        let share = largest.and_then(|(user, bytes)| {
+            Some(format!(", {} MiB of them for {}", bytes >> 20, roster.user_of(user)?.name))
+        });
+        Ok(Some(format!(
+            "the metadata servers hold {} MiB of small files that S3 doesn't have{}. Further small \
+             files may go to the data nodes, which is slower. Files of jobs stay until their job \
+             ends, and removed files until they are closed",
+            bytes >> 20,
+            share.unwrap_or_default()
+        )))
     }
 
     /// Notes the recall of a delegation, if a token has it.
@@ -216,5 +228,30 @@ impl Service {
             late.map(|((holder, _), _)| *holder).collect()
         });
         look.map_err(fs_error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_metaplane_protocol::lease::Watch;
+    use ebb_voter::leases::SharedLeases;
+
+    #[test]
+    fn one_user_gets_three_quarters_of_the_leases_and_lent_files() {
+        const STEP: usize = 50_000;
+        let (leases, files) =
+            (SharedLeases::default(), Vec::from_iter((2..).map(InodeId).take(STEP)));
+        leases.lead(0, 1);
+        let user_of = |n| if n == 1 { UserId(1) } else { UserId(2) };
+        let sessions = Vec::from_iter((1..=41).map(|n| (SessionId(n), user_of(n))));
+        let watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
+        let take = |session: SessionId| {
+            leases.share_out(&sessions);
+            leases.watch(session, &watch);
+            leases.lend(session, &files, STEP).map_or(0, |(_, lent)| lent)
+        };
+        assert_eq!((2..=41).map(SessionId).map(take).sum::<usize>(), 1_500_000);
+        assert_eq!(take(SessionId(1)), STEP);
     }
 }

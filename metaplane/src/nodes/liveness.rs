@@ -28,6 +28,8 @@ const PRESSURE_AGE_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub(crate) struct Heard {
     pub(crate) at: Instant,
+    /// When the last heartbeat arrived. A slow leader may not have answered that one yet.
+    pub(crate) arrived: Instant,
     pub(crate) boot: u128,
     /// The node is a memory node, which gets no room from a flush.
     pub(crate) is_in_memory: bool,
@@ -156,6 +158,13 @@ impl Liveness {
         self.table().since.elapsed()
     }
 
+    /// Notes that a node's process lives, before its heartbeat is answered (R101).
+    pub(crate) fn arrived(&self, node: NodeId, boot: u128) {
+        if let Some(heard) = self.table().heard.get_mut(&node).filter(|h| h.boot == boot) {
+            heard.arrived = Instant::now();
+        }
+    }
+
     /// Records a heartbeat. Returns the one before it.
     pub(crate) fn heard(&self, node: NodeId, what: Heard) -> Option<Heard> {
         self.table().heard.insert(node, what)
@@ -253,7 +262,7 @@ impl Liveness {
 
     /// Whether a node sent a heartbeat within `limit`.
     pub(crate) fn is_alive(&self, node: NodeId, limit: Duration) -> bool {
-        self.table().heard.get(&node).is_some_and(|h| h.at.elapsed() <= limit)
+        self.table().heard.get(&node).is_some_and(|h| h.arrived.elapsed() <= limit)
     }
 
     /// Whether a node reported no dirty data and no pins, under this map or a newer one.
@@ -325,7 +334,7 @@ impl Liveness {
                 NodeStatus {
                     node,
                     name,
-                    heartbeat_age_ms: Some(age),
+                    heartbeat_age_ms: Some(h.arrived.elapsed().as_millis() as u64),
                     clock_ahead_ms: h.clock_ahead_ms,
                     acked_map: h.map_version.0,
                     cores: h.stats.clone(),

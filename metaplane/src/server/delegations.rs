@@ -4,9 +4,9 @@
 use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
-use ebb_metaplane_protocol::batch::{ALL, Act, Applied, Batch, Batched, Change};
+use ebb_metaplane_protocol::batch::{ALL, Act, Applied, Batch, Batched};
 use ebb_metaplane_protocol::lease::LEASE;
-use ebb_metaplane_protocol::{FileKind, FsResult, Op};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op};
 use ebb_namespace::LookupState;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -117,11 +117,13 @@ impl Service {
     /// Recalls the delegations that a late batch waits for, and says `Again` until the log can take
     /// it. `false`: it changes nothing.
     fn make_way(&self, session: SessionId, batch: &Batch) -> FsResult<bool> {
-        let awaited = self.voter.peek(|_, r| r.awaited_by(session, batch)).map_err(fs_error)??;
-        let Some(dirs) = awaited else { return Ok(false) };
+        let awaited = self.voter.peek(|_, r| r.awaited_by(session, batch)).map_err(fs_error)?;
+        if let Err(FsError::Again { why, .. }) = &awaited {
+            self.recall_reserved(why)?;
+        }
+        let Some(dirs) = awaited? else { return Ok(false) };
         dirs.iter().try_for_each(|dir| self.recall(*dir, NOBODY, session).map(drop))?;
-        let grows = |c: &Change| c.body().is_some() || matches!(c.act, Act::Make { .. });
-        match dirs.is_empty() && !(batch.must_end && batch.changes.iter().any(grows)) {
+        match dirs.is_empty() {
             true => Ok(true),
             false => Err(ebb_namespace::again(ebb_namespace::why::DELEGATED)),
         }
@@ -217,7 +219,20 @@ impl Service {
     pub(crate) fn recall_below(&self, inode: InodeId) -> FsResult<Vec<(SessionId, u64)>> {
         let volume =
             |r: ebb_namespace::Reader<'_>| r.volume_of_inode(inode).unwrap_or(VolumeId::NONE);
-        let holders = self.voter.peek(|_, r| r.delegates(volume(r))).map_err(fs_error)??;
+        self.recall_in(self.voter.peek(|_, r| volume(r)).map_err(fs_error)?)
+    }
+
+    /// Recalls the delegations whose reserved names are in the way of a change, if that is `why` it
+    /// waits (R152).
+    pub(super) fn recall_reserved(&self, why: &str) -> FsResult<()> {
+        match why.strip_prefix(ebb_namespace::why::RESERVED).and_then(|id| id.parse().ok()) {
+            Some(account) => self.recall_in(VolumeId(account)).map(drop),
+            None => Ok(()),
+        }
+    }
+
+    fn recall_in(&self, volume: VolumeId) -> FsResult<Vec<(SessionId, u64)>> {
+        let holders = self.voter.peek(|_, r| r.delegates(volume)).map_err(fs_error)??;
         for (holder, _) in &holders {
             self.note_recall(*holder, ALL);
             self.voter.leases().want_names(*holder, ALL);
@@ -225,7 +240,8 @@ impl Service {
         Ok(holders)
     }
 
-    /// The same, and waits for their queues. It doesn't wait for a client that is away.
+    /// Like [`Self::recall_below`], and waits for their queues.
+    /// It doesn't wait for a client that is away.
     pub(crate) async fn take_queues(&self, inode: InodeId) -> FsResult<()> {
         let holders = self.recall_below(inode)?;
         let is_coming = |(holder, stamp): &(SessionId, u64)| {

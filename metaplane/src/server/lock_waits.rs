@@ -2,7 +2,8 @@
 //! (R74). A wait that would cause a deadlock is refused (EDEADLK), as in fcntl(2). The leader keeps
 //! this in memory only, not in the log: waiting clients repeat their request every second.
 
-use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
 use ebb_metaplane_protocol::lock::Lock;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,13 +23,22 @@ const OWNERS_MAX: usize = 64;
 /// An owner of locks, among all clients.
 pub(crate) type Locker = (SessionId, u64);
 
+/// The close of a descriptor.
+#[derive(Debug)]
+struct Close {
+    user: UserId,
+    /// Until then its session's locks on the file may be about to end.
+    until: Instant,
+}
+
 #[derive(Debug, Default)]
 struct Table {
     last: u64,
     /// By the waiting owner and a number: the lock that it waits for.
     waits: BTreeMap<(Locker, u64), (InodeId, Lock)>,
-    /// Until when a session's locks on a file may be about to end.
-    closing: BTreeMap<(InodeId, SessionId), Instant>,
+    closing: BTreeMap<(InodeId, SessionId), Close>,
+    /// How many of those each user has (R122).
+    closing_by_user: BTreeMap<UserId, usize>,
     /// When old closes were last removed.
     swept: Option<Instant>,
 }
@@ -52,22 +62,26 @@ impl LockWaits {
     }
 
     /// Records that a session closed a descriptor of a file on which it has locks.
-    pub(crate) fn closing(&self, session: SessionId, inode: InodeId) {
+    pub(crate) fn closing(&self, user: UserId, session: SessionId, inode: InodeId) {
         let now = Instant::now();
-        let Table { closing, swept, .. } = &mut *self.table();
+        let Table { closing, closing_by_user, swept, .. } = &mut *self.table();
         if swept.is_none_or(|at| at + CLOSE_MAX / 10 < now) {
-            closing.retain(|_, until| now < *until);
+            closing.retain(|_, close| now < close.until);
+            closing_by_user.clear();
+            closing.values().for_each(|close| *closing_by_user.entry(close.user).or_default() += 1);
             *swept = Some(now);
         }
-        if closing.len() < CLOSING_MAX {
-            closing.insert((inode, session), now + CLOSE_MAX);
+        let own = closing_by_user.entry(user).or_default();
+        if closing.len() < CLOSING_MAX && has_room(CLOSING_MAX, closing.len(), *own) {
+            let close = Close { user, until: now + CLOSE_MAX };
+            *own += usize::from(closing.insert((inode, session), close).is_none());
         }
     }
 
     /// Until when all locks of `lockers` on a file may be about to end. `None`: one of them isn't.
     pub(crate) fn closed_until(&self, inode: InodeId, lockers: &[Locker]) -> Option<Instant> {
         let closing = &self.table().closing;
-        lockers.iter().map(|(session, _)| closing.get(&(inode, *session)).copied()).min()?
+        lockers.iter().map(|(session, _)| Some(closing.get(&(inode, *session))?.until)).min()?
     }
 
     /// Begins to wait. Returns [`FsError::Deadlock`] if an owner whose lock is in the way waits,
@@ -117,13 +131,23 @@ mod tests {
         let (waits, file) = (LockWaits::default(), InodeId(7));
         let locker = |session| (SessionId(session), 1);
         assert_eq!(waits.closed_until(file, &[locker(1)]), None);
-        waits.closing(SessionId(1), file);
+        waits.closing(UserId(1), SessionId(1), file);
         let until = waits.closed_until(file, &[locker(1)]).expect("it may end");
         assert!(until > Instant::now());
         assert_eq!(waits.closed_until(file, &[locker(1), locker(2)]), None, "2 stays");
         assert_eq!(waits.closed_until(InodeId(8), &[locker(1)]), None, "another file");
-        waits.closing(SessionId(2), file);
+        waits.closing(UserId(1), SessionId(2), file);
         assert_eq!(waits.closed_until(file, &[locker(1), locker(2)]), Some(until));
+    }
+
+    #[test]
+    fn one_user_gets_three_quarters_of_the_remembered_closes() {
+        let waits = LockWaits::default();
+        (0..2 * CLOSING_MAX as u64)
+            .for_each(|n| waits.closing(UserId(1), SessionId(1), InodeId(n)));
+        assert!(waits.table().closing.len() <= CLOSING_MAX / 4 * 3);
+        waits.closing(UserId(2), SessionId(2), InodeId(1));
+        assert!(waits.closed_until(InodeId(1), &[(SessionId(2), 1)]).is_some());
     }
 
     #[test]

@@ -3,7 +3,8 @@
 //! Reads are linearizable and mutations are done exactly once, both by Raft and the state machine.
 //! A server that doesn't lead names the leader. Everything that a peer sends is checked before use:
 //! an invalid request is refused and counted, and has no other effect (I12). Requests in progress
-//! are bounded per connection (in ebb-rpc) and in total (here).
+//! are bounded per connection (in ebb-rpc) and per user (here). No request waits for a permit that
+//! all share, except on its way into the log (R150).
 
 pub(crate) mod access;
 pub(crate) mod admin;
@@ -24,6 +25,7 @@ mod through;
 use self::access::Caller;
 pub(crate) use self::mutate::Call;
 use crate::base::{count, fs_error};
+use crate::bucket::turns::Client;
 use crate::leader::users::Turns;
 use crate::service::Service;
 use bytes::Bytes;
@@ -46,8 +48,9 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tracing::Instrument;
 
-/// Most requests in progress, of all connections together.
-const REQUESTS_MAX: usize = 4096;
+/// Most commands of clients on their way through the log. The leader's own commands don't count, so
+/// they wait behind no more than these.
+pub(crate) const COMMANDS_MAX: usize = 4096;
 
 /// Limit of a token's request that goes into the log, unless it has bodies. The largest one
 /// has the target of a symbolic link.
@@ -60,14 +63,13 @@ const COSTLY: u32 = 32;
 pub(crate) struct Port {
     /// One service for each metadata shard, by the shard's number.
     shards: Vec<Arc<Service>>,
-    permits: Semaphore,
     /// The start is complete. Until then only other voters get replies.
     ready: Arc<AtomicBool>,
 }
 
 impl Port {
     pub(crate) fn new(shards: Vec<Arc<Service>>, ready: Arc<AtomicBool>) -> Self {
-        Self { shards, permits: Semaphore::new(REQUESTS_MAX), ready }
+        Self { shards, ready }
     }
 }
 
@@ -120,20 +122,14 @@ impl Port {
             peer.token.as_deref().map(|(claims, id)| service.caller(claims, *id, Some(&request)))
         };
         let mut caller = check();
-        // Calls that wait long (flush, shutdown) only take a permit of their connection.
         let watches = matches!(request, Request::Session(SessionCall::Watch(..)));
-        let waits = match &request {
-            Request::Mutate { op, .. } => op.touches().waits,
-            Request::Admin(_) | Request::Shard(_) => true,
-            _ => watches,
-        };
         let user = caller.as_ref().and_then(|caller| Some(caller.as_ref().ok()?.rights.user));
         let turns = user.map(|user| service.users.turns(user));
-        let mut _turn = None;
+        let mut turn = None;
         if let Some((all, weight)) = turns.as_ref().and_then(|turns| turn_of(turns, &request)) {
-            _turn = all.try_acquire_many(weight).ok();
-            if _turn.is_none() {
-                _turn = all.acquire_many(weight).await.ok();
+            turn = Arc::clone(all).try_acquire_many_owned(weight).ok();
+            if turn.is_none() {
+                turn = Arc::clone(all).acquire_many_owned(weight).await.ok();
                 // The user has chosen how long that took, and may have lost a right meanwhile.
                 caller = check();
             }
@@ -145,24 +141,33 @@ impl Port {
         let valid = caller.as_ref().and_then(|caller| caller.as_ref().ok());
         let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
         let event = service.event_of(peer, is_operator, &request);
-        let _permit = if waits { None } else { self.permits.acquire().await.ok() };
+        // A query returns its turn when it waits for S3. A change still needs it for the log.
+        let turn_of_query = turn.take_if(|_| matches!(request, Request::Query { .. }));
+        let client = Client::new(user.unwrap_or(UserId::OPERATOR), peer.connection, turn_of_query);
         let _busy = (!watches).then(|| service.voter.busy());
         let mut refusal = None;
-        let response = match caller {
-            None => service.respond(peer, None, request).await,
-            Some(Ok(_)) if let Some(e) = too_large(&request, frame) => access::failure(&request, e),
-            // Without the large future of the next arm.
-            Some(Ok(caller)) if caller.may_ask => match request {
-                Request::Query { session, query } => {
-                    Response::Query(service.query_of(&caller, session, query).await)
+        let response = client
+            .serve(async {
+                match caller {
+                    None => service.respond(peer, None, request).await,
+                    Some(Ok(_)) if let Some(e) = too_large(&request, frame) => {
+                        access::failure(&request, e)
+                    }
+                    // Without the large future of the next arm.
+                    Some(Ok(caller)) if caller.may_ask => match request {
+                        Request::Query { session, query } => {
+                            Response::Query(service.query_of(&caller, session, query).await)
+                        }
+                        other => access::failure(&other, FsError::Stale),
+                    },
+                    Some(Ok(caller)) => {
+                        Box::pin(service.respond_to_token(peer, &caller, request, &mut refusal))
+                            .await
+                    }
+                    Some(Err(e)) => access::failure(&request, e),
                 }
-                other => access::failure(&other, FsError::Stale),
-            },
-            Some(Ok(caller)) => {
-                Box::pin(service.respond_to_token(peer, &caller, request, &mut refusal)).await
-            }
-            Some(Err(e)) => access::failure(&request, e),
-        };
+            })
+            .await;
         if let Some(event) = event {
             service.audit_parts(peer, &event, &response);
             service.audit(peer, event, refusal.as_ref().or(response.error()));
@@ -191,7 +196,7 @@ fn patience_of(role: Role) -> Duration {
 }
 
 /// Which of its user's turns a request takes, and how many. Some read a whole table, or ask S3.
-fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Semaphore, u32)> {
+fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Arc<Semaphore>, u32)> {
     let weight = match request {
         Request::Mutate { op: Op::Lock { wait: true, .. }, .. } => {
             return Some((&turns.waiting, 1));
@@ -345,6 +350,11 @@ impl Service {
                 Err(FsError::Invalid(why))
             }
             SessionCall::Watch(session, watch) => {
+                if self.shard.is_first() {
+                    // Before the read, which a slow leader may not finish in time (R101). The
+                    // session outlasts the lease, under which its client uses delegations.
+                    self.sessions.renew(session);
+                }
                 // This read proves that a majority confirmed this leader after the client sent its
                 // call. So the next leader waits until the lease has ended (R55).
                 let lives = self.voter.read(|_, r| r.session_exists(session));
@@ -352,10 +362,6 @@ impl Service {
                 // The session may exist in the first metadata shard and be unknown in this one.
                 if !lives && !self.admit(session).await? {
                     return Err(FsError::SessionExpired);
-                }
-                if self.shard.is_first() {
-                    // So the session outlasts the lease, under which its client uses delegations.
-                    self.sessions.renew(session);
                 }
                 if watch.call == 0 {
                     return Ok(SessionReply::Watched(Default::default()));

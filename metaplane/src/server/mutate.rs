@@ -139,6 +139,7 @@ impl Service {
             if why == why::DELEGATED {
                 self.recall_for(session, &op)?;
             }
+            self.recall_reserved(&why)?;
             if let Some(place) = op.touches().adds.filter(|_| why == why::DELEGATED_BELOW) {
                 self.withheld.pause();
                 self.recall_below(place.dir)?;
@@ -181,6 +182,7 @@ impl Service {
             return Box::pin(self.rename_from(source, call, op)).await;
         }
         let Call { session, sequence, answered_below } = call;
+        let _permit = self.commands.acquire().await;
         let command = Command::Client { session, sequence, answered_below, op: op.clone() };
         match self.submit(command).await? {
             CommandReply::Op(decided) => Ok(decided),
@@ -197,6 +199,7 @@ impl Service {
             let known = self.voter.read(|_, r| r.remembered(session, sequence)).await;
             return Ok(known.map_err(fs_error)??.unwrap_or(Err(error)));
         }
+        let _permit = self.commands.acquire().await;
         let refuse = ShardCommand::Refuse { session, sequence, answered_below, error };
         match self.submit(Command::Shard(refuse)).await? {
             CommandReply::Op(decided) => Ok(decided),

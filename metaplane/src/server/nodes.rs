@@ -46,6 +46,7 @@ impl Service {
                 // Before the map is read: a stand-in that is decided later waits for this lease,
                 // and one that is being decided isn't in the map yet (R23).
                 let leased = self.nodes.liveness.begin_lease(node);
+                self.nodes.liveness.arrived(node, boot);
                 // Confirms that this process still leads: only the leader may give leases.
                 let (map, known, sessions) = self
                     .voter
@@ -61,6 +62,7 @@ impl Service {
                     let at = Instant::now();
                     let heard = Heard {
                         at,
+                        arrived: at,
                         is_in_memory: map.is_in_memory(node),
                         boot,
                         map_version,

@@ -5,7 +5,7 @@
 use crate::base::{UPLOAD_STEPS, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::token::Claims;
-use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
 use ebb_metaplane_protocol::lease::Lease;
 use ebb_metaplane_protocol::query::{KnownPart, LeasedPage, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Query, QueryReply};
@@ -87,7 +87,9 @@ impl Service {
                 Ok(QueryReply::Locked(look.await.map_err(fs_error)??))
             }
             Query::Closing(inode) => {
-                self.lock_waits.closing(session, *inode);
+                let holder = self.voter.peek(|_, r| r.holder_of(session)).map_err(fs_error)??;
+                let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
+                self.lock_waits.closing(user, session, *inode);
                 Ok(QueryReply::Locked(None))
             }
             Query::Jobs => {

@@ -146,6 +146,8 @@ impl Service {
             warnings.push("the cluster doesn't own the bucket now: nothing is stored".into());
         }
         warnings.extend(self.room_warning());
+        warnings.extend(self.bodies_warning()?);
+        warnings.extend(others.iter().flat_map(|other| other.warnings.clone()));
         for c in &cut_off {
             warnings.push(cut_off_text(c, map.groups_of(c.node).count()));
         }

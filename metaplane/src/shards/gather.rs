@@ -32,6 +32,7 @@ impl Service {
             recent_sync_ms: self.voter.log.recent_sync_ms(),
             jobs: c.jobs,
             unstored: self.flusher.unstored(),
+            warnings: Vec::from_iter(self.bodies_warning()?),
             wake_wanted: self.nodes.is_wake_wanted(&map),
         })
     }

@@ -228,6 +228,8 @@ impl Sim {
             for dir in ends.into_iter().chain(touches.inode.map(|inode| self.covering(c, inode))) {
                 self.recall(dir, None);
             }
+        } else if let Some(account) = why.strip_prefix(why::RESERVED) {
+            self.recall_all(VolumeId(account.parse().expect("a number")));
         } else if let Some(at) = touches.adds.filter(|_| why == why::DELEGATED_BELOW) {
             self.note("waits of long renames", c);
             self.recall_all(self.w.attr(at.dir).volume);

@@ -1,0 +1,175 @@
+//! Many requests or sessions of one user, and another user who must still be served while they hold
+//! all that they can (R150 to R152). `hogs` has the other tables that users share.
+
+use crate::common::until;
+use crate::hogs::{ada_is_served, send_as};
+use crate::tokens::{PATIENCE, Team};
+use ebb_client::{ClientError, FileSystem, Owner};
+use ebb_dataplane_protocol::auth::Role;
+use ebb_dataplane_protocol::{Body, SessionId};
+use ebb_metaplane_protocol::lease::Watch;
+use ebb_metaplane_protocol::op::{Publish, Replace, Source};
+use ebb_metaplane_protocol::roster::Change;
+use ebb_metaplane_protocol::*;
+use ebb_rpc::Identity;
+use ebb_s3::fault::{Fault, FaultKind};
+use ebb_s3::{Bucket, Condition, Metadata, Operation};
+use futures::StreamExt;
+use futures::future::join_all;
+use tokio::time::timeout;
+
+/// Another tool stores a file. Returns the look-up of it, for which the leader needs a HEAD.
+async fn cold_file(team: &Team, dir: &str, name: &str) -> Query {
+    let bucket = Bucket::connect(team.cluster.s3.bucket_config("tide")).await;
+    let (key, metadata) = (format!("{dir}/{name}"), Metadata::new());
+    bucket.put(&key, name.as_bytes().to_vec(), &metadata, &Condition::None).await.expect("put");
+    let (inode, operator) = (team.inode(dir).await, team.operator.cluster());
+    let is_listed = async || match operator
+        .query(Query::ReadNames { inode, after: Vec::new(), limit: 100 })
+        .await
+    {
+        Ok(QueryReply::Page { entries, .. }) => entries.iter().any(|e| e.name == name.as_bytes()),
+        other => panic!("{other:?}"),
+    };
+    until("the leader lists it", || async { is_listed().await.then_some(()) }).await;
+    Query::Lookup { parent: inode, name: name.into(), ahead: 0 }
+}
+
+/// The look-up of a file of Bob whose HEAD gets no reply.
+async fn slow_file(team: &Team) -> Request {
+    let delay = Fault::every(Operation::Head, FaultKind::Delay { ms: 20_000 });
+    team.cluster.s3.faults().add(delay.on_key("slow"));
+    Request::Query { session: SessionId(0), query: cold_file(team, "users/bob", "slow").await }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_that_wait_for_s3_hold_up_no_node_and_no_other_client() {
+    let team = Team::start(1).await;
+    let (_, slow) = tokio::join!(cold_file(&team, "users/ada", "cold"), slow_file(&team));
+    let with_key = Identity::new(team.cluster.key.clone(), Role::Client);
+    let with_token = Identity::new(team.token("bob").await, Role::Client);
+    let mut crowd = Vec::new();
+    // More than the leader has permits, and more than a user has turns.
+    for identity in [&with_key; 20].into_iter().chain([&with_token; 6]) {
+        crowd.push(send_as(&team, identity, vec![slow.clone(); 220]).await);
+    }
+    let others = async {
+        ada_is_served(&team).await;
+        let bob = team.fs("bob").await;
+        bob.write_file(b"/users/bob/g", b"new", 0o600, Owner::default()).await.expect("written");
+        assert_eq!(team.cluster.status().await.cut_off, []);
+    };
+    timeout(PATIENCE, others).await.expect("the others are served");
+    crowd.iter().for_each(|calls| calls.abort());
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_user_leaves_requests_to_s3_to_the_others() {
+    let team = Team::start(1).await;
+    let (_, slow) = tokio::join!(cold_file(&team, "users/ada", "cold"), slow_file(&team));
+    let with_token = Identity::new(team.token("bob").await, Role::Client);
+    let crowd = send_as(&team, &with_token, vec![slow; 220]).await;
+    let ada = team.fs("ada").await;
+    let read = timeout(PATIENCE, ada.read_file(b"/users/ada/cold")).await;
+    assert_eq!(read.expect("her HEAD doesn't wait for his").expect("read"), &b"cold"[..]);
+    crowd.abort();
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_is_renewed_while_many_calls_of_its_client_wait_for_s3() {
+    let team = Team::start(1).await;
+    let (slow, bob) = (slow_file(&team).await, team.liar(team.token("bob").await).await);
+    let calls = join_all((0..1_000).map(|_| bob.meta.call(&slow, 4 * PATIENCE)));
+    let renewal = Request::Session(SessionCall::renewal(bob.session));
+    let renewed = async {
+        let heads = || team.cluster.s3.faults().struck();
+        until("the calls wait", || async { (heads() >= 32).then_some(()) }).await;
+        bob.meta.call(&renewal, PATIENCE).await
+    };
+    tokio::select! {
+        _ = calls => panic!("the calls have ended"),
+        reply = renewed => assert_eq!(reply.expect("a reply").error(), None),
+    }
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_whose_bodies_stay_leaves_room_for_others_and_is_named_in_a_warning() {
+    let team = Team::start(1).await;
+    team.cluster.s3.faults().add(Fault::every(Operation::Put, FaultKind::Denied).on_key("/bob/"));
+    let (bob, ada) = (team.liar(team.token("bob").await).await, team.fs("ada").await);
+    let parent = team.inode("users/bob").await;
+    let put = |n: usize| {
+        let (name, source) = (n.to_string().into(), Source::Body(Body(vec![1; Body::BYTES_MAX])));
+        let replace = Replace::Nothing;
+        bob.op(Op::Publish(Publish { replace, parent, name, mode: 0, uid: 0, gid: 0, source }))
+    };
+    let puts = futures::stream::iter(0..3_000).map(put).buffered(8);
+    assert!(!puts.all(async |put| put != Err(FsError::TooLarge)).await);
+    let dir = ada.resolve(b"/users/ada").await.expect("there");
+    crate::bodies::put(&ada, &dir, 0, Body::BYTES_MAX).await;
+    assert_eq!(ada.figures().node_writes.count, 0, "her file has a body");
+    let warnings = team.cluster.status().await.warnings;
+    assert!(warnings.iter().any(|w| w.contains("191 MiB of them for bob")), "{warnings:?}");
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn many_workers_that_queue_their_puts_fill_a_quota_of_names_exactly() {
+    const QUOTA: u64 = 20_000;
+    let team = Team::start(1).await;
+    team.change(Change::Limit { path: "users/bob".into(), bytes: None, names: Some(QUOTA) }).await;
+    let (top, mut workers) = (team.inode("users/bob").await, Vec::new());
+    for n in 0..24 {
+        let fs = team.fs("bob").await;
+        let dir = fs.mkdir(top, format!("d{n}").as_bytes(), 0o755, Owner::default()).await;
+        workers.push((fs, dir.expect("made")));
+    }
+    let work = async |(fs, dir): &(FileSystem, Attr)| {
+        for made in 0_u64.. {
+            let (name, owner) = (made.to_string(), (0o644, Owner::default()));
+            match fs.put_small((dir, name.as_bytes()), owner, vec![1], (Replace::Any, false)).await
+            {
+                Ok(_) => {}
+                Err(ClientError::Fs(FsError::QuotaExceeded)) => {
+                    fs.sync_all().await.expect("no put that has returned is lost");
+                    return made;
+                }
+                Err(e) => panic!("{e}"),
+            }
+        }
+        unreachable!()
+    };
+    let made: u64 = join_all(workers.iter().map(work)).await.into_iter().sum();
+    // The volume's directory, and `f`.
+    assert_eq!(made + workers.len() as u64 + 2, QUOTA);
+    ada_is_served(&team).await;
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_create_that_needs_a_reserved_name_recalls_its_delegation() {
+    let team = Team::start(1).await;
+    let (holder, bob) = (team.liar(team.token("bob").await).await, team.fs("bob").await);
+    let (parent, name, mode, uid, gid) = (team.inode("users/bob").await, b"d".into(), 0o777, 0, 0);
+    let made = holder.op(Op::Mkdir { parent, name, mode, uid, gid }).await;
+    let Ok(OpReply::Attr(dir)) = made else { panic!("{made:?}") };
+    assert_eq!(holder.batch(Vec::new(), vec![dir.inode]).await.applied.delegated, [dir.inode]);
+    team.change(Change::Limit { path: "users/bob".into(), bytes: None, names: Some(4) }).await;
+    let give_back = async {
+        let mut watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
+        let call = |watch: &Watch| SessionCall::Watch(holder.session, watch.clone());
+        while let Response::Session(Ok(SessionReply::Watched(reply))) =
+            holder.call(Request::Session(call(&watch))).await
+            && reply.names.is_empty()
+        {
+            (watch.epoch, watch.call) = (reply.epoch, watch.call + 1);
+        }
+        holder.batch(vec![batch::Change::returns(batch::ALL)], Vec::new()).await;
+    };
+    let both = futures::future::join(bob.mkdir(parent, b"last", mode, Owner::default()), give_back);
+    timeout(PATIENCE, both).await.expect("a recall comes").0.expect("the last name");
+    team.cluster.stop().await;
+}
