@@ -189,7 +189,7 @@ impl Shared {
         open.into_iter().for_each(OpenInode::refresh_if_due);
     }
 
-    /// Adds a cache of bytes. It may have old bytes of the files that an earlier process has opened.
+    /// Adds a cache of bytes. It may have old bytes of files that an earlier process has opened.
     pub(crate) fn add_byte_cache(&self, drop_bytes: DropBytes) {
         self.refreshes.caches().push(drop_bytes);
         let since = crate::base::now().0.saturating_sub(TAKEOVER_MAX.as_nanos() as i64);

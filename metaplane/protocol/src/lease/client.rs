@@ -111,8 +111,8 @@ pub struct Cache {
     /// Counts removals from the cache.
     clock: u64,
     dropped: HashMap<InodeId, u64>,
-    /// For some of these inodes: the latest lease whose reply came too late to be cached. The leader
-    /// has noted it, and would recall it at this client's next change (R84).
+    /// For some of these inodes: the latest lease whose reply came too late to be cached. The
+    /// leader has noted it, and would recall it at this client's next change (R84).
     unused: HashMap<InodeId, u64>,
     /// Replies to requests from before this time aren't cached.
     floor: u64,
