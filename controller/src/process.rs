@@ -235,7 +235,7 @@ mod tests {
         let code = "import ctypes, os, threading
 threading.Thread(target=lambda: (os.read(0, 1), os._exit(0))).start()
 ctypes.CDLL(None).pthread_exit(0)";
-        let mut python = Command::new("python3");
+        let mut python = std::process::Command::new("python3");
         let mut child = python.args(["-c", code]).stdin(Stdio::piped()).spawn().expect("python3");
         let pid = Pid::from_raw(child.id() as i32);
         let until = |holds: &dyn Fn() -> bool| {

@@ -19,6 +19,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import harness
 from front import refuse
 from guest import errno_of, overdue
 from harness import (
@@ -224,6 +225,17 @@ def test_changes_wait_while_the_leader_does_not_answer():
         check(statistics.median(times) < 0.6, f"calls have returned for {times} s")
 
 
+def until_waiting(program):
+    """Returns when a program has stopped using the processor."""
+    seen = []
+
+    def waits():
+        seen.append(Path(f"/proc/{program.pid}/schedstat").read_text())
+        return seen[-10:] == seen[-1:] * 10
+
+    wait_for("a call to wait", waits)
+
+
 @also_delegated
 def test_a_signal_ends_a_call_that_waits_for_the_queue():
     with cluster(nodes=1) as c:
@@ -235,13 +247,7 @@ def test_a_signal_ends_a_call_that_waits_for_the_queue():
             program.stdout.readline()
             expect_delegated(d)
             with standing_still(c.pid("meta")):
-                seen = []
-
-                def waits():
-                    seen.append(Path(f"/proc/{program.pid}/schedstat").read_text())
-                    return seen[-10:] == seen[-1:] * 10
-
-                wait_for("a call to wait", waits)
+                until_waiting(program)
                 program.send_signal(signal.SIGINT)
                 begun = time.monotonic()
                 name, error = program.communicate(timeout=20)[0].split()
@@ -499,3 +505,59 @@ def test_the_operators_link_ends_after_seven_days():
         shown = c.ebb("token", "show", "--json", inside=["env", f"EBB_TOKEN={token}"])
         days = (json.loads(shown.stdout)["until"] - time.time()) / 86_400
         check(6.99 < days <= 7, f"it ends after {days} days")
+
+
+@also_delegated
+def test_a_directory_that_is_slow_to_list_is_compared_after_20_times_as_long():
+    with cluster(s3="any", nodes=1) as c:
+        fill(d := directory(c.mount() / "d"))
+        c.ebb("flush", "--wait")
+        c.s3.front.rule = lambda r: time.sleep(0.5) if r.op == "LIST" else None
+        times = []
+        for name in "first", "second", "third":
+            expect_delegated(d)
+            c.s3.put(f"d/{name}")
+            times.append(seconds_until(name, lambda: name in names_in(d)))
+        return check_times("with listings of 0.5 s", times, 20 * 0.55 + 1)
+
+
+@also_delegated
+def test_a_signal_from_another_pid_namespace_ends_a_call_after_20_seconds():
+    if os.geteuid():
+        raise harness.Skipped("a PID namespace needs root")
+    with cluster(nodes=1) as c:
+        (m := c.dir.parent / "m").mkdir()
+        c.mounts.append(m)
+        command = ["unshare", "--pid", "--fork", harness.EBB, "mount", "--foreground", m]
+        subprocess.Popen(command, env=c.env())
+        wait_for("the mount", lambda: os.path.ismount(m))
+        (directory(m / "d") / "sub").mkdir()
+        program = subprocess.Popen(
+            [sys.executable, "-c", MKDIRS], cwd=m / "d/sub", stdout=subprocess.PIPE, text=True
+        )
+        program.stdout.readline()
+        expect_delegated(m / "d")
+        with standing_still(c.pid("meta")):
+            begun = time.monotonic()
+            until_waiting(program)
+            program.send_signal(signal.SIGINT)
+            error = program.communicate(timeout=40)[0].split()[1]
+            took = time.monotonic() - begun
+        check(error in ("EIO", "EINTR") and took > 19, f"{error} after {took:.1f} s")
+        return check_times(error, [took], 21)
+
+
+def test_a_lost_request_to_the_embedded_s3_server_delays_a_down_by_seconds():
+    """A request to another server would block its key for a minute or more."""
+    with cluster(nodes=1) as c:
+        (f := c.mount() / "f").write_bytes(bytes(2 << 20))
+        harness.stand_still(c.pid("s3"))
+        flush = subprocess.Popen([harness.EBB, "flush", "--wait"], env=c.env())
+        wait_for("the request to be overdue", lambda: c.warnings())
+        c.kill9("s3")
+        f.unlink()
+        begun = time.monotonic()
+        c.down()
+        took = time.monotonic() - begun
+        flush.kill()
+        return check_times("`ebb down`", [took], 15 + 10)

@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 const ROOT: InodeId = InodeId::ROOT;
 const ADA: UserId = UserId(1);
 const BOB: UserId = UserId(2);
-const LARGE: [u8; Body::BYTES_MAX] = [1; Body::BYTES_MAX];
+static LARGE: [u8; Body::BYTES_MAX] = [1; Body::BYTES_MAX];
 /// What such a body counts.
 const WEIGHT: usize = Body::BYTES_MAX - (2 << 10);
 
