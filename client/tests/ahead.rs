@@ -214,6 +214,11 @@ async fn a_fetch_is_bounded_and_leaves_out_files_that_each_open_must_compare() {
     })
     .await;
     writer.set_xattr(top, b"user.ebb.outside", b"open", XattrMode::Any).await.expect("set");
-    assert!(fetch(&fs, file, &[file, top]).await.ahead.is_empty());
+    let alone = fs.cluster().query(Query::Fetch(file, Ahead::default())).await;
+    assert!(matches!(alone, Ok(QueryReply::Fetched(None))), "{alone:?}");
+    write(&writer, &mut Tree::new(), "elsewhere".into(), vec![1]).await;
+    flush(&writer).await;
+    let elsewhere = writer.resolve(b"elsewhere").await.expect("there").inode;
+    assert!(fetch(&fs, elsewhere, &[file, top]).await.ahead.is_empty());
     cluster.stop().await;
 }

@@ -56,8 +56,8 @@ impl S3Health {
         self.state().answered.is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Opens the breaker at once: a request waited the full time without a reply. It stays closed if
-    /// S3 has answered others meanwhile: then the request has waited for its turn.
+    /// Opens the breaker at once: a request waited the full time without a reply. It stays closed
+    /// if S3 has answered others meanwhile: then the request has waited for its turn.
     pub(crate) fn silent(&self, why: &str) {
         if self.has_answered_within(BUSY) {
             return;

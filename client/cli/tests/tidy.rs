@@ -574,7 +574,10 @@ fn pages_for_users_name_no_tests_and_no_rules() {
     let is_test =
         |w: &str| w.starts_with("test_") || w.matches('_').count() > 1 && tests.contains(w);
     let is_invariant = |w: &str| w.strip_prefix('I').is_some_and(|n| n.parse::<u8>().is_ok());
-    let hit = |l: &str| words(l).any(|w| is_test(w) || rule_number(w).is_some() || is_invariant(w));
+    let hit = |line: &str| {
+        let line = line.replace("Cloudflare R2", "a product");
+        words(&line).any(|w| is_test(w) || rule_number(w).is_some() || is_invariant(w))
+    };
     let mut offenders = Vec::new();
     for path in links(for_users).filter_map(|link| normal(&Path::new("docs").join(link))) {
         for s in sources.iter().filter(|s| Path::new(&s.path) == path) {

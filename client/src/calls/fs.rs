@@ -138,7 +138,7 @@ impl FileSystem {
 
     /// Sets a function that is called when another client or tool has changed the bytes of an open
     /// file. Reads that begin after the call return the new bytes, or ESTALE.
-    pub fn on_changed_bytes(&self, drop_bytes: crate::DropBytes) {
+    pub fn on_changed_bytes(&self, drop_bytes: crate::open::refresh::DropBytes) {
         self.shared.add_byte_cache(drop_bytes);
     }
 

@@ -98,8 +98,8 @@ fn weight(changes: &[Change]) -> u64 {
 }
 
 impl Reader<'_> {
-    /// Whether changes are within a directory's quota, and near its owner's share of bodies. A token
-    /// could otherwise collect ended sessions, and use them when there is no room.
+    /// Whether changes are within a directory's quota, and near its owner's share of bodies. A
+    /// token could otherwise collect ended sessions, and use them when there is no room.
     fn has_room_for(&self, of: SessionId, dir: &Inode, run: &[Change]) -> bool {
         let bytes = run.iter().filter_map(Change::body).map(|body| body.0.len() as u64).sum();
         self.check_quota(dir, names(run), bytes) != Err(FsError::QuotaExceeded)

@@ -5,8 +5,8 @@
 //! until its last close.
 //!
 //! Names are limited exactly: a session with delegations in a volume *reserves* a name there for
-//! each inode number that it has (R152). Bytes are checked at the grant, not at the write: a client may write
-//! to the end of a file's last 16 MiB without a new grant.
+//! each inode number that it has (R152). Bytes are checked at the grant, not at the write: a client
+//! may write to the end of a file's last 16 MiB without a new grant.
 
 use crate::Reader;
 use crate::body::weight_of;
@@ -175,7 +175,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether a volume has its limit of files without a name. Each has records, even if it is empty.
+    /// Whether a volume has its limit of files without a name. Each has records, even if it is
+    /// empty.
     fn has_many_nameless(&self, volume: VolumeId) -> FsResult<bool> {
         let is_full = |a: Account| a.used.nameless_files >= a.limits.names.max(NAMELESS_FILES_MIN);
         Ok(self.account(quota_account(volume))?.is_some_and(is_full))
@@ -195,8 +196,8 @@ impl Reader<'_> {
         }
     }
 
-    /// How many more names sessions may reserve in an account. Some stay for requests, so that these
-    /// rarely wait for a recall. `None`: there is no limit.
+    /// How many more names sessions may reserve in an account. Some stay for requests, so that
+    /// these rarely wait for a recall. `None`: there is no limit.
     pub(crate) fn reservable_names(&self, account: VolumeId) -> FsResult<Option<u64>> {
         let limited = self.account(account)?.filter(|a| a.limits.names != u64::MAX);
         let taken = |a: &Account| a.used.names + a.reserved.names + TIGHT.names;

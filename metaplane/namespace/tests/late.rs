@@ -174,7 +174,7 @@ fn check_each_use(name: &str, holds: impl Fn(Paused, Use) -> bool) {
 }
 
 #[test]
-fn a_late_unlink_spares_a_file_that_another_client_has_used_whatever_the_clocks_show() {
+fn a_late_unlink_spares_a_file_that_another_client_has_used_with_any_clock() {
     check_each_use("closed", |mut it, how| {
         assert_eq!(it.send(1, &[it.remove(it.closed, "closed")]), Ok(true));
         it.w.lookup(it.dir, "closed").is_ok() == (how != Use::Read)
@@ -182,7 +182,7 @@ fn a_late_unlink_spares_a_file_that_another_client_has_used_whatever_the_clocks_
 }
 
 #[test]
-fn a_late_chmod_is_skipped_only_after_a_change_whatever_the_clocks_show() {
+fn a_late_chmod_is_skipped_only_after_a_change_with_any_clock() {
     check_each_use("closed", |mut it, how| {
         assert_eq!(it.send(1, &[it.set(it.closed, 0o123, None)]), Ok(true));
         let is_unchanged = matches!(how, Use::Read | Use::KeepOpen | Use::OpenToWrite | Use::Lock);

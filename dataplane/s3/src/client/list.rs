@@ -110,10 +110,15 @@ fn is_in_order(page: &ListPage) -> bool {
     keys.filter(|key| !key.ends_with('/')).is_sorted_by(|a, b| a == b || precedes(a, b))
 }
 
-/// Some servers repeat the common prefix that `start_after` names.
+/// Some servers repeat the common prefix that `start_after` names. A shorter common prefix counts:
+/// it stands for keys after `start_after`.
 fn has_entry_after(page: &ListPage, start_after: Option<&str>) -> bool {
+    let Some(start) = start_after else {
+        return !page.objects.is_empty() || !page.prefixes.is_empty();
+    };
+    let contains_start = |prefix: &String| start != prefix && start.starts_with(prefix);
     let mut entries = page.objects.iter().map(|object| &object.key).chain(&page.prefixes);
-    entries.any(|entry| start_after.is_none_or(|start| precedes(start, entry)))
+    entries.any(|entry| precedes(start, entry)) || page.prefixes.iter().any(contains_start)
 }
 
 #[cfg(test)]

@@ -288,7 +288,8 @@ impl Incoming {
     }
 
     /// Writes a piece. Returns the complete file, synced, after the last one. A first piece
-    /// replaces an incomplete snapshot. A piece whose reply was lost may come again. Blocks on disk.
+    /// replaces an incomplete snapshot. A piece whose reply was lost may come again. Blocks on
+    /// disk.
     pub(crate) fn add(&mut self, piece: SnapshotPiece) -> io::Result<Option<SnapshotFile>> {
         let SnapshotPiece { vote, meta, offset, total, bytes } = piece;
         if offset == 0 {

@@ -1,6 +1,6 @@
 //! The faults of a run: crashes between and within disk operations, orderly stops, lost
-//! directories, slow disks and links, bad networks, partitions, paused nodes, unexpected elections, and
-//! changes of the voters.
+//! directories, slow disks and links, bad networks, partitions, paused nodes, unexpected elections,
+//! and changes of the voters.
 
 use super::net::{Link, Weather};
 use super::world::{World, address};
