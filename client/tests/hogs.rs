@@ -557,3 +557,66 @@ async fn a_core_forgets_the_writes_of_a_session_that_has_ended() {
     until("there is room again", || async { (fill().await.1 >= 500).then_some(()) }).await;
     team.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_users_locks_and_remembered_replies_are_limited() {
+    let team = Team::start(1).await;
+    let (token, fs) = (team.token("bob").await, team.fs("bob").await);
+    let mut files = Vec::new();
+    for n in 0..256 {
+        let path = format!("/users/bob/{n}");
+        fs.write_file(path.as_bytes(), b"", 0o600, Owner::default()).await.expect("written");
+        files.push(fs.resolve(path.as_bytes()).await.expect("there").inode);
+    }
+    let lock = |inode, n: u64, mode| {
+        let lock = lock::Lock { owner: 1, start: 2 * n, end: 2 * n, mode, pid: 0 };
+        Op::Lock { inode, file: 1, lock, wait: false }
+    };
+    // Each session locks 4,096 ranges, and confirms no reply.
+    let send = async |liar: &Liar, sequence: u64, answered_below: u64, op| {
+        let (sequence, answered_below) = (Sequence(sequence), Sequence(answered_below));
+        let (session, dropped, kept) = (liar.session, Vec::new(), Vec::new());
+        let request = Request::Mutate { session, sequence, answered_below, op, dropped, kept };
+        match liar.meta.call(&request, PATIENCE).await.expect("a reply") {
+            Response::Op(reply) => reply.map(drop),
+            _ => Ok(()),
+        }
+    };
+    let take = async |files: &[InodeId]| {
+        let liar = team.liar(token.clone()).await;
+        for &inode in files {
+            liar.open(inode, OpenMode::default()).await;
+        }
+        let locks = (0..4_096).map(|n| {
+            let op = lock(files[n as usize % files.len()], n, LockMode::Shared);
+            send(&liar, 1_000 + n, 1_000, op)
+        });
+        let taken = futures::stream::iter(locks).buffered(32);
+        let taken = taken.filter(|reply| std::future::ready(reply.is_ok())).count().await;
+        (liar, taken)
+    };
+    let liars = join_all(files.chunks(16).map(take)).await;
+    assert_eq!(liars.iter().map(|(_, taken)| taken).sum::<usize>(), 65_536);
+    let (late, inode) = (team.liar(token.clone()).await, files[0]);
+    let nothing = || Op::Release { handles: Vec::new() };
+    let next = std::sync::atomic::AtomicU64::new(100);
+    let next = || next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    until("a change far after the oldest one to wait", || async {
+        matches!(send(&late, next(), 0, nothing()).await, Err(FsError::Again { .. })).then_some(())
+    })
+    .await;
+    late.open(inode, OpenMode::default()).await;
+    assert_eq!(late.op(lock(inode, 1 << 20, LockMode::Shared)).await, Err(FsError::NoLocks));
+    let ada = ada_is_served(&team).await;
+    let hers = ada.resolve(b"/users/ada/g").await.expect("there").inode;
+    let ada = team.liar(team.token("ada").await).await;
+    ada.open(hers, OpenMode::default()).await;
+    assert!(ada.op_as(ada.session, 100, lock(hers, 0, LockMode::Shared)).await.is_ok());
+    // The end of a session gives its room back.
+    late.call(Request::Session(SessionCall::Close(liars[0].0.session))).await;
+    until("room for a lock", || async {
+        late.op(lock(inode, 1 << 20, LockMode::Shared)).await.ok()
+    })
+    .await;
+    team.cluster.stop().await;
+}

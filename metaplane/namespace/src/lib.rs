@@ -80,6 +80,7 @@ pub use query::again;
 pub use quota::{FAR_BYTES, quota_account};
 pub use reader::{DirPage, DirtyInode, FlushStage, Left, MachineCounts, Reader, Revalidation};
 pub use revert::Change;
+pub use session::SessionRecords;
 pub use transfer::Prepared;
 pub use walks::Walk;
 

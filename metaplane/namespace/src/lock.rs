@@ -19,6 +19,7 @@ use ebb_metaplane_protocol::lock::{END_OWNER, Lock, LockMode, Locked, NO_FILE, e
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// A locked range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
@@ -201,8 +202,7 @@ impl Ctx<'_> {
             let made_at = self.made_at;
             self.update(inode, |n| n.last.note_use(made_at))?;
         }
-        self.put_locks_of(session, inode, &held);
-        Ok(())
+        self.put_locks_of(session, inode, &held)
     }
 
     /// Unlocks the ranges that were locked through an open file of a session.
@@ -214,18 +214,18 @@ impl Ctx<'_> {
     ) -> FsResult<()> {
         let mut held = self.read().locks(inode)?;
         held.retain(|h| h.session != session || h.file != file);
-        self.put_locks_of(session, inode, &held);
-        Ok(())
+        self.put_locks_of(session, inode, &held)
     }
 
     /// Stores a file's locks after a change by `session`.
-    fn put_locks_of(&mut self, session: SessionId, inode: InodeId, held: &[Held]) {
-        self.put_locks(inode, held);
+    fn put_locks_of(&mut self, session: SessionId, inode: InodeId, held: &[Held]) -> FsResult<()> {
+        self.put_locks(inode, held)?;
         let place = key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]);
         match held.iter().any(|h| h.session == session) {
             true => self.kv.put(&place, &[]),
             false => self.kv.delete(&place),
         }
+        Ok(())
     }
 
     /// Claims the end of a file. Opens the file, unless `handle` has it open.
@@ -250,12 +250,22 @@ impl Ctx<'_> {
         Ok(opened)
     }
 
-    pub(crate) fn put_locks(&mut self, inode: InodeId, held: &[Held]) {
+    /// Replaces a file's locks, and updates the counts of their sessions.
+    pub(crate) fn put_locks(&mut self, inode: InodeId, held: &[Held]) -> FsResult<()> {
+        let mut added: BTreeMap<SessionId, i32> = BTreeMap::new();
+        // A repair replaces a record that can't be read.
+        for (locks, each) in [(&self.read().locks(inode).unwrap_or_default()[..], -1), (held, 1)] {
+            locks.iter().for_each(|lock| *added.entry(lock.session).or_default() += each);
+        }
+        for (session, added) in added.into_iter().filter(|(_, added)| *added != 0) {
+            self.update_session(session, |s| s.locks = s.locks.saturating_add_signed(added))?;
+        }
         let place = key(LOCK, &[&be(inode.0)]);
         match held.is_empty() {
             true => self.kv.delete(&place),
             false => self.kv.put(&place, &codec::encode(&held.to_vec())),
         }
+        Ok(())
     }
 
     /// Ends a session's locks on a file.
@@ -263,8 +273,7 @@ impl Ctx<'_> {
         self.kv.delete(&key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]));
         let mut held = self.read().locks(inode)?;
         held.retain(|h| h.session != session);
-        self.put_locks(inode, &held);
-        Ok(())
+        self.put_locks(inode, &held)
     }
 
     /// Repair: deletes locks of sessions that have no record of them.
@@ -272,8 +281,7 @@ impl Ctx<'_> {
         let mut held = self.read().locks(inode)?;
         let r = self.read();
         held.retain(|h| r.has_locks(h.session, inode));
-        self.put_locks(inode, &held);
-        Ok(())
+        self.put_locks(inode, &held)
     }
 }
 

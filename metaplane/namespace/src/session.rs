@@ -35,10 +35,28 @@ pub(crate) struct Session {
     pub(crate) replies: u64,
     /// Number of open handles.
     pub(crate) handles: u32,
+    /// Number of locked ranges.
+    pub(crate) locks: u32,
     pub(crate) tenure: Tenure,
 }
 
+/// The numbers of a session's records in the state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SessionRecords {
+    /// Open handles.
+    pub handles: u64,
+    /// Locked ranges.
+    pub locks: u64,
+    /// Remembered replies.
+    pub replies: u64,
+}
+
 impl Session {
+    fn records(&self) -> SessionRecords {
+        let (handles, locks) = (self.handles.into(), self.locks.into());
+        SessionRecords { handles, locks, replies: self.replies }
+    }
+
     fn replies_max(&self) -> u64 {
         if self.holder.is_some() { REPLIES_PER_TOKEN_SESSION_MAX } else { REPLIES_PER_SESSION_MAX }
     }
@@ -106,10 +124,10 @@ impl Reader<'_> {
         self.counter(Counter::Sessions)
     }
 
-    /// All sessions of tokens in order, each with its number of handles.
-    pub fn holders(&self) -> FsResult<Vec<(SessionId, Holder, u32)>> {
+    /// All sessions of tokens in order, each with the numbers of its records.
+    pub fn holders(&self) -> FsResult<Vec<(SessionId, Holder, SessionRecords)>> {
         let all = self.all_sessions()?.into_iter();
-        Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.handles))).collect())
+        Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.records()))).collect())
     }
 
     /// Those that a data node may serve, unless it has this version. One whose user has lost a
@@ -216,6 +234,7 @@ impl Ctx<'_> {
             answered_below: Sequence(0),
             replies: 0,
             handles: 0,
+            locks: 0,
             tenure: Tenure::default(),
         };
         self.put_session(id, &session);

@@ -443,7 +443,7 @@ impl Ctx<'_> {
             self.kv.put(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]), &[to]);
             self.update_session(session, |s| s.handles = s.handles.saturating_sub(1))?;
         }
-        self.kv.delete(&key(LOCK, &[&be(id.0)]));
+        self.put_locks(id, &[])?;
         // Must come before the record with the etag is deleted.
         let owned = n.view.backing.as_ref().map(|b| b.key.clone());
         let mut state = None;
@@ -615,7 +615,7 @@ impl Ctx<'_> {
         for lock in &locks {
             self.kv.put(&key(SESSION_LOCK, &[&be(lock.session.0), &be(id.0)]), &[]);
         }
-        self.put_locks(id, &locks);
+        self.put_locks(id, &locks)?;
         if writers_ended { self.fence(id) } else { Ok(()) }
     }
 

@@ -7,9 +7,10 @@ use crate::base::{Stop, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::share::has_room;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
-use ebb_metaplane_protocol::{Command, FsError, FsResult, Request, SessionCall};
+use ebb_metaplane_protocol::lock::{END_OWNER, LockMode};
+use ebb_metaplane_protocol::{Command, FsError, FsResult, Op, Request, SessionCall};
 use ebb_namespace::limits::SESSIONS_MAX;
-use ebb_namespace::{CrowdedBodies, FAR_BYTES, quota_account};
+use ebb_namespace::{CrowdedBodies, FAR_BYTES, SessionRecords, quota_account};
 use ebb_rpc::awake::Instant;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,6 +25,12 @@ const WAITING_MAX: usize = 256;
 const ERRANDS_MAX: usize = 8;
 /// Open handles of all sessions of a user, in one metadata shard.
 const HANDLES_PER_USER_MAX: u64 = 262_144;
+/// Locked ranges of these sessions. Above it they can only unlock whole files.
+const LOCKS_PER_USER_MAX: u64 = 65_536;
+/// Remembered replies of these sessions,
+const REPLIES_PER_USER_MAX: u64 = 65_536;
+/// above which each session may have only so many unconfirmed changes.
+const REPLIES_PER_SESSION_MIN: u64 = 16;
 /// A token's session ends if it keeps a delegation for this long after the recall.
 const RECALLED_MAX: Duration = Duration::from_secs(30);
 /// Handles that one step of a scan reads.
@@ -51,7 +58,8 @@ impl Turns {
 struct State {
     /// At most one entry for each user of the roster.
     turns: HashMap<UserId, Arc<Turns>>,
-    too_many_handles: HashSet<UserId>,
+    /// The sums over each user's sessions.
+    records: HashMap<UserId, SessionRecords>,
     /// Volumes with more dirty data than their quota, and users whose jobs have. `true`: far more.
     overfull: HashMap<VolumeId, bool>,
     /// Recalled delegations of tokens: the stamp, and the time of the first recall.
@@ -77,9 +85,35 @@ impl Users {
         Arc::clone(self.state().turns.entry(user).or_insert_with(|| Arc::new(new())))
     }
 
-    pub(crate) fn check_handles(&self, user: UserId) -> FsResult<()> {
-        match self.state().too_many_handles.contains(&user) {
-            true => Err(FsError::NotPermitted("this user has too many open files".into())),
+    fn records(&self, user: UserId) -> SessionRecords {
+        self.state().records.get(&user).copied().unwrap_or_default()
+    }
+
+    /// Refuses an operation that may add a handle or a lock, if its user has the most of those.
+    pub(crate) fn check_records(&self, user: UserId, op: &Op) -> FsResult<()> {
+        match op {
+            // An unlock in the middle of a range makes two of it.
+            Op::Lock { lock, .. }
+                if (lock.mode, lock.start, lock.end) != (LockMode::Unlock, 0, u64::MAX)
+                    && lock.owner != END_OWNER
+                    && self.records(user).locks >= LOCKS_PER_USER_MAX =>
+            {
+                Err(FsError::NoLocks)
+            }
+            _ if op.opens() && self.records(user).handles >= HANDLES_PER_USER_MAX => {
+                Err(FsError::NotPermitted("this user has too many open files".into()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Says `Again` to a change that comes so far after its session's oldest unanswered one, if its
+    /// user has the most remembered replies. The oldest change is never refused.
+    pub(crate) fn check_replies(&self, user: UserId, distance: u64) -> FsResult<()> {
+        match distance >= REPLIES_PER_SESSION_MIN
+            && self.records(user).replies >= REPLIES_PER_USER_MAX
+        {
+            true => Err(ebb_namespace::again(ebb_namespace::why::REPLIES)),
             false => Ok(()),
         }
     }
@@ -195,12 +229,14 @@ impl Service {
             return Ok(());
         }
         let sessions = self.voter.peek(|_, r| r.holders()).map_err(fs_error)??;
-        let mut handles: HashMap<UserId, u64> = HashMap::new();
-        for (_, holder, open) in &sessions {
-            *handles.entry(holder.user).or_default() += u64::from(*open);
+        let mut records: HashMap<UserId, SessionRecords> = HashMap::new();
+        for (_, holder, own) in &sessions {
+            let sum = records.entry(holder.user).or_default();
+            sum.handles += own.handles;
+            sum.locks += own.locks;
+            sum.replies += own.replies;
         }
-        handles.retain(|_, open| *open >= HANDLES_PER_USER_MAX);
-        self.users.state().too_many_handles = handles.into_keys().collect();
+        self.users.state().records = records;
         let users: Vec<_> = sessions.iter().map(|(id, holder, _)| (*id, holder.user)).collect();
         self.voter.leases().share_out(&users);
         for session in self.keep_recalled_names()? {

@@ -234,9 +234,7 @@ impl Service {
     fn check_op(&self, caller: &Caller, session: SessionId, op: &Op) -> FsResult<()> {
         let needs = op.needs();
         self.check_all(caller, session, needs.iter().copied())?;
-        if op.opens() {
-            self.users.check_handles(caller.rights.user)?;
-        }
+        self.users.check_records(caller.rights.user, op)?;
         if !op.grants_write() || !self.users.has_overfull() {
             return Ok(());
         }
@@ -288,6 +286,11 @@ impl Service {
                 Response::Query(self.query_of(caller, session, query).await)
             }
             Request::Mutate { session, sequence, answered_below, ref op, .. } => {
+                // This comes first, because a refusal is remembered, too.
+                let distance = sequence.0.saturating_sub(answered_below.0);
+                if let Err(again) = self.users.check_replies(caller.rights.user, distance) {
+                    return Response::Op(Err(again));
+                }
                 let Err(e) = self.check_op(caller, session, op) else {
                     return self.respond(peer, Some(caller), request).await;
                 };
