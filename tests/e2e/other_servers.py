@@ -1,12 +1,13 @@
 """S3 servers that differ from AWS and MinIO, as the front plays them (R147)."""
 
+import json
 import os
 import random
 import re
 import threading
 
 from buckets import KEY
-from front import refuse, reply
+from front import LOSE_REQUEST, refuse, reply
 from harness import check, cluster, wait_for
 
 MIB = 1 << 20
@@ -207,3 +208,24 @@ def test_an_idle_cluster_reads_its_owner_object_and_makes_no_version_of_it():
         wait_for("two looks", lambda: len(c.s3.front.seen(under=".ebb/owner")) >= 2)
         sent = [r.op for r in c.s3.front.seen(under=".ebb/owner")]
         check(set(sent) == {"HEAD"}, sent)
+
+
+def test_a_late_put_of_a_failed_down_does_not_give_the_bucket_away():
+    with cluster(s3="any", nodes=1) as c:
+        front, lost = c.s3.front, []
+
+        def lose(r):
+            if r.op == "PUT" and r.key == ".ebb/owner" and b'"asleep":true' in r.body:
+                lost.append(r.message)
+                return LOSE_REQUEST
+
+        def is_asleep():
+            return json.loads(c.s3.get(".ebb/owner"))["asleep"]
+
+        front.rule = lose
+        check(c.ebb("down", "--patience", 3, ok=False).returncode and lost, "`ebb down` fails")
+        front.pass_on("PUT", lost[0])
+        wait_for("the cluster to hold the bucket again", lambda: not is_asleep(), 30)
+        for put in lost:
+            front.pass_on("PUT", put)
+        check(not is_asleep(), "a later PUT has given the bucket away")

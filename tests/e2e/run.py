@@ -123,6 +123,7 @@ LONG_TESTS = {
     "small_files.test_a_dead_mount_leaves_a_beginning_of_an_untar",
     "syncs.test_each_way_to_sync_outlives_the_mounts_machine",
     "keeper.test_programs_notice_none_of_200_kills",
+    "other_servers.test_a_late_put_of_a_failed_down_does_not_give_the_bucket_away",
     "keeper.test_a_keeper_gives_up_if_no_server_stays_alive",
     "keeper.test_a_successor_needs_no_token_file_and_waits_for_a_new_token",
     "gateway_users.test_one_users_large_xml_bodies_hold_up_no_other",

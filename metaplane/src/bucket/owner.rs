@@ -407,6 +407,8 @@ impl Objects {
                 _ => {}
             }
         }
+        // A swap without a reply may land late. So each check swaps, until one swap has succeeded.
+        held.owner.renewed_ms = 0;
         let mut from = Some(held.etag.clone());
         let found = loop {
             if let Some((owner, etag)) = self.swap_owner(from.as_ref(), next.clone()).await? {
@@ -430,6 +432,12 @@ impl Objects {
             }
         };
         match found {
+            // An earlier swap of this process has landed late, and says the opposite.
+            (found, etag) if found.writer == held.owner.writer && found.asleep != asleep => {
+                (held.owner.n, held.etag) = (found.n, etag);
+                drop(slot);
+                Box::pin(self.renew(what)).await
+            }
             // The swap was this process's own, with a lost reply.
             (found, etag) if found.writer == held.owner.writer => {
                 (held.owner, held.etag) = (found, etag);
