@@ -66,12 +66,15 @@ def test_slow_uploads_hold_back_no_small_file_delete_or_rename():
             wait_for("the small file among them", lambda: c.s3.get("log"), 40)
             (m / "log").write_bytes(b"again")
             wait_for("its next store", lambda: c.s3.get("log") == b"again", 40)
-            wait_for("the large uploads", lambda: len(begun(c)) >= 64, 40)
+            wait_for("the large uploads", lambda: len(begun(c)) >= 48, 40)
             check_small_changes(c, m)
             (m / "model").rename(m / "renamed")
             wait_for("the rename of a large file", lambda: not c.s3.keys("model"), 40)
             check(c.s3.get("renamed") == model, "the renamed object differs")
-            check(len(begun(c)) == 64 + 1, f"{len(begun(c))} uploads have begun")
+            (m / "other").mkdir()
+            (m / "other/model").write_bytes(model)
+            wait_for("the upload of another directory", lambda: "other/model" in begun(c), 40)
+            check(len(begun(c)) == 48 + 2, f"{len(begun(c))} uploads have begun")
             for file in m.glob("large-*"):
                 file.unlink()
 

@@ -10,16 +10,17 @@ use super::failures::{Cause, Failures};
 use super::group::{BRIEF_FAILED, Group, STORES_MAX, Store};
 use super::lanes::{Lane, Slot};
 use super::pace::Pace;
-use super::round::{Due, Round, Urgency};
+use super::round::{Due, Round, Tree, Urgency};
 use super::store::length_of;
 use super::uploads::Running;
 use crate::base::Stop;
 use crate::nodes::seal::{Sealed, ToSeal};
+use ebb_dataplane_protocol::share::has_room;
 use ebb_dataplane_protocol::{InodeId, RUN_BYTES};
 use ebb_metaplane_protocol::admin::Conflict;
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Time};
-use ebb_namespace::{Change, DirtyInode, FlushStage};
+use ebb_namespace::{Change, DirtyInode, FlushStage, Reader};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random;
 use futures::StreamExt;
@@ -36,6 +37,9 @@ const BATCHES_MAX: usize = 4;
 /// While a node fills up, dirty data is flushed at this age in ms, if it isn't due before. Younger
 /// data would probably be overwritten and stored again.
 const PRESSED_AGE_MS: i64 = 1_000;
+/// The pause after a round is this multiple of the time in which it read the dirty queue. So a long
+/// queue takes at most a third of a processor.
+const REST_FACTOR: u32 = 2;
 /// How often the failures are compared with the inodes.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
 /// The PUTs of an inode that has been failing for this long aren't brief any more.
@@ -48,6 +52,8 @@ const CHAIN_MAX: usize = 16;
 pub(super) struct Active {
     pub(super) begun: Instant,
     lane: Lane,
+    /// `None`: the inode was expected in [`Lane::Small`].
+    tree: Option<Tree>,
 }
 
 /// The inodes that this process is flushing, and those that failed.
@@ -116,24 +122,29 @@ impl Flushes {
     }
 
     /// Claims those inodes that are not being flushed. `is_limited`: only while their lanes have
-    /// room.
-    fn claim(&self, inodes: Vec<(InodeId, Lane)>, is_limited: bool) -> Claim<'_> {
+    /// room. One tree gets three quarters of a lane (R122).
+    fn claim(&self, inodes: Vec<(InodeId, Active)>, is_limited: bool) -> Claim<'_> {
         let mut active = self.active();
         let mut in_lane: HashMap<Lane, usize> = HashMap::new();
+        let mut of_tree: HashMap<(Lane, Option<Tree>), usize> = HashMap::new();
         for flush in active.values().filter(|flush| flush.lane != Lane::Small) {
             *in_lane.entry(flush.lane).or_default() += 1;
+            *of_tree.entry((flush.lane, flush.tree)).or_default() += 1;
         }
-        let (begun, mut claimed) = (Instant::now(), Vec::new());
-        for (inode, lane) in inodes {
-            let files = in_lane.entry(lane).or_default();
-            if !active.contains_key(&inode) && (!is_limited || *files < lane.files_max()) {
-                *files += 1;
-                active.insert(inode, Active { begun, lane });
+        let mut claimed = Vec::new();
+        for (inode, flush) in inodes {
+            let (size, all) = (flush.lane.files_max(), in_lane.entry(flush.lane).or_default());
+            let own = of_tree.entry((flush.lane, flush.tree)).or_default();
+            let fits = *all < size && has_room(size, *all, *own);
+            if !active.contains_key(&inode) && (fits || !is_limited) {
+                (*all, *own) = (*all + 1, *own + 1);
+                active.insert(inode, flush);
                 claimed.push(inode);
             }
         }
         Claim(self, claimed)
     }
+
     fn release(&self, inodes: &[InodeId]) {
         let mut active = self.active();
         for id in inodes {
@@ -229,15 +240,18 @@ impl Flusher {
             if reviewed.elapsed() >= REVIEW_EVERY && self.review_failures().await.is_ok() {
                 reviewed = Instant::now();
             }
-            if let Err(e) = self.flush_due(&stop).await {
+            let mut round = Round::default();
+            if let Err(e) = self.flush_due(&mut round, &stop).await {
                 tracing::debug!(error = %e, "looking for inodes to flush failed; retrying");
+            }
+            if stop.sleep(round.read_time * REST_FACTOR).await {
+                return;
             }
         }
     }
 
-    async fn flush_due(self: &Arc<Self>, stop: &Stop) -> FsResult<()> {
+    async fn flush_due(self: &Arc<Self>, round: &mut Round, stop: &Stop) -> FsResult<()> {
         let age = i64::try_from(self.config.timings.flush_after_ms).unwrap_or(i64::MAX);
-        let mut round = Round::default();
         loop {
             let before =
                 |age_ms: i64| Time(now().0.saturating_sub(age_ms.saturating_mul(1_000_000)));
@@ -254,8 +268,7 @@ impl Flusher {
             if stop.is_set() {
                 return Ok(());
             }
-            let Due { inodes: due, stored_again: again } =
-                self.next_due(&mut round, urgency).await?;
+            let Due { inodes: due, stored_again: again } = self.next_due(round, urgency).await?;
             if due.is_empty() {
                 return Ok(());
             }
@@ -418,11 +431,17 @@ impl Flusher {
         slot: Option<&Slot>,
     ) -> Planned<'_> {
         // The flush reports a damaged record.
-        let lane_of = |inode| match self.voter.peek(|_, r| Lane::expected(r, inode)) {
-            Ok(Ok(lane)) => lane,
-            _ => Lane::Small,
+        let expect = |r: Reader<'_>, inode| -> FsResult<_> {
+            let lane = Lane::expected(r, inode)?;
+            let dirty = if lane == Lane::Small { None } else { r.dirty_walk(inode)?.1 };
+            Ok((lane, dirty.map(|dirty| Tree::of(r, &dirty))))
         };
-        let expected = inodes.iter().map(|inode| (*inode, lane_of(*inode))).collect();
+        let flush_of = |inode| {
+            let expected = self.voter.peek(|_, r| expect(r, inode)).ok().and_then(Result::ok);
+            let (lane, tree) = expected.unwrap_or((Lane::Small, None));
+            Active { begun: Instant::now(), lane, tree }
+        };
+        let expected = inodes.iter().map(|inode| (*inode, flush_of(*inode))).collect();
         let mut small = Group {
             claim: self.flushes.claim(expected, slot.is_some()),
             lane: Lane::Small,

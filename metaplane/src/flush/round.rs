@@ -16,6 +16,7 @@ use ebb_metaplane_protocol::{FsResult, Time};
 use ebb_namespace::{DirtyInode, Reader};
 use ebb_voter::raft::clock::now;
 use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 /// A round takes so many of the oldest inodes of a tree,
 const TREE_INODES: u64 = 400;
@@ -24,10 +25,23 @@ const THEN_ONE_IN: u64 = 64;
 /// A round ends when it has met so many trees.
 const TREES_MAX: usize = 100_000;
 
+/// The part of the namespace that an inode shares the flushes with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Tree {
+pub(super) enum Tree {
     Volume(VolumeId),
     Directory(InodeId),
+}
+
+impl Tree {
+    pub(super) fn of(r: Reader<'_>, dirty: &DirtyInode) -> Self {
+        match dirty.volume {
+            // The flush reports a damaged record.
+            VolumeId::NONE => {
+                Self::Directory(r.top_level_directory(dirty.parent).unwrap_or(dirty.parent))
+            }
+            volume => Self::Volume(volume),
+        }
+    }
 }
 
 /// Which inodes are due.
@@ -56,22 +70,18 @@ pub(super) struct Round {
     after: Option<(Time, InodeId)>,
     /// The number of due inodes of each tree and lane so far.
     met: HashMap<(Tree, Lane), u64>,
-    /// The last directory that was looked up, and its top-level directory.
-    last_directory: Option<(InodeId, InodeId)>,
+    /// The last directory that was looked up, and its tree.
+    last_directory: Option<(InodeId, Tree)>,
+    /// The time spent on reading the queue.
+    pub(super) read_time: Duration,
 }
 
 impl Round {
     fn tree_of(&mut self, r: &Reader<'_>, dirty: &DirtyInode) -> Tree {
-        if dirty.volume != VolumeId::NONE {
-            return Tree::Volume(dirty.volume);
-        }
-        let top = match self.last_directory {
-            Some((dir, top)) if dir == dirty.parent => top,
-            // The flush reports a damaged record.
-            _ => r.top_level_directory(dirty.parent).unwrap_or(dirty.parent),
-        };
-        self.last_directory = Some((dirty.parent, top));
-        Tree::Directory(top)
+        let known = self.last_directory.filter(|(dir, _)| *dir == dirty.parent);
+        let tree = known.map_or_else(|| Tree::of(*r, dirty), |(_, tree)| tree);
+        self.last_directory = Some((dirty.parent, tree));
+        tree
     }
 
     /// Counts a due inode of a tree. Returns whether this round takes it.
@@ -92,6 +102,7 @@ impl Flusher {
         let mut due = Due::default();
         while due.inodes.len() < BATCH_INODES && round.met.len() < TREES_MAX {
             let is_at_end = self.voter.step(|_, r| -> FsResult<bool> {
+                let begun = Instant::now();
                 let page = r.dirty_batch(BATCH_INODES, older_than, round.after)?;
                 let is_at_end = page.is_empty();
                 for dirty in page {
@@ -101,6 +112,7 @@ impl Flusher {
                     round.after = Some((dirty.since, dirty.inode));
                     self.consider(&r, round, urgency, dirty, &mut due);
                 }
+                round.read_time += begun.elapsed();
                 Ok(is_at_end)
             });
             if is_at_end.await.map_err(fs_error)?? {
