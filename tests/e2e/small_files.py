@@ -298,7 +298,10 @@ def test_status_and_doctor_name_the_cost_of_a_lost_disk():
                 check(all(text in said for text in texts), said)
             return "only one metadata server" in said
 
-        check(costs("would now cost nothing"), "a warning of two copies with one voter")
+        check(
+            costs("would now cost nothing", "bucket itself is in"),
+            "a warning of two copies with one voter",
+        )
         m = c.mount()
         write_and_sync(m / "small", 100)
         write_and_sync(m / "large", 1 << 20)

@@ -1,7 +1,7 @@
 //! Commands about the cluster: status, scale, flush, evict, warm, env.
 
 use crate::args::{Cli, FlushArgs, Nodes, OnePath, Scale};
-use crate::watch::disk_loss;
+use crate::watch::{disk_loss, of_embedded_bucket};
 use crate::{file_commands, meta_commands};
 use ebb_cli::exit::{CliError, DENIED};
 use ebb_cli::{find, output};
@@ -63,6 +63,7 @@ pub(crate) async fn status(cli: &Cli) -> Result<(), CliError> {
         None => e,
     })?;
     said.status.warnings.extend(dead);
+    said.disk_loss += &of_embedded_bucket(local_layout(cli).as_ref());
     said.metrics = local_layout(cli).and_then(|layout| crate::watched::url(&layout.load().ok()?));
     if cli.json {
         return output::json(&said);

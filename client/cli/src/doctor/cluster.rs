@@ -2,10 +2,11 @@
 
 use super::{Findings, Level, Subject};
 use crate::args::Cli;
-use crate::cluster_commands::{PATIENCE, dead_controller};
+use crate::cluster_commands::{PATIENCE, dead_controller, local_layout};
 use crate::watch::{self, Safety, Watcher};
 use ebb_cli::exit::{CliError, DENIED};
 use ebb_cli::{find, output};
+use ebb_controller::Layout;
 use ebb_controller::run::status_within;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::{ClusterMap, NodeState};
@@ -133,7 +134,8 @@ pub(super) async fn check(
     if let Some(dead) = dead_controller(cli).filter(|_| subject.meta.is_empty()) {
         findings.error("cluster", dead, "run that command");
     }
-    ask(meta, user.as_deref(), findings).await.unwrap_or_else(|e| {
+    let local = local_layout(cli).filter(|_| subject.meta.is_empty());
+    ask(meta, user.as_deref(), local.as_ref(), findings).await.unwrap_or_else(|e| {
         let advice = match e.code() {
             DENIED => "ask an admin for a new token (docs/USERS.md)",
             _ => "check the address, the key, and that more than half of the metadata servers run",
@@ -146,6 +148,7 @@ pub(super) async fn check(
 async fn ask(
     meta: MetaClient,
     user: Option<&str>,
+    local: Option<&Layout>,
     findings: &mut Findings,
 ) -> Result<Option<ClusterStatus>, CliError> {
     let watcher = Watcher::new(meta, user).await?;
@@ -160,7 +163,8 @@ async fn ask(
     let voters = crate::meta_commands::voters(&watcher.meta).await.unwrap_or_default();
     check_nodes(&status.map, &status.cut_off, findings).await;
     // The verdict is that of the page.
-    let safety = Safety::of(&status, &voters);
+    let mut safety = Safety::of(&status, &voters);
+    safety.disk_loss += &watch::of_embedded_bucket(local);
     let verdict = format!("{}. {} {}", safety.headline, safety.detail, safety.disk_loss);
     match safety.level {
         watch::Level::Danger => {

@@ -53,6 +53,7 @@ pub(super) async fn answer(
             let mut overview = watcher.overview().await?;
             if let Some(cluster) = &mut overview.cluster {
                 cluster.safety.warn(layout.and_then(dead_controller_of));
+                cluster.safety.disk_loss += &crate::watch::of_embedded_bucket(layout);
                 cluster.points.retain(|point| point.at_ms > after);
                 cluster.decisions.retain(|decision| decision.at_ms > after);
             }

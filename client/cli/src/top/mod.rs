@@ -81,6 +81,8 @@ impl Source<'_> {
         let mut overview = self.watcher().await?.overview().await?;
         if let Some(cluster) = &mut overview.cluster {
             cluster.safety.warn(dead_controller(self.cli));
+            let layout = local_layout(self.cli);
+            cluster.safety.disk_loss += &crate::watch::of_embedded_bucket(layout.as_ref());
         }
         Ok(overview)
     }

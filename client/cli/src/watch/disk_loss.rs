@@ -1,4 +1,4 @@
-//! Says what the loss of one server's disk would cost now. No I/O.
+//! Says what the loss of one server's disk would cost now.
 //!
 //! The metadata servers have the only record of each change that S3 lacks, and the bytes of small
 //! new files. Two or more voters keep that on at least two disks. The bytes of other files are on
@@ -6,6 +6,7 @@
 
 use super::count;
 use ebb_cli::output;
+use ebb_controller::Layout;
 use ebb_dataplane_protocol::NodeId;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
@@ -28,6 +29,17 @@ pub(crate) fn disk_loss(status: &ClusterStatus, voters: &[VoterStatus]) -> Strin
         ),
         None => sentence,
     }
+}
+
+/// What has to be added if the bucket is in the directory of a local cluster.
+pub(crate) fn of_embedded_bucket(layout: Option<&Layout>) -> String {
+    let layout = layout.filter(|layout| layout.load().is_ok_and(|config| config.embedded_s3));
+    layout.map_or_else(String::new, |layout| {
+        format!(
+            " The bucket itself is in {}: that disk would cost everything.",
+            layout.s3().display()
+        )
+    })
 }
 
 /// All that the cluster has, and S3 lacks. `None`: nothing.

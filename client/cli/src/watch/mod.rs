@@ -9,7 +9,7 @@ mod files;
 mod overview;
 mod safety;
 
-pub(crate) use disk_loss::disk_loss;
+pub(crate) use disk_loss::{disk_loss, of_embedded_bucket};
 pub(crate) use files::{Action, File, PAGE_FILES};
 pub(crate) use overview::{Cluster, Overview, Point};
 pub(crate) use safety::{Level, Safety};
