@@ -30,6 +30,9 @@ const LAG_MAX: Duration = Duration::from_millis(500);
 const STEPS: usize = 5;
 /// So many late ticks in a row cause a warning. One stall causes one late tick.
 const LATE_TICKS_WARNED: u64 = 3;
+/// Of so many late ticks in a row, one counts. A live peer is heard within one of them. A dead peer
+/// must be noticed in the end: its clients' retries may be the overload.
+const LATE_TICKS_PER_TICK: u64 = 8;
 /// Least pause between two checks of a deadline. While the clock stands, deadlines come no nearer.
 const RECHECK_MIN: Duration = Duration::from_millis(50);
 
@@ -132,12 +135,11 @@ pub fn follow_runtime() {
         PROCESS.has_runtime.store(true, SeqCst);
         let mut late_ticks = 0;
         loop {
-            match late_ticks {
-                0 => PROCESS.tick(),
-                LATE_TICKS_WARNED => tracing::warn!(
-                    "this server can't keep up; until it does, it takes no peer for dead"
-                ),
-                _ => {}
+            if late_ticks % LATE_TICKS_PER_TICK == 0 {
+                PROCESS.tick();
+            }
+            if late_ticks == LATE_TICKS_WARNED {
+                tracing::warn!("this server can't keep up; until it does, its timeouts are longer");
             }
             let due = std::time::Instant::now() + TICK;
             tokio::time::sleep(TICK).await;

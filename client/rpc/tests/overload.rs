@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 
 /// No step of the runtime takes a second, so only the sum of several shows the overload.
 #[tokio::test]
-async fn the_clock_stands_while_the_runtime_is_overloaded() {
+async fn the_clock_is_slow_while_the_runtime_is_overloaded() {
     awake::follow_runtime();
     tokio::task::yield_now().await;
     let (begun, mut crowd) = (awake::Instant::now(), JoinSet::new());
@@ -21,6 +21,14 @@ async fn the_clock_stands_while_the_runtime_is_overloaded() {
     }
     crowd.join_all().await;
     assert!(begun.elapsed() <= Duration::from_millis(1_500), "{:?} of 4 s", begun.elapsed());
-    let deadline = awake::timeout(Duration::from_millis(10), std::future::pending::<()>());
-    tokio::time::timeout(Duration::from_secs(60), deadline).await.expect("it runs again").ok();
+    // An overload without end doesn't stop it for ever.
+    let mut endless = JoinSet::new();
+    endless.spawn(async {
+        loop {
+            std::thread::sleep(Duration::from_millis(150));
+            tokio::task::yield_now().await;
+        }
+    });
+    let deadline = awake::timeout(Duration::from_millis(1_500), std::future::pending::<()>());
+    tokio::time::timeout(Duration::from_secs(60), deadline).await.expect("it runs").ok();
 }

@@ -18,12 +18,11 @@ use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Op, Query, QueryReply, Request, Response, SessionCall,
 };
 use ebb_namespace::Reader;
-use ebb_rpc::awake::Instant;
 use ebb_rpc::server::Peer;
 use ebb_voter::raft::clock;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// With the rights of more tokens in memory, all are forgotten.
 const RIGHTS_KEPT_MAX: usize = 4_096;
@@ -40,7 +39,8 @@ struct Known {
     roster: Arc<Roster>,
     /// By [`Claims::principal`].
     rights: HashMap<u128, Arc<Rights>>,
-    /// When the question was sent that the first metadata shard has answered last.
+    /// When the question was sent that the first metadata shard has answered last. It begins a
+    /// lease that this process holds, so it is by the machine's clock.
     followed: Option<Instant>,
 }
 

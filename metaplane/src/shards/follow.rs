@@ -114,7 +114,7 @@ impl Service {
             Ok((r.map_version()?, r.map()?.incarnation, (counts.desired_nodes, counts.wake_nodes)))
         });
         let (version, incarnation, known) = look.map_err(fs_error)??;
-        let asked = ebb_rpc::awake::Instant::now();
+        let asked = Instant::now();
         let Followed { map, roster, nodes, pressed, is_memory_short, owns_bucket, .. } = match self
             .ask_followed(version)
             .await?
