@@ -144,6 +144,8 @@ pub struct Delegated<O = ()> {
     removing: Option<(InodeId, Instant)>,
     /// The time of the last change or delegation, and until when waits since then are accounted.
     worked: Option<(Instant, Instant)>,
+    /// When a request was last seen in flight.
+    requested: Option<Instant>,
     /// A time of the leader, which it had between these two moments.
     clock: Option<(Time, Instant, Instant)>,
     is_delete_denied: bool,
@@ -169,6 +171,7 @@ impl<O: Observer> Delegated<O> {
             streaks: HashMap::default(),
             removing: None,
             worked: None,
+            requested: None,
             clock: None,
             is_delete_denied: false,
             is_memory_short: false,

@@ -256,11 +256,24 @@ impl<O: Observer> Delegated<O> {
         }
     }
 
+    /// Forgets the changes in directories that are idle. The directory of the latest change isn't
+    /// idle while requests follow each other: on a slow link those of one file take longer than
+    /// [`IDLE`].
+    fn end_streaks(&mut self, now: Instant) {
+        if !self.requests.is_empty() {
+            self.requested = Some(now);
+        }
+        let is_waiting = self.requested.is_some_and(|at| now < at + IDLE);
+        let latest = self.streaks.values().map(|(_, last)| *last).max().filter(|_| is_waiting);
+        let limit = |last| if Some(last) == latest { WAIT_MAX } else { IDLE };
+        self.streaks.retain(|_, (_, last)| now < *last + limit(*last));
+    }
+
     /// Returns the delegations that are recalled or idle. The result has the directories that wait
     /// for handles of their open files, each with such a file ([`Self::needs_no_handle`]).
     pub fn tend(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
         self.excuse_wait(now);
-        self.streaks.retain(|_, (_, last)| now < *last + IDLE);
+        self.end_streaks(now);
         let (mut open, mut due) = (Vec::new(), Vec::new());
         for (dir, held) in &mut self.held {
             held.is_closing |= self.wanting.is_none() && now >= held.used + IDLE;
