@@ -182,8 +182,12 @@ impl Service {
             return Box::pin(self.rename_from(source, call, op)).await;
         }
         let Call { session, sequence, answered_below } = call;
-        let _permit = self.commands.acquire().await;
         let command = Command::Client { session, sequence, answered_below, op: op.clone() };
+        // Large commands have a limit in bytes. While they wait, they would hold all permits.
+        let _permit = match ebb_voter::raft::propose::is_large(&command) {
+            true => None,
+            false => self.commands.acquire().await.ok(),
+        };
         match self.submit(command).await? {
             CommandReply::Op(decided) => Ok(decided),
             other => Err(super::unexpected(&other)),

@@ -68,8 +68,11 @@ pub type Outcome = Result<(CommandReply, Waits), Box<Command>>;
 struct Answer {
     caller: oneshot::Sender<Result<Outcome, ProposeError>>,
     /// The bytes of a large command count until its outcome, even if the caller is gone.
-    _bytes: Option<(Counted, OwnedSemaphorePermit)>,
+    _bytes: Option<Admitted>,
 }
+
+/// A large command's place in the queue. A listing isn't counted.
+type Admitted = (Option<Counted>, OwnedSemaphorePermit);
 
 /// The bytes of a large command. They are part of a total until this is dropped.
 struct Counted {
@@ -88,6 +91,11 @@ impl Answer {
     fn send(self, outcome: Result<Outcome, ProposeError>) {
         drop(self.caller.send(outcome));
     }
+}
+
+/// Whether a command waits for room in bytes before it joins the queue.
+pub fn is_large(command: &Command) -> bool {
+    client_bytes(command) > SMALL_BYTES_MAX
 }
 
 /// The bytes of a command whose size clients decide: files, listings, trees that change shards.
@@ -132,6 +140,8 @@ pub struct Proposer {
     waiting_bytes: Arc<AtomicUsize>,
     /// What is left of [`LARGE_BYTES_MAX`].
     large_bytes: Arc<Semaphore>,
+    /// The same for listings of the bucket, which must not wait behind all clients' files.
+    listing_bytes: Arc<Semaphore>,
 }
 
 impl Proposer {
@@ -141,20 +151,27 @@ impl Proposer {
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
         let way = Way { raft, clock, slots, turn };
         tokio::spawn(way.clone().propose(waiting));
-        let large_bytes = Arc::new(Semaphore::new(LARGE_BYTES_MAX));
-        Self { way, queue, waiting_bytes: Arc::default(), large_bytes }
+        let [large_bytes, listing_bytes] =
+            [(); 2].map(|()| Arc::new(Semaphore::new(LARGE_BYTES_MAX)));
+        Self { way, queue, waiting_bytes: Arc::default(), large_bytes, listing_bytes }
     }
 
     /// Waits until a large command may join the queue. `None`: too many wait.
-    async fn admit(&self, bytes: usize) -> Option<(Counted, OwnedSemaphorePermit)> {
+    async fn admit(&self, command: &Command, bytes: usize) -> Option<Admitted> {
+        let permits = bytes.min(LARGE_BYTES_MAX) as u32;
+        if matches!(command, Command::Ingest { .. }) {
+            return Some((
+                None,
+                Arc::clone(&self.listing_bytes).acquire_many_owned(permits).await.ok()?,
+            ));
+        }
         let before = self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         let counted = Counted { total: Arc::clone(&self.waiting_bytes), bytes };
         // Its own size doesn't matter. Otherwise smaller commands could keep it out for ever.
         if before >= WAITING_BYTES_MAX {
             return None;
         }
-        let permits = bytes.min(LARGE_BYTES_MAX) as u32;
-        Some((counted, Arc::clone(&self.large_bytes).acquire_many_owned(permits).await.ok()?))
+        Some((Some(counted), Arc::clone(&self.large_bytes).acquire_many_owned(permits).await.ok()?))
     }
 
     /// Executes a command. Returns its reply after the command was committed and applied. Dropping
@@ -162,7 +179,7 @@ impl Proposer {
     pub async fn submit(&self, command: Command) -> Result<Outcome, ProposeError> {
         let bytes = match client_bytes(&command) {
             ..=SMALL_BYTES_MAX => None,
-            bytes => Some(Box::pin(self.admit(bytes)).await.ok_or(ProposeError::Busy)?),
+            bytes => Some(Box::pin(self.admit(&command, bytes)).await.ok_or(ProposeError::Busy)?),
         };
         let (caller, reply) = oneshot::channel();
         let answer = Answer { caller, _bytes: bytes };
