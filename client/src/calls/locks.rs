@@ -15,6 +15,7 @@ use crate::open::owners::{Locker, Note};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lock::{LOCKED, Lock, LockMode, Locked};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Pause between the requests of a caller that can't wait at the leader.
@@ -160,8 +161,17 @@ impl FileSystem {
     pub(crate) async fn release_locks(&self, file: &OpenFile) {
         let inode = file.inode.id;
         let op = Op::ReleaseLocks { inode, file: file.id };
-        if let Err(error) = self.shared.cluster.mutate(op, None).await {
-            tracing::debug!(%inode, %error, "a closed file's locks end with the last handle");
+        let (cluster, (_, epoch)) = (&self.shared.cluster, self.shared.cluster.session.current());
+        if cluster.mutate(op.clone(), None).await.is_err_and(|error| error.is_outage()) {
+            // The session may outlive the outage, and other handles would keep the locks.
+            let cluster = Arc::downgrade(cluster);
+            tokio::spawn(async move {
+                while let Some(cluster) = cluster.upgrade().filter(|c| !c.session.is_closed())
+                    && cluster.mutate(op.clone(), Some(epoch)).await.is_err_and(|e| e.is_outage())
+                {
+                    tokio::time::sleep(PAUSE).await;
+                }
+            });
         }
         self.shared.locks.forget(&file.inode, |locker, _| locker.file == file.id);
     }
