@@ -54,7 +54,7 @@ async fn a_writers_own_commit_hides_no_commit_of_another_client() {
     let (fs, other) = (cluster.leased_fs("first").await, cluster.fs("second").await);
     let drops = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&drops);
-    fs.on_changed_bytes(Box::new(move |_| {
+    fs.on_changed_bytes(Box::new(move |_, _| {
         counted.fetch_add(1, SeqCst);
         Box::pin(async {})
     }));

@@ -175,6 +175,13 @@ impl KernelCache {
         let forget = move || nodes.for_each(|node| connection.device.invalidate(node, true));
         let _ = tokio::task::spawn_blocking(forget).await;
     }
+
+    /// Tells the kernel that a file has at least this size. A page fault asks for no attributes, so
+    /// after a short read a mapping would get SIGBUS in bytes that were written since. A store of no
+    /// bytes locks no page.
+    pub(crate) fn extend(&self, file: &Attr) {
+        self.connection.device.store(file_node(file), file.size, &[]);
+    }
 }
 
 impl Turn<'_> {

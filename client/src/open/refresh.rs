@@ -5,12 +5,14 @@
 //! new etag. The client can compute the etag after its own change. Any other etag means that the
 //! cached bytes are old.
 
+use crate::Result;
 use crate::open::inode::{OpenInode, State};
 use crate::open::shared::{Shared, TURN};
 use ebb_dataplane_protocol::{GrantMode, InodeId};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::CommitWrite;
+use ebb_metaplane_protocol::{Query, QueryReply};
 use futures::future::{BoxFuture, join_all};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -18,15 +20,15 @@ use tokio::sync::Semaphore;
 
 /// Limit of files that are refreshed at the same time.
 const REFRESHES_MAX: usize = 16;
-/// Timeout of a request. A file in a dead client's directory must not hold up the other files.
+/// Timeout of a request. One file must not hold up the other files.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause after a request that has brought no lease.
 const UNLEASED_PAUSE: Duration = Duration::from_millis(750);
 /// A file that has not changed for this time has not changed during a takeover.
 const TAKEOVER_MAX: Duration = Duration::from_secs(3_600);
 
-/// Drops the cached bytes of an open file.
-pub type DropBytes = Box<dyn Fn(InodeId) -> BoxFuture<'static, ()> + Send + Sync>;
+/// Drops the cached bytes of an open file. Also gets its attributes, unless its object was replaced.
+pub type DropBytes = Box<dyn Fn(InodeId, Option<Attr>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The state that the refreshes of a file system share.
 pub(crate) struct Refreshes {
@@ -86,12 +88,15 @@ impl State {
         attr.lineage.0 > self.lineage.0 && attr.nlink > 0
     }
 
+    fn has_version_of(&self, attr: &Attr) -> bool {
+        (attr.lineage, attr.etag) == (self.lineage, self.known().etag)
+    }
+
     /// Whether the metadata plane may have another version of the file than the known one.
     fn may_be_old(&self, leased: Option<&Attr>) -> bool {
-        let is_known = |attr: &Attr| (attr.lineage, attr.etag) == (self.lineage, self.known().etag);
         // The queue has such a file, in a directory that no other client uses.
         let is_queued = self.made_in.is_some() && self.is_only_here();
-        !leased.is_some_and(is_known)
+        !leased.is_some_and(|attr| self.has_version_of(attr))
             && !is_queued
             && !self.refresh.is_over
             && self.attr_at.elapsed() >= TURN
@@ -127,13 +132,27 @@ impl OpenInode {
         self.own_change(|known| usize::from(end > known.size))
     }
 
-    /// Asks for the attributes, which renews their lease.
+    /// The file's attributes. `None`: its version is the known one, and the leader gives no lease.
+    /// Then the directory may be delegated, and a question for all attributes would recall it.
+    async fn attr_if_needed(&self) -> Result<Option<Attr>> {
+        let cluster = &self.shared.cluster;
+        if cluster.leased.attr(self.id).is_none()
+            && let QueryReply::Attr(attr) = cluster.query(Query::Version(self.id)).await?
+            && cluster.leased.attr(self.id).is_none()
+            && self.state().has_version_of(&attr)
+        {
+            return Ok(None);
+        }
+        self.shared.getattr(self.id).await.map(Some)
+    }
+
+    /// Asks for the version, which renews the lease.
     async fn ask_for_version(&self) {
-        let asked = tokio::time::timeout(REQUEST_TIMEOUT, self.shared.getattr(self.id)).await;
+        let asked = tokio::time::timeout(REQUEST_TIMEOUT, self.attr_if_needed()).await;
         let is_leased = self.shared.cluster.leased.attr(self.id).is_some();
         let mut state = self.state();
         state.refresh.paused_until = (!is_leased).then(|| Instant::now() + UNLEASED_PAUSE);
-        let Ok(Ok(attr)) = asked else { return };
+        let Ok(Ok(Some(attr))) = asked else { return };
         state.refresh.is_over = attr.lineage.0 > state.lineage.0;
         if state.is_replaced_by(&attr) {
             (state.stale, state.refresh.has_old_bytes) = (true, true);
@@ -155,7 +174,9 @@ impl OpenInode {
             });
         }
         self.forget_blocks();
-        let drops = Vec::from_iter(self.shared.refreshes.caches().iter().map(|f| f(self.id)));
+        let attr = Some(self.state()).filter(|state| !state.stale).map(|state| state.effective());
+        let drop_bytes = |drop_bytes: &DropBytes| drop_bytes(self.id, attr.clone());
+        let drops = Vec::from_iter(self.shared.refreshes.caches().iter().map(drop_bytes));
         join_all(drops).await;
     }
 

@@ -262,6 +262,7 @@ impl Query {
             Self::Lookup { parent: inode, .. }
             | Self::FetchName { parent: inode, .. }
             | Self::GetAttr(inode)
+            | Self::Version(inode)
             | Self::ReadDir { inode, .. }
             | Self::ReadNames { inode, .. }
             | Self::ReadLink(inode)

@@ -155,6 +155,7 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
             }
             Query::Resolve { path } => path.first().map_or(0, |name| of_name(name, count)),
             Query::GetAttr(inode)
+            | Query::Version(inode)
             | Query::ReadDir { inode, .. }
             | Query::ReadNames { inode, .. }
             | Query::ReadLink(inode)

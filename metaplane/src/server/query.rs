@@ -68,10 +68,17 @@ impl Service {
                 let rights = self.caller(&claims, claims.principal(), None)?.rights;
                 Ok(QueryReply::Rights(Arc::unwrap_or_clone(rights)))
             }
-            Query::GetAttr(inode) => Ok(match self.attr_leased(session, *inode).await? {
-                (attr, Some(lease)) => QueryReply::Leased(Some(attr), lease),
-                (attr, None) => QueryReply::Attr(attr),
-            }),
+            Query::Version(inode) if self.is_in_delegation_of_another(session, *inode)? => {
+                // The log's state is enough, but another tool may have replaced the object.
+                Box::pin(self.objects.refresh_file(*inode, false)).await?;
+                self.plain(&query).await
+            }
+            Query::GetAttr(inode) | Query::Version(inode) => {
+                Ok(match self.attr_leased(session, *inode).await? {
+                    (attr, Some(lease)) => QueryReply::Leased(Some(attr), lease),
+                    (attr, None) => QueryReply::Attr(attr),
+                })
+            }
             Query::Compare(inode) => {
                 Box::pin(self.objects.compare(*inode)).await?;
                 Ok(QueryReply::Attr(self.attr(*inode).await?))
@@ -174,6 +181,11 @@ impl Service {
     /// The complete attributes of an inode. Those of the listing if S3 refuses the object's HEAD.
     pub(super) async fn attr(self: &Arc<Self>, inode: InodeId) -> FsResult<Attr> {
         Ok(self.attr_leased(NOBODY, inode).await?.0)
+    }
+
+    fn is_in_delegation_of_another(&self, session: SessionId, inode: InodeId) -> FsResult<bool> {
+        let covering = self.voter.peek(|_, r| r.covering(inode, session)).map_err(fs_error)?;
+        Ok(matches!(covering, Ok(Some(dir)) if dir != inode))
     }
 
     /// Like `attr`, with a lease if the session may cache the attributes.
