@@ -3,6 +3,7 @@ R55)."""
 
 import errno
 import fcntl
+import itertools
 import json
 import mmap
 import os
@@ -19,10 +20,12 @@ from harness import (
     cluster,
     directory,
     expect_delegated,
+    is_delegated,
     server_of,
     standing_still,
     wait_for,
 )
+from keeper import finish, python
 from voters import leader
 
 
@@ -289,6 +292,49 @@ def test_open_files_and_mappings_show_the_changes_of_another_mount():
             wait_for(f"the change of {name}", lambda: looks[name]() == changes[change], 20)
 
 
+# Reads the start of a mapping while the file is short, and its end when the file is whole again.
+MAPS_A_FILE_THAT_IS_WRITTEN_ANEW = """
+import mmap, time
+with open(sys.argv[1], "rb") as file: mapped = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+def until(start):
+    while mapped[:1] != start: time.sleep(0.02)
+mapped[:]; wait(); until(b"1"); print(flush=True); until(b"2"); print(mapped[-1:].decode())
+"""
+
+
+def test_a_mapping_has_the_whole_file_again_after_it_was_short():
+    with cluster(nodes=1) as c:
+        writer, reader, size = c.mount("writer"), c.mount("reader"), 400_000
+        (writer / "f").write_bytes(b"0" * size)
+        program = python(MAPS_A_FILE_THAT_IS_WRITTEN_ANEW, reader / "f")
+        with standing_still(server_of(reader)):
+            (writer / "f").write_bytes(b"1" * 8192)
+        print(file=program.stdin, flush=True)
+        program.stdout.readline()
+        with standing_still(server_of(reader)), open(writer / "f", "r+b") as file:
+            file.write(b"2" * size)
+        check(finish(program) == "2", "the end of the mapping")
+
+
+def test_a_file_that_another_mount_keeps_open_ends_no_delegation():
+    with cluster(nodes=1) as c:
+        a, b = c.mount("a"), c.mount("b")
+        (a / "d").mkdir()
+        (a / "d/script").write_text("x")
+        c.ebb("flush", "--wait")
+        program = python("file = open(sys.argv[1]); file.read(); wait()", b / "d/script")
+        names = (a / f"d/{n}" for n in itertools.count())
+        wait_for("a delegation", lambda: next(names).touch() or is_delegated(a / "d"), pause=0)
+        asked, before = stats(b)["leader_queries"]["count"], stats(a)["recalls"]
+        wait_for(
+            "three questions for the file's version",
+            lambda: next(names).touch() or stats(b)["leader_queries"]["count"] >= asked + 3,
+            pause=0.01,
+        )
+        check(stats(a)["recalls"] == before, "the delegation was recalled")
+        finish(program)
+
+
 def test_a_mount_keeps_the_pages_of_a_file_that_only_it_changes():
     with cluster(nodes=1) as c:
         m, other, size = c.mount(), c.mount("other"), 1 << 20
@@ -406,6 +452,5 @@ def test_a_mount_waits_for_no_lease_or_delegation_of_its_own():
         check(max(recalls.values()) <= 2, f"recalls in {rounds} rounds: {recalls}")
         with ThreadPoolExecutor(4) as threads:
             count("threads", lambda top: list(threads.map(lambda n: move_out(top, n), range(100))))
-        # The stat of one thread can still overtake the change of another one.
-        check(recalls["threads"] <= 25, f"recalls in 100 rounds: {recalls}")
+        check(recalls["threads"] <= 2, f"recalls in 100 rounds: {recalls}")
         return recalls

@@ -176,8 +176,13 @@ impl Shared {
         if let Some(refusal) = self.above.as_ref().and_then(|above| above.refusal(op)) {
             return Err(refusal.into());
         }
-        let announced = self.announce(op, how.deadline).await?;
-        self.send_until_decided(ticket, op, how, &announced.forgotten, &mut None).await
+        let mut announced = self.announce(op, how.deadline).await?;
+        let mut in_doubt = None;
+        let sent =
+            self.send_until_decided(ticket, op, how, &mut announced.forgotten, &mut in_doubt);
+        let result = sent.await;
+        announced.is_decided = result.is_ok() || in_doubt.is_none();
+        result
     }
 
     /// `in_doubt` is set while an attempt may have been applied without a reply.
@@ -187,7 +192,7 @@ impl Shared {
         ticket: &mut Ticket,
         op: &Op,
         how: Sending,
-        forgotten: &Forgotten,
+        forgotten: &mut Forgotten,
         in_doubt: &mut Option<RequestId>,
     ) -> Result<(OpReply, u64)> {
         let Sending { purpose, same_session, deadline, reason } = how;
@@ -224,7 +229,7 @@ impl Shared {
             let reply = match response {
                 Response::Op(reply) => reply,
                 Response::Leased(reply, changed) => {
-                    self.leased.store_changed(asked, op, &changed);
+                    self.leased.store_changed(forgotten, asked, op, &changed);
                     Ok(reply)
                 }
                 other => return Err(unexpected(&other)),

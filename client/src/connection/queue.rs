@@ -17,7 +17,7 @@ use ebb_metaplane_protocol::batch::{ALL, Act, BYTES_MAX, Batch, Change, TOKEN_BY
 use ebb_metaplane_protocol::delegated::{Decided, Delegated, LENT, Now, Observer, Queue};
 use ebb_metaplane_protocol::job::RESERVED;
 use ebb_metaplane_protocol::query::{KnownPart, PAGE_ENTRIES_MAX};
-use ebb_metaplane_protocol::shards::of_name;
+use ebb_metaplane_protocol::shards::{of_name, of_op};
 use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::xattr::REPLICAS;
 use ebb_metaplane_protocol::{Attr, FsError, Op, Query, QueryReply};
@@ -190,11 +190,20 @@ pub(crate) struct Announced<'a> {
     shared: &'a Shared,
     number: u64,
     pub(crate) forgotten: Forgotten,
+    /// The leader has answered each attempt, or has made the change.
+    pub(crate) is_decided: bool,
 }
 
 impl Drop for Announced<'_> {
     fn drop(&mut self) {
         self.shared.queue().core.end_request(self.number);
+        if !self.forgotten.kept.is_empty() {
+            if !self.is_decided {
+                // The change may still be made, and would recall nothing in this epoch.
+                self.shared.leased.reset();
+            }
+            self.shared.leased.end_change(&mut self.forgotten, |_| {});
+        }
     }
 }
 
@@ -353,13 +362,14 @@ impl Shared {
             };
             Box::pin(self.wait_for(batch, |_| false, deadline)).await?;
         };
-        let mut announced = Announced { shared: self, number, forgotten: Forgotten::default() };
+        let mut announced =
+            Announced { shared: self, number, forgotten: Forgotten::default(), is_decided: false };
         for file in open {
             self.leased.take_handles(file).await?;
             let mut state = self.queue();
             touches.names().for_each(|place| state.core.needs_no_handle(place.dir, file));
         }
-        announced.forgotten = self.leased.forgets(&touches, named);
+        announced.forgotten = self.leased.forgets(&touches, named, of_op(op, self.meta.shards()));
         Ok(announced)
     }
 

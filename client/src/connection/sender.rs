@@ -139,13 +139,15 @@ impl Shared {
         mut dropped: Vec<(InodeId, u64)>,
     ) -> Result<Batched> {
         dropped.truncate(DROPPED_MAX);
-        let (forgotten, purpose) = (Forgotten { dropped, kept: Vec::new() }, Purpose::Repeatable);
+        let (mut forgotten, purpose) =
+            (Forgotten { dropped, kept: Vec::new() }, Purpose::Repeatable);
         let (mut ticket, mut in_doubt) = (self.ticket(purpose), None);
         loop {
             let (same_session, deadline) = (None, self.deadline());
             let how = Sending { purpose, same_session, deadline, reason: None };
             let is_used = || self.me.strong_count() > 1 && !self.session.is_closed();
-            match self.send_until_decided(&mut ticket, op, how, &forgotten, &mut in_doubt).await {
+            match self.send_until_decided(&mut ticket, op, how, &mut forgotten, &mut in_doubt).await
+            {
                 Ok((OpReply::Batched(done), _)) => return Ok(*done),
                 Ok(_) => return Err(ClientError::Metadata("no batch in the reply".into())),
                 // The log applies a batch once, also in a later session.

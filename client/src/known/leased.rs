@@ -7,7 +7,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::batch::{Act, Change};
 use ebb_metaplane_protocol::lease::{
-    Borrowed, Cache, Changed, Counts, Lease, Ticket, Watch, Watched,
+    Borrowed, Cache, Changed, Counts, Lease, Ticket, Watch, Watched, shard_of,
 };
 use ebb_metaplane_protocol::query::{Ahead, Fetched, LeasedPage, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::touches::{Place, Touches};
@@ -71,7 +71,8 @@ pub(crate) trait Borrower: Send + Sync {
 pub(crate) struct Forgotten {
     /// Inodes of which nothing is cached any more, with the numbers of their leases.
     pub(crate) dropped: Vec<(InodeId, u64)>,
-    /// Directories of which other names are still cached.
+    /// All inodes that the operation changes, each with an epoch. Nothing new is cached of them
+    /// until [`Leased::end_change`].
     pub(crate) kept: Vec<(InodeId, u64)>,
 }
 
@@ -234,16 +235,28 @@ impl Leased {
         attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into())
     }
 
-    /// Stores the changed attributes from the reply to an operation.
-    pub(crate) fn store_changed(&self, ticket: Ticket, op: &Op, changed: &Changed) {
-        let mut cache = self.cache();
-        for attr in &changed.attrs {
-            cache.store(ticket, changed.lease, attr);
-        }
-        let touches = op.touches();
-        if let (Some(place), Some(attr)) = (touches.adds, &changed.entry) {
-            cache.store_entry(ticket, changed.lease, (place.dir, place.name), Some(attr));
-        }
+    /// Must follow [`Self::forgets`] once. `store` caches the operation's reply.
+    pub(crate) fn end_change(&self, forgotten: &mut Forgotten, store: impl FnOnce(&mut Cache)) {
+        let inodes = Vec::from_iter(forgotten.kept.drain(..).map(|(inode, _)| inode));
+        self.cache().end_change(&inodes, store);
+    }
+
+    /// Ends an operation, and stores the changed attributes from its reply.
+    pub(crate) fn store_changed(
+        &self,
+        forgotten: &mut Forgotten,
+        ticket: Ticket,
+        op: &Op,
+        changed: &Changed,
+    ) {
+        self.end_change(forgotten, |cache| {
+            for attr in &changed.attrs {
+                cache.store(ticket, changed.lease, attr);
+            }
+            if let (Some(place), Some(attr)) = (op.touches().adds, &changed.entry) {
+                cache.store_entry(ticket, changed.lease, (place.dir, place.name), Some(attr));
+            }
+        });
     }
 
     /// Begins an open for reading. `age_max`: the greatest age of the file's last comparison with
@@ -406,8 +419,8 @@ impl Leased {
     }
 
     /// Must be called before an operation is sent. Drops what the operation surely changes, and
-    /// returns it for the leader.
-    pub(crate) fn forgets(&self, touches: &Touches<'_>, named: Named) -> Forgotten {
+    /// returns it for the leader. The operation goes to `shard`, unless its inodes have moved.
+    pub(crate) fn forgets(&self, touches: &Touches<'_>, named: Named, shard: u8) -> Forgotten {
         let mut forgotten = Forgotten::default();
         let mut cache = self.cache();
         // A directory with entries will stay, and a kernel may go on using their names.
@@ -420,18 +433,21 @@ impl Leased {
             let lease: &mut Option<_> = leases.entry(inode).or_default();
             *lease = cache.forgets_name(inode, name).or(*lease);
         }
-        for (inode, lease) in &leases {
-            match lease {
-                Some((number, true)) => forgotten.kept.push((*inode, *number)),
-                Some((number, false)) => forgotten.dropped.push((*inode, *number)),
-                None => {}
-            }
+        if let Some(ends) = ends {
+            let lease = cache.forgets(&[ends]).pop().map(|(_, number)| (number, false));
+            leases.insert(ends, lease.or(leases.get(&ends).copied().flatten()));
         }
-        let mut inodes: Vec<InodeId> = leases.into_keys().collect();
-        let ends: Vec<InodeId> = ends.into_iter().collect();
-        forgotten.dropped.extend(cache.forgets(&ends));
+        for (inode, lease) in &leases {
+            if let Some((number, false)) = lease {
+                forgotten.dropped.push((*inode, *number));
+            }
+            // The root has leases of all shards.
+            let lease = lease.filter(|_| *inode != InodeId::ROOT);
+            let shard = lease.map_or(shard, |(number, _)| shard_of(number));
+            forgotten.kept.push(cache.begin_change(*inode, shard));
+        }
         drop(cache);
-        inodes.extend(ends);
+        let inodes: Vec<InodeId> = leases.into_keys().collect();
         self.forgotten(&inodes, Why::Own);
         forgotten
     }

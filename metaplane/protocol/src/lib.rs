@@ -62,8 +62,8 @@ pub enum Request {
         /// Inodes that the client removed from its cache before this operation, each with the
         /// number of its lease ([`lease`]); at most [`lease::DROPPED_MAX`].
         dropped: Vec<(InodeId, u64)>,
-        /// Directories whose other names stay in the client's cache ([`lease::Kept`]), each with
-        /// the number of its latest lease; at most [`lease::DROPPED_MAX`].
+        /// Inodes that the operation needn't recall from this client ([`lease::Kept`]), each with
+        /// the client's epoch; at most [`lease::DROPPED_MAX`].
         kept: Vec<(InodeId, u64)>,
     },
     /// A linearizable read.

@@ -64,7 +64,6 @@ impl Service {
         mut op: Op,
     ) -> FsResult<(OpReply, Option<Changed>)> {
         let session = call.session;
-        let changing = self.voter.leases().changing(session, op.touches().changed());
         let mut refusal = self.prepare(call.session, &op).await.err().map(answer_of).transpose()?;
         if let Op::Reserve { purpose: purpose @ Purpose::JobInMemory, .. } = &mut op
             && self.flusher.is_memory_short()
@@ -95,7 +94,6 @@ impl Service {
             };
             let why = match decided {
                 Ok(outcome) => {
-                    drop(changing);
                     if matches!(&op, Op::SetXattr { name, .. } if name == OUTSIDE) {
                         self.objects.policy_changed();
                     }

@@ -36,14 +36,11 @@ struct State {
     names: HashMap<SessionId, HashSet<InodeId>>,
     /// The directory entries that clients keep cached, by the command that changes the directory.
     kept: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
-    /// The number of a session's requests in progress that are about to change an inode.
-    changing: HashMap<(SessionId, InodeId), usize>,
 }
 
 impl State {
     fn grant(&mut self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
-        let is_changing = |inode: &InodeId| self.changing.contains_key(&(session, *inode));
-        let is_allowed = !self.withheld.contains(&session) && !inodes.iter().any(is_changing);
+        let is_allowed = !self.withheld.contains(&session);
         is_allowed.then(|| self.leases.grant(session, inodes, Instant::now())).flatten()
     }
 }
@@ -54,23 +51,6 @@ pub struct Keeping<'a>(&'a SharedLeases, (SessionId, Sequence));
 impl Drop for Keeping<'_> {
     fn drop(&mut self) {
         self.0.state().kept.remove(&self.1);
-    }
-}
-
-/// A request that is about to change inodes ([`SharedLeases::changing`]). Dropping this ends it.
-pub struct Changing<'a> {
-    leases: &'a SharedLeases,
-    keys: Vec<(SessionId, InodeId)>,
-}
-
-impl Drop for Changing<'_> {
-    fn drop(&mut self) {
-        let changing = &mut self.leases.state().changing;
-        for key in &self.keys {
-            if let Some(others @ 1..) = changing.remove(key).map(|requests| requests - 1) {
-                changing.insert(*key, others);
-            }
-        }
     }
 }
 
@@ -140,19 +120,6 @@ impl SharedLeases {
         }
         self.state().kept.insert((session, sequence), dirs);
         Some(Keeping(self, (session, sequence)))
-    }
-
-    /// While the returned guard exists, the session gets no lease on these inodes. Its own change
-    /// would have to recall that lease, and wait (R84).
-    pub fn changing(
-        &self,
-        session: SessionId,
-        inodes: impl Iterator<Item = InodeId>,
-    ) -> Changing<'_> {
-        let keys = Vec::from_iter(inodes.map(|inode| (session, inode)));
-        let changing = &mut self.state().changing;
-        keys.iter().for_each(|key| *changing.entry(*key).or_default() += 1);
-        Changing { leases: self, keys }
     }
 
     /// See [`Leases::set_apart`].

@@ -112,8 +112,11 @@ pub struct Cache {
     clock: u64,
     dropped: HashMap<InodeId, u64>,
     /// For some of these inodes: the latest lease whose reply came too late to be cached. The
-    /// leader has noted it, and would recall it at this client's next change (R84).
+    /// leader has noted it, and forgets it only if this client names it (R84).
     unused: HashMap<InodeId, u64>,
+    /// The number of this client's operations in flight that change an inode. Nothing is cached of
+    /// such an inode.
+    changing: HashMap<InodeId, u32>,
     /// Replies to requests from before this time aren't cached.
     floor: u64,
     counts: Counts,
@@ -284,6 +287,7 @@ impl Cache {
             && self.grantors.get(&shard_of(lease.epoch)).is_some_and(|of| of.epoch == lease.epoch)
             && ticket.clock >= self.floor
             && self.dropped.get(&inode).is_none_or(|at| *at <= ticket.clock)
+            && !self.changing.contains_key(&inode)
     }
 
     /// Like [`Self::may_keep`], and notes the lease of a reply that isn't cached.
@@ -484,8 +488,7 @@ impl Cache {
 
     /// Removes one name of a directory, and the directory's attributes, before an operation that
     /// changes them. An empty name stands for the attributes alone. Returns the number of the
-    /// latest lease on the directory, and whether other names stay cached. The client must remove
-    /// those too if the leader has reported anything about the directory since.
+    /// latest lease on the directory, and whether other names stay cached.
     pub fn forgets_name(&mut self, dir: InodeId, name: &[u8]) -> Option<(u64, bool)> {
         self.note_drop(dir);
         self.withdraw(dir);
@@ -501,6 +504,27 @@ impl Cache {
             self.drop_names(dir);
         }
         Some((latest, keeps))
+    }
+
+    /// Caches nothing more of an inode until [`Self::end_change`]. Must follow the removal of what
+    /// an operation changes. Returns the entry for the operation's [`super::Kept`]: the promise
+    /// holds in the present epoch of `shard`.
+    pub fn begin_change(&mut self, inode: InodeId, shard: u8) -> (InodeId, u64) {
+        *self.changing.entry(inode).or_default() += 1;
+        (inode, self.epoch(shard))
+    }
+
+    /// Ends an operation's [`Self::begin_change`] for all its inodes. `store` caches its reply. If
+    /// the operation may still be applied, [`Self::reset`] must come first.
+    pub fn end_change(&mut self, inodes: &[InodeId], store: impl FnOnce(&mut Self)) {
+        for inode in inodes {
+            if let Some(others @ 1..) = self.changing.remove(inode).map(|all| all - 1) {
+                self.changing.insert(*inode, others);
+            }
+        }
+        store(self);
+        // A query that is still in flight may have been answered before the change.
+        inodes.iter().for_each(|inode| self.note_drop(*inode));
     }
 
     #[cfg(test)]

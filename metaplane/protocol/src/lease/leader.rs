@@ -44,13 +44,13 @@ struct Change {
     recalls: usize,
 }
 
-/// Directories whose other names stay in the cache of the session that sent a command, with the
-/// numbers of its latest leases on them ([`super::Cache::forgets_name`]).
+/// The inodes that a command needn't recall from its own session. The client has removed what the
+/// command changes, and caches nothing of them until its reply ([`super::Cache::begin_change`]).
 #[derive(Clone, Copy, Debug)]
 pub struct Kept<'a> {
     /// The session.
     pub session: SessionId,
-    /// The directories.
+    /// The inodes, each with the epoch in which that holds.
     pub dirs: &'a [(InodeId, u64)],
 }
 
@@ -59,11 +59,9 @@ impl Kept<'_> {
     /// when it made each change (R143).
     pub const ALL: (InodeId, u64) = (InodeId(0), 0);
 
-    /// Whether a directory, last leased under the number `told`, stays in the session's cache.
-    fn has(&self, session: SessionId, dir: InodeId, told: u64) -> bool {
-        let is_latest = |number: u64| shard_of(told) == shard_of(number) && told <= number;
-        let keeps =
-            |kept: &(InodeId, u64)| *kept == Self::ALL || kept.0 == dir && is_latest(kept.1);
+    /// Whether an inode stays in the cache of a session that has this epoch.
+    fn has(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
+        let keeps = |kept: &(InodeId, u64)| *kept == Self::ALL || *kept == (inode, epoch);
         self.session == session && self.dirs.iter().any(keeps)
     }
 }
@@ -307,7 +305,7 @@ impl Leases {
             for session in holders {
                 let Some(client) = self.clients.get_mut(&session) else { continue };
                 let Some(told) = client.held.remove(&inode) else { continue };
-                if kept.is_some_and(|kept| kept.has(session, inode, told)) {
+                if kept.is_some_and(|kept| kept.has(session, inode, client.epoch)) {
                     client.held.insert(inode, told);
                     self.holders.insert(inode, vec![session]);
                     self.held += 1;

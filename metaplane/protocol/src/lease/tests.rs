@@ -78,8 +78,10 @@ enum Break {
     /// A client that keeps the other names of a directory gets no recall for them when another
     /// client changes the directory.
     KeptThoughOthersChange,
-    /// The same, when the client has cached more of the directory since it sent the command.
-    KeptThoughToldSince,
+    /// A client caches an inode while its own command for it is in flight.
+    KeptWhileChanging,
+    /// A client that gives a command up goes on in the same epoch.
+    DoubtNotReset,
     /// A reply shows a change that other clients don't know of yet.
     ToldTooSoon,
 }
@@ -108,6 +110,8 @@ struct Asked {
     saw: Vec<Version>,
     made: Vec<Version>,
     applied: bool,
+    /// While its client waits for a command: that client, and the inodes that it doesn't cache.
+    in_flight: Option<(usize, Vec<InodeId>)>,
     /// The shard that carried it out.
     done_at: Option<usize>,
 }
@@ -277,18 +281,24 @@ impl Sim {
         if changes.is_empty() {
             return;
         }
-        let (mut dropped, mut kept) = (Vec::new(), Vec::new());
+        let mut dropped = Vec::new();
         let cache = &mut self.clients[client];
         for &item in &changes {
             let inode = id(inode_of(item));
             match name_of(item) {
                 None => dropped.extend(cache.forgets(&[inode])),
-                Some(name) => match cache.forgets_name(inode, &name) {
-                    Some((number, true)) => kept.push((inode, number)),
-                    Some((number, false)) => dropped.push((inode, number)),
-                    None => {}
-                },
+                Some(name) => {
+                    let lease = cache.forgets_name(inode, &name).filter(|(_, keeps)| !keeps);
+                    dropped.extend(lease.map(|(number, _)| (inode, number)));
+                }
             }
+        }
+        let mut inodes = ids(&changes);
+        let kept = inodes.iter().map(|id| cache.begin_change(*id, shard as u8));
+        // Without an epoch, this simulation's first inode would stand for all.
+        let kept = Vec::from_iter(kept.filter(|kept| *kept != Kept::ALL));
+        if self.without == Break::KeptWhileChanging {
+            cache.end_change(&std::mem::take(&mut inodes), |_| {});
         }
         // A change of a name also changes the directory's times.
         let times: Vec<usize> = changes.iter().map(|i| inode_of(*i) * (1 + NAMES)).collect();
@@ -297,11 +307,24 @@ impl Sim {
         changes.dedup();
         let ticket = cache.asks(self.now);
         let asked = self.begin(looks, changes);
+        self.asked[asked].in_flight = Some((client, inodes));
         let op = Message::Op { id: asked, ticket, dropped, kept };
         if self.rng.random_range(0..5) == 0 {
             self.send(client, op.clone());
         }
         self.send(client, op);
+    }
+
+    /// A client stops waiting for its oldest command, which may still be applied.
+    fn give_up(&mut self, client: usize) {
+        let is_own = |(own, _): &mut (usize, Vec<InodeId>)| *own == client;
+        let oldest = self.asked.iter_mut().find_map(|asked| asked.in_flight.take_if(is_own));
+        let Some((_, inodes)) = oldest else { return };
+        if self.without != Break::DoubtNotReset {
+            self.clients[client].reset();
+            self.calling[client] = [None; SHARDS];
+        }
+        self.clients[client].end_change(&inodes, |_| {});
     }
 
     /// The present versions.
@@ -403,15 +426,11 @@ impl Sim {
                     dropped.iter_mut().for_each(|d| d.1 = d.1 & u64::MAX >> 8 | ours);
                 }
                 self.leases[shard].dropped(session(client), &dropped);
-                if self.without == Break::KeptThoughToldSince {
-                    kept.iter_mut().for_each(|d| d.1 |= u64::MAX >> 8);
-                }
                 let mut keeper = client;
                 if self.without == Break::KeptThoughOthersChange {
                     // For any session, and for any change.
                     keeper = self.rng.random_range(0..CLIENTS);
-                    let latest = (shard as u64) << SHARD_SHIFT | u64::MAX >> 8;
-                    kept = (0..INODES).map(|inode| (id(inode), latest)).collect();
+                    kept = vec![Kept::ALL];
                 }
                 let kept = Kept { session: session(keeper), dirs: &kept };
                 let mut waits = self.apply(shard, asked, kept);
@@ -498,7 +517,8 @@ impl Sim {
                 self.end(asked);
             }
             Message::Done { id, ticket, saw, lease } => {
-                keep(cache, ticket, lease, &saw);
+                let Some((_, inodes)) = self.asked[id].in_flight.take() else { return };
+                cache.end_change(&inodes, |cache| keep(cache, ticket, lease, &saw));
                 self.end(id);
             }
             Message::Watched { shard, watch, sent, mut answer } => {
@@ -570,6 +590,7 @@ impl Sim {
                 let inode = self.rng.random_range(0..INODES);
                 self.move_away(inode);
             }
+            335..339 if awake => self.give_up(client),
             _ => {}
         }
         (0..INODES).for_each(|inode| self.arrive_elsewhere(inode));
@@ -722,7 +743,8 @@ fn every_part_of_the_rules_is_needed() {
         Break::MovesDoNotWait,
         Break::NumbersWithoutShard,
         Break::KeptThoughOthersChange,
-        Break::KeptThoughToldSince,
+        Break::KeptWhileChanging,
+        Break::DoubtNotReset,
         Break::ToldTooSoon,
     ] {
         let found = (0..5_000).find_map(|seed| run(seed, without).1);
