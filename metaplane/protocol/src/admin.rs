@@ -202,7 +202,7 @@ pub enum VoterRole {
     Leader,
     /// Votes, and replicates the log.
     Follower,
-    /// Still catches up, and doesn't vote yet.
+    /// Still catches up, or the change that makes it a voter is not complete.
     Learner,
 }
 

@@ -226,11 +226,15 @@ impl Voter {
     }
 
     /// All voters and their progress. Only the leader knows this.
+    ///
+    /// A new voter counts as a learner until the joint membership has ended. Until then the group
+    /// also needs a majority of the old voters, so it could not do without one of them.
     pub fn voters(&self) -> Vec<VoterStatus> {
         let metrics = self.raft.metrics();
         let m = metrics.borrow_watched();
         let members = m.membership_config.membership();
         let voters: BTreeSet<u64> = members.voter_ids().collect();
+        let old = m.committed_membership_config.membership().get_joint_config().first();
         let (last, committed) = (m.last_log_index.unwrap_or(0), m.local_committed.next_index());
         members
             .nodes()
@@ -243,8 +247,10 @@ impl Voter {
                     address: node.addr.clone(),
                     role: match (own, voters.contains(id)) {
                         (true, true) => VoterRole::Leader,
-                        (false, true) => VoterRole::Follower,
-                        (_, false) => VoterRole::Learner,
+                        (false, true) if old.is_some_and(|old| old.contains(id)) => {
+                            VoterRole::Follower
+                        }
+                        _ => VoterRole::Learner,
                     },
                     lag: if own { Some(0) } else { has.map(|h| last.saturating_sub(h.index)) },
                     lag_bytes: if own {
@@ -356,7 +362,7 @@ impl Voter {
             self.hand_over().await;
             return Err(FsError::NotLeader(None));
         }
-        if voter.role != VoterRole::Learner {
+        if self.votes(id) {
             // Waits until the voter has received its removal, if it can. Otherwise it would stand
             // for election as long as it runs.
             self.change(ChangeMembers::RemoveVoters(ids.clone()), true).await?;
@@ -367,6 +373,13 @@ impl Voter {
             }
         }
         self.change(ChangeMembers::RemoveNodes(ids), false).await
+    }
+
+    /// Whether the current membership has this voter. If it is joint: either of its parts.
+    fn votes(&self, id: u64) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.membership().voter_ids().any(|voter| voter == id)
     }
 
     /// Changes the membership in the log. If voters change, this goes through a joint membership.
