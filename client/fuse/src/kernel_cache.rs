@@ -177,8 +177,8 @@ impl KernelCache {
     }
 
     /// Tells the kernel that a file has at least this size. A page fault asks for no attributes, so
-    /// after a short read a mapping would get SIGBUS in bytes that were written since. A store of no
-    /// bytes locks no page.
+    /// after a short read a mapping would get SIGBUS in bytes that were written since. A store of
+    /// no bytes locks no page.
     pub(crate) fn extend(&self, file: &Attr) {
         self.connection.device.store(file_node(file), file.size, &[]);
     }

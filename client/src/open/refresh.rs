@@ -27,7 +27,8 @@ const UNLEASED_PAUSE: Duration = Duration::from_millis(750);
 /// A file that has not changed for this time has not changed during a takeover.
 const TAKEOVER_MAX: Duration = Duration::from_secs(3_600);
 
-/// Drops the cached bytes of an open file. Also gets its attributes, unless its object was replaced.
+/// Drops the cached bytes of an open file. Also gets its attributes, unless its object was
+/// replaced.
 pub type DropBytes = Box<dyn Fn(InodeId, Option<Attr>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The state that the refreshes of a file system share.

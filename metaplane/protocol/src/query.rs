@@ -110,8 +110,9 @@ pub enum Query {
         /// The last one of the page before.
         after: Option<(InodeId, HandleId)>,
     },
-    /// Like [`Query::GetAttr`] of a file, but recalls no delegation. In a reply without a lease only
-    /// the lineage and the etag are certain: no queued change alters those (docs/PROTOCOL.md, R153).
+    /// Like [`Query::GetAttr`] of a file, but recalls no delegation. In a reply without a lease
+    /// only the lineage and the etag are certain: no queued change alters those (docs/PROTOCOL.md,
+    /// R153).
     Version(InodeId),
 }
 

@@ -126,6 +126,8 @@ struct Sim {
     serves_from: [Instant; SHARDS],
     /// The shard that has each inode.
     place: [usize; INODES],
+    /// In every fourth run all inodes stay in one shard: some errors need a request that has both.
+    has_one_shard: bool,
     /// For inodes on their way to the other shard: the changes that the move waits for.
     moving: [Option<Vec<u64>>; INODES],
     versions: [u64; ITEMS],
@@ -187,6 +189,7 @@ impl Sim {
         let now = Instant::now();
         let mut leases: [Leases; SHARDS] = Default::default();
         (0..).zip(&mut leases).for_each(|(shard, leases)| leases.lead(shard, 1));
+        let has_one_shard = seed % 4 == 3;
         Self {
             rng: StdRng::seed_from_u64(seed),
             without,
@@ -194,7 +197,8 @@ impl Sim {
             leases,
             terms: [1; SHARDS],
             serves_from: [now; SHARDS],
-            place: std::array::from_fn(|inode| inode % SHARDS),
+            place: std::array::from_fn(|inode| if has_one_shard { 0 } else { inode % SHARDS }),
+            has_one_shard,
             moving: Default::default(),
             versions: [1; ITEMS],
             clients: (0..CLIENTS).map(|_| Cache::default()).collect(),
@@ -586,7 +590,7 @@ impl Sim {
                 self.call(client, shard);
             }
             120..330 if awake => self.ask(client),
-            330..335 => {
+            330..335 if !self.has_one_shard => {
                 let inode = self.rng.random_range(0..INODES);
                 self.move_away(inode);
             }
@@ -715,7 +719,7 @@ fn run(seed: u64, without: Break) -> ([u64; 3], Option<String>) {
 #[test]
 fn cached_metadata_is_never_old() {
     let mut all = [0; 3];
-    for seed in 0..600 {
+    for seed in 0..800 {
         let (counts, wrong) = run(seed, Break::Nothing);
         assert_eq!(wrong, None);
         all.iter_mut().zip(counts).for_each(|(all, n)| *all += n);
