@@ -22,12 +22,14 @@ impl Shared {
     pub(crate) fn drop_old_pages(self: &Arc<Self>) {
         // The file system outlives the mount, and must not keep its device open.
         let mount = Arc::downgrade(self);
-        self.fs.on_changed_bytes(Box::new(move |inode, attr| {
+        self.fs.on_changed_bytes(Box::new(move |inode, end| {
             let mount = mount.upgrade();
             Box::pin(async move {
                 let Some(mount) = mount else { return };
                 mount.models.stop(inode).await;
-                attr.inspect(|attr| mount.kernel.extend(attr));
+                if let Some((attr, last)) = end {
+                    mount.kernel.extend(&attr, last).await;
+                }
                 mount.kernel.forget_pages(inode).await;
             })
         }));

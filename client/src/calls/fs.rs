@@ -147,6 +147,11 @@ impl FileSystem {
         self.file(handle).is_ok_and(|file| file.inode.state().is_replaced_by(attr))
     }
 
+    /// Whether this client has a file open for writing.
+    pub fn has_writer(&self, inode: InodeId) -> bool {
+        self.shared.files().values().any(|file| file.write && file.inode.id == inode)
+    }
+
     /// The lineage of the newest object of a file that is open.
     pub fn open_lineage(&self, inode: InodeId) -> Option<Lineage> {
         self.shared.inode(inode).map(|open| open.state().lineage)

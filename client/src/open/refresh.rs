@@ -27,9 +27,10 @@ const UNLEASED_PAUSE: Duration = Duration::from_millis(750);
 /// A file that has not changed for this time has not changed during a takeover.
 const TAKEOVER_MAX: Duration = Duration::from_secs(3_600);
 
-/// Drops the cached bytes of an open file. Also gets its attributes, unless its object was
-/// replaced.
-pub type DropBytes = Box<dyn Fn(InodeId, Option<Attr>) -> BoxFuture<'static, ()> + Send + Sync>;
+/// Drops the cached bytes of an open file. If the file has grown, it also gets the attributes and
+/// the last byte.
+pub type DropBytes =
+    Box<dyn Fn(InodeId, Option<(Attr, u8)>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The state that the refreshes of a file system share.
 pub(crate) struct Refreshes {
@@ -56,6 +57,8 @@ pub(crate) struct Refresh {
     /// The etag after this client's change in flight, if no other client changes the file.
     own_etag: Option<Etag>,
     has_old_bytes: bool,
+    /// Another client has made the file longer since the last drop.
+    has_grown: bool,
     is_running: bool,
     /// The object was replaced or deleted, so later attributes don't matter.
     is_over: bool,
@@ -66,7 +69,9 @@ impl Refresh {
     /// Notes that newer attributes take the place of the known ones.
     pub(crate) fn see(&mut self, known: &Attr, new: &Attr) {
         if new.etag != known.etag {
-            self.has_old_bytes |= self.own_etag.take() != Some(new.etag);
+            let is_foreign = self.own_etag.take() != Some(new.etag);
+            self.has_old_bytes |= is_foreign;
+            self.has_grown |= is_foreign && new.size > known.size;
         }
     }
 }
@@ -160,9 +165,21 @@ impl OpenInode {
         }
     }
 
+    /// The attributes and the last byte, if the file has grown and that byte can be read.
+    async fn new_end(self: &Arc<Self>) -> Option<(Attr, u8)> {
+        let attr = {
+            let mut state = self.state();
+            std::mem::take(&mut state.refresh.has_grown).then(|| state.effective())?
+        };
+        let detector = Mutex::default();
+        let read = self.read(&detector, attr.size.checked_sub(1)?, 1);
+        let last = *tokio::time::timeout(REQUEST_TIMEOUT, read).await.ok()?.ok()?.first()?;
+        Some((attr, last))
+    }
+
     /// Drops the cached bytes if they are old: first this client's, then those that were read from
     /// them.
-    async fn drop_old_bytes(&self) {
+    async fn drop_old_bytes(self: &Arc<Self>) {
         {
             let mut state = self.state();
             if !std::mem::take(&mut state.refresh.has_old_bytes) {
@@ -175,8 +192,8 @@ impl OpenInode {
             });
         }
         self.forget_blocks();
-        let attr = Some(self.state()).filter(|state| !state.stale).map(|state| state.effective());
-        let drop_bytes = |drop_bytes: &DropBytes| drop_bytes(self.id, attr.clone());
+        let end = self.new_end().await;
+        let drop_bytes = |drop_bytes: &DropBytes| drop_bytes(self.id, end.clone());
         let drops = Vec::from_iter(self.shared.refreshes.caches().iter().map(drop_bytes));
         join_all(drops).await;
     }
