@@ -416,9 +416,10 @@ def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
     def without_leader():
         with cluster(nodes=1) as c:
             d = directory(c.mount() / "d")
-            fd = os.open(d, os.O_RDONLY)
-            with standing_still(c.pid("meta")):
-                threading.Thread(target=stop_holders, args=[d]).start()
+            fd, leader = os.open(d, os.O_RDONLY), c.pid("meta")
+            # A call of the holder would keep the kernel's lock of the directory for its own minute.
+            stop_holders(d)
+            with standing_still(leader):
                 calls = (os.mkdir(str(n), dir_fd=fd) for n in itertools.count())
                 return check_minute("leader", lambda: all(call is None for call in calls))
 
