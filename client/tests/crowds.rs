@@ -78,6 +78,28 @@ async fn one_user_leaves_requests_to_s3_to_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_request_whose_answer_has_come_during_its_wait_is_not_sent_to_s3() {
+    let team = Team::start(1).await;
+    let delay = Fault::every(Operation::Head, FaultKind::Delay { ms: 3_000 });
+    team.cluster.s3.faults().add(delay.on_key("wanted"));
+    let query = cold_file(&team, "users/bob", "wanted").await;
+    let request = Request::Query { session: SessionId(0), query };
+    let mut crowd = Vec::new();
+    for _ in 0..5 {
+        crowd.push(team.liar(team.token("bob").await).await);
+    }
+    let calls =
+        crowd.iter().flat_map(|bob| (0..200).map(|_| bob.meta.call(&request, PATIENCE * 6)));
+    for reply in join_all(calls).await {
+        assert_eq!(reply.expect("a reply").error(), None);
+    }
+    // Those that get a turn before the first answer is in the log.
+    let heads = team.cluster.s3.faults().struck();
+    assert!(heads < 400, "{heads} HEADs for 1,000 look-ups of one name");
+    team.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_session_is_renewed_while_many_calls_of_its_client_wait_for_s3() {
     let team = Team::start(1).await;
     let (slow, bob) = (slow_file(&team).await, team.liar(team.token("bob").await).await);

@@ -8,6 +8,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{Adopt, IngestAttrs};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::Reader;
+use ebb_s3::Operation;
 use futures::{StreamExt, TryStreamExt};
 
 /// Most HEADs in flight for one request.
@@ -93,12 +94,15 @@ impl Objects {
     async fn head_attrs(&self, inode: InodeId) -> FsResult<Found> {
         let file = self.voter.peek(|_, r| r.file_of(inode)).map_err(fs_error)?;
         let Ok(inode) = file else { return Ok(Found::Known) };
-        let source = self.voter.peek(|_, r| r.attrs_source(inode)).map_err(fs_error)?;
+        let source = || self.voter.peek(|_, r| r.attrs_source(inode)).map_err(fs_error);
         // The inode was removed meanwhile, which the caller will notice.
-        let Ok(Some((key, etag))) = source else { return Ok(Found::Known) };
+        let Ok(Some((key, _))) = source()? else { return Ok(Found::Known) };
+        let turn = self.turns.take(Operation::Head, &key).await.map_err(|e| super::fs_error(&e))?;
+        // Another request may have brought the attributes during that wait (R150).
+        let Ok(Some((key, etag))) = source()? else { return Ok(Found::Known) };
         let info = match etag.is_empty() {
-            true => self.head(&key).await,
-            false => self.head_known(&key).await,
+            true => self.head_in(turn, &key).await,
+            false => self.head_known_in(turn, &key).await,
         };
         match info.map_err(|e| super::fs_error(&e))? {
             Some(info) if etag.is_empty() || info.etag.as_str() == etag => {

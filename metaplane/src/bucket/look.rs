@@ -4,6 +4,7 @@
 use super::Objects;
 use super::attributes;
 use super::list::directory_of;
+use super::turns::Turn;
 use crate::base::count;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
@@ -11,6 +12,7 @@ use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::LookupState;
 use ebb_rpc::awake;
 use ebb_s3::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 /// The time limit of a HEAD with its retries. So a client hears that S3 is away, and not that the
@@ -22,7 +24,15 @@ const PING_EVERY: Duration = Duration::from_secs(3);
 impl Objects {
     /// The HEAD of an object. `None`: there is no such object.
     pub(crate) async fn head(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        let _turn = self.turns.take(Operation::Head, key).await?;
+        self.head_in(self.turns.take(Operation::Head, key).await?, key).await
+    }
+
+    /// Like [`Self::head`], for a caller that has waited for the turn.
+    pub(super) async fn head_in(
+        &self,
+        _turn: Turn,
+        key: &str,
+    ) -> Result<Option<ObjectInfo>, S3Error> {
         count(&self.counts.heads);
         let silent = || S3Error::new(ErrorKind::Timeout, Operation::Head, key, "no reply in time");
         let found = awake::timeout(HEAD_PATIENCE, self.bucket.head(key)).await;
@@ -37,7 +47,16 @@ impl Objects {
     /// no body, so its 404 may mean the whole bucket, or come from a proxy. It counts only if a
     /// LIST works.
     pub(crate) async fn head_known(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        if let Some(info) = self.head(key).await? {
+        self.head_known_in(self.turns.take(Operation::Head, key).await?, key).await
+    }
+
+    /// Like [`Self::head_known`], for a caller that has waited for the turn.
+    pub(super) async fn head_known_in(
+        &self,
+        turn: Turn,
+        key: &str,
+    ) -> Result<Option<ObjectInfo>, S3Error> {
+        if let Some(info) = self.head_in(turn, key).await? {
             return Ok(Some(info));
         }
         match self.any_below(key).await {
@@ -71,7 +90,10 @@ impl Objects {
 
     /// Whether any key begins with a prefix (a directory's marker counts).
     async fn any_below(&self, prefix: &str) -> Result<bool, S3Error> {
-        let _turn = self.turns.take(Operation::List, prefix).await?;
+        self.any_below_in(self.turns.take(Operation::List, prefix).await?, prefix).await
+    }
+
+    async fn any_below_in(&self, _turn: Turn, prefix: &str) -> Result<bool, S3Error> {
         count(&self.counts.lists);
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };
@@ -99,7 +121,27 @@ impl Objects {
         self.know_policy(dir).await?;
         let failed = |e: S3Error| super::fs_error(&e);
         let listed_at = self.voter.peek(|_, r| r.sequence()).map_err(crate::base::fs_error)??;
-        let (file, below) = tokio::join!(self.head(file_key), self.any_below(dir_key));
+        // While a request waits for its turn, another one may bring the answer (R150).
+        let (is_answered, is_file) = (AtomicBool::new(false), AtomicBool::new(false));
+        let is_unknown = || {
+            let state = self.voter.peek(|_, r| r.lookup_state(dir, name));
+            is_answered.fetch_or(!matches!(state, Ok(Ok(LookupState::AskS3 { .. }))), Relaxed);
+            !is_answered.load(Relaxed)
+        };
+        let file = async {
+            let turn = self.turns.take(Operation::Head, file_key).await?;
+            let file = if is_unknown() { self.head_in(turn, file_key).await? } else { None };
+            is_file.store(file.is_some(), Relaxed);
+            Ok(file)
+        };
+        let below = async {
+            let turn = self.turns.take(Operation::List, dir_key).await?;
+            Ok(is_unknown() && !is_file.load(Relaxed) && self.any_below_in(turn, dir_key).await?)
+        };
+        let (file, below) = tokio::join!(file, below);
+        if !is_file.load(Relaxed) && !is_unknown() {
+            return Ok(true);
+        }
         let below = below.map_err(failed)?;
         let file = match file.map_err(failed) {
             // A policy may refuse the HEAD of a key that has no object.
