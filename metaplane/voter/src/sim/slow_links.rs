@@ -8,6 +8,7 @@ use crate::environment::Pace;
 use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::seeds::seeds_by_form;
 use ebb_dataplane_protocol::{Body, ClusterId, Incarnation, InodeId, Sequence, SessionId};
+use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::{Command, CommandReply, Op};
 use futures::future::join_all;
@@ -210,5 +211,33 @@ fn large_commands_that_wait_are_bounded_in_bytes() {
         assert_eq!(400 - refused, (32usize << 20).div_ceil(FILE_BYTES));
         // The callers are gone, and have left their room.
         load(&leader, 0..30, 1).await;
+    });
+}
+
+#[test]
+fn a_group_can_lose_an_old_voter_as_soon_as_it_shows_the_new_one() {
+    simulate(async |seed| {
+        let (world, leader) = group(seed, SLOW).await;
+        let old = follower_of(&leader);
+        let removed = old % 3 + 1;
+        leader.voter.remove_voter(removed).await.expect("removed");
+        world.crash(removed);
+        world.make(4, BTreeMap::from([(leader.id.to_string(), address(leader.id))]), true);
+        world.start(4);
+        let add = async {
+            while leader.voter.add_voter(4, address(4)).await.is_err() {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        let lose = async {
+            let votes = |v: &VoterStatus| v.id == 4 && v.role == VoterRole::Follower;
+            wait_for("the new voter", 30, || leader.voter.voters().iter().any(votes)).await;
+            world.crash(old);
+        };
+        let all = async {
+            tokio::join!(add, lose);
+            open_session(&leader, 1).await
+        };
+        timeout(Duration::from_secs(60), all).await.expect("the other two are a majority");
     });
 }
