@@ -447,7 +447,9 @@ def test_an_object_of_5_tib_is_read_renamed_and_written():
             source, copied = made[number]
             check((source, copied.start) == ("d/huge", at) and len(copied) <= 5 << 30, made[number])
             at = copied.stop
-        check(made[len(made)] == (stage, range(size - at)), made[len(made)])
+        # A copy of a whole object has no range.
+        check(made[len(made)] == (stage, range(0)), made[len(made)])
+        check(len(staged) * 16 * MIB == size - at, f"{len(staged)} staged parts for the rest")
         check(staged.pop(len(staged)) == (True, 16 * MIB), "only the last run is uploaded")
         for number, what in staged.items():
             start = at + (number - 1) * 16 * MIB
