@@ -18,6 +18,7 @@ use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::FlushStage;
 use ebb_s3::{BRIEF_LIFE, ErrorKind, Etag, S3Error};
 use ebb_voter::random;
+use futures::future::try_join_all;
 use futures::{FutureExt, StreamExt};
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -75,12 +76,14 @@ impl Flusher {
                 .map_err(fs_error)??;
             let Some(last) = work.last() else { break };
             after = Some(last.key.clone());
+            let mut doubts = Vec::new();
             for w in work {
                 let KeyWorkKind::Resolve { nonces, .. } = w.kind else { continue };
-                for nonce in nonces {
-                    self.doubt(nonce, None).await?;
-                }
+                doubts.extend(nonces.into_iter().map(|nonce| self.doubt(nonce, None)));
             }
+            // At the same time: nothing is stored until all are in the log, and an outage of S3
+            // leaves thousands.
+            try_join_all(doubts).await?;
         }
         let mut after = None;
         loop {
