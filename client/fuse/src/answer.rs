@@ -138,9 +138,6 @@ impl Shared {
         let write = open_flags(flags).write;
         let at = self.versions.opened(a, Some(file), write);
         self.models.opened(a, file, write, at.keep_cache).await;
-        if write {
-            self.kernel.wait_for_extension(a.inode).await;
-        }
         if at.attributes_old {
             self.kernel.forget(a.inode);
         }

@@ -100,11 +100,7 @@ pub(crate) struct KernelCache {
     /// old data arrives after the notification.
     lock: Arc<RwLock<()>>,
     directories: Arc<Directories>,
-    extensions: Mutex<Extensions>,
 }
-
-/// The files in [`KernelCache::extend`], each with a lock that is held until that has ended.
-type Extensions = HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>;
 
 /// A reply is being sent while this exists.
 pub(crate) struct Turn<'a> {
@@ -141,7 +137,7 @@ impl KernelCache {
             names.forget(inodes, why == Why::Others, Instant::now())
         }));
         let (connection, nodes) = (Arc::clone(connection), Arc::clone(nodes));
-        Self { fs: fs.clone(), connection, nodes, lock, directories, extensions: Mutex::default() }
+        Self { fs: fs.clone(), connection, nodes, lock, directories }
     }
 
     /// Begins a reply.
@@ -178,35 +174,6 @@ impl KernelCache {
         let nodes = file_nodes(inode, self.fs.open_lineage(inode));
         let forget = move || nodes.for_each(|node| connection.device.invalidate(node, true));
         let _ = tokio::task::spawn_blocking(forget).await;
-    }
-
-    /// Tells the kernel that a file has at least this size, by a store of its last byte: the kernel
-    /// ignores a store of no bytes. A page fault asks for no attributes, so after a short read a
-    /// mapping would get SIGBUS in bytes that were written since.
-    ///
-    /// Does nothing if the file is open for writing: a mapping may have changed that byte.
-    pub(crate) async fn extend(&self, file: &Attr, last: u8) {
-        let storing = Arc::<tokio::sync::Mutex<()>>::default();
-        let _guard = storing.lock().await;
-        self.extensions().insert(file.inode, Arc::clone(&storing));
-        if !self.fs.has_writer(file.inode) {
-            let (connection, node, at) =
-                (Arc::clone(&self.connection), file_node(file), file.size - 1);
-            // In a blocking thread: the kernel may wait for a read that this process serves.
-            let store = move || connection.device.store(node, at, &[last]);
-            let _ = tokio::task::spawn_blocking(store).await;
-        }
-        self.extensions().remove(&file.inode);
-    }
-
-    /// Must come between an open for writing and its reply.
-    pub(crate) async fn wait_for_extension(&self, inode: InodeId) {
-        let Some(storing) = self.extensions().get(&inode).cloned() else { return };
-        drop(storing.lock().await);
-    }
-
-    fn extensions(&self) -> MutexGuard<'_, Extensions> {
-        self.extensions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,6 +6,7 @@
 //! stream, so each block is fetched once. Then the nodes fetch the model's next shard.
 
 use crate::connection::Connection;
+use crate::nodes::file_node;
 use crate::shim::Shared;
 use bytes::Bytes;
 use ebb_client::{Attr, FileHandle, InodeId, OpenFlags, Reader, Result};
@@ -13,8 +14,8 @@ use futures::future::{BoxFuture, FutureExt, Shared as SharedFuture, try_join_all
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::{OwnedSemaphorePermit, RwLock, Semaphore};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, Semaphore};
 
 /// A smaller file has no stream.
 const FILE_BYTES_MIN: u64 = 16 << 20;
@@ -49,6 +50,32 @@ pub(crate) struct Models {
     window: Arc<Semaphore>,
     /// The sizes of the files whose streams run.
     streamed_bytes: AtomicU64,
+    stores: Arc<Stores>,
+}
+
+/// The stores of bytes into the kernel that are in flight. Each file with such a store has a lock,
+/// which the store holds for reading.
+#[derive(Default)]
+struct Stores(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
+
+impl Stores {
+    /// Begins a store, which lasts as long as the guard. Check afterwards that it is still right.
+    async fn begin(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
+        let of_file = {
+            let mut all = lock(&self.0);
+            all.retain(|_, of_file| of_file.strong_count() > 0);
+            let of_file = all.get(&inode).and_then(Weak::upgrade).unwrap_or_default();
+            all.insert(inode, Arc::downgrade(&of_file));
+            of_file
+        };
+        of_file.read_owned().await
+    }
+
+    /// Waits for the stores that have begun.
+    async fn wait(&self, inode: InodeId) {
+        let Some(of_file) = lock(&self.0).get(&inode).and_then(Weak::upgrade) else { return };
+        drop(of_file.write().await);
+    }
 }
 
 struct Block {
@@ -73,8 +100,7 @@ struct Stream {
     connection: Arc<Connection>,
     blocks: Mutex<Blocks>,
     is_stopped: AtomicBool,
-    /// Locked for reading while pages are stored.
-    storing: Arc<RwLock<()>>,
+    stores: Arc<Stores>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -83,8 +109,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Default for Models {
     fn default() -> Self {
-        let (files, next_shards, streamed_bytes) = Default::default();
-        Self { files, next_shards, streamed_bytes, window: Arc::new(Semaphore::new(BLOCKS_MAX)) }
+        let (files, next_shards, streamed_bytes, stores) = Default::default();
+        let window = Arc::new(Semaphore::new(BLOCKS_MAX));
+        Self { files, next_shards, streamed_bytes, window, stores }
     }
 }
 
@@ -138,10 +165,10 @@ impl Models {
     /// When this returns, no bytes that were fetched before it reach the kernel any more.
     pub(crate) async fn stop(&self, inode: InodeId) {
         let Some(stream) = lock(&self.files).get(&inode).and_then(|w| w.stream.clone()) else {
-            return;
+            return self.stores.wait(inode).await;
         };
         stream.is_stopped.store(true, SeqCst);
-        drop(stream.storing.write().await);
+        self.stores.wait(inode).await;
         if let Some(watched) = lock(&self.files).get_mut(&inode) {
             watched.stream.take_if(|now| Arc::ptr_eq(now, &stream));
         }
@@ -206,10 +233,11 @@ impl Shared {
         {
             return;
         }
-        let (blocks, is_stopped, storing) = Default::default();
+        let (blocks, is_stopped) = Default::default();
         let connection = Arc::clone(&self.kernel.connection);
+        let stores = Arc::clone(&self.models.stores);
         let stream =
-            Arc::new(Stream { node, size, reader, connection, blocks, is_stopped, storing });
+            Arc::new(Stream { node, size, reader, connection, blocks, is_stopped, stores });
         watched.stream = Some(Arc::clone(&stream));
         let s = Arc::clone(self);
         self.runtime.spawn(async move {
@@ -222,6 +250,22 @@ impl Shared {
                 tracing::debug!(error = %e, "could not fetch a model's next shard");
             }
         });
+    }
+
+    /// Tells the kernel that a file has at least this size, by a store of its last byte: the kernel
+    /// ignores a store of no bytes. A page fault asks for no attributes, so after a short read a
+    /// mapping would get SIGBUS in bytes that were written since.
+    ///
+    /// Does nothing if the file is open for writing: a mapping may have changed that byte.
+    pub(crate) async fn store_last_byte(&self, file: &Attr, last: u8) {
+        let _storing = self.models.stores.begin(file.inode).await;
+        if !self.fs.has_writer(file.inode) {
+            let connection = Arc::clone(&self.kernel.connection);
+            let (node, at) = (file_node(file), file.size - 1);
+            // In a blocking thread: the kernel may wait for a read that this process serves.
+            let store = move || connection.device.store(node, at, &[last]);
+            let _ = tokio::task::spawn_blocking(store).await;
+        }
     }
 
     /// Has the nodes fetch a file. The kernel can't take pages of a file that it doesn't know.
@@ -273,7 +317,7 @@ impl Stream {
         tokio::spawn(async move {
             let bytes =
                 fetch.await.ok().filter(|bytes| bytes.len() as u64 == range.end - range.start);
-            let storing = Arc::clone(&stream.storing).read_owned().await;
+            let storing = stream.stores.begin(InodeId::of_number(stream.node)).await;
             // In a blocking thread: the kernel may wait for a read that this process serves.
             tokio::task::spawn_blocking(move || {
                 let asked =

@@ -28,7 +28,7 @@ impl Shared {
                 let Some(mount) = mount else { return };
                 mount.models.stop(inode).await;
                 if let Some((attr, last)) = end {
-                    mount.kernel.extend(&attr, last).await;
+                    mount.store_last_byte(&attr, last).await;
                 }
                 mount.kernel.forget_pages(inode).await;
             })

@@ -22,6 +22,8 @@ use tokio::sync::Semaphore;
 const REFRESHES_MAX: usize = 16;
 /// Timeout of a request. One file must not hold up the other files.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The drop of old bytes waits so long for the last byte of a file that has grown.
+const LAST_BYTE_WAIT: Duration = Duration::from_millis(100);
 /// Pause after a request that has brought no lease.
 const UNLEASED_PAUSE: Duration = Duration::from_millis(750);
 /// A file that has not changed for this time has not changed during a takeover.
@@ -192,7 +194,19 @@ impl OpenInode {
             });
         }
         self.forget_blocks();
-        let end = self.new_end().await;
+        let mut end = std::pin::pin!(self.new_end());
+        let end = match tokio::time::timeout(LAST_BYTE_WAIT, &mut end).await {
+            Ok(end) => end,
+            Err(_) => {
+                // A slow node must not keep the old bytes in use.
+                self.drop_from_other_caches(None).await;
+                end.await
+            }
+        };
+        self.drop_from_other_caches(end).await;
+    }
+
+    async fn drop_from_other_caches(&self, end: Option<(Attr, u8)>) {
         let drop_bytes = |drop_bytes: &DropBytes| drop_bytes(self.id, end.clone());
         let drops = Vec::from_iter(self.shared.refreshes.caches().iter().map(drop_bytes));
         join_all(drops).await;
