@@ -127,6 +127,38 @@ def test_a_late_copy_or_delete_is_waited_for_and_then_refused():
         c.down("--patience", 20)
 
 
+def test_lost_copies_are_settled_although_no_leader_lasts_until_they_expire():
+    """The wait of 25 s is shared among the leaders. In the end S3 refuses the late requests."""
+    with cluster(s3="minio", nodes=1, flush_after_ms=200) as c:
+        m, held = c.mount(), {}
+        names = [f"f{n}" for n in range(100)]
+        for name in names:
+            (m / name).write_text("old")
+        c.ebb("flush", "--wait")
+
+        def hold(request):
+            if request.op == "COPY" and request.key in names and request.key not in held:
+                held[request.key] = request.message
+                return LOSE_REQUEST
+
+        c.s3.front.rule = hold
+        for name in names:
+            (m / name).chmod(0o600)
+        wait_for("the COPYs", lambda: len(held) == len(names))
+        for kills in itertools.count():
+            # The time for which each leader lives.
+            time.sleep(10)
+            if not c.status()["dirty_inodes"]:
+                break
+            check(kills < 10, "ten leaders have not settled the keys")
+            old = c.kill9("meta")
+            wait_for("the next server", lambda: c.pid("meta") not in (None, old))
+            wait_for("the next leader", lambda: c.ebb("status", ok=False).returncode == 0)
+        late = {c.s3.front.pass_on("COPY", message)[0] for message in held.values()}
+        check(late == {403}, f"the late COPYs: {late}")
+        return f"{kills} kills"
+
+
 def test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused():
     with cluster(s3="any", nodes=1) as c:
         m, held = c.mount(), []

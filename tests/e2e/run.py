@@ -138,6 +138,7 @@ LONG_TESTS = {
     "links.test_random_operations_match_a_local_disk",
     "lent.test_an_unlinked_file_does_not_come_back_though_a_dead_mount_had_it_open",
     "guest.test_a_late_copy_or_delete_is_waited_for_and_then_refused",
+    "guest.test_lost_copies_are_settled_although_no_leader_lasts_until_they_expire",
     "sizing.test_the_controller_chooses_the_number_of_nodes_and_says_why",
     "links.test_programs_that_link",
     "leases.test_mounts_are_right_while_leaders_are_killed",

@@ -140,7 +140,9 @@ impl Ctx<'_> {
                 let all: Vec<_> = results.iter().map(|(nonce, r)| self.settle(*nonce, r)).collect();
                 done(all.into_iter().collect())
             }
-            Command::KeyDoubt { nonce, valid_ms } => done(self.doubt(*nonce, *valid_ms)),
+            Command::KeyDoubt(doubts) => {
+                done(doubts.iter().try_for_each(|d| self.doubt(d.nonce, d.valid_ms)))
+            }
             Command::Ingest { dir, listed_at, entries, page } => {
                 done(self.ingest(*dir, *listed_at, entries, page.as_ref()))
             }

@@ -169,8 +169,9 @@ impl Reader<'_> {
                             }
                             Mutation::Delete | Mutation::Look => (None, Generation(0), 0),
                         };
-                        let nonces = vec![a.nonce];
-                        KeyWorkKind::Resolve { nonces, inode, generation, length, way: a.way }
+                        let (nonces, way) = (vec![a.nonce], a.way);
+                        let valid_ms = a.ambiguous.then(|| a.valid_ns.unsigned_abs() / 1_000_000);
+                        KeyWorkKind::Resolve { nonces, inode, generation, length, way, valid_ms }
                     }
                     None if state.has_lapsed(now) => KeyWorkKind::Look,
                     None if state.delete && !state.delete_waits() => KeyWorkKind::Delete,

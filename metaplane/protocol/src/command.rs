@@ -240,14 +240,10 @@ pub enum Command {
     Rescued(Rescue),
     /// One more step of pending directory renames: marks up to this many descendants to be moved.
     MoveStep(u32),
-    /// The reply to an S3 mutation was lost. Comes before the `FlushCommit` or `KeyDone` that
-    /// reports the look-up. Unless the look-up finds its object, the request may still land later.
-    KeyDoubt {
-        /// The attempt.
-        nonce: u128,
-        /// How long after that the request may still land (its signature is valid so long).
-        valid_ms: u64,
-    },
+    /// The replies to S3 mutations were lost. Comes before the `FlushCommit` or `KeyDone` that
+    /// reports the lookup. Unless the lookup finds its object, a request may still land later. The
+    /// leader repeats the command with less time while it waits, so the next leader waits less.
+    KeyDoubt(Vec<Doubt>),
     /// Repairs what a check found, where it still applies.
     Repair(Vec<Repair>),
     /// Loads a part of a dump.

@@ -507,7 +507,18 @@ pub enum KeyWorkKind {
         length: u64,
         /// How it was sent. `None`: it was a delete.
         way: Option<Way>,
+        /// The last logged [`Doubt::valid_ms`]. `None`: the request is not in doubt yet.
+        valid_ms: Option<u64>,
     },
+}
+
+/// An S3 mutation whose reply was lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Doubt {
+    /// The attempt.
+    pub nonce: u128,
+    /// For how long S3 may still apply the request: its signature is valid so long.
+    pub valid_ms: u64,
 }
 
 /// An outside change that the leader found.

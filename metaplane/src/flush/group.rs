@@ -250,12 +250,11 @@ impl Flusher {
                 (plan, outcome, result, may_land)
             })
             .buffer_unordered(STORES_MAX);
-        let mut outcomes = Vec::new();
+        let (mut outcomes, mut doubts) = (Vec::new(), Vec::new());
         let (mut without_base, mut contested) = (Vec::new(), Vec::new());
         while let Some((plan, outcome, result, may_land)) = looked.next().await {
             if may_land {
-                // Recorded before the result: from now on the key waits for the late request (R33).
-                self.doubt(plan.nonce, plan.expires_s.map(|_| BRIEF_PUT_LANDS_MS)).await?;
+                doubts.push(self.doubt(plan.nonce, plan.expires_s.map(|_| BRIEF_PUT_LANDS_MS)));
             }
             let flushed = match &outcome {
                 StoreOutcome::Refused(why) => Flushed::Refused(why.clone()),
@@ -282,6 +281,8 @@ impl Flusher {
             }
         }
         drop(looked);
+        // Logged before the results: from now on the keys wait for the late requests (R33).
+        self.log_doubts(doubts).await?;
         self.submit_internal(Command::FlushCommit(outcomes)).await?;
         for plan in &without_base {
             if let Err(e) = self.look_at_base(plan).await {

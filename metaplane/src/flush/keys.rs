@@ -4,7 +4,8 @@
 //! looked up by its nonce, and given up if its object isn't there. Until its signature expires, the
 //! state machine makes a late arrival harmless (R33), and requests one more look afterwards (R32).
 //! A request without a condition that fences it is given up only after it expired. Therefore such a
-//! COPY or DELETE is sent with a signature that expires in seconds.
+//! COPY or DELETE is sent with a signature that expires in seconds. The time that is left is logged
+//! now and then, so the wait doesn't begin anew with each leader.
 
 use super::Flusher;
 use super::failures::Cause;
@@ -13,13 +14,12 @@ use super::store::{Look, is_fenced};
 use crate::base::{Stop, count, fs_error};
 use crate::bucket::attributes;
 use ebb_dataplane_protocol::control::PutCondition;
-use ebb_metaplane_protocol::flush::{AttemptResult, KeyWork, KeyWorkKind, Way};
+use ebb_metaplane_protocol::flush::{AttemptResult, Doubt, KeyWork, KeyWorkKind, Way};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::FlushStage;
 use ebb_s3::{BRIEF_LIFE, ErrorKind, Etag, S3Error};
 use ebb_voter::random;
-use futures::future::try_join_all;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 const PAGE: usize = 200;
 /// Most calls in flight.
 const CONCURRENCY: usize = 32;
-/// Outcomes of deletes that arrive within this time share a command.
+/// Outcomes that arrive within this time share a command.
 const GATHER: Duration = Duration::from_millis(250);
 /// After its signature has expired, a request that S3 has accepted may still run for this long. The
 /// clocks of S3's servers may differ a little, too.
@@ -37,8 +37,38 @@ const LANDING: Duration = Duration::from_secs(10);
 /// The sweep probably aborts an upload within this time.
 const ABORTED_WITHIN: Duration = Duration::from_millis(200);
 
-/// Requests in doubt, and since when. Each round keeps only those that it has met.
-type Doubts = HashMap<u128, Instant>;
+/// The time that is left for a request in doubt is logged again when it has shrunk by this much.
+const LOG_TIME_LEFT_EVERY: Duration = Duration::from_secs(2);
+
+/// The requests in doubt, by nonce. Each round keeps only those that it has met.
+pub(crate) type Doubts = HashMap<u128, Wait>;
+
+/// This leader's wait for a request in doubt. It runs on the monotonic clock: the clocks of two
+/// leaders may differ, so only durations go into the log.
+#[derive(Clone, Copy)]
+pub(crate) struct Wait {
+    since: Instant,
+    /// For how long S3 could still apply the request at `since`.
+    valid: Duration,
+}
+
+impl Wait {
+    fn begin(valid_ms: u64) -> Self {
+        Self { since: Instant::now(), valid: Duration::from_millis(valid_ms) }
+    }
+
+    fn time_left(self) -> Duration {
+        self.valid.saturating_sub(self.since.elapsed())
+    }
+}
+
+/// The outcome of an attempt, on its way into the log.
+struct Outcome {
+    nonce: u128,
+    result: AttemptResult,
+    /// Logged before the result.
+    doubt: Option<Doubt>,
+}
 
 /// The outcome of a delete.
 struct Deleted {
@@ -62,10 +92,11 @@ impl Deleted {
 impl Flusher {
     /// A new leader's first step: marks the S3 requests of the last leader as doubtful, and aborts
     /// the seals that it began.
-    pub(crate) async fn recover(&self) -> FsResult<()> {
+    pub(crate) async fn recover(&self) -> FsResult<Doubts> {
         // If a lead continues in its term, its last commands may still be in flight (R93). This
         // one changes nothing, and is applied after them.
         self.submit(Command::FlushAbort(Vec::new())).await?;
+        let mut doubts = Doubts::default();
         let mut after: Option<String> = None;
         loop {
             let from = after.clone();
@@ -76,20 +107,21 @@ impl Flusher {
                 .map_err(fs_error)??;
             let Some(last) = work.last() else { break };
             after = Some(last.key.clone());
-            let mut doubts = Vec::new();
+            let mut new = Vec::new();
             for w in work {
-                let KeyWorkKind::Resolve { nonces, .. } = w.kind else { continue };
-                doubts.extend(nonces.into_iter().map(|nonce| self.doubt(nonce, None)));
+                let KeyWorkKind::Resolve { nonces, valid_ms, .. } = w.kind else { continue };
+                match valid_ms {
+                    Some(ms) => doubts.extend(nonces.into_iter().map(|n| (n, Wait::begin(ms)))),
+                    None => new.extend(nonces.into_iter().map(|n| self.doubt(n, None))),
+                }
             }
-            // At the same time: nothing is stored until all are in the log, and an outage of S3
-            // leaves thousands.
-            try_join_all(doubts).await?;
+            self.log_doubts(new).await?;
         }
         let mut after = None;
         loop {
             let flushes = self.voter.step(|_, r| r.flushes_in_progress(PAGE, after)).await;
             let flushes = flushes.map_err(fs_error)??;
-            let Some(last) = flushes.last() else { return Ok(()) };
+            let Some(last) = flushes.last() else { return Ok(doubts) };
             after = Some((last.since, last.inode));
             let sealing = flushes.iter().filter(|d| matches!(d.stage, FlushStage::Sealing(_)));
             let inodes: Vec<_> = sealing.map(|d| d.inode).collect();
@@ -99,11 +131,19 @@ impl Flusher {
         }
     }
 
-    /// Records that the reply to a change in S3 was lost: it may still be applied later, but not
+    /// The record that the reply to a change in S3 was lost: it may still be applied later, but not
     /// after `at_most_ms`, if that is known.
-    pub(crate) async fn doubt(&self, nonce: u128, at_most_ms: Option<u64>) -> FsResult<()> {
+    pub(crate) fn doubt(&self, nonce: u128, at_most_ms: Option<u64>) -> Doubt {
         let valid_ms = self.config.timings.request_valid_ms.min(at_most_ms.unwrap_or(u64::MAX));
-        self.submit(Command::KeyDoubt { nonce, valid_ms }).await.map(drop)
+        Doubt { nonce, valid_ms }
+    }
+
+    /// Logs doubts in one command: an outage of S3 leaves thousands.
+    pub(crate) async fn log_doubts(&self, doubts: Vec<Doubt>) -> FsResult<()> {
+        if doubts.is_empty() {
+            return Ok(());
+        }
+        self.submit(Command::KeyDoubt(doubts)).await.map(drop)
     }
 
     /// Makes the loop work on keys now, even while clients remove files: a caller waits for it.
@@ -113,9 +153,11 @@ impl Flusher {
     }
 
     /// The leader's loop.
-    pub(crate) async fn run_keys(&self, stop: Stop) {
+    pub(crate) async fn run_keys(&self, stop: Stop, mut doubts: Doubts) {
         let tick = self.config.timings.tick();
-        let (mut doubts, mut removals, mut pause) = (Doubts::default(), Removals::default(), tick);
+        let (mut removals, mut pause) = (Removals::default(), tick);
+        // The work that the last leader has left doesn't wait for a pause in the removals.
+        self.hurry_keys();
         while !stop.wait(&self.wakes.keys, pause).await {
             let is_awaited = self.flushes.keys_are_awaited.swap(false, Ordering::AcqRel);
             let Ok(Ok(left)) = self.voter.peek(|_, r| r.left()) else { continue };
@@ -156,6 +198,7 @@ impl Flusher {
                     in_doubt.extend(nonces.iter().copied());
                 }
             }
+            self.log_time_left(&work, doubts).await?;
             work.retain(|w| !failures.is_waiting(&w.key, Instant::now()));
             self.delete_keys(&work).await?;
             self.look_again(&work).await?;
@@ -217,37 +260,39 @@ impl Flusher {
         let begun: HashSet<String> = begun.into_iter().collect();
         let begun = work.iter().filter(|w| begun.contains(&w.key));
         let begun = begun.filter_map(|w| Some((w.clone(), *nonces.get(&w.key)?)));
-        let (outcomes, mut ended) = tokio::sync::mpsc::unbounded_channel();
-        // Deletes must go on during a commit: one may hold a lock that the commit needs.
-        let delete = futures::stream::iter(begun.collect::<Vec<_>>())
-            .map(|(w, nonce)| self.delete_begun(w, nonce))
-            .buffer_unordered(CONCURRENCY)
-            .for_each(move |outcome| {
-                drop(outcomes.send(outcome));
-                std::future::ready(())
-            });
+        let deletes = futures::stream::iter(begun.collect::<Vec<_>>())
+            .map(|(w, nonce)| self.delete_begun(w, nonce));
+        self.commit_outcomes(deletes.buffer_unordered(CONCURRENCY)).await
+    }
+
+    /// Logs the outcomes of one page as they arrive, several in one command.
+    async fn commit_outcomes(&self, outcomes: impl Stream<Item = Outcome>) -> FsResult<()> {
+        let (sender, mut ended) = tokio::sync::mpsc::unbounded_channel();
+        // Requests must go on during a commit: one may hold a lock that the commit needs.
+        let requests = outcomes.for_each(move |outcome| {
+            drop(sender.send(outcome));
+            std::future::ready(())
+        });
         let commit = async move {
             while let Some(first) = ended.recv().await {
                 let (mut some, until) = (vec![first], tokio::time::Instant::now() + GATHER);
                 while let Ok(Some(next)) = tokio::time::timeout_at(until, ended.recv()).await {
                     some.push(next);
                 }
-                let some = some.into_iter().collect::<FsResult<_>>()?;
-                self.voter.submit(Command::KeyDone(some)).await.map_err(fs_error)?;
+                self.log_doubts(some.iter().filter_map(|o| o.doubt).collect()).await?;
+                let results = some.into_iter().map(|o| (o.nonce, o.result)).collect();
+                self.voter.submit(Command::KeyDone(results)).await.map_err(fs_error)?;
                 // Flushes that waited for these keys can continue.
                 self.wakes.flush.notify_one();
             }
             Ok(())
         };
-        tokio::try_join!(delete.map(Ok), commit).map(drop)
+        tokio::try_join!(requests.map(Ok), commit).map(drop)
     }
 
-    /// Sends a delete that the state machine has recorded, and returns its nonce and its outcome.
-    async fn delete_begun(&self, w: KeyWork, nonce: u128) -> FsResult<(u128, AttemptResult)> {
+    /// Sends a delete that the state machine has recorded.
+    async fn delete_begun(&self, w: KeyWork, nonce: u128) -> Outcome {
         let Deleted { result, lost, cause } = self.delete_key(&w, nonce).await;
-        if lost {
-            self.doubt(nonce, None).await?;
-        }
         match &result {
             AttemptResult::Deleted => {
                 count(&self.counts.keys_deleted);
@@ -259,7 +304,7 @@ impl Flusher {
             }
             _ => {}
         }
-        Ok((nonce, result))
+        Outcome { nonce, result, doubt: lost.then(|| self.doubt(nonce, None)) }
     }
 
     /// The last looks (R32) at keys whose lost requests have expired.
@@ -275,8 +320,9 @@ impl Flusher {
         let nonces: HashMap<String, u128> = due.iter().cloned().collect();
         let reply = self.submit_internal(Command::LookBegin(due)).await?;
         let CommandReply::Keys(begun) = reply else { return Ok(()) };
-        let mut looks = futures::stream::iter(begun)
-            .map(|key| async move {
+        let begun = begun.into_iter().filter_map(|key| Some((*nonces.get(&key)?, key)));
+        let checks =
+            futures::stream::iter(begun.collect::<Vec<_>>()).map(|(nonce, key)| async move {
                 let result = match self.objects.head(&key).await {
                     Ok(Some(info)) => match self.left_over(&key, &info) {
                         Ok(found) => found.map_or(AttemptResult::Deleted, AttemptResult::LeftOver),
@@ -287,18 +333,12 @@ impl Flusher {
                     Err(e) if e.is_lasting() => AttemptResult::Deleted,
                     Err(e) => AttemptResult::Failed(e.to_string()),
                 };
-                (key, result)
-            })
-            .buffer_unordered(CONCURRENCY);
-        while let Some((key, result)) = looks.next().await {
-            let Some(&nonce) = nonces.get(&key) else { continue };
-            if let AttemptResult::Failed(why) = &result {
-                self.key_failed(&key, Cause::Passing, why.clone());
-            }
-            self.submit(Command::KeyDone(vec![(nonce, result)])).await?;
-            self.wakes.flush.notify_one();
-        }
-        Ok(())
+                if let AttemptResult::Failed(why) = &result {
+                    self.key_failed(&key, Cause::Passing, why.clone());
+                }
+                Outcome { nonce, result, doubt: None }
+            });
+        self.commit_outcomes(checks.buffer_unordered(CONCURRENCY)).await
     }
 
     async fn delete_key(&self, w: &KeyWork, nonce: u128) -> Deleted {
@@ -353,69 +393,104 @@ impl Flusher {
         Ok(AttemptResult::Foreign(attributes::foreign(&self.objects.bucket, key, &info).await?))
     }
 
-    async fn resolve_keys(&self, work: Vec<KeyWork>, doubts: &mut Doubts) -> FsResult<()> {
+    /// Begins the wait for each new request in doubt, and logs the time that is left for the others.
+    async fn log_time_left(&self, work: &[KeyWork], doubts: &mut Doubts) -> FsResult<()> {
+        let mut shorter = Vec::new();
+        for w in work {
+            let KeyWorkKind::Resolve { nonces, way, valid_ms: Some(logged_ms), .. } = &w.kind
+            else {
+                continue;
+            };
+            let Some(&nonce) = nonces.last() else { continue };
+            let wait = doubts.entry(nonce).or_insert_with(|| Wait::begin(*logged_ms));
+            if self.waits_for_expiry(*way, &w.condition) {
+                wait.valid = wait.valid.min(self.lands_within(*way));
+                let left = wait.time_left();
+                if left + LOG_TIME_LEFT_EVERY <= Duration::from_millis(*logged_ms) {
+                    let valid_ms = left.as_micros().div_ceil(1_000) as u64;
+                    shorter.push(Doubt { nonce, valid_ms });
+                }
+            }
+        }
+        self.log_doubts(shorter).await
+    }
+
+    /// Whether nothing but the expiry of its signature keeps a lost request from landing.
+    fn waits_for_expiry(&self, way: Option<Way>, condition: &PutCondition) -> bool {
+        !self.ends_by_abort(way) && !is_fenced(&self.objects.conditions(), way, condition)
+    }
+
+    /// Whether a request completes an upload that the sweep can abort (R97).
+    fn ends_by_abort(&self, way: Option<Way>) -> bool {
+        way == Some(Way::Multipart) && !self.objects.conditions().abort_denied
+    }
+
+    /// Looks up the requests in doubt of one page, and settles those whose outcome is known.
+    async fn resolve_keys(&self, work: Vec<KeyWork>, doubts: &Doubts) -> FsResult<()> {
         let mut due = Vec::new();
         for w in work {
             let KeyWorkKind::Resolve { nonces, way, .. } = &w.kind else { continue };
-            let Some(&nonce) = nonces.last() else { continue };
-            // Taken before the look: only a look after the expiry shows the request's outcome.
-            let waited = doubts.entry(nonce).or_insert_with(Instant::now).elapsed();
-            let fenced = is_fenced(&self.objects.conditions(), *way, &w.condition);
-            let lands_for = match way {
-                // An upload that has ended can't be completed any more (R97).
-                Some(Way::Multipart) if !self.objects.conditions().abort_denied => {
-                    Some(if self.has_upload(&w.key)? { ABORTED_WITHIN } else { Duration::ZERO })
-                }
-                _ => (!fenced).then(|| self.lands_within(*way).saturating_sub(waited)),
+            let Some((&nonce, wait)) = nonces.last().and_then(|n| doubts.get_key_value(n)) else {
+                continue;
             };
-            due.push((w, nonce, waited, lands_for));
+            // Taken before the lookup: only a lookup after the expiry shows the request's outcome.
+            let lands_for = if self.ends_by_abort(*way) {
+                Some(if self.has_upload(&w.key)? { ABORTED_WITHIN } else { Duration::ZERO })
+            } else {
+                self.waits_for_expiry(*way, &w.condition).then(|| wait.time_left())
+            };
+            due.push(self.resolve_key(w, nonce, wait.since.elapsed(), lands_for));
         }
-        let mut looks = futures::stream::iter(due)
-            .map(|doubt| async move { (self.resolve(&doubt.0).await, doubt) })
-            .buffer_unordered(CONCURRENCY);
-        while let Some((found, (w, nonce, waited, lands_for))) = looks.next().await {
-            // If S3 refuses the look, the request is given up. The next one names the refusal.
-            let found = match found {
-                Err(FsError::S3Refused(_)) => Ok(AttemptResult::Ambiguous),
-                found => found,
-            };
-            let result = match (found, lands_for) {
-                (Err(e), _) => {
-                    self.key_failed(&w.key, Cause::Passing, format!("a request is in doubt: {e}"));
-                    continue;
-                }
-                (Ok(stored @ AttemptResult::Stored { .. }), _) => stored,
-                // Without a fence, the request takes effect whenever it arrives.
-                (_, Some(left)) if !left.is_zero() => {
-                    let why = format!(
-                        "a request got no reply, and S3 may still apply it for {} s",
-                        left.as_secs() + 1
-                    );
-                    self.key_failed(&w.key, Cause::Passing, why);
-                    self.flushes.key_failures.not_later_than(&w.key, Instant::now() + left);
-                    continue;
-                }
-                // The key has no object of this request, which may still be in flight.
-                (Ok(AttemptResult::Ambiguous), _) => {
-                    if waited < Duration::from_millis(self.config.timings.resolve_after_ms) {
-                        continue;
-                    }
-                    AttemptResult::Failed("it never arrived".into())
-                }
-                (Ok(result), _) => result,
-            };
-            if lands_for == Some(Duration::ZERO) {
-                // The request has expired: nothing has to wait for it any more (R33).
-                self.submit(Command::KeyDoubt { nonce, valid_ms: 0 }).await?;
+        let lookups = futures::stream::iter(due).buffer_unordered(CONCURRENCY);
+        self.commit_outcomes(lookups.filter_map(std::future::ready)).await
+    }
+
+    /// Looks up one request in doubt. `lands_for`: how long it may still take effect, unless a
+    /// condition fences it. Returns `None` if the request stays in doubt.
+    async fn resolve_key(
+        &self,
+        w: KeyWork,
+        nonce: u128,
+        waited: Duration,
+        lands_for: Option<Duration>,
+    ) -> Option<Outcome> {
+        let found = match self.resolve(&w).await {
+            // If S3 refuses the lookup, the request is given up. The next one names the refusal.
+            Err(FsError::S3Refused(_)) => Ok(AttemptResult::Ambiguous),
+            found => found,
+        };
+        let result = match (found, lands_for) {
+            (Err(e), _) => {
+                self.key_failed(&w.key, Cause::Passing, format!("a request is in doubt: {e}"));
+                return None;
             }
-            self.flushes.key_failures.forget(&w.key);
-            if let KeyWorkKind::Resolve { inode: Some(inode), .. } = w.kind {
-                self.flushes.failures.not_later_than(&inode, Instant::now());
+            (Ok(stored @ AttemptResult::Stored { .. }), _) => stored,
+            // Without a fence, the request takes effect whenever it arrives.
+            (_, Some(left)) if !left.is_zero() => {
+                let why = format!(
+                    "a request got no reply, and S3 may still apply it for {} s",
+                    left.as_secs() + 1
+                );
+                self.key_failed(&w.key, Cause::Passing, why);
+                self.flushes.key_failures.not_later_than(&w.key, Instant::now() + left);
+                return None;
             }
-            self.voter.submit(Command::KeyDone(vec![(nonce, result)])).await.map_err(fs_error)?;
-            self.wakes.flush.notify_one();
+            // The key has no object of this request, which may still be in flight.
+            (Ok(AttemptResult::Ambiguous), _) => {
+                if waited < Duration::from_millis(self.config.timings.resolve_after_ms) {
+                    return None;
+                }
+                AttemptResult::Failed("it never arrived".into())
+            }
+            (Ok(result), _) => result,
+        };
+        self.flushes.key_failures.forget(&w.key);
+        if let KeyWorkKind::Resolve { inode: Some(inode), .. } = w.kind {
+            self.flushes.failures.not_later_than(&inode, Instant::now());
         }
-        Ok(())
+        // The request has expired: nothing has to wait for it any more (R33).
+        let doubt = (lands_for == Some(Duration::ZERO)).then_some(Doubt { nonce, valid_ms: 0 });
+        Some(Outcome { nonce, result, doubt })
     }
 
     /// How long after it was sent a request without a fence may take effect.

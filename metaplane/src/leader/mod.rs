@@ -230,15 +230,18 @@ impl Service {
 
     /// Starts the loops that change S3, after it recorded the last leader's doubtful requests.
     async fn run_stores(self: &Arc<Self>, stop: Stop) {
-        while let Err(e) = self.flusher.recover().await {
-            tracing::debug!(error = %e, "taking over from the last leader");
+        let doubts = loop {
+            match self.flusher.recover().await {
+                Ok(doubts) => break doubts,
+                Err(e) => tracing::debug!(error = %e, "taking over from the last leader"),
+            }
             if stop.sleep(Duration::from_millis(200)).await {
                 return;
             }
-        }
+        };
         self.objects.settled_in.store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
         futures::future::join3(
-            self.flusher.run_keys(stop.clone()),
+            self.flusher.run_keys(stop.clone(), doubts),
             self.flusher.run_upload_sweeps(stop.clone()),
             self.flusher.run_flusher(stop.clone()),
         )

@@ -56,7 +56,7 @@ impl World {
     }
     pub(super) fn doubt(&mut self, nonce: u128) {
         if self.doubts {
-            self.done(Command::KeyDoubt { nonce, valid_ms: VALID_MS });
+            self.done(Command::KeyDoubt(vec![Doubt { nonce, valid_ms: VALID_MS }]));
         } else {
             self.done(Command::KeyDone(vec![(nonce, AttemptResult::Ambiguous)]));
         }

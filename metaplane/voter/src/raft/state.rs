@@ -39,7 +39,7 @@ const APPLIED: &str = "applied";
 const FORMAT: &str = "format";
 /// Version of the encoding of the pairs and of the log's commands. Grows when a type changes. No
 /// other format is read.
-const FORMAT_VERSION: u32 = 29;
+const FORMAT_VERSION: u32 = 30;
 
 /// The state's file, and its name while it is made.
 const FILE: &str = "state.redb";
