@@ -13,7 +13,7 @@ from pathlib import Path
 from front import refuse
 from harness import Cluster, Failure, check, cluster, wait_for
 
-PAGE = Path(__file__).parents[2] / "docs" / "BUCKETS.md"
+PAGE = Path(__file__).parents[2] / "docs/run/BUCKETS.md"
 PREFIX = "some/prefix/"
 ALL = ["arn:aws:s3:::*"]
 MIB = 1 << 20

@@ -206,7 +206,7 @@ def test_one_forbidden_object_fails_only_its_own_file():
 
 
 def test_each_action_sends_the_requests_that_the_page_counts():
-    page = (ROOT / "docs/COSTS.md").read_text()
+    page = (ROOT / "docs/run/COSTS.md").read_text()
     rows = re.findall(r"^\| (.*?) \| ([\d,]+) \| ([\d,]+) \|", page, re.M)
     on_page = {action: tuple(int(n.replace(",", "")) for n in both) for action, *both in rows}
     # Each action, and whether the caches are empty before it.

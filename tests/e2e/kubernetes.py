@@ -27,7 +27,7 @@ import pages
 from harness import Skipped, check, wait_for
 from kube import DRIVER, STATE, apply, claim, described, ebb, get, kubectl, of_kind, pod, sh, start
 
-PAGE = "docs/KUBERNETES.md"
+PAGE = "docs/run/KUBERNETES.md"
 SET = ("-n", "ebb", "statefulset", "ebb-data")
 
 

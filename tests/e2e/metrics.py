@@ -85,7 +85,7 @@ def test_each_process_answers_and_the_page_has_every_metric():
             check(("ebb_dirty_files" in text) == (name in ("controller", "meta")), name)
             check("ebb_dirty_files" not in fetch(address, "/metrics/own")[1], name)
             exported |= families(text)
-        page = (ROOT / "docs/METRICS.md").read_text()
+        page = (ROOT / "docs/run/METRICS.md").read_text()
         rows = re.findall(r"^\| `((?:ebb|process)_\w+)` \| ?(.*?) \| (.*) \|$", page, re.M)
         listed = {name: (labels, says) for name, labels, says in rows}
         for name in [name for name in exported if name.startswith("ebb_core_")]:

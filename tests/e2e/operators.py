@@ -234,7 +234,7 @@ systemctl() {
 
 def commands(heading):
     """The shell blocks of a section of the page."""
-    return pages.blocks("docs/OPERATIONS.md", "sh", heading)
+    return pages.blocks("docs/run/OPERATIONS.md", "sh", heading)
 
 
 class Page:

@@ -35,7 +35,7 @@ NOT_RUN = {
     "4294967297-42": "no call has failed",
 }
 # The commands of these pages are run by the tests of their topics.
-ELSEWHERE = {"docs/INSTALL.md", "docs/KUBERNETES.md"}
+ELSEWHERE = {"docs/run/INSTALL.md", "docs/run/KUBERNETES.md"}
 
 STARTED = "mkdir -p ~/tide; ebb up --mount ~/tide --detach"
 # Each `ebb up` of a page with this is an example of its own.
@@ -152,48 +152,51 @@ def test_the_readme():
 
 
 def test_serve_a_model():
-    return run("docs/SERVE-A-MODEL.md", MODEL_HUB, needs=["safetensors", "numpy"])
+    return run("docs/use/SERVE-A-MODEL.md", MODEL_HUB, needs=["safetensors", "numpy"])
 
 
 def test_train_with_checkpoints():
-    return run("docs/TRAIN.md", s3="any")
+    return run("docs/use/TRAIN.md", s3="any")
 
 
 def test_a_pipeline_with_jobs():
-    return run("docs/PIPELINE.md")
+    return run("docs/use/PIPELINE.md")
 
 
 def test_the_guide():
     before = f"{EACH_UP_ANEW}\necho 1,2 > scores.csv"
     then = f"{STARTED} --bucket s3://my-bucket && mkdir ~/tide/results ~/tide/images &&"
     first = "setfattr -n user.ebb.durability"
-    return run("docs/GUIDE.md", before, {first: f"{then} {first}"}, s3="any")
+    return run("docs/use/GUIDE.md", before, {first: f"{then} {first}"}, s3="any")
 
 
 def test_the_page_of_buckets():
-    return run("docs/BUCKETS.md", EACH_UP_ANEW, s3="minio")
+    return run("docs/run/BUCKETS.md", EACH_UP_ANEW, s3="minio")
 
 
 def test_the_page_of_users():
     port = free_port()
     before = f"ebb up --address 127.0.0.1:{port} --detach; mkdir tide results"
-    return run("docs/USERS.md", before, {"10.0.0.1:7400": f"127.0.0.1:{port}"}, compare=False)
+    return run("docs/run/USERS.md", before, {"10.0.0.1:7400": f"127.0.0.1:{port}"}, compare=False)
 
 
 def test_the_page_of_the_gateway():
     needs = ["aws", "s5cmd", "rclone", "duckdb_extension_httpfs"]
-    return run("docs/GATEWAY.md", f"{DUCKDB}\necho weights > model.bin", needs=needs)
+    return run("docs/use/GATEWAY.md", f"{DUCKDB}\necho weights > model.bin", needs=needs)
 
 
 def test_the_pages_to_look_things_up():
-    run("docs/JOBS.md", f"{STARTED}; seq 1000 > ~/tide/input; ebb umount ~/tide")
-    run("docs/SEMANTICS.md", f"{STARTED}; mkdir ~/tide/output")
-    run("docs/CONFIG.md", f"echo {shlex.quote(blocks('docs/CONFIG.md', 'toml')[0])} > tuning.toml")
-    run("docs/METRICS.md", f"{STARTED}; echo text > file; tar cf sources.tar file")
-    run("docs/SIZING.md", "ebb up --detach")
-    run("docs/WATCH.md", "ebb up --detach")
-    run("docs/OPERATIONS.md", "mkdir tide")
-    run("docs/PERFORMANCE.md")
+    run("docs/use/JOBS.md", f"{STARTED}; seq 1000 > ~/tide/input; ebb umount ~/tide")
+    run("docs/use/SEMANTICS.md", f"{STARTED}; mkdir ~/tide/output")
+    run(
+        "docs/run/CONFIG.md",
+        f"echo {shlex.quote(blocks('docs/run/CONFIG.md', 'toml')[0])} > tuning.toml",
+    )
+    run("docs/run/METRICS.md", f"{STARTED}; echo text > file; tar cf sources.tar file")
+    run("docs/run/SIZING.md", "ebb up --detach")
+    run("docs/run/WATCH.md", "ebb up --detach")
+    run("docs/run/OPERATIONS.md", "mkdir tide")
+    run("docs/use/PERFORMANCE.md")
 
 
 def test_each_page_with_commands_is_run():

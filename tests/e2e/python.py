@@ -212,7 +212,9 @@ def test_the_package_and_the_examples_have_strict_types():
 def example(c, name, *arguments):
     """Runs an example, whose output must be in the page."""
     said = run(c, PACKAGE / "examples" / name, *arguments, python=LARGE)
-    check(said and said in (pages.ROOT / "docs/PYTHON.md").read_text(), f"{name} printed:\n{said}")
+    check(
+        said and said in (pages.ROOT / "docs/use/PYTHON.md").read_text(), f"{name} printed:\n{said}"
+    )
     return said
 
 
@@ -287,7 +289,9 @@ def test_the_code_of_the_page_runs():
     need("fsspec", "pandas", "pyarrow", "zarr")
     with cluster(nodes=1) as c:
         install(c)
-        (c.dir.parent / "page.py").write_text("\n".join(pages.blocks("docs/PYTHON.md", "python")))
+        (c.dir.parent / "page.py").write_text(
+            "\n".join(pages.blocks("docs/use/PYTHON.md", "python"))
+        )
         run(c, "page.py")
 
 

@@ -247,7 +247,7 @@ def usage(who, *args):
 
 def test_the_day_of_two_users_on_the_page_works_and_its_bill_is_right():
     with cluster(nodes=1) as c:
-        code, day = pages.shell(c, pages.ROOT / "docs/two-users.sh", WAIT_SECONDS="60")
+        code, day = pages.shell(c, pages.ROOT / "docs/run/two-users.sh", WAIT_SECONDS="60")
         check(code == 0, day)
         billed, counted = map(
             int, re.search(r"stored (\d+) byte-seconds; the script has counted (\d+)", day).groups()

@@ -11,9 +11,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 const PAGES: [&str; 3] = [
-    include_str!("../../../docs/OPERATIONS.md"),
-    include_str!("../../../docs/CONFIG.md"),
-    include_str!("../../../docs/GATEWAY.md"),
+    include_str!("../../../docs/run/OPERATIONS.md"),
+    include_str!("../../../docs/run/CONFIG.md"),
+    include_str!("../../../docs/use/GATEWAY.md"),
 ];
 
 /// The TOML block below a heading.

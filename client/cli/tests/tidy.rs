@@ -32,14 +32,14 @@ const FOLDERS: &[&str] = &[
     "tests/e2e",
 ];
 /// The page with the table of bounds.
-const BOUNDS: &str = "docs/BOUNDS.md";
+const BOUNDS: &str = "docs/change/BOUNDS.md";
 /// The page that lists all pages: those for users, then those for makers.
 const PAGES: &str = "docs/README.md";
 /// The page with the promises to programs, and the page with their tests.
-const PROMISES: &str = "docs/SEMANTICS.md";
-const PROOFS: &str = "docs/INVARIANTS.md";
+const PROMISES: &str = "docs/use/SEMANTICS.md";
+const PROOFS: &str = "docs/change/INVARIANTS.md";
 /// The page whose table of contents leads to each rule.
-const RULES: &str = "docs/PROTOCOL.md";
+const RULES: &str = "docs/change/PROTOCOL.md";
 /// In a row of bounds, this stands in place of a constant. The reason follows it.
 const NO_CONSTANT: &str = "no constant:";
 /// The sections of every decision record, in this order.
@@ -510,7 +510,7 @@ fn tests_that_the_pages_name_exist() {
                 let lower = name.chars().all(|c| part_of_name(c) && !c.is_ascii_uppercase());
                 let long = name.matches('_').count() >= 3 && lower;
                 // tests/e2e/metrics.py compares these with the metrics of real servers.
-                let is_metric = s.path == "docs/METRICS.md"
+                let is_metric = s.path == "docs/run/METRICS.md"
                     && (name.starts_with("ebb_") || name.starts_with("process_"));
                 if long && !is_metric && !known.contains(name) {
                     offenders.push(format!("{}:{}: {name}", s.path, n + 1));
@@ -585,7 +585,7 @@ fn pages_for_users_name_no_tests_and_no_rules() {
         }
     }
     for s in sources.iter().filter(|s| s.is_markdown() && s.path != PAGES) {
-        let name = s.path.strip_prefix("docs/").filter(|name| !name.contains('/'));
+        let name = s.path.strip_prefix("docs/").filter(|name| !name.starts_with("adr/"));
         if name.is_some_and(|name| links(all).all(|link| link != name)) {
             offenders.push(format!("{PAGES} doesn't say whether {} is for users", s.path));
         }
@@ -650,7 +650,8 @@ fn each_promised_time_has_a_row_with_its_test_in_a_delegated_directory() {
     let sources = sources();
     let tests: BTreeSet<_> = tests(&sources).into_iter().map(|(name, _)| name).collect();
     let (_, table) = page(&sources, PROOFS).split_once("| sentence |").expect("a table");
-    let pages = [PROMISES, "docs/SECURITY.md"].map(|path| promises(page(&sources, path))).concat();
+    let pages =
+        [PROMISES, "docs/run/SECURITY.md"].map(|path| promises(page(&sources, path))).concat();
     let units = ["s", "ms", "seconds", "minutes", "days", "durable"];
     let has_time = |text: &&String| {
         let words = Vec::from_iter(words(text));
@@ -682,7 +683,7 @@ fn each_rule_is_stated_once_and_the_contents_lead_to_it() {
     let (contents, _) = page(&sources, RULES).split_once("\n## ").expect("a section");
     for row in contents.lines().filter(|line| line.starts_with("| [")) {
         let file = links(row).next().and_then(|link| link.split('#').next()).unwrap_or_default();
-        let path = if file.is_empty() { RULES.to_owned() } else { format!("docs/{file}") };
+        let path = if file.is_empty() { RULES.to_owned() } else { format!("docs/change/{file}") };
         for range in row.split([' ', ',']) {
             let ends: Vec<_> = range.split('–').filter_map(rule_number).collect();
             if let (Some(first), Some(last)) = (ends.first(), ends.last()) {
@@ -710,11 +711,11 @@ fn messages_that_the_pages_quote_are_in_the_code() {
     // A message may go on in the next line, after a backslash.
     let one_line = |s: &Source| s.text.split("\\\n").map(str::trim_start).collect::<String>();
     let code: Vec<_> = sources.iter().filter(|s| s.is_rust()).map(one_line).collect();
-    let quotes = page(&sources, "docs/TROUBLESHOOTING.md").split(['“', '”']).skip(1).step_by(2);
+    let quotes = page(&sources, "docs/run/TROUBLESHOOTING.md").split(['“', '”']).skip(1).step_by(2);
     let is_in = |quote: &str, code: &str| quote.split('…').all(|part| code.contains(part));
     let offenders: Vec<_> =
         quotes.filter(|quote| !code.iter().any(|c| is_in(quote, c))).map(str::to_owned).collect();
-    none("docs/TROUBLESHOOTING.md quotes messages as they are", &offenders);
+    none("docs/run/TROUBLESHOOTING.md quotes messages as they are", &offenders);
 }
 
 /// The value of `const NAME: … = VALUE;` in Rust source, without white space.
