@@ -69,9 +69,9 @@ print(duckdb.sql(sys.argv[2]))' "$@"
 
 
 def users_pages():
-    """The pages that docs/README.md lists for users, as paths from the root."""
-    listed = (ROOT / "docs/README.md").read_text().partition("## For makers")[0]
-    return [os.path.normpath(f"docs/{link}") for link in re.findall(r"\]\((.*?)\)", listed)]
+    """The pages for those who use or run Ebbtide, as paths from the root."""
+    found = [*ROOT.glob("docs/use/*.md"), *ROOT.glob("docs/run/*.md")]
+    return ["README.md", *sorted(str(page.relative_to(ROOT)) for page in found)]
 
 
 def blocks(page, language, heading=None):

@@ -33,8 +33,6 @@ const FOLDERS: &[&str] = &[
 ];
 /// The page with the table of bounds.
 const BOUNDS: &str = "docs/change/BOUNDS.md";
-/// The page that lists all pages: those for users, then those for makers.
-const PAGES: &str = "docs/README.md";
 /// The page with the promises to programs, and the page with their tests.
 const PROMISES: &str = "docs/use/SEMANTICS.md";
 const PROOFS: &str = "docs/change/INVARIANTS.md";
@@ -463,37 +461,8 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
     text.split("](").skip(1).filter_map(|link| link.split(')').next())
 }
 
-/// The name by which a link finds a heading.
-fn anchor(heading: &str) -> String {
-    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-    title.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
-}
-
-#[test]
-fn links_between_pages_lead_somewhere() {
-    let (root, sources) = (root(), sources());
-    let has_heading = |path: &Path, wanted: &str| {
-        let page = sources.iter().filter(|s| Path::new(&s.path) == path);
-        page.flat_map(|s| s.text.lines()).any(|l| l.starts_with('#') && anchor(l) == wanted)
-    };
-    let mut offenders = Vec::new();
-    for s in sources.iter().filter(|s| s.is_markdown()) {
-        let folder = Path::new(&s.path).parent().expect("a file has a folder");
-        for (n, line) in s.text.lines().enumerate() {
-            for link in links(line).filter(|l| !l.contains("://") && !l.starts_with("mailto:")) {
-                let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-                let path = if file.is_empty() { s.path.clone().into() } else { folder.join(file) };
-                let there = normal(&path).is_some_and(|p| {
-                    root.join(&p).exists() && (heading.is_empty() || has_heading(&p, heading))
-                });
-                if !there {
-                    offenders.push(format!("{}:{}: {link}", s.path, n + 1));
-                }
-            }
-        }
-    }
-    none("links lead to files and headings that exist", &offenders);
-}
+#[path = "tidy/book.rs"]
+mod book;
 
 #[test]
 fn tests_that_the_pages_name_exist() {
@@ -563,34 +532,6 @@ fn names_of_tests_have_plain_nouns() {
 /// The number of a rule, from a word such as `R14`.
 fn rule_number(word: &str) -> Option<u32> {
     word.strip_prefix('R')?.parse().ok()
-}
-
-#[test]
-fn pages_for_users_name_no_tests_and_no_rules() {
-    let sources = sources();
-    let all = page(&sources, PAGES);
-    let (for_users, _) = all.split_once("## For makers").expect("a heading");
-    let tests: BTreeSet<_> = tests(&sources).into_iter().map(|(name, _)| name).collect();
-    let is_test =
-        |w: &str| w.starts_with("test_") || w.matches('_').count() > 1 && tests.contains(w);
-    let is_invariant = |w: &str| w.strip_prefix('I').is_some_and(|n| n.parse::<u8>().is_ok());
-    let hit = |line: &str| {
-        let line = line.replace("Cloudflare R2", "a product");
-        words(&line).any(|w| is_test(w) || rule_number(w).is_some() || is_invariant(w))
-    };
-    let mut offenders = Vec::new();
-    for path in links(for_users).filter_map(|link| normal(&Path::new("docs").join(link))) {
-        for s in sources.iter().filter(|s| Path::new(&s.path) == path) {
-            offenders.extend(lines(&s.path, &s.text, hit));
-        }
-    }
-    for s in sources.iter().filter(|s| s.is_markdown() && s.path != PAGES) {
-        let name = s.path.strip_prefix("docs/").filter(|name| !name.starts_with("adr/"));
-        if name.is_some_and(|name| links(all).all(|link| link != name)) {
-            offenders.push(format!("{PAGES} doesn't say whether {} is for users", s.path));
-        }
-    }
-    none(&format!("tests and rules are named in {PROOFS}, not in pages for users"), &offenders);
 }
 
 /// Each paragraph, list item and table row below the first section's heading, as plain words.
