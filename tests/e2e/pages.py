@@ -188,10 +188,8 @@ def test_the_page_of_the_gateway():
 def test_the_pages_to_look_things_up():
     run("docs/use/JOBS.md", f"{STARTED}; seq 1000 > ~/tide/input; ebb umount ~/tide")
     run("docs/use/SEMANTICS.md", f"{STARTED}; mkdir ~/tide/output")
-    run(
-        "docs/run/CONFIG.md",
-        f"echo {shlex.quote(blocks('docs/run/CONFIG.md', 'toml')[0])} > tuning.toml",
-    )
+    tuning = shlex.quote(blocks("docs/run/CONFIG.md", "toml")[0])
+    run("docs/run/CONFIG.md", f"echo {tuning} > tuning.toml")
     run("docs/run/METRICS.md", f"{STARTED}; echo text > file; tar cf sources.tar file")
     run("docs/run/SIZING.md", "ebb up --detach")
     run("docs/run/WATCH.md", "ebb up --detach")
