@@ -32,14 +32,12 @@ const FOLDERS: &[&str] = &[
     "tests/e2e",
 ];
 /// The page with the table of bounds.
-const BOUNDS: &str = "docs/BOUNDS.md";
-/// The page that lists all pages: those for users, then those for makers.
-const PAGES: &str = "docs/README.md";
+const BOUNDS: &str = "docs/change/BOUNDS.md";
 /// The page with the promises to programs, and the page with their tests.
-const PROMISES: &str = "docs/SEMANTICS.md";
-const PROOFS: &str = "docs/INVARIANTS.md";
+const PROMISES: &str = "docs/use/SEMANTICS.md";
+const PROOFS: &str = "docs/change/INVARIANTS.md";
 /// The page whose table of contents leads to each rule.
-const RULES: &str = "docs/PROTOCOL.md";
+const RULES: &str = "docs/change/PROTOCOL.md";
 /// In a row of bounds, this stands in place of a constant. The reason follows it.
 const NO_CONSTANT: &str = "no constant:";
 /// The sections of every decision record, in this order.
@@ -463,37 +461,8 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
     text.split("](").skip(1).filter_map(|link| link.split(')').next())
 }
 
-/// The name by which a link finds a heading.
-fn anchor(heading: &str) -> String {
-    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-    title.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
-}
-
-#[test]
-fn links_between_pages_lead_somewhere() {
-    let (root, sources) = (root(), sources());
-    let has_heading = |path: &Path, wanted: &str| {
-        let page = sources.iter().filter(|s| Path::new(&s.path) == path);
-        page.flat_map(|s| s.text.lines()).any(|l| l.starts_with('#') && anchor(l) == wanted)
-    };
-    let mut offenders = Vec::new();
-    for s in sources.iter().filter(|s| s.is_markdown()) {
-        let folder = Path::new(&s.path).parent().expect("a file has a folder");
-        for (n, line) in s.text.lines().enumerate() {
-            for link in links(line).filter(|l| !l.contains("://") && !l.starts_with("mailto:")) {
-                let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-                let path = if file.is_empty() { s.path.clone().into() } else { folder.join(file) };
-                let there = normal(&path).is_some_and(|p| {
-                    root.join(&p).exists() && (heading.is_empty() || has_heading(&p, heading))
-                });
-                if !there {
-                    offenders.push(format!("{}:{}: {link}", s.path, n + 1));
-                }
-            }
-        }
-    }
-    none("links lead to files and headings that exist", &offenders);
-}
+#[path = "tidy/book.rs"]
+mod book;
 
 #[test]
 fn tests_that_the_pages_name_exist() {
@@ -510,7 +479,7 @@ fn tests_that_the_pages_name_exist() {
                 let lower = name.chars().all(|c| part_of_name(c) && !c.is_ascii_uppercase());
                 let long = name.matches('_').count() >= 3 && lower;
                 // tests/e2e/metrics.py compares these with the metrics of real servers.
-                let is_metric = s.path == "docs/METRICS.md"
+                let is_metric = s.path == "docs/run/METRICS.md"
                     && (name.starts_with("ebb_") || name.starts_with("process_"));
                 if long && !is_metric && !known.contains(name) {
                     offenders.push(format!("{}:{}: {name}", s.path, n + 1));
@@ -563,34 +532,6 @@ fn names_of_tests_have_plain_nouns() {
 /// The number of a rule, from a word such as `R14`.
 fn rule_number(word: &str) -> Option<u32> {
     word.strip_prefix('R')?.parse().ok()
-}
-
-#[test]
-fn pages_for_users_name_no_tests_and_no_rules() {
-    let sources = sources();
-    let all = page(&sources, PAGES);
-    let (for_users, _) = all.split_once("## For makers").expect("a heading");
-    let tests: BTreeSet<_> = tests(&sources).into_iter().map(|(name, _)| name).collect();
-    let is_test =
-        |w: &str| w.starts_with("test_") || w.matches('_').count() > 1 && tests.contains(w);
-    let is_invariant = |w: &str| w.strip_prefix('I').is_some_and(|n| n.parse::<u8>().is_ok());
-    let hit = |line: &str| {
-        let line = line.replace("Cloudflare R2", "a product");
-        words(&line).any(|w| is_test(w) || rule_number(w).is_some() || is_invariant(w))
-    };
-    let mut offenders = Vec::new();
-    for path in links(for_users).filter_map(|link| normal(&Path::new("docs").join(link))) {
-        for s in sources.iter().filter(|s| Path::new(&s.path) == path) {
-            offenders.extend(lines(&s.path, &s.text, hit));
-        }
-    }
-    for s in sources.iter().filter(|s| s.is_markdown() && s.path != PAGES) {
-        let name = s.path.strip_prefix("docs/").filter(|name| !name.contains('/'));
-        if name.is_some_and(|name| links(all).all(|link| link != name)) {
-            offenders.push(format!("{PAGES} doesn't say whether {} is for users", s.path));
-        }
-    }
-    none(&format!("tests and rules are named in {PROOFS}, not in pages for users"), &offenders);
 }
 
 /// Each paragraph, list item and table row below the first section's heading, as plain words.
@@ -650,7 +591,8 @@ fn each_promised_time_has_a_row_with_its_test_in_a_delegated_directory() {
     let sources = sources();
     let tests: BTreeSet<_> = tests(&sources).into_iter().map(|(name, _)| name).collect();
     let (_, table) = page(&sources, PROOFS).split_once("| sentence |").expect("a table");
-    let pages = [PROMISES, "docs/SECURITY.md"].map(|path| promises(page(&sources, path))).concat();
+    let pages =
+        [PROMISES, "docs/run/SECURITY.md"].map(|path| promises(page(&sources, path))).concat();
     let units = ["s", "ms", "seconds", "minutes", "days", "durable"];
     let has_time = |text: &&String| {
         let words = Vec::from_iter(words(text));
@@ -682,7 +624,7 @@ fn each_rule_is_stated_once_and_the_contents_lead_to_it() {
     let (contents, _) = page(&sources, RULES).split_once("\n## ").expect("a section");
     for row in contents.lines().filter(|line| line.starts_with("| [")) {
         let file = links(row).next().and_then(|link| link.split('#').next()).unwrap_or_default();
-        let path = if file.is_empty() { RULES.to_owned() } else { format!("docs/{file}") };
+        let path = if file.is_empty() { RULES.to_owned() } else { format!("docs/change/{file}") };
         for range in row.split([' ', ',']) {
             let ends: Vec<_> = range.split('–').filter_map(rule_number).collect();
             if let (Some(first), Some(last)) = (ends.first(), ends.last()) {
@@ -710,11 +652,11 @@ fn messages_that_the_pages_quote_are_in_the_code() {
     // A message may go on in the next line, after a backslash.
     let one_line = |s: &Source| s.text.split("\\\n").map(str::trim_start).collect::<String>();
     let code: Vec<_> = sources.iter().filter(|s| s.is_rust()).map(one_line).collect();
-    let quotes = page(&sources, "docs/TROUBLESHOOTING.md").split(['“', '”']).skip(1).step_by(2);
+    let quotes = page(&sources, "docs/run/TROUBLESHOOTING.md").split(['“', '”']).skip(1).step_by(2);
     let is_in = |quote: &str, code: &str| quote.split('…').all(|part| code.contains(part));
     let offenders: Vec<_> =
         quotes.filter(|quote| !code.iter().any(|c| is_in(quote, c))).map(str::to_owned).collect();
-    none("docs/TROUBLESHOOTING.md quotes messages as they are", &offenders);
+    none("docs/run/TROUBLESHOOTING.md quotes messages as they are", &offenders);
 }
 
 /// The value of `const NAME: … = VALUE;` in Rust source, without white space.
