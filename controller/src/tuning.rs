@@ -39,9 +39,6 @@ pub struct Tuning {
     pub meta_shards: u8,
     /// Voters of each metadata shard; 0: all metadata servers. Changes like `meta_shards`.
     pub meta_voters: u8,
-    /// Metadata servers answer reads without asking each other, for a moment after a majority has
-    /// replied (PROTOCOL R62).
-    pub lease_reads: bool,
     /// The size and time in S3's listing are enough: `stat` and reads send no HEAD.
     pub listing_is_enough: bool,
     /// Metadata in use is compared with the bucket when it is this many milliseconds old.
@@ -73,7 +70,6 @@ impl Default for Tuning {
             exec: PathBuf::new(),
             meta_shards: 1,
             meta_voters: 0,
-            lease_reads: false,
             listing_is_enough: false,
             outside_ms: 4_000,
             census_ms: 60_000,

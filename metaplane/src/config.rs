@@ -78,10 +78,6 @@ pub struct MetaConfig {
     /// Take ownership of a bucket even if its last cluster was not shut down.
     #[serde(default)]
     pub steal_bucket: bool,
-    /// A leader replies to reads without another confirmation for 0.4 s after a majority confirmed
-    /// it (PROTOCOL R62).
-    #[serde(default)]
-    pub lease_reads: bool,
     /// The size and time in S3's listing are enough, where no directory says otherwise (R108).
     #[serde(default)]
     pub listing_is_enough: bool,
@@ -207,7 +203,6 @@ impl MetaConfig {
             nodes: 0,
             planner: None,
             steal_bucket: false,
-            lease_reads: false,
             listing_is_enough: false,
             metrics: None,
             ready_file: None,
@@ -229,7 +224,6 @@ impl MetaConfig {
             cluster: self.cluster.clone(),
             cache_bytes: self.cache_bytes,
             snapshot_log_bytes: self.snapshot_log_bytes,
-            lease_reads: self.lease_reads,
         }
     }
 

@@ -106,9 +106,8 @@ def told(said, changes):
 
 
 def test_histories_have_an_order_while_leaders_are_killed():
-    """kill -9 of the leader, again and again. Leaders answer reads without asking the majority
-    (R62)."""
-    with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0, lease_reads=True) as c:
+    """kill -9 of the leader, again and again."""
+    with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
         leaders = []
         with recording(c, 20 * ROUNDS) as r:
             while not r.is_over() and len(leaders) < 5 * ROUNDS:
@@ -144,8 +143,8 @@ def test_histories_have_an_order_while_leaders_of_shards_are_killed():
 
 def test_histories_have_an_order_while_leaders_stand_still():
     """SIGSTOP of the leader until another one leads. When it continues, its sockets have reads that
-    were sent meanwhile. With `lease_reads`, as above."""
-    with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0, lease_reads=True) as c:
+    were sent meanwhile."""
+    with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
         changes = 0
         with recording(c, 22 * ROUNDS, "--readers", 2) as r:
             while not r.is_over() and changes < 4 * ROUNDS:

@@ -18,11 +18,6 @@ pub struct Pace {
     pub heartbeat_ms: u64,
     /// A follower without a heartbeat for a random time in this range stands for election.
     pub election_ms: (u64, u64),
-    /// How long a leader may reply to reads after it sent a message that a majority confirmed, if
-    /// lease reads are enabled (PROTOCOL R62).
-    pub read_lease_ms: u64,
-    /// A restarted voter gives no vote for this long (R62).
-    pub quiet_ms: u64,
     /// Longest time until changes of the state are durable.
     pub persist_ms: u64,
     /// How much the log grows before the next snapshot, in percent of the last snapshot's size.
@@ -42,10 +37,6 @@ impl Default for Pace {
         Self {
             heartbeat_ms: 100,
             election_ms: (400, 800),
-            // Half of the time for which a voter keeps to the leader that it confirmed: one clock
-            // may run twice as fast as another.
-            read_lease_ms: 400,
-            quiet_ms: 800,
             persist_ms: 5_000,
             log_growth: 100,
             lag_intervals: crate::raft::compaction::LAG_INTERVALS_MAX,

@@ -35,8 +35,6 @@ pub struct VoterConfig {
     pub cache_bytes: usize,
     /// Least bytes of log between two snapshots.
     pub snapshot_log_bytes: u64,
-    /// For a moment after a majority confirmed it, a leader replies to reads alone (PROTOCOL R62).
-    pub lease_reads: bool,
 }
 
 /// Why a voter didn't start, or stopped.

@@ -32,7 +32,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
-use tokio::time::Instant;
 
 /// Pause before a command that Raft did not take is proposed again.
 const PROPOSE_PAUSE: Duration = Duration::from_millis(20);
@@ -58,8 +57,6 @@ pub struct Voter {
     incoming: Arc<Mutex<Incoming>>,
     assembly: Mutex<Assembly>,
     load: Arc<AtomicUsize>,
-    /// No votes until then: after a restart the last confirmed leader isn't known (PROTOCOL R62).
-    votes_from: Instant,
     /// The term in which this voter serves clients as the leader. 0: it doesn't.
     serving: AtomicU64,
     /// The last term in which this voter has served.
@@ -125,7 +122,6 @@ impl Voter {
             // entries it committed (only a leader's first entry shows that), and its reads would
             // miss them.
             enable_leader_restore: Some(false),
-            enable_elect: !own.joined,
             ..Config::default()
         };
         let settings =
@@ -147,11 +143,9 @@ impl Voter {
             Compaction::new(raft.clone(), log.clone(), state.clone(), least, pace.clone());
         tokio::spawn(compaction.run());
         tokio::spawn(send_heartbeats(raft.clone(), Duration::from_millis(pace.heartbeat_ms)));
-        let quiet = Duration::from_millis(if own.joined { pace.quiet_ms } else { 0 });
-        let lease = config.lease_reads.then(|| Duration::from_millis(pace.read_lease_ms));
         let voter = Self {
             proposer: Proposer::start(raft.clone(), env.clock, log.turn()),
-            reads: ReadIndex::new(raft.clone(), lease),
+            reads: ReadIndex::new(raft.clone()),
             raft,
             taken_part: AtomicBool::new(own.joined),
             own,
@@ -165,16 +159,10 @@ impl Voter {
             incoming,
             assembly: Mutex::default(),
             load,
-            votes_from: Instant::now() + quiet,
             serving: AtomicU64::new(0),
             served: watch::Sender::new(0),
             ended: watch::Sender::new(0),
         };
-        let (raft, from) = (voter.raft.clone(), voter.votes_from);
-        tokio::spawn(async move {
-            tokio::time::sleep_until(from).await;
-            raft.runtime_config().elect(true);
-        });
         if initialized {
             // Its version kept no identity, or it stopped before the identity was written.
             voter.take_part().await?;
@@ -503,16 +491,10 @@ impl Voter {
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
             Message::Vote(rpc) => {
-                // A successor that the leader chose gets the vote at once: that leader has stopped
-                // serving.
-                if !rpc.leadership_transfer {
-                    tokio::time::sleep_until(self.votes_from).await;
-                }
                 let answer = self.raft.vote(rpc).await;
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
             Message::PreVote(rpc) => {
-                tokio::time::sleep_until(self.votes_from).await;
                 let answer = self.raft.pre_vote(rpc).await;
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }

@@ -307,11 +307,10 @@ struct ReadInner {
 }
 
 impl ReadIndex {
-    /// `lease`: how long this node leads after it sent a message that a majority confirmed
-    /// (PROTOCOL R62). `None`: each read asks a majority.
-    pub fn new(raft: Raft, lease: Option<Duration>) -> Self {
+    pub fn new(raft: Raft) -> Self {
         let inner = ReadInner {
-            proof: LinearizerOption::new(Some(lease.unwrap_or_default()), true),
+            // No earlier confirmation counts, however recent: each round asks a majority.
+            proof: LinearizerOption::new(Some(Duration::ZERO), true),
             metrics: raft.server_metrics(),
             raft,
             begun: AtomicU64::new(0),

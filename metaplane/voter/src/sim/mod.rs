@@ -18,7 +18,6 @@
 mod clients;
 mod dice;
 mod disk;
-mod lease_reads;
 mod lives;
 mod net;
 pub(crate) mod runtime;

@@ -78,8 +78,8 @@ impl World {
                 (w.loss, w.delay_ms, w.duplicates) = (loss, delay_ms, duplicates);
             }
             16 => {
-                // Servers don't do this. With lease reads, the voter must keep to its leader.
-                if let Some(life) = self.life(id).filter(|_| !self.lease_reads) {
+                // Servers don't do this. Raft must be safe if they did.
+                if let Some(life) = self.life(id) {
                     self.count("elections out of turn");
                     self.dice
                         .spawn(async move { drop(life.voter.raft.trigger().elect(true).await) });

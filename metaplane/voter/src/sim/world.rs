@@ -111,8 +111,6 @@ pub(super) struct World {
     pub(super) dice: Dice,
     pub(super) net: Net,
     pub(super) broken: Option<Break>,
-    /// Whether leaders reply to reads without asking a majority for a moment (R62).
-    pub(super) lease_reads: bool,
     pub(super) seen: Mutex<Seen>,
     nodes: Mutex<BTreeMap<u64, Node>>,
     tally: Mutex<BTreeMap<&'static str, u64>>,
@@ -144,7 +142,6 @@ impl World {
         let world = Self {
             net: Net::new(dice.clone()),
             broken,
-            lease_reads: seed % 2 == 1,
             seen: Mutex::default(),
             nodes: Mutex::default(),
             tally: Mutex::default(),
@@ -180,7 +177,6 @@ impl World {
             cluster: ClusterId(7).to_string(),
             cache_bytes: 1 << 20,
             snapshot_log_bytes: self.snapshot_log_bytes,
-            lease_reads: self.lease_reads,
         };
         let d = &self.dice;
         // Clocks run at different speeds: measured by a perfect clock, all timeouts of a node are
@@ -208,8 +204,6 @@ impl World {
         Pace {
             heartbeat_ms: speed,
             election_ms: (4 * speed, 8 * speed),
-            read_lease_ms: 4 * speed,
-            quiet_ms: 8 * speed,
             persist_ms: 2 * speed,
             // Makes many snapshots, for any size of the state.
             log_growth: 0,
