@@ -1,4 +1,4 @@
-//! Work that no client waits for: automatic flushes, deletes of objects, and looks at the bucket.
+//! Work that no client waits for: automatic flushes, deletes of objects, and scans of the bucket.
 //! This work runs on threads of its own with low priority.
 //!
 //! Signing an S3 request costs the leader ten times the processor time of a create. After a burst
@@ -11,7 +11,8 @@ use std::thread::available_parallelism;
 use tokio::runtime::{Builder, Runtime};
 
 /// The threads' niceness (nice(2), which on Linux applies to the calling thread). Beside a busy
-/// thread on the same processor they get a quarter, enough for a thousand small files a second.
+/// thread they get a quarter of the processor, which is enough to flush a thousand small files a
+/// second.
 const NICENESS: i32 = 5;
 const THREADS_MAX: usize = 4;
 

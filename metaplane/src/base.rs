@@ -4,7 +4,7 @@
 use crate::background::Background;
 use crate::config::MetaConfig;
 use crate::peers::Peers;
-use crate::room::Room;
+use crate::room::DiskSpace;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId};
 use ebb_metaplane_protocol::shards::Shard;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// The name of [`Counts::upload_steps`].
+/// The name under which the status reports [`Counts::upload_steps`].
 pub(crate) const UPLOAD_STEPS: &str = "upload_steps";
 
 /// Counters of this process.
@@ -95,21 +95,22 @@ pub(crate) struct Wakes {
     /// A primary has a request about its group's members.
     pub(crate) members: Notify,
     pub(crate) owner: Notify,
-    /// The roster has changed.
-    pub(crate) roster: Notify,
+    /// The user table has changed.
+    pub(crate) user_table: Notify,
     /// A user may have lost a right.
     pub(crate) rights: Notify,
-    /// A command was applied that may have left work for the loops.
-    pub(crate) stirred: Notify,
+    /// A command was applied, and may have left work for the loops. `run_loop_waker` finds out for
+    /// which.
+    pub(crate) applied: Notify,
     /// A lock ended. Wakes all tasks that wait for a lock.
     pub(crate) unlocked: Notify,
-    /// A file lost its last name while a session may have it open without a handle (R59).
-    pub(crate) lent: Notify,
+    /// A file lost its last name while a session may have it open under a lease (R59).
+    pub(crate) open_leases: Notify,
     /// There is a message for another metadata shard.
     pub(crate) transfers: Notify,
 }
 
-/// Ends the loops of a leadership.
+/// Tells the leader's loops to end, because this voter no longer leads.
 #[derive(Clone, Debug)]
 pub(crate) struct Stop(pub(crate) CancellationToken);
 
@@ -144,12 +145,13 @@ pub(crate) fn fs_error(e: ProposeError) -> FsError {
     }
 }
 
-/// An error after which a step of the leader is repeated.
+/// An error that makes the caller retry after half a second.
 pub(crate) fn again(why: &str) -> FsError {
     FsError::Again { retry_after_ms: 500, why: why.to_owned() }
 }
 
-/// The state that every part may touch. Each part dereferences to it.
+/// The state that `Service`, `Flusher`, `Objects` and `Nodes` share. Each of them dereferences to
+/// it.
 pub(crate) struct Base {
     pub(crate) config: MetaConfig,
     pub(crate) cluster: ClusterId,
@@ -158,7 +160,7 @@ pub(crate) struct Base {
     pub(crate) key: ClusterKey,
     pub(crate) voter: Voter,
     pub(crate) background: Arc<Background>,
-    pub(crate) room: Room,
+    pub(crate) disk_space: DiskSpace,
     pub(crate) wakes: Wakes,
     pub(crate) counts: Counts,
 }
@@ -167,11 +169,12 @@ impl Base {
     /// Commits a command and wakes the loops that may have to act on it.
     pub(crate) async fn submit(&self, command: Command) -> FsResult<CommandReply> {
         let reply = self.voter.submit(command).await.map_err(fs_error)?;
-        self.wakes.stirred.notify_one();
+        self.wakes.applied.notify_one();
         Ok(reply)
     }
 
-    /// Commits a command of the server itself. A refusal is a bug, or a race that is retried.
+    /// Commits a command that the server itself has made, and turns a refusal into an error. A
+    /// refusal means a bug, or a race after which the caller retries.
     pub(crate) async fn submit_internal(&self, command: Command) -> FsResult<CommandReply> {
         match self.submit(command).await? {
             CommandReply::Refused(why) => Err(FsError::Invalid(why)),

@@ -33,8 +33,8 @@ pub struct MetaConfig {
     /// This voter's id.
     #[serde(default = "one")]
     pub node_id: u64,
-    /// The founders, id to host:port. Empty: only this server. Only a new group uses them: once it
-    /// is founded, its membership is in its log.
+    /// The voters that found the Raft group, id to host:port. Empty: only this server. Only a new
+    /// group uses this setting: afterwards its membership is in its log.
     #[serde(default)]
     pub members: BTreeMap<String, String>,
     /// This voter joins an existing group (`ebb meta add`) and founds none.
@@ -78,7 +78,8 @@ pub struct MetaConfig {
     /// Take ownership of a bucket even if its last cluster was not shut down.
     #[serde(default)]
     pub steal_bucket: bool,
-    /// The size and time in S3's listing are enough, where no directory says otherwise (R108).
+    /// Use the size and time of S3's listing, and send no HEAD for attributes. A directory can
+    /// override this (R108).
     #[serde(default)]
     pub listing_is_enough: bool,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
@@ -87,13 +88,14 @@ pub struct MetaConfig {
     /// A file that is written when the server serves: its address and process id, as JSON.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
-    /// How long S3 may be unavailable at the start.
-    #[serde(default = "s3_patience_default")]
+    /// How long the server waits at its start for an S3 that is unavailable, in seconds.
+    #[serde(default = "s3_timeout_default")]
     pub s3_patience_s: u64,
     /// Bytes of the state store's cache.
     #[serde(default = "cache_default")]
     pub cache_bytes: usize,
-    /// Least bytes of log between two snapshots. If the last snapshot was larger, its size counts.
+    /// Least bytes of log between two snapshots. If the last snapshot is larger, its size is the
+    /// limit.
     #[serde(default = "snapshot_default")]
     pub snapshot_log_bytes: u64,
     /// Durations.
@@ -114,13 +116,13 @@ pub struct Timings {
     pub flush_after_max_ms: u64,
     /// Greatest age of the last comparison with the bucket, for metadata in use. Mounts add 1 s.
     pub outside_ms: u64,
-    /// Time between two censuses of the data nodes, for the bill.
+    /// Time between two usage scans of the data nodes, for the bill.
     pub census_ms: u64,
     /// A data node's lease, counted from when it sent the heartbeat.
     pub lease_ms: u64,
     /// Pause of the leader's loops when nothing wakes them.
     pub tick_ms: u64,
-    /// A key whose last request is in doubt is checked again after this time.
+    /// If an S3 request got no reply, its key is checked again after this time.
     pub resolve_after_ms: u64,
     /// How long S3 accepts a signed request (Signature Version 4: 15 minutes). A request whose
     /// reply was lost may be applied until then.
@@ -165,7 +167,7 @@ fn one_shard() -> u8 {
 fn pg_count_default() -> u16 {
     64
 }
-fn s3_patience_default() -> u64 {
+fn s3_timeout_default() -> u64 {
     60
 }
 fn cache_default() -> usize {
@@ -206,7 +208,7 @@ impl MetaConfig {
             listing_is_enough: false,
             metrics: None,
             ready_file: None,
-            s3_patience_s: s3_patience_default(),
+            s3_patience_s: s3_timeout_default(),
             cache_bytes: cache_default(),
             snapshot_log_bytes: snapshot_default(),
             timings: Timings::default(),
@@ -249,7 +251,7 @@ impl MetaConfig {
         own
     }
 
-    /// Lowers the caches until they leave the server room in `limit` bytes of memory.
+    /// Shrinks the caches so that the server fits into `limit` bytes of memory.
     pub fn fit(&mut self, limit: u64) -> Result<(), MetaError> {
         let shards = u64::from(self.shards.max(1));
         if limit < shards * SHARD_BYTES_MIN {

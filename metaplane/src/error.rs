@@ -155,7 +155,7 @@ impl MetaError {
         }
     }
 
-    /// The error for a refused request of the probe. The bucket can be listed.
+    /// The error for a request of the probe that S3 refused, although the bucket can be listed.
     pub(crate) fn of_probe(e: &S3Error, bucket: &ebb_s3::BucketConfig) -> Self {
         let advice = match (e.kind, e.op.is_mutation()) {
             (ErrorKind::Denied, true) => {

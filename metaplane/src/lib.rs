@@ -1,14 +1,19 @@
 //! The metadata server: a Raft voter, the RPC port, and the leader's work against S3 and the data
-//! nodes.
+//! nodes. `start.rs` starts it from `config.rs`, and `service.rs` shows which part may call which.
 //!
-//! The server is built on a Raft voter (`ebb-voter`). `server` takes requests and replies; it signs
-//! the grants that the state machine decides. `leader` runs the loops that flush, deliver notices,
-//! delete keys, expire sessions, move groups and keep the bucket's ownership. Any new leader can
-//! resume them, because their lasting state is in the state machine (`ebb-namespace`). Both use
-//! `flush`, `bucket` and `nodes`; `service` shows which part may call which.
+//! A file, from its create to its object:
+//!
+//! 1. `server/` receives the create, and checks the caller's token.
+//! 2. `bucket/` asks S3 whether the name exists, if the directory isn't listed yet.
+//! 3. `base.rs` submits the command to the voter (`ebb-voter`). The state machine (`ebb-namespace`)
+//!    decides it, and `server/` signs the grant for the reply.
+//! 4. Seconds later a loop that `leader/` has started finds the dirty file. `flush/` has it sealed
+//!    and uploaded, with the calls of `nodes/`. Any new leader can resume that.
+//! 5. With several metadata shards, `peers.rs` calls another shard's leader, and `shards/` answers.
 //!
 //! Upholds I1 (metadata), I3 (a file is clean only when S3 confirmed it), I7 (by Raft and the state
-//! machine), I9 (every queue is bounded) and I12 on its port. No file data passes through it.
+//! machine), I9 (every queue is bounded) and I12 on its port. File data goes from the nodes to S3
+//! directly, except for inline data and for parts that S3 can't copy.
 
 pub mod config;
 pub mod error;

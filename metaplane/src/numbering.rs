@@ -1,9 +1,9 @@
-//! Voters that number themselves (`servers` in the configuration, PROTOCOL R137).
+//! Lets a voter choose its own id (`servers` in the configuration, PROTOCOL R137).
 //!
-//! A founder's number is its place in the list. A server whose directory the group doesn't know
-//! takes a higher number with the same last digit, and has the leader replace the voter at its
-//! address. Only the name of its directory protects the group (`ebb_voter::raft::identity`), so a
-//! wrong guess here costs a restart, and no more.
+//! A founder's id is its position in the list. A server whose directory the group doesn't know
+//! takes a higher id with the same last digit, and has the leader replace the old voter at its
+//! address. The group's safety depends only on the directory's random name
+//! (`ebb_voter::raft::identity`), so a wrong guess here costs no more than a restart.
 
 use crate::config::MetaConfig;
 use crate::error::MetaError;
@@ -17,14 +17,14 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The numbers of the voters at one address differ by a multiple of this.
+/// The ids of successive voters at one address differ by a multiple of this.
 const STEP: u64 = 10;
 /// Time limit of a call. The other voters may first have to elect a leader.
-const PATIENCE: Duration = Duration::from_secs(20);
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(200);
 
 async fn voters(leader: &LeaderClient) -> Option<Vec<VoterStatus>> {
-    match leader.call(&Request::Admin(AdminCall::Voters), PATIENCE).await {
+    match leader.call(&Request::Admin(AdminCall::Voters), CALL_TIMEOUT).await {
         Ok(Response::Admin(Ok(AdminReply::Voters(voters)))) => Some(voters),
         _ => None,
     }
@@ -66,8 +66,9 @@ pub(crate) async fn choose(config: &mut MetaConfig, identity: &Identity) -> Resu
     Ok(())
 }
 
-/// Returns when this server is the only voter at its address.
-pub(crate) async fn take_seat(leader: LeaderClient, id: u64, address: String) {
+/// Has the leader remove older voters at this server's address, and add this server. Returns when
+/// it is the only voter there.
+pub(crate) async fn join_group(leader: LeaderClient, id: u64, address: String) {
     loop {
         if let Some(voters) = voters(&leader).await {
             let call = match voters.iter().find(|v| v.address == address && v.id != id) {
@@ -75,7 +76,7 @@ pub(crate) async fn take_seat(leader: LeaderClient, id: u64, address: String) {
                 None if voters.iter().any(|v| v.id == id && v.role != VoterRole::Learner) => return,
                 None => AdminCall::AddVoter { id, address: address.clone() },
             };
-            let reply = leader.call(&Request::Admin(call.clone()), PATIENCE).await;
+            let reply = leader.call(&Request::Admin(call.clone()), CALL_TIMEOUT).await;
             tracing::info!(?call, ?reply, "changing the voters");
         }
         tokio::time::sleep(PAUSE).await;

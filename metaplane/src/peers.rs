@@ -9,15 +9,17 @@ use ebb_rpc::{Identity, LeaderClient};
 use futures::future::join_all;
 use std::time::Duration;
 
-/// The timeout for another metadata shard's leader: longer than an election.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The same for the records of a rename. 2 MiB take a slow link some seconds.
+/// The timeout of a call to another metadata shard's leader. It is longer than an election.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of the call that fetches the records of a rename. 2 MiB take some seconds on a slow
+/// link.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same for requests that store files or wait for a new voter.
-const PATIENCE_LONG: Duration = Duration::from_secs(120);
+/// The timeout of calls that upload files or wait for a new voter.
+const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The same while a client waits, which can ask other servers itself.
-const PATIENCE_CLIENT: Duration = Duration::from_secs(1);
+/// The timeout of a call that a client waits for. It is short, because the client can ask other
+/// servers itself.
+const CLIENT_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The leaders of all metadata shards, by their number.
 pub(crate) struct Peers(Vec<LeaderClient>);
@@ -41,7 +43,7 @@ impl Peers {
     /// The address of the shard's leader.
     pub(crate) async fn leader(&self, shard: u8) -> Option<String> {
         let peer = self.0.get(usize::from(shard))?;
-        peer.call(&Request::Shard(ShardCall::Sequence), PATIENCE_CLIENT).await.ok()?;
+        peer.call(&Request::Shard(ShardCall::Sequence), CLIENT_CALL_TIMEOUT).await.ok()?;
         peer.leader().await
     }
 }
@@ -49,7 +51,7 @@ impl Peers {
 impl Base {
     /// Sends a request to the leader of another shard.
     pub(crate) async fn ask_shard(&self, shard: u8, call: ShardCall) -> FsResult<ShardReply> {
-        let patience = match call {
+        let timeout = match call {
             ShardCall::Flush(_)
             | ShardCall::Spill(_)
             | ShardCall::CheckBorder(_)
@@ -57,11 +59,11 @@ impl Base {
             | ShardCall::MakeWay(..)
             | ShardCall::Abandon { .. }
             | ShardCall::AddVoter(..)
-            | ShardCall::RemoveVoter(..) => PATIENCE_LONG,
+            | ShardCall::RemoveVoter(..) => LONG_CALL_TIMEOUT,
             ShardCall::Prepare(_) => RECORDS_TIMEOUT,
-            _ => PATIENCE,
+            _ => CALL_TIMEOUT,
         };
-        match self.request_shard(shard, &Request::Shard(call), patience).await? {
+        match self.request_shard(shard, &Request::Shard(call), timeout).await? {
             Response::Shard(reply) => reply,
             other => Err(FsError::Io(format!("unexpected reply of a metadata shard: {other:?}"))),
         }
@@ -71,11 +73,11 @@ impl Base {
         &self,
         shard: u8,
         request: &Request,
-        patience: Duration,
+        timeout: Duration,
     ) -> FsResult<Response> {
         let peer = self.peers.0.get(usize::from(shard));
         let peer = peer.ok_or_else(|| FsError::Invalid(format!("no metadata shard {shard}")))?;
-        peer.call(request, patience).await.map_err(|e| FsError::Again {
+        peer.call(request, timeout).await.map_err(|e| FsError::Again {
             retry_after_ms: 100,
             why: format!("metadata shard {shard}: {e}"),
         })

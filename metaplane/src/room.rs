@@ -16,27 +16,28 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Longest pause between two checks.
-const EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A request checks at once if the log has grown by this many bytes since the last check. Clients
 /// with small files could write the whole reserve in a second.
 const EVERY_LOG_BYTES: u64 = 4 << 20;
 
-/// The result of the last check.
+/// The free space on the disk, as of the last check.
 #[derive(Debug, Default)]
-pub(crate) struct Room {
+pub(crate) struct DiskSpace {
     short: AtomicBool,
     free: AtomicU64,
-    /// The bytes that had been appended to the log then.
+    /// The bytes that had been appended to the log at that check.
     appended: AtomicU64,
 }
 
-impl Room {
+impl DiskSpace {
     /// Records the free bytes of a disk. Returns `Some` if the shortage began or ended.
     fn note(&self, free: u64, total: u64) -> Option<bool> {
         self.free.store(free, Ordering::Relaxed);
         let reserve = reserve_bytes(total);
         let was = self.short.load(Ordering::Relaxed);
-        // The end needs more space than the begin: one removed file must not end the shortage.
+        // Hysteresis: the shortage ends only above the reserve, so that one removed file doesn't
+        // end it.
         let short = free < if was { reserve + reserve / 8 } else { reserve };
         self.short.store(short, Ordering::Relaxed);
         (short != was).then_some(short)
@@ -53,27 +54,27 @@ impl Room {
 
 impl Base {
     /// Checks the disk periodically until `stop`.
-    pub(crate) async fn watch_room(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn watch_disk_space(self: Arc<Self>, stop: CancellationToken) {
         loop {
-            self.check_room();
-            if stop.run_until_cancelled(tokio::time::sleep(EVERY)).await.is_none() {
+            self.check_disk_space();
+            if stop.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_none() {
                 return;
             }
         }
     }
 
-    fn check_room(&self) {
-        self.room.appended.store(self.voter.log.appended_bytes(), Ordering::Relaxed);
+    fn check_disk_space(&self) {
+        self.disk_space.appended.store(self.voter.log.appended_bytes(), Ordering::Relaxed);
         let dir = &self.config.dir;
-        match Machine.space(dir).ok().and_then(|(free, total)| self.room.note(free, total)) {
-            Some(true) => tracing::error!(dir = %dir.display(), "{}", self.short_of_room()),
+        match Machine.space(dir).ok().and_then(|(free, total)| self.disk_space.note(free, total)) {
+            Some(true) => tracing::error!(dir = %dir.display(), "{}", self.low_space_text()),
             Some(false) => tracing::info!(dir = %dir.display(), "the disk has space again"),
             None => {}
         }
     }
 
-    fn short_of_room(&self) -> String {
-        let free = self.room.free_bytes() >> 20;
+    fn low_space_text(&self) -> String {
+        let free = self.disk_space.free_bytes() >> 20;
         format!(
             "the disk of the metadata has only {free} MiB free: new files and directories are refused \
              (ENOSPC). Free some space on it"
@@ -81,17 +82,17 @@ impl Base {
     }
 
     /// The warning for `ebb status`, if space is short.
-    pub(crate) fn room_warning(&self) -> Option<String> {
-        self.room.is_short().then(|| self.short_of_room())
+    pub(crate) fn disk_space_warning(&self) -> Option<String> {
+        self.disk_space.is_short().then(|| self.low_space_text())
     }
 
     /// Refuses an operation that would make the namespace grow, if space is short.
-    pub(crate) fn may_grow(&self) -> FsResult<()> {
-        let checked = self.room.appended.load(Ordering::Relaxed);
+    pub(crate) fn check_may_grow(&self) -> FsResult<()> {
+        let checked = self.disk_space.appended.load(Ordering::Relaxed);
         if self.voter.log.appended_bytes().abs_diff(checked) >= EVERY_LOG_BYTES {
-            self.check_room();
+            self.check_disk_space();
         }
-        if self.room.is_short() { Err(FsError::NoSpace) } else { Ok(()) }
+        if self.disk_space.is_short() { Err(FsError::NoSpace) } else { Ok(()) }
     }
 }
 
@@ -101,12 +102,12 @@ mod tests {
 
     #[test]
     fn a_reserve_stays_and_one_file_less_does_not_end_the_shortage() {
-        let (room, gib) = (Room::default(), 1 << 30);
+        let (space, gib) = (DiskSpace::default(), 1 << 30);
         let reserve = reserve_bytes(100 * gib);
-        assert_eq!((room.note(gib, 100 * gib), room.is_short()), (None, false));
-        assert_eq!(room.note(reserve - 1, 100 * gib), Some(true));
-        assert_eq!((room.note(reserve, 100 * gib), room.is_short()), (None, true));
-        assert_eq!(room.note(reserve * 2, 100 * gib), Some(false));
-        assert_eq!(room.note(gib / 9, gib / 2), Some(true), "a quarter of a small disk");
+        assert_eq!((space.note(gib, 100 * gib), space.is_short()), (None, false));
+        assert_eq!(space.note(reserve - 1, 100 * gib), Some(true));
+        assert_eq!((space.note(reserve, 100 * gib), space.is_short()), (None, true));
+        assert_eq!(space.note(reserve * 2, 100 * gib), Some(false));
+        assert_eq!(space.note(gib / 9, gib / 2), Some(true), "a quarter of a small disk");
     }
 }

@@ -9,16 +9,16 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Failures in a row that open the breaker.
-const FAILURES: u32 = 3;
+const FAILURES_TO_OPEN: u32 = 3;
 /// A request without a reply for this long counts as a failure, though the reply may still come.
-const SILENCE: Duration = Duration::from_secs(3);
-/// S3 is busy, and not silent, if its last reply is younger than this.
-const BUSY: Duration = Duration::from_millis(500);
+const NO_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+/// If S3's last reply is younger than this, a timeout means that S3 is busy, not that it is down.
+const BUSY_WINDOW: Duration = Duration::from_millis(500);
 /// How long the breaker stays open before it lets one call through.
 const OPEN_FOR: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-struct State {
+struct BreakerState {
     failures: u32,
     open_until: Option<Instant>,
     last: Option<(String, Instant)>,
@@ -27,10 +27,10 @@ struct State {
 
 /// The circuit breaker.
 #[derive(Debug, Default)]
-pub(crate) struct S3Health(Mutex<State>);
+pub(crate) struct S3Health(Mutex<BreakerState>);
 
 impl S3Health {
-    fn state(&self) -> std::sync::MutexGuard<'_, State> {
+    fn state(&self) -> std::sync::MutexGuard<'_, BreakerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -56,13 +56,13 @@ impl S3Health {
         self.state().answered.is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Opens the breaker at once: a request waited the full time without a reply. It stays closed
-    /// if S3 has answered others meanwhile: then the request has waited for its turn.
-    pub(crate) fn silent(&self, why: &str) {
-        if self.has_answered_within(BUSY) {
+    /// Records that a call timed out, which opens the breaker at once. If S3 has just answered
+    /// other calls, the breaker stays closed: the call was only queued behind them.
+    pub(crate) fn timed_out(&self, why: &str) {
+        if self.has_answered_within(BUSY_WINDOW) {
             return;
         }
-        self.state().failures = FAILURES;
+        self.state().failures = FAILURES_TO_OPEN;
         self.failed(why);
     }
 
@@ -71,7 +71,7 @@ impl S3Health {
         let mut s = self.state();
         s.failures = s.failures.saturating_add(1);
         s.last = Some((why.to_owned(), Instant::now()));
-        if s.failures >= FAILURES {
+        if s.failures >= FAILURES_TO_OPEN {
             if s.open_until.is_none() {
                 tracing::warn!(error = why, "S3 is unavailable; clients get cached metadata");
             }
@@ -88,13 +88,14 @@ impl S3Health {
         (s.failures, s.answered) = (0, Some(Instant::now()));
     }
 
-    /// Waits for a periodic call, however long it takes. If S3 is silent meanwhile, records that.
-    pub(crate) async fn watched<T>(&self, what: &str, call: impl Future<Output = T>) -> T {
+    /// Waits for a periodic call, however long it takes. Records a failure if it takes longer than
+    /// [`NO_REPLY_TIMEOUT`].
+    pub(crate) async fn wait_for_call<T>(&self, what: &str, call: impl Future<Output = T>) -> T {
         let mut call = std::pin::pin!(call);
-        match ebb_rpc::awake::timeout(SILENCE, &mut call).await {
+        match ebb_rpc::awake::timeout(NO_REPLY_TIMEOUT, &mut call).await {
             Ok(answer) => answer,
             Err(_) => {
-                self.failed(&format!("no answer to {what} for {} s", SILENCE.as_secs()));
+                self.failed(&format!("no answer to {what} for {} s", NO_REPLY_TIMEOUT.as_secs()));
                 call.await
             }
         }
@@ -104,7 +105,7 @@ impl S3Health {
     pub(crate) fn note<T>(&self, result: Result<T, S3Error>) -> Result<T, S3Error> {
         match &result {
             Err(e) if e.is_transient() || e.is_ambiguous() => self.failed(&e.to_string()),
-            // A refusal comes at once, and may concern only one object.
+            // A refusal shows that S3 is up, and may concern only one object.
             Err(e) if e.is_lasting() => {
                 self.answered();
                 self.state().last = Some((e.to_string(), Instant::now()));

@@ -2,8 +2,9 @@
 //! state and returns one step.
 //!
 //! A cluster may have more servers than a shard has voters. Then each server votes in some of the
-//! shards, and more servers can apply more changes in total. A new server takes over its share
-//! while the shards serve. If the leader stops after any step, the next one plans from there.
+//! shards (it has a *seat* there), and more servers can apply more changes in total. A new server
+//! takes over its share while the shards serve. If the leader stops after any step, the next one
+//! plans from there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,7 +25,7 @@ fn wanted(voters: usize, servers: usize) -> usize {
     if voters == 0 { servers } else { voters.min(servers) }
 }
 
-/// The founders of each shard, spread evenly: the servers' numbers of seats differ by one at most.
+/// The founders of each shard, spread evenly: no server votes in two shards more than another.
 pub(crate) fn founders(servers: &BTreeSet<u64>, shards: u8, voters: usize) -> Seats {
     let each = wanted(voters, servers.len());
     let seats = |shard| servers.iter().cycle().skip(shard * each).take(each).copied().collect();
@@ -35,9 +36,9 @@ fn load(seats: &Seats, id: u64) -> usize {
     seats.iter().filter(|s| s.contains(&id)).count()
 }
 
-/// The next step towards `voters` voters in each shard, spread evenly over `servers`. Other servers
-/// leave. A shard never has fewer voters than before, unless it has more than it needs. `None`:
-/// there is nothing to do.
+/// The next step towards `voters` voters in each shard, spread evenly over `servers`. Voters that
+/// aren't in `servers` are removed. A shard loses a voter only when it has more than it needs.
+/// `None`: there is nothing to do.
 pub(crate) fn next(seats: &Seats, servers: &BTreeSet<u64>, voters: usize) -> Option<Step> {
     let each = wanted(voters, servers.len());
     let idle = |shard: usize| {
@@ -69,27 +70,28 @@ pub(crate) fn next(seats: &Seats, servers: &BTreeSet<u64>, voters: usize) -> Opt
     Some(Step::Add { shard, id: *least })
 }
 
-/// The next lead to move, so that no server leads two shards more than another. `leaders`: the
-/// leader of each shard. `able`: the servers that could lead it.
-pub(crate) fn next_lead(leaders: &[u64], able: &Seats) -> Option<(usize, u64)> {
-    leaders.iter().find_map(|busy| relieve(*busy, leaders, able))
+/// The next leadership transfer, as shard and new leader, so that no server leads two shards more
+/// than another. `leaders` has the leader of each shard, and `able` the servers that could lead it.
+pub(crate) fn next_leadership_transfer(leaders: &[u64], able: &Seats) -> Option<(usize, u64)> {
+    leaders.iter().find_map(|busy| next_transfer_from(*busy, leaders, able))
 }
 
-/// The next lead to move in order to relieve this server.
-fn relieve(busiest: u64, leaders: &[u64], able: &Seats) -> Option<(usize, u64)> {
+/// The next leadership transfer that lets `busiest` lead one shard less in the end.
+fn next_transfer_from(busiest: u64, leaders: &[u64], able: &Seats) -> Option<(usize, u64)> {
     let leads = |id: u64| leaders.iter().filter(|l| **l == id).count();
-    // A lead may have to move through several servers. The last move comes first.
-    let mut came: BTreeMap<u64, Option<(usize, u64)>> = BTreeMap::from([(busiest, None)]);
+    // This may take a chain of transfers, found by a breadth-first search. The last one is done
+    // first.
+    let mut transfer_to: BTreeMap<u64, Option<(usize, u64)>> = BTreeMap::from([(busiest, None)]);
     let mut queue = VecDeque::from([busiest]);
     while let Some(from) = queue.pop_front() {
         if leads(from) + 2 <= leads(busiest) {
-            return came[&from];
+            return transfer_to[&from];
         }
         for (shard, _) in leaders.iter().enumerate().filter(|(_, leader)| **leader == from) {
-            for &heir in able.get(shard).into_iter().flatten() {
-                came.entry(heir).or_insert_with(|| {
-                    queue.push_back(heir);
-                    Some((shard, heir))
+            for &next_leader in able.get(shard).into_iter().flatten() {
+                transfer_to.entry(next_leader).or_insert_with(|| {
+                    queue.push_back(next_leader);
+                    Some((shard, next_leader))
                 });
             }
         }
@@ -163,13 +165,14 @@ mod tests {
             let mut leaders: Vec<u64> =
                 seats.iter().map(|s| *s.iter().nth(first.index(s.len())).unwrap()).collect();
             for _ in 0..200 {
-                let Some((shard, heir)) = next_lead(&leaders, &seats) else { break };
-                prop_assert!(seats[shard].contains(&heir) && leaders[shard] != heir);
-                leaders[shard] = heir;
+                let transfer = next_leadership_transfer(&leaders, &seats);
+                let Some((shard, next_leader)) = transfer else { break };
+                prop_assert!(seats[shard].contains(&next_leader) && leaders[shard] != next_leader);
+                leaders[shard] = next_leader;
             }
-            prop_assert_eq!(next_lead(&leaders, &seats), None, "it ends");
-            // No server leads two shards more than any server to which one of its leads could move,
-            // directly or through others.
+            prop_assert_eq!(next_leadership_transfer(&leaders, &seats), None, "it ends");
+            // No server leads two shards more than any server to which one of its leaderships could
+            // move, directly or through others.
             let leads = |id: u64| leaders.iter().filter(|l| **l == id).count();
             for id in servers {
                 let mut heirs = BTreeSet::from([id]);
@@ -186,7 +189,7 @@ mod tests {
     #[test]
     fn a_server_that_does_not_answer_leads_nothing() {
         let able = vec![BTreeSet::from([1]), BTreeSet::from([1, 2]), BTreeSet::from([1])];
-        assert_eq!(next_lead(&[1, 1, 1], &able), Some((1, 2)));
-        assert_eq!(next_lead(&[1, 2, 1], &able), None);
+        assert_eq!(next_leadership_transfer(&[1, 1, 1], &able), Some((1, 2)));
+        assert_eq!(next_leadership_transfer(&[1, 2, 1], &able), None);
     }
 }

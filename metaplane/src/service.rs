@@ -25,23 +25,23 @@ pub(crate) struct Service {
     /// The requests that wait for a lock.
     pub(crate) lock_waits: crate::server::lock_waits::LockWaits,
     pub(crate) sessions: SessionClock,
-    /// The time of this process's stalls that holds of jobs have got already.
-    pub(crate) stalls_added: tokio::sync::Mutex<std::time::Duration>,
-    pub(crate) shutdown: crate::leader::shutdown::Asked,
+    /// How much of this process's stall time was already added to the holds of jobs.
+    pub(crate) stall_time_added: tokio::sync::Mutex<std::time::Duration>,
+    pub(crate) shutdown: crate::leader::shutdown::ShutdownLease,
     /// Why the controller chose the present number of nodes.
-    pub(crate) resized: Mutex<String>,
+    pub(crate) resize_reason: Mutex<String>,
     /// The last hour, for the page and `ebb top`.
     pub(crate) history: Mutex<ebb_metaplane_protocol::history::History>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
     pub(crate) access: crate::server::access::Access,
     pub(crate) users: crate::leader::users::Users,
-    /// Locked during a change of the roster.
-    pub(crate) roster_change: tokio::sync::Mutex<()>,
+    /// Locked during a change of the user table.
+    pub(crate) user_table_change: tokio::sync::Mutex<()>,
     pub(crate) port: Arc<ebb_rpc::server::Counters>,
-    pub(crate) withheld: crate::server::delegations::Withheld,
+    pub(crate) withheld: crate::server::delegations::DelegationBackoff,
     pub(crate) checks: crate::server::check::Checks,
-    pub(crate) transactions: crate::shards::transfer::Running,
+    pub(crate) transactions: crate::shards::transfer::RunningTransactions,
     pub(crate) dumps: crate::server::dump::Dumps,
 }
 

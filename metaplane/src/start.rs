@@ -10,7 +10,7 @@ use crate::background::Background;
 use crate::base::Base;
 use crate::bucket::Objects;
 use crate::bucket::owner::down;
-use crate::bucket::turns::Turns;
+use crate::bucket::turns::FairQueue;
 use crate::config::MetaConfig;
 use crate::error::MetaError;
 use crate::flush::Flusher;
@@ -19,7 +19,7 @@ use crate::numbering;
 use crate::peers::Peers;
 use crate::server::Port;
 use crate::service::Service;
-use crate::watched::WatchedServer;
+use crate::watched::ServerMetrics;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::header::BODY_BYTES_MAX_META;
@@ -45,9 +45,9 @@ use tokio_util::sync::CancellationToken;
 /// How long requests in progress may take to end at a stop.
 const DRAIN: Duration = Duration::from_millis(500);
 /// Pause between two checks whether a metadata shard is formatted.
-const FORMATTED_LOOK: Duration = Duration::from_millis(5);
+const FORMAT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A sole voter elects itself well within this time.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(30);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A future on the heap. The server's future is made in this crate, so that its code is compiled
 /// once here and not again in every program and test that runs a server.
@@ -72,7 +72,8 @@ async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaEr
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
     let _lock = lock(&config.dir)?;
     let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Meta) };
-    // Before the port is bound: servers that start together would wait for each other's greeting.
+    // This comes before the port is bound. Otherwise servers that start together would wait for
+    // each other's greeting.
     numbering::choose(&mut config, &identity).await?;
     let listener = TcpListener::bind(&config.listen)
         .await
@@ -92,14 +93,14 @@ async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaEr
         servers.push(address.clone());
     }
     let key = key.clone();
-    let turns = Turns::new(config.bucket.concurrency);
+    let fair_queue = FairQueue::new(config.bucket.concurrency);
     let shared =
-        Shared { cluster, key, identity, address, servers, background, bucket, turns, port };
+        Shared { cluster, key, identity, address, servers, background, bucket, fair_queue, port };
     let mut shards = Vec::new();
     for shard in 0..config.shards {
         shards.push(Arc::new(shared.service(config.of_shard(shard)).await?));
     }
-    serve_shards(shards, (listener, monitor), &shared, shutdown).await
+    serve_shards(shards, listener, monitor, &shared, shutdown).await
 }
 
 /// The state that the services of all metadata shards of a process share.
@@ -113,7 +114,7 @@ struct Shared {
     servers: Vec<String>,
     background: Arc<Background>,
     bucket: Bucket,
-    turns: Arc<Turns>,
+    fair_queue: Arc<FairQueue>,
     port: Arc<ebb_rpc::server::Counters>,
 }
 
@@ -135,12 +136,12 @@ impl Shared {
             key: self.key.clone(),
             voter,
             background: Arc::clone(&self.background),
-            room: Default::default(),
+            disk_space: Default::default(),
             wakes: Default::default(),
             counts: Default::default(),
         });
-        let turns = Arc::clone(&self.turns);
-        let objects = Arc::new(Objects::new(Arc::clone(&base), self.bucket.clone(), turns));
+        let fair_queue = Arc::clone(&self.fair_queue);
+        let objects = Arc::new(Objects::new(Arc::clone(&base), self.bucket.clone(), fair_queue));
         let nodes = Arc::new(Nodes::new(Arc::clone(&base), self.identity.clone()));
         let flusher = Flusher::new(Arc::clone(&base), Arc::clone(&objects), Arc::clone(&nodes));
         Ok(Service {
@@ -151,13 +152,13 @@ impl Shared {
             port: Arc::clone(&self.port),
             access: Default::default(),
             users: Default::default(),
-            roster_change: Default::default(),
+            user_table_change: Default::default(),
             commands: tokio::sync::Semaphore::new(crate::server::COMMANDS_MAX),
             lock_waits: Default::default(),
             sessions: Default::default(),
-            stalls_added: Default::default(),
+            stall_time_added: Default::default(),
             shutdown: Default::default(),
-            resized: Default::default(),
+            resize_reason: Default::default(),
             history: Default::default(),
             controller_warnings: Default::default(),
             withheld: Default::default(),
@@ -171,7 +172,8 @@ impl Shared {
 /// The services of all metadata shards, from their start to their end.
 async fn serve_shards(
     shards: Vec<Arc<Service>>,
-    (listener, monitor): (TcpListener, Monitor),
+    listener: TcpListener,
+    monitor: Monitor,
     shared: &Shared,
     shutdown: Boxed<()>,
 ) -> Result<(), MetaError> {
@@ -179,7 +181,7 @@ async fn serve_shards(
     let (cluster, address) = (shared.cluster, &shared.address);
     let stop = CancellationToken::new();
     for service in &shards {
-        service.background.spawn(Arc::clone(&service.base).watch_room(stop.clone()));
+        service.background.spawn(Arc::clone(&service.base).watch_disk_space(stop.clone()));
     }
     // The port opens now, because voters need it to elect a leader. It serves nothing else yet.
     let ready = Arc::new(AtomicBool::new(false));
@@ -195,7 +197,7 @@ async fn serve_shards(
     ));
     if !service.config.servers.is_empty() {
         let leader = ebb_rpc::LeaderClient::new(shared.servers.clone(), shared.identity.clone());
-        let seated = numbering::take_seat(leader, service.config.node_id, address.clone());
+        let seated = numbering::join_group(leader, service.config.node_id, address.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(seated));
     }
     let ending = CancellationToken::new();
@@ -218,7 +220,7 @@ async fn serve_shards(
                 // A caller that waits for the server needs all of its shards.
                 let _ = ending.run_until_cancelled(others_are_formatted(&shards)).await;
             }
-            monitor.watch(WatchedServer::new(&shards, &shared.servers, &shared.identity));
+            monitor.watch(ServerMetrics::new(&shards, &shared.servers, &shared.identity));
             let written = write_ready(&service.config, address, &monitor);
             let ended = if written.is_ok() {
                 tracing::info!(address, cluster = %cluster, "the metadata server serves");
@@ -254,8 +256,8 @@ async fn serve_shards(
     result
 }
 
-/// Begins with the first shard, whose leader takes ownership of the bucket. Then the others begin.
-/// Returns `true` if this server has just founded them.
+/// Starts all metadata shards. The first shard's leader takes ownership of the bucket. Returns
+/// `true` if this server has just founded the other shards.
 async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<bool, MetaError> {
     let found = shards.iter().skip(1).map(|s| s.found());
     let (begun, found) = tokio::join!(begin(&shards[0], stop.clone()), join_all(found));
@@ -268,7 +270,7 @@ async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<
             }
             None => {
                 let (service, stop) = (Arc::clone(service), stop.clone());
-                tokio::spawn(async move { service.probe_some_time(stop).await });
+                tokio::spawn(async move { service.probe_until_usable(stop).await });
             }
         }
     }
@@ -279,7 +281,7 @@ async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<
 async fn others_are_formatted(shards: &[Arc<Service>]) {
     for service in shards[1..].iter().filter(|s| !s.config.join) {
         while !matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true))) {
-            tokio::time::sleep(FORMATTED_LOOK).await;
+            tokio::time::sleep(FORMAT_POLL_INTERVAL).await;
         }
     }
 }
@@ -289,18 +291,19 @@ async fn others_are_formatted(shards: &[Arc<Service>]) {
 async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), MetaError> {
     let config = &service.config;
     let is_new = service.found().await?;
-    // A group that has never served may have a wrong bucket. Its servers end with that error.
+    // A group that has never served may be configured with a wrong bucket. So its servers probe S3
+    // first, and exit if that fails.
     let has_served = matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true)));
     let is_first_start = !config.servers.is_empty() && !config.join && !has_served;
     if (config.join || config.members.len() > 1) && !is_new && !is_first_start {
-        // An existing group with other voters: they continue meanwhile and need this vote, even if
-        // S3 is unavailable. Its leader takes ownership of the bucket when S3 replies.
+        // The other voters of an existing group need this vote even if S3 is unavailable. So S3 is
+        // probed in the background, and the leader takes ownership of the bucket when S3 replies.
         let service = Arc::clone(service);
-        tokio::spawn(async move { service.probe_some_time(stop).await });
+        tokio::spawn(async move { service.probe_until_usable(stop).await });
         return Ok(());
     }
-    note(service, probe(service).await?);
-    if let Err(e) = service.voter.wait_for_leader(ELECTION_PATIENCE).await {
+    record_conditions(service, probe(service).await?);
+    if let Err(e) = service.voter.wait_for_leader(ELECTION_TIMEOUT).await {
         if config.members.len() <= 1 {
             return Err(e.into());
         }
@@ -313,7 +316,7 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
         return Ok(());
     }
     match service.objects.attach(true).await {
-        // This voter was elected and has lost the lead again, which takes other voters.
+        // This voter was elected, and another voter has replaced it since.
         Err(MetaError::Voter(VoterError::Raft(e))) if !service.voter.is_elected() => {
             tracing::info!(error = e, "another voter leads");
             Ok(())
@@ -322,9 +325,9 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
     }
 }
 
-fn note(service: &Service, conditions: Conditions) {
+fn record_conditions(service: &Service, conditions: Conditions) {
     let _ = service.objects.conditions.set(conditions);
-    for lack in service.objects.lacks() {
+    for lack in service.objects.missing_features() {
         tracing::warn!("{lack}");
     }
 }
@@ -335,12 +338,12 @@ impl Service {
         Ok(self.voter.found(&self.config.voter()).await?)
     }
 
-    async fn probe_some_time(&self, stop: CancellationToken) {
+    async fn probe_until_usable(&self, stop: CancellationToken) {
         while !stop.is_cancelled() {
             match probe(self).await {
                 Ok(conditions) => {
                     self.objects.health.answered();
-                    return note(self, conditions);
+                    return record_conditions(self, conditions);
                 }
                 Err(error) => {
                     tracing::error!(%error, "S3 is not usable yet; trying again");
@@ -354,14 +357,14 @@ impl Service {
 }
 
 async fn probe(service: &Service) -> Result<Conditions, MetaError> {
-    let patience = Duration::from_secs(service.config.s3_patience_s);
+    let timeout = Duration::from_secs(service.config.s3_patience_s);
     let who = format!("server-{}-{}", service.config.node_id, service.config.shard);
     let begun = Instant::now();
     let mut pause = Duration::from_millis(100);
     loop {
         // A server that accepts connections but never replies counts as unavailable. The probe has
         // no timeout: it is many requests, which take long on a slow server.
-        let left = patience.saturating_sub(begun.elapsed());
+        let left = timeout.saturating_sub(begun.elapsed());
         let error = match ebb_rpc::awake::timeout(left, service.objects.bucket.check()).await {
             // Only writes need conditions: a read compares the etag of its reply.
             Ok(Ok(())) if service.config.bucket.read_only => return Ok(Conditions::default()),
@@ -382,7 +385,7 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
         if let Some(fatal) = MetaError::of_s3(&error, &service.config.bucket) {
             return Err(fatal);
         }
-        if begun.elapsed() + pause > patience {
+        if begun.elapsed() + pause > timeout {
             return Err(down(&service.config, &error));
         }
         tracing::warn!(%error, "S3 is not available yet; trying again");

@@ -7,13 +7,13 @@ use ebb_voter::membership::may_lead;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-pub(crate) struct WatchedServer {
-    /// By the number of their metadata shard, like `leaders`.
+pub(crate) struct ServerMetrics {
+    /// Indexed by the number of the metadata shard, like `leaders`.
     shards: Vec<Arc<Service>>,
     leaders: Vec<LeaderClient>,
 }
 
-impl WatchedServer {
+impl ServerMetrics {
     /// `servers`: the addresses of the metadata servers, as known at the start.
     pub(crate) fn new(shards: &[Arc<Service>], servers: &[String], identity: &Identity) -> Self {
         let leader = |service: &Arc<Service>| {
@@ -23,13 +23,13 @@ impl WatchedServer {
         Self { shards: shards.to_vec(), leaders: shards.iter().map(leader).collect() }
     }
 
-    /// A figure of each metadata shard.
+    /// Returns one value of a metric for each metadata shard.
     fn each<V>(&self, of: impl Fn(&Service) -> V) -> impl Iterator<Item = (u8, V)> {
         self.shards.iter().map(move |service| (service.shard.own, of(service)))
     }
 }
 
-impl Watched for WatchedServer {
+impl Watched for ServerMetrics {
     fn write(&self, sheet: &mut Sheet) {
         sheet
             .gauge("ebb_raft_is_leader", "1 if this server leads the metadata shard.")
@@ -46,7 +46,7 @@ impl Watched for WatchedServer {
         let first = &self.shards[0];
         sheet
             .gauge("ebb_raft_disk_free_bytes", "Free bytes on the disk of the log.")
-            .is(first.room.free_bytes());
+            .is(first.disk_space.free_bytes());
         sheet
             .counter("ebb_refused_handshakes", "Callers without the right key or token.")
             .is(first.port.refused_handshakes.load(Ordering::Relaxed));

@@ -53,7 +53,8 @@ fn of(a: &Attributes, complete: bool) -> IngestAttrs {
     }
 }
 
-/// Full attributes from a HEAD. Also fetches inline content, such as the target of a link.
+/// Converts the reply to a HEAD into complete attributes. For a symbolic link or a special file,
+/// also fetches the object's content, such as the link's target.
 pub(crate) async fn of_object(
     bucket: &Bucket,
     key: &str,
@@ -65,8 +66,9 @@ pub(crate) async fn of_object(
     attrs.foreign = is_foreign(key, &info.metadata);
     let mut xattrs = xattrs_of(&info.metadata);
     if attrs.kind == FileKind::File {
-        let unusual = theirs(&info.metadata).filter(|entry| !is_usual(key, *entry));
-        headers::take(unusual, info.etag.as_str(), &mut xattrs);
+        let unusual = foreign_entries(&info.metadata)
+            .filter(|(name, value)| !is_default_entry(key, name, value));
+        headers::record(unusual, info.etag.as_str(), &mut xattrs);
     }
     let mark = info.metadata.get(EBB_LINK);
     let link = mark.and_then(|mark| link_mark::check(mark, key, info.size, &found));
@@ -81,7 +83,8 @@ pub(crate) async fn of_object(
     };
     let text = text.filter(|text| attrs.kind.may_hold(text));
     if attrs.kind.is_inline() && text.is_none() {
-        // Neither written by Ebbtide nor valid as an inline kind: shown as a plain file.
+        // The content is invalid for this kind, so Ebbtide didn't write it. It is shown as a plain
+        // file.
         attrs.kind = FileKind::File;
     }
     attrs.more = More::of(text, xattrs, link);
@@ -126,50 +129,51 @@ fn of_attr(attr: &Attr) -> Attributes {
 }
 
 /// The metadata that other programs wrote to an object: all except Ebbtide's own entries.
-fn theirs(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
+fn foreign_entries(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
     let is_ours = |name: &str| OURS.contains(&name) || name.starts_with("ebb-");
     metadata.iter().filter(move |(name, _)| !is_ours(name))
 }
 
-/// Whether an entry of an object's metadata says nothing that its key doesn't.
-fn is_usual(key: &str, (name, value): (&String, &String)) -> bool {
-    match name.as_str() {
-        CONTENT_TYPE => {
-            value.ends_with("/octet-stream") || Some(value.as_str()) == content_type(key)
-        }
+/// Whether a metadata entry has the value that an object with this key would get by default.
+fn is_default_entry(key: &str, name: &str, value: &str) -> bool {
+    match name {
+        CONTENT_TYPE => value.ends_with("/octet-stream") || Some(value) == content_type(key),
         // Every object has this.
         ":x-amz-server-side-encryption" => value == "AES256",
         _ => false,
     }
 }
 
-/// Whether an object differs from what Ebbtide would write. Then its metadata is read again before
-/// the object is stored anew.
+/// Whether an object's metadata differs from what Ebbtide would write. If so, a flush reads that
+/// metadata again before it replaces the object.
 fn is_foreign(key: &str, metadata: &Metadata) -> bool {
-    EbbTag::from_metadata(metadata).is_none() || !theirs(metadata).all(|e| is_usual(key, e))
+    EbbTag::from_metadata(metadata).is_none()
+        || !foreign_entries(metadata).all(|(name, value)| is_default_entry(key, name, value))
 }
 
-/// The metadata of a plan's object that replaces one with metadata of other programs: their entries
-/// stay, beside Ebbtide's own (R76). If S3 has no room for both, Ebbtide's are dropped. The state
-/// machine has them; only a new cluster that starts from the bucket would miss them.
-pub(crate) fn joined(before: &Metadata, ours: Metadata, plan: &StorePlan) -> Metadata {
-    let kept =
-        theirs(before).filter(|(name, _)| !plan.has_data || !OF_BYTES.contains(&name.as_str()));
-    let mut joined: Metadata = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
+/// Merges Ebbtide's metadata with the entries that other programs gave the object that a plan
+/// replaces (R76). If the result exceeds S3's limit, Ebbtide's entries are dropped. The state
+/// machine has these attributes, too; only a new cluster that starts from the bucket would miss
+/// them.
+pub(crate) fn merge_metadata(before: &Metadata, ours: Metadata, plan: &StorePlan) -> Metadata {
+    let kept = foreign_entries(before)
+        .filter(|(name, _)| !plan.has_data || !OF_BYTES.contains(&name.as_str()));
+    let mut merge_metadata: Metadata =
+        kept.map(|(name, value)| (name.clone(), value.clone())).collect();
     for (name, value) in ours {
-        joined.entry(name).or_insert(value);
+        merge_metadata.entry(name).or_insert(value);
     }
     let mut dropped = Vec::new();
     for name in OURS {
-        if metadata_bytes(&joined) <= METADATA_BYTES_MAX {
+        if metadata_bytes(&merge_metadata) <= METADATA_BYTES_MAX {
             break;
         }
-        dropped.extend(joined.remove(name).map(|_| name));
+        dropped.extend(merge_metadata.remove(name).map(|_| name));
     }
     if !dropped.is_empty() {
         tracing::warn!(key = plan.key, ?dropped, "no room for some attributes");
     }
-    joined
+    merge_metadata
 }
 
 /// The metadata of an object that a plan writes, the nonce included.
@@ -186,27 +190,28 @@ pub(crate) fn metadata_of(cluster: ClusterId, secret: &ClusterKey, plan: &StoreP
     };
     tag.write_to(&mut metadata);
     if let Some(version) = plan.link {
-        // The mark needs the room of the program's name, which nothing reads.
+        // The link mark needs space, so it replaces the entry with the program's name, which
+        // nothing reads.
         metadata.remove(AGENT);
         metadata.insert(EBB_LINK.to_owned(), link_mark::sign(secret, version, &plan.key));
     }
     headers::with_xattrs(metadata, plan)
 }
 
-/// The time at which S3 wrote an object, in whole seconds, as in a HEAD.
-pub(crate) fn written(at: Timestamp) -> Time {
+/// The time at which S3 wrote an object, rounded down to whole seconds, as a HEAD reports it.
+pub(crate) fn written_at(at: Timestamp) -> Time {
     const SECOND: i64 = 1_000_000_000;
     Time(at.0.div_euclid(SECOND).saturating_mul(SECOND))
 }
 
-/// Whether this cluster stored an object for an inode.
-pub(crate) fn is_of(cluster: ClusterId, info: &ObjectInfo, inode: InodeId) -> bool {
+/// Whether this cluster wrote the object, and for this inode.
+pub(crate) fn is_object_of_inode(cluster: ClusterId, info: &ObjectInfo, inode: InodeId) -> bool {
     EbbTag::from_metadata(&info.metadata)
         .is_some_and(|tag| tag.cluster == cluster.0 && tag.inode == inode.0)
 }
 
-/// Whether this cluster stored an object by one of these attempts.
-pub(crate) fn is_ours(cluster: ClusterId, info: &ObjectInfo, nonces: &[u128]) -> bool {
+/// Whether this cluster wrote the object, in an attempt with one of these nonces.
+pub(crate) fn is_object_of_attempt(cluster: ClusterId, info: &ObjectInfo, nonces: &[u128]) -> bool {
     EbbTag::from_metadata(&info.metadata)
         .is_some_and(|tag| tag.cluster == cluster.0 && nonces.contains(&tag.nonce))
 }

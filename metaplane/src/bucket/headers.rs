@@ -6,8 +6,8 @@ use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
 use ebb_s3::attributes::{OURS, XATTRS};
 use ebb_s3::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
 
-/// Whether an object may have this header. Whoever writes a file chooses its headers, and must set
-/// neither Ebbtide's own entries nor an ACL or a storage class.
+/// Whether this header may be sent to S3. The client that writes a file chooses its headers, and
+/// must be able to set neither Ebbtide's own entries nor an ACL or a storage class.
 fn may_be_sent(name: &str, value: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
     let is_allowed = match name.strip_prefix(':') {
@@ -23,8 +23,9 @@ fn set(xattrs: &mut Xattrs, headers: &Headers, etag: Etag) -> bool {
     xattr::change(xattrs, HEADERS, record.as_deref(), XattrMode::Any).is_ok()
 }
 
-/// Adds an object's headers to the attributes that it had, as far as there is room.
-pub(super) fn take<'a>(
+/// Records an object's headers in the file's extended attributes. Headers that don't fit are
+/// skipped.
+pub(super) fn record<'a>(
     found: impl Iterator<Item = (&'a String, &'a String)>,
     etag: &str,
     xattrs: &mut Xattrs,
@@ -40,8 +41,8 @@ pub(super) fn take<'a>(
     }
 }
 
-/// Adds a plan's extended attributes to `ours`. Its headers become those of the object, except for
-/// those that S3 would not take: they stay among the attributes.
+/// Adds a plan's extended attributes to `ours`. The headers among them become real headers of the
+/// object. A header that S3 would refuse stays in the extended attributes.
 pub(super) fn with_xattrs(ours: Metadata, plan: &StorePlan) -> Metadata {
     let with = |mut metadata: Metadata, xattrs: &Xattrs| {
         if !xattrs.is_empty() {
@@ -54,7 +55,8 @@ pub(super) fn with_xattrs(ours: Metadata, plan: &StorePlan) -> Metadata {
     let mut xattrs = plan.xattrs.clone();
     set(&mut xattrs, &Headers(kept), plan.attr.etag);
     let metadata = with(ours.clone().into_iter().chain(sent).collect(), &xattrs);
-    // Each header has a prefix, so many short ones need more room than their record.
+    // S3 counts a prefix for each header. So many short headers may exceed its limit, although they
+    // fit as one extended attribute.
     match metadata_bytes(&metadata) <= METADATA_BYTES_MAX {
         true => metadata,
         false => with(ours, &plan.xattrs),

@@ -20,7 +20,7 @@ enum Found {
     Attrs(InodeId, String, IngestAttrs),
     Gone(Adopt),
     Known,
-    /// S3 replied, but not with the attributes. It would reply the same again.
+    /// S3 refused the HEAD, and would refuse it again.
     Refused(InodeId, FsError),
 }
 
@@ -30,13 +30,13 @@ impl Objects {
         r.listing_is_enough(inode).ok().flatten().unwrap_or(self.config.listing_is_enough)
     }
 
-    /// Completes the attributes of those inodes that lack some. Fails if S3 refuses one of them.
+    /// Fetches the missing attributes of these inodes. Fails if S3 refuses the HEAD of any of them.
     pub(crate) async fn hydrate(&self, inodes: Vec<InodeId>) -> FsResult<()> {
         self.hydrate_readable(inodes).await?.pop().map_or(Ok(()), |(_, why)| Err(why))
     }
 
-    /// Completes an inode's attributes for a client, with those that it will probably want next.
-    /// Returns why S3 refuses the inode's object, if it does.
+    /// Fetches the missing attributes of an inode, and of the next inodes in its directory, which
+    /// the client will probably want, too. Returns S3's error if S3 refuses the HEAD of `inode`.
     pub(crate) async fn hydrate_ahead(&self, inode: InodeId) -> FsResult<Option<FsError>> {
         let ahead = self.voter.peek(|_, r| r.due_after(inode, AHEAD_MAX)).map_err(fs_error)?;
         let inodes = [inode].into_iter().chain(ahead.unwrap_or_default()).collect();
@@ -44,7 +44,7 @@ impl Objects {
         Ok(refused.into_iter().find(|(id, _)| *id == inode).map(|(_, why)| why))
     }
 
-    /// Completes the attributes of those inodes that lack some. Returns those that S3 refuses.
+    /// Fetches the missing attributes of these inodes. Returns the inodes whose HEAD S3 refuses.
     pub(crate) async fn hydrate_readable(
         &self,
         inodes: Vec<InodeId>,
@@ -80,8 +80,9 @@ impl Objects {
         Ok(refused)
     }
 
-    /// Completes the attributes of a directory whose listing shows no marker: it needs no HEAD.
-    pub(super) async fn hydrate_bare(&self, dir: InodeId) -> FsResult<()> {
+    /// Gives default attributes to a directory whose listing shows no marker object. This needs no
+    /// HEAD.
+    pub(super) async fn hydrate_without_marker(&self, dir: InodeId) -> FsResult<()> {
         let Ok((attr, true)) = self.voter.peek(|_, r| r.attr(dir)).map_err(fs_error)? else {
             return Ok(());
         };
@@ -97,12 +98,14 @@ impl Objects {
         let source = || self.voter.peek(|_, r| r.attrs_source(inode)).map_err(fs_error);
         // The inode was removed meanwhile, which the caller will notice.
         let Ok(Some((key, _))) = source()? else { return Ok(Found::Known) };
-        let turn = self.turns.take(Operation::Head, &key).await.map_err(|e| super::fs_error(&e))?;
-        // Another request may have brought the attributes during that wait (R150).
+        let permit =
+            self.fair_queue.take(Operation::Head, &key).await.map_err(|e| super::fs_error(&e))?;
+        // Another request may have fetched the attributes while this one waited for its permit
+        // (R150).
         let Ok(Some((key, etag))) = source()? else { return Ok(Found::Known) };
         let info = match etag.is_empty() {
-            true => self.head_in(turn, &key).await,
-            false => self.head_known_in(turn, &key).await,
+            true => self.head_with_permit(permit, &key).await,
+            false => self.head_known_with_permit(permit, &key).await,
         };
         match info.map_err(|e| super::fs_error(&e))? {
             Some(info) if etag.is_empty() || info.etag.as_str() == etag => {

@@ -13,7 +13,7 @@ use ebb_s3::Attributes;
 use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
-/// The version of the text. Marks of version 1 had no signature, and don't count.
+/// The version of the mark's format. Marks of version 1 had no signature, and are ignored.
 const VERSION: &str = "2.";
 
 /// The mark for the object at `key`, relative to the prefix.
@@ -25,10 +25,11 @@ pub(super) fn sign(secret: &ClusterKey, version: LinkVersion, key: &str) -> Stri
     format!("{VERSION}{}", BASE64.encode(bytes))
 }
 
-/// The file that a mark names. `None`: the mark is damaged, or wasn't made for `key`.
+/// Verifies a mark, and returns the tag that all names of its file share. `None`: the mark is
+/// damaged, or wasn't made for `key`.
 ///
-/// The tag includes size, mode and owner. So an object that was written again with its old mark
-/// gives the other names neither its length nor its owner.
+/// The tag includes size, mode and owner. So if another writer replaces an object and keeps its
+/// mark, the file's other names get neither the new length nor the new owner.
 pub(super) fn check(mark: &str, key: &str, size: u64, found: &Attributes) -> Option<LinkTag> {
     let bytes: [u8; 96] =
         BASE64.decode(mark.trim().strip_prefix(VERSION)?).ok()?.try_into().ok()?;

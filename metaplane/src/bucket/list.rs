@@ -24,43 +24,45 @@ pub(super) const PAGE_KEYS: u32 = 1000;
 /// Most pages that one background listing reads ahead.
 const BACKGROUND_PAGES_MAX: usize = 100;
 
-/// Most pages that were asked for before they are needed, and how long each may be used.
+/// Most pages that are prefetched, and how long a prefetched page may be used.
 const EARLY_PAGES_MAX: usize = 32;
 const EARLY_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// A LIST that was sent.
+/// A LIST request that is in flight, or whose page hasn't been used yet.
 #[derive(Debug)]
-struct Asked {
+struct PageRequest {
     at: Instant,
-    /// The state machine's sequence before that.
+    /// The state machine's sequence before the request was sent.
     listed_at: u64,
-    /// The outer error: the LIST got no turn, which says nothing about S3.
+    /// The outer error means that the fair queue refused the LIST, so it says nothing about S3's
+    /// health.
     page: JoinHandle<Result<Result<ListPage, S3Error>, S3Error>>,
 }
 
-/// The next pages of long listings, by their prefix and the key before them.
+/// The prefetched pages of long listings, by their prefix and the key after which they begin.
 #[derive(Debug, Default)]
-pub(crate) struct EarlyPages(Mutex<HashMap<(String, String), Asked>>);
+pub(crate) struct EarlyPages(Mutex<HashMap<(String, String), PageRequest>>);
 
 impl EarlyPages {
-    fn young(&self) -> MutexGuard<'_, HashMap<(String, String), Asked>> {
+    fn unexpired(&self) -> MutexGuard<'_, HashMap<(String, String), PageRequest>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, asked| asked.at.elapsed() < EARLY_PAGE_AGE_MAX);
         all
     }
 }
 
-/// One lock for each running listing. A task that wants the same one waits, and uses its result.
+/// One lock for each running listing. A task that wants the same listing waits for the lock, and
+/// then uses the result.
 #[derive(Debug)]
-pub(crate) struct Locks<K>(Mutex<HashMap<K, Weak<tokio::sync::Mutex<()>>>>);
+pub(crate) struct ListingLocks<K>(Mutex<HashMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
-impl<K> Default for Locks<K> {
+impl<K> Default for ListingLocks<K> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<K: Eq + Hash> Locks<K> {
+impl<K: Eq + Hash> ListingLocks<K> {
     pub(super) fn lock(&self, what: K) -> Arc<tokio::sync::Mutex<()>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(lock) = all.get(&what).and_then(Weak::upgrade) {
@@ -78,7 +80,7 @@ impl Objects {
     pub(crate) async fn list_page(&self, dir: InodeId) -> FsResult<bool> {
         tokio::select! {
             is_complete = self.list_next_page(dir) => is_complete,
-            error = self.until_silent() => Err(super::fs_error(&error)),
+            error = self.until_s3_is_down() => Err(super::fs_error(&error)),
         }
     }
 
@@ -93,10 +95,10 @@ impl Objects {
         if continuation != *seen {
             return Ok(false);
         }
-        self.may_grow()?;
-        let early = self.early_pages.young().remove(&(prefix.clone(), continuation.clone()));
-        let Asked { listed_at, page, .. } =
-            early.unwrap_or_else(|| self.ask_for_page(&prefix, &continuation, sequence));
+        self.check_may_grow()?;
+        let early = self.early_pages.unexpired().remove(&(prefix.clone(), continuation.clone()));
+        let PageRequest { listed_at, page, .. } =
+            early.unwrap_or_else(|| self.request_page(&prefix, &continuation, sequence));
         let page = page.await.map_err(|e| FsError::Io(format!("a listing ended early: {e}")))?;
         let page = page.and_then(|page| self.health.note(page)).map_err(|e| super::fs_error(&e))?;
         let (entries, last) = entries_of(&self.config.bucket, &page, &prefix);
@@ -104,13 +106,13 @@ impl Objects {
         let complete = next.is_none();
         if continuation.is_empty() {
             match page.objects.iter().any(|object| object.key == prefix) {
-                true => self.know_policy(dir).await?,
-                false => self.hydrate_bare(dir).await?,
+                true => self.load_policy(dir).await?,
+                false => self.hydrate_without_marker(dir).await?,
             }
         } else if let Some(next) = &next {
-            let mut early = self.early_pages.young();
+            let mut early = self.early_pages.unexpired();
             if early.len() < EARLY_PAGES_MAX {
-                let asked = self.ask_for_page(&prefix, next, sequence);
+                let asked = self.request_page(&prefix, next, sequence);
                 early.insert((prefix, next.clone()), asked);
             }
         }
@@ -124,8 +126,8 @@ impl Objects {
         }
     }
 
-    /// Sends the LIST for the page after a key.
-    fn ask_for_page(&self, prefix: &str, after: &str, listed_at: u64) -> Asked {
+    /// Sends the LIST for the page that begins after the key `after`.
+    fn request_page(&self, prefix: &str, after: &str, listed_at: u64) -> PageRequest {
         count(&self.counts.lists);
         let request = ListRequest {
             prefix: prefix.to_owned(),
@@ -134,16 +136,16 @@ impl Objects {
             continuation: None,
             max_keys: Some(PAGE_KEYS),
         };
-        let (bucket, turns) = (self.bucket.clone(), Arc::clone(&self.turns));
+        let (bucket, fair_queue) = (self.bucket.clone(), Arc::clone(&self.fair_queue));
         let page = turns::spawn(async move {
-            let _turn = turns.take(Operation::List, &request.prefix).await?;
+            let _permit = fair_queue.take(Operation::List, &request.prefix).await?;
             Ok(bucket.list(&request).await)
         });
-        Asked { at: Instant::now(), listed_at, page }
+        PageRequest { at: Instant::now(), listed_at, page }
     }
 
-    /// Loads a directory's attributes: they say how many copies the files entered there get.
-    pub(super) async fn know_policy(&self, dir: InodeId) -> FsResult<()> {
+    /// Loads a directory's attributes, which say how many copies the files in it get.
+    pub(super) async fn load_policy(&self, dir: InodeId) -> FsResult<()> {
         match self.voter.peek(|_, r| r.attr(dir)).map_err(crate::base::fs_error)? {
             // A marker that S3 refuses doesn't hide the names below it.
             Ok((_, true)) => self.hydrate_readable(vec![dir]).await.map(drop),
@@ -152,8 +154,7 @@ impl Objects {
         }
     }
 
-    /// Prefix and listing progress of a directory, with the sequence of the state that they are
-    /// from.
+    /// Returns a directory's prefix, the progress of its listing, and the state machine's sequence.
     fn origin(&self, dir: InodeId) -> FsResult<(String, Origin, u64)> {
         let read = self.voter.peek(|_, r| {
             let (prefix, origin) = r.directory_origin(dir)?;
@@ -187,7 +188,7 @@ impl Objects {
         }
     }
 
-    /// Begins to list a directory in which a client looked up a name. Later look-ups of missing
+    /// Begins to list a directory in which a client looked up a name. Later lookups of missing
     /// names then need no request to S3.
     pub(crate) fn list_in_background(self: &Arc<Self>, dir: InodeId) {
         let lock = self.listings.lock(dir);

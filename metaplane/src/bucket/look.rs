@@ -4,7 +4,7 @@
 use super::Objects;
 use super::attributes;
 use super::list::directory_of;
-use super::turns::Turn;
+use super::turns::S3Permit;
 use crate::base::count;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
@@ -15,27 +15,27 @@ use ebb_s3::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-/// The time limit of a HEAD with its retries. So a client hears that S3 is away, and not that the
-/// leader is.
-const HEAD_PATIENCE: Duration = Duration::from_secs(10);
+/// The timeout of a HEAD, with its retries. It is short enough that the client gets an error about
+/// S3, and doesn't conclude that the leader is down.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// While a LIST takes longer than this, HEADs show whether S3 answers at all.
 const PING_EVERY: Duration = Duration::from_secs(3);
 
 impl Objects {
     /// The HEAD of an object. `None`: there is no such object.
     pub(crate) async fn head(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        self.head_in(self.turns.take(Operation::Head, key).await?, key).await
+        self.head_with_permit(self.fair_queue.take(Operation::Head, key).await?, key).await
     }
 
-    /// Like [`Self::head`], for a caller that has waited for the turn.
-    pub(super) async fn head_in(
+    /// Like [`Self::head`], for a caller that already has a permit of the fair queue.
+    pub(super) async fn head_with_permit(
         &self,
-        _turn: Turn,
+        _permit: S3Permit,
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
         count(&self.counts.heads);
         let silent = || S3Error::new(ErrorKind::Timeout, Operation::Head, key, "no reply in time");
-        let found = awake::timeout(HEAD_PATIENCE, self.bucket.head(key)).await;
+        let found = awake::timeout(HEAD_TIMEOUT, self.bucket.head(key)).await;
         match self.health.note(found.unwrap_or_else(|_| Err(silent()))) {
             Ok(info) => Ok(Some(info)),
             Err(e) if e.is_not_found() => Ok(None),
@@ -43,34 +43,34 @@ impl Objects {
         }
     }
 
-    /// Like [`Self::head`], for an object that is known to have been there. The reply to a HEAD has
-    /// no body, so its 404 may mean the whole bucket, or come from a proxy. It counts only if a
-    /// LIST works.
+    /// Like [`Self::head`], for an object that is known to have existed. The reply to a HEAD has no
+    /// body, so a 404 may be about the whole bucket, or come from a proxy. The object counts as
+    /// missing only if a LIST then succeeds.
     pub(crate) async fn head_known(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        self.head_known_in(self.turns.take(Operation::Head, key).await?, key).await
+        self.head_known_with_permit(self.fair_queue.take(Operation::Head, key).await?, key).await
     }
 
-    /// Like [`Self::head_known`], for a caller that has waited for the turn.
-    pub(super) async fn head_known_in(
+    /// Like [`Self::head_known`], for a caller that already has a permit of the fair queue.
+    pub(super) async fn head_known_with_permit(
         &self,
-        turn: Turn,
+        permit: S3Permit,
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
-        if let Some(info) = self.head_in(turn, key).await? {
+        if let Some(info) = self.head_with_permit(permit, key).await? {
             return Ok(Some(info));
         }
         match self.any_below(key).await {
             Ok(false) => Ok(None),
-            // Another key begins like this one, or the 404 was wrong.
+            // Either another key has this key as its prefix, or the 404 was wrong.
             Ok(true) => self.head(key).await,
             Err(e) if e.is_not_found() => Err(S3Error { kind: ErrorKind::NoSuchBucket, ..e }),
             Err(e) => Err(e),
         }
     }
 
-    /// Returns when S3 doesn't answer. A LIST may be slow on a good server, so it has no short
-    /// limit.
-    pub(super) async fn until_silent(&self) -> S3Error {
+    /// Pings S3, and returns when a ping gets no reply. Callers run this beside a LIST in place of
+    /// a short timeout, because a LIST may be slow on a healthy server.
+    pub(super) async fn until_s3_is_down(&self) -> S3Error {
         loop {
             tokio::time::sleep(PING_EVERY).await;
             if self.health.has_answered_within(PING_EVERY) {
@@ -82,24 +82,32 @@ impl Objects {
         }
     }
 
-    /// Sends a LIST when it has its turn.
-    pub(super) async fn list_in_turn(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
-        let _turn = self.turns.take(Operation::List, &request.prefix).await?;
+    /// Waits for a permit of the fair queue, and sends a LIST.
+    pub(super) async fn list_with_permit(
+        &self,
+        request: &ListRequest,
+    ) -> Result<ListPage, S3Error> {
+        let _permit = self.fair_queue.take(Operation::List, &request.prefix).await?;
         self.health.note(self.bucket.list(request).await)
     }
 
     /// Whether any key begins with a prefix (a directory's marker counts).
     async fn any_below(&self, prefix: &str) -> Result<bool, S3Error> {
-        self.any_below_in(self.turns.take(Operation::List, prefix).await?, prefix).await
+        self.any_below_with_permit(self.fair_queue.take(Operation::List, prefix).await?, prefix)
+            .await
     }
 
-    async fn any_below_in(&self, _turn: Turn, prefix: &str) -> Result<bool, S3Error> {
+    async fn any_below_with_permit(
+        &self,
+        _permit: S3Permit,
+        prefix: &str,
+    ) -> Result<bool, S3Error> {
         count(&self.counts.lists);
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };
         let page = tokio::select! {
             page = self.bucket.list(&request) => self.health.note(page)?,
-            error = self.until_silent() => return Err(error),
+            error = self.until_s3_is_down() => return Err(error),
         };
         Ok(!page.objects.is_empty())
     }
@@ -118,10 +126,10 @@ impl Objects {
             // In most directories the first page has all names, and saves the HEAD.
             return self.list_page(dir).await.map(|_| true);
         }
-        self.know_policy(dir).await?;
+        self.load_policy(dir).await?;
         let failed = |e: S3Error| super::fs_error(&e);
         let listed_at = self.voter.peek(|_, r| r.sequence()).map_err(crate::base::fs_error)??;
-        // While a request waits for its turn, another one may bring the answer (R150).
+        // While this lookup waits for a permit, another request may find the name (R150).
         let (is_answered, is_file) = (AtomicBool::new(false), AtomicBool::new(false));
         let is_unknown = || {
             let state = self.voter.peek(|_, r| r.lookup_state(dir, name));
@@ -129,14 +137,17 @@ impl Objects {
             !is_answered.load(Relaxed)
         };
         let file = async {
-            let turn = self.turns.take(Operation::Head, file_key).await?;
-            let file = if is_unknown() { self.head_in(turn, file_key).await? } else { None };
+            let permit = self.fair_queue.take(Operation::Head, file_key).await?;
+            let file =
+                if is_unknown() { self.head_with_permit(permit, file_key).await? } else { None };
             is_file.store(file.is_some(), Relaxed);
             Ok(file)
         };
         let below = async {
-            let turn = self.turns.take(Operation::List, dir_key).await?;
-            Ok(is_unknown() && !is_file.load(Relaxed) && self.any_below_in(turn, dir_key).await?)
+            let permit = self.fair_queue.take(Operation::List, dir_key).await?;
+            Ok(is_unknown()
+                && !is_file.load(Relaxed)
+                && self.any_below_with_permit(permit, dir_key).await?)
         };
         let (file, below) = tokio::join!(file, below);
         if !is_file.load(Relaxed) && !is_unknown() {
@@ -161,11 +172,11 @@ impl Objects {
             (None, true) => self.found_dir(name, dir_key).await?,
             (None, false) => return Ok(false),
         };
-        self.enter(dir, listed_at, entry).await.map(|()| true)
+        self.commit_entry(dir, listed_at, entry).await.map(|()| true)
     }
 
     /// Commits a subdirectory of this name, if S3 has one that the listing hasn't reached yet.
-    pub(crate) async fn look_for_directory(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+    pub(crate) async fn look_up_directory(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         let known = self.voter.peek(|_, r| (r.lookup_state(dir, name), r.sequence()));
         let (Ok(LookupState::AskS3 { dir_key, .. }), Ok(listed_at)) =
             known.map_err(crate::base::fs_error)?
@@ -176,10 +187,10 @@ impl Objects {
             return Ok(());
         }
         let entry = directory_of(&self.config.bucket, &String::from_utf8_lossy(name), dir_key);
-        self.enter(dir, listed_at, entry).await
+        self.commit_entry(dir, listed_at, entry).await
     }
 
-    async fn enter(&self, dir: InodeId, listed_at: u64, entry: IngestEntry) -> FsResult<()> {
+    async fn commit_entry(&self, dir: InodeId, listed_at: u64, entry: IngestEntry) -> FsResult<()> {
         let entries = vec![entry];
         match self.submit_internal(Command::Ingest { dir, listed_at, entries, page: None }).await {
             // `Invalid`: a delete was committed meanwhile. The caller reads the state again.
@@ -188,9 +199,9 @@ impl Objects {
         }
     }
 
-    /// Returns an error if a key that no path shows is still in the bucket: an operation that would
-    /// leave it behind is refused (R77).
-    pub(crate) async fn look_for_unshown(&self, key: &str) -> FsResult<()> {
+    /// Checks for a key that is no valid path. Returns an error if the key is still in the bucket:
+    /// an operation that would leave it behind is refused (R77).
+    pub(crate) async fn check_hidden_key(&self, key: &str) -> FsResult<()> {
         let there = match key.ends_with('/') {
             true => self.any_below(key).await,
             false => self.head(key).await.map(|info| info.is_some()),

@@ -1,5 +1,17 @@
-//! The leader's requests to the bucket for clients: pages of listings, attributes of objects, and
-//! whether an object changed. The results enter the state machine as commands (PROTOCOL §9).
+//! Reads the bucket for clients: listings, attributes of objects, and changes by other programs.
+//! The results enter the state machine as commands (PROTOCOL §9).
+//!
+//! A `stat` of a name that the state machine doesn't know yet:
+//!
+//! 1. `lookup.rs` sends a HEAD for the file's key, and a LIST for a directory of that name. Each
+//!    request first waits for a permit in `fair_queue.rs`.
+//! 2. `attributes.rs` converts the object's metadata, with `headers.rs` and `link_mark.rs`.
+//! 3. Meanwhile `list.rs` lists the directory, so that later lookups need no request. `hydrate.rs`
+//!    fetches the attributes that a listing lacks.
+//! 4. When the result grows old, `outside.rs` scans the bucket, and `seen.rs` records which keys
+//!    were compared. `revalidate.rs` checks a single file, and `relist.rs` a large directory.
+//!
+//! `owner.rs`, `user_table.rs` and `sweep.rs` maintain the cluster's own objects below `.ebb/`.
 
 pub(crate) mod attributes;
 pub(crate) mod headers;
@@ -25,7 +37,7 @@ use ebb_s3::{Bucket, Conditions, ErrorKind, EtagForm, S3Error};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Why a name can't be removed or renamed.
+/// The error text for a remove or a rename, if the credentials may not delete objects.
 pub(crate) const NO_DELETE: &str = "the credentials lack s3:DeleteObject: files and directories \
     that are in S3 can be overwritten, but not removed or renamed";
 
@@ -36,21 +48,21 @@ pub(crate) struct Objects {
     /// The conditions that the S3 server supports, found when the bucket is attached.
     pub(crate) conditions: OnceLock<Conditions>,
     pub(crate) health: S3Health,
-    turns: Arc<turns::Turns>,
+    fair_queue: Arc<turns::FairQueue>,
     /// Directories that are being listed.
-    listings: list::Locks<InodeId>,
+    listings: list::ListingLocks<InodeId>,
     early_pages: list::EarlyPages,
-    /// Keys from which a look at the bucket is running.
-    looks: list::Locks<String>,
+    /// The scans of the bucket that are running, by their first key.
+    scans: list::ListingLocks<String>,
     comparisons: outside::Comparisons,
     /// The Raft term in which this process took ownership of the bucket. It may change the bucket
     /// only while it leads in that term. 0: never.
     pub(crate) owned_in: AtomicU64,
-    /// The term in which the doubtful S3 requests of the last leader were recorded.
-    pub(crate) settled_in: AtomicU64,
+    /// The last term in which this leader logged the unanswered S3 requests of the previous leader.
+    pub(crate) recovered_in: AtomicU64,
     pub(crate) ownership: owner::Ownership,
-    /// The version of the roster that this process has last seen in the bucket.
-    roster_stored: tokio::sync::Mutex<u64>,
+    /// The version of the user table that this process has last seen in the bucket.
+    user_table_stored: tokio::sync::Mutex<u64>,
 }
 
 impl std::ops::Deref for Objects {
@@ -62,21 +74,21 @@ impl std::ops::Deref for Objects {
 }
 
 impl Objects {
-    pub(crate) fn new(base: Arc<Base>, bucket: Bucket, turns: Arc<turns::Turns>) -> Self {
+    pub(crate) fn new(base: Arc<Base>, bucket: Bucket, fair_queue: Arc<turns::FairQueue>) -> Self {
         Self {
             base,
             bucket,
-            turns,
+            fair_queue,
             conditions: Default::default(),
             health: Default::default(),
             listings: Default::default(),
             early_pages: Default::default(),
-            looks: Default::default(),
+            scans: Default::default(),
             comparisons: Default::default(),
             owned_in: Default::default(),
-            settled_in: Default::default(),
+            recovered_in: Default::default(),
             ownership: Default::default(),
-            roster_stored: Default::default(),
+            user_table_stored: Default::default(),
         }
     }
 
@@ -94,19 +106,20 @@ impl Objects {
         self.conditions.get().copied().unwrap_or_default()
     }
 
-    /// What the configuration says of access to the files, for a new state machine.
+    /// The read-only flag and the root's mode and owner, with which a new state machine is
+    /// formatted.
     pub(crate) fn access(&self) -> Access {
         let bucket = &self.config.bucket;
         Access { read_only: bucket.read_only, root: (bucket.dir_mode, bucket.uid, bucket.gid) }
     }
 
-    /// What the S3 server or the credentials lack, and what follows from it.
-    pub(crate) fn lacks(&self) -> Vec<String> {
+    /// Warnings about the features and rights that the S3 server or the credentials lack.
+    pub(crate) fn missing_features(&self) -> Vec<String> {
         if self.config.bucket.read_only {
             return Vec::new();
         }
-        // Before S3 has answered the probe, nothing is known to lack.
-        self.conditions.get().map(lacks).unwrap_or_default()
+        // There are no warnings until S3 has answered the probe.
+        self.conditions.get().map(warnings_of).unwrap_or_default()
     }
 
     pub(crate) fn owns_bucket(&self) -> bool {
@@ -114,9 +127,10 @@ impl Objects {
         term != 0 && self.voter.leading_term() == Some(term)
     }
 
-    /// Whether files may be stored: this leader owns the bucket and recorded the last one's doubts.
+    /// Whether files may be uploaded: this leader owns the bucket, and has logged the unanswered S3
+    /// requests of the previous leader.
     pub(crate) fn may_store(&self) -> bool {
-        let settled = self.settled_in.load(Ordering::Acquire);
+        let settled = self.recovered_in.load(Ordering::Acquire);
         self.owns_bucket() && self.voter.leading_term() == Some(settled)
     }
 }
@@ -131,11 +145,11 @@ pub(crate) fn fs_error(e: &S3Error) -> FsError {
     }
 }
 
-/// What a server or its credentials lack, as warnings.
-fn lacks(found: &Conditions) -> Vec<String> {
-    let mut lacks = Vec::new();
+/// One warning for each feature or right that the probe found missing.
+fn warnings_of(found: &Conditions) -> Vec<String> {
+    let mut warnings = Vec::new();
     if !found.missing().is_empty() {
-        lacks.push(format!(
+        warnings.push(format!(
             "the S3 server lacks the conditions {}: a change that another program makes at the \
                  same moment may be overwritten",
             found.missing().join(", ")
@@ -144,36 +158,38 @@ fn lacks(found: &Conditions) -> Vec<String> {
     if !found.part_copy {
         let why = "the S3 server lacks UploadPartCopy: after a rename or a change of a file above \
                    16 MiB, its unchanged bytes go through the metadata leader";
-        lacks.push(why.into());
+        warnings.push(why.into());
     }
     if found.bare_markers {
         let why = "the S3 server lacks metadata for folders: after `ebb down`, a directory has \
                        lost its mode, owner, times and extended attributes. If it is \
                        SeaweedFS, it may delete a file that gets the name of a directory which was \
                        removed in the minutes before";
-        lacks.push(why.into());
+        warnings.push(why.into());
     }
     if found.delete_denied {
-        lacks.push(format!("{NO_DELETE}. The cluster tests this right when it starts"));
+        warnings.push(format!("{NO_DELETE}. The cluster tests this right when it starts"));
     }
     if found.tags_denied {
         let why = "the credentials lack s3:GetObjectTagging: an object may lose its tags when \
                        its file changes";
-        lacks.push(why.into());
+        warnings.push(why.into());
     }
     if found.abort_denied {
-        lacks.push(
+        warnings.push(
             "the credentials lack s3:AbortMultipartUpload: the parts of an upload that fails \
                  stay in the bucket, and are billed, until a lifecycle rule removes them"
                 .into(),
         );
     }
-    lacks
+    warnings
 }
 
 /// Probes a bucket as a metadata server does at its start, and returns the warnings that it would
 /// show. The test objects are deleted afterwards.
 pub async fn lacks_of_bucket(bucket: &ebb_s3::Bucket) -> Result<Vec<String>, crate::MetaError> {
     let found = ebb_s3::probe::probe(bucket, "doctor").await;
-    found.map(|found| lacks(&found)).map_err(|e| crate::MetaError::of_probe(&e, bucket.config()))
+    found
+        .map(|found| warnings_of(&found))
+        .map_err(|e| crate::MetaError::of_probe(&e, bucket.config()))
 }

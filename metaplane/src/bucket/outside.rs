@@ -1,13 +1,13 @@
 //! Finds changes that other programs make in the bucket. Metadata that clients get is at most
 //! `outside_ms` old, and requests for younger metadata don't wait for S3.
 //!
-//! A *look* is one LIST of a thousand keys, wherever they are in the tree. It is compared with the
-//! known files, and [`Seen`] remembers which keys were compared when. Metadata in use is looked at
-//! again before it is too old. After a pause, a client waits for one look, and for a second at
-//! most. While S3 is unavailable, clients get the known metadata.
+//! A *scan* is one LIST of a thousand keys, wherever they are in the tree. Its result is compared
+//! with the known files, and [`ComparedRanges`] remembers which keys were compared when. Key ranges
+//! in use are scanned again before they are too old. After a pause, a client waits for one scan,
+//! and for a second at most. While S3 is unavailable, clients get the known metadata.
 
 use super::Objects;
-use super::seen::{Seen, after, before, below};
+use super::seen::{ComparedRanges, after, before, below};
 use super::{attributes, list, turns};
 use crate::base::{Stop, count, fs_error};
 use ebb_dataplane_protocol::InodeId;
@@ -24,50 +24,51 @@ use std::time::{Duration, Instant};
 
 /// How long a client waits for S3 if there is older metadata to return.
 pub(super) const OUTSIDE_WAIT: Duration = Duration::from_secs(1);
-/// Parts that clients used within this time are looked at again before they are too old.
-const KEEP: Duration = Duration::from_secs(60);
-/// Most looks of one round. Parts beyond that are looked at when clients use them again.
+/// Key ranges that clients used within this time are scanned again before they are too old.
+const IN_USE_FOR: Duration = Duration::from_secs(60);
+/// Most scans in one round of the loop. Further ranges are scanned when clients use them again.
 const LOOKS_MAX: usize = 16;
-/// Most looks that run in the background for clients. A look's age counts from its request. With
-/// more, they would wait at a busy S3, and be too old when they end.
+/// Most scans that run in the background for clients. The age of a scan's result counts from its
+/// request. More scans would queue up at a busy S3, and their results would be too old on arrival.
 const AHEAD_MAX: usize = 4;
 /// Keys compared in one read of the state. This takes about a millisecond; then other tasks run.
 const STEP: usize = 200;
-/// Most changed files of one look that are compared at once.
+/// Most changed files of one scan that are compared at once.
 const CONCURRENCY: usize = 16;
 /// Most inodes remembered as compared. When there are more, all are forgotten, which costs one read
 /// of the state each.
 const REMEMBERED_MAX: usize = 100_000;
-/// The policy of a directory whose metadata is never compared again.
+/// The value of `user.ebb.outside` for a directory that is never compared with the bucket again.
 const NEVER: u64 = u64::MAX;
-/// A directory that takes long to list is listed again only after this many times that duration.
-const REST: u32 = 20;
+/// If listing a directory took some time, it is listed again only after this multiple of that time.
+const RELIST_PAUSE_FACTOR: u32 = 20;
 
-/// The leader's memory of comparisons.
+/// Records when keys, files and directories were last compared with the bucket.
 #[derive(Debug, Default)]
-pub(crate) struct Comparisons(Mutex<State>);
+pub(crate) struct Comparisons(Mutex<ComparisonState>);
 
 #[derive(Debug, Default)]
-struct State {
-    seen: Seen,
-    /// When the metadata of an inode was compared. Saves looking up its key.
+struct ComparisonState {
+    seen: ComparedRanges,
+    /// When each inode was last compared. This saves looking up the inode's key in `seen`.
     inodes: HashMap<InodeId, Instant>,
-    /// Directories too large for a look: when the listing of their own names began, and how long it
-    /// took.
+    /// For each directory that is too large for one scan: when the last listing of its own names
+    /// began, and how long it took.
     listed: HashMap<InodeId, (Instant, Duration)>,
-    /// Objects that seemed new but were unchanged, because clocks differ: when S3 wrote them.
+    /// The modification times of objects that were checked and found unchanged. They only seemed
+    /// new, because S3's clock differs from the leader's.
     written: HashMap<InodeId, Time>,
-    /// The looks that run in the background.
+    /// The first keys of the scans that run in the background.
     ahead: HashSet<String>,
 }
 
 impl Comparisons {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ComparisonState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the metadata of an inode was compared within `limit`.
-    fn is_new(&self, inode: InodeId, limit: Duration) -> bool {
+    fn is_compared_within(&self, inode: InodeId, limit: Duration) -> bool {
         self.state().inodes.get(&inode).is_some_and(|at| at.elapsed() < limit)
     }
 
@@ -83,14 +84,15 @@ impl Comparisons {
         self.state().seen.since(from, end, Instant::now())
     }
 
-    /// When an object was written, as reported by S3. `i64::MIN` if that write was already checked.
+    /// Returns `at`, the time at which S3 says the object was written. Returns `i64::MIN` if that
+    /// write was already checked, so that it doesn't count as a change again.
     pub(super) fn written(&self, inode: InodeId, at: Time) -> Time {
         let known = self.state().written.get(&inode) == Some(&at);
         if known { Time(i64::MIN) } else { at }
     }
 
     /// Records that an inode's object written at that time was checked.
-    pub(super) fn looked_into(&self, inode: InodeId, at: Time) {
+    pub(super) fn record_checked(&self, inode: InodeId, at: Time) {
         let written = &mut self.state().written;
         if written.len() >= REMEMBERED_MAX {
             written.clear();
@@ -105,21 +107,22 @@ impl Comparisons {
 }
 
 /// Converts a time in the log to an instant. `None` for a time in the future.
-fn instant(at: Time) -> Option<Instant> {
+fn instant_of(at: Time) -> Option<Instant> {
     let age = u64::try_from(now().0.saturating_sub(at.0)).ok()?;
     Instant::now().checked_sub(Duration::from_nanos(age))
 }
 
 impl Objects {
-    fn outside(&self) -> Duration {
+    fn default_age_limit(&self) -> Duration {
         Duration::from_millis(self.config.timings.outside_ms)
     }
 
-    /// Greatest age of names and attributes in a directory with this policy, or with none. A client
-    /// may use a reply for one more second.
+    /// The greatest age of names and attributes in a directory whose `user.ebb.outside` is
+    /// `policy`. It is up to a second less than the policy, because a client may cache a reply for
+    /// one more second.
     fn age_max(&self, policy: Option<u64>) -> Duration {
         let of_policy = |ms: u64| Duration::from_millis(ms.saturating_sub(1_000).max(ms / 2));
-        policy.filter(|ms| *ms > 0).map_or(self.outside(), of_policy)
+        policy.filter(|ms| *ms > 0).map_or(self.default_age_limit(), of_policy)
     }
 
     /// Forgets which inodes need no comparison, because a directory's policy has changed.
@@ -127,23 +130,28 @@ impl Objects {
         self.comparisons.state().inodes.clear();
     }
 
-    /// Whether a client may get a file, or a directory's names, a second before it asks for them:
-    /// no comparison with the bucket is due, and no policy asks for more than usual.
+    /// Whether a file, or a directory's names, may be sent to a client a second before it needs
+    /// them. That is so if no comparison with the bucket is due, and no policy demands more
+    /// comparisons than the default.
     pub(crate) fn is_fresh(&self, inode: InodeId, is_dir: bool) -> bool {
-        self.has_usual_age(inode)
+        self.has_default_age_limit(inode)
             && match is_dir {
-                true => !self.is_slow_to_list(inode) && matches!(self.names_due(inode), Ok(None)),
-                false => matches!(self.file_due(inode, true), Ok(None)),
+                true => {
+                    !self.is_slow_to_list(inode)
+                        && matches!(self.names_comparison_due(inode), Ok(None))
+                }
+                false => matches!(self.file_comparison_due(inode, true), Ok(None)),
             }
     }
 
-    /// Whether no policy asks for more comparisons of an inode than usual.
-    pub(crate) fn has_usual_age(&self, inode: InodeId) -> bool {
-        self.has_shorter_age(inode) == Some(false)
+    /// Whether an inode is known to have no policy that demands more comparisons than the default.
+    pub(crate) fn has_default_age_limit(&self, inode: InodeId) -> bool {
+        self.has_lower_age_limit(inode) == Some(false)
     }
 
-    /// Whether a policy asks for more of them. `None`: this metadata shard doesn't know.
-    pub(crate) fn has_shorter_age(&self, inode: InodeId) -> Option<bool> {
+    /// Whether an inode's policy demands more comparisons than the default. `None`: this metadata
+    /// shard doesn't have the inode.
+    pub(crate) fn has_lower_age_limit(&self, inode: InodeId) -> Option<bool> {
         let policy = self.voter.peek(|_, r| r.outside_ms(inode)).ok()?.ok()?;
         Some(policy.is_some_and(|ms| ms < self.config.timings.outside_ms))
     }
@@ -151,22 +159,23 @@ impl Objects {
     /// Whether a directory is compared less often than usual, because its listing takes long.
     fn is_slow_to_list(&self, dir: InodeId) -> bool {
         let took = self.comparisons.state().listed.get(&dir).map(|(_, took)| *took);
-        took.is_some_and(|took| took * REST > self.outside())
+        took.is_some_and(|took| took * RELIST_PAUSE_FACTOR > self.default_age_limit())
     }
 
-    /// If the last comparison of a file is too old: its object, and the greatest age.
-    fn file_due(
+    /// Returns a file's object and the greatest allowed age, if the file's last comparison is too
+    /// old.
+    fn file_comparison_due(
         &self,
         inode: InodeId,
         is_open: bool,
     ) -> FsResult<Option<(Revalidation, Duration)>> {
-        let limit = self.outside();
-        if self.comparisons.is_new(inode, limit / 2) {
+        let limit = self.default_age_limit();
+        if self.comparisons.is_compared_within(inode, limit / 2) {
             return Ok(None);
         }
         let known = self.voter.peek(|_, r| (r.revalidation(inode), r.outside_ms(inode)));
         let (Ok(known), Ok(policy)) = known.map_err(fs_error)? else { return Ok(None) };
-        // The bucket has no object that could be newer.
+        // The file has no clean object to compare with.
         let Some(known) = known else { return Ok(None) };
         let age_max = match policy {
             Some(NEVER) => return Ok(None),
@@ -174,13 +183,13 @@ impl Objects {
             policy => self.age_max(policy),
         };
         let seen = self.comparisons.since(&known.key, Some(&after(&known.key)));
-        let at = seen.max(instant(known.validated));
+        let at = seen.max(instant_of(known.validated));
         if let Some(at) = at.filter(|at| at.elapsed() < age_max) {
             if policy.is_none() {
                 self.comparisons.remember(inode, at);
             }
             if seen.is_none() {
-                // The client may keep the reply under a lease, so looks must watch the key.
+                // The client may cache the reply under a lease, so the scans must cover this key.
                 self.comparisons.compared(&known.key, at);
             }
             return Ok(None);
@@ -188,29 +197,32 @@ impl Objects {
         Ok(Some((known, age_max)))
     }
 
-    /// Called before a client gets a file's attributes or bytes: compares the file with its object
-    /// if the last comparison is too old. Returns `true` if it did: attributes may have changed.
+    /// Compares a file with its object, if the last comparison is too old. Called before a client
+    /// gets the file's attributes or bytes. Returns `true` after a comparison: attributes may have
+    /// changed.
     pub(crate) async fn refresh_file(
         self: &Arc<Self>,
         inode: InodeId,
         is_open: bool,
     ) -> FsResult<bool> {
-        let Some((known, age_max)) = self.file_due(inode, is_open)? else { return Ok(false) };
+        let Some((known, age_max)) = self.file_comparison_due(inode, is_open)? else {
+            return Ok(false);
+        };
         let lacks_attrs = self.voter.peek(|_, r| matches!(r.attr(inode), Ok((_, true))));
         if lacks_attrs.map_err(fs_error)? && !age_max.is_zero() && self.health.may_wait() {
-            // The listing is enough for this file, and one look serves its neighbours, too.
+            // This file needs no HEAD (R108), and one scan covers its neighbours, too.
             let objects = Arc::clone(self);
-            let look = turns::spawn(async move { objects.look_from(&known.key).await });
-            if ebb_rpc::awake::timeout(OUTSIDE_WAIT, look).await.is_err() {
-                self.health.silent("a LIST took too long");
+            let scan = turns::spawn(async move { objects.scan_for_client(&known.key).await });
+            if ebb_rpc::awake::timeout(OUTSIDE_WAIT, scan).await.is_err() {
+                self.health.timed_out("a LIST took too long");
             }
             return Ok(true);
         }
         // A client that opens one file mostly opens its neighbours next.
         let directory = known.key.rfind('/').map_or("", |at| &known.key[..=at]);
         let begun = self.comparisons.since(directory, Some(&after(directory)));
-        let is_begun = begun.is_some_and(|at| at.elapsed() < self.outside() / 2);
-        self.look_ahead(if is_begun { &known.key } else { directory });
+        let is_begun = begun.is_some_and(|at| at.elapsed() < self.default_age_limit() / 2);
+        self.scan_in_background(if is_begun { &known.key } else { directory });
         if !self.health.may_wait() {
             return Ok(false);
         }
@@ -218,9 +230,10 @@ impl Objects {
         Ok(true)
     }
 
-    /// Has looks watch the files of a page, whose attributes a client may keep under a lease. The
-    /// listing of a directory's own names is no look, and a new directory had none.
-    pub(crate) fn watch(&self, dir: InodeId, page: &[DirEntry]) {
+    /// Makes the periodic scans cover the files of a page, whose attributes a client may cache
+    /// under a lease. They may not be covered yet: listing a directory's own names records no key
+    /// range, and a new directory was never scanned.
+    pub(crate) fn include_in_scans(&self, dir: InodeId, page: &[DirEntry]) {
         let is_dir = |entry: &&DirEntry| entry.attr.kind == FileKind::Directory;
         let object = |entry: &&DirEntry| {
             let is_clean = entry.known == KnownPart::Attrs && !entry.attr.dirty;
@@ -229,19 +242,19 @@ impl Objects {
                 .ok()?
                 .ok()?
         };
-        // `since` also counts as a use.
+        // `since` also marks the range as in use.
         let is_seen =
             |from: &str, to: &str| self.comparisons.since(from, Some(&after(to))).is_some();
         let is_never = || matches!(self.voter.peek(|_, r| r.outside_ms(dir)), Ok(Ok(Some(NEVER))));
         let mut by_key = Vec::from_iter(page);
         by_key.sort_by_cached_key(|e| [&e.name[..], if is_dir(e) { b"/" } else { b"" }].concat());
-        // One look covers the files between two subdirectories.
+        // One scan covers the files between two subdirectories.
         for files in by_key.split(is_dir) {
             let ends = files.iter().find_map(object).zip(files.iter().rev().find_map(object));
             if ends.is_some_and(|(first, last)| !is_seen(&first.key, &last.key) && !is_never())
                 && let Some(new) =
                     files.iter().filter_map(object).find(|o| !is_seen(&o.key, &o.key))
-                && let Some(at) = instant(new.validated)
+                && let Some(at) = instant_of(new.validated)
             {
                 self.comparisons.compared(&new.key, at);
                 is_seen(&new.key, &new.key);
@@ -249,10 +262,11 @@ impl Objects {
         }
     }
 
-    /// If the last comparison of a directory's names is too old: its prefix, and the greatest age.
-    fn names_due(&self, dir: InodeId) -> FsResult<Option<(String, Duration)>> {
-        let limit = self.outside();
-        if self.comparisons.is_new(dir, limit / 2) {
+    /// Returns a directory's prefix and the greatest allowed age, if the last comparison of its
+    /// names is too old.
+    fn names_comparison_due(&self, dir: InodeId) -> FsResult<Option<(String, Duration)>> {
+        let limit = self.default_age_limit();
+        if self.comparisons.is_compared_within(dir, limit / 2) {
             return Ok(None);
         }
         let known = self.voter.peek(|_, r| -> FsResult<_> {
@@ -265,10 +279,10 @@ impl Objects {
             return Ok(None);
         }
         let (from, end) = below(&prefix);
-        let mut since = self.comparisons.since(from, end.as_deref()).max(instant(listed));
+        let mut since = self.comparisons.since(from, end.as_deref()).max(instant_of(listed));
         let mut age_max = self.age_max(policy);
         if let Some((at, took)) = self.comparisons.state().listed.get(&dir) {
-            (since, age_max) = (since.max(Some(*at)), age_max.max(*took * REST));
+            (since, age_max) = (since.max(Some(*at)), age_max.max(*took * RELIST_PAUSE_FACTOR));
         }
         if since.is_some_and(|at| at.elapsed() < age_max) {
             if let Some(at) = since.filter(|_| policy.is_none()) {
@@ -279,15 +293,15 @@ impl Objects {
         Ok(Some((prefix, age_max)))
     }
 
-    /// Called before a client learns a directory's names, or that `name` doesn't exist there:
-    /// compares the names with the bucket if the last comparison is too old. Returns `true` if it
-    /// did: names may have changed. Does nothing for a directory that was never listed.
+    /// Compares a directory's names with the bucket, if the last comparison is too old. Called
+    /// before a client learns the names, or that `name` doesn't exist. Returns `true` after a
+    /// comparison: names may have changed. Does nothing for a directory that was never listed.
     pub(crate) async fn refresh_names(
         self: &Arc<Self>,
         dir: InodeId,
         name: Option<&[u8]>,
     ) -> FsResult<bool> {
-        let Some((prefix, age_max)) = self.names_due(dir)? else { return Ok(false) };
+        let Some((prefix, age_max)) = self.names_comparison_due(dir)? else { return Ok(false) };
         let name = name.and_then(|name| std::str::from_utf8(name).ok());
         let name = name.map(|name| format!("{prefix}{name}"));
         if let Some(key) = &name {
@@ -298,26 +312,27 @@ impl Objects {
             }
         }
         if !self.health.may_wait() {
-            // One background look serves all callers while S3 is unavailable.
-            self.look_ahead(&prefix);
+            // One background scan serves all callers while S3 is unavailable.
+            self.scan_in_background(&prefix);
             return Ok(false);
         }
         let objects = Arc::clone(self);
         let refresh = turns::spawn(async move {
-            if name.is_some() || !objects.look_on(dir, &prefix, age_max).await {
+            if name.is_some() || !objects.continue_scan(dir, &prefix, age_max).await {
                 objects.refresh_now(dir, &prefix, name).await;
             }
         });
         if ebb_rpc::awake::timeout(OUTSIDE_WAIT, refresh).await.is_err() {
-            self.health.silent("a LIST took too long");
+            self.health.timed_out("a LIST took too long");
         }
         Ok(true)
     }
 
-    /// The same in the background, unless [`AHEAD_MAX`] looks run there.
+    /// Like [`Self::refresh_names`], in the background. Does nothing while [`AHEAD_MAX`] scans run
+    /// there.
     pub(crate) fn refresh_names_soon(self: &Arc<Self>, dir: InodeId) {
-        let Ok(Some((prefix, _))) = self.names_due(dir) else { return };
-        if self.health.may_wait() && self.begin_ahead(&prefix) {
+        let Ok(Some((prefix, _))) = self.names_comparison_due(dir) else { return };
+        if self.health.may_wait() && self.register_background_scan(&prefix) {
             let objects = Arc::clone(self);
             turns::spawn(async move {
                 objects.refresh_now(dir, &prefix, None).await;
@@ -326,48 +341,55 @@ impl Objects {
         }
     }
 
-    /// Whether a look may begin in the background.
-    fn begin_ahead(&self, from: &str) -> bool {
+    /// Registers a background scan. `false`: the same scan runs already, or too many others do.
+    fn register_background_scan(&self, from: &str) -> bool {
         let mut state = self.comparisons.state();
         state.ahead.len() < AHEAD_MAX && state.ahead.insert(from.to_owned())
     }
 
     /// Whether an open of a file in this directory would need no new comparison. Never where
     /// `user.ebb.outside` sets another age.
-    pub(crate) fn is_compared(&self, dir: InodeId) -> bool {
-        self.comparisons.is_new(dir, self.outside())
+    pub(crate) fn is_recently_compared(&self, dir: InodeId) -> bool {
+        self.comparisons.is_compared_within(dir, self.default_age_limit())
     }
 
-    /// Compares a directory whose first keys were just compared, as when a program walks down a
-    /// tree. Only its own names are listed, and a look at the next keys begins in the background.
-    /// `false`: the directory is no such one.
-    async fn look_on(self: &Arc<Self>, dir: InodeId, prefix: &str, age_max: Duration) -> bool {
+    /// Continues a scan that has just covered the first keys of a directory, as when a program
+    /// walks down a tree. Lists only the directory's own names, and scans the next keys in the
+    /// background. Returns `false`, and does nothing, if no recent scan has ended within the
+    /// directory.
+    async fn continue_scan(
+        self: &Arc<Self>,
+        dir: InodeId,
+        prefix: &str,
+        age_max: Duration,
+    ) -> bool {
         let next = Instant::now().checked_sub(age_max / 2).and_then(|recent| {
             let state = self.comparisons.state();
-            // Only once: else each listing of a huge directory would add keys to those in use.
+            // Only once for a directory: otherwise each listing of a huge one would mark more keys
+            // as in use.
             state.seen.first_older(prefix, recent).filter(|_| !state.listed.contains_key(&dir))
         });
         let Some(next) = next.filter(|next| next != prefix) else { return false };
-        self.look_ahead(&next);
+        self.scan_in_background(&next);
         self.list_names(dir).await;
         true
     }
 
-    /// Looks at all keys below a directory. If these are too many, looks first at the name that the
-    /// client waits for, then at the directory's own names.
+    /// Scans all keys below a directory. If one scan doesn't cover them, scans next from the name
+    /// that the client waits for, and then lists the directory's own names.
     async fn refresh_now(self: &Arc<Self>, dir: InodeId, prefix: &str, name: Option<String>) {
         let (from, end) = below(prefix);
         let asked = Instant::now();
-        let looked = self.look_from(from).await;
+        let scanned = self.scan_for_client(from).await;
         let is_seen = |from: &str, end: Option<&str>| {
             self.comparisons.since(from, end).is_some_and(|at| at >= asked)
         };
-        if looked.is_err() || is_seen(from, end.as_deref()) {
+        if scanned.is_err() || is_seen(from, end.as_deref()) {
             return;
         }
         if let Some(key) = name {
             if !is_seen(&key, Some(&format!("{key}0"))) {
-                let _ = self.look_from(&key).await;
+                let _ = self.scan_for_client(&key).await;
             }
             let objects = Arc::clone(self);
             turns::spawn(async move { objects.list_names(dir).await });
@@ -397,37 +419,38 @@ impl Objects {
         }
     }
 
-    /// Runs [`Self::look_from`] in the background, unless [`AHEAD_MAX`] looks do.
-    fn look_ahead(self: &Arc<Self>, from: &str) {
-        if !self.begin_ahead(from) {
+    /// Runs [`Self::scan_for_client`] in the background, unless [`AHEAD_MAX`] scans run there.
+    fn scan_in_background(self: &Arc<Self>, from: &str) {
+        if !self.register_background_scan(from) {
             return;
         }
         let (objects, from) = (Arc::clone(self), from.to_owned());
         turns::spawn(async move {
             if objects.health.is_worth_trying()
-                && let Err(e) = objects.look_from(&from).await
+                && let Err(e) = objects.scan_for_client(&from).await
             {
-                tracing::debug!(from, error = %e, "looking for changes in the bucket");
+                tracing::debug!(from, error = %e, "scanning the bucket for changes failed");
             }
             objects.comparisons.state().ahead.remove(&from);
         });
     }
 
-    /// Runs [`Self::list_from`] for a client. Its keys are then in use, so the loop looks again.
-    async fn look_from(&self, from: &str) -> FsResult<()> {
-        self.list_from(from).await?;
+    /// Runs [`Self::scan_from`] for a client, and marks the keys as in use, so that the loop scans
+    /// them again.
+    async fn scan_for_client(&self, from: &str) -> FsResult<()> {
+        self.scan_from(from).await?;
         self.comparisons.since(from, Some(&after(from)));
         Ok(())
     }
 
-    /// Lists a thousand keys, beginning at `from`, and commits what other programs changed there. A
-    /// caller that finds the same look running waits for it, and then starts a new one.
+    /// One scan: lists a thousand keys from `from` on, and commits what other programs changed
+    /// there. A caller that finds the same scan running waits for it, and then starts a new one.
     ///
-    /// A look is no use of its keys: else the loop would go on for ever.
-    async fn list_from(&self, from: &str) -> FsResult<()> {
+    /// This doesn't mark the keys as in use. Otherwise the loop would scan them for ever.
+    async fn scan_from(&self, from: &str) -> FsResult<()> {
         let asked = Instant::now();
-        let lock = self.looks.lock(from.to_owned());
-        let _look = lock.lock().await;
+        let lock = self.scans.lock(from.to_owned());
+        let _scan = lock.lock().await;
         let seen = self.comparisons.state().seen.at(from);
         if seen.is_some_and(|at| at >= asked) {
             return Ok(());
@@ -437,7 +460,8 @@ impl Objects {
         let (start_after, is_folder) = (before(from), from.ends_with('/'));
         let mut page = self.keys_after(&start_after).await?;
         let is_passed = page.next.is_none() || page.objects.iter().any(|o| o.key.as_str() > from);
-        // A read-only cluster has no probe that would tell.
+        // A read-only cluster doesn't probe the server, so it must assume that the server may skip
+        // folders.
         let may_skip = self.conditions().bare_markers || self.config.bucket.read_only;
         if may_skip
             && is_folder
@@ -456,8 +480,8 @@ impl Objects {
             false if is_folder => from.to_owned(),
             false => after(&start_after),
         };
-        let end = self.enter_changed(&from, end, begun, &page.objects).await?;
-        self.enter_new(listed_at, &page.objects).await?;
+        let end = self.commit_changed_files(&from, end, begun, &page.objects).await?;
+        self.commit_new_names(listed_at, &page.objects).await?;
         self.comparisons.state().seen.note(&from, end, sent);
         Ok(())
     }
@@ -469,12 +493,12 @@ impl Objects {
             max_keys: Some(super::list::PAGE_KEYS),
             ..ListRequest::default()
         };
-        self.list_in_turn(&request).await.map_err(|e| super::fs_error(&e))
+        self.list_with_permit(&request).await.map_err(|e| super::fs_error(&e))
     }
 
     /// Compares the known files with a listing, and checks each one that differs. Returns the key
     /// up to which everything was compared.
-    async fn enter_changed(
+    async fn commit_changed_files(
         &self,
         from: &str,
         mut end: Option<String>,
@@ -494,7 +518,7 @@ impl Objects {
                     for (key, inode) in page {
                         let object = listed.get(key.as_str()).map(|o| {
                             let etag = o.etag.as_str().to_owned();
-                            let written = attributes::written(o.last_modified.into());
+                            let written = attributes::written_at(o.last_modified.into());
                             let object = IngestObject { key: key.clone(), etag, size: o.size };
                             (object, self.comparisons.written(inode, written))
                         });
@@ -513,7 +537,7 @@ impl Objects {
             let Some(last) = last else { break };
             at = after(&last);
             if changed.len() > STEP {
-                // Many objects are gone. The next look continues from here.
+                // Many objects are gone. The next scan continues from here.
                 end = Some(at);
                 break;
             }
@@ -527,15 +551,15 @@ impl Objects {
         Ok(end)
     }
 
-    /// Commits names that are missing in completely listed directories.
-    async fn enter_new(&self, listed_at: u64, objects: &[ListedObject]) -> FsResult<()> {
+    /// Commits the new names that a scan found in completely listed directories.
+    async fn commit_new_names(&self, listed_at: u64, objects: &[ListedObject]) -> FsResult<()> {
         let mut new: Vec<(InodeId, Vec<IngestEntry>)> = Vec::new();
         let mut entered = "";
         for step in objects.chunks(STEP) {
             let unknown = self.voter.step(|_, r| -> FsResult<_> {
                 let mut unknown = Vec::new();
                 for object in step {
-                    // The key is known, as most are.
+                    // Most keys belong to known files, and are skipped here.
                     if r.owner_of(&object.key)?.is_none()
                         && let Ok(Some((dir, end))) = r.unknown_name(&object.key)
                     {
@@ -562,13 +586,13 @@ impl Objects {
             }
         }
         for (dir, entries) in new {
-            self.know_policy(dir).await?;
+            self.load_policy(dir).await?;
             match self
                 .submit_internal(Command::Ingest { dir, listed_at, entries, page: None })
                 .await
             {
-                // The state machine no longer remembers later deletes. The next look finds the
-                // rest.
+                // `Invalid`: the state machine has forgotten the deletes since the LIST, so it
+                // refuses the page. The next scan finds the rest.
                 Ok(_) | Err(FsError::Invalid(_)) => {}
                 Err(e) => return Err(e),
             }
@@ -576,21 +600,21 @@ impl Objects {
         Ok(())
     }
 
-    /// The leader's loop that looks again at the parts in use before they are too old.
-    pub(crate) async fn run_looks(self: &Arc<Self>, stop: Stop) {
-        let limit = self.outside();
-        let turn = (limit / 8).max(Duration::from_millis(20));
-        while !stop.sleep(turn).await {
-            let due = self.comparisons.state().seen.due(Instant::now(), KEEP, limit / 2);
+    /// The leader's loop that scans the key ranges in use again before they are too old.
+    pub(crate) async fn run_bucket_scans(self: &Arc<Self>, stop: Stop) {
+        let limit = self.default_age_limit();
+        let interval = (limit / 8).max(Duration::from_millis(20));
+        while !stop.sleep(interval).await {
+            let due = self.comparisons.state().seen.due(Instant::now(), IN_USE_FOR, limit / 2);
             for from in due.into_iter().take(LOOKS_MAX) {
-                // The look before may have covered the beginning of this part.
+                // The previous scan may have covered the beginning of this range.
                 let seen = self.comparisons.state().seen.at(&from);
                 if seen.is_some_and(|at| at.elapsed() < limit / 2) || !self.health.is_worth_trying()
                 {
                     continue;
                 }
-                if let Err(e) = self.list_from(&from).await {
-                    tracing::debug!(from, error = %e, "looking for changes in the bucket");
+                if let Err(e) = self.scan_from(&from).await {
+                    tracing::debug!(from, error = %e, "scanning the bucket for changes failed");
                 }
             }
         }

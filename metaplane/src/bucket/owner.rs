@@ -1,9 +1,10 @@
 //! One owner per bucket (PROTOCOL §10): the object `.ebb/owner`, changed by compare-and-swap.
 //!
-//! A leader that loses the swap changes nothing in S3. If the bucket is asleep, the next cluster
-//! takes it with the next incarnation. If another running cluster owns it, it is refused, unless
-//! the configuration says to steal it. If another program deletes the object, its owner writes it
-//! again. A read-only cluster owns nothing, and never looks at the object (R105).
+//! A leader that loses the swap changes nothing in S3. A shutdown marks the bucket as *asleep*, and
+//! the next cluster then takes it with the next incarnation. A bucket that another running cluster
+//! owns is refused, unless the configuration says to steal it. If another program deletes the
+//! object, the owner writes it again. A read-only cluster owns nothing, and never reads the object
+//! (R105).
 
 use super::Objects;
 use crate::base::Stop;
@@ -22,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// How often the leader checks that the owner object is still its own.
+/// How often the leader checks that the owner object still names this cluster.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// How often an unchanged owner object is written again. Each PUT is a version in the bucket.
 const RENEW_EVERY: Duration = Duration::from_secs(600);
@@ -39,21 +40,23 @@ pub(crate) struct Owner {
     /// Grows with every swap.
     n: u64,
     asleep: bool,
-    /// Random per process: tells this process's own swap, whose reply was lost, from another's.
+    /// A random id of the process that wrote this. After a lost reply, it shows whose swap
+    /// succeeded.
     writer: String,
-    /// When it was last renewed. For messages.
+    /// When the object was last renewed, in ms since 1970.
     renewed_ms: i64,
-    /// The group of voters that took the bucket, named by the directory of one of its founders. A
-    /// new group of the same cluster lacks the state that the first group has.
+    /// The Raft group that took the bucket, named by the directory of one of its founders. A newly
+    /// founded group of the same cluster lacks the first group's state, and must not take the
+    /// bucket.
     #[serde(default)]
     group: String,
-    /// The leader's machine and directory. For messages.
+    /// The leader's machine and directory. Only error messages use this.
     #[serde(default)]
     place: String,
 }
 
 /// Pause between two checks whether S3 was probed.
-const PROBED_WITHIN: Duration = Duration::from_millis(50);
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The purpose of a swap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,10 +67,11 @@ enum Swap {
     Wake,
 }
 
-/// The owner object as this leader last wrote it, or found it asleep.
+/// The owner object as this leader last wrote it, or last read it while the bucket was asleep.
 #[derive(Debug)]
-struct Held {
-    /// The term of that lead. Another leader has changed the object since, or will.
+struct OwnerCopy {
+    /// The term in which this leader did so. In a later term the copy is outdated: another leader
+    /// has changed the object, or will.
     term: u64,
     owner: Owner,
     etag: Etag,
@@ -76,8 +80,9 @@ struct Held {
 /// This process's knowledge of the owner object.
 #[derive(Debug, Default)]
 pub(crate) struct Ownership {
-    held: Mutex<Option<Held>>,
-    /// Another cluster has owned the bucket since. It may still run, even if its object is gone.
+    held: Mutex<Option<OwnerCopy>>,
+    /// Another cluster has taken the bucket. That cluster may still run, even if the owner object
+    /// is gone.
     is_lost: AtomicBool,
 }
 
@@ -95,34 +100,35 @@ pub(crate) const BUCKET_LOST: &str = "another cluster took the bucket (`.ebb/own
 
 /// The outcome of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Renewed {
+enum RenewOutcome {
     Kept,
-    /// An earlier leader of this cluster changed the object, late. The leader takes the bucket
-    /// again.
-    ByOurs,
+    /// A delayed swap of an earlier leader of this cluster changed the object. This leader takes
+    /// the bucket again.
+    ChangedByEarlierLeader,
     /// Another cluster owns the bucket.
     Lost,
     /// This leader hasn't read the object yet.
-    NotYet,
+    NotReadYet,
 }
 
 fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
-fn millis() -> i64 {
+fn now_ms() -> i64 {
     now().0 / 1_000_000
 }
 
-/// The incarnation of a new read-only cluster. No owner object counts it, so the clock does: a
-/// mount that outlives its cluster should not find its session and inodes in the next one.
-fn incarnation_of_reader() -> Incarnation {
-    Incarnation(1_024 + (millis() / 1_000).rem_euclid(3_072) as u16)
+/// The incarnation of a new read-only cluster. It can't be counted in the owner object, so it is
+/// derived from the clock. A mount that outlives its cluster should not find its session and inodes
+/// in the next cluster.
+fn read_only_incarnation() -> Incarnation {
+    Incarnation(1_024 + (now_ms() / 1_000).rem_euclid(3_072) as u16)
 }
 
 impl Objects {
     /// Up to `most` bytes of an object below `.ebb`, and its etag.
-    pub(crate) async fn read_own(
+    pub(crate) async fn read_cluster_object(
         &self,
         key: &str,
         most: u64,
@@ -139,7 +145,7 @@ impl Objects {
     }
 
     /// Writes an object below `.ebb` if it still has the etag `from`, or still doesn't exist.
-    pub(super) async fn swap_own(
+    pub(super) async fn swap_cluster_object(
         &self,
         key: &str,
         from: Option<&Etag>,
@@ -149,7 +155,8 @@ impl Objects {
         let condition = match from {
             None if c.put_if_absent => Condition::IfAbsent,
             Some(etag) if c.put_if_match => Condition::IfMatch(etag.clone()),
-            // Without the condition: a check before the write. A warning reports this.
+            // The server lacks the condition, so the etag is checked with a HEAD before the write.
+            // The status warns of this.
             _ => {
                 let found = match self.bucket.head(key).await {
                     Ok(info) => Some(info.etag),
@@ -166,15 +173,19 @@ impl Objects {
         self.bucket.put(key, body, &Metadata::new(), &condition).await
     }
 
-    /// Writes an object below `.ebb`. A request that S3 carries out late replaces no later one.
-    pub(crate) async fn replace_own(&self, key: &str, body: Vec<u8>) -> FsResult<()> {
+    /// Replaces an object below `.ebb`. The write is conditional, so a request that S3 executes
+    /// late can't overwrite a newer object.
+    pub(crate) async fn replace_cluster_object(&self, key: &str, body: Vec<u8>) -> FsResult<()> {
         let found = self.head(key).await.map_err(|e| super::fs_error(&e))?;
-        let swapped = self.swap_own(key, found.as_ref().map(|info| &info.etag), body).await;
+        let swapped =
+            self.swap_cluster_object(key, found.as_ref().map(|info| &info.etag), body).await;
         swapped.map(drop).map_err(|e| super::fs_error(&e))
     }
 
     async fn read_owner(&self) -> Result<Option<(Owner, Etag)>, S3Error> {
-        let Some((bytes, etag)) = self.read_own(KEY, BYTES_MAX).await? else { return Ok(None) };
+        let Some((bytes, etag)) = self.read_cluster_object(KEY, BYTES_MAX).await? else {
+            return Ok(None);
+        };
         let owner = serde_json::from_slice(&bytes).map_err(|e| {
             let text = format!("the owner object is unreadable: {e}");
             S3Error::new(ErrorKind::Invalid, ebb_s3::Operation::Get, KEY, text)
@@ -189,14 +200,14 @@ impl Objects {
         owner: Owner,
     ) -> Result<Option<(Owner, Etag)>, S3Error> {
         let body = serde_json::to_vec(&owner).unwrap_or_default();
-        match self.swap_own(KEY, from, body).await {
+        match self.swap_cluster_object(KEY, from, body).await {
             Ok(etag) => Ok(Some((owner, etag))),
             Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
-                self.found_ours(&owner).await
+                self.read_if_equal(&owner).await
             }
             // The answer of AWS to If-Match, if the object was deleted.
             Err(e) if e.is_not_found() => Ok(None),
-            Err(e) if e.is_ambiguous() => match self.found_ours(&owner).await? {
+            Err(e) if e.is_ambiguous() => match self.read_if_equal(&owner).await? {
                 Some(held) => Ok(Some(held)),
                 None => Err(e),
             },
@@ -204,19 +215,20 @@ impl Objects {
         }
     }
 
-    async fn found_ours(&self, owner: &Owner) -> Result<Option<(Owner, Etag)>, S3Error> {
+    async fn read_if_equal(&self, owner: &Owner) -> Result<Option<(Owner, Etag)>, S3Error> {
         Ok(self.read_owner().await?.filter(|(found, _)| found == owner))
     }
 
-    /// Takes ownership of the bucket and returns the incarnation. `ours` is the incarnation of the
-    /// own state, if that is formatted. Retries for as long as the configuration allows.
+    /// Takes ownership of the bucket and returns the incarnation. `ours` is the incarnation in this
+    /// server's state machine, if that is formatted. Retries for as long as the configuration
+    /// allows.
     pub(crate) async fn take_bucket(
         &self,
         term: u64,
         ours: Option<Incarnation>,
         writer: u128,
     ) -> Result<Incarnation, MetaError> {
-        let patience = Duration::from_secs(self.config.s3_patience_s);
+        let timeout = Duration::from_secs(self.config.s3_patience_s);
         let begun = Instant::now();
         let mut pause = Duration::from_millis(100);
         loop {
@@ -228,7 +240,7 @@ impl Objects {
             if let Some(fatal) = MetaError::of_s3(&error, &self.config.bucket) {
                 return Err(fatal);
             }
-            if begun.elapsed() + pause > patience {
+            if begun.elapsed() + pause > timeout {
                 return Err(down(&self.config, &error));
             }
             tracing::warn!(error = %error, "S3 is not available yet; trying again");
@@ -251,7 +263,7 @@ impl Objects {
             n: 1,
             asleep: false,
             writer: format!("{writer:032x}"),
-            renewed_ms: millis(),
+            renewed_ms: now_ms(),
             group: self.voter.group(),
             place: format!("{}:{}", host_name(), self.config.dir.display()),
         };
@@ -260,7 +272,7 @@ impl Objects {
             Some((owner, etag)) => {
                 let same = owner.cluster == cluster;
                 if !same && !owner.asleep && !self.config.steal_bucket {
-                    let age = (millis() - owner.renewed_ms).max(0) / 1000;
+                    let age = (now_ms() - owner.renewed_ms).max(0) / 1000;
                     return Ok(Err(MetaError::Owned {
                         bucket: self.config.bucket.bucket.clone(),
                         owner: owner.cluster.clone(),
@@ -306,7 +318,7 @@ impl Objects {
         let incarnation = Incarnation(next.incarnation);
         match self.swap_owner(etag, next).await? {
             Some((owner, etag)) => {
-                *self.ownership.held.lock().await = Some(Held { term, owner, etag });
+                *self.ownership.held.lock().await = Some(OwnerCopy { term, owner, etag });
                 self.ownership.is_lost.store(false, Ordering::Relaxed);
                 self.owned_in.store(term, Ordering::Release);
                 Ok(Ok(incarnation))
@@ -332,7 +344,7 @@ impl Objects {
         loop {
             // The swap depends on the conditions that S3 supports.
             let pause = match self.conditions.get() {
-                None => PROBED_WITHIN,
+                None => PROBE_POLL_INTERVAL,
                 Some(_) => match self.attach(false).await {
                     Ok(()) => return true,
                     Err(e) => {
@@ -359,16 +371,19 @@ impl Objects {
             }
             attached = true;
             // Wakes the work that waits for the bucket, which would else wait for a tick.
-            self.wakes.stirred.notify_one();
+            self.wakes.applied.notify_one();
             self.wakes.flush.notify_one();
             if stop.wait(&self.wakes.owner, CHECK_EVERY).await {
                 return;
             }
-            let renewed = self.health.watched("the renewal of .ebb/owner", self.renew(Swap::Keep));
+            let renewed =
+                self.health.wait_for_call("the renewal of .ebb/owner", self.renew(Swap::Keep));
             match renewed.await {
-                Ok(Renewed::Kept) => {}
-                Ok(Renewed::ByOurs | Renewed::NotYet) => attached = false,
-                Ok(Renewed::Lost) => {
+                Ok(RenewOutcome::Kept) => {}
+                Ok(RenewOutcome::ChangedByEarlierLeader | RenewOutcome::NotReadYet) => {
+                    attached = false
+                }
+                Ok(RenewOutcome::Lost) => {
                     if self.owned_in.swap(0, Ordering::AcqRel) != 0 {
                         tracing::error!(
                             "another cluster took the bucket: this one stores nothing any more"
@@ -382,38 +397,40 @@ impl Objects {
         }
     }
 
-    /// Swaps the owner object. For [`Swap::Keep`] a HEAD is enough while it is young and unchanged.
-    async fn renew(&self, what: Swap) -> Result<Renewed, S3Error> {
+    /// Swaps the owner object. For [`Swap::Keep`] a HEAD is enough, if the object is unchanged and
+    /// was written within [`RENEW_EVERY`].
+    async fn renew(&self, what: Swap) -> Result<RenewOutcome, S3Error> {
         let mut slot = self.ownership.held.lock().await;
         let lead = self.voter.leading_term();
         let Some(held) = slot.as_mut().filter(|h| Some(h.term) == lead) else {
-            return Ok(Renewed::NotYet);
+            return Ok(RenewOutcome::NotReadYet);
         };
         if held.owner.asleep && what == Swap::Keep {
-            return Ok(Renewed::Kept);
+            return Ok(RenewOutcome::Kept);
         }
         let asleep = what == Swap::Sleep;
         let owner = &held.owner;
-        let next = Owner { n: owner.n + 1, asleep, renewed_ms: millis(), ..owner.clone() };
+        let next = Owner { n: owner.n + 1, asleep, renewed_ms: now_ms(), ..owner.clone() };
         if self.ownership.is_lost() {
-            return Ok(Renewed::Lost);
+            return Ok(RenewOutcome::Lost);
         }
-        let age_ms = u128::from(millis().abs_diff(held.owner.renewed_ms));
+        let age_ms = u128::from(now_ms().abs_diff(held.owner.renewed_ms));
         if what == Swap::Keep && age_ms < RENEW_EVERY.as_millis() {
             match self.bucket.head(KEY).await {
-                Ok(info) if info.etag == held.etag => return Ok(Renewed::Kept),
+                Ok(info) if info.etag == held.etag => return Ok(RenewOutcome::Kept),
                 Err(e) if e.is_transient() => return Err(e),
                 // The swap finds out what has happened.
                 _ => {}
             }
         }
-        // A swap without a reply may land late. So each check swaps, until one swap has succeeded.
+        // A swap without a reply may still take effect. So each later check swaps, until one has
+        // succeeded.
         held.owner.renewed_ms = 0;
         let mut from = Some(held.etag.clone());
         let found = loop {
             if let Some((owner, etag)) = self.swap_owner(from.as_ref(), next.clone()).await? {
                 (held.owner, held.etag) = (owner, etag);
-                return Ok(Renewed::Kept);
+                return Ok(RenewOutcome::Kept);
             }
             match self.read_owner().await? {
                 Some(found) => break found,
@@ -432,7 +449,8 @@ impl Objects {
             }
         };
         match found {
-            // An earlier swap of this process has landed late, and says the opposite.
+            // An earlier swap of this process took effect late, and has the opposite value of
+            // `asleep`.
             (found, etag) if found.writer == held.owner.writer && found.asleep != asleep => {
                 (held.owner.n, held.etag) = (found.n, etag);
                 drop(slot);
@@ -441,63 +459,65 @@ impl Objects {
             // The swap was this process's own, with a lost reply.
             (found, etag) if found.writer == held.owner.writer => {
                 (held.owner, held.etag) = (found, etag);
-                Ok(Renewed::Kept)
+                Ok(RenewOutcome::Kept)
             }
             (found, _)
                 if found.cluster == held.owner.cluster
                     && found.incarnation == held.owner.incarnation =>
             {
                 *slot = None;
-                Ok(Renewed::ByOurs)
+                Ok(RenewOutcome::ChangedByEarlierLeader)
             }
             _ => {
                 self.ownership.is_lost.store(true, Ordering::Relaxed);
-                Ok(Renewed::Lost)
+                Ok(RenewOutcome::Lost)
             }
         }
     }
 
-    /// Like `renew`, with an error for the waiting caller.
+    /// Like `renew`, but each outcome except success is an error.
     async fn renew_now(&self, what: Swap) -> FsResult<()> {
         match self.renew(what).await {
-            Ok(Renewed::Kept) => Ok(()),
-            Ok(Renewed::NotYet | Renewed::ByOurs) => {
+            Ok(RenewOutcome::Kept) => Ok(()),
+            Ok(RenewOutcome::NotReadYet | RenewOutcome::ChangedByEarlierLeader) => {
                 self.wakes.owner.notify_one();
                 Err(ebb_namespace::again("the new leader doesn't own the bucket yet"))
             }
-            Ok(Renewed::Lost) => Err(FsError::Io(BUCKET_LOST.into())),
+            Ok(RenewOutcome::Lost) => Err(FsError::Io(BUCKET_LOST.into())),
             Err(e) => Err(super::fs_error(&e)),
         }
     }
 
     /// Marks the bucket as asleep: it has everything that a new cluster needs.
-    pub(crate) async fn put_to_sleep(&self) -> FsResult<()> {
+    pub(crate) async fn mark_asleep(&self) -> FsResult<()> {
         self.renew_now(Swap::Sleep).await?;
         self.owned_in.store(0, Ordering::Release);
         Ok(())
     }
 
     /// Marks the bucket as awake again, after a shutdown was cancelled.
-    pub(crate) async fn wake_bucket(&self) -> FsResult<()> {
+    pub(crate) async fn mark_awake(&self) -> FsResult<()> {
         let term = self.voter.leading_term().unwrap_or(0);
         self.renew_now(Swap::Wake).await?;
         self.owned_in.store(term, Ordering::Release);
         Ok(())
     }
 
-    /// Whether this cluster's bucket is asleep. Then a new leader leaves it so.
+    /// Whether this cluster has marked the bucket as asleep. A new leader then leaves it asleep.
     async fn is_asleep(&self, term: u64, ours: Incarnation) -> Result<bool, S3Error> {
         let found = self.read_owner().await?;
         let cluster = self.cluster.to_string();
         let asleep = |o: &Owner| o.asleep && o.cluster == cluster && o.incarnation == ours.0;
         let Some((owner, etag)) = found.filter(|(o, _)| asleep(o)) else { return Ok(false) };
-        *self.ownership.held.lock().await = Some(Held { term, owner, etag });
+        *self.ownership.held.lock().await = Some(OwnerCopy { term, owner, etag });
         Ok(true)
     }
 
-    /// Takes ownership of the bucket, then formats the state machine or checks that it belongs to
-    /// this cluster. `starting`: wakes a cluster that was shut down. Otherwise another voter led
-    /// before: a bucket that it put to sleep stays asleep, and its shutdown continues.
+    /// Takes ownership of the bucket. Then formats the state machine, or checks that it belongs to
+    /// this cluster.
+    ///
+    /// With `starting`, a cluster that was shut down resumes. Without it, this voter follows
+    /// another leader: a bucket that is asleep stays asleep, and the shutdown continues.
     pub(crate) async fn attach(&self, starting: bool) -> Result<(), MetaError> {
         let raft = |e: String| MetaError::from(VoterError::Raft(e));
         let Some(term) = self.voter.leading_term() else {
@@ -547,15 +567,15 @@ impl Objects {
             return Ok(());
         }
         let incarnation = match read_only {
-            true => ours.unwrap_or_else(incarnation_of_reader),
+            true => ours.unwrap_or_else(read_only_incarnation),
             false => self.take_bucket(term, ours, ebb_voter::random()).await?,
         };
         match state {
             None => {
                 let be = Command::Shard(ShardCommand::Be(self.shard));
                 self.submit_internal(be).await.map_err(|e| raft(e.to_string()))?;
-                if let Some(roster) = self.read_roster().await?.map(Box::new) {
-                    let copy = Command::SetRoster { roster, after: None };
+                if let Some(table) = self.read_user_table().await?.map(Box::new) {
+                    let copy = Command::SetRoster { roster: table, after: None };
                     self.submit_internal(copy).await.map_err(|e| raft(e.to_string()))?;
                 }
                 let format = Command::Format {

@@ -12,7 +12,7 @@ use ebb_s3::ListRequest;
 use ebb_voter::raft::clock::now;
 use std::collections::HashSet;
 
-/// Most pages of one listing. Names after them are found only by a look-up.
+/// Most pages of one listing. Names after them are found only by a lookup.
 const PAGES_MAX: usize = 1_000;
 /// Entries compared in one read of the state. This takes about a millisecond; then other tasks run.
 const STEP: usize = 200;
@@ -38,7 +38,7 @@ impl Objects {
         let begun = now();
         let mut names: HashSet<Vec<u8>> = HashSet::new();
         let mut after: Option<String> = None;
-        let mut whole = false;
+        let mut is_complete = false;
         for _ in 0..PAGES_MAX {
             let (prefix, listed_at) = self
                 .voter
@@ -52,22 +52,22 @@ impl Objects {
                 continuation: None,
                 max_keys: Some(super::list::PAGE_KEYS),
             };
-            let page = self.list_in_turn(&request).await;
+            let page = self.list_with_permit(&request).await;
             let page = page.map_err(|e| super::fs_error(&e))?;
             let (entries, last) = entries_of(&self.config.bucket, &page, &prefix);
             names.extend(entries.iter().map(|e| e.name.clone()));
-            self.enter_changes(dir, listed_at, begun, entries).await?;
+            self.commit_changes(dir, listed_at, begun, entries).await?;
             if page.next.is_none() {
-                whole = true;
+                is_complete = true;
                 break;
             }
             after = Some(last);
         }
-        if whole { self.look_for_missing(dir, begun, &names).await } else { Ok(()) }
+        if is_complete { self.check_missing_files(dir, begun, &names).await } else { Ok(()) }
     }
 
     /// Commits the new names of a page, and compares files whose etag differs.
-    async fn enter_changes(
+    async fn commit_changes(
         &self,
         dir: InodeId,
         listed_at: u64,
@@ -87,7 +87,7 @@ impl Objects {
                             continue;
                         };
                         let listed = e.object.as_ref().filter(|o| !o.etag.is_empty());
-                        let written = attributes::written(ebb_s3::Timestamp(e.attrs.mtime.0));
+                        let written = attributes::written_at(ebb_s3::Timestamp(e.attrs.mtime.0));
                         let written = self.comparisons.written(inode, written);
                         let listed = listed.map(|o| (o, written));
                         // A damaged entry returns an error. `ebb fsck` handles it; the others are
@@ -111,14 +111,16 @@ impl Objects {
         }
         let ingest = Command::Ingest { dir, listed_at, entries: new, page: None };
         match self.submit_internal(ingest).await {
-            // The state machine no longer remembers later deletes. The next listing finds the rest.
+            // The state machine has forgotten the deletes since the LIST, so it refuses the page.
+            // The next listing finds the rest.
             Err(FsError::Invalid(_)) => Ok(()),
             result => result.map(drop),
         }
     }
 
-    /// Compares each clean file that the listing lacks. Removes it if its object is gone.
-    async fn look_for_missing(
+    /// Compares each clean file that the listing lacks with S3, and removes the file if its object
+    /// is gone.
+    async fn check_missing_files(
         &self,
         dir: InodeId,
         begun: Time,

@@ -28,19 +28,19 @@ impl Objects {
             Ok(Ok(info)) => info,
             Ok(Err(_)) => return Ok(()),
             Err(_) => {
-                self.health.silent("a HEAD took too long");
+                self.health.timed_out("a HEAD took too long");
                 return Ok(());
             }
         };
         let same = info.as_ref().filter(|i| i.etag.as_str() == known.etag);
         if let Some(info) = same {
             self.comparisons.compared(&known.key, asked);
-            let written = attributes::written(info.last_modified.into());
+            let written = attributes::written_at(info.last_modified.into());
             if written <= known.validated || self.comparisons.written(inode, written) < written {
                 return Ok(());
             }
-            self.comparisons.looked_into(inode, written);
-            if attributes::is_of(self.cluster, info, inode) {
+            self.comparisons.record_checked(inode, written);
+            if attributes::is_object_of_inode(self.cluster, info, inode) {
                 return Ok(());
             }
         }

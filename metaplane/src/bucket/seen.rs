@@ -1,13 +1,13 @@
-//! Remembers which parts of the bucket were compared with the known state, and when.
+//! Remembers which key ranges of the bucket were compared with the known state, and when.
 //!
 //! S3 lists keys in byte order, whatever directories they belong to. So one LIST shows all keys
-//! between two keys. A part is such a range of keys, with the time at which its LIST was sent (or
-//! the HEAD of a single key). Pure: the caller passes the time.
+//! between two keys. Each range has the time at which its LIST was sent (or the HEAD of a single
+//! key). Pure: the caller passes the time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Most parts remembered. When there are more, all are forgotten, which costs only LISTs.
+/// Most ranges remembered. When there are more, all are forgotten, which costs only LISTs.
 const PARTS_MAX: usize = 10_000;
 
 /// The first key after `key`.
@@ -38,31 +38,31 @@ pub(super) fn below(prefix: &str) -> (&str, Option<String>) {
 }
 
 #[derive(Clone, Debug)]
-struct Part {
-    /// The first key after the part. `None`: the part reaches to the end of the bucket.
+struct KeyRange {
+    /// The first key after the range. `None`: the range reaches to the end of the bucket.
     end: Option<String>,
     at: Instant,
     used: Instant,
 }
 
-/// Parts of the bucket, by their first key. They don't overlap.
+/// The compared key ranges, by their first key. They don't overlap.
 #[derive(Debug, Default)]
-pub(super) struct Seen(BTreeMap<String, Part>);
+pub(super) struct ComparedRanges(BTreeMap<String, KeyRange>);
 
 fn is_before(key: &str, end: Option<&str>) -> bool {
     end.is_none_or(|end| key < end)
 }
 
-impl Seen {
-    /// Records that the keys from `from` to before `end` were compared, by a request that was sent
-    /// at `at`. This doesn't count as a use.
+impl ComparedRanges {
+    /// Records that the keys in `from..end` were compared, by a request that was sent at `at`. A
+    /// range that was known keeps the time of its last use.
     pub(super) fn note(&mut self, from: &str, end: Option<String>, at: Instant) {
         if self.0.len() >= PARTS_MAX {
             self.0.clear();
         }
-        self.cut(from);
+        self.split_at(from);
         if let Some(end) = &end {
-            self.cut(end);
+            self.split_at(end);
         }
         let mut used = None;
         while let Some((key, part)) = self.0.range(from.to_owned()..).next()
@@ -73,11 +73,11 @@ impl Seen {
             self.0.remove(&key);
         }
         let used = used.unwrap_or(at);
-        self.0.insert(from.to_owned(), Part { end, at, used });
+        self.0.insert(from.to_owned(), KeyRange { end, at, used });
     }
 
-    /// Splits the part that includes `key`, so that one part begins there.
-    fn cut(&mut self, key: &str) {
+    /// Splits the range that includes `key`, so that a range begins at `key`.
+    fn split_at(&mut self, key: &str) {
         let Some((_, part)) = self.0.range_mut(..key.to_owned()).next_back() else { return };
         if is_before(key, part.end.as_deref()) {
             let rest = part.clone();
@@ -86,8 +86,8 @@ impl Seen {
         }
     }
 
-    /// When the keys from `from` to before `end` were compared, by the oldest comparison. `None` if
-    /// some weren't. Counts as a use.
+    /// The time of the oldest comparison of the keys in `from..end`. `None` if some were never
+    /// compared. Marks the keys as in use.
     pub(super) fn since(&mut self, from: &str, end: Option<&str>, now: Instant) -> Option<Instant> {
         let first = self.0.range(..=from.to_owned()).next_back()?.0.clone();
         let (mut oldest, mut known_to) = (None, from.to_owned());
@@ -107,7 +107,7 @@ impl Seen {
         None
     }
 
-    /// When the part with `key` was compared.
+    /// When the range that includes `key` was compared.
     pub(super) fn at(&self, key: &str) -> Option<Instant> {
         let (_, part) = self.0.range(..=key.to_owned()).next_back()?;
         is_before(key, part.end.as_deref()).then_some(part.at)
@@ -122,10 +122,10 @@ impl Seen {
         Some(key)
     }
 
-    /// The first keys of the parts that were used within `keep` and compared longer than `age` ago,
-    /// oldest first.
+    /// The first keys of the ranges that were used within `keep` and compared longer than `age`
+    /// ago, oldest first.
     pub(super) fn due(&self, now: Instant, keep: Duration, age: Duration) -> Vec<String> {
-        let is_due = |part: &Part| {
+        let is_due = |part: &KeyRange| {
             now.saturating_duration_since(part.used) < keep
                 && now.saturating_duration_since(part.at) >= age
         };
@@ -160,7 +160,7 @@ mod tests {
         let key = |i: u32| char::from_u32(u32::from('a') + i).expect("a letter").to_string();
         for seed in seed..seed + 200 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (mut seen, mut each) = (Seen::default(), [None::<Instant>; 20]);
+            let (mut seen, mut each) = (ComparedRanges::default(), [None::<Instant>; 20]);
             for step in 0..60u64 {
                 let from = rng.random_range(0..20u32);
                 let end = rng.random_range(from + 1..=20);
@@ -183,16 +183,17 @@ mod tests {
     fn only_used_and_old_parts_are_due() {
         let now = Instant::now() + Duration::from_secs(1_000);
         let ago = |s| now - Duration::from_secs(s);
-        let mut seen = Seen::default();
+        let mut seen = ComparedRanges::default();
         for (from, end, at, used) in
             [("a", "b", 90, 70), ("b", "c", 10, 5), ("c", "d", 1, 1), ("d", "e", 20, 1)]
         {
             seen.note(from, Some(end.to_owned()), ago(at));
             seen.since(from, Some(end), ago(used));
         }
-        let due = |seen: &Seen| seen.due(now, Duration::from_secs(60), Duration::from_secs(2));
+        let due =
+            |seen: &ComparedRanges| seen.due(now, Duration::from_secs(60), Duration::from_secs(2));
         assert_eq!(due(&seen), ["d", "b"]);
-        // A comparison is no use, and a new part keeps the time of the last use.
+        // A comparison doesn't count as a use: a new range keeps the time of the last use.
         seen.note("a", Some("c".to_owned()), ago(3));
         assert_eq!(due(&seen), ["d", "a"]);
         assert_eq!(seen.since("a", Some("c"), now), Some(ago(3)));

@@ -1,8 +1,9 @@
 //! The fair queue of the leader's HEAD and LIST requests (PROTOCOL R150).
 //!
-//! A request to S3 needs a *turn*. Free turns go round the users that wait, and within a user round
-//! its connections. So a new request waits for one request of each other user, not for their whole
-//! queues. Callers with the cluster key count as one user, and the leader's own loops as another.
+//! A request to S3 needs a [`S3Permit`]. Free permits go round-robin to the users that wait, and
+//! within a user to its connections. So a new request waits for one request of each other user, not
+//! for their whole queues. Callers with the cluster key count as one user, and the leader's own
+//! loops as another.
 //!
 //! A task knows its [`Client`] from [`Client::serve`], or from [`spawn`].
 
@@ -14,9 +15,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
 
-/// Most requests of clients that wait for a turn.
+/// Most requests of clients that wait for a permit.
 const WAITING_MAX: usize = 32_768;
-/// A connection may always have so many waiting requests.
+/// A connection may always have this many waiting requests, even if the queue is full.
 const WAITING_PER_CONNECTION_MIN: usize = 4;
 
 tokio::task_local! {
@@ -27,13 +28,18 @@ tokio::task_local! {
 pub(crate) struct Client {
     user: UserId,
     connection: u64,
-    /// Released at the first request to S3.
-    held: Mutex<Option<OwnedSemaphorePermit>>,
+    /// The request's share of its user's concurrency limit. It is released at the first request to
+    /// S3.
+    user_permit: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
 impl Client {
-    pub(crate) fn new(user: UserId, connection: u64, held: Option<OwnedSemaphorePermit>) -> Self {
-        Self { user, connection, held: Mutex::new(held) }
+    pub(crate) fn new(
+        user: UserId,
+        connection: u64,
+        user_permit: Option<OwnedSemaphorePermit>,
+    ) -> Self {
+        Self { user, connection, user_permit: Mutex::new(user_permit) }
     }
 
     /// Runs `work`, whose requests to S3 count for this client.
@@ -42,7 +48,7 @@ impl Client {
     }
 
     fn release(&self) {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.user_permit.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 }
 
@@ -61,16 +67,16 @@ type Account = Option<UserId>;
 
 /// The requests of one user.
 #[derive(Default)]
-struct Line {
+struct UserQueue {
     running: usize,
     waiting: usize,
-    /// The connections with waiting requests. The first gets the next turn.
+    /// The connections with waiting requests. The first gets the next permit.
     order: VecDeque<u64>,
-    requests: HashMap<u64, VecDeque<oneshot::Sender<Turn>>>,
+    requests: HashMap<u64, VecDeque<oneshot::Sender<S3Permit>>>,
 }
 
-impl Line {
-    fn push(&mut self, connection: u64, request: oneshot::Sender<Turn>) {
+impl UserQueue {
+    fn push(&mut self, connection: u64, request: oneshot::Sender<S3Permit>) {
         let requests = self.requests.entry(connection).or_default();
         if requests.is_empty() {
             self.order.push_back(connection);
@@ -79,7 +85,7 @@ impl Line {
         self.waiting += 1;
     }
 
-    fn pop(&mut self) -> Option<oneshot::Sender<Turn>> {
+    fn pop(&mut self) -> Option<oneshot::Sender<S3Permit>> {
         let connection = self.order.pop_front()?;
         let mut requests = self.requests.remove(&connection)?;
         let request = requests.pop_front();
@@ -93,59 +99,63 @@ impl Line {
 }
 
 #[derive(Default)]
-struct State {
+struct QueueState {
     running: usize,
     waiting: usize,
-    /// The users with waiting requests. The first that has room gets the next turn.
+    /// The users with waiting requests. The first one that is below its share gets the next permit.
     order: VecDeque<Account>,
-    /// At most one entry for each user of the roster.
-    lines: HashMap<Account, Line>,
+    /// At most one entry for each user of the user table.
+    queues: HashMap<Account, UserQueue>,
 }
 
-impl State {
+impl QueueState {
     fn may_wait(&self, account: Account, connection: u64) -> bool {
-        let line = self.lines.get(&account);
-        let own = line.and_then(|line| line.requests.get(&connection)).map_or(0, VecDeque::len);
+        let queue = self.queues.get(&account);
+        let own = queue.and_then(|queue| queue.requests.get(&connection)).map_or(0, VecDeque::len);
         account.is_none()
             || own < WAITING_PER_CONNECTION_MIN
             || self.waiting < WAITING_MAX
-                && has_room(WAITING_MAX, self.waiting, line.map_or(0, |line| line.waiting))
+                && has_room(WAITING_MAX, self.waiting, queue.map_or(0, |queue| queue.waiting))
     }
 }
 
-/// The turns of a process. All its metadata shards share them, as they share the S3 client.
-pub(crate) struct Turns {
+/// The fair queue of a process. All its metadata shards share it, as they share the S3 client.
+pub(crate) struct FairQueue {
     size: usize,
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
 }
 
-/// The right to have one request at S3.
-pub(crate) struct Turn {
-    turns: Arc<Turns>,
+/// The right to have one request in flight at S3.
+pub(crate) struct S3Permit {
+    fair_queue: Arc<FairQueue>,
     account: Account,
 }
 
-impl Drop for Turn {
+impl Drop for S3Permit {
     fn drop(&mut self) {
-        let mut state = self.turns.state();
+        let mut state = self.fair_queue.state();
         state.running -= 1;
-        state.lines.entry(self.account).and_modify(|line| line.running -= 1);
-        self.turns.hand_out(state);
+        state.queues.entry(self.account).and_modify(|queue| queue.running -= 1);
+        self.fair_queue.grant_permits(state);
     }
 }
 
-impl Turns {
-    /// `concurrency` is the S3 client's limit. A quarter of it stays free for stores and deletes.
+impl FairQueue {
+    /// `concurrency` is the S3 client's limit. A quarter of it stays free for uploads and deletes.
     pub(crate) fn new(concurrency: usize) -> Arc<Self> {
         Arc::new(Self { size: (concurrency / 4 * 3).max(2), state: Mutex::default() })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a turn. A client's request fails if too many wait.
-    pub(crate) async fn take(self: &Arc<Self>, op: Operation, key: &str) -> Result<Turn, S3Error> {
+    /// Waits for a permit. A client's request fails if too many requests wait.
+    pub(crate) async fn take(
+        self: &Arc<Self>,
+        op: Operation,
+        key: &str,
+    ) -> Result<S3Permit, S3Error> {
         let client = CLIENT.try_with(|client| {
             client.release();
             (Some(client.user), client.connection)
@@ -153,46 +163,48 @@ impl Turns {
         let (account, connection) = client.unwrap_or_default();
         let why = "not sent: too many other requests wait for S3";
         let refusal = || S3Error::new(ErrorKind::Throttled, op, key, why);
-        let (request, turn) = oneshot::channel();
+        let (request, permit) = oneshot::channel();
         {
             let mut state = self.state();
             if !state.may_wait(account, connection) {
                 return Err(refusal());
             }
             state.waiting += 1;
-            let line = state.lines.entry(account).or_default();
-            line.push(connection, request);
-            if line.waiting == 1 {
+            let queue = state.queues.entry(account).or_default();
+            queue.push(connection, request);
+            if queue.waiting == 1 {
                 state.order.push_back(account);
             }
-            self.hand_out(state);
+            self.grant_permits(state);
         }
-        turn.await.map_err(|_| refusal())
+        permit.await.map_err(|_| refusal())
     }
 
-    /// Gives the free turns to waiting requests.
-    fn hand_out(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
-        let State { running, waiting, order, lines } = &mut *state;
+    /// Gives the free permits to waiting requests.
+    fn grant_permits(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
+        let QueueState { running, waiting, order, queues } = &mut *state;
         let mut chosen = Vec::new();
         while *running < self.size {
-            let may_run = |account: &Account| has_room(self.size, *running, lines[account].running);
+            let may_run =
+                |account: &Account| has_room(self.size, *running, queues[account].running);
             let next = order.iter().position(may_run).and_then(|at| order.remove(at));
             let Some(account) = next else { break };
-            let line = lines.entry(account).or_default();
-            let Some(request) = line.pop() else { continue };
+            let queue = queues.entry(account).or_default();
+            let Some(request) = queue.pop() else { continue };
             *waiting -= 1;
-            if line.waiting > 0 {
+            if queue.waiting > 0 {
                 order.push_back(account);
             }
             if !request.is_closed() {
-                (*running, line.running) = (*running + 1, line.running + 1);
+                (*running, queue.running) = (*running + 1, queue.running + 1);
                 chosen.push((request, account));
             }
         }
-        // A turn is dropped here if its request has just given up, and that takes the lock.
+        // Unlocks first: if a request has just been cancelled, its permit is dropped below, which
+        // takes the lock.
         drop(state);
         for (request, account) in chosen {
-            drop(request.send(Turn { turns: Arc::clone(self), account }));
+            drop(request.send(S3Permit { fair_queue: Arc::clone(self), account }));
         }
     }
 }
@@ -204,22 +216,27 @@ mod tests {
     use futures::future::BoxFuture;
     use tokio::sync::Semaphore;
 
-    type Request = BoxFuture<'static, Result<Turn, S3Error>>;
+    type Request = BoxFuture<'static, Result<S3Permit, S3Error>>;
 
-    fn request(turns: &Arc<Turns>, client: Client) -> Request {
-        let turns = Arc::clone(turns);
-        let take = client.serve(async move { turns.take(Operation::Head, "key").await });
+    fn request(fair_queue: &Arc<FairQueue>, client: Client) -> Request {
+        let fair_queue = Arc::clone(fair_queue);
+        let take = client.serve(async move { fair_queue.take(Operation::Head, "key").await });
         tokio::task::unconstrained(take).boxed()
     }
 
-    /// Sends requests on one connection. Returns the turns that it got at once, and the requests
+    /// Sends requests on one connection. Returns the permits that it got at once, and the requests
     /// that wait.
-    fn send(turns: &Arc<Turns>, user: u32, connection: u64, n: usize) -> (Vec<Turn>, Vec<Request>) {
+    fn send(
+        fair_queue: &Arc<FairQueue>,
+        user: u32,
+        connection: u64,
+        n: usize,
+    ) -> (Vec<S3Permit>, Vec<Request>) {
         let (mut running, mut waiting) = (Vec::new(), Vec::new());
         for _ in 0..n {
-            let mut one = request(turns, Client::new(UserId(user), connection, None));
+            let mut one = request(fair_queue, Client::new(UserId(user), connection, None));
             match (&mut one).now_or_never() {
-                Some(turn) => running.extend(turn.ok()),
+                Some(permit) => running.extend(permit.ok()),
                 None => waiting.push(one),
             }
         }
@@ -228,35 +245,35 @@ mod tests {
 
     #[test]
     fn one_user_leaves_turns_and_places_in_the_queue_to_others() {
-        let turns = Turns::new(64);
-        let (running, waiting) = send(&turns, 1, 1, 2 * WAITING_MAX);
+        let fair_queue = FairQueue::new(64);
+        let (running, waiting) = send(&fair_queue, 1, 1, 2 * WAITING_MAX);
         assert_eq!((running.len(), waiting.len()), (36, WAITING_MAX / 4 * 3));
-        let (others, waiting) = send(&turns, 2, 2, 100);
+        let (others, waiting) = send(&fair_queue, 2, 2, 100);
         assert_eq!((others.len(), waiting.len()), (12, 88));
-        assert_eq!(send(&turns, 1, 3, 100).1.len(), WAITING_PER_CONNECTION_MIN);
+        assert_eq!(send(&fair_queue, 1, 3, 100).1.len(), WAITING_PER_CONNECTION_MIN);
     }
 
     #[test]
     fn a_new_connection_waits_for_one_request_of_each_other() {
-        let turns = Turns::new(64);
-        let (mut running, _first) = send(&turns, 1, 1, 1_000);
-        let (_, _second) = send(&turns, 1, 2, 1_000);
-        let mut new = send(&turns, 1, 3, 1).1.remove(0);
+        let fair_queue = FairQueue::new(64);
+        let (mut running, _first) = send(&fair_queue, 1, 1, 1_000);
+        let (_, _second) = send(&fair_queue, 1, 2, 1_000);
+        let mut new = send(&fair_queue, 1, 3, 1).1.remove(0);
         running.truncate(running.len() - 2);
         assert!((&mut new).now_or_never().is_none());
         running.pop();
-        assert!(new.now_or_never().is_some_and(|turn| turn.is_ok()));
+        assert!(new.now_or_never().is_some_and(|permit| permit.is_ok()));
     }
 
     #[test]
-    fn a_request_that_waits_holds_no_permit_and_loses_no_turn_when_it_gives_up() {
-        let (turns, permits) = (Turns::new(64), Arc::new(Semaphore::new(1)));
-        let (running, given_up) = send(&turns, 1, 1, 1_000);
-        let held = Arc::clone(&permits).try_acquire_owned().ok();
-        let mut late = request(&turns, Client::new(UserId(1), 1, held));
+    fn a_request_that_waits_releases_its_users_permit_and_loses_no_s3_permit_when_it_gives_up() {
+        let (fair_queue, permits) = (FairQueue::new(64), Arc::new(Semaphore::new(1)));
+        let (running, given_up) = send(&fair_queue, 1, 1, 1_000);
+        let user_permit = Arc::clone(&permits).try_acquire_owned().ok();
+        let mut late = request(&fair_queue, Client::new(UserId(1), 1, user_permit));
         assert!((&mut late).now_or_never().is_none());
         assert_eq!(permits.available_permits(), 1);
         drop((late, given_up, running));
-        assert_eq!(send(&turns, 1, 1, 1_000).0.len(), 36);
+        assert_eq!(send(&fair_queue, 1, 1, 1_000).0.len(), 36);
     }
 }

@@ -7,24 +7,28 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
 
 impl Flusher {
-    /// Flushes those inodes that are in this metadata shard. Returns how many failed.
-    pub(crate) async fn flush_own(&self, inodes: Vec<InodeId>) -> FsResult<u64> {
+    /// Flushes those of the inodes that are in this metadata shard. Returns how many failed.
+    pub(crate) async fn flush_in_this_shard(&self, inodes: Vec<InodeId>) -> FsResult<u64> {
         let here = inodes.iter().copied().filter(|inode| self.shard_of(*inode).is_none()).collect();
         let results = self.flush_with_blockers(here).await;
         let has_failed =
             |result: &Flushed| matches!(result, Flushed::Failed(_) | Flushed::Refused(_));
         let failed = results.iter().filter(|(_, result)| has_failed(result)).count();
-        Ok(failed as u64 + self.spill_own(inodes).await?)
+        Ok(failed as u64 + self.spill_in_this_shard(inodes).await?)
     }
 
-    /// Flushes inodes in all metadata shards, with or without a key. Returns how many failed.
+    /// Flushes inodes, whichever metadata shard has them. Spills those without a key. Returns how
+    /// many failed.
     pub(crate) async fn flush_anywhere(&self, inodes: Vec<InodeId>) -> u64 {
-        self.store_anywhere(ShardCall::Flush(inodes.clone()), self.flush_own(inodes)).await
+        self.store_anywhere(ShardCall::Flush(inodes.clone()), self.flush_in_this_shard(inodes))
+            .await
     }
 
-    /// The same for only those without a key.
+    /// Spills those of the inodes that have no key, whichever metadata shard has them. Returns how
+    /// many failed.
     pub(crate) async fn spill_anywhere(&self, inodes: Vec<InodeId>) -> u64 {
-        self.store_anywhere(ShardCall::Spill(inodes.clone()), self.spill_own(inodes)).await
+        self.store_anywhere(ShardCall::Spill(inodes.clone()), self.spill_in_this_shard(inodes))
+            .await
     }
 
     async fn store_anywhere(
@@ -41,7 +45,7 @@ impl Flusher {
     }
 
     /// Asks another metadata shard to move an inode's object away from a key that this shard needs.
-    pub(crate) async fn ask_for_way(
+    pub(crate) async fn ask_to_free_key(
         &self,
         shard: u8,
         inode: InodeId,
@@ -53,8 +57,8 @@ impl Flusher {
         }
     }
 
-    /// Executes that request. Returns 0 if the object was moved.
-    pub(crate) async fn make_way(&self, inode: InodeId, via_temporary: bool) -> u64 {
+    /// Executes another shard's [`Self::ask_to_free_key`]. Returns 0 if the object was moved.
+    pub(crate) async fn free_key(&self, inode: InodeId, via_temporary: bool) -> u64 {
         let results = self.flush_batch(vec![inode], via_temporary).await;
         results.iter().filter(|(_, r)| !matches!(r, Flushed::Done(_))).count() as u64
     }

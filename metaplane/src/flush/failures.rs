@@ -1,9 +1,9 @@
-//! Stores and deletes that have failed: why, and when each is tried again (PROTOCOL R98).
+//! Uploads and deletes that have failed: why, and when each is retried (PROTOCOL R98).
 //!
-//! The pause grows with the time since the first failure. After a failure that passes, it is at
-//! most 30 s. After a refusal by S3 it is at most 5 minutes if the file has data that S3 lacks. A
-//! refused change without data is tried for 15 minutes, and then only when a user asks. Pure: the
-//! caller passes the time. A new leader begins without failures.
+//! The pause grows with the time since the first failure. After a transient failure it is at most
+//! 30 s. After a refusal by S3 it is at most 5 minutes. A file with data that S3 lacks is retried
+//! for ever. A refused change without data is retried for 15 minutes, and then only when a user
+//! asks. Pure: the caller passes the time. A new leader begins without failures.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -24,7 +24,7 @@ const FAILURES_MAX: usize = 200_000;
 /// What kind of failure it was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// It passes by itself.
+    /// The failure is transient: a retry may succeed.
     Passing,
     /// S3 refuses a file that has data which S3 lacks.
     RefusedData,
@@ -37,22 +37,22 @@ pub(crate) struct Failure {
     pub(crate) why: String,
     pub(crate) cause: Cause,
     pub(crate) since: Instant,
-    /// When it last failed.
+    /// The time of the last failure.
     pub(crate) last: Instant,
-    /// When the next attempt is due. `None`: when a user asks.
+    /// When the next attempt is due. `None`: only when a user asks.
     next: Option<Instant>,
 }
 
 impl Failure {
-    /// The reason, and what a user can do.
+    /// The reason for the failure, and what a user can do about it.
     pub(crate) fn text(&self) -> String {
         let advice = match self.cause {
             Cause::Passing => "",
             Cause::RefusedData => {
-                ". The data stays on the nodes: mend the cause and run `ebb flush`, or move the file"
+                ". The data stays on the nodes: fix the cause and run `ebb flush`, or move the file"
             }
             Cause::RefusedChange => {
-                ". Mend the cause and run `ebb flush`, or take the change back with `ebb revert`"
+                ". Fix the cause and run `ebb flush`, or take the change back with `ebb revert`"
             }
         };
         format!("{}{advice}", self.why)
@@ -130,7 +130,7 @@ impl<K: Clone + Eq + Hash> Failures<K> {
         self.all().values().any(|failure| failure.cause != Cause::Passing)
     }
 
-    /// How many failures are overdue, and the oldest ones.
+    /// Returns how many failures are overdue, and the `limit` oldest of them.
     pub(crate) fn overdue(&self, limit: usize, now: Instant) -> (usize, Vec<(K, Failure)>) {
         let all = self.all();
         let is_overdue = |f: &Failure| f.cause != Cause::Passing || now - f.since >= OVERDUE_AFTER;
@@ -149,7 +149,7 @@ impl<K: Clone + Eq + Hash> Failures<K> {
 mod tests {
     use super::*;
 
-    /// The seconds of a day in which work is tried that always fails.
+    /// The seconds of a day at which work is retried, if it always fails.
     fn attempts(cause: Cause) -> Vec<u64> {
         let (failures, begun) = (Failures::default(), Instant::now());
         let mut tried = |second: &u64| {

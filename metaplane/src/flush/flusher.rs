@@ -1,18 +1,18 @@
 //! Flushes: dirty inodes to S3 (PROTOCOL §3, §9).
 //!
-//! Begin → seal → plan → store → commit, for batches of some hundred inodes, several batches at
+//! Begin → seal → plan → upload → commit, for batches of some hundred inodes, several batches at
 //! once. A flush is triggered by age, an explicit request, a group that moves, or a shutdown. An
-//! inode is in one batch at a time. After a failure it waits before the next attempt. Large
-//! stores run beside the batches (`lanes.rs`).
+//! inode is in one batch at a time. After a failure it waits before the next attempt
+//! (`failures.rs`). Large uploads run beside the batches (`lanes.rs`).
 
 use super::Flusher;
 use super::failures::{Cause, Failures};
-use super::group::{BRIEF_FAILED, Group, STORES_MAX, Store};
+use super::group::{Group, SHORT_LIVED_FAILED, STORES_MAX, Store};
 use super::lanes::{Lane, Slot};
 use super::pace::Pace;
 use super::round::{Due, Round, Tree, Urgency};
 use super::store::length_of;
-use super::uploads::Running;
+use super::uploads::RunningUploads;
 use crate::base::Stop;
 use crate::nodes::seal::{Sealed, ToSeal};
 use ebb_dataplane_protocol::share::has_room;
@@ -30,53 +30,56 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Inodes of one batch. Its commands take some milliseconds each, and other requests wait.
+/// Most inodes of one batch. Each command of a batch takes some milliseconds, while other requests
+/// wait.
 pub(crate) const BATCH_INODES: usize = 200;
-/// Batches of the flush loop whose small stores are in flight at once.
+/// Most batches of the flush loop whose small uploads are in flight at once.
 const BATCHES_MAX: usize = 4;
 /// While a node fills up, dirty data is flushed at this age in ms, if it isn't due before. Younger
 /// data would probably be overwritten and stored again.
-const PRESSED_AGE_MS: i64 = 1_000;
-/// The pause after a round is this multiple of the time in which it read the dirty queue. So a long
-/// queue takes at most a third of a processor.
-const REST_FACTOR: u32 = 2;
-/// How often the failures are compared with the inodes.
+const PRESSURE_FLUSH_AGE_MS: i64 = 1_000;
+/// After a round, the loop pauses for this multiple of the time that it spent reading the dirty
+/// queue. So a long queue takes at most a third of a processor.
+const ROUND_PAUSE_FACTOR: u32 = 2;
+/// How often the recorded failures are checked against the inodes' present state.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
-/// The PUTs of an inode that has been failing for this long aren't brief any more.
-const BRIEF_FOR: Duration = Duration::from_secs(60);
-/// Longest chain of names that wait for each other.
+/// After an inode has been failing for this long, its PUTs get a signature of normal lifetime, not
+/// a short-lived one.
+const SHORT_LIVED_RETRIES_FOR: Duration = Duration::from_secs(60);
+/// Longest chain of inodes in which each waits for the key of the next.
 const CHAIN_MAX: usize = 16;
 
 /// The flush of one inode.
 #[derive(Debug)]
-pub(super) struct Active {
+pub(super) struct ActiveFlush {
     pub(super) begun: Instant,
     lane: Lane,
-    /// `None`: the inode was expected in [`Lane::Small`].
+    /// The inode's tree, which has a share of the lane. `None` if the inode was expected in
+    /// [`Lane::Small`], which has no shares.
     tree: Option<Tree>,
 }
 
 /// The inodes that this process is flushing, and those that failed.
 #[derive(Debug)]
 pub(crate) struct Flushes {
-    active: Mutex<HashMap<InodeId, Active>>,
-    /// The count of stored files and upload steps, and when it was last seen to change.
+    active: Mutex<HashMap<InodeId, ActiveFlush>>,
+    /// The sum of flushed files and upload steps, and when that sum was last seen to change.
     pub(super) progress: Mutex<(u64, Instant)>,
     pace: Mutex<Pace>,
     pub(crate) failures: Failures<InodeId>,
-    /// The change of each inode when it failed.
+    /// For each failed inode, the change that its flush tried to make.
     pub(super) failed_changes: Mutex<HashMap<InodeId, Change>>,
-    /// Deletes that failed, and requests that are in doubt.
+    /// Deletes that failed, and requests whose outcome is unknown, by key.
     pub(crate) key_failures: Failures<String>,
-    /// A caller waits for the next round of work on keys.
+    /// A caller waits for deletes, so the loop in `keys.rs` must not delay them.
     pub(super) keys_are_awaited: AtomicBool,
-    pub(super) uploads: Running,
+    pub(super) uploads: RunningUploads,
     /// Memory for the parts that the leader copies itself.
     pub(super) relayed_bytes: Semaphore,
-    /// The last conflicts, with their files, and when each was found.
+    /// The last conflicts with other writers, each with its file and the time when it was found.
     pub(super) conflicts: Mutex<VecDeque<(Conflict, InodeId, Instant)>>,
     batches: Arc<Semaphore>,
-    /// Whether the last batch with a large PUT had the speed of a fast link.
+    /// Whether the last batch with a large PUT reached the speed `FAST_LINK_BYTES_PER_S`.
     pub(super) is_link_fast: AtomicBool,
     /// Everything dirty is flushed, whatever its age.
     pub(crate) all: AtomicBool,
@@ -92,7 +95,7 @@ impl Flushes {
             failed_changes: Mutex::default(),
             key_failures: Failures::default(),
             keys_are_awaited: AtomicBool::new(false),
-            uploads: Running::default(),
+            uploads: RunningUploads::default(),
             relayed_bytes: Semaphore::new(super::parts::RELAYED_BYTES_MAX),
             conflicts: Mutex::default(),
             batches: Arc::new(Semaphore::new(BATCHES_MAX)),
@@ -101,19 +104,20 @@ impl Flushes {
         }
     }
 
-    /// Forgets an earlier lead's failures and flush request. Its running flushes end by themselves.
+    /// Forgets the failures of an earlier leadership, and its request to flush everything. Flushes
+    /// that still run end by themselves.
     pub(crate) fn begin_lead(&self) {
         self.failures.retain(|_| false);
         self.key_failures.retain(|_| false);
         self.all.store(false, Ordering::Release);
     }
 
-    /// Whether a flush runs, or isn't counted yet.
+    /// Whether a flush is running, or has ended but isn't in the counters yet.
     pub(crate) fn is_busy(&self) -> bool {
         !self.active().is_empty()
     }
 
-    pub(super) fn active(&self) -> MutexGuard<'_, HashMap<InodeId, Active>> {
+    pub(super) fn active(&self) -> MutexGuard<'_, HashMap<InodeId, ActiveFlush>> {
         self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -121,9 +125,9 @@ impl Flushes {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Claims those inodes that are not being flushed. `is_limited`: only while their lanes have
-    /// room. One tree gets three quarters of a lane (R122).
-    fn claim(&self, inodes: Vec<(InodeId, Active)>, is_limited: bool) -> Claim<'_> {
+    /// Claims those of the inodes that no other flush has. With `is_limited`, also skips an inode
+    /// whose lane is full, or whose tree has three quarters of the lane (R122).
+    fn claim(&self, inodes: Vec<(InodeId, ActiveFlush)>, is_limited: bool) -> Claim<'_> {
         let mut active = self.active();
         let mut in_lane: HashMap<Lane, usize> = HashMap::new();
         let mut of_tree: HashMap<(Lane, Option<Tree>), usize> = HashMap::new();
@@ -158,10 +162,13 @@ impl Flushes {
         self.failures.is_waiting(&inode, std::time::Instant::now())
     }
 
-    /// Whether an inode's next PUT may be brief: that is not what has made it fail.
-    fn may_be_brief(&self, inode: InodeId) -> bool {
+    /// Whether an inode's next PUT may have a short-lived signature. It may not if that could be
+    /// the cause of the inode's failures.
+    fn may_be_short_lived(&self, inode: InodeId) -> bool {
         let failure = self.failures.get(&inode);
-        failure.is_none_or(|f| f.since.elapsed() < BRIEF_FOR && !f.why.ends_with(BRIEF_FAILED))
+        failure.is_none_or(|f| {
+            f.since.elapsed() < SHORT_LIVED_RETRIES_FOR && !f.why.ends_with(SHORT_LIVED_FAILED)
+        })
     }
 
     /// Makes all work that has failed due again, because a user asks for it.
@@ -180,15 +187,15 @@ impl Drop for Claim<'_> {
 }
 
 /// A batch that is sealed and planned.
-struct Planned<'a> {
-    /// The small stores, and the inodes that need no store.
+struct PlannedBatch<'a> {
+    /// The small uploads, and the inodes that need no upload.
     small: Group<'a>,
     /// One group of large PUTs, and one for each multipart upload.
     large: Vec<Group<'a>>,
 }
 
-impl Planned<'_> {
-    /// Moves a store to the group of its lane. Until then its inode is in the small group.
+impl PlannedBatch<'_> {
+    /// Adds an upload to the group of its lane, and moves its inode there from the small group.
     fn add(&mut self, store: Store) {
         let (inode, small) = (store.plan.inode, &mut self.small);
         let lane = if store.is_rescue { Lane::PartUpload } else { Lane::of_plan(&store.plan) };
@@ -201,9 +208,10 @@ impl Planned<'_> {
         small.results.remove(&inode);
         let shared = self.large.iter().position(|g| g.lane == lane && lane == Lane::LargePut);
         let at = shared.unwrap_or_else(|| {
-            let (claim, is_little) = (Claim(flushes, Vec::new()), small.is_little);
+            let (claim, is_small_and_alone) =
+                (Claim(flushes, Vec::new()), small.is_small_and_alone);
             let (stores, results) = Default::default();
-            self.large.push(Group { claim, lane, stores, results, is_little });
+            self.large.push(Group { claim, lane, stores, results, is_small_and_alone });
             self.large.len() - 1
         });
         let group = &mut self.large[at];
@@ -216,13 +224,13 @@ impl Planned<'_> {
 /// The outcome of a flush for one inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Flushed {
-    /// S3 has what was dirty when the flush began. With the bytes uploaded.
+    /// S3 has all that was dirty when the flush began. The number is the bytes uploaded.
     Done(u64),
     /// The flush failed, for this reason.
     Failed(String),
-    /// S3 refuses the store until a person changes something, for this reason.
+    /// S3 refuses the upload for this reason, and will until a person changes something.
     Refused(String),
-    /// Another inode's object is in the way.
+    /// The object of another inode still occupies this inode's key.
     Blocked(Option<InodeId>),
     /// The inode was not dirty, or another flush has it.
     Skipped,
@@ -244,7 +252,7 @@ impl Flusher {
             if let Err(e) = self.flush_due(&mut round, &stop).await {
                 tracing::debug!(error = %e, "looking for inodes to flush failed; retrying");
             }
-            if stop.sleep(round.read_time * REST_FACTOR).await {
+            if stop.sleep(round.read_time * ROUND_PAUSE_FACTOR).await {
                 return;
             }
         }
@@ -257,8 +265,8 @@ impl Flusher {
                 |age_ms: i64| Time(now().0.saturating_sub(age_ms.saturating_mul(1_000_000)));
             let urgency = if self.flushes.all.load(Ordering::Acquire) {
                 Urgency::All
-            } else if self.nodes.liveness.pressed() {
-                Urgency::Pressed(before(age.min(PRESSED_AGE_MS)))
+            } else if self.nodes.liveness.is_under_pressure() {
+                Urgency::UnderPressure(before(age.min(PRESSURE_FLUSH_AGE_MS)))
             } else {
                 Urgency::Usual(before(age))
             };
@@ -281,7 +289,7 @@ impl Flusher {
                 let ready = ready.into_iter().filter(|id| !flusher.flushes.is_waiting(*id));
                 let ended = |inode, result: &Flushed| {
                     if is_full && matches!(result, Flushed::Done(_)) {
-                        // The round may have left inodes for the next one.
+                        // The batch was full, so more inodes may be due.
                         flusher.wakes.flush.notify_one();
                     }
                     if matches!(result, Flushed::Done(1..)) && again.contains(&inode) {
@@ -293,7 +301,8 @@ impl Flusher {
         }
     }
 
-    /// Completes the attributes of inodes before their flush. Returns those for which that failed.
+    /// Fetches the missing attributes of inodes before their flush. Returns the inodes for which
+    /// that failed.
     pub(crate) async fn load_attributes(&self, inodes: Vec<InodeId>) -> Vec<(InodeId, Flushed)> {
         let Err(error) = self.objects.hydrate(inodes.clone()).await else { return Vec::new() };
         if !matches!(error, FsError::S3Refused(_)) {
@@ -302,7 +311,7 @@ impl Flusher {
             self.note(&failed);
             return failed;
         }
-        // The refusal may concern only one object.
+        // S3 may have refused only one of the objects, so each is tried alone.
         let alone = |inode| async move {
             match self.objects.hydrate(vec![inode]).await.err()? {
                 FsError::S3Refused(why) => Some((inode, Flushed::Refused(why))),
@@ -315,7 +324,8 @@ impl Flusher {
         failed
     }
 
-    /// Flushes inodes. If another inode's object is in the way, that inode is flushed first.
+    /// Flushes inodes. If another inode's object occupies a key that is needed, that inode is
+    /// flushed first.
     pub(crate) async fn flush_with_blockers(
         &self,
         inodes: Vec<InodeId>,
@@ -323,15 +333,15 @@ impl Flusher {
         self.flush_in_lanes(inodes, None, |_, _| {}).await
     }
 
-    /// The same, and calls `ended` for each inode as soon as its group has ended. Only the flush
-    /// loop has a slot.
+    /// Like [`Self::flush_with_blockers`], and calls `ended` for each inode as soon as its group
+    /// has ended. Only the flush loop passes a `slot`.
     async fn flush_in_lanes(
         &self,
         inodes: Vec<InodeId>,
         slot: Option<&Slot>,
         ended: impl Fn(InodeId, &Flushed) + Sync,
     ) -> Vec<(InodeId, Flushed)> {
-        let Planned { small, large } = self.plan_batch(inodes, false, slot).await;
+        let PlannedBatch { small, large } = self.plan_batch(inodes, false, slot).await;
         let note = |results: &[(InodeId, Flushed)]| {
             self.note(results);
             results.iter().for_each(|(inode, result)| ended(*inode, result));
@@ -355,7 +365,7 @@ impl Flusher {
     }
 
     /// Flushes a chain of inodes that block each other, the last one first. In a cycle, or for an
-    /// inode without a name, the blocking object moves to a temporary key.
+    /// unlinked inode, the blocking object moves to a temporary key.
     async fn unblock(
         &self,
         inode: InodeId,
@@ -367,25 +377,25 @@ impl Flusher {
         // Other renames may keep blocking the key. After so many steps the inode waits.
         for _ in 0..CHAIN_MAX * 4 {
             let Some(at) = next else { break };
-            let through_temporary = chain.contains(&at) || chain.len() >= CHAIN_MAX;
+            let via_temporary = chain.contains(&at) || chain.len() >= CHAIN_MAX;
             let refused = self.flushes.failures.get(&at).filter(|f| f.cause != Cause::Passing);
             if let Some(failure) = refused.filter(|_| self.flushes.is_waiting(at)) {
                 let (path, why) = (self.path_text(at), failure.why);
                 return Flushed::Refused(format!("the object of {path} has its key: {why}"));
             }
-            let result = self.flush_one(at, through_temporary, slot).await;
+            let result = self.flush_one(at, via_temporary, slot).await;
             match result {
                 Flushed::Refused(_) => {
                     self.note(&[(at, result)]);
                     continue;
                 }
-                Flushed::Blocked(Some(other)) if !through_temporary => {
+                Flushed::Blocked(Some(other)) if !via_temporary => {
                     chain.push(at);
                     next = Some(other);
                     continue;
                 }
                 // The blocker has no name to move to: it is an unlinked file that is still open.
-                Flushed::Skipped if !through_temporary => {
+                Flushed::Skipped if !via_temporary => {
                     self.flush_one(at, true, slot).await;
                 }
                 _ => {}
@@ -404,13 +414,13 @@ impl Flusher {
         if let Some(shard) = self.shard_of(inode) {
             // The blocker moved to another metadata shard, but its object is still at this shard's
             // key.
-            return self.ask_for_way(shard, inode, via_temporary).await;
+            return self.ask_to_free_key(shard, inode, via_temporary).await;
         }
-        let Planned { small, large } = self.plan_batch(vec![inode], via_temporary, slot).await;
+        let PlannedBatch { small, large } = self.plan_batch(vec![inode], via_temporary, slot).await;
         if let Some(slot) = slot.filter(|_| !large.is_empty()) {
             slot.release();
         }
-        let mut result = self.store_groups(Planned { small, large }).await;
+        let mut result = self.store_groups(PlannedBatch { small, large }).await;
         result.pop().map_or(Flushed::Skipped, |(_, r)| r)
     }
 
@@ -429,8 +439,8 @@ impl Flusher {
         inodes: Vec<InodeId>,
         via_temporary: bool,
         slot: Option<&Slot>,
-    ) -> Planned<'_> {
-        // The flush reports a damaged record.
+    ) -> PlannedBatch<'_> {
+        // An error here means a damaged record. It is ignored, because the flush itself reports it.
         let expect = |r: Reader<'_>, inode| -> FsResult<_> {
             let lane = Lane::expected(r, inode)?;
             let dirty = if lane == Lane::Small { None } else { r.dirty_walk(inode)?.1 };
@@ -439,7 +449,7 @@ impl Flusher {
         let flush_of = |inode| {
             let expected = self.voter.peek(|_, r| expect(r, inode)).ok().and_then(Result::ok);
             let (lane, tree) = expected.unwrap_or((Lane::Small, None));
-            Active { begun: Instant::now(), lane, tree }
+            ActiveFlush { begun: Instant::now(), lane, tree }
         };
         let expected = inodes.iter().map(|inode| (*inode, flush_of(*inode))).collect();
         let mut small = Group {
@@ -447,7 +457,7 @@ impl Flusher {
             lane: Lane::Small,
             stores: Vec::new(),
             results: inodes.into_iter().map(|inode| (inode, Flushed::Skipped)).collect(),
-            is_little: false,
+            is_small_and_alone: false,
         };
         let mut stores = Vec::new();
         if !self.objects.may_store() {
@@ -458,20 +468,21 @@ impl Flusher {
                 Err(e) => small.fail(&e.to_string()),
             }
         }
-        small.is_little = self.flushes.active().len() <= small.claim.1.len()
+        small.is_small_and_alone = self.flushes.active().len() <= small.claim.1.len()
             && stores.iter().map(|store| length_of(&store.plan)).sum::<u64>() <= RUN_BYTES;
-        let mut planned = Planned { small, large: Vec::new() };
+        let mut planned = PlannedBatch { small, large: Vec::new() };
         stores.into_iter().for_each(|store| planned.add(store));
         planned
     }
 
-    async fn store_groups(&self, planned: Planned<'_>) -> Vec<(InodeId, Flushed)> {
+    async fn store_groups(&self, planned: PlannedBatch<'_>) -> Vec<(InodeId, Flushed)> {
         let large = self.store_large(planned.large, &|_| {});
         let (small, large) = futures::join!(self.store_group(planned.small), large);
         [small, large].concat()
     }
 
-    /// Returns the stores of claimed inodes. An inode that needs none gets its result.
+    /// Seals and plans claimed inodes, and returns their uploads. An inode that needs no upload
+    /// gets its entry in `results`.
     async fn seal_and_plan(
         &self,
         inodes: &[InodeId],
@@ -480,7 +491,7 @@ impl Flusher {
     ) -> FsResult<Vec<Store>> {
         let begin = Command::FlushBegin { inodes: inodes.to_vec(), via_temporary };
         let reply = self.submit_internal(begin).await?;
-        let CommandReply::Tickets(tickets) = reply else { return Err(misfit(&reply)) };
+        let CommandReply::Tickets(tickets) = reply else { return Err(unexpected_reply(&reply)) };
         let to_seal: Vec<ToSeal> = tickets
             .iter()
             .filter(|t| t.needs_seal)
@@ -495,7 +506,8 @@ impl Flusher {
         let mut seals = Vec::with_capacity(tickets.len());
         let mut extents: HashMap<InodeId, Sealed> = HashMap::new();
         let mut aborted = Vec::new();
-        // Taken before the attempts are logged, so before any leader can give one of them up.
+        // The time is read before the attempts are logged. So their signatures' lifetime begins
+        // before any leader can give one of them up.
         let now_s = self.objects.bucket.server_time_s();
         let expires_s = now_s.filter(|_| self.objects.conditions().brief_requests);
         let expires_s = expires_s.map(|now_s| now_s + BRIEF_PUT_S);
@@ -515,7 +527,7 @@ impl Flusher {
                 has_data: !found.extents.is_empty(),
                 high_water: found.high_water,
                 nonce: random(),
-                expires_s: expires_s.filter(|_| self.flushes.may_be_brief(t.inode)),
+                expires_s: expires_s.filter(|_| self.flushes.may_be_short_lived(t.inode)),
             });
             extents.insert(t.inode, found);
         }
@@ -528,7 +540,7 @@ impl Flusher {
         }
         let order: Vec<InodeId> = seals.iter().map(|s| s.inode).collect();
         let reply = self.submit_internal(Command::FlushSealed(seals)).await?;
-        let CommandReply::Plans(plans) = reply else { return Err(misfit(&reply)) };
+        let CommandReply::Plans(plans) = reply else { return Err(unexpected_reply(&reply)) };
         let mut stores = Vec::new();
         for (inode, plan) in order.into_iter().zip(plans) {
             let sealed = extents.remove(&inode).unwrap_or_default();
@@ -550,7 +562,7 @@ impl Flusher {
     }
 }
 
-fn misfit(reply: &CommandReply) -> FsError {
+fn unexpected_reply(reply: &CommandReply) -> FsError {
     FsError::Io(format!("the state machine answered {reply:?}"))
 }
 

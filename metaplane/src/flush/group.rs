@@ -1,4 +1,4 @@
-//! Stores a group of planned files, and commits the outcomes (PROTOCOL §3).
+//! Uploads a group of planned files, and commits the outcomes (PROTOCOL §3).
 //!
 //! A group is the part of a batch that is in one lane (`lanes.rs`). Its PUTs share calls to the
 //! cores, and its outcomes share log entries. `store.rs` executes a single plan.
@@ -22,40 +22,43 @@ use std::time::{Duration, Instant};
 /// Most files of one PutObjects call, and their bytes.
 const PUT_ITEMS_MAX: usize = 32;
 const PUT_BYTES_MAX: u64 = 32 << 20;
-/// A body counts as so many times its bytes there. It is in the request, which has 256 KiB at most.
-const BODY_WEIGHT: u64 = 512;
-/// Most stores of one group in flight (a PutObjects call counts as one).
+/// Each byte of inline data counts this many times towards [`PUT_BYTES_MAX`]. Inline data travels
+/// in the request itself, which has 256 KiB at most.
+const INLINE_DATA_WEIGHT: u64 = 512;
+/// Most uploads of one group in flight (a PutObjects call counts as one).
 pub(super) const STORES_MAX: usize = 16;
-/// The outcome of a store waits so long for the others of its batch, to share their log entry.
-const GATHER: Duration = Duration::from_millis(500);
-/// Ends the reason of a failure after which the next PUT isn't brief.
-pub(super) const BRIEF_FAILED: &str = "; the next attempt gets more time";
-/// A proxy may hold a PUT until it has the whole body, and on a slow link a brief one expires
-/// meanwhile. So large PUTs are brief only on a link that has shown this many bytes a second, or if
-/// no more than one run is sent in all.
-const FAST_LINK: f64 = 8e6;
+/// The outcome of an upload waits this long for others of its group, so that they share a log
+/// entry.
+const COMMIT_DELAY: Duration = Duration::from_millis(500);
+/// The suffix of an error text which means that the next PUT must not have a short-lived signature.
+pub(super) const SHORT_LIVED_FAILED: &str = "; the next attempt gets more time";
+/// The bytes per second from which a link counts as fast. A proxy may hold a PUT until it has the
+/// whole body, and on a slow link a short-lived signature expires meanwhile. So large PUTs are
+/// short-lived only on a fast link, or if no more than one stripe is sent in all.
+const FAST_LINK_BYTES_PER_S: f64 = 8e6;
 
 /// An object to write, with the dirty ranges that its seal found.
 pub(super) struct Store {
     pub(super) plan: StorePlan,
     pub(super) sealed: Sealed,
-    /// The file's clean bytes are lost, so only those ranges are stored (R36).
+    /// The file's clean bytes are lost, so only the dirty ranges are uploaded (R36).
     pub(super) is_rescue: bool,
 }
 
-/// Stores of one lane that end together.
+/// The uploads of one batch that are in the same lane, and end together.
 pub(super) struct Group<'a> {
     pub(super) claim: Claim<'a>,
     pub(super) lane: Lane,
     pub(super) stores: Vec<Store>,
     /// One for each inode of the group. It is `Skipped` until the inode's flush has ended.
     pub(super) results: HashMap<InodeId, Flushed>,
-    /// No other batch runs, and this one has few bytes: see [`FAST_LINK`].
-    pub(super) is_little: bool,
+    /// No other batch runs, and this batch has at most one stripe of bytes. See
+    /// [`FAST_LINK_BYTES_PER_S`].
+    pub(super) is_small_and_alone: bool,
 }
 
 impl Group<'_> {
-    /// Ends the flushes that have no result yet.
+    /// Marks the inodes that have no result yet as failed.
     pub(super) fn fail(&mut self, why: &str) {
         for inode in &self.claim.1 {
             if let Some(result @ Flushed::Skipped) = self.results.get_mut(inode) {
@@ -66,7 +69,7 @@ impl Group<'_> {
 }
 
 impl Flusher {
-    /// Stores the large groups of a batch. Calls `ended` with the results of each.
+    /// Uploads the large groups of a batch. Calls `ended` with the results of each group.
     pub(super) async fn store_large(
         &self,
         groups: Vec<Group<'_>>,
@@ -90,10 +93,10 @@ impl Flusher {
         all
     }
 
-    /// Stores and commits a group, and releases its inodes.
+    /// Uploads and commits a group, and releases its inodes.
     pub(super) async fn store_group(&self, mut group: Group<'_>) -> Vec<(InodeId, Flushed)> {
         let stores = std::mem::take(&mut group.stores);
-        if let Err(e) = self.store_all(stores, group.is_little, &mut group.results).await {
+        if let Err(e) = self.store_all(stores, group.is_small_and_alone, &mut group.results).await {
             group.fail(&e.to_string());
         }
         for result in group.results.values() {
@@ -132,7 +135,7 @@ impl Flusher {
     async fn store_all(
         &self,
         stores: Vec<Store>,
-        is_little: bool,
+        is_small_and_alone: bool,
         results: &mut HashMap<InodeId, Flushed>,
     ) -> FsResult<()> {
         let mut plans = Vec::with_capacity(stores.len());
@@ -148,21 +151,22 @@ impl Flusher {
         }
         let map = self.map()?;
         let map = &map;
-        self.cache_bodies(&plans, map).await;
+        self.cache_inline_data(&plans, map).await;
         let mut work: Vec<BoxFuture<'_, Vec<(StorePlan, StoreOutcome)>>> = Vec::new();
         let mut puts = Vec::new();
-        let is_quick = is_little || self.flushes.is_link_fast.load(Ordering::Relaxed);
+        let may_be_short_lived =
+            is_small_and_alone || self.flushes.is_link_fast.load(Ordering::Relaxed);
         for (mut plan, sealed) in plans {
-            if !is_quick && length_of(&plan) > BRIEF_PUT_BYTES_MAX {
+            if !may_be_short_lived && length_of(&plan) > BRIEF_PUT_BYTES_MAX {
                 plan.expires_s = None;
             }
             match plan.way() {
-                _ if self.is_bare_marker(&plan) => work.push(Box::pin(async move {
-                    let outcome = self.store_bare_marker(&plan).await;
+                _ if self.is_marker_without_metadata(&plan) => work.push(Box::pin(async move {
+                    let outcome = self.store_marker_without_metadata(&plan).await;
                     vec![(plan, outcome)]
                 })),
                 Way::Own => work.push(Box::pin(async move {
-                    let outcome = self.store_own(&plan).await;
+                    let outcome = self.store_from_leader(&plan).await;
                     vec![(plan, outcome)]
                 })),
                 Way::Copy => work.push(Box::pin(async move {
@@ -199,7 +203,7 @@ impl Flusher {
         let mut running = futures::stream::iter(work).buffer_unordered(STORES_MAX).fuse();
         let mut failed = Ok(());
         while let Some(mut ended) = running.next().await {
-            let more = running.by_ref().take_until(tokio::time::sleep(GATHER));
+            let more = running.by_ref().take_until(tokio::time::sleep(COMMIT_DELAY));
             ended.extend(more.concat().await);
             if let Err(e) = self.commit(ended, results).await {
                 // This leader can't commit any more. The next one looks up in S3 what happened.
@@ -209,7 +213,7 @@ impl Flusher {
         failed
     }
 
-    /// Lets a core send a batch of PUTs, and notes their speed.
+    /// Has a core send a batch of PUTs, and records whether the link was fast.
     async fn put_all(
         &self,
         map: &ClusterMap,
@@ -219,7 +223,8 @@ impl Flusher {
         let (plans, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let begun = Instant::now();
         let Some(outcomes) = self.put_batch(map, core, items).await else {
-            // The node may still send a body, so its signature bounds nothing.
+            // The node may still be sending a PUT, so the signature's expiry doesn't limit when S3
+            // applies it.
             let lost = |plan| (StorePlan { expires_s: None, ..plan }, StoreOutcome::Ambiguous);
             return plans.into_iter().map(lost).collect();
         };
@@ -228,13 +233,14 @@ impl Flusher {
         {
             let speed =
                 plans.iter().map(length_of).sum::<u64>() as f64 / begun.elapsed().as_secs_f64();
-            self.flushes.is_link_fast.store(speed >= FAST_LINK, Ordering::Relaxed);
+            self.flushes.is_link_fast.store(speed >= FAST_LINK_BYTES_PER_S, Ordering::Relaxed);
         }
         plans.into_iter().zip(outcomes).collect()
     }
 
-    /// Whether a brief PUT has used a quarter of its time. Then it may have failed for lack of it.
-    fn has_waited(&self, plan: &StorePlan) -> bool {
+    /// Whether a short-lived PUT has used a quarter of its signature's lifetime. If so, it may have
+    /// failed for lack of time.
+    fn is_near_expiry(&self, plan: &StorePlan) -> bool {
         let times = plan.expires_s.zip(self.objects.bucket.server_time_s());
         times.is_some_and(|(expires_s, now_s)| now_s + BRIEF_PUT_S * 3 / 4 > expires_s)
     }
@@ -244,23 +250,24 @@ impl Flusher {
         ended: Vec<(StorePlan, StoreOutcome)>,
         results: &mut HashMap<InodeId, Flushed>,
     ) -> FsResult<()> {
-        let mut looked = futures::stream::iter(ended)
+        let mut resolved = futures::stream::iter(ended)
             .map(|(plan, mut outcome)| async move {
-                let (result, may_land) = self.certain(&plan, &mut outcome).await;
+                let (result, may_land) = self.resolve_outcome(&plan, &mut outcome).await;
                 (plan, outcome, result, may_land)
             })
             .buffer_unordered(STORES_MAX);
         let mut outcomes = Vec::new();
         let (mut without_base, mut contested) = (Vec::new(), Vec::new());
-        while let Some((plan, outcome, result, may_land)) = looked.next().await {
+        while let Some((plan, outcome, result, may_land)) = resolved.next().await {
             if may_land {
-                // Recorded before the result: from now on the key waits for the late request (R33).
+                // This is logged before the result, so that from now on the key waits for the late
+                // request (R33).
                 self.doubt(plan.nonce, plan.expires_s.map(|_| BRIEF_PUT_LANDS_MS)).await?;
             }
             let flushed = match &outcome {
                 StoreOutcome::Refused(why) => Flushed::Refused(why.clone()),
-                StoreOutcome::Failed(why) if self.has_waited(&plan) => {
-                    Flushed::Failed(format!("{why}{BRIEF_FAILED}"))
+                StoreOutcome::Failed(why) if self.is_near_expiry(&plan) => {
+                    Flushed::Failed(format!("{why}{SHORT_LIVED_FAILED}"))
                 }
                 _ => flushed(&result, length_of(&plan)),
             };
@@ -281,10 +288,10 @@ impl Flusher {
                 without_base.push(plan);
             }
         }
-        drop(looked);
+        drop(resolved);
         self.submit_internal(Command::FlushCommit(outcomes)).await?;
         for plan in &without_base {
-            if let Err(e) = self.look_at_base(plan).await {
+            if let Err(e) = self.check_base_object(plan).await {
                 tracing::debug!(inode = %plan.inode, error = %e, "looking up a base object failed");
             }
         }
@@ -312,13 +319,13 @@ fn flushed(result: &AttemptResult, bytes: u64) -> Flushed {
     }
 }
 
-/// Splits a list by count and bytes.
+/// Splits PUTs into calls of at most [`PUT_ITEMS_MAX`] items and [`PUT_BYTES_MAX`] bytes.
 fn batches(items: Vec<(StorePlan, PutObject)>) -> Vec<Vec<(StorePlan, PutObject)>> {
     let mut all = Vec::new();
     let mut batch = Vec::new();
     let mut bytes = 0;
     for item in items {
-        let size = item.1.size + u64::from(item.0.view.body_bytes) * BODY_WEIGHT;
+        let size = item.1.size + u64::from(item.0.view.body_bytes) * INLINE_DATA_WEIGHT;
         if !batch.is_empty() && (batch.len() >= PUT_ITEMS_MAX || bytes + size > PUT_BYTES_MAX) {
             all.push(std::mem::take(&mut batch));
             bytes = 0;

@@ -1,8 +1,9 @@
-//! Keeps small stores from waiting for large ones (PROTOCOL R146).
+//! Keeps small uploads from waiting for large ones (PROTOCOL R146).
 //!
-//! A batch is sealed and planned as a whole. Then its stores are divided into groups by their lane,
-//! and each group ends by itself. Only the small stores of a batch hold its [`Slot`]. Each other
-//! lane has a limit of its own: while it is full, the flush loop leaves its files dirty.
+//! A *lane* is a size class of uploads. A batch is sealed and planned as a whole. Then its uploads
+//! are divided into groups by their lane, and each group ends by itself. Only the small uploads of
+//! a batch hold its [`Slot`]. Each other lane has a limit of its own: while it is full, the flush
+//! loop leaves its files dirty.
 
 use super::store::length_of;
 use ebb_dataplane_protocol::{InodeId, RUN_BYTES};
@@ -18,7 +19,7 @@ const LARGE_PUTS_MAX: usize = 400;
 /// Most files in [`Lane::PartUpload`], and as many in [`Lane::PartCopy`].
 pub(super) const MULTIPARTS_MAX: usize = 64;
 
-/// A class of stores that may wait for each other.
+/// A size class of uploads. An upload waits only for others of its own class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Lane {
     /// One request that sends few bytes: a small PUT, or a copy within S3.
@@ -57,10 +58,10 @@ impl Lane {
         })
     }
 
-    /// The flush loop adds no file to a lane that has so many.
+    /// The most files that the flush loop puts into this lane at once.
     pub(super) fn files_max(self) -> usize {
         match self {
-            // The slots bound these.
+            // The number of batches (see `Slot`) limits this lane.
             Self::Small => usize::MAX,
             Self::LargePut => LARGE_PUTS_MAX,
             Self::PartUpload | Self::PartCopy => MULTIPARTS_MAX,
@@ -68,7 +69,7 @@ impl Lane {
     }
 }
 
-/// The place of a batch among those that the flush loop runs at once.
+/// The permit for one of the batches that the flush loop runs at once.
 #[derive(Debug)]
 pub(super) struct Slot(Mutex<Option<OwnedSemaphorePermit>>);
 

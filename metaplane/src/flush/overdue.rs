@@ -1,5 +1,5 @@
-//! Explains and resolves the work that S3 doesn't take: the warnings of `ebb status`, and
-//! `ebb revert` (PROTOCOL R98).
+//! Reports the uploads and deletes that keep failing, and undoes them on request: the warnings of
+//! `ebb status`, and `ebb revert` (PROTOCOL R98).
 
 use super::Flusher;
 use super::failures::{Cause, Failure};
@@ -21,8 +21,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(20);
 /// The status names a conflict for this long.
 const CONFLICT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
-/// Whether a file has the name that a conflict gave it (R36).
-pub(crate) fn is_aside(inode: InodeId, path: &str) -> bool {
+/// Whether a file was renamed to `name.conflict-<id>` after a conflict with another writer (R36).
+pub(crate) fn has_conflict_name(inode: InodeId, path: &str) -> bool {
     path.contains(&format!(".conflict-{:x}", inode.0))
 }
 
@@ -35,7 +35,8 @@ impl Flusher {
         self.voter.peek(|_, r| r.change_of(inode)).ok()?.ok()?
     }
 
-    /// Remembers which inodes failed, and why.
+    /// Records which of these flushes failed, and why. Forgets earlier failures of those that
+    /// succeeded.
     pub(super) fn note(&self, results: &[(InodeId, Flushed)]) {
         let failures = &self.flushes.failures;
         for (inode, result) in results {
@@ -65,8 +66,8 @@ impl Flusher {
         let inodes: Vec<InodeId> = self.failed_changes().keys().copied().collect();
         let mut changed = HashSet::new();
         for some in inodes.chunks(BATCH_INODES) {
-            let look = self.voter.step(|_, r| some.iter().map(|id| r.change_of(*id)).collect());
-            let now: FsResult<Vec<Option<Change>>> = look.await.map_err(fs_error)?;
+            let read = self.voter.step(|_, r| some.iter().map(|id| r.change_of(*id)).collect());
+            let now: FsResult<Vec<Option<Change>>> = read.await.map_err(fs_error)?;
             let mut failed = self.failed_changes();
             for (inode, now) in some.iter().zip(now?) {
                 let failure = self.flushes.failures.get(inode);
@@ -88,18 +89,19 @@ impl Flusher {
         Ok(())
     }
 
-    /// Why an inode isn't stored, if a flush has failed. Its key may know better.
-    pub(crate) fn why(&self, inode: InodeId) -> Option<String> {
+    /// Why an inode isn't in S3, if its flush has failed. A failure of its key is preferred,
+    /// because it is more specific.
+    pub(crate) fn failure_reason(&self, inode: InodeId) -> Option<String> {
         let key = self.change_of(inode)?.key;
         let of_key = key.and_then(|key| self.flushes.key_failures.get(&key));
         of_key.or_else(|| self.flushes.failures.get(&inode)).map(|failure| failure.text())
     }
 
-    /// Reports a file that has stepped aside (R36): for another program's object at its key, or
-    /// because the `source` of its rename is gone.
+    /// Reports a conflict if the file was given a conflict name (R36). Either another program's
+    /// object has its key, or the object at `source`, from which it was renamed, is gone.
     pub(super) fn note_if_conflict(&self, inode: InodeId, key: &str, source: Option<String>) {
         let path = self.path_text(inode);
-        if !is_aside(inode, &path) || path[1..] == *key {
+        if !has_conflict_name(inode, &path) || path[1..] == *key {
             return;
         }
         let is_lost = source.is_some();
@@ -120,15 +122,16 @@ impl Flusher {
         conflicts.push_front((Conflict { text, is_lost }, inode, Instant::now()));
     }
 
-    /// The last conflicts that were found since then, with their inodes.
+    /// The remembered conflicts that were found at or after `since`, with their inodes.
     pub(crate) fn conflicts_since(&self, since: Instant) -> Vec<(InodeId, String)> {
         let conflicts = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
         let recent = conflicts.iter().filter(|(_, _, found)| *found >= since);
         recent.map(|(conflict, inode, _)| (*inode, conflict.text.clone())).collect()
     }
 
-    /// The warning for flushes that S3 keeps waiting. They become failures only with a timeout.
-    fn stalled(&self, now: Instant) -> Option<String> {
+    /// The warning for flushes that make no progress. They aren't recorded as failures until they
+    /// time out.
+    fn stall_warning(&self, now: Instant) -> Option<String> {
         let counts = [&self.counts.flushed, &self.counts.upload_steps];
         let count = counts.iter().map(|count| count.load(Ordering::Relaxed)).sum();
         let mut progress = self.flushes.progress.lock().unwrap_or_else(PoisonError::into_inner);
@@ -159,26 +162,26 @@ impl Flusher {
         named_files.truncate(NAMED_MAX);
         let (keys, named_keys) = self.flushes.key_failures.overdue(NAMED_MAX, now);
         let more = files + keys - named_files.len() - named_keys.len();
-        let (mut warnings, mut said) = (Vec::new(), HashSet::new());
+        let (mut warnings, mut named) = (Vec::new(), HashSet::new());
         for (inode, failure) in named_files {
-            let Some(why) = self.why(inode) else { continue };
+            let Some(why) = self.failure_reason(inode) else { continue };
             let (path, seconds) = (self.path_text(inode), waited(&failure));
             warnings.push(format!("{path} is overdue: not in S3 after {seconds} s: {why}"));
-            said.insert(path);
+            named.insert(path);
         }
         for (key, failure) in named_keys {
-            if !said.contains(&format!("/{}", key.trim_end_matches('/'))) {
+            if !named.contains(&format!("/{}", key.trim_end_matches('/'))) {
                 let (seconds, why) = (waited(&failure), failure.text());
                 warnings.push(format!("the key '{key}' is overdue since {seconds} s: {why}"));
             }
         }
         warnings.extend((more > 0).then(|| format!("{more} more files or keys are overdue")));
-        warnings.extend(self.stalled(now));
+        warnings.extend(self.stall_warning(now));
         let found = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let conflicts = found
             .into_iter()
             .filter(|(_, _, found)| now - *found < CONFLICT_SHOWN_FOR)
-            .filter(|(c, inode, _)| c.is_lost || is_aside(*inode, &self.path_text(*inode)))
+            .filter(|(c, inode, _)| c.is_lost || has_conflict_name(*inode, &self.path_text(*inode)))
             .map(|(conflict, ..)| conflict)
             .collect();
         let is_refused =
@@ -186,8 +189,8 @@ impl Flusher {
         Unstored { overdue: warnings, is_refused, conflicts }
     }
 
-    /// Takes back the refused changes of this metadata shard that have no data. The report counts
-    /// them as flushed, and names the refused files that stay.
+    /// Undoes the changes without data that S3 has refused, in this metadata shard. The report
+    /// counts them as flushed, and names the refused files that remain.
     pub(crate) async fn revert(&self) -> FsResult<FlushReport> {
         let (failures, key_failures) = (&self.flushes.failures, &self.flushes.key_failures);
         let (inodes, deletes) = (
@@ -210,7 +213,8 @@ impl Flusher {
         // Files that waited for the keys of those changes can go on.
         failures.try_again(|_| true);
         let named = left.iter().take(NAMED_MAX);
-        let failed = named.filter_map(|id| Some((self.path_text(*id), self.why(*id)?))).collect();
+        let failed =
+            named.filter_map(|id| Some((self.path_text(*id), self.failure_reason(*id)?))).collect();
         Ok(FlushReport { flushed, remaining: left.len() as u64, failed, ..FlushReport::default() })
     }
 }

@@ -1,10 +1,10 @@
 //! Decides when a file that is still being written goes to S3 (PROTOCOL R107). S3 has no append, so
-//! each store makes a whole object, and a bucket with versions keeps each one.
+//! each upload makes a whole object, and a bucket with versions keeps each one.
 //!
-//! A file that is open for writing waits until it is closed. A file that is stored again and again
-//! gets a pause after each store, which doubles. Both waits end at `flush_after_max_ms`. Only the
-//! flush loop asks: `ebb flush`, a full node and a group that moves don't wait. Pure: the caller
-//! passes the time. A new leader begins without pauses.
+//! A file that is open for writing waits until it is closed. A file that is uploaded again and
+//! again gets a pause after each upload, which doubles. Both waits end at `flush_after_max_ms`.
+//! They apply only to the flush loop: `ebb flush`, a full node and a group that moves don't wait.
+//! Pure: the caller passes the time. A new leader begins without pauses.
 //!
 //! Deletes wait, too, while a client removes files ([`Removals`]).
 
@@ -17,15 +17,16 @@ use std::time::{Duration, Instant};
 /// Most files with a pause. When there are more, the half with the shortest pauses is forgotten.
 const PAUSED_MAX: usize = 100_000;
 
-/// What the decision needs to know of a file that has been dirty for `flush_after_ms`.
+/// The facts about a file that [`Pace::delays`] needs. The file has been dirty for
+/// `flush_after_ms`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Changed {
+pub(super) struct DirtyFile {
     pub(super) inode: InodeId,
-    /// When it became dirty.
+    /// When the file became dirty.
     pub(super) since: Time,
-    /// A client has it open for writing.
+    /// A client has the file open for writing.
     pub(super) is_open: bool,
-    /// Its store replaces its own object. Not so for a file that is new, or has a new name.
+    /// The upload would replace the file's own object. False for a new or renamed file.
     pub(super) is_stored_again: bool,
 }
 
@@ -35,27 +36,28 @@ struct Pause {
     ms: u64,
 }
 
-/// The pauses of files that were stored again.
+/// The pauses of the files that were uploaded more than once.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     pauses: HashMap<InodeId, Pause>,
 }
 
 fn ms_between(from: Time, to: Time) -> u64 {
-    // A clock that was set back must not hold a file for long.
+    // Absolute, because a clock that was set back must not delay a file for long.
     to.0.abs_diff(from.0) / 1_000_000
 }
 
 impl Pace {
     /// Whether the flush loop leaves the file for later.
-    pub(super) fn holds(&self, file: Changed, now: Time, timings: &Timings) -> bool {
+    pub(super) fn delays(&self, file: DirtyFile, now: Time, timings: &Timings) -> bool {
         let pause = self.pauses.get(&file.inode).filter(|_| file.is_stored_again);
         let is_paused = pause.is_some_and(|pause| ms_between(pause.from, now) < pause.ms);
         (file.is_open || is_paused) && ms_between(file.since, now) < timings.flush_after_max_ms
     }
 
-    /// Notes that a file was stored again. Its pause doubles, and is halved for each longest pause
-    /// since the last store. So on average no file is stored more often than once in that time.
+    /// Records that a file was uploaded again, and doubles its pause. The pause is also halved for
+    /// each `flush_after_max_ms` since the last upload. So on average no file is uploaded more than
+    /// once in that time.
     pub(super) fn stored_again(&mut self, inode: InodeId, now: Time, timings: &Timings) {
         let (least, most) = (timings.flush_after_ms.max(1), timings.flush_after_max_ms.max(1));
         let last = self.pauses.get(&inode).copied().unwrap_or(Pause { from: now, ms: least });
@@ -70,13 +72,13 @@ impl Pace {
     }
 }
 
-/// Deletes begin when no further one has come for this time,
+/// Deletes begin when no file was removed for this time.
 const REMOVALS_QUIET: Duration = Duration::from_millis(100);
-/// or when they have waited for this time.
+/// Deletes wait at most this long.
 const REMOVALS_HELD_MAX: Duration = Duration::from_secs(5);
 
-/// Holds deletes back while their number grows. They would take the log and the processors from the
-/// program that removes the files.
+/// Delays deletes in S3 while their number grows. They would compete for the log and the processors
+/// with the program that removes the files.
 #[derive(Debug, Default)]
 pub(super) struct Removals {
     pending: u64,
@@ -85,8 +87,8 @@ pub(super) struct Removals {
 }
 
 impl Removals {
-    /// Takes the number of keys that need work. Returns how long to wait before the next call.
-    /// `None`: the work begins now.
+    /// Returns how long deletes should still wait; `None` if they begin now. `pending` is the
+    /// number of keys that need work.
     pub(super) fn hold(
         &mut self,
         pending: u64,
@@ -136,8 +138,8 @@ mod tests {
             let Some(since) = dirty.filter(|since| now - since >= 5) else { continue };
             assert!(now - since <= 600, "dirty since {since}, at {now}");
             let (is_open, is_stored_again) = (is_open(now), !stores.is_empty());
-            let file = Changed { inode: FILE, since: at(since), is_open, is_stored_again };
-            if !pace.holds(file, at(now), &timings) {
+            let file = DirtyFile { inode: FILE, since: at(since), is_open, is_stored_again };
+            if !pace.delays(file, at(now), &timings) {
                 if is_stored_again {
                     pace.stored_again(FILE, at(now), &timings);
                 }
@@ -183,8 +185,8 @@ mod tests {
             pace.stored_again(InodeId(100 + other), at(1), &timings);
             assert!(pace.pauses.len() <= PAUSED_MAX);
         }
-        let file = Changed { inode: FILE, since: at(1), is_open: false, is_stored_again: true };
-        assert!(pace.holds(file, at(100), &timings));
-        assert!(!pace.holds(Changed { is_stored_again: false, ..file }, at(100), &timings));
+        let file = DirtyFile { inode: FILE, since: at(1), is_open: false, is_stored_again: true };
+        assert!(pace.delays(file, at(100), &timings));
+        assert!(!pace.delays(DirtyFile { is_stored_again: false, ..file }, at(100), &timings));
     }
 }

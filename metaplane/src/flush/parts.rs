@@ -1,15 +1,15 @@
 //! The parts of a multipart upload (PROTOCOL §3).
 //!
-//! A part is one run: S3 copies it if it is clean, else its node uploads it. S3 allows 10,000
-//! parts, so a part of a file above 156 GiB has several runs, which are on different nodes. If such
-//! a part isn't clean, its runs first become a *staged* object, from which S3 copies the part. So
-//! each byte still leaves its node once.
+//! A part is one stripe: S3 copies it if it is clean, else its node uploads it. S3 allows 10,000
+//! parts, so a part of a file above 156 GiB has several stripes, which are on different nodes. If
+//! such a part isn't clean, its stripes first become a *staged* object, from which S3 copies the
+//! part. So each byte still leaves its node once.
 //!
 //! If the server can't copy parts, the leader downloads their bytes and uploads them (R147).
 
 use super::Flusher;
 use super::store::length_of;
-use super::uploads::{Begun, STAGED};
+use super::uploads::{OpenUpload, STAGED};
 use crate::nodes::cores;
 use crate::nodes::seal::Sealed;
 use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome, UploadPart};
@@ -28,17 +28,17 @@ const PART_ATTEMPTS: usize = 3;
 /// Most bytes of parts that the leader has downloaded and not uploaded yet.
 pub(super) const RELAYED_BYTES_MAX: usize = 128 << 20;
 
-// Each line of an object's checksums covers one run.
+// Each line of an object's checksums covers one stripe.
 const _: () = assert!(RUN_BYTES == ebb_s3::SUMMED_PART_BYTES);
 
-/// The checksums of runs; of each one a list, which is empty if they are unknown.
+/// One list of checksums for each stripe. A list is empty if its checksums are unknown.
 pub(super) type Sums = Vec<Vec<u32>>;
 
 /// Where the bytes of a new object are.
 pub(super) struct Source<'a> {
     plan: &'a StorePlan,
     map: &'a ClusterMap,
-    /// The runs that have dirty data.
+    /// The stripes that have dirty data.
     dirty: BTreeSet<u32>,
 }
 
@@ -49,20 +49,20 @@ impl<'a> Source<'a> {
         Self { plan, map, dirty: dirty.collect() }
     }
 
-    fn bytes_of(&self, runs: &Range<u32>) -> Range<u64> {
-        RunIndex(runs.start).start()..RunIndex(runs.end).start().min(self.plan.attr.size)
+    fn bytes_of(&self, stripes: &Range<u32>) -> Range<u64> {
+        RunIndex(stripes.start).start()..RunIndex(stripes.end).start().min(self.plan.attr.size)
     }
 
-    /// The object that has all bytes of these runs, if they are clean.
-    fn base_of(&self, runs: &Range<u32>) -> Option<&'a Backing> {
-        let is_clean = self.dirty.range(runs.clone()).next().is_none();
+    /// The object that has all bytes of these stripes, if they are clean.
+    fn base_of(&self, stripes: &Range<u32>) -> Option<&'a Backing> {
+        let is_clean = self.dirty.range(stripes.clone()).next().is_none();
         let base = self.plan.view.backing.as_ref().filter(|_| self.plan.is_on_nodes());
-        base.filter(|base| is_clean && self.bytes_of(runs).end <= base.valid_bytes())
+        base.filter(|base| is_clean && self.bytes_of(stripes).end <= base.valid_bytes())
     }
 }
 
-/// The bytes of an object that become a part.
-pub(super) struct Copied<'a> {
+/// The bytes of an existing object that S3 copies into a part.
+pub(super) struct CopySource<'a> {
     pub(super) key: &'a str,
     /// `None`: the object is staged, so it never changes.
     pub(super) etag: Option<&'a Etag>,
@@ -71,14 +71,14 @@ pub(super) struct Copied<'a> {
     pub(super) bytes: Range<u64>,
 }
 
-/// The runs of each part of an object, if S3 allows `parts_max` parts.
-fn runs_of_parts(length: u64, parts_max: u32) -> impl Iterator<Item = Range<u32>> {
-    let runs = RunIndex::count_for(length).max(1);
-    let each = runs.div_ceil(parts_max.max(1));
-    (0..runs.div_ceil(each)).map(move |part| part * each..runs.min((part + 1) * each))
+/// The stripes of each part of an object, if S3 allows `parts_max` parts.
+fn stripes_of_parts(length: u64, parts_max: u32) -> impl Iterator<Item = Range<u32>> {
+    let stripes = RunIndex::count_for(length).max(1);
+    let each = stripes.div_ceil(parts_max.max(1));
+    (0..stripes.div_ceil(each)).map(move |part| part * each..stripes.min((part + 1) * each))
 }
 
-/// Repeats the request for a part while its failure may pass.
+/// Sends the request for a part, and retries it after a transient failure.
 async fn with_attempts<F>(number: u32, send: impl Fn() -> F) -> Result<Part, StoreOutcome>
 where
     F: Future<Output = StoreOutcome>,
@@ -98,15 +98,15 @@ where
 }
 
 impl Flusher {
-    /// Makes all parts of an object. Returns them in order, with the checksums of its runs.
+    /// Makes all parts of an object. Returns them in order, with the checksums of its stripes.
     pub(super) async fn upload_parts(
         &self,
         source: &Source<'_>,
-        upload: &Begun<'_>,
+        upload: &OpenUpload<'_>,
     ) -> Result<(Vec<Part>, Sums), StoreOutcome> {
-        let parts = runs_of_parts(length_of(source.plan), self.config.bucket.parts_max);
+        let parts = stripes_of_parts(length_of(source.plan), self.config.bucket.parts_max);
         let mut parts: Vec<(Part, Sums)> = futures::stream::iter(Vec::from_iter(parts.zip(1..)))
-            .map(|(runs, number)| self.part(source, upload, number, runs))
+            .map(|(stripes, number)| self.part(source, upload, number, stripes))
             .buffer_unordered(PARTS_IN_FLIGHT)
             .inspect_ok(|_| self.note_progress(source.plan))
             .try_collect()
@@ -119,20 +119,20 @@ impl Flusher {
     async fn part(
         &self,
         source: &Source<'_>,
-        upload: &Begun<'_>,
+        upload: &OpenUpload<'_>,
         number: u32,
-        runs: Range<u32>,
+        stripes: Range<u32>,
     ) -> Result<(Part, Sums), StoreOutcome> {
-        if runs.len() == 1 {
-            return self.run_part(source, upload, number, RunIndex(runs.start)).await;
+        if stripes.len() == 1 {
+            return self.stripe_part(source, upload, number, RunIndex(stripes.start)).await;
         }
-        if let Some(copied) = self.clean_part(source, upload, number, &runs).await? {
+        if let Some(copied) = self.clean_part(source, upload, number, &stripes).await? {
             return Ok(copied);
         }
-        let bytes = source.bytes_of(&runs);
-        let (staged, sums) = self.stage(source, runs.map(RunIndex).collect(), 1).await?;
+        let bytes = source.bytes_of(&stripes);
+        let (staged, sums) = self.stage(source, stripes.map(RunIndex).collect(), 1).await?;
         let length = bytes.end - bytes.start;
-        let from = Copied { key: staged.key(), etag: None, length, bytes: 0..length };
+        let from = CopySource { key: staged.key(), etag: None, length, bytes: 0..length };
         let copied = self.copy_part(upload, number, from).await;
         self.end_upload(staged, true).await;
         match copied {
@@ -143,7 +143,7 @@ impl Flusher {
         }
     }
 
-    /// Makes a staged object of these runs, `in_flight` at a time. The caller ends its upload,
+    /// Makes a staged object of these stripes, `in_flight` at a time. The caller ends its upload,
     /// which deletes the object.
     ///
     /// The key is random and is written once, so a copy from it needs no condition. SeaweedFS would
@@ -151,15 +151,17 @@ impl Flusher {
     pub(super) async fn stage(
         &self,
         source: &Source<'_>,
-        runs: Vec<RunIndex>,
+        stripes: Vec<RunIndex>,
         in_flight: usize,
-    ) -> Result<(Begun<'_>, Sums), StoreOutcome> {
+    ) -> Result<(OpenUpload<'_>, Sums), StoreOutcome> {
         let key = format!("{STAGED}{:032x}", ebb_voter::random());
         let upload = self.begin_upload(&key, &Metadata::new()).await?;
         let fill = async {
             let (parts, sums): (Vec<Part>, Vec<Sums>) =
-                futures::stream::iter(Vec::from_iter(runs.into_iter().zip(1..)))
-                    .map(|(run, number)| self.run_part(source, &upload, number, run))
+                futures::stream::iter(Vec::from_iter(stripes.into_iter().zip(1..)))
+                    .map(|(stripe_index, number)| {
+                        self.stripe_part(source, &upload, number, stripe_index)
+                    })
                     .buffered(in_flight)
                     .inspect_ok(|_| self.note_progress(source.plan))
                     .try_collect()
@@ -181,9 +183,9 @@ impl Flusher {
     /// Copies a part from an object. `ConditionFailed`: the object has changed.
     pub(super) async fn copy_part(
         &self,
-        upload: &Begun<'_>,
+        upload: &OpenUpload<'_>,
         number: u32,
-        from: Copied<'_>,
+        from: CopySource<'_>,
     ) -> Result<Part, StoreOutcome> {
         let (bucket, conditions) = (&self.objects.bucket, self.objects.conditions());
         let condition = from.etag.filter(|_| conditions.part_copy_if_match);
@@ -197,8 +199,9 @@ impl Flusher {
             super::store::outcome(self.objects.health.note(copied).map(|part| part.etag))
         };
         let copied = with_attempts(number, copy).await;
-        // A GET compares the etag of its reply, but a copy without a condition takes any object.
-        // And S3 may have refused the range because the object is shorter now.
+        // Unless the source's etag was checked, a HEAD does that now. A GET checks the etag of its
+        // reply, but a copy without a condition takes any object. And S3 may have refused the range
+        // because the object is shorter now.
         let is_checked = condition.is_some() || !conditions.part_copy && copied.is_ok();
         if let Some(etag) = from.etag.filter(|_| !is_checked) {
             let found = self.objects.head_known(from.key).await.map_err(|e| e.prevents())?;
@@ -210,7 +213,12 @@ impl Flusher {
     }
 
     /// Downloads the bytes of a part and uploads them, once.
-    async fn relay_part(&self, upload: &Begun<'_>, number: u32, from: &Copied<'_>) -> StoreOutcome {
+    async fn relay_part(
+        &self,
+        upload: &OpenUpload<'_>,
+        number: u32,
+        from: &CopySource<'_>,
+    ) -> StoreOutcome {
         let length = (from.bytes.end - from.bytes.start) as usize;
         if length > RELAYED_BYTES_MAX {
             let why = "the S3 server lacks UploadPartCopy, which a file of this size needs";
@@ -233,26 +241,31 @@ impl Flusher {
         super::store::outcome(self.objects.health.note(sent).map(|part| part.etag))
     }
 
-    /// Has S3 copy runs from the file's object. `None`: they aren't clean, or the object has
-    /// changed. Then the nodes may have the bytes in their caches.
+    /// Has S3 copy stripes from the file's object. `None`: the stripes aren't clean, or the object
+    /// has changed. Then the nodes may still have the bytes in their caches.
     async fn clean_part(
         &self,
         source: &Source<'_>,
-        upload: &Begun<'_>,
+        upload: &OpenUpload<'_>,
         number: u32,
-        runs: &Range<u32>,
+        stripes: &Range<u32>,
     ) -> Result<Option<(Part, Sums)>, StoreOutcome> {
-        let Some(base) = source.base_of(runs) else { return Ok(None) };
-        let (bytes, etag) = (source.bytes_of(runs), Etag::new(&base.etag));
-        let from =
-            Copied { key: &base.key, etag: Some(&etag), length: base.length, bytes: bytes.clone() };
+        let Some(base) = source.base_of(stripes) else { return Ok(None) };
+        let (bytes, etag) = (source.bytes_of(stripes), Etag::new(&base.etag));
+        let from = CopySource {
+            key: &base.key,
+            etag: Some(&etag),
+            length: base.length,
+            bytes: bytes.clone(),
+        };
         let part = match self.copy_part(upload, number, from).await {
             Err(StoreOutcome::ConditionFailed) => return Ok(None),
             part => part?,
         };
         let mut sums = Sums::new();
         for start in bytes.clone().step_by(RUN_BYTES as usize) {
-            // If the base ends after the file, the run's last checksum covers other bytes.
+            // If the old object is longer than the file, its last checksum here covers bytes that
+            // aren't copied.
             let is_same = bytes.end == base.length || start + RUN_BYTES <= bytes.end;
             sums.push(match is_same && base.length > RUN_BYTES {
                 true => self.objects.bucket.part_sums(&base.key, &etag, base.length, start).await,
@@ -262,18 +275,21 @@ impl Flusher {
         Ok(Some((part, sums)))
     }
 
-    /// Makes a part of one run.
-    async fn run_part(
+    /// Makes a part of one stripe.
+    async fn stripe_part(
         &self,
         source: &Source<'_>,
-        upload: &Begun<'_>,
+        upload: &OpenUpload<'_>,
         number: u32,
-        run: RunIndex,
+        stripe_index: RunIndex,
     ) -> Result<(Part, Sums), StoreOutcome> {
-        if let Some(copied) = self.clean_part(source, upload, number, &(run.0..run.0 + 1)).await? {
+        if let Some(copied) =
+            self.clean_part(source, upload, number, &(stripe_index.0..stripe_index.0 + 1)).await?
+        {
             return Ok(copied);
         }
-        match with_attempts(number, || self.send_run(source, upload, number, run)).await {
+        match with_attempts(number, || self.send_stripe(source, upload, number, stripe_index)).await
+        {
             Ok(mut part) => {
                 let crcs = std::mem::take(&mut part.crcs);
                 Ok((part, vec![crcs]))
@@ -281,27 +297,29 @@ impl Flusher {
             Err(StoreOutcome::ConditionFailed) => {
                 Err(StoreOutcome::Failed("another program aborted the upload".into()))
             }
-            // The run has no dirty data, so the node wasn't asked to seal it.
-            Err(StoreOutcome::NotSealed) if !source.dirty.contains(&run.0) => {
+            // The stripe has no dirty data, so the node wasn't asked to seal it.
+            Err(StoreOutcome::NotSealed) if !source.dirty.contains(&stripe_index.0) => {
                 Err(StoreOutcome::BaseGone)
             }
             Err(other) => Err(other),
         }
     }
 
-    /// Uploads a run once, from its node. The leader sends what no node has.
-    async fn send_run(
+    /// Makes one attempt to upload a stripe. Its node sends it. The leader itself sends inline
+    /// data, and holes whose group has no node.
+    async fn send_stripe(
         &self,
         source: &Source<'_>,
-        upload: &Begun<'_>,
+        upload: &OpenUpload<'_>,
         number: u32,
-        run: RunIndex,
+        stripe_index: RunIndex,
     ) -> StoreOutcome {
         let Source { plan, map, .. } = *source;
-        let bytes = source.bytes_of(&(run.0..run.0 + 1));
+        let bytes = source.bytes_of(&(stripe_index.0..stripe_index.0 + 1));
         let length = (bytes.end - bytes.start) as u32;
-        let is_hole = !source.dirty.contains(&run.0) && plan.view.valid_bytes() <= bytes.start;
-        let body = match cores::primary_of_run(map, plan.inode, run) {
+        let is_hole =
+            !source.dirty.contains(&stripe_index.0) && plan.view.valid_bytes() <= bytes.start;
+        let body = match cores::primary_of_stripe(map, plan.inode, stripe_index) {
             _ if !plan.is_on_nodes() => plan.target.clone().unwrap_or_default(),
             Some(core) => {
                 let request = Control::UploadPart(UploadPart {
@@ -311,7 +329,7 @@ impl Flusher {
                     key: upload.key().to_owned(),
                     upload_id: upload.id.as_str().to_owned(),
                     part_number: number,
-                    run,
+                    run: stripe_index,
                     length,
                 });
                 return match self.nodes.cores.upload(map, core, &request).await {
@@ -320,11 +338,11 @@ impl Flusher {
                     Err(e) => StoreOutcome::Failed(e.to_string()),
                 };
             }
-            // On the way to zero nodes, groups without dirty data lose their node first.
+            // While the cluster scales to zero, groups without dirty data lose their node first.
             None if is_hole => vec![0; length as usize],
             None => {
                 self.want_nodes();
-                return StoreOutcome::Failed("no data node holds the run's group".into());
+                return StoreOutcome::Failed("no data node holds the stripe's group".into());
             }
         };
         let sent = self.objects.bucket.upload_part(upload.key(), &upload.id, number, body).await;
@@ -341,10 +359,10 @@ mod tests {
     use ebb_dataplane_protocol::FILE_BYTES_MAX;
 
     #[test]
-    fn the_parts_of_any_file_fit_the_limits_of_s3_and_have_each_run_once() {
+    fn the_parts_of_any_file_fit_the_limits_of_s3_and_have_each_stripe_once() {
         let limit = 10_000 * RUN_BYTES;
         for length in [0, 1, RUN_BYTES + 1, limit, limit + 1, 1 << 40, FILE_BYTES_MAX] {
-            let parts: Vec<_> = runs_of_parts(length, 10_000).collect();
+            let parts: Vec<_> = stripes_of_parts(length, 10_000).collect();
             assert!(parts.len() <= 10_000 && parts[0].len() as u64 * RUN_BYTES <= 5 << 30);
             assert!(parts.iter().cloned().flatten().eq(0..RunIndex::count_for(length).max(1)));
             assert_eq!(parts[0].len() == 1, length <= limit);

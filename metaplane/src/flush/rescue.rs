@@ -1,12 +1,13 @@
-//! Stores the dirty ranges of a file whose base object is lost as separate objects (PROTOCOL R36).
+//! Rescues the dirty ranges of a file whose base object is lost, as separate objects (PROTOCOL
+//! R36).
 //!
-//! The nodes upload the runs with dirty data from their pins into one staged object
+//! The nodes upload the stripes with dirty data from their pins into one staged object
 //! (`parts.rs`). Bytes that aren't dirty are zero there. S3 then copies each dirty range, and
 //! nothing else (I4), to `name.conflict-<id>/<offset>-<length>`. Only this inode uses these keys.
-//! Each object comes from an upload that is aborted when in doubt, so nothing takes effect late.
+//! An upload with an unknown outcome is aborted, so none takes effect late.
 
 use super::Flusher;
-use super::parts::{Copied, PARTS_IN_FLIGHT, Source};
+use super::parts::{CopySource, PARTS_IN_FLIGHT, Source};
 use crate::bucket::attributes;
 use crate::nodes::seal::Sealed;
 use ebb_dataplane_protocol::control::StoreOutcome;
@@ -22,37 +23,38 @@ const RANGES_MAX: usize = 10_000;
 const COPY_PART_BYTES: u64 = 1 << 30;
 
 /// The ranges in order, merged where they touch, and cut off at the file's end.
-fn joined(extents: &[ByteRange], size: u64) -> Vec<ByteRange> {
+fn merged(extents: &[ByteRange], size: u64) -> Vec<ByteRange> {
     let mut all: Vec<ByteRange> = extents
         .iter()
         .map(|e| ByteRange { start: e.start, end: e.end.min(size) })
         .filter(|e| e.start < e.end)
         .collect();
     all.sort_unstable_by_key(|e| e.start);
-    let mut joined: Vec<ByteRange> = Vec::new();
+    let mut merged: Vec<ByteRange> = Vec::new();
     for e in all {
-        match joined.last_mut() {
+        match merged.last_mut() {
             Some(last) if e.start <= last.end => last.end = last.end.max(e.end),
-            _ => joined.push(e),
+            _ => merged.push(e),
         }
     }
-    joined
+    merged
 }
 
-/// The runs that include these ranges, in order.
-fn runs_of(ranges: &[ByteRange]) -> Vec<RunIndex> {
-    let mut runs: Vec<u32> = ranges
+/// The stripes that include these ranges, in order.
+fn stripes_of(ranges: &[ByteRange]) -> Vec<RunIndex> {
+    let mut stripes: Vec<u32> = ranges
         .iter()
         .flat_map(|r| (r.start / RUN_BYTES) as u32..=((r.end - 1) / RUN_BYTES) as u32)
         .collect();
-    runs.dedup();
-    runs.into_iter().map(RunIndex).collect()
+    stripes.dedup();
+    stripes.into_iter().map(RunIndex).collect()
 }
 
-/// The position of a file's byte in the object of these runs. A merged range is contiguous there.
-fn place(runs: &[RunIndex], at: u64) -> u64 {
-    let run = (at / RUN_BYTES) as u32;
-    let before = runs.partition_point(|r| r.0 < run) as u64;
+/// The offset of a file's byte in the staged object of these stripes. A merged range is contiguous
+/// there.
+fn staged_offset(stripes: &[RunIndex], at: u64) -> u64 {
+    let stripe = (at / RUN_BYTES) as u32;
+    let before = stripes.partition_point(|r| r.0 < stripe) as u64;
     before * RUN_BYTES + at % RUN_BYTES
 }
 
@@ -64,7 +66,7 @@ impl Flusher {
         sealed: &Sealed,
         map: &ClusterMap,
     ) -> Result<Vec<RescuedRange>, String> {
-        let ranges = joined(&sealed.extents, plan.attr.size);
+        let ranges = merged(&sealed.extents, plan.attr.size);
         if ranges.len() > RANGES_MAX {
             return Err(format!(
                 "another program changed its object, and its {} dirty ranges are too many to store \
@@ -75,15 +77,15 @@ impl Flusher {
         if ranges.is_empty() {
             return Ok(Vec::new());
         }
-        let runs = runs_of(&ranges);
+        let stripes = stripes_of(&ranges);
         let mut dirty_only = plan.clone();
         dirty_only.view.backing = None;
         let source = Source::new(&dirty_only, sealed, map);
-        let staged = self.stage(&source, runs.clone(), PARTS_IN_FLIGHT).await;
+        let staged = self.stage(&source, stripes.clone(), PARTS_IN_FLIGHT).await;
         let (staged, _) = staged.map_err(failed)?;
         let mut copies: Vec<BoxFuture<'_, Result<RescuedRange, StoreOutcome>>> = Vec::new();
         for range in ranges {
-            copies.push(Box::pin(self.copy_range(plan, staged.key(), &runs, range)));
+            copies.push(Box::pin(self.copy_range(plan, staged.key(), &stripes, range)));
         }
         let stored = futures::stream::iter(copies)
             .buffer_unordered(PARTS_IN_FLIGHT)
@@ -100,12 +102,12 @@ impl Flusher {
         Ok(stored)
     }
 
-    /// Copies one dirty range from the staged object to its own.
+    /// Copies one dirty range from the staged object to an object of its own.
     async fn copy_range(
         &self,
         plan: &StorePlan,
         staged: &str,
-        runs: &[RunIndex],
+        stripes: &[RunIndex],
         range: ByteRange,
     ) -> Result<RescuedRange, StoreOutcome> {
         let length = range.end - range.start;
@@ -114,17 +116,17 @@ impl Flusher {
         let metadata = attributes::metadata_of(self.cluster, &self.key, plan);
         let upload = self.begin_upload(&key, &metadata).await?;
         let copy = async {
-            let (from, mut parts) = (place(runs, range.start), Vec::new());
+            let (from, mut parts) = (staged_offset(stripes, range.start), Vec::new());
             let step = match self.objects.conditions().part_copy {
                 true => COPY_PART_BYTES,
                 // Each part goes through the leader's memory.
                 false => RUN_BYTES.max(length.div_ceil(self.config.bucket.parts_max.max(1).into())),
             };
-            let last = runs.last().map_or(0, |run| run.start());
-            let staged_bytes = place(runs, last) + RUN_BYTES.min(plan.attr.size - last);
+            let last = stripes.last().map_or(0, |stripe| stripe.start());
+            let staged_bytes = staged_offset(stripes, last) + RUN_BYTES.min(plan.attr.size - last);
             for (at, number) in (0..length).step_by(step as usize).zip(1..) {
                 let bytes = from + at..from + (at + step).min(length);
-                let part = Copied { key: staged, etag: None, length: staged_bytes, bytes };
+                let part = CopySource { key: staged, etag: None, length: staged_bytes, bytes };
                 parts.push(self.copy_part(&upload, number, part).await?);
             }
             let done = self.objects.bucket.complete_multipart(&key, &upload.id, &parts, &condition);
@@ -136,7 +138,8 @@ impl Flusher {
         Ok(RescuedRange { offset: range.start, length, etag: copied?.as_str().to_owned() })
     }
 
-    /// The condition for the object of a range: it replaces only one of an earlier rescue (I13).
+    /// The condition for writing the object of a range. It may replace only an object of an earlier
+    /// rescue (I13).
     async fn range_condition(
         &self,
         plan: &StorePlan,
@@ -174,17 +177,17 @@ mod tests {
 
     #[test]
     fn every_dirty_byte_is_in_one_range_and_no_other_byte_is() {
-        let found = joined(&[range(50, 60), range(0, 10), range(10, 20), range(55, 70)], 65);
+        let found = merged(&[range(50, 60), range(0, 10), range(10, 20), range(55, 70)], 65);
         assert_eq!(found, [range(0, 20), range(50, 65)]);
-        assert_eq!(joined(&[range(70, 80)], 65), []);
+        assert_eq!(merged(&[range(70, 80)], 65), []);
     }
 
     #[test]
-    fn a_range_is_found_in_the_object_of_its_runs() {
+    fn a_range_is_found_in_the_object_of_its_stripes() {
         let ranges = [range(5, 6), range(3 * RUN_BYTES - 1, 4 * RUN_BYTES + 7)];
-        let runs = runs_of(&ranges);
-        assert_eq!(runs.iter().map(|r| r.0).collect::<Vec<_>>(), [0, 2, 3, 4]);
-        assert_eq!(place(&runs, 5), 5);
-        assert_eq!(place(&runs, 3 * RUN_BYTES - 1), 2 * RUN_BYTES - 1);
+        let stripes = stripes_of(&ranges);
+        assert_eq!(stripes.iter().map(|r| r.0).collect::<Vec<_>>(), [0, 2, 3, 4]);
+        assert_eq!(staged_offset(&stripes, 5), 5);
+        assert_eq!(staged_offset(&stripes, 3 * RUN_BYTES - 1), 2 * RUN_BYTES - 1);
     }
 }

@@ -3,13 +3,13 @@
 //! A round reads the dirty queue from the oldest inode to the youngest that is due. Programs can
 //! make files faster than S3 takes them, and a round that took them all would never end. So it
 //! takes only a share of each *tree*: a volume, or else a top-level directory. The other inodes of
-//! that tree wait for a later round. Each [`Lane`] has a share of its own, so that files which wait
-//! for a full lane don't use it up.
+//! that tree wait for a later round. A tree has a separate share in each [`Lane`], so that files
+//! which wait for a full lane don't use up the share of others.
 
 use super::Flusher;
 use super::flusher::{BATCH_INODES, is_ready};
 use super::lanes::Lane;
-use super::pace::Changed;
+use super::pace::DirtyFile;
 use crate::base::fs_error;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::{FsResult, Time};
@@ -18,14 +18,15 @@ use ebb_voter::raft::clock::now;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// A round takes so many of the oldest inodes of a tree,
+/// A round takes this many of the oldest inodes of a tree.
 const TREE_INODES: u64 = 400;
-/// and one in so many of the others. So reading a long queue costs little for each flushed inode.
-const THEN_ONE_IN: u64 = 64;
-/// A round ends when it has met so many trees.
+/// Of a tree's further inodes, a round takes one in this many. So reading a long queue costs little
+/// for each flushed inode.
+const SAMPLE_ONE_IN: u64 = 64;
+/// A round ends when it has seen this many trees.
 const TREES_MAX: usize = 100_000;
 
-/// The part of the namespace that an inode shares the flushes with.
+/// The unit among which flushes are shared fairly: a volume, or a top-level directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Tree {
     Volume(VolumeId),
@@ -35,7 +36,7 @@ pub(super) enum Tree {
 impl Tree {
     pub(super) fn of(r: Reader<'_>, dirty: &DirtyInode) -> Self {
         match dirty.volume {
-            // The flush reports a damaged record.
+            // An error means a damaged record. It is ignored, because the flush itself reports it.
             VolumeId::NONE => {
                 Self::Directory(r.top_level_directory(dirty.parent).unwrap_or(dirty.parent))
             }
@@ -47,11 +48,11 @@ impl Tree {
 /// Which inodes are due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
-    /// Those that were dirty at this time, unless they are still being written.
+    /// The inodes that were dirty at this time, unless they are still being written.
     Usual(Time),
-    /// All that were dirty at this time, because a node fills up.
-    Pressed(Time),
-    /// All, because a caller waits for them.
+    /// All inodes that were dirty at this time, because a node fills up.
+    UnderPressure(Time),
+    /// All dirty inodes, because a caller waits for them.
     All,
 }
 
@@ -59,7 +60,7 @@ pub(super) enum Urgency {
 #[derive(Debug, Default)]
 pub(super) struct Due {
     pub(super) inodes: Vec<DirtyInode>,
-    /// Those whose store replaces their own object.
+    /// The inodes among them whose upload replaces their own object.
     pub(super) stored_again: Vec<InodeId>,
 }
 
@@ -69,7 +70,7 @@ pub(super) struct Round {
     /// The last entry of the dirty queue that was read.
     after: Option<(Time, InodeId)>,
     /// The number of due inodes of each tree and lane so far.
-    met: HashMap<(Tree, Lane), u64>,
+    due_counts: HashMap<(Tree, Lane), u64>,
     /// The last directory that was looked up, and its tree.
     last_directory: Option<(InodeId, Tree)>,
     /// The time spent on reading the queue.
@@ -86,9 +87,9 @@ impl Round {
 
     /// Counts a due inode of a tree. Returns whether this round takes it.
     fn takes(&mut self, tree: Tree, lane: Lane) -> bool {
-        let met = self.met.entry((tree, lane)).or_default();
-        *met += 1;
-        *met <= TREE_INODES || met.is_multiple_of(THEN_ONE_IN)
+        let due_counts = self.due_counts.entry((tree, lane)).or_default();
+        *due_counts += 1;
+        *due_counts <= TREE_INODES || due_counts.is_multiple_of(SAMPLE_ONE_IN)
     }
 }
 
@@ -96,11 +97,11 @@ impl Flusher {
     /// The round's next batch. It is empty at the end of the round.
     pub(super) async fn next_due(&self, round: &mut Round, urgency: Urgency) -> FsResult<Due> {
         let older_than = match urgency {
-            Urgency::Usual(time) | Urgency::Pressed(time) => time,
+            Urgency::Usual(time) | Urgency::UnderPressure(time) => time,
             Urgency::All => Time(i64::MAX),
         };
         let mut due = Due::default();
-        while due.inodes.len() < BATCH_INODES && round.met.len() < TREES_MAX {
+        while due.inodes.len() < BATCH_INODES && round.due_counts.len() < TREES_MAX {
             let is_at_end = self.voter.step(|_, r| -> FsResult<bool> {
                 let begun = Instant::now();
                 let page = r.dirty_batch(BATCH_INODES, older_than, round.after)?;
@@ -110,7 +111,7 @@ impl Flusher {
                         break;
                     }
                     round.after = Some((dirty.since, dirty.inode));
-                    self.consider(&r, round, urgency, dirty, &mut due);
+                    self.add_if_due(&r, round, urgency, dirty, &mut due);
                 }
                 round.read_time += begun.elapsed();
                 Ok(is_at_end)
@@ -123,7 +124,7 @@ impl Flusher {
     }
 
     /// Adds an inode to `due`, unless it has to wait.
-    fn consider(
+    fn add_if_due(
         &self,
         r: &Reader<'_>,
         round: &mut Round,
@@ -138,11 +139,11 @@ impl Flusher {
         }
         let mut is_stored_again = false;
         if matches!(urgency, Urgency::Usual(_)) {
-            // The flush reports a damaged record.
+            // An error means a damaged record. It is ignored, because the flush itself reports it.
             let is_open = r.is_open_for_writing(inode).unwrap_or(false);
             is_stored_again = r.is_file_at_its_key(inode).unwrap_or(false);
-            let file = Changed { inode, since, is_open, is_stored_again };
-            if self.flushes.pace().holds(file, now(), &self.config.timings) {
+            let file = DirtyFile { inode, since, is_open, is_stored_again };
+            if self.flushes.pace().delays(file, now(), &self.config.timings) {
                 return;
             }
         }

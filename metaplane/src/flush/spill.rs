@@ -1,5 +1,5 @@
 //! Spills: files without a key go to S3 when their data nodes are full (PROTOCOL R89, I11). These
-//! are the files of jobs, and open files without a name.
+//! are the files of jobs, and unlinked files that are still open.
 //!
 //! A spill is a flush to a temporary key. Afterwards the file's data is clean, so nodes may drop it
 //! and fetch it again. The object is deleted with its file. `group_moves` spills, too, if no node
@@ -18,42 +18,43 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A core spills from this pressure on. Automatic sizing adds nodes at 800, and writes of jobs wait
-/// at 900 (R90).
+/// A core spills when its pressure (its share of dirty data) reaches this. Automatic sizing adds
+/// nodes at 800, and writes of jobs wait at 900 (R90).
 const FULL_PERMILLE: u16 = 850;
-/// From this pressure of a memory node on, new files go to devices. Others may still grow.
+/// When a memory node reaches this pressure, new files go to devices. Files that are in memory may
+/// still grow.
 const MEMORY_SHORT_PERMILLE: u16 = 500;
 /// A spill lowers the pressure to this.
 const RELIEVED_PERMILLE: u16 = 700;
-/// Most bytes that one core spills before the leader looks at all cores again.
+/// Most bytes that one core spills before the leader checks all cores again.
 const ROUND_BYTES_MAX: u64 = 1 << 30;
 /// Time that automatic sizing has to bring more nodes, before the first spill.
 const GRACE: Duration = Duration::from_secs(10);
-/// For this time after a spill, the next one has no [`GRACE`].
-const LATELY: Duration = Duration::from_secs(60);
-/// Pause between two looks at the heartbeats.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// A spill within this time after the last one begins without the wait of [`GRACE`].
+const RECENT_SPILL: Duration = Duration::from_secs(60);
+/// Pause between two checks of the nodes' pressure.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Flusher {
-    /// The leader's loop.
+    /// The leader's loop that spills files of full cores.
     pub(crate) async fn run_spills(&self, stop: Stop) {
         if self.config.bucket.read_only {
             return;
         }
         let (mut full_since, mut spilled) = (None, None::<Instant>);
-        while !stop.sleep(LOOK_EVERY).await {
+        while !stop.sleep(POLL_INTERVAL).await {
             let full = self.nodes.liveness.cores_above(FULL_PERMILLE, spilled);
             if full.is_empty() {
                 full_since = None;
                 continue;
             }
             let is_new = full_since.get_or_insert_with(Instant::now).elapsed() < GRACE
-                && spilled.is_none_or(|at| at.elapsed() >= LATELY);
+                && spilled.is_none_or(|at| at.elapsed() >= RECENT_SPILL);
             // Automatic sizing adds no memory nodes.
-            if is_new && self.sizes_itself() && !self.is_any_in_memory(&full) {
+            if is_new && self.is_sizing_automatic() && !self.is_any_in_memory(&full) {
                 continue;
             }
-            let results = join_all(full.iter().map(|(core, stats)| self.relieve(*core, stats)));
+            let results = join_all(full.iter().map(|(core, stats)| self.spill_core(*core, stats)));
             for error in results.await.into_iter().filter_map(Result::err) {
                 tracing::debug!(%error, "a spill failed; retrying");
             }
@@ -72,13 +73,13 @@ impl Flusher {
         self.map().is_ok_and(|map| cores.iter().any(|(core, _)| map.is_in_memory(core.node)))
     }
 
-    fn sizes_itself(&self) -> bool {
+    fn is_sizing_automatic(&self) -> bool {
         let counts = self.voter.peek(|_, r| r.counts());
         matches!(counts, Ok(Ok(c)) if c.sizing.is_some_and(|sizing| !sizing.dry_run))
     }
 
     /// Spills files of a full core, from the groups with the most dirty data.
-    async fn relieve(&self, core: CoreRef, stats: &CoreStats) -> FsResult<()> {
+    async fn spill_core(&self, core: CoreRef, stats: &CoreStats) -> FsResult<()> {
         let map = self.map()?;
         let mut groups = Vec::new();
         for (pg, _) in map.groups().filter(|(_, group)| group.members.contains(&core)) {
@@ -105,11 +106,11 @@ impl Flusher {
         Ok(())
     }
 
-    /// Stores those of the inodes that are in this metadata shard and have no key. Returns how many
+    /// Spills those of the inodes that are in this metadata shard and have no key. Returns how many
     /// failed.
-    pub(crate) async fn spill_own(&self, mut inodes: Vec<InodeId>) -> FsResult<u64> {
-        let look = self.voter.peek(|_, r| inodes.retain(|inode| r.key_of(*inode) == Ok(None)));
-        look.map_err(fs_error)?;
+    pub(crate) async fn spill_in_this_shard(&self, mut inodes: Vec<InodeId>) -> FsResult<u64> {
+        let read = self.voter.peek(|_, r| inodes.retain(|inode| r.key_of(*inode) == Ok(None)));
+        read.map_err(fs_error)?;
         let results = self.flush_batch(inodes, true).await;
         self.note(&results);
         let mut failed = 0;

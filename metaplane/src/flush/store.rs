@@ -1,9 +1,9 @@
 //! Executes one plan of a flush against S3, and finds out its certain outcome.
 //!
-//! I3: a store succeeded only if S3 confirms it or the object has this attempt's nonce. Everything
-//! else is looked up, and what stays in doubt stays unsettled. Data comes from the nodes that hold
-//! it. The leader itself writes only markers, links, and files that are empty or only a body. S3
-//! copies unchanged data.
+//! I3: an upload succeeded only if S3 confirms it, or if the object has this attempt's nonce. Any
+//! other outcome is looked up with a HEAD, and stays unsettled if that doesn't decide it. Data
+//! comes from the nodes that hold it. The leader itself writes only markers, links, empty files and
+//! inline data. S3 copies unchanged data.
 
 use super::Flusher;
 use super::parts::Source;
@@ -26,16 +26,17 @@ use ebb_s3::{Bucket, Checksums, Condition, Conditions, Etag, Metadata, ObjectInf
 use futures::StreamExt;
 use std::time::Duration;
 
-/// While S3 joins the parts of an object, each such time counts as progress.
+/// While S3 completes a multipart upload, progress is reported at this interval.
 const COMPLETE_STEP: Duration = Duration::from_secs(5);
 
-/// How long a flush waits for nodes that cache its bodies.
+/// How long a flush waits for the nodes that it asks to cache inline data.
 const CACHE_WAIT_MAX: Duration = Duration::from_millis(500);
-/// Most bodies of one batch on their way to nodes. Those that arrive together share a synced write.
+/// Most inline files of one batch on their way to nodes. Files that arrive together share a synced
+/// write.
 const CACHES_MAX: usize = 64;
 
-/// Whether S3 refuses a request whose condition is false. Then a late one does no harm. `way`:
-/// `None` for a delete.
+/// Whether a request is *fenced*: it has a condition that the server enforces, so it does no harm
+/// if it arrives late. `way` is `None` for a delete.
 pub(super) fn is_fenced(c: &Conditions, way: Option<Way>, condition: &PutCondition) -> bool {
     let (if_absent, if_match) = match way {
         Some(Way::Own | Way::Put) => (c.put_if_absent, c.put_if_match),
@@ -67,7 +68,7 @@ pub(crate) fn length_of(plan: &StorePlan) -> u64 {
 }
 
 impl Flusher {
-    /// A read-mode grant with the plan's view.
+    /// A read grant with the plan's layout.
     pub(crate) fn plan_grant(&self, plan: &StorePlan, map: &ClusterMap) -> SignedGrant {
         let grant = Grant {
             cluster: self.cluster,
@@ -84,7 +85,7 @@ impl Flusher {
 
     /// The condition to send. If the server doesn't support it, the object is checked first, and a
     /// mismatch returns an error.
-    async fn guard(&self, plan: &StorePlan) -> Result<PutCondition, StoreOutcome> {
+    async fn checked_condition(&self, plan: &StorePlan) -> Result<PutCondition, StoreOutcome> {
         if plan.condition == PutCondition::None || self.is_plan_fenced(plan) {
             return Ok(plan.condition.clone());
         }
@@ -101,14 +102,14 @@ impl Flusher {
         is_fenced(&self.objects.conditions(), Some(plan.way()), &plan.condition)
     }
 
-    /// The bucket for a COPY or a DELETE without a condition. S3 accepts the request only for a few
-    /// seconds, which begin before any leader can have given it up (R32).
+    /// Returns the client for a COPY or a DELETE without a condition. Its signatures are valid only
+    /// for a few seconds, which begin before any leader can have given the request up (R32).
     pub(super) async fn for_unfenced(&self, key: &str, nonce: u128) -> Result<Bucket, String> {
         if !self.objects.conditions().brief_requests {
             return Ok(self.objects.bucket.clone());
         }
-        let brief = self.objects.bucket.brief().ok_or("S3 has not said its time")?;
-        self.confirm(key, nonce).await.map(|()| brief)
+        let short_lived = self.objects.bucket.brief().ok_or("S3 has not said its time")?;
+        self.confirm(key, nonce).await.map(|()| short_lived)
     }
 
     /// Confirms that this process leads, and that no leader has given an attempt up.
@@ -119,8 +120,8 @@ impl Flusher {
         }
     }
 
-    /// The object with a plan's clean bytes. Includes its tags and grants if another program wrote
-    /// it. `None`: it was replaced or removed.
+    /// Reads the metadata of the object that has a plan's clean bytes, with its tags and ACL if
+    /// another program wrote it. `None`: the object was replaced or removed.
     async fn base_of(
         &self,
         plan: &StorePlan,
@@ -148,20 +149,20 @@ impl Flusher {
             return Ok(ours);
         };
         Ok(match self.base_of(plan, base).await? {
-            Some(info) => attributes::joined(&info.metadata, ours, plan),
-            // The store will notice that the object is gone.
+            Some(info) => attributes::merge_metadata(&info.metadata, ours, plan),
+            // The upload itself will notice that the object is gone.
             None => ours,
         })
     }
 
-    /// Stores an object whose body the leader has.
-    pub(crate) async fn store_own(&self, plan: &StorePlan) -> StoreOutcome {
+    /// Uploads an object whose content the leader has: a marker, a link, or inline data.
+    pub(crate) async fn store_from_leader(&self, plan: &StorePlan) -> StoreOutcome {
         let body = plan.target.clone().unwrap_or_default();
         let metadata = match self.metadata_of(plan).await {
             Ok(metadata) => metadata,
             Err(outcome) => return outcome,
         };
-        let sent = match self.guard(plan).await {
+        let sent = match self.checked_condition(plan).await {
             Ok(sent) => sent,
             Err(outcome) => return outcome,
         };
@@ -170,16 +171,19 @@ impl Flusher {
         outcome(self.objects.health.note(put))
     }
 
-    /// Has the nodes cache the bodies that the leader is about to store, so that no later read
-    /// needs S3. A body that no node takes is stored all the same.
-    pub(super) async fn cache_bodies(&self, plans: &[(StorePlan, Sealed)], map: &ClusterMap) {
+    /// Has the nodes cache the inline data that the leader is about to upload, so that later reads
+    /// need no S3. The upload goes ahead even if no node caches the data.
+    pub(super) async fn cache_inline_data(&self, plans: &[(StorePlan, Sealed)], map: &ClusterMap) {
         let mut orders = Vec::new();
         for (plan, _) in plans.iter().filter(|(p, _)| p.view.body_bytes > 0 && !p.is_on_nodes()) {
-            let Some(core) = cores::primary_of_run(map, plan.inode, RunIndex(0)) else { continue };
+            let Some(core) = cores::primary_of_stripe(map, plan.inode, RunIndex(0)) else {
+                continue;
+            };
             let all = ByteRange { start: 0, end: plan.attr.size };
             let request = Control::Warm(self.plan_grant(plan, map), all);
             orders.push(async move {
-                // The timeout of a call would close the connection that uploads use, too.
+                // The call's own timeout is longer than the wait below, because it would close the
+                // connection that uploads use, too.
                 self.nodes.cores.order(map, core, &request, 2 * CACHE_WAIT_MAX).await
             });
         }
@@ -187,12 +191,13 @@ impl Flusher {
         let _ = tokio::time::timeout(CACHE_WAIT_MAX, all).await;
     }
 
-    pub(crate) fn is_bare_marker(&self, plan: &StorePlan) -> bool {
+    pub(crate) fn is_marker_without_metadata(&self, plan: &StorePlan) -> bool {
         plan.attr.kind == FileKind::Directory && self.objects.conditions().bare_markers
     }
 
-    /// Stores a marker on a server that keeps only its name. So any marker at the key will do.
-    pub(crate) async fn store_bare_marker(&self, plan: &StorePlan) -> StoreOutcome {
+    /// Writes a directory marker on a server that keeps no metadata for markers. So an existing
+    /// marker at the key is good enough.
+    pub(crate) async fn store_marker_without_metadata(&self, plan: &StorePlan) -> StoreOutcome {
         match self.objects.head(&plan.key).await {
             Ok(Some(found)) => outcome(Ok(found.etag)),
             Ok(None) => {
@@ -216,15 +221,16 @@ impl Flusher {
         };
         let mut metadata = attributes::metadata_of(self.cluster, &self.key, plan);
         if plan.foreign {
-            metadata = attributes::joined(&base.metadata, metadata, plan);
+            metadata = attributes::merge_metadata(&base.metadata, metadata, plan);
         }
         // The bytes are the same, so their checksums are, too.
         if let Some(known) = Checksums::from_metadata(&base.metadata, base.size) {
             known.write_to(&mut metadata);
         }
         let etag = Etag::new(&backing.etag);
-        // The last step before the copy, so that another program has the least time between them.
-        let sent = match self.guard(plan).await {
+        // This is the last step before the copy, so that another program has the least time to
+        // write between the check and the copy.
+        let sent = match self.checked_condition(plan).await {
             Ok(sent) => Condition::from(&sent),
             Err(outcome) => return outcome,
         };
@@ -250,18 +256,18 @@ impl Flusher {
         }
     }
 
-    /// The item for one small file, and the core that has its run.
+    /// Builds the PUT of one small file, and returns it with the primary of the file's only stripe.
     pub(crate) async fn put_item(
         &self,
         plan: &StorePlan,
         map: &ClusterMap,
     ) -> Result<(CoreRef, PutObject), StoreOutcome> {
-        let Some(core) = cores::primary_of_run(map, plan.inode, RunIndex(0)) else {
+        let Some(core) = cores::primary_of_stripe(map, plan.inode, RunIndex(0)) else {
             self.want_nodes();
             return Err(StoreOutcome::Failed("no data node holds the file's group".into()));
         };
         let metadata = self.metadata_of(plan).await?;
-        let condition = self.guard(plan).await?;
+        let condition = self.checked_condition(plan).await?;
         Ok((
             core,
             PutObject {
@@ -277,8 +283,8 @@ impl Flusher {
         ))
     }
 
-    /// Uploads a batch of small files. Returns one outcome per item. `None`: the node has not said
-    /// them, and may have executed the request wholly or in part.
+    /// Has a core upload a batch of small files. Returns one outcome per item. `None`: the node
+    /// reported no outcomes, and may have executed the request wholly or in part.
     pub(crate) async fn put_batch(
         &self,
         map: &ClusterMap,
@@ -299,8 +305,8 @@ impl Flusher {
         }
     }
 
-    /// Stores an object in parts. Nodes upload dirty parts, and S3 copies unchanged ones. An object
-    /// whose body the leader has gets one part.
+    /// Uploads an object in parts. Nodes upload dirty parts, and S3 copies unchanged ones. An
+    /// object whose content the leader has gets one part.
     pub(crate) async fn store_multipart(
         &self,
         plan: &StorePlan,
@@ -316,7 +322,7 @@ impl Flusher {
             // The upload is logged by now. So a leader that gives the attempt up later aborts it.
             self.confirm(&plan.key, plan.nonce).await.map_err(StoreOutcome::Failed)?;
             let parts = self.upload_parts(&Source::new(plan, sealed, map), &upload).await?;
-            Ok((parts, Condition::from(&self.guard(plan).await?)))
+            Ok((parts, Condition::from(&self.checked_condition(plan).await?)))
         };
         let ((parts, sums), sent) = match ready.await {
             Ok(ready) => ready,
@@ -355,16 +361,18 @@ impl Flusher {
         outcome
     }
 
-    /// Keeps writers that wait for space from giving up, unless this file's last flush failed.
+    /// Counts a step of an upload, which tells writers that wait for space to keep waiting. Steps
+    /// of a file whose last flush failed don't count.
     pub(super) fn note_progress(&self, plan: &StorePlan) {
         if self.flushes.failures.get(&plan.inode).is_none() {
             count(&self.counts.upload_steps);
         }
     }
 
-    /// The certain outcome of a store, looked up in S3 if it was in doubt. Also returns whether the
-    /// request may still be applied later. If S3 refuses the look-up, `outcome` says so afterwards.
-    pub(crate) async fn certain(
+    /// Returns the certain outcome of an upload, which it looks up in S3 if `outcome` is ambiguous.
+    /// Also returns whether S3 may still apply the request later. If S3 refuses the lookup,
+    /// `outcome` is set to that refusal.
+    pub(crate) async fn resolve_outcome(
         &self,
         plan: &StorePlan,
         outcome: &mut StoreOutcome,
@@ -378,14 +386,14 @@ impl Flusher {
         }
         let lost = *outcome == StoreOutcome::Ambiguous;
         count(&self.counts.doubts);
-        let look = Look {
+        let attempt = Look {
             key: &plan.key,
             nonces: &[plan.nonce],
             length,
             condition: &plan.condition,
             definite: !lost,
         };
-        let result = match self.look(&look).await {
+        let result = match self.look(&attempt).await {
             Ok(result) => result,
             Err(FsError::S3Refused(why)) if !lost => {
                 let why = format!("its key has an object that can't be read: {why}");
@@ -414,8 +422,8 @@ impl Flusher {
         }
     }
 
-    /// Checks the object with a file's clean bytes after a flush didn't find it.
-    pub(crate) async fn look_at_base(&self, plan: &StorePlan) -> FsResult<()> {
+    /// Finds out what became of the object with a file's clean bytes, after a flush didn't find it.
+    pub(crate) async fn check_base_object(&self, plan: &StorePlan) -> FsResult<()> {
         let Some(base) = &plan.view.backing else { return Ok(()) };
         let info =
             self.objects.head_known(&base.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
@@ -435,41 +443,43 @@ impl Flusher {
         self.submit_internal(Command::BaseChanged(vec![change])).await.map(drop)
     }
 
-    /// Looks up in S3 what happened to a store.
-    pub(crate) async fn look(&self, look: &Look<'_>) -> FsResult<AttemptResult> {
-        let found = self.objects.head(look.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
+    /// Finds out with a HEAD what happened to an upload.
+    pub(crate) async fn look(&self, attempt: &Look<'_>) -> FsResult<AttemptResult> {
+        let found =
+            self.objects.head(attempt.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let not_done = |why: &str| {
             // A refused request had no effect. A lost one may still be in flight.
-            if look.definite {
+            if attempt.definite {
                 AttemptResult::Failed(why.to_owned())
             } else {
                 AttemptResult::Ambiguous
             }
         };
         let Some(info) = found else {
-            return Ok(match look.condition {
+            return Ok(match attempt.condition {
                 PutCondition::IfMatch(_) => AttemptResult::Missing,
                 _ => not_done("the key was in use, and is free now"),
             });
         };
         let etag = info.etag.as_str().to_owned();
         // Another program's marker may have a body of any length.
-        let is_whole = info.size == look.length || look.key.ends_with('/');
-        if attributes::is_ours(self.cluster, &info, look.nonces) && is_whole {
+        let is_whole = info.size == attempt.length || attempt.key.ends_with('/');
+        if attributes::is_object_of_attempt(self.cluster, &info, attempt.nonces) && is_whole {
             return Ok(AttemptResult::Stored { etag, length: info.size });
         }
-        if matches!(look.condition, PutCondition::IfMatch(e) if *e == etag) {
+        if matches!(attempt.condition, PutCondition::IfMatch(e) if *e == etag) {
             return Ok(not_done("the object is unchanged"));
         }
-        if let Some(found) = self.left_over(look.key, &info)? {
+        if let Some(found) = self.left_over(attempt.key, &info)? {
             return Ok(AttemptResult::LeftOver(found));
         }
-        let object = attributes::foreign(&self.objects.bucket, look.key, &info).await?;
+        let object = attributes::foreign(&self.objects.bucket, attempt.key, &info).await?;
         Ok(AttemptResult::Foreign(object))
     }
 
-    /// Whether an object comes from a late request that was given up. Copies by other programs
-    /// carry Ebbtide's tag, too: only a nonce that was given up for this key is proof.
+    /// Whether an object was written by a late request that this cluster had given up. Ebbtide's
+    /// tag is no proof, because copies by other programs carry it, too. Only a nonce that was given
+    /// up for this key is.
     pub(crate) fn left_over(&self, key: &str, info: &ObjectInfo) -> FsResult<Option<LeftOver>> {
         let Some(tag) = ebb_s3::EbbTag::from_metadata(&info.metadata) else { return Ok(None) };
         if tag.cluster != self.cluster.0 {
@@ -489,12 +499,12 @@ impl Flusher {
     }
 }
 
-/// A store whose outcome is looked up.
+/// An upload whose outcome must be looked up in S3.
 pub(crate) struct Look<'a> {
     pub(crate) key: &'a str,
     pub(crate) nonces: &'a [u128],
     pub(crate) length: u64,
     pub(crate) condition: &'a PutCondition,
-    /// The server refused it: it can't be applied later.
+    /// The server refused the request, so it can't be applied later.
     pub(crate) definite: bool,
 }

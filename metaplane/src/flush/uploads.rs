@@ -16,35 +16,37 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The folder of objects that exist only until S3 has copied their bytes.
 pub(super) const STAGED: &str = ".ebb/stage/";
-/// Most uploads that one sweep looks at. Fewer can be running.
+/// Most uploads that one sweep reads. Fewer uploads than this run at once, so a sweep reaches the
+/// abandoned ones.
 const SWEPT_MAX: usize = 4_096;
 /// Most aborts in flight.
 const CONCURRENCY: usize = 16;
 
 /// The uploads that flushes of this process are using.
 #[derive(Debug, Default)]
-pub(super) struct Running(Mutex<HashSet<Upload>>);
+pub(super) struct RunningUploads(Mutex<HashSet<Upload>>);
 
-impl Running {
+impl RunningUploads {
     fn all(&self) -> MutexGuard<'_, HashSet<Upload>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// An upload in use. If it is dropped before its end, the sweep ends it.
-pub(super) struct Begun<'a> {
-    running: &'a Running,
+/// A multipart upload that a flush is using. If this is dropped before the upload has ended, the
+/// sweep aborts the upload.
+pub(super) struct OpenUpload<'a> {
+    running: &'a RunningUploads,
     logged: Upload,
     pub(super) id: UploadId,
 }
 
-impl Begun<'_> {
+impl OpenUpload<'_> {
     pub(super) fn key(&self) -> &str {
         &self.logged.key
     }
 }
 
-impl Drop for Begun<'_> {
+impl Drop for OpenUpload<'_> {
     fn drop(&mut self) {
         self.running.all().remove(&self.logged);
     }
@@ -56,12 +58,12 @@ impl Flusher {
         &self,
         key: &str,
         metadata: &Metadata,
-    ) -> Result<Begun<'_>, StoreOutcome> {
+    ) -> Result<OpenUpload<'_>, StoreOutcome> {
         let created = self.objects.bucket.create_multipart(key, metadata).await;
         let id = self.objects.health.note(created).map_err(|e| e.prevents())?;
         let logged = Upload { key: key.to_owned(), id: id.as_str().to_owned() };
         self.flushes.uploads.all().insert(logged.clone());
-        let begun = Begun { running: &self.flushes.uploads, logged: logged.clone(), id };
+        let begun = OpenUpload { running: &self.flushes.uploads, logged: logged.clone(), id };
         if let Err(e) = self.submit_internal(Command::UploadBegun(logged)).await {
             self.end_upload(begun, false).await;
             return Err(StoreOutcome::Failed(e.to_string()));
@@ -71,7 +73,7 @@ impl Flusher {
 
     /// Ends an upload: aborts it unless it is complete, and deletes a staged object. Returns
     /// whether the upload can't be completed any more.
-    pub(super) async fn end_upload(&self, upload: Begun<'_>, is_complete: bool) -> bool {
+    pub(super) async fn end_upload(&self, upload: OpenUpload<'_>, is_complete: bool) -> bool {
         self.clean_up(&upload.logged, is_complete).await
     }
 
@@ -105,8 +107,8 @@ impl Flusher {
         Ok(uploads.iter().any(|upload| upload.key == key))
     }
 
-    /// The leader's loop. No delete waits for it: S3 may answer an abort only when the upload's
-    /// parts have arrived.
+    /// The leader's loop that aborts abandoned uploads. It is separate from the loop for deletes,
+    /// because S3 may answer an abort only when the upload's parts have arrived.
     pub(crate) async fn run_upload_sweeps(&self, stop: Stop) {
         while !stop.sleep(self.config.timings.tick()).await {
             if self.objects.owns_bucket()

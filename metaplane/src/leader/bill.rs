@@ -1,4 +1,4 @@
-//! The leader's part of the bill: the census of the data nodes, the lines in the bucket, and
+//! The leader's part of the bill: the usage scan of the data nodes, the lines in the bucket, and
 //! `ebb usage` (R124).
 //!
 //! Each metadata shard has an object for each hour: `.ebb/usage/HOUR-INCARNATION.SHARD`, in JSON.
@@ -19,16 +19,16 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 const PREFIX: &str = ".ebb/usage/";
-/// Largest object of lines that is read.
+/// Largest object with billing lines that is read.
 const BYTES_MAX: u64 = 32 << 20;
-/// Timeout of a page of a core's census.
+/// The timeout for one page of a core's usage scan.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Cores, or objects, that are read at a time.
 const AT_ONCE: usize = 16;
-/// The time between two censuses while a volume has more dirty data than its quota.
-const SOON: Duration = Duration::from_secs(2);
+/// The time between two usage scans while a volume has more dirty data than its quota.
+const OVER_QUOTA_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The first part of an hour's keys. It sorts as the hours do.
+/// The prefix of an hour's keys. The keys sort in the order of the hours.
 fn key_of_hour(hour: u64) -> String {
     format!("{PREFIX}{hour:07}")
 }
@@ -47,7 +47,7 @@ impl Sums {
         }
     }
 
-    /// Sums the smallest jobs up by user, until a reply has room for all lines.
+    /// Merges the smallest jobs into one line for each user, until all lines fit into a reply.
     fn shorten(&mut self) {
         let is_job = |line: &&Line| line.path.starts_with(&format!("/{JOBS_PATH}/"));
         let mut jobs: Vec<Line> = self.0.values().filter(is_job).cloned().collect();
@@ -61,32 +61,39 @@ impl Sums {
 }
 
 impl Service {
-    /// The leader's loop.
-    pub(crate) async fn run_census(&self, stop: Stop) {
+    /// The leader's loop that scans the nodes' usage, and writes past hours to the bucket.
+    pub(crate) async fn run_usage_scans(&self, stop: Stop) {
         let every = Duration::from_millis(self.config.timings.census_ms);
-        while !stop.sleep(if self.users.has_overfull() { every.min(SOON) } else { every }).await {
-            if let Err(e) = self.census().await.and(self.store_past_hours().await) {
-                tracing::debug!(error = %e, "the census failed");
+        while !stop
+            .sleep(if self.users.is_any_over_quota() {
+                every.min(OVER_QUOTA_SCAN_INTERVAL)
+            } else {
+                every
+            })
+            .await
+        {
+            if let Err(e) = self.scan_usage().await.and(self.store_past_hours().await) {
+                tracing::debug!(error = %e, "the usage scan failed");
             }
         }
     }
 
-    async fn census(&self) -> FsResult<()> {
-        let look = self.voter.peek(|_, r| -> FsResult<_> { Ok((r.map()?, r.counts()?.jobs.jobs)) });
-        let (map, jobs) = look.map_err(fs_error)??;
-        let has_users = self.roster()?.version > 0;
+    async fn scan_usage(&self) -> FsResult<()> {
+        let read = self.voter.peek(|_, r| -> FsResult<_> { Ok((r.map()?, r.counts()?.jobs.jobs)) });
+        let (map, jobs) = read.map_err(fs_error)??;
+        let has_users = self.user_table()?.version > 0;
         if jobs == 0 && !has_users {
             return Ok(());
         }
         let cores = map.nodes.iter().flat_map(|node| {
             (0..node.ports.len() as u16).map(|core| CoreRef { node: node.id, core: CoreId(core) })
         });
-        let asked: Vec<_> = cores.map(|core| self.census_of(&map, core)).collect();
+        let asked: Vec<_> = cores.map(|core| self.scan_core(&map, core)).collect();
         let mut answers = futures::stream::iter(asked).buffer_unordered(AT_ONCE);
         let mut volumes: BTreeMap<VolumeId, (Cached, u64)> = BTreeMap::new();
         while let Some((core, files)) = answers.next().await {
             let step = self.voter.step(|_, r| {
-                // Another metadata shard counts a file that isn't here.
+                // A file that this metadata shard doesn't have is counted by the shard that has it.
                 for (volume, file) in
                     files.iter().filter_map(|f| Some((r.volume_of_inode(f.inode).ok()?, f)))
                 {
@@ -98,26 +105,29 @@ impl Service {
                 }
             });
             step.await.map_err(fs_error)?;
-            // A core forgets in the end that a file was deleted, and then takes its old grant.
-            let look = self.voter.peek(|_, r| {
+            // A core eventually forgets that a file was deleted, and then accepts writes under its
+            // old grant. So the grants of deleted files with dirty data are ended again.
+            let read = self.voter.peek(|_, r| {
                 let dirty = files.iter().filter(|file| has_users && file.dirty_bytes > 0);
                 dirty
                     .map(|file| file.inode)
                     .filter(|inode| r.has_deleted(*inode) == Ok(true))
                     .collect()
             });
-            self.end_grants(look.map_err(fs_error)?).await?;
+            self.end_grants(read.map_err(fs_error)?).await?;
         }
         volumes.remove(&VolumeId::NONE);
         let copies = map.pgs.iter().map(|pg| pg.members.len() as u64).max().unwrap_or(0).max(1);
-        self.note_dirty(volumes.iter().map(|(id, (_, dirty))| (*id, dirty / copies)).collect())
-            .await?;
-        let census = volumes.into_iter().map(|(volume, (cached, _))| (volume, cached)).collect();
-        self.submit_internal(Command::Census(census)).await.map(drop)
+        self.record_dirty_bytes(
+            volumes.iter().map(|(id, (_, dirty))| (*id, dirty / copies)).collect(),
+        )
+        .await?;
+        let usage = volumes.into_iter().map(|(volume, (cached, _))| (volume, cached)).collect();
+        self.submit_internal(Command::Census(usage)).await.map(drop)
     }
 
-    /// The files that a core holds. Nobody pays for a core that doesn't answer.
-    async fn census_of(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<Held>) {
+    /// The files that a core holds. A core that doesn't answer adds nothing to the bill.
+    async fn scan_core(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<Held>) {
         let mut next = Some(CensusAt { from: InodeId(0), phase: ebb_voter::random() as u64 });
         let mut files = Vec::new();
         while let Some(at) = next.take() {
@@ -126,8 +136,10 @@ impl Service {
                     files.extend(page.files);
                     next = page.next;
                 }
-                Ok(other) => tracing::warn!(error = %cores::unexpected(core, &other), "no census"),
-                Err(error) => tracing::debug!(%error, "no census"),
+                Ok(other) => {
+                    tracing::warn!(error = %cores::unexpected(core, &other), "no usage scan")
+                }
+                Err(error) => tracing::debug!(%error, "no usage scan"),
             }
         }
         (core, files)
@@ -138,30 +150,33 @@ impl Service {
         Ok(format!("{}-{incarnation}.{shard}", key_of_hour(hour)))
     }
 
-    /// This shard's lines, up to now.
-    pub(crate) async fn own_hours(&self) -> FsResult<Hours> {
+    /// This shard's billing lines, by hour, up to now.
+    pub(crate) async fn shard_billing_lines(&self) -> FsResult<Hours> {
         self.voter.read(|_, r| r.hours(now().max(r.clock()?))).await.map_err(fs_error)?
     }
 
-    /// Puts this shard's lines of one hour into the bucket; `None`: all, because it shuts down.
+    /// Writes this shard's lines of the hour `only` to the bucket. `None` writes all hours, for a
+    /// shutdown.
     pub(crate) async fn store_hours(&self, only: Option<u64>) -> FsResult<()> {
-        if self.config.bucket.read_only || self.roster()?.version == 0 {
+        if self.config.bucket.read_only || self.user_table()?.version == 0 {
             return Ok(());
         }
         if !self.objects.owns_bucket() {
             return Err(ebb_namespace::again("this leader doesn't own the bucket"));
         }
-        for (hour, lines) in self.own_hours().await? {
+        for (hour, lines) in self.shard_billing_lines().await? {
             if only.is_none_or(|only| only == hour) {
                 let body = serde_json::to_vec(&lines).map_err(|e| FsError::Io(e.to_string()))?;
-                self.objects.replace_own(&self.key_of_lines(hour, self.shard.own)?, body).await?;
+                self.objects
+                    .replace_cluster_object(&self.key_of_lines(hour, self.shard.own)?, body)
+                    .await?;
             }
         }
         Ok(())
     }
 
     async fn store_past_hours(&self) -> FsResult<()> {
-        // A read-only cluster keeps its lines.
+        // A read-only cluster can't write to the bucket, so its lines stay in the state machine.
         while !self.config.bucket.read_only
             && let Some(hour) = self.voter.peek(|_, r| r.past_hour()).map_err(fs_error)??
         {
@@ -178,10 +193,11 @@ impl Service {
             let is_asked = |line: &Line| of.is_none_or(|user| user == line.owner);
             lines.into_iter().filter(is_asked).for_each(|line| sums.add(line));
         };
-        // Before the bucket: an hour that moves there meanwhile is then in both, and counts once.
+        // The shards are read before the bucket. An hour that moves to the bucket meanwhile is then
+        // seen in both, and counted once.
         for shard in 0..self.shard.count {
             let hours = match shard == self.shard.own {
-                true => self.own_hours().await?,
+                true => self.shard_billing_lines().await?,
                 false => match self.ask_shard(shard, ShardCall::Hours).await? {
                     ShardReply::Hours(hours) => hours,
                     other => return unexpected(&other),
@@ -213,7 +229,7 @@ impl Service {
     }
 
     async fn read_lines(&self, key: String) -> FsResult<Vec<Line>> {
-        let found = self.objects.read_own(&key, BYTES_MAX).await;
+        let found = self.objects.read_cluster_object(&key, BYTES_MAX).await;
         let Some((bytes, _)) = found.map_err(|e| crate::bucket::fs_error(&e))? else {
             return Ok(Vec::new());
         };

@@ -3,7 +3,7 @@
 //! (R43). All lasting state is in the map, so a new leader plans again and goes on.
 
 use crate::base::{Stop, again, count, fs_error};
-use crate::nodes::members::{Known, Step, Targets, plan};
+use crate::nodes::members::{PlanInput, Step, Targets, plan};
 use crate::nodes::move_queue::Leave;
 use crate::service::Service;
 use ebb_dataplane_protocol::control::{Control, PgHolding};
@@ -17,17 +17,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Pause between two plans unless something happens: a lost node must be replaced soon.
-const LOOK: Duration = Duration::from_millis(200);
+const PLAN_INTERVAL: Duration = Duration::from_millis(200);
 /// Shortest pause between two plans: many heartbeats bring requests at the same time.
-const LOOK_MIN: Duration = Duration::from_millis(5);
-/// Rounds of flushing before a freeze. Data that is written faster is flushed after it.
+const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(5);
+/// Rounds of flushing before a group is frozen. Data that is still dirty then is flushed after the
+/// freeze.
 const ROUNDS_BEFORE_FREEZE: usize = 3;
 /// Pause between two checks of a frozen group.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Pause after a failure.
 const PAUSE_FAILED: Duration = Duration::from_millis(500);
-/// The same for a hand-over that only spreads the primaries: writers wait for each attempt.
-const HAND_OVER_AGAIN: Duration = Duration::from_secs(30);
+/// Pause after a failed hand-over that only balances the primaries. It is long, because writers
+/// wait during each attempt.
+const HAND_OVER_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// Whether S3 has everything that a core holds of a group.
 fn is_clean(holding: &PgHolding) -> bool {
@@ -39,7 +41,7 @@ fn entry(map: &ClusterMap, pg: PgId) -> FsResult<&PgEntry> {
 }
 
 /// Checks that the target cores are in the map: a node may leave while groups move to it.
-pub(crate) fn are_there(map: &ClusterMap, to: &[CoreRef]) -> FsResult<()> {
+pub(crate) fn check_cores_exist(map: &ClusterMap, to: &[CoreRef]) -> FsResult<()> {
     match to.iter().find(|m| map.address(**m).is_none()) {
         Some(m) => Err(FsError::Invalid(format!("no core {} on node {}", m.core, m.node))),
         None => Ok(()),
@@ -47,20 +49,21 @@ pub(crate) fn are_there(map: &ClusterMap, to: &[CoreRef]) -> FsResult<()> {
 }
 
 impl Service {
-    /// The leader's loop.
+    /// The leader's loop that plans and changes the groups' members.
     pub(crate) async fn run_groups(self: &Arc<Self>, stop: Stop) {
         *self.nodes.group_moves.state() = Default::default();
-        while !stop.wait(&self.wakes.members, LOOK).await {
-            if let Err(e) = self.see_to_groups(&stop).await {
+        while !stop.wait(&self.wakes.members, PLAN_INTERVAL).await {
+            if let Err(e) = self.reconcile_groups(&stop).await {
                 tracing::debug!(error = %e, "planning the groups' members failed");
             }
-            if stop.sleep(LOOK_MIN).await {
+            if stop.sleep(PLAN_INTERVAL_MIN).await {
                 return;
             }
         }
     }
 
-    /// The targets of the groups that are not where they should be, and their next steps.
+    /// Returns the wanted members of each group that has other members now, and the groups' next
+    /// steps.
     pub(crate) fn plan_groups(
         &self,
         map: &ClusterMap,
@@ -71,7 +74,7 @@ impl Service {
             (&self.nodes.liveness, Duration::from_millis(self.config.timings.lease_ms));
         let mut moves = self.nodes.group_moves.state();
         moves.paused.retain(|_, until| *until > Instant::now());
-        let known = Known {
+        let known = PlanInput {
             map,
             replicas: self.config.replicas,
             alive: &map
@@ -81,24 +84,27 @@ impl Service {
                 .filter(|n| liveness.is_alive(*n, lease))
                 .collect(),
             cut_off: &cut_offs.iter().map(|c| c.node).collect(),
-            wishes: &liveness.wishes(),
+            membership_requests: &liveness.membership_requests(),
             waiting: &cut_offs.iter().flat_map(|c| &c.waiting).copied().collect(),
-            by_hand: &moves.by_hand,
+            manual_targets: &moves.manual_targets,
             busy: &moves.running.iter().chain(moves.paused.keys()).copied().collect(),
-            whole: &liveness.whole(),
+            fully_replicated: &liveness.fully_replicated(),
             running: moves.running.len(),
             wants_nodes: counts.desired_nodes > 0,
-            still: counts.shutting_down,
+            is_shutting_down: counts.shutting_down,
         };
         let targets = known.targets();
         let steps = plan(&known, &targets);
         (targets, steps)
     }
 
-    /// The nodes that are cut off. A take-over doesn't wait until a silent metadata shard has said
-    /// which groups may get a stand-in: then none may.
+    /// The nodes that are cut off. If a metadata shard doesn't say in time which of their groups
+    /// may get a replacement, all these groups count as waiting. So a silent shard delays no
+    /// take-over.
     async fn lost_nodes(&self, map: &ClusterMap) -> Vec<CutOff> {
-        if let Ok(Ok(known)) = tokio::time::timeout(LOOK * 5, self.nodes.cut_offs(map)).await {
+        if let Ok(Ok(known)) =
+            tokio::time::timeout(PLAN_INTERVAL * 5, self.nodes.cut_offs(map)).await
+        {
             return known;
         }
         let lost = map.nodes.iter().map(|n| n.id).filter(|node| self.nodes.is_cut_off(*node));
@@ -106,13 +112,13 @@ impl Service {
         lost.map(|node| CutOff { node, since_ms: 0, waiting: waiting(node) }).collect()
     }
 
-    /// One plan, and its steps.
-    async fn see_to_groups(self: &Arc<Self>, stop: &Stop) -> FsResult<()> {
-        let asked = self.nodes.group_moves.state().by_hand.clone();
-        let look = self
+    /// Makes one plan, and executes its steps.
+    async fn reconcile_groups(self: &Arc<Self>, stop: &Stop) -> FsResult<()> {
+        let asked = self.nodes.group_moves.state().manual_targets.clone();
+        let read = self
             .voter
             .peek(|_, r| -> FsResult<_> { Ok((r.replication()?, r.map()?, r.counts()?)) });
-        let (now, map, counts) = look.map_err(fs_error)??;
+        let (now, map, counts) = read.map_err(fs_error)??;
         if map.pgs.is_empty() {
             return Ok(());
         }
@@ -120,7 +126,8 @@ impl Service {
         if now != (replicas, min_in_sync) {
             self.submit_internal(Command::SetReplication { replicas, min_in_sync }).await?;
         }
-        let mut new_leads = self.nodes.liveness.wishes().into_iter().flat_map(|(_, w)| w.new_leads);
+        let mut new_leads =
+            self.nodes.liveness.membership_requests().into_iter().flat_map(|(_, w)| w.new_leads);
         if let Some((core, from)) = new_leads.find(|(_, from)| *from == map.version) {
             self.submit_internal(Command::LeadAnew(core, from)).await?;
             tracing::info!(?core, "a core leads its groups anew, to make room in its index");
@@ -130,13 +137,14 @@ impl Service {
         {
             let mut moves = self.nodes.group_moves.state();
             let is_done = |pg: &PgId, to: &[CoreRef]| {
-                !targets.contains_key(pg) || are_there(&map, to).is_err()
+                !targets.contains_key(pg) || check_cores_exist(&map, to).is_err()
             };
-            moves.by_hand.retain(|pg, to| asked.get(pg) != Some(to) || !is_done(pg, to));
+            moves.manual_targets.retain(|pg, to| asked.get(pg) != Some(to) || !is_done(pg, to));
             moves.targets = targets;
         }
         let map = Arc::new(map);
-        let taken = join_all(steps.iter().map(|(pg, step)| self.take_step(&map, *pg, *step, stop)));
+        let taken =
+            join_all(steps.iter().map(|(pg, step)| self.execute_step(&map, *pg, *step, stop)));
         let mut copying = BTreeSet::new();
         for ((pg, step), result) in steps.iter().zip(taken.await) {
             match result {
@@ -150,7 +158,7 @@ impl Service {
             }
         }
         for primary in copying {
-            // It would begin to copy after its next heartbeat.
+            // Without this message, the primary would begin to copy only after its next heartbeat.
             let (nodes, map) = (Arc::clone(&self.nodes), self.map()?);
             tokio::spawn(async move {
                 nodes.order(&map, primary, &Control::AwaitMap(map.version)).await
@@ -159,8 +167,8 @@ impl Service {
         Ok(())
     }
 
-    /// Steps that wait for nodes or for S3 go on in the background.
-    async fn take_step(
+    /// Executes one step. A step that waits for nodes or for S3 continues in the background.
+    async fn execute_step(
         self: &Arc<Self>,
         map: &Arc<ClusterMap>,
         pg: PgId,
@@ -214,7 +222,7 @@ impl Service {
         }
         let (service, map, stop) = (Arc::clone(self), Arc::clone(map), stop.clone());
         tokio::spawn(async move {
-            let result = service.long_step(&map, pg, step, &stop).await;
+            let result = service.run_long_step(&map, pg, step, &stop).await;
             match &result {
                 Ok(()) => count(&service.counts.pg_moves),
                 Err(FsError::Invalid(why)) => {
@@ -231,9 +239,9 @@ impl Service {
             let mut moves = service.nodes.group_moves.state();
             match result {
                 Err(_) if matches!(step, Step::HandOver(_)) && !is_urgent => {
-                    moves.paused.insert(pg, Instant::now() + HAND_OVER_AGAIN);
+                    moves.paused.insert(pg, Instant::now() + HAND_OVER_RETRY_PAUSE);
                 }
-                Err(FsError::Invalid(_)) => drop(moves.by_hand.remove(&pg)),
+                Err(FsError::Invalid(_)) => drop(moves.manual_targets.remove(&pg)),
                 _ => {}
             }
             moves.running.remove(&pg);
@@ -241,26 +249,33 @@ impl Service {
         });
     }
 
-    async fn long_step(&self, map: &ClusterMap, pg: PgId, step: Step, stop: &Stop) -> FsResult<()> {
+    async fn run_long_step(
+        &self,
+        map: &ClusterMap,
+        pg: PgId,
+        step: Step,
+        stop: &Stop,
+    ) -> FsResult<()> {
         let group = entry(map, pg)?;
         if !matches!(step, Step::Lost(_)) && entry(&self.map()?, pg)?.epoch != group.epoch {
-            // The plan is older than the end of the step before.
+            // The plan was made before the previous step ended, so it is outdated.
             return Ok(());
         }
         match (step, group.primary()) {
             (Step::HandOver(to), _) => self.nodes.hand_over(map, pg, group, to).await,
             (Step::Replace(to), None) => {
-                self.nodes.clear_for(map, pg, group, to.as_slice()).await?;
-                self.nodes.hand_windows_over(map, pg, group, to.as_slice()).await?;
+                self.nodes.clear_new_members(map, pg, group, to.as_slice()).await?;
+                self.nodes.transfer_windows(map, pg, group, to.as_slice()).await?;
                 self.set_group(pg, group, to.as_slice()).await
             }
             (Step::Replace(to), Some(lost)) if self.nodes.is_cut_off(lost.node) => {
-                self.nodes.stand_in(map, pg, group, to.as_slice()).await
+                self.nodes.replace_lost_members(map, pg, group, to.as_slice()).await
             }
             (Step::Replace(to), Some(donor)) => {
-                self.replace(map, (pg, donor), to.as_slice(), stop).await
+                self.replace(map, pg, donor, to.as_slice(), stop).await
             }
-            // The target had no room for the copy, or wasn't reached. Flushed data needs no copy.
+            // The target had no space for the copy, or wasn't reached. After a flush, there is no
+            // dirty data to copy.
             (_, Some(primary)) => {
                 self.flush_holding(&self.nodes.holding(map, primary, pg).await?).await;
                 Err(again("the target did not take the copy"))
@@ -269,11 +284,13 @@ impl Service {
         }
     }
 
-    /// Flushes a group, freezes it, flushes the rest, and hands its session windows over.
+    /// Replaces a group's members without a copy: flushes the group, freezes it, flushes the rest,
+    /// and hands its session windows over.
     async fn replace(
         &self,
         map: &ClusterMap,
-        (pg, donor): (PgId, CoreRef),
+        pg: PgId,
+        donor: CoreRef,
         to: &[CoreRef],
         stop: &Stop,
     ) -> FsResult<()> {
@@ -282,7 +299,7 @@ impl Service {
             Some(target) if target == to && !stop.is_set() => Ok(()),
             _ => Err(again("the group has a new target, or the leader is changing")),
         };
-        self.nodes.clear_for(map, pg, group, to).await?;
+        self.nodes.clear_new_members(map, pg, group, to).await?;
         if !group.moving {
             self.submit_internal(Command::PgMoving(pg)).await?;
         }
@@ -294,7 +311,8 @@ impl Service {
             self.flush_holding(&holding).await;
             is_wanted()?;
         }
-        // From here on the donor refuses writes: its journaled freeze is its ack of the new epoch.
+        // From here on the old primary refuses writes. Its journaled freeze is its acknowledgement
+        // of the new epoch.
         self.nodes.order(map, donor, &Control::Freeze(pg, group.epoch)).await?;
         loop {
             is_wanted()?;
@@ -307,7 +325,7 @@ impl Service {
             self.wakes.notices.notify_one();
             tokio::time::sleep(PAUSE).await;
         }
-        self.nodes.hand_windows_over(map, pg, group, to).await?;
+        self.nodes.transfer_windows(map, pg, group, to).await?;
         self.set_group(pg, group, to).await?;
         // The other members applied the same flushes as the primary: their copies are clean.
         let how = |m| match group.members.contains(&m) {
@@ -334,18 +352,21 @@ impl Service {
         }
     }
 
-    /// The leader's loop that makes old members drop the data of their groups. One that is away
-    /// does so when it reads the map after its return.
+    /// The leader's loop that makes old members drop the data of their groups. A member that is
+    /// down drops it when it reads the map after its return.
     pub(crate) async fn run_releases(self: &Arc<Self>, stop: Stop) {
         while !stop.wait(&self.wakes.groups, self.config.timings.tick()).await {
             let releases = std::mem::take(&mut self.nodes.group_moves.state().releases);
             let Ok(map) = self.map() else { continue };
-            join_all(releases.into_iter().map(|release| self.release(&map, release))).await;
-            self.nodes.discard_left_overs(&map).await;
+            join_all(
+                releases.into_iter().map(|(pg, donor, how)| self.release(&map, pg, donor, how)),
+            )
+            .await;
+            self.nodes.discard_stale_groups(&map).await;
         }
     }
 
-    async fn release(&self, map: &ClusterMap, (pg, donor, how): (PgId, CoreRef, Leave)) {
+    async fn release(&self, map: &ClusterMap, pg: PgId, donor: CoreRef, how: Leave) {
         let Ok(group) = entry(map, pg) else { return };
         if map.node(donor.node).is_none() || group.holders().any(|m| m == donor) {
             return;

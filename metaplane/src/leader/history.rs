@@ -22,7 +22,7 @@ impl Service {
         History { now_ms: now_ms(), ..self.history().clone() }
     }
 
-    /// The leader's loop.
+    /// The leader's loop that samples the status.
     pub(crate) async fn run_history(&self, stop: Stop) {
         loop {
             if let Ok(status) = Box::pin(self.status()).await {
@@ -47,13 +47,18 @@ impl Service {
     }
 
     /// Records a new wanted number of nodes.
-    pub(crate) fn decided(&self, from: u32, to: u32, reason: &str, dry_run: bool) {
+    pub(crate) fn record_resize(&self, from: u32, to: u32, reason: &str, dry_run: bool) {
         let reason = reason.to_owned();
         self.history().decide(Decision { at_ms: now_ms(), from, to, reason, dry_run });
     }
 
-    /// The reason for a fixed number. The controller sets one only to start or to wake a cluster.
-    pub(crate) fn why_set(&self, before: &MachineCounts, nodes: u32) -> FsResult<&'static str> {
+    /// Why a fixed number of nodes was set, for the history. The controller sets one only to start
+    /// or to wake a cluster; any other comes from an operator.
+    pub(crate) fn manual_resize_reason(
+        &self,
+        before: &MachineCounts,
+        nodes: u32,
+    ) -> FsResult<&'static str> {
         Ok(match (before.desired_nodes, before.wake_nodes) {
             (0, 0) => "the cluster is new",
             (0, last) if last == nodes && self.nodes.is_wake_wanted(&self.map()?) => {

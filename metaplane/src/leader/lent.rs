@@ -1,5 +1,6 @@
-//! Lent files (docs/PROTOCOL.md, R59): clients have them open for reading, without a handle in the
-//! log. The leader recalls a lent file that has no name any more.
+//! Open leases (docs/PROTOCOL.md, R59): a client may have a file open for reading under a lease,
+//! without a handle in the log. When such a file loses its last name, the leader recalls the open
+//! leases, and then removes the file.
 
 use crate::base::{Stop, fs_error};
 use crate::service::Service;
@@ -19,42 +20,43 @@ const MOVED_AT_ONCE: usize = 200;
 const SESSIONS_EVERY: Duration = Duration::from_secs(1);
 
 impl Service {
-    /// Counts unnamed files that a session may have open without a handle. Stops at `FILES`.
+    /// Counts the unlinked files that a session may have open under a lease. Stops at `FILES`.
     pub(crate) fn lingering(&self) -> FsResult<u64> {
         Ok(self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)??.len() as u64)
     }
 
-    /// Waits until files that were just unlinked are removed, or have handles. After two leases the
-    /// rest count as open.
+    /// Waits until the files that were just unlinked are removed, or have handles. After twice the
+    /// lease time, the remaining files count as open.
     async fn wait_for_lingering(&self) -> FsResult<()> {
         let end = Instant::now() + 2 * LEASE;
-        let look = || self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)?;
-        let first: HashSet<InodeId> = look()?.into_iter().collect();
-        while Instant::now() < end && look()?.iter().any(|file| first.contains(file)) {
-            self.wakes.lent.notify_one();
+        let read = || self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)?;
+        let first: HashSet<InodeId> = read()?.into_iter().collect();
+        while Instant::now() < end && read()?.iter().any(|file| first.contains(file)) {
+            self.wakes.open_leases.notify_one();
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
     }
 
-    /// Frees the keys of removed files that are still open, or lent to a silent client: their
-    /// objects move to temporary keys. Returns the keys that aren't free after `patience` without
-    /// progress. `which` chooses the keys.
+    /// Frees the keys of unlinked files that are still open, with a handle or under the lease of a
+    /// silent client: their objects move to temporary keys. `which` chooses the keys. Returns the
+    /// keys that are still occupied after `timeout` without progress.
     pub(crate) async fn free_old_keys(
         &self,
         term: Option<u64>,
-        patience: Duration,
+        timeout: Duration,
         which: impl Fn(&str) -> bool,
     ) -> FsResult<Vec<String>> {
-        // Most such files were closed a moment ago, and go without a copy.
+        // Most such files were closed a moment ago. After one lease they are removed, and need no
+        // copy.
         let closed_by = Instant::now() + LEASE;
         self.wait_for_lingering().await?;
         let found = self.voter.step(|_, r| r.unlinked_at_old_keys()).await;
         let mut left = found.map_err(fs_error)??;
         left.retain(|_, key| which(key));
         let (mut progressed, mut move_at) = (Instant::now(), closed_by);
-        while !left.is_empty() && progressed.elapsed() < patience {
-            self.still_leads(term)?;
+        while !left.is_empty() && progressed.elapsed() < timeout {
+            self.check_still_leader(term)?;
             if Instant::now() >= move_at {
                 let files: Vec<InodeId> = left.keys().copied().take(MOVED_AT_ONCE).collect();
                 self.flusher.flush_batch(files, true).await;
@@ -72,54 +74,54 @@ impl Service {
         Ok(left.into_values().collect())
     }
 
-    /// The sessions with open files that have no name but an object. `lent`: includes sessions to
-    /// which such files are lent.
-    pub(crate) fn readers_of_unlinked(&self, lent: bool) -> FsResult<Vec<SessionId>> {
-        let look =
+    /// The sessions that have unlinked files open whose objects still exist. With
+    /// `with_open_leases`, also the sessions that have unlinked files open under a lease.
+    pub(crate) fn readers_of_unlinked(&self, with_open_leases: bool) -> FsResult<Vec<SessionId>> {
+        let read =
             self.voter.peek(|_, r| Ok((r.holders_of_unlinked()?, r.lingering(None, FILES)?)));
-        let look: FsResult<_> = look.map_err(fs_error)?;
-        let (holders, lingering) = look?;
+        let read: FsResult<_> = read.map_err(fs_error)?;
+        let (holders, lingering) = read?;
         let mut readers: HashSet<SessionId> = holders.into_iter().collect();
-        if lent && !lingering.is_empty() {
-            readers.extend(self.voter.leases().borrowers_of(&lingering));
+        if with_open_leases && !lingering.is_empty() {
+            readers.extend(self.voter.leases().open_lease_holders_of(&lingering));
         }
         Ok(readers.into_iter().collect())
     }
 
-    /// The leader's loop.
-    pub(crate) async fn run_lent(&self, stop: Stop) {
-        let mut looked = None;
-        while !stop.wait(&self.wakes.lent, self.config.timings.tick()).await {
-            if looked.is_none_or(|at: Instant| at.elapsed() >= SESSIONS_EVERY) {
-                if let Err(e) = self.note_borrowers().await {
-                    tracing::debug!(error = %e, "looking for sessions with lent files failed");
+    /// The leader's loop that removes unlinked files once their open leases are returned.
+    pub(crate) async fn run_open_leases(&self, stop: Stop) {
+        let mut checked = None;
+        while !stop.wait(&self.wakes.open_leases, self.config.timings.tick()).await {
+            if checked.is_none_or(|at: Instant| at.elapsed() >= SESSIONS_EVERY) {
+                if let Err(e) = self.sync_open_lease_holders().await {
+                    tracing::debug!(error = %e, "finding the sessions with open leases failed");
                     continue;
                 }
-                looked = Some(Instant::now());
+                checked = Some(Instant::now());
             }
             if let Err(e) = self.reap(&stop).await {
-                tracing::debug!(error = %e, "removing files without a name failed");
+                tracing::debug!(error = %e, "removing unlinked files failed");
             }
         }
     }
 
-    /// Once per lead, finds the sessions to which earlier leaders may have lent files. Then forgets
-    /// those that have ended.
-    async fn note_borrowers(&self) -> FsResult<()> {
+    /// Once per leadership, finds the sessions that may have open leases from earlier leaders. On
+    /// each call, forgets the sessions that have ended.
+    async fn sync_open_lease_holders(&self) -> FsResult<()> {
         let leases = self.voter.leases();
-        if leases.is_lender_new() {
-            // This read returns after everything committed before this lead is applied.
+        if leases.needs_earlier_open_leases() {
+            // This read returns after everything committed before this leadership is applied.
             let Some(term) = self.voter.leading_term() else { return Ok(()) };
             let sessions = self.voter.read(|_, r| r.borrowers()).await.map_err(fs_error)??;
-            leases.lent_earlier(term, sessions);
+            leases.record_earlier_open_leases(term, sessions);
         }
-        let waited_for = leases.borrowers();
+        let waited_for = leases.open_lease_holders();
         if waited_for.is_empty() {
             return Ok(());
         }
         let live = self.voter.peek(|_, r| r.borrowers()).map_err(fs_error)??;
         let live: HashSet<SessionId> = live.into_iter().collect();
-        // A session that isn't in this list has no lent files.
+        // A session that isn't in this list has no open leases.
         waited_for.difference(&live).for_each(|s| leases.forget(*s));
         Ok(())
     }
@@ -130,7 +132,9 @@ impl Service {
             let page = self.voter.peek(|_, r| r.lingering(after, FILES)).map_err(fs_error)??;
             let Some(last) = page.last() else { break };
             after = Some(*last);
-            let go = self.not_lent_elsewhere(self.voter.leases().may_go(&page)).await?;
+            let go = self
+                .without_open_leases_elsewhere(self.voter.leases().recall_open_leases(&page))
+                .await?;
             if !go.is_empty() {
                 self.submit(Command::Reap(go)).await?;
             }

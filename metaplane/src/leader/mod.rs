@@ -1,8 +1,21 @@
 //! The leader's own work: flushes, notices, deletes, sessions, groups, renames, bucket ownership.
 //!
-//! Each is a loop that wakes on a notification or a tick. It looks in the state for work, does a
-//! bounded part of it, and reports by commands. All lasting state is in the state machine. So a
-//! loop can be stopped at any await, and another leader can resume its work.
+//! Each is a loop that wakes on a notification or a tick. It reads the state, does a bounded part
+//! of the work, and reports by commands. All lasting state is in the state machine. So a loop can
+//! be stopped at any await, and another leader can resume its work.
+//!
+//! When this voter is elected, [`run`] waits for a majority and for the end of the last leader's
+//! leases. Then it starts the loops. After a client is killed with an unlinked file open:
+//!
+//! 1. `sessions.rs` notices that the session isn't renewed, and ends it.
+//! 2. `open_leases.rs` removes the file, since no session has it open under a lease any more.
+//! 3. `run_loop_waker` sees the notices and deletes that this leaves, and wakes their loops in
+//!    [`crate::nodes`] and [`crate::flush`].
+//! 4. `walks.rs` removes the files of the client's jobs, a step at a time.
+//!
+//! `group_moves.rs` and `planner.rs` manage the data nodes, `users.rs` and `bill.rs` the users'
+//! limits and usage. `history.rs` samples the status, and `shutdown.rs` undoes an abandoned
+//! shutdown.
 
 mod bill;
 pub(crate) mod group_moves;
@@ -25,7 +38,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The leadership of one term.
-struct Lead {
+struct Leadership {
     term: u64,
     since: Instant,
     stop: CancellationToken,
@@ -34,7 +47,7 @@ struct Lead {
 }
 
 /// Pause between two checks if nothing happens.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A leader elected within this time after its process started was started with the cluster.
 const STARTING: Duration = Duration::from_secs(30);
@@ -43,15 +56,16 @@ const STARTING: Duration = Duration::from_secs(30);
 const CONFIRM_MAX: Duration = Duration::from_secs(1);
 
 /// Runs the leader's work whenever this voter is elected, until `shutdown`. Each term is a separate
-/// lead, even if the pause between two terms wasn't seen. A leader that reaches no majority stops
-/// at once, since another may lead by now. If none does, it continues when it reaches one.
+/// leadership, even if this task saw no gap between two terms. A leader that reaches no majority
+/// stops serving at once, since another voter may lead by now. If none does, it resumes when it
+/// reaches a majority again.
 pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
     let mut changes = service.voter.changes();
-    let mut lead: Option<Lead> = None;
+    let mut lead: Option<Leadership> = None;
     let began = Instant::now();
-    // A cluster that was shut down resumes when its servers start again. `starting` is cleared when
-    // a leader has handled that, not with the first lead: servers that start one after the other
-    // pass the lead on several times.
+    // A cluster that was shut down resumes when its servers start again. `starting` is cleared only
+    // when a leader has resumed it, not at the first election: while servers start one after the
+    // other, the leader changes several times.
     let was_down = matches!(service.voter.peek(|_, r| r.counts()), Ok(Ok(c)) if c.shutting_down);
     let starting = Arc::new(AtomicBool::new(true));
     loop {
@@ -61,9 +75,9 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
         }
         if let (None, Some(term)) = (&lead, term) {
             let stop = CancellationToken::new();
-            // Clears the state of an earlier lead. Not when the same lead continues:
-            // its proposals may still be applied (a stand-in, R23), and no other voter led
-            // meanwhile.
+            // Clears the state of an earlier leadership. This isn't done when a leadership resumes
+            // in the same term: its proposals may still be applied (a replacement, R23), and no
+            // other voter led meanwhile.
             service.nodes.liveness.clear();
             service.nodes.tally.clear();
             service.voter.leases().lead(service.shard.own, term);
@@ -71,10 +85,10 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
             if let Ok(Ok(stamped)) = service.voter.peek(|_, r| r.clock()) {
                 ebb_voter::raft::clock::begin_at(stamped);
             }
-            lead = Some(Lead { term, since: Instant::now(), stop, serves: false });
+            lead = Some(Leadership { term, since: Instant::now(), stop, serves: false });
         }
         if let Some(lead) = &mut lead {
-            let heard = service.voter.is_heard(lead.since);
+            let heard = service.voter.has_recent_quorum(lead.since);
             if lead.serves && !heard {
                 tracing::warn!(term = lead.term, "no majority of voters in reach; serving stops");
                 service.end_lead(lead);
@@ -94,8 +108,9 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
                 tracing::info!(term = lead.term, "this voter is the leader");
             }
         }
-        // Clients wait for the end of the earlier leader's leases.
+        // Wakes exactly when the earlier leader's leases end, because clients wait for that.
         let left = lead.as_ref().and_then(|lead| LEASE.checked_sub(lead.since.elapsed()));
+        let pause = left.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL));
         tokio::select! {
             () = shutdown.cancelled() => break,
             changed = changes.next() => {
@@ -103,7 +118,7 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
                     break;
                 }
             }
-            () = tokio::time::sleep(left.map_or(LOOK_EVERY, |left| left.min(LOOK_EVERY))) => {}
+            () = tokio::time::sleep(pause) => {}
         }
     }
     if let Some(lead) = lead {
@@ -121,19 +136,19 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
     }
     task!(run_membership);
     task!(nodes.run_notices);
-    task!(run_lent);
+    task!(run_open_leases);
     task!(run_moves);
-    task!(run_waker);
+    task!(run_loop_waker);
     task!(run_volumes);
     task!(run_users);
-    task!(run_census);
+    task!(run_usage_scans);
     task!(run_transfers);
     if service.shard.is_first() {
         // Work that exists once in a cluster.
         task!(run_balance);
         task!(run_sessions);
         task!(run_history);
-        task!(run_roster_store);
+        task!(run_user_table_store);
         task!(run_lost_rights);
         task!(run_shutdown_lease);
         task!(objects.run_owner);
@@ -145,20 +160,20 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
         tokio::spawn(async move { planning.run_planner(stop, &starting).await });
     } else {
         task!(run_follow);
-        task!(run_guests);
+        task!(run_session_sync);
     }
-    let (looks, stop_looks) = (Arc::clone(&service.objects), stop.clone());
-    service.background.spawn(async move { looks.run_looks(stop_looks).await });
+    let (objects, stop_scans) = (Arc::clone(&service.objects), stop.clone());
+    service.background.spawn(async move { objects.run_bucket_scans(stop_scans).await });
     let stores = Arc::clone(service);
     service.background.spawn(async move { stores.run_stores(stop).await });
 }
 
-/// How long commands gather before the loops look for the work that these left. A task that waits
-/// for a loop wakes it at once.
-const GATHER: Duration = Duration::from_millis(10);
+/// How long `run_loop_waker` lets commands accumulate before it checks for the work that they left.
+/// A task that waits for a loop wakes that loop at once.
+const WAKE_DELAY: Duration = Duration::from_millis(10);
 
 impl Service {
-    fn end_lead(&self, lead: &Lead) {
+    fn end_lead(&self, lead: &Leadership) {
         if lead.serves {
             tracing::info!(term = lead.term, "this voter is no longer the leader");
         }
@@ -183,23 +198,24 @@ impl Service {
         };
         if let Err(error) = formatted {
             tracing::warn!(error, "the new leader can't format the state; retrying");
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         false
     }
 
-    /// Whether all leases that an earlier leader gave have ended (R55). Only sessions have any.
+    /// Whether all leases that an earlier leader gave have ended (R55). Without sessions there are
+    /// no leases.
     fn leases_have_ended(&self, since: Instant) -> bool {
         let sessions = self.voter.peek(|_, r| r.session_count());
         matches!(sessions, Ok(Ok(0))) || since.elapsed() >= LEASE
     }
 
-    /// Wakes the loops that have work after commands. Does so once for many commands: each look is
-    /// a scan, which delays the clients' commands.
-    async fn run_waker(self: &Arc<Self>, stop: Stop) {
+    /// Wakes the loops for which commands have left work. It checks once for many commands, because
+    /// each woken loop scans a table, which delays the clients' commands.
+    async fn run_loop_waker(self: &Arc<Self>, stop: Stop) {
         let tick = self.config.timings.tick();
-        while !stop.wait(&self.wakes.stirred, tick).await {
-            if stop.sleep(GATHER).await {
+        while !stop.wait(&self.wakes.applied, tick).await {
+            if stop.sleep(WAKE_DELAY).await {
                 return;
             }
             let Ok(Ok(left)) = self.voter.peek(|_, r| r.left()) else { continue };
@@ -208,7 +224,7 @@ impl Service {
                 (left.notices, &wakes.notices),
                 (left.pending_keys, &wakes.keys),
                 (left.moves, &wakes.moves),
-                (left.lingering, &wakes.lent),
+                (left.lingering, &wakes.open_leases),
                 (left.messages, &wakes.transfers),
             ] {
                 if left > 0 {
@@ -220,7 +236,7 @@ impl Service {
 
     /// Records the leader's address in the membership.
     async fn run_membership(self: &Arc<Self>, stop: Stop) {
-        while let Err(e) = self.voter.note_own_address().await {
+        while let Err(e) = self.voter.update_own_address().await {
             tracing::debug!(error = %e, "noting the leader's address");
             if stop.sleep(Duration::from_millis(500)).await {
                 return;
@@ -228,7 +244,8 @@ impl Service {
         }
     }
 
-    /// Starts the loops that change S3, after it recorded the last leader's doubtful requests.
+    /// Logs the last leader's unanswered S3 requests, and then runs the loops that change the
+    /// bucket.
     async fn run_stores(self: &Arc<Self>, stop: Stop) {
         while let Err(e) = self.flusher.recover().await {
             tracing::debug!(error = %e, "taking over from the last leader");
@@ -236,7 +253,7 @@ impl Service {
                 return;
             }
         }
-        self.objects.settled_in.store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
+        self.objects.recovered_in.store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
         futures::future::join3(
             self.flusher.run_keys(stop.clone()),
             self.flusher.run_upload_sweeps(stop.clone()),

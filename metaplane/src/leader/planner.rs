@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Pause between two rounds.
-const TURN: Duration = Duration::from_millis(200);
+const PLAN_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Service {
-    /// `starting`: the servers have just started, so a cluster that was shut down must resume.
-    /// Cleared after that.
+    /// The leader's loop that runs the planner. `starting` means that the servers have just
+    /// started, so a cluster that was shut down must resume. The first successful round clears it.
     pub(crate) async fn run_planner(self: &Arc<Self>, stop: Stop, starting: &AtomicBool) {
         let Some(planner) = self.config.planner.filter(|_| self.config.nodes > 0) else { return };
-        while !stop.sleep(TURN).await {
+        while !stop.sleep(PLAN_INTERVAL).await {
             match self.plan(planner, starting.load(Ordering::Relaxed)).await {
                 Ok(()) => starting.store(false, Ordering::Relaxed),
                 Err(error) => tracing::debug!(%error, "planning the data nodes failed"),

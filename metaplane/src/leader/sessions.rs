@@ -17,13 +17,15 @@ use std::time::Duration;
 
 const TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
 /// How often to check for expired sessions.
-const LOOK_EVERY: Duration = Duration::from_millis(1_000);
+const POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 
-/// Sessions of tokens that are ended at a time, and the handles of one that needs no turn.
+/// Most sessions of tokens that are ended at once.
 const ENDS_AT_ONCE: usize = 256;
+/// A session with more handles than this takes the lock of [`SessionClock`] for each step.
 const FEW_HANDLES: u32 = 128;
 
-/// The last renewal of each session, and the turn of those that end with many handles.
+/// The last renewal of each session. The second lock lets only one session with many handles end at
+/// a time.
 #[derive(Debug, Default)]
 pub(crate) struct SessionClock(Mutex<HashMap<SessionId, Instant>>, tokio::sync::Mutex<()>);
 
@@ -37,8 +39,8 @@ impl SessionClock {
         self.all().insert(session, Instant::now());
     }
 
-    /// Takes all sessions of the log, and returns those that have expired. The lease of an unknown
-    /// session begins now. Other sessions are forgotten.
+    /// Returns those of `sessions`, all sessions of the state machine, that have expired. The lease
+    /// of a session that is new here begins now. Sessions that aren't in the list are forgotten.
     fn expired(&self, mut sessions: Vec<SessionId>, now: Instant) -> Vec<SessionId> {
         let mut all = self.all();
         *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
@@ -48,11 +50,12 @@ impl SessionClock {
 }
 
 impl Service {
-    /// The leader's loop.
+    /// The leader's loop that ends expired sessions.
     pub(crate) async fn run_sessions(&self, stop: Stop) {
-        // Since an earlier lead, clients have renewed at another leader, or have reached none.
+        // Renewals from an earlier leadership are outdated: since then clients have renewed at
+        // another leader, or have reached none.
         self.sessions.all().clear();
-        while !stop.sleep(LOOK_EVERY).await {
+        while !stop.sleep(POLL_INTERVAL).await {
             if let Err(e) = self.expire().await {
                 tracing::debug!(error = %e, "ending expired sessions failed");
             }
@@ -81,11 +84,12 @@ impl Service {
             let before = handles()?;
             let step = Command::EndSessions(vec![session]);
             if before > Some(FEW_HANDLES) {
-                // One large step at a time, so that other commands get their turn. It doesn't wait
-                // for leases, which a user can keep: all others would wait for this turn.
+                // One large step at a time, so that other commands get in between. The step doesn't
+                // wait for the recall of leases: a user could delay that, and all other sessions
+                // would wait for this lock.
                 let _alone = self.sessions.1.lock().await;
                 self.voter.submit_without_waiting(step).await.map_err(fs_error)?;
-                self.wakes.stirred.notify_one();
+                self.wakes.applied.notify_one();
             } else {
                 self.submit(step).await?;
             }
@@ -98,8 +102,8 @@ impl Service {
 
     /// Ends sessions, and forgets their leases.
     pub(crate) async fn end_sessions(&self, ended: Vec<SessionId>) -> FsResult<()> {
-        // Each token's session has commands of its own. They run together, because each may wait
-        // for leases.
+        // Each session of a token is ended by commands of its own. They run concurrently, because
+        // each may wait for leases.
         let (tokens, keys): (Vec<_>, Vec<_>) = ended.iter().partition(|id| id.is_of_token());
         let ends = tokens.into_iter().map(|session| self.end_in_steps(session));
         let (mut ends, mut result) =
@@ -114,7 +118,7 @@ impl Service {
         for session in ended {
             self.voter.leases().forget(session);
         }
-        self.wakes.lent.notify_one();
+        self.wakes.open_leases.notify_one();
         Ok(())
     }
 }
@@ -124,14 +128,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_expires_a_lease_after_its_renewal_or_after_the_first_look_at_it() {
+    fn a_session_expires_a_lease_after_its_renewal_or_after_it_was_first_seen() {
         let (clock, renewed, unknown) = (SessionClock::default(), SessionId(1), SessionId(2));
         clock.renew(renewed);
         let start = clock.all()[&renewed];
         let expired = |after| clock.expired(vec![renewed, unknown], start + after);
-        assert_eq!(expired(TTL - LOOK_EVERY), []);
+        assert_eq!(expired(TTL - POLL_INTERVAL), []);
         assert_eq!(expired(TTL), [renewed]);
-        assert_eq!(expired(2 * (TTL - LOOK_EVERY)), [renewed]);
+        assert_eq!(expired(2 * (TTL - POLL_INTERVAL)), [renewed]);
         assert_eq!(expired(2 * TTL), [renewed, unknown]);
         assert_eq!(clock.expired(Vec::new(), start), []);
         assert!(clock.all().is_empty(), "ended sessions are forgotten");

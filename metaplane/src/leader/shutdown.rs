@@ -1,5 +1,5 @@
-//! A shutdown lasts only while `ebb down` asks for it, until it is final (PROTOCOL R102). So the
-//! cluster works again after that command was killed.
+//! A shutdown has a lease, which each call of `ebb down` renews until the shutdown is final
+//! (PROTOCOL R102). If that command is killed, the lease ends and the cluster works again.
 
 use crate::base::{Stop, fs_error};
 use crate::service::Service;
@@ -10,20 +10,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard};
 
-/// Pause between two looks at a shutdown.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Pause between two checks of the shutdown's lease.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// When `ebb down` last asked this leader. Locked by each step that begins or ends a shutdown.
+/// When `ebb down` last called this leader. Each step that begins or ends a shutdown holds the
+/// lock.
 #[derive(Debug)]
-pub(crate) struct Asked(Mutex<Instant>);
+pub(crate) struct ShutdownLease(Mutex<Instant>);
 
-impl Default for Asked {
+impl Default for ShutdownLease {
     fn default() -> Self {
         Self(Mutex::new(Instant::now()))
     }
 }
 
-/// A step of `ebb down`. The lease begins anew at its end.
+/// A running call of `ebb down`. Dropping this renews the shutdown's lease.
 pub(crate) struct Step<'a>(MutexGuard<'a, Instant>);
 
 impl Drop for Step<'_> {
@@ -32,26 +33,26 @@ impl Drop for Step<'_> {
     }
 }
 
-impl Asked {
-    /// Waits for other steps, and begins one.
+impl ShutdownLease {
+    /// Waits until no other step runs, and begins one.
     pub(crate) async fn step(&self) -> Step<'_> {
         Step(self.0.lock().await)
     }
 }
 
 impl Service {
-    /// The leader's loop.
+    /// The leader's loop that undoes a shutdown whose lease has ended.
     pub(crate) async fn run_shutdown_lease(&self, stop: Stop) {
-        // A new leader gives a whole lease.
+        // A new leader gives the shutdown a whole new lease.
         drop(self.shutdown.step().await);
-        while !stop.sleep(LOOK_EVERY).await {
-            if let Err(error) = self.undo_forsaken_shutdown().await {
+        while !stop.sleep(POLL_INTERVAL).await {
+            if let Err(error) = self.undo_abandoned_shutdown().await {
                 tracing::debug!(%error, "undoing a shutdown failed; retrying");
             }
         }
     }
 
-    async fn undo_forsaken_shutdown(&self) -> FsResult<()> {
+    async fn undo_abandoned_shutdown(&self) -> FsResult<()> {
         let asked = self.shutdown.0.lock().await;
         let counts = self.voter.peek(|_, r| r.counts()).map_err(fs_error)??;
         if counts.shutting_down && !counts.is_down && asked.elapsed() >= SHUTDOWN_LEASE {
@@ -64,9 +65,10 @@ impl Service {
     /// Undoes a shutdown.
     pub(crate) async fn resume(&self) -> FsResult<()> {
         self.flusher.flushes.all.store(false, Ordering::Release);
-        // Before the bucket was put to sleep, this needs no S3, which may be unavailable.
+        // If the bucket isn't marked as asleep yet, resuming needs no request to S3, which may be
+        // unavailable.
         if !self.objects.owns_bucket() && !self.config.bucket.read_only {
-            self.objects.wake_bucket().await?;
+            self.objects.mark_awake().await?;
         }
         self.shut_others_down(false).await?;
         self.submit_internal(Command::SetShutdown(false)).await.map(drop)

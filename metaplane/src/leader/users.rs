@@ -1,4 +1,5 @@
-//! What each user holds of the leader, and what it gets no more of (R122, R123).
+//! Limits the leader's resources for each user: requests, handles, locks, replies, leases and dirty
+//! data (R122, R123).
 //!
 //! Tables that change with each request are counted once a second, not at each change. So a user
 //! can exceed such a limit by what it gets in one second.
@@ -17,82 +18,84 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// A user's requests that the leader works on. That is a quarter of the log's commands.
+/// Most requests of one user that the leader works on. That is a quarter of `COMMANDS_MAX`.
 const WORKING_MAX: usize = 1_024;
-/// A user's requests that wait for a lock. Each takes its turn for a second.
+/// Most requests of one user that wait for a lock. Each holds its permit for up to a second.
 const WAITING_MAX: usize = 256;
-/// A user's flushes, evictions and bills that run at a time.
+/// Most long admin calls (flushes, evictions, bills) of one user at a time.
 const ERRANDS_MAX: usize = 8;
-/// Open handles of all sessions of a user, in one metadata shard.
+/// Most open handles of all sessions of a user, in one metadata shard.
 const HANDLES_PER_USER_MAX: u64 = 262_144;
-/// Locked ranges of these sessions. Above it they can only unlock whole files.
+/// Most locked ranges of a user's sessions. Above this, they can only unlock whole files.
 const LOCKS_PER_USER_MAX: u64 = 65_536;
-/// Remembered replies of these sessions,
+/// Most remembered replies of a user's sessions.
 const REPLIES_PER_USER_MAX: u64 = 65_536;
-/// above which each session may have only so many unconfirmed changes.
+/// While a user is above [`REPLIES_PER_USER_MAX`], each session may still have this many changes
+/// whose replies it hasn't confirmed.
 const REPLIES_PER_SESSION_MIN: u64 = 16;
 /// A token's session ends if it keeps a delegation for this long after the recall.
 const RECALLED_MAX: Duration = Duration::from_secs(30);
 /// Handles that one step of a scan reads.
 const STEP: usize = 1_000;
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One user's turns.
-pub(crate) struct Turns {
+/// The semaphores that limit one user's concurrent requests.
+pub(crate) struct UserPermits {
     pub(crate) working: Arc<Semaphore>,
     pub(crate) waiting: Arc<Semaphore>,
-    errands: Arc<Semaphore>,
+    long_calls: Arc<Semaphore>,
     /// Locked while a session is opened, so that the count of the user's sessions stays right.
     pub(crate) opening: tokio::sync::Mutex<()>,
 }
 
-impl Turns {
-    /// The right to run one more long piece of work.
-    pub(crate) fn errand(&self) -> FsResult<tokio::sync::OwnedSemaphorePermit> {
+impl UserPermits {
+    /// Takes the permit for one long admin call. Fails if the user runs too many.
+    pub(crate) fn long_call_permit(&self) -> FsResult<tokio::sync::OwnedSemaphorePermit> {
         let why = format!("{ERRANDS_MAX} such commands of this user run already");
-        Arc::clone(&self.errands).try_acquire_owned().map_err(|_| crate::base::again(&why))
+        Arc::clone(&self.long_calls).try_acquire_owned().map_err(|_| crate::base::again(&why))
     }
 }
 
 #[derive(Default)]
-struct State {
-    /// At most one entry for each user of the roster.
-    turns: HashMap<UserId, Arc<Turns>>,
-    /// The sums over each user's sessions.
+struct UsersState {
+    /// At most one entry for each user of the user table.
+    permits: HashMap<UserId, Arc<UserPermits>>,
+    /// For each user, the handles, locks and replies of all its sessions.
     records: HashMap<UserId, SessionRecords>,
-    /// Volumes with more dirty data than their quota, and users whose jobs have. `true`: far more.
-    overfull: HashMap<VolumeId, bool>,
-    /// Recalled delegations of tokens: the stamp, and the time of the first recall.
+    /// The volumes, and the users' job accounts, that have more dirty data than their quota.
+    /// `true`: far more.
+    over_quota: HashMap<VolumeId, bool>,
+    /// The recalled delegations of tokens. Each has its stamp, and the time of its first recall.
     recalled: HashMap<(SessionId, InodeId), (u64, Instant)>,
 }
 
-/// See the head of this file.
+/// What each user holds of the leader's resources.
 #[derive(Default)]
-pub(crate) struct Users(Mutex<State>);
+pub(crate) struct Users(Mutex<UsersState>);
 
 impl Users {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, UsersState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn turns(&self, user: UserId) -> Arc<Turns> {
-        let new = || Turns {
+    pub(crate) fn permits_of(&self, user: UserId) -> Arc<UserPermits> {
+        let new = || UserPermits {
             working: Arc::new(Semaphore::new(WORKING_MAX)),
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
-            errands: Arc::new(Semaphore::new(ERRANDS_MAX)),
+            long_calls: Arc::new(Semaphore::new(ERRANDS_MAX)),
             opening: tokio::sync::Mutex::default(),
         };
-        Arc::clone(self.state().turns.entry(user).or_insert_with(|| Arc::new(new())))
+        Arc::clone(self.state().permits.entry(user).or_insert_with(|| Arc::new(new())))
     }
 
     fn records(&self, user: UserId) -> SessionRecords {
         self.state().records.get(&user).copied().unwrap_or_default()
     }
 
-    /// Refuses an operation that may add a handle or a lock, if its user has the most of those.
+    /// Refuses an operation that may add a handle or a lock, if its user has reached that limit.
     pub(crate) fn check_records(&self, user: UserId, op: &Op) -> FsResult<()> {
         match op {
-            // An unlock in the middle of a range makes two of it.
+            // An unlock may add a record, too: in the middle of a range, it splits the range.
             Op::Lock { lock, .. }
                 if (lock.mode, lock.start, lock.end) != (LockMode::Unlock, 0, u64::MAX)
                     && lock.owner != END_OWNER
@@ -107,8 +110,9 @@ impl Users {
         }
     }
 
-    /// Says `Again` to a change that comes so far after its session's oldest unanswered one, if its
-    /// user has the most remembered replies. The oldest change is never refused.
+    /// Returns `Again` for a change if its user has too many remembered replies, and its sequence
+    /// is at least [`REPLIES_PER_SESSION_MIN`] after the session's oldest unanswered change
+    /// (`distance`). So the oldest change is never refused.
     pub(crate) fn check_replies(&self, user: UserId, distance: u64) -> FsResult<()> {
         match distance >= REPLIES_PER_SESSION_MIN
             && self.records(user).replies >= REPLIES_PER_USER_MAX
@@ -118,14 +122,14 @@ impl Users {
         }
     }
 
-    pub(crate) fn has_overfull(&self) -> bool {
-        !self.state().overfull.is_empty()
+    pub(crate) fn is_any_over_quota(&self) -> bool {
+        !self.state().over_quota.is_empty()
     }
 
-    /// Refuses a grant to write in a volume whose dirty data is over its quota. Its clients don't
-    /// commit what they write, so the sizes of its files don't show it.
+    /// Refuses a write grant in a volume whose dirty data exceeds its quota. Clients that write
+    /// without a commit don't change the files' sizes, so the usual quota check misses them.
     pub(crate) fn check_dirty(&self, volume: VolumeId) -> FsResult<()> {
-        match self.state().overfull.contains_key(&quota_account(volume)) {
+        match self.state().over_quota.contains_key(&quota_account(volume)) {
             true => Err(FsError::QuotaExceeded),
             false => Ok(()),
         }
@@ -133,14 +137,15 @@ impl Users {
 }
 
 impl Service {
-    /// Takes the dirty bytes of each volume from a census. Ends the grants in a volume that has
-    /// just gone far over its quota: its clients may have collected them while it was empty.
-    pub(super) async fn note_dirty(&self, dirty: Vec<(VolumeId, u64)>) -> FsResult<()> {
+    /// Records each volume's dirty bytes, as found by a usage scan. Ends the write grants in a
+    /// volume that has just gone far over its quota: its clients may have collected them while it
+    /// was empty.
+    pub(super) async fn record_dirty_bytes(&self, dirty: Vec<(VolumeId, u64)>) -> FsResult<()> {
         let mut sums: HashMap<VolumeId, u64> = HashMap::new();
         for (volume, bytes) in dirty.into_iter().filter(|(_, bytes)| *bytes > 0) {
             *sums.entry(quota_account(volume)).or_default() += bytes;
         }
-        let look = self.voter.peek(|_, r| {
+        let read = self.voter.peek(|_, r| {
             let over = sums.into_iter().filter_map(|(id, bytes)| {
                 let is_far =
                     r.is_far_over(id, 0) || r.is_over_quota(id, bytes.saturating_sub(FAR_BYTES));
@@ -148,8 +153,8 @@ impl Service {
             });
             over.collect::<HashMap<_, _>>()
         });
-        let mut over = look.map_err(fs_error)?;
-        let before = std::mem::replace(&mut self.users.state().overfull, over.clone());
+        let mut over = read.map_err(fs_error)?;
+        let before = std::mem::replace(&mut self.users.state().over_quota, over.clone());
         over.retain(|id, is_far| *is_far && before.get(id) != Some(&true));
         let mut from = None;
         while !over.is_empty() {
@@ -172,26 +177,28 @@ impl Service {
         Ok(())
     }
 
-    /// Refuses a session to a user who has too many. The caller has locked [`Turns::opening`].
+    /// Refuses a session to a user who has too many. The caller has locked
+    /// [`UserPermits::opening`].
     pub(crate) fn check_sessions(&self, user: UserId) -> FsResult<()> {
-        let look = self.voter.peek(|_, r| -> FsResult<bool> {
+        let read = self.voter.peek(|_, r| -> FsResult<bool> {
             let (size, used) = (SESSIONS_MAX as usize, r.session_count()? as usize);
             let own = || r.holders().map(|all| all.iter().filter(|s| s.1.user == user).count());
             Ok(has_room(size, used, used) || has_room(size, used, own()?))
         });
-        match look.map_err(fs_error)?? {
+        match read.map_err(fs_error)?? {
             true => Ok(()),
             false => Err(FsError::NotPermitted("this user has too many sessions".into())),
         }
     }
 
-    /// The warning for `ebb status` while the table of bodies takes no more of some user's files.
-    pub(crate) fn bodies_warning(&self) -> FsResult<Option<String>> {
+    /// The warning for `ebb status` while the table of inline data refuses further files of some
+    /// user.
+    pub(crate) fn inline_data_warning(&self) -> FsResult<Option<String>> {
         let crowded = self.voter.peek(|_, r| r.crowded_bodies()).map_err(fs_error)??;
         let Some(CrowdedBodies { bytes, largest }) = crowded else { return Ok(None) };
-        let roster = self.roster()?;
+        let table = self.user_table()?;
         let share = largest.and_then(|(user, bytes)| {
-            Some(format!(", {} MiB of them for {}", bytes >> 20, roster.user_of(user)?.name))
+            Some(format!(", {} MiB of them for {}", bytes >> 20, table.user_of(user)?.name))
         });
         Ok(Some(format!(
             "the metadata servers hold {} MiB of small files that S3 doesn't have{}. Further small \
@@ -202,7 +209,7 @@ impl Service {
         )))
     }
 
-    /// Notes the recall of a delegation, if a token has it.
+    /// Records when a delegation was first recalled, if its holder is a token's session.
     pub(crate) fn note_recall(&self, holder: SessionId, dir: InodeId) {
         if holder.is_of_token()
             && let Ok(Ok(Some(stamp))) = self.voter.peek(|_, r| r.stamp_of(holder, dir))
@@ -214,18 +221,18 @@ impl Service {
         }
     }
 
-    /// The leader's loop.
+    /// The leader's loop that counts what each user holds, and ends sessions that ignore a recall.
     pub(crate) async fn run_users(&self, stop: Stop) {
-        while !stop.sleep(LOOK_EVERY).await {
-            if let Err(e) = self.look_at_users().await {
+        while !stop.sleep(POLL_INTERVAL).await {
+            if let Err(e) = self.check_users().await {
                 tracing::debug!(error = %e, "counting what users hold failed");
             }
         }
     }
 
-    async fn look_at_users(&self) -> FsResult<()> {
-        let roster = self.roster()?;
-        if roster.version == 0 {
+    async fn check_users(&self) -> FsResult<()> {
+        let table = self.user_table()?;
+        if table.version == 0 {
             return Ok(());
         }
         let sessions = self.voter.peek(|_, r| r.holders()).map_err(fs_error)??;
@@ -238,32 +245,33 @@ impl Service {
         }
         self.users.state().records = records;
         let users: Vec<_> = sessions.iter().map(|(id, holder, _)| (*id, holder.user)).collect();
-        self.voter.leases().share_out(&users);
-        for session in self.keep_recalled_names()? {
+        self.voter.leases().enforce_user_shares(&users);
+        for session in self.overdue_delegation_holders()? {
             tracing::warn!(%session, "the session ends, because it doesn't return a delegation");
             let close = Request::Session(SessionCall::Close(session));
             match self.shard.is_first() {
                 true => self.end_sessions(vec![session]).await?,
-                false => drop(self.request_shard(0, &close, LOOK_EVERY).await?),
+                false => drop(self.request_shard(0, &close, POLL_INTERVAL).await?),
             }
         }
         Ok(())
     }
 
-    /// The sessions that have kept a delegation for too long.
-    fn keep_recalled_names(&self) -> FsResult<HashSet<SessionId>> {
-        let look = self.voter.peek(|_, r| {
+    /// Repeats the recalls of delegations, and returns the sessions that have ignored one for too
+    /// long.
+    fn overdue_delegation_holders(&self) -> FsResult<HashSet<SessionId>> {
+        let read = self.voter.peek(|_, r| {
             let recalled = &mut self.users.state().recalled;
             recalled
                 .retain(|(holder, dir), (stamp, _)| r.stamp_of(*holder, *dir) == Ok(Some(*stamp)));
             // The reply with the first recall may have been lost.
             recalled
                 .keys()
-                .for_each(|(holder, dir)| _ = self.voter.leases().want_names(*holder, *dir));
+                .for_each(|(holder, dir)| _ = self.voter.leases().recall_delegation(*holder, *dir));
             let late = recalled.iter().filter(|(_, (_, since))| since.elapsed() >= RECALLED_MAX);
             late.map(|((holder, _), _)| *holder).collect()
         });
-        look.map_err(fs_error)
+        read.map_err(fs_error)
     }
 }
 
@@ -283,9 +291,9 @@ mod tests {
         let sessions = Vec::from_iter((1..=41).map(|n| (SessionId(n), user_of(n))));
         let watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
         let take = |session: SessionId| {
-            leases.share_out(&sessions);
+            leases.enforce_user_shares(&sessions);
             leases.watch(session, &watch);
-            leases.lend(session, &files, STEP).map_or(0, |(_, lent)| lent)
+            leases.grant_open(session, &files, STEP).map_or(0, |(_, leased)| leased)
         };
         assert_eq!((2..=41).map(SessionId).map(take).sum::<usize>(), 1_500_000);
         assert_eq!(take(SessionId(1)), STEP);

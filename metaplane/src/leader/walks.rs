@@ -11,10 +11,10 @@ use ebb_voter::raft::clock::now;
 const STEP: u32 = 500;
 
 impl Service {
-    /// The leader's loop.
+    /// The leader's loop that advances the walks.
     pub(crate) async fn run_moves(&self, stop: Stop) {
         let tick = self.config.timings.tick() * 4;
-        *self.stalls_added.lock().await = awake::stalled();
+        *self.stall_time_added.lock().await = awake::stalled();
         while !stop.wait(&self.wakes.moves, tick).await {
             if let Err(e) = self.step_moves(&stop).await {
                 tracing::debug!(error = %e, "a walk over many files failed; retrying");
@@ -40,10 +40,10 @@ impl Service {
         Ok(())
     }
 
-    /// Adds the time of new stalls of this leader to the holds of jobs, which are times of the
-    /// log (R101).
+    /// Extends the holds of jobs by the time for which this leader has stalled since the last call
+    /// (R101). A hold ends at a time of the log's clock, which runs on during a stall.
     pub(crate) async fn extend_holds(&self) -> FsResult<()> {
-        let mut added = self.stalls_added.lock().await;
+        let mut added = self.stall_time_added.lock().await;
         let stalled = awake::stalled();
         let ms = stalled.saturating_sub(*added).as_millis() as u64;
         if ms > 0 && self.voter.peek(|_, r| r.counts()).map_err(fs_error)??.jobs.jobs > 0 {

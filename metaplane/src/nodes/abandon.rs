@@ -2,9 +2,9 @@
 //! operator's consent, removes the node (PROTOCOL R24). Files of jobs are given up without that
 //! consent, after some seconds (R91).
 //!
-//! The state machine decides everything. This module collects the report and repeats the commands
-//! until nothing of the node is left. If it stops in between, some files are given up but no group:
-//! the node may still come back with the rest.
+//! The state machine decides everything. This module collects the report, and repeats the commands
+//! until nothing of the node is left. If the leader stops in between, some files are given up, but
+//! the node keeps its groups: it may still come back with the remaining files.
 
 use super::Nodes;
 use crate::base::{Stop, again, fs_error};
@@ -22,24 +22,25 @@ const NAMED_MAX: usize = 1_000;
 /// Inodes of one command: each may have handles to end.
 const BATCH: usize = 100;
 /// How long to wait for files whose S3 requests are in flight.
-const PATIENCE: Duration = Duration::from_secs(60);
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(50);
-/// Pause between two looks for nodes that are cut off.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Pause between two checks for nodes that are cut off.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Nodes {
     /// The leader's loop that gives up files of jobs whose only node is lost (R91).
     pub(crate) async fn run_job_losses(&self, stop: Stop) {
         let mut rounds = BTreeMap::new();
-        while !stop.sleep(LOOK_EVERY).await {
-            if let Err(error) = self.look_for_job_losses(&mut rounds).await {
+        while !stop.sleep(POLL_INTERVAL).await {
+            if let Err(error) = self.check_job_losses(&mut rounds).await {
                 tracing::debug!(%error, "giving up files of jobs failed; retrying");
             }
         }
     }
 
-    /// `rounds`: when files of each node were last given up.
-    async fn look_for_job_losses(&self, rounds: &mut BTreeMap<NodeId, Instant>) -> FsResult<()> {
+    /// Gives up the job files of each node that has been cut off for long enough. `rounds` has the
+    /// time at which that was last done for a node.
+    async fn check_job_losses(&self, rounds: &mut BTreeMap<NodeId, Instant>) -> FsResult<()> {
         let (map, wait) = (self.map()?, Duration::from_millis(CUT_OFF_WAIT_MS));
         rounds.retain(|_, at| at.elapsed() < wait);
         for node in map.nodes.iter().map(|n| n.id) {
@@ -54,7 +55,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Gives up the files of jobs whose only copy a node may have, if the node is cut off.
+    /// If a node is cut off, gives up the job files whose only copy it may have, in all metadata
+    /// shards.
     pub(crate) async fn give_up_jobs_on(&self, node: NodeId) -> FsResult<()> {
         let map = self.map()?;
         let Some((_, cut_off)) = self.cut_off(node).await? else { return Ok(()) };
@@ -68,12 +70,12 @@ impl Nodes {
     /// Gives up this metadata shard's files of jobs whose only copy a lost node may have.
     pub(crate) async fn give_up_job_files(&self, node: NodeId, cut_off: u64) -> FsResult<()> {
         let mut files = 0;
-        for batch in Vec::from_iter(self.held_by(node, cut_off)?).chunks(BATCH) {
+        for batch in Vec::from_iter(self.inodes_only_on(node, cut_off)?).chunks(BATCH) {
             let mut inodes = batch.to_vec();
-            let look = self.voter.step(|_, r| {
+            let read = self.voter.step(|_, r| {
                 inodes.retain(|inode| r.attr(*inode).is_ok_and(|(attr, _)| attr.in_job));
             });
-            look.await.map_err(fs_error)?;
+            read.await.map_err(fs_error)?;
             if !inodes.is_empty() {
                 files += inodes.len();
                 self.submit_internal(Command::AbandonInodes { node, cut_off, inodes }).await?;
@@ -98,7 +100,8 @@ impl Nodes {
             ))
         };
         let wait = self.lease_wait();
-        // Held until the end: data that the node took in now would be lost, too.
+        // The node is barred from a lease until the end, because new data that it accepted would be
+        // lost, too.
         let bar = match yes {
             true => Some(self.liveness.bar(node, wait).ok_or_else(alive)?),
             false => None,
@@ -142,7 +145,7 @@ impl Nodes {
         cut_off: u64,
         yes: bool,
     ) -> FsResult<AbandonReport> {
-        let mut held = self.held_by(node, cut_off)?;
+        let mut held = self.inodes_only_on(node, cut_off)?;
         let report = self.report(&held)?;
         if !yes {
             return Ok(report);
@@ -154,9 +157,9 @@ impl Nodes {
                 let inodes = batch.to_vec();
                 self.submit_internal(Command::AbandonInodes { node, cut_off, inodes }).await?;
             }
-            held = self.held_by(node, cut_off)?;
+            held = self.inodes_only_on(node, cut_off)?;
             if !held.is_empty() {
-                if begun.elapsed() > PATIENCE {
+                if begun.elapsed() > IN_FLIGHT_TIMEOUT {
                     return Err(again("files are still being stored in S3; try again"));
                 }
                 self.wakes.keys.notify_one();
@@ -177,7 +180,7 @@ impl Nodes {
     }
 
     /// Inodes whose only copy a node may have.
-    fn held_by(&self, node: NodeId, cut_off: u64) -> FsResult<BTreeSet<InodeId>> {
+    fn inodes_only_on(&self, node: NodeId, cut_off: u64) -> FsResult<BTreeSet<InodeId>> {
         let found = self.voter.peek(|_, r| -> FsResult<_> {
             let mut found = BTreeSet::new();
             for (pg, _) in r.map()?.only_on(node) {

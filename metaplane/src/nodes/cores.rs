@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 
 /// The timeout to connect and authenticate.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// While a core uploads, it is asked for a sign of life at this interval, with this timeout.
+/// While a core uploads, it is pinged at this interval, with this timeout.
 const PING_EVERY: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(50);
 /// The timeout of a call for uploads. The node itself ends each upload much sooner.
@@ -45,13 +45,13 @@ pub(crate) enum CoreError {
 }
 
 /// The connection to one core, and the calls for large uploads on it.
-struct Slot {
+struct CoreConnection {
     connection: tokio::sync::Mutex<Option<(String, Connection)>>,
     parts: Semaphore,
     large_puts: Semaphore,
 }
 
-impl Default for Slot {
+impl Default for CoreConnection {
     fn default() -> Self {
         let [parts, large_puts] = [LARGE_CALLS_MAX; 2].map(Semaphore::new);
         Self { connection: Default::default(), parts, large_puts }
@@ -61,7 +61,7 @@ impl Default for Slot {
 /// The connections to all cores.
 pub(crate) struct Cores {
     identity: Identity,
-    slots: Mutex<HashMap<CoreRef, Arc<Slot>>>,
+    slots: Mutex<HashMap<CoreRef, Arc<CoreConnection>>>,
 }
 
 impl Cores {
@@ -69,9 +69,10 @@ impl Cores {
         Self { identity, slots: Mutex::new(HashMap::new()) }
     }
 
-    fn slot(&self, map: &ClusterMap, core: CoreRef) -> Arc<Slot> {
+    fn slot(&self, map: &ClusterMap, core: CoreRef) -> Arc<CoreConnection> {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        // The map of a long upload lacks the nodes that have joined since.
+        // A slot in use stays: a long upload passes an old map, which lacks the nodes that have
+        // joined since.
         slots.retain(|s, slot| map.node(s.node).is_some() || Arc::strong_count(slot) > 1);
         Arc::clone(slots.entry(core).or_default())
     }
@@ -114,8 +115,8 @@ impl Cores {
         }
     }
 
-    /// Sends a request for uploads. Only the node knows how slow its link to S3 is, so the call
-    /// waits as long as the core answers other requests.
+    /// Sends a request that makes a core upload to S3. Only the node knows how slow its link to S3
+    /// is, so the call waits as long as the core answers pings.
     pub(crate) async fn upload(
         &self,
         map: &ClusterMap,
@@ -163,7 +164,7 @@ pub(crate) fn unexpected(core: CoreRef, reply: &ControlReply) -> CoreError {
     CoreError::Refused { core, why: format!("unexpected reply: {reply:?}") }
 }
 
-/// The primaries of all runs below `limit`. Groups without a member have none.
+/// The primaries of all stripes below the offset `limit`. Groups without a member have none.
 pub(crate) fn primaries(
     map: &ClusterMap,
     inode: ebb_dataplane_protocol::InodeId,
@@ -174,10 +175,11 @@ pub(crate) fn primaries(
         return found;
     }
     let mut seen = 0;
-    for run in 0..RunIndex::count_for(limit) {
-        found.extend(primary_of_run(map, inode, RunIndex(run)));
+    for stripe in 0..RunIndex::count_for(limit) {
+        found.extend(primary_of_stripe(map, inode, RunIndex(stripe)));
         seen += 1;
-        // After so many runs, nearly every group was met. Asking all groups is always correct.
+        // After so many stripes, nearly every group has occurred. Asking all groups is always
+        // correct.
         if seen > map.pgs.len() * 16 {
             found.extend(map.pgs.iter().filter_map(|pg| pg.primary()));
             break;
@@ -186,11 +188,11 @@ pub(crate) fn primaries(
     found
 }
 
-/// The primary of a run.
-pub(crate) fn primary_of_run(
+/// The primary of a stripe.
+pub(crate) fn primary_of_stripe(
     map: &ClusterMap,
     inode: ebb_dataplane_protocol::InodeId,
-    run: RunIndex,
+    stripe: RunIndex,
 ) -> Option<CoreRef> {
-    map.pg_of(inode, ChunkIndex(run.0 * RUN_CHUNKS))?.1.primary()
+    map.pg_of(inode, ChunkIndex(stripe.0 * RUN_CHUNKS))?.1.primary()
 }

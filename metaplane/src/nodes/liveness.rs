@@ -1,4 +1,5 @@
-//! The data nodes' heartbeats, in memory, and which nodes are *cut off* (PROTOCOL R23, I5).
+//! The data nodes' heartbeats, in memory, and which nodes are *cut off*: their lease has certainly
+//! ended (PROTOCOL R23, I5).
 //!
 //! A lease counts from when its heartbeat was sent. The leader records the heartbeat's arrival
 //! before it reads the map for the reply. So the lease has ended when lease + drift have passed
@@ -6,9 +7,9 @@
 //! know the leases that the last one gave, and counts from its own start. Its own stalls don't
 //! count (R101).
 //!
-//! While groups of a node get a stand-in, the node is *barred*: a lease given between the decision
-//! and the new epoch would be under the old map. Silence has no other effect: only the node itself
-//! or an operator can declare it gone.
+//! While groups of a node get a replacement, the node is *barred* from new leases: a lease given
+//! between the decision and the new epoch would be under the old map. Silence has no other effect:
+//! only the node itself or an operator can declare it gone.
 
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::Wishes;
@@ -26,17 +27,17 @@ const PRESSURE_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The last heartbeat of a node.
 #[derive(Clone, Debug)]
-pub(crate) struct Heard {
+pub(crate) struct LastHeartbeat {
     pub(crate) at: Instant,
     /// When the last heartbeat arrived. A slow leader may not have answered that one yet.
     pub(crate) arrived: Instant,
     pub(crate) boot: u128,
-    /// The node is a memory node, which gets no room from a flush.
+    /// The node is a memory node. A flush frees no space there.
     pub(crate) is_in_memory: bool,
     pub(crate) map_version: MapVersion,
     pub(crate) stats: Vec<CoreStats>,
     pub(crate) dirty_groups: Vec<PgId>,
-    pub(crate) wishes: Wishes,
+    pub(crate) membership_requests: Wishes,
     /// The last S3 error, with its age in ms when the heartbeat was sent.
     pub(crate) s3_error: Option<(String, u64)>,
     /// The node's last S3 request failed.
@@ -50,75 +51,88 @@ pub(crate) struct Heard {
 struct Lease {
     /// Lease + drift after this time, the node's last lease has ended.
     from: Instant,
-    /// The state machine's sequence, read after that end.
-    over: Option<u64>,
-    /// The same for other metadata shards.
-    over_elsewhere: BTreeMap<u8, u64>,
-    /// Number of stand-ins that are being decided.
+    /// The state machine's sequence, read after the lease had ended.
+    sequence_at_expiry: Option<u64>,
+    /// The sequences of the other metadata shards, read after the lease had ended.
+    sequence_elsewhere: BTreeMap<u8, u64>,
+    /// The number of [`LeaseBar`]s. While it is above zero, the node gets no lease.
     barred: u32,
 }
 
 #[derive(Debug)]
-struct Table {
-    /// The start of this leadership, and its number.
+struct LivenessTable {
+    /// When this leadership began. `term` counts the leaderships of this process.
     since: Instant,
     term: u64,
-    heard: HashMap<NodeId, Heard>,
+    heartbeats: HashMap<NodeId, LastHeartbeat>,
     leases: HashMap<NodeId, Lease>,
     /// The leader of the first metadata shard reported that nodes are almost full.
-    pressed: bool,
-    /// It reported that a memory node is half full.
+    is_under_pressure: bool,
+    /// The leader of the first metadata shard reported that a memory node is half full.
     is_memory_short: bool,
 }
 
 /// The heartbeats and leases of all nodes.
 #[derive(Debug)]
-pub(crate) struct Liveness(Mutex<Table>);
+pub(crate) struct Liveness(Mutex<LivenessTable>);
 
 impl Default for Liveness {
     fn default() -> Self {
-        let (heard, leases) = (HashMap::new(), HashMap::new());
-        let (since, pressed, is_memory_short) = (Instant::now(), false, false);
-        Self(Mutex::new(Table { since, term: 0, heard, leases, pressed, is_memory_short }))
+        let (heartbeats, leases) = (HashMap::new(), HashMap::new());
+        let (since, is_under_pressure, is_memory_short) = (Instant::now(), false, false);
+        Self(Mutex::new(LivenessTable {
+            since,
+            term: 0,
+            heartbeats,
+            leases,
+            is_under_pressure,
+            is_memory_short,
+        }))
     }
 }
 
-impl Table {
+impl LivenessTable {
     fn lease(&mut self, node: NodeId) -> &mut Lease {
         let from = self.since;
-        let lease = || Lease { from, over: None, over_elsewhere: BTreeMap::new(), barred: 0 };
+        let lease = || Lease {
+            from,
+            sequence_at_expiry: None,
+            sequence_elsewhere: BTreeMap::new(),
+            barred: 0,
+        };
         self.leases.entry(node).or_insert_with(lease)
     }
     fn renew(&mut self, node: NodeId) {
         let lease = self.lease(node);
-        (lease.from, lease.over) = (Instant::now(), None);
-        lease.over_elsewhere.clear();
+        (lease.from, lease.sequence_at_expiry) = (Instant::now(), None);
+        lease.sequence_elsewhere.clear();
     }
-    fn silent(&self, node: NodeId) -> Duration {
+    fn silent_for(&self, node: NodeId) -> Duration {
         self.leases.get(&node).map_or(self.since, |l| l.from).elapsed()
     }
 }
 
 /// While this exists, the node gets no lease.
 #[derive(Debug)]
-pub(crate) struct Bar<'a> {
+pub(crate) struct LeaseBar<'a> {
     liveness: &'a Liveness,
     node: NodeId,
     term: u64,
 }
 
-impl Bar<'_> {
-    /// Whether the leadership in which it was made still lasts.
+impl LeaseBar<'_> {
+    /// Whether the leadership in which this bar was made still lasts.
     pub(crate) fn holds(&self) -> bool {
         self.liveness.table().term == self.term
     }
-    /// Bars the node for the rest of this leadership: the new epoch may still come.
+    /// Bars the node for the rest of this leadership, because a command with an unknown outcome may
+    /// still begin the new epoch.
     pub(crate) fn keep(self) {
         std::mem::forget(self);
     }
 }
 
-impl Drop for Bar<'_> {
+impl Drop for LeaseBar<'_> {
     fn drop(&mut self) {
         let mut table = self.liveness.table();
         if table.term == self.term {
@@ -129,7 +143,7 @@ impl Drop for Bar<'_> {
 }
 
 impl Liveness {
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, LivenessTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -138,7 +152,7 @@ impl Liveness {
         let mut table = self.table();
         table.since = Instant::now();
         table.term += 1;
-        table.heard.clear();
+        table.heartbeats.clear();
         table.leases.clear();
     }
 
@@ -154,78 +168,87 @@ impl Liveness {
     }
 
     /// How long this leader has led.
-    pub(crate) fn leads_for(&self) -> Duration {
+    pub(crate) fn leadership_age(&self) -> Duration {
         self.table().since.elapsed()
     }
 
     /// Notes that a node's process lives, before its heartbeat is answered (R101).
     pub(crate) fn arrived(&self, node: NodeId, boot: u128) {
-        if let Some(heard) = self.table().heard.get_mut(&node).filter(|h| h.boot == boot) {
-            heard.arrived = Instant::now();
+        if let Some(heartbeats) = self.table().heartbeats.get_mut(&node).filter(|h| h.boot == boot)
+        {
+            heartbeats.arrived = Instant::now();
         }
     }
 
-    /// Records a heartbeat. Returns the one before it.
-    pub(crate) fn heard(&self, node: NodeId, what: Heard) -> Option<Heard> {
-        self.table().heard.insert(node, what)
+    /// Records a heartbeat. Returns the node's previous heartbeat.
+    pub(crate) fn record_heartbeat(
+        &self,
+        node: NodeId,
+        what: LastHeartbeat,
+    ) -> Option<LastHeartbeat> {
+        self.table().heartbeats.insert(node, what)
     }
 
-    /// The requests for their groups that nodes sent with their last heartbeats.
-    pub(crate) fn wishes(&self) -> Vec<(NodeId, Wishes)> {
+    /// The membership changes that the nodes requested with their last heartbeats.
+    pub(crate) fn membership_requests(&self) -> Vec<(NodeId, Wishes)> {
         let table = self.table();
-        let some = table.heard.iter().filter(|(_, h)| h.wishes != Wishes::default());
-        some.map(|(node, h)| (*node, h.wishes.clone())).collect()
+        let some =
+            table.heartbeats.iter().filter(|(_, h)| h.membership_requests != Wishes::default());
+        some.map(|(node, h)| (*node, h.membership_requests.clone())).collect()
     }
 
     /// The cores whose groups have complete copies at all members, with the map version at which
     /// they reported that.
-    pub(crate) fn whole(&self) -> BTreeMap<CoreRef, MapVersion> {
-        let mut whole = BTreeMap::new();
-        for (node, h) in &self.table().heard {
+    pub(crate) fn fully_replicated(&self) -> BTreeMap<CoreRef, MapVersion> {
+        let mut fully_replicated = BTreeMap::new();
+        for (node, h) in &self.table().heartbeats {
             for (core, _) in h.stats.iter().enumerate().filter(|(_, s)| s.members_syncing == 0) {
-                whole.insert(CoreRef { node: *node, core: CoreId(core as u16) }, h.map_version);
+                fully_replicated
+                    .insert(CoreRef { node: *node, core: CoreId(core as u16) }, h.map_version);
             }
         }
-        whole
+        fully_replicated
     }
 
     /// A node registered with a new process: forgets the heartbeats of its last one. The node will
     /// soon ask for a lease.
     pub(crate) fn registered(&self, node: NodeId, boot: u128) {
         let mut table = self.table();
-        if table.heard.get(&node).is_some_and(|h| h.boot != boot) {
-            table.heard.remove(&node);
+        if table.heartbeats.get(&node).is_some_and(|h| h.boot != boot) {
+            table.heartbeats.remove(&node);
         }
         if table.lease(node).barred == 0 {
             table.renew(node);
         }
     }
 
-    /// How long a node has been cut off, and the sequence that was read since. `None`: it may have
-    /// a lease. `wait` is lease + drift.
+    /// Returns how long a node has been cut off, and the sequence that [`Liveness::record_expiry`]
+    /// has recorded, if any. `None`: the node may still have a lease. `wait` is lease + drift.
     pub(crate) fn cut_off(&self, node: NodeId, wait: Duration) -> Option<(Duration, Option<u64>)> {
         let table = self.table();
-        let since = table.silent(node).checked_sub(wait)?;
-        Some((since, table.leases.get(&node).and_then(|l| l.over)))
+        let since = table.silent_for(node).checked_sub(wait)?;
+        Some((since, table.leases.get(&node).and_then(|l| l.sequence_at_expiry)))
     }
 
-    /// Stores the state machine's sequence, read after [`Liveness::cut_off`] reported the node. The
-    /// first one stays. Returns `None` if the node is back.
-    pub(crate) fn over_at(&self, node: NodeId, wait: Duration, sequence: u64) -> Option<u64> {
+    /// Records the state machine's sequence, read after [`Liveness::cut_off`] reported the node.
+    /// Only the first call records its sequence, and all calls return that one. `None`: the node is
+    /// back.
+    pub(crate) fn record_expiry(&self, node: NodeId, wait: Duration, sequence: u64) -> Option<u64> {
         let mut table = self.table();
-        if table.silent(node) < wait {
+        if table.silent_for(node) < wait {
             return None;
         }
-        Some(*table.lease(node).over.get_or_insert(sequence))
+        Some(*table.lease(node).sequence_at_expiry.get_or_insert(sequence))
     }
 
-    /// The same sequence of another metadata shard.
-    pub(crate) fn over_elsewhere(&self, node: NodeId, shard: u8) -> Option<u64> {
-        self.table().leases.get(&node)?.over_elsewhere.get(&shard).copied()
+    /// The sequence that [`Liveness::record_expiry_elsewhere`] has recorded for another metadata
+    /// shard.
+    pub(crate) fn sequence_elsewhere(&self, node: NodeId, shard: u8) -> Option<u64> {
+        self.table().leases.get(&node)?.sequence_elsewhere.get(&shard).copied()
     }
 
-    /// [`Liveness::over_at`] of another metadata shard.
-    pub(crate) fn over_elsewhere_at(
+    /// [`Liveness::record_expiry`] of another metadata shard.
+    pub(crate) fn record_expiry_elsewhere(
         &self,
         node: NodeId,
         wait: Duration,
@@ -233,16 +256,17 @@ impl Liveness {
         sequence: u64,
     ) -> Option<u64> {
         let mut table = self.table();
-        if table.silent(node) < wait {
+        if table.silent_for(node) < wait {
             return None;
         }
-        Some(*table.lease(node).over_elsewhere.entry(shard).or_insert(sequence))
+        Some(*table.lease(node).sequence_elsewhere.entry(shard).or_insert(sequence))
     }
 
-    /// Records what the first metadata shard reports. Only that one gets heartbeats.
-    pub(crate) fn report(&self, pressed: bool, is_memory_short: bool) {
+    /// Records the nodes' pressure as the first metadata shard reports it. Only that shard gets
+    /// heartbeats.
+    pub(crate) fn record_pressure(&self, is_under_pressure: bool, is_memory_short: bool) {
         let mut table = self.table();
-        (table.pressed, table.is_memory_short) = (pressed, is_memory_short);
+        (table.is_under_pressure, table.is_memory_short) = (is_under_pressure, is_memory_short);
     }
 
     /// Whether the first metadata shard has reported a memory node that is half full.
@@ -250,35 +274,35 @@ impl Liveness {
         self.table().is_memory_short
     }
 
-    /// Bars a node that is cut off. `None`: it isn't.
-    pub(crate) fn bar(&self, node: NodeId, wait: Duration) -> Option<Bar<'_>> {
+    /// Bars a node from new leases. `None`: the node isn't cut off, and so can't be barred.
+    pub(crate) fn bar(&self, node: NodeId, wait: Duration) -> Option<LeaseBar<'_>> {
         let mut table = self.table();
-        if table.silent(node) < wait {
+        if table.silent_for(node) < wait {
             return None;
         }
         table.lease(node).barred += 1;
-        Some(Bar { liveness: self, node, term: table.term })
+        Some(LeaseBar { liveness: self, node, term: table.term })
     }
 
     /// Whether a node sent a heartbeat within `limit`.
     pub(crate) fn is_alive(&self, node: NodeId, limit: Duration) -> bool {
-        self.table().heard.get(&node).is_some_and(|h| h.arrived.elapsed() <= limit)
+        self.table().heartbeats.get(&node).is_some_and(|h| h.arrived.elapsed() <= limit)
     }
 
     /// Whether a node reported no dirty data and no pins, under this map or a newer one.
     pub(crate) fn is_clean(&self, node: NodeId, map: MapVersion) -> bool {
-        self.table().heard.get(&node).is_some_and(|h| {
+        self.table().heartbeats.get(&node).is_some_and(|h| {
             h.map_version >= map
                 && h.dirty_groups.is_empty()
                 && h.stats.iter().all(|c| c.dirty_bytes == 0 && c.pins == 0)
         })
     }
 
-    /// Groups in which a node reported dirty data though this map gives them to others. The data is
-    /// left from before they got a stand-in.
-    pub(crate) fn left_over(&self, map: &ClusterMap) -> Vec<(NodeId, PgId)> {
+    /// The groups in which a node reported dirty data, although this map gives them to other nodes.
+    /// The data is left from before the groups got a replacement.
+    pub(crate) fn stale_groups(&self, map: &ClusterMap) -> Vec<(NodeId, PgId)> {
         let table = self.table();
-        let current = table.heard.iter().filter(|(_, h)| h.map_version >= map.version);
+        let current = table.heartbeats.iter().filter(|(_, h)| h.map_version >= map.version);
         let dirty = current.flat_map(|(node, h)| h.dirty_groups.iter().map(|pg| (*node, *pg)));
         dirty
             .filter(|(node, pg)| {
@@ -289,12 +313,12 @@ impl Liveness {
     }
 
     /// Whether dirty data fills a node so far that it must be flushed before it is due.
-    pub(crate) fn pressed(&self) -> bool {
+    pub(crate) fn is_under_pressure(&self) -> bool {
         let table = self.table();
-        if table.pressed {
+        if table.is_under_pressure {
             return true;
         }
-        let lately = table.heard.values().filter(|h| h.at.elapsed() <= PRESSURE_AGE_MAX);
+        let lately = table.heartbeats.values().filter(|h| h.at.elapsed() <= PRESSURE_AGE_MAX);
         let mut stats = lately.filter(|h| !h.is_in_memory).flat_map(|h| &h.stats);
         stats.any(|c| c.pressure_permille >= PRESSURE_PERMILLE)
     }
@@ -306,7 +330,7 @@ impl Liveness {
         since: Option<Instant>,
     ) -> Vec<(CoreRef, CoreStats)> {
         let mut full = Vec::new();
-        for (node, h) in &self.table().heard {
+        for (node, h) in &self.table().heartbeats {
             if h.at.elapsed() <= PRESSURE_AGE_MAX && Some(h.at) > since {
                 let cores = (0..).map(|i| CoreRef { node: *node, core: CoreId(i) });
                 full.extend(cores.zip(h.stats.iter().copied()));
@@ -318,17 +342,17 @@ impl Liveness {
 
     /// Dirty bytes of all nodes.
     pub(crate) fn dirty_bytes(&self) -> u64 {
-        self.table().heard.values().flat_map(|h| &h.stats).map(|c| c.dirty_bytes).sum()
+        self.table().heartbeats.values().flat_map(|h| &h.stats).map(|c| c.dirty_bytes).sum()
     }
 
     /// Whether a node's last S3 request failed.
     pub(crate) fn is_s3_failing(&self, node: NodeId) -> bool {
-        self.table().heard.get(&node).is_some_and(|h| h.s3_failing)
+        self.table().heartbeats.get(&node).is_some_and(|h| h.s3_failing)
     }
 
     /// A node's state, for `ebb status`.
     pub(crate) fn status(&self, node: NodeId, name: String) -> NodeStatus {
-        match self.table().heard.get(&node) {
+        match self.table().heartbeats.get(&node) {
             Some(h) => {
                 let age = h.at.elapsed().as_millis() as u64;
                 NodeStatus {
@@ -380,8 +404,8 @@ mod tests {
     fn no_lease_is_given_while_a_stand_in_is_under_way() {
         let l = Liveness::default();
         let wait = Duration::ZERO;
-        assert_eq!(l.over_at(NODE, wait, 7), Some(7));
-        assert_eq!(l.over_at(NODE, wait, 9), Some(7), "the first one stays");
+        assert_eq!(l.record_expiry(NODE, wait, 7), Some(7));
+        assert_eq!(l.record_expiry(NODE, wait, 9), Some(7), "the first one stays");
         let (a, b) = (l.bar(NODE, wait).expect("cut off"), l.bar(NODE, wait).expect("twice"));
         drop(a);
         l.registered(NODE, 1);

@@ -2,13 +2,14 @@
 //! gets the known state and returns at most one step per group. Each step makes a new epoch, and
 //! the next round sees its result.
 //!
-//! Failures come first. If a primary is cut off, an in-sync member in contact succeeds it. A member
+//! Failures come first. If a primary is cut off, an in-sync member in contact takes over. A member
 //! that is cut off, or that its primary can't reach, is removed. No member is removed while the
-//! primary isn't in contact, since it may be the last one. Then come planned changes: the best
-//! nodes for a group become its members, and the best of them its primary. New members are copied
-//! to before old ones leave, so the number of copies never drops. Nothing has to be flushed.
+//! primary isn't in contact, since that member may have the last copy. Then come planned changes:
+//! the best nodes for a group become its members, and the best of them its primary. New members get
+//! their copy before old ones leave, so the number of copies never drops. Nothing has to be
+//! flushed.
 //!
-//! A group with one copy moves in the same steps, and a clean group is an empty copy. Only where no
+//! A group with one copy moves in the same steps; if it is clean, its copy is empty. Only where no
 //! copy can be made is the primary replaced: see [`Step::Replace`].
 
 use ebb_dataplane_protocol::replica::{Wish, Wishes};
@@ -28,7 +29,7 @@ pub(crate) type Targets = BTreeMap<PgId, Vec<CoreRef>>;
 
 /// The state that a plan is based on.
 #[derive(Debug)]
-pub(crate) struct Known<'a> {
+pub(crate) struct PlanInput<'a> {
     pub(crate) map: &'a ClusterMap,
     /// Wanted members of a group whose pool has no number of its own.
     pub(crate) replicas: u8,
@@ -36,23 +37,26 @@ pub(crate) struct Known<'a> {
     pub(crate) alive: &'a BTreeSet<NodeId>,
     /// Nodes whose leases have ended (R23).
     pub(crate) cut_off: &'a BTreeSet<NodeId>,
-    /// The requests that primaries sent.
-    pub(crate) wishes: &'a [(NodeId, Wishes)],
-    /// Groups of which a node that is cut off may have the only copy of some data (R24).
+    /// The membership changes that primaries have requested.
+    pub(crate) membership_requests: &'a [(NodeId, Wishes)],
+    /// Groups that must wait for a node that is cut off, because it may have the only copy of some
+    /// data (R24).
     pub(crate) waiting: &'a BTreeSet<PgId>,
     /// Targets that an operator has asked for.
-    pub(crate) by_hand: &'a Targets,
+    pub(crate) manual_targets: &'a Targets,
     /// Groups whose last step is under way, or has just failed: only their failures are handled.
     pub(crate) busy: &'a BTreeSet<PgId>,
-    /// Cores whose groups have complete copies, as of these maps. At other cores a freeze would
-    /// wait for the copying, and writers for the freeze.
-    pub(crate) whole: &'a BTreeMap<CoreRef, MapVersion>,
+    /// The primaries whose groups have complete copies at all members, each with the map version of
+    /// that report. At any other primary, a freeze would wait for the copying, and writers for the
+    /// freeze.
+    pub(crate) fully_replicated: &'a BTreeMap<CoreRef, MapVersion>,
     /// Number of groups whose step is under way.
     pub(crate) running: usize,
-    /// The cluster wants nodes. Otherwise groups only leave them.
+    /// The wanted number of nodes is above zero. Otherwise groups leave their nodes and get no new
+    /// ones.
     pub(crate) wants_nodes: bool,
     /// The cluster is shutting down: only failures are handled.
-    pub(crate) still: bool,
+    pub(crate) is_shutting_down: bool,
 }
 
 /// The next change to a group.
@@ -70,19 +74,21 @@ pub(crate) enum Step {
     Lost(CoreRef),
     /// This member is no longer wanted.
     Surplus(CoreRef),
-    /// This core, or none, replaces all members, without a copy. There are none, or they are cut
-    /// off, or it is on the primary's node. The group's data must be in S3 by then.
+    /// This core, or no core, replaces all members without getting a copy. This happens if the
+    /// group has no members, if they are all cut off, or if the new core is on the primary's node.
+    /// The group's data must be in S3 by then.
     Replace(Option<CoreRef>),
-    /// A step has failed, or its leader has: the group takes writes again.
+    /// Unfreezes the group, after a step has failed or the leader that began it has stopped.
     Stay,
 }
 
 /// The next steps: failures first, then new members where most are missing, then the rest.
-pub(crate) fn plan(known: &Known<'_>, targets: &Targets) -> Vec<(PgId, Step)> {
+pub(crate) fn plan(known: &PlanInput<'_>, targets: &Targets) -> Vec<(PgId, Step)> {
     let (mut steps, mut missing) = (Vec::new(), Vec::new());
     let mut running = known.running;
     for (pg, entry) in known.map.groups() {
-        let failure = entry.primary().and_then(|primary| known.failed(pg, entry, primary));
+        let failure =
+            entry.primary().and_then(|primary| known.step_for_failure(pg, entry, primary));
         if let Some(step) = failure {
             steps.push((pg, step));
             continue;
@@ -90,8 +96,8 @@ pub(crate) fn plan(known: &Known<'_>, targets: &Targets) -> Vec<(PgId, Step)> {
         if known.busy.contains(&pg) && !known.is_lost(entry) {
             continue;
         }
-        match targets.get(&pg).and_then(|want| known.wanted(pg, entry, want)) {
-            // The members freeze nothing, so any number of such groups may get new ones.
+        match targets.get(&pg).and_then(|want| known.step_towards_target(pg, entry, want)) {
+            // A lost group has no member to freeze, so `FROZEN_MAX` doesn't apply.
             Some(step) if known.is_lost(entry) => steps.push((pg, step)),
             Some(step @ (Step::HandOver(_) | Step::Replace(_))) if running < FROZEN_MAX => {
                 running += 1;
@@ -105,12 +111,12 @@ pub(crate) fn plan(known: &Known<'_>, targets: &Targets) -> Vec<(PgId, Step)> {
     }
     missing.sort_unstable();
     let copies: usize = known.map.pgs.iter().map(|e| e.syncing.len()).sum();
-    let room = COPIES_MAX.saturating_sub(copies);
-    steps.extend(missing.into_iter().take(room).map(|(_, pg, who)| (pg, Step::Add(who))));
+    let copies_free = COPIES_MAX.saturating_sub(copies);
+    steps.extend(missing.into_iter().take(copies_free).map(|(_, pg, who)| (pg, Step::Add(who))));
     steps
 }
 
-impl Known<'_> {
+impl PlanInput<'_> {
     fn replicas(&self, pg: PgId) -> u8 {
         self.map.replicas(pg, self.replicas)
     }
@@ -131,17 +137,18 @@ impl Known<'_> {
         let eligible = Vec::from_iter(self.map.nodes.iter().filter(is_eligible));
         let spread = spread(self.map, &eligible);
         let target = |pg: PgId, entry: &PgEntry| {
-            if let Some(by_hand) = self.by_hand.get(&pg) {
-                return Some(by_hand.clone());
+            if let Some(manual_targets) = self.manual_targets.get(&pg) {
+                return Some(manual_targets.clone());
             }
-            if self.still || self.waiting.contains(&pg) {
+            if self.is_shutting_down || self.waiting.contains(&pg) {
                 return None;
             }
             let want = match self.replicas(pg) {
                 0 | 1 => Vec::from_iter(spread.get(&pg).copied()),
                 n => members_of(pg, &eligible, usize::from(n)),
             };
-            // A silent node keeps its groups if there is no other: its process is restarted.
+            // A silent node keeps its groups if there is no other node: its process will be
+            // restarted.
             let leaves = self.map.node(entry.primary().map_or(NodeId(0), |p| p.node));
             let leaves = leaves.is_some_and(|n| n.state.drains()) && !self.is_lost(entry);
             if want.is_empty() { leaves } else { self.wants_nodes }.then_some(want)
@@ -156,11 +163,11 @@ impl Known<'_> {
     }
 
     /// The step for a failure, or for a request of the primary.
-    fn failed(&self, pg: PgId, entry: &PgEntry, primary: CoreRef) -> Option<Step> {
+    fn step_for_failure(&self, pg: PgId, entry: &PgEntry, primary: CoreRef) -> Option<Step> {
         if self.cut_off.contains(&primary.node) {
-            // R44: the first member in contact. Without one, the group waits or gets a stand-in.
-            let heir = entry.members[1..].iter().find(|m| self.in_contact(m.node))?;
-            return Some(Step::TakeOver(*heir));
+            // R44: the first member in contact. Without one, the group waits or gets a replacement.
+            let next_primary = entry.members[1..].iter().find(|m| self.in_contact(m.node))?;
+            return Some(Step::TakeOver(*next_primary));
         }
         if !self.in_contact(primary.node) {
             return None;
@@ -169,18 +176,19 @@ impl Known<'_> {
         if let Some(lost) = entry.members[1..].iter().chain(&entry.syncing).find(|m| gone(m)) {
             return Some(Step::Lost(*lost));
         }
-        let (_, wishes) = self.wishes.iter().find(|(node, _)| *node == primary.node)?;
+        let (_, membership_requests) =
+            self.membership_requests.iter().find(|(node, _)| *node == primary.node)?;
         let about = |w: &&Wish| w.pg == pg && w.epoch == entry.epoch && w.member != primary;
         let holds = |w: &&Wish| entry.holders().any(|m| m == w.member);
-        if let Some(w) = wishes.unreachable.iter().find(|w| about(w) && holds(w)) {
+        if let Some(w) = membership_requests.unreachable.iter().find(|w| about(w) && holds(w)) {
             return Some(Step::Lost(w.member));
         }
         let synced = |w: &&Wish| about(w) && entry.syncing.contains(&w.member);
-        wishes.in_sync.iter().find(synced).map(|w| Step::InSync(w.member))
+        membership_requests.in_sync.iter().find(synced).map(|w| Step::InSync(w.member))
     }
 
     /// A step towards the members that the group should have.
-    fn wanted(&self, pg: PgId, entry: &PgEntry, want: &[CoreRef]) -> Option<Step> {
+    fn step_towards_target(&self, pg: PgId, entry: &PgEntry, want: &[CoreRef]) -> Option<Step> {
         let Some(&first) = want.first() else { return Some(Step::Replace(None)) };
         let replace = self.in_contact(first.node).then_some(Step::Replace(Some(first)));
         let Some(primary) = entry.primary().filter(|_| !self.is_lost(entry)) else {
@@ -211,10 +219,13 @@ impl Known<'_> {
             return free.then_some(Step::Add(*new));
         }
         if first != primary {
-            // The backup of a group with one copy has just got it, whatever other groups lack.
-            let whole = self.whole.get(&primary).is_some_and(|v| *v >= entry.since_map_version)
-                || self.replicas(pg) <= 1;
-            return (whole && self.in_contact(first.node)).then_some(Step::HandOver(first));
+            // With one copy wanted, the backup has just got this group's copy. So the hand-over
+            // needn't wait for the primary's other groups.
+            let fully_replicated =
+                self.fully_replicated.get(&primary).is_some_and(|v| *v >= entry.since_map_version)
+                    || self.replicas(pg) <= 1;
+            return (fully_replicated && self.in_contact(first.node))
+                .then_some(Step::HandOver(first));
         }
         let surplus = entry.members[1..].iter().rev().find(|m| !want.contains(m));
         let needed = usize::from(entry.min_in_sync.max(1));

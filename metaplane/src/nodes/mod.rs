@@ -1,5 +1,18 @@
-//! The leader's work with the data nodes: their liveness, the members of groups, seals and
-//! notices. Nothing here calls S3.
+//! The leader's work with the data nodes: their liveness, the members of groups, seals and notices.
+//! Nothing here calls S3. All calls to nodes go through the connections of `cores.rs`.
+//!
+//! When a node stops sending heartbeats:
+//!
+//! 1. `liveness.rs` finds that its lease has ended: the node is *cut off*.
+//! 2. `members.rs` plans a step for each of its groups, and `move_queue.rs` tracks the running
+//!    steps.
+//! 3. If the group has an in-sync backup, `replicas.rs` makes that the primary.
+//! 4. Otherwise, if S3 has all of the group's data, `replacement.rs` gives the group to another
+//!    node. (If the old primary is alive, `windows.rs` moves its record of applied writes, too.)
+//! 5. Otherwise the group waits, until the node returns or `abandon.rs` gives its data up.
+//!
+//! For a flush, `seal.rs` ends a generation at the primaries, and `notices.rs` tells them the
+//! outcome. `tally.rs` sums the counters that heartbeats bring.
 
 pub(crate) mod abandon;
 pub(crate) mod cores;
@@ -53,7 +66,8 @@ impl Nodes {
         Self { base, cores, liveness, tally, wake_wanted, group_moves }
     }
 
-    /// Whether nodes must be started. The wish ends when each group has a member.
+    /// Whether nodes must be started because a client needs one. That ends when each group has a
+    /// member.
     pub(crate) fn is_wake_wanted(&self, map: &ClusterMap) -> bool {
         let unheld = map.groups().any(|(_, g)| g.members.is_empty());
         self.wake_wanted.fetch_and(unheld, Ordering::AcqRel) && unheld
@@ -69,7 +83,7 @@ impl Nodes {
         self.cores.order(map, core, request, TIMEOUT).await.map_err(|e| again(&e.to_string()))
     }
 
-    /// What a core has of a group.
+    /// Asks a core for the dirty data and the pins that it has of a group.
     pub(crate) async fn holding(
         &self,
         map: &ClusterMap,

@@ -28,68 +28,71 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// A message to a core, and the notices it carries.
 struct Message {
     ids: Vec<u64>,
-    what: What,
+    payload: Payload,
 }
 
-/// Most views in one message. One with a body counts once for each 2 KiB.
+/// Most layouts in one message. A layout with inline data counts once for each 2 KiB.
 const VIEWS_MAX: usize = 48;
 const _: () = assert!(
     (VIEWS_MAX + 1) * 2048 + Body::BYTES_MAX
         < ebb_dataplane_protocol::header::BODY_BYTES_MAX_DATA as usize
 );
 
-enum What {
+enum Payload {
     Done(Vec<FlushDone>),
     Aborted(Vec<(InodeId, ebb_dataplane_protocol::Generation)>),
-    Views(Vec<SignedGrant>),
+    Layouts(Vec<SignedGrant>),
     Drop(Vec<InodeId>),
 }
 
-impl What {
+impl Payload {
     fn len(&self) -> usize {
         match self {
             Self::Done(v) => v.len(),
             Self::Aborted(v) => v.len(),
-            Self::Views(v) => v.iter().map(|grant| grant.bytes.len().div_ceil(2048)).sum(),
+            Self::Layouts(v) => v.iter().map(|grant| grant.bytes.len().div_ceil(2048)).sum(),
             Self::Drop(v) => v.len(),
         }
     }
-    /// `map` is the version by which the receiving cores were chosen.
+    /// Builds the request. `map` is the version of the cluster map by which the receiving cores
+    /// were chosen.
     fn into_control(self, map: MapVersion) -> Control {
         match self {
             Self::Done(v) => Control::FlushDone(map, v),
             Self::Aborted(v) => Control::FlushAborted(map, v),
-            Self::Views(v) => Control::ApplyViews(v),
+            Self::Layouts(v) => Control::ApplyViews(v),
             Self::Drop(v) => Control::DropInodes(map, v),
         }
     }
-    /// Most items of one message. A signed view may take 2 KiB (a key, an etag, eight cuts), and a
-    /// core accepts bodies of 256 KiB.
-    fn room(&self) -> usize {
+    /// Most items of one message. A signed layout may take 2 KiB (a key, an etag, eight pending
+    /// truncates), and a core accepts messages of 256 KiB.
+    fn items_max(&self) -> usize {
         match self {
-            Self::Views(_) => VIEWS_MAX,
+            Self::Layouts(_) => VIEWS_MAX,
             _ => BATCH_MAX / 4,
         }
     }
 
-    /// Adds to the last message if it is of the same kind.
-    fn append(messages: &mut Vec<Message>, id: u64, what: Self) {
-        if let Some(last) = messages.last_mut().filter(|m| m.what.len() < m.what.room()) {
-            match (&mut last.what, what) {
+    /// Adds items to the last message if that has the same kind and isn't full. Otherwise begins a
+    /// new message.
+    fn append(messages: &mut Vec<Message>, id: u64, payload: Self) {
+        if let Some(last) = messages.last_mut().filter(|m| m.payload.len() < m.payload.items_max())
+        {
+            match (&mut last.payload, payload) {
                 (Self::Done(a), Self::Done(b)) => a.extend(b),
                 (Self::Aborted(a), Self::Aborted(b)) => a.extend(b),
-                (Self::Views(a), Self::Views(b)) => a.extend(b),
+                (Self::Layouts(a), Self::Layouts(b)) => a.extend(b),
                 (Self::Drop(a), Self::Drop(b)) => a.extend(b),
-                (_, what) => return messages.push(Message { ids: vec![id], what }),
+                (_, payload) => return messages.push(Message { ids: vec![id], payload }),
             }
             last.ids.push(id);
         } else {
-            messages.push(Message { ids: vec![id], what });
+            messages.push(Message { ids: vec![id], payload });
         }
     }
 }
 
-fn bounds(notice: &Notice) -> (InodeId, u64) {
+fn inode_and_limit(notice: &Notice) -> (InodeId, u64) {
     match notice {
         Notice::FlushDone { inode, alloc_limit, .. }
         | Notice::FlushAborted { inode, alloc_limit, .. }
@@ -100,7 +103,7 @@ fn bounds(notice: &Notice) -> (InodeId, u64) {
 }
 
 impl Nodes {
-    /// The leader's loop.
+    /// The leader's loop that delivers notices.
     pub(crate) async fn run_notices(&self, stop: Stop) {
         let tick = self.config.timings.tick();
         loop {
@@ -144,7 +147,8 @@ impl Nodes {
             self.counts.notices.fetch_add(acked.len() as u64, Ordering::Relaxed);
             if !acked.is_empty() {
                 self.voter.submit(Command::NoticesDone(acked)).await.map_err(fs_error)?;
-                // Cuts were acknowledged: waiting truncates can return, and flushes may begin.
+                // Pending truncates were acknowledged: the calls that wait for that can return, and
+                // flushes may begin.
                 self.wakes.acked.notify_waiters();
                 self.wakes.flush.notify_one();
             }
@@ -169,10 +173,10 @@ impl Nodes {
                 fences.push((id, ToSeal { inode, generation, alloc_limit }));
                 continue;
             }
-            let (inode, limit) = bounds(&notice);
+            let (inode, limit) = inode_and_limit(&notice);
             for core in cores::primaries(&map, inode, limit) {
-                let Some(what) = self.message(&notice)? else { break };
-                What::append(by_core.entry(core).or_default(), id, what);
+                let Some(payload) = self.message(&notice)? else { break };
+                Payload::append(by_core.entry(core).or_default(), id, payload);
                 pending.insert(id);
             }
         }
@@ -187,7 +191,7 @@ impl Nodes {
                     missed.extend(m.ids);
                     continue;
                 }
-                let request = m.what.into_control(map_ref.version);
+                let request = m.payload.into_control(map_ref.version);
                 if let Err(e) = self.cores.order(map_ref, core, &request, TIMEOUT).await {
                     tracing::debug!(error = %e, "a notice was not delivered");
                     failed = true;
@@ -207,7 +211,7 @@ impl Nodes {
         Ok(ids.into_iter().filter(|id| !missed.contains(id)).collect())
     }
 
-    fn message(&self, notice: &Notice) -> FsResult<Option<What>> {
+    fn message(&self, notice: &Notice) -> FsResult<Option<Payload>> {
         Ok(Some(match notice {
             Notice::FlushDone {
                 inode,
@@ -217,7 +221,7 @@ impl Nodes {
                 valid_bytes,
                 old_valid_bytes,
                 ..
-            } => What::Done(vec![FlushDone {
+            } => Payload::Done(vec![FlushDone {
                 inode: *inode,
                 generation: *generation,
                 content: *content,
@@ -226,22 +230,23 @@ impl Nodes {
                 old_valid_bytes: *old_valid_bytes,
             }]),
             Notice::FlushAborted { inode, generation, .. } => {
-                What::Aborted(vec![(*inode, *generation)])
+                Payload::Aborted(vec![(*inode, *generation)])
             }
             Notice::ApplyView { inode, .. } => {
                 match self.voter.peek(|_, r| r.grant_view(*inode)).map_err(fs_error)? {
-                    Ok(grant) => What::Views(vec![SignedGrant::sign(&grant, &self.key)]),
+                    Ok(grant) => Payload::Layouts(vec![SignedGrant::sign(&grant, &self.key)]),
                     // The inode is gone. A `Drop` notice follows.
                     Err(FsError::Stale) => return Ok(None),
                     Err(e) => return Err(e),
                 }
             }
-            Notice::Drop { inode, .. } => What::Drop(vec![*inode]),
+            Notice::Drop { inode, .. } => Payload::Drop(vec![*inode]),
             Notice::Fence { .. } => return Ok(None),
         }))
     }
 
-    /// Seals what ended sessions wrote, and reports the sizes. Returns the ids that failed.
+    /// Seals the files that ended sessions were writing, and commits their sizes. Returns the ids
+    /// of the notices that failed.
     async fn fence(&self, fences: &[(u64, ToSeal)]) -> FsResult<Vec<u64>> {
         if fences.is_empty() {
             return Ok(Vec::new());

@@ -1,10 +1,10 @@
 //! Makes another member of a placement group its primary (docs/REPLICATION.md).
 //!
-//! A take-over waits for lease + drift of the old primary, and bars it from a lease until the
-//! command's outcome is known (R23, R44), as a stand-in does. A hand-over needs no wait: the old
-//! primary journals its freeze at all members, stops serving, and stays a member. Primaries learn
-//! of new epochs with their next heartbeat. Members accept a primary's requests under an older
-//! epoch of the same lead, so no core must be notified first.
+//! A take-over (after a failure) waits for lease + drift of the old primary, and bars it from a
+//! lease until the command's outcome is known (R23, R44), as a replacement does. A hand-over
+//! (planned) needs no wait: the old primary journals its freeze at all members, stops serving, and
+//! stays a member. Primaries learn of new epochs with their next heartbeat. Members accept requests
+//! under an older epoch as long as the primary is the same, so no core must be notified first.
 
 use super::Nodes;
 use crate::base::{again, count};
@@ -77,7 +77,7 @@ impl Nodes {
                 tracing::debug!(%pg, error = %e, "a hand-over ended: the group's members changed");
                 return Ok(());
             }
-            // The freeze ends with the epoch.
+            // A new epoch with the same members ends the freeze.
             self.submit_internal(Command::Stay { pg, from }).await?;
             return Err(e);
         }

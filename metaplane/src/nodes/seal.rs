@@ -1,9 +1,9 @@
-//! Seals (PROTOCOL §3): every primary of a run below the allocation limit ends the generation,
-//! whether or not it has data of it.
+//! Seals (PROTOCOL §3): the primary of every stripe below the allocation limit ends the generation,
+//! whether or not it has data of that generation.
 //!
-//! The map is read after `FlushBegin` was applied. No grant of the sealed generation is younger, so
-//! all cores with its data are primaries in this map or an older one. And a group moves only when
-//! it has no dirty data.
+//! The map is read after `FlushBegin` was applied. All grants of the sealed generation are older
+//! than that, so all cores with its data are primaries in this map or an older one. And a group
+//! moves only when it has no dirty data.
 
 use super::Nodes;
 use super::cores::{self, CoreError};

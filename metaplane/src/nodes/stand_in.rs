@@ -1,14 +1,16 @@
-//! Stand-ins for groups of a node that is cut off (PROTOCOL R23, R24). A group gets another primary
-//! if S3 has all its data, which the state machine decides in one command with the new epoch. If
-//! the node comes back, its old data of such groups is dropped.
+//! Replaces the members of a group if all of them are cut off (PROTOCOL R23, R24). The group gets
+//! another primary only if S3 has all its data, which the state machine decides in one command with
+//! the new epoch. If the old node comes back, its data of such groups is dropped.
 //!
-//! The stand-in gets no session windows (R27). The map says since which epoch, and a client doesn't
-//! repeat an unanswered write from before that. Limit: a leader that is paused between
-//! its last check and its proposal, while another leads and then it leads again, isn't fenced. This
-//! needs the votes of others, so it can't happen with one voter.
+//! The replacement gets no session windows (R27). The map says since which epoch it has windows,
+//! and a client doesn't repeat an unanswered write from before that.
+//!
+//! Limit: a leader isn't fenced if it is paused between its last check and its proposal, while
+//! another voter leads and then it leads again. This needs the votes of others, so it can't happen
+//! with one voter.
 
 use super::Nodes;
-use super::liveness::Bar;
+use super::liveness::LeaseBar;
 use crate::base::{again, count, fs_error};
 use ebb_dataplane_protocol::control::Control;
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, NodeId, PgEntry, PgEpoch, PgId};
@@ -22,7 +24,7 @@ use std::time::Duration;
 const DRIFT: Duration = Duration::from_millis(500);
 
 impl Nodes {
-    /// A node without a lease from this leader for this long has no lease at all (R23).
+    /// How long after this leader last gave a node a lease the node certainly has none (R23).
     pub(crate) fn lease_wait(&self) -> Duration {
         Duration::from_millis(self.config.timings.lease_ms) + DRIFT
     }
@@ -31,8 +33,9 @@ impl Nodes {
         self.liveness.cut_off(node, self.lease_wait()).is_some()
     }
 
-    /// How long a node has been cut off, and a sequence of the state machine that was read since.
-    /// The node can't have used grants of later commands.
+    /// Returns how long a node has been cut off, and a sequence of the state machine that was read
+    /// after its lease ended. The node can't have used grants of later commands. `None`: it isn't
+    /// cut off.
     pub(crate) async fn cut_off(&self, node: NodeId) -> FsResult<Option<(Duration, u64)>> {
         let wait = self.lease_wait();
         let Some((since, over)) = self.liveness.cut_off(node, wait) else { return Ok(None) };
@@ -41,19 +44,19 @@ impl Nodes {
         }
         // This read is linearizable: every grant that a client has received is applied before it.
         let now = self.voter.read(|_, r| r.sequence()).await.map_err(fs_error)??;
-        Ok(self.liveness.over_at(node, wait, now).map(|over| (since, over)))
+        Ok(self.liveness.record_expiry(node, wait, now).map(|over| (since, over)))
     }
 
     /// The sequences of the other metadata shards' state machines after a node was cut off.
     pub(crate) async fn cut_off_elsewhere(&self, node: NodeId) -> FsResult<Vec<(u8, u64)>> {
         let mut found = Vec::new();
         for shard in self.shard.others() {
-            let over = match self.liveness.over_elsewhere(node, shard) {
+            let over = match self.liveness.sequence_elsewhere(node, shard) {
                 Some(over) => over,
                 None => match self.ask_shard(shard, ShardCall::Sequence).await? {
                     ShardReply::Number(now) => self
                         .liveness
-                        .over_elsewhere_at(node, self.lease_wait(), shard, now)
+                        .record_expiry_elsewhere(node, self.lease_wait(), shard, now)
                         .ok_or_else(|| again("the node is back"))?,
                     other => return unexpected(&other),
                 },
@@ -63,9 +66,9 @@ impl Nodes {
         Ok(found)
     }
 
-    /// The groups in which, as the other metadata shards report, a member may have the only copy of
-    /// some data. All members of these groups are cut off.
-    async fn held_elsewhere(&self, groups: &[(PgId, &PgEntry)]) -> FsResult<Vec<PgId>> {
+    /// Asks the other metadata shards in which of these groups a member may have the only copy of
+    /// some data. All members of these groups must be cut off.
+    async fn dirty_in_other_shards(&self, groups: &[(PgId, &PgEntry)]) -> FsResult<Vec<PgId>> {
         let mut by_shard: BTreeMap<u8, Vec<(PgId, u64)>> = BTreeMap::new();
         for (pg, group) in groups {
             let mut over: BTreeMap<u8, u64> = BTreeMap::new();
@@ -90,7 +93,7 @@ impl Nodes {
     }
 
     /// Gives a group of a node that is cut off to other cores.
-    pub(crate) async fn stand_in(
+    pub(crate) async fn replace_lost_members(
         &self,
         map: &ClusterMap,
         pg: PgId,
@@ -101,11 +104,11 @@ impl Nodes {
         if to.iter().any(|core| self.is_cut_off(core.node)) {
             return Err(FsError::Invalid("the target node is cut off, too".into()));
         }
-        self.clear_for(map, pg, group, to).await?;
+        self.clear_new_members(map, pg, group, to).await?;
         let next = PgEpoch(group.epoch.0 + 1);
         for core in to {
-            // There are no windows to take. But after this, a release of an older epoch doesn't
-            // drop the windows of this one.
+            // The list is empty, but it tells the core the new epoch. So a late release of an older
+            // epoch doesn't drop the windows of this one.
             let take = Control::TakeWindows(pg, next, Vec::new());
             self.order(map, *core, &take).await?;
         }
@@ -117,12 +120,12 @@ impl Nodes {
             bars.push(self.liveness.bar(m.node, self.lease_wait()).ok_or_else(back)?);
             cut_off = cut_off.max(self.cut_off(m.node).await?.ok_or_else(back)?.1);
         }
-        // Later grants of another metadata shard need a newer map than the one in which the
-        // stand-in takes the group (R26).
-        if !self.held_elsewhere(&[(pg, group)]).await?.is_empty() {
+        // The result of this check stays true: later grants of another metadata shard need a newer
+        // map than the one in which the replacement takes the group (R26).
+        if !self.dirty_in_other_shards(&[(pg, group)]).await?.is_empty() {
             return Err(FsError::Invalid(format!("group {pg} has data that S3 lacks")));
         }
-        if !bars.iter().all(Bar::holds) {
+        if !bars.iter().all(LeaseBar::holds) {
             return Err(again("the leader is changing"));
         }
         let members = to.to_vec();
@@ -131,19 +134,19 @@ impl Nodes {
             Ok(CommandReply::Refused(why)) => Err(FsError::Invalid(why)),
             Ok(_) => {
                 count(&self.counts.stand_ins);
-                tracing::warn!(%pg, lost = %donor.node, holder = ?to.first(), "the group has a stand-in");
+                tracing::warn!(%pg, lost = %donor.node, holder = ?to.first(), "the group has a replacement");
                 Ok(())
             }
             Err(e) => {
-                bars.into_iter().for_each(Bar::keep);
+                bars.into_iter().for_each(LeaseBar::keep);
                 Err(e)
             }
         }
     }
 
-    /// Makes the new members drop old data, which is left if they held the group before and lost it
-    /// while cut off.
-    pub(crate) async fn clear_for(
+    /// Makes a group's new members drop stale data. They have some if they held the group before,
+    /// and lost it while they were cut off.
+    pub(crate) async fn clear_new_members(
         &self,
         map: &ClusterMap,
         pg: PgId,
@@ -159,10 +162,10 @@ impl Nodes {
         Ok(())
     }
 
-    /// Makes nodes that came back drop dirty data and pins of groups that got a stand-in. All of it
-    /// is in S3 or was given up.
-    pub(crate) async fn discard_left_overs(&self, map: &ClusterMap) {
-        for (node, pg) in self.liveness.left_over(map) {
+    /// Makes nodes that came back drop dirty data and pins of groups that got a replacement. All of
+    /// it is in S3 or was given up.
+    pub(crate) async fn discard_stale_groups(&self, map: &ClusterMap) {
+        for (node, pg) in self.liveness.stale_groups(map) {
             let (Some(info), Some(group)) = (map.node(node), map.pgs.get(usize::from(pg.0))) else {
                 continue;
             };
@@ -180,17 +183,17 @@ impl Nodes {
     /// The nodes that are cut off, and which of their groups wait for them.
     pub(crate) async fn cut_offs(&self, map: &ClusterMap) -> FsResult<Vec<CutOff>> {
         let mut found = Vec::new();
-        let mut cut = BTreeMap::new();
+        let mut cut_off_nodes = BTreeMap::new();
         for node in map.nodes.iter().map(|n| n.id) {
-            cut.extend(self.cut_off(node).await?.map(|c| (node, c)));
+            cut_off_nodes.extend(self.cut_off(node).await?.map(|c| (node, c)));
         }
-        for (node, (since, _)) in &cut {
+        for (node, (since, _)) in &cut_off_nodes {
             let (node, since) = (*node, *since);
             let waiting = self.voter.peek(|_, r| -> FsResult<(Vec<PgId>, Vec<_>)> {
                 let (mut waiting, mut others) = (Vec::new(), Vec::new());
                 for (pg, group) in map.groups_of(node) {
                     // A group with an in-sync member in contact doesn't wait for this node.
-                    let over = group.members.iter().map(|m| Some(cut.get(&m.node)?.1));
+                    let over = group.members.iter().map(|m| Some(cut_off_nodes.get(&m.node)?.1));
                     let Some(over) = over.collect::<Option<Vec<u64>>>() else { continue };
                     let over = over.into_iter().max().unwrap_or_default();
                     if !group.members.iter().any(|m| m.node == node) {
@@ -204,8 +207,8 @@ impl Nodes {
                 Ok((waiting, others))
             });
             let (mut waiting, others) = waiting.map_err(fs_error)??;
-            // An error is ignored here: the stand-in itself checks again.
-            waiting.extend(self.held_elsewhere(&others).await.unwrap_or_default());
+            // An error is ignored here: the replacement itself checks again.
+            waiting.extend(self.dirty_in_other_shards(&others).await.unwrap_or_default());
             waiting.sort_unstable();
             found.push(CutOff { node, since_ms: since.as_millis() as u64, waiting });
         }

@@ -1,7 +1,7 @@
 //! Sums the counters of all processes of the cluster. The sum doesn't fall when a process ends.
 //!
-//! The sum is in memory, and begins at zero with each leadership. The first report of a process
-//! that is older than the leadership is only the base of its later reports.
+//! The sum is in memory, and begins at zero with each leadership. If a process is older than the
+//! leadership, its first report adds nothing: it is the baseline for later reports.
 
 use ebb_metaplane_protocol::admin::Totals;
 use ebb_rpc::awake::Instant;
@@ -15,31 +15,31 @@ const KEPT_FOR: Duration = Duration::from_secs(3_600);
 /// A process that reports counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Source {
-    /// A data node, by the random number of its start.
+    /// A data node, identified by its boot id.
     Node(u128),
     /// Another metadata server, by its voter's number and its process id.
     Server(u64, u32),
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct TallyState {
     sum: Totals,
-    /// The part of this process's own counters that a sum has had.
+    /// The values of this process's own counters that were already added to a sum.
     own: Totals,
     counted: HashMap<Source, (Totals, Instant)>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Tally(Mutex<State>);
+pub(crate) struct Tally(Mutex<TallyState>);
 
-/// Adds to `sum` how far `now` is above `counted`. A late report adds nothing.
+/// Adds the growth from `counted` to `now` to `sum`. An outdated report adds nothing.
 fn add(sum: &mut Totals, counted: &mut Totals, now: Totals) {
     *sum = sum.zip(now.zip(*counted, u64::saturating_sub), u64::saturating_add);
     *counted = counted.zip(now, u64::max);
 }
 
 impl Tally {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, TallyState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -52,7 +52,7 @@ impl Tally {
 
     /// Adds a process's report. A process that has just started reports zeros.
     pub(crate) fn report(&self, source: Source, now: Totals) {
-        let State { sum, counted, .. } = &mut *self.state();
+        let TallyState { sum, counted, .. } = &mut *self.state();
         if !counted.contains_key(&source) {
             counted.retain(|_, (_, at)| at.elapsed() < KEPT_FOR);
         }
@@ -63,7 +63,7 @@ impl Tally {
 
     /// The sum, with the present counters of this process.
     pub(crate) fn sum(&self, own_now: Totals) -> Totals {
-        let State { sum, own, .. } = &mut *self.state();
+        let TallyState { sum, own, .. } = &mut *self.state();
         add(sum, own, own_now);
         *sum
     }

@@ -1,11 +1,12 @@
-//! Session windows move with their group (PROTOCOL R27, I7). The frozen donor sends them to the
-//! next holder, which stores them durably before the new epoch is committed. Without a next holder,
-//! the state machine keeps them and passes them on later.
+//! Session windows, a primary's record of the writes that it has applied, move with their group
+//! (PROTOCOL R27, I7). The frozen old primary (the *donor*) sends them to the next primary, which
+//! stores them durably before the new epoch is committed. Without a next primary, the state machine
+//! keeps them and passes them on later.
 //!
 //! If the leader stops in between, nothing must be undone. An entry says that a write was applied,
-//! which is true at any place, and a repeated hand-over only adds entries. The donor drops its
-//! entries when it releases the group. A late release, after the group came back, is recognized by
-//! its epoch.
+//! which is true wherever it is stored, and a repeated hand-over only adds entries. The donor drops
+//! its entries when it releases the group. A late release, after the group came back, is recognized
+//! by its epoch.
 
 use super::Nodes;
 use super::cores;
@@ -21,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 impl Nodes {
     /// Hands the windows of a group over. `group` is its entry in the map. Its primary, if there is
     /// one, is frozen and has no dirty data.
-    pub(crate) async fn hand_windows_over(
+    pub(crate) async fn transfer_windows(
         &self,
         map: &ClusterMap,
         pg: PgId,
@@ -31,7 +32,7 @@ impl Nodes {
         let mut after: Option<(SessionId, Sequence)> = None;
         loop {
             let page = match group.primary() {
-                Some(donor) => self.donors_windows(map, donor, pg, group, after).await?,
+                Some(donor) => self.fetch_windows(map, donor, pg, group, after).await?,
                 None => self
                     .voter
                     .peek(|_, r| r.kept_windows(pg, after, WINDOW_PAGE))
@@ -60,7 +61,7 @@ impl Nodes {
         }
     }
 
-    async fn donors_windows(
+    async fn fetch_windows(
         &self,
         map: &ClusterMap,
         donor: CoreRef,

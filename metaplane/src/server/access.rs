@@ -1,8 +1,8 @@
-//! The requests of tokens: each is checked here once, before any look-up in S3, recall or wait
-//! (R116, R117, R120). A caller with the cluster key doesn't come here.
+//! Checks the rights of a token. Each request is checked here once, before any lookup in S3, recall
+//! or wait (R116, R117, R120). Requests with the cluster key aren't checked.
 //!
-//! An inode that the token may not read gets the error of one that doesn't exist. An inode that
-//! doesn't exist is refused, too: it may be made before the command is applied.
+//! An inode that the token may not read gets the same error as an inode that doesn't exist. An
+//! inode that doesn't exist is refused, too: it may be made before the command is applied.
 
 use super::Call;
 use crate::base::fs_error;
@@ -24,58 +24,61 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// With the rights of more tokens in memory, all are forgotten.
+/// Most tokens whose rights are cached. When there are more, the cache is cleared.
 const RIGHTS_KEPT_MAX: usize = 4_096;
-/// Another metadata shard serves tokens for this long after it last asked the first one for the
-/// roster. So a revoked token is dead there even if the shards can't reach each other.
+/// Any metadata shard but the first serves tokens only for this long after it last got the user
+/// table from the first. So a revoked token stops working there even if the shards can't reach each
+/// other.
 const ROSTER_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Stands for no session.
-const NOBODY: SessionId = SessionId(0);
+const NO_SESSION: SessionId = SessionId(0);
 
-/// The roster, and the rights that follow from it.
+/// The user table, and the rights that follow from it.
 #[derive(Default)]
-struct Known {
-    roster: Arc<Roster>,
-    /// By [`Claims::principal`].
+struct RightsCache {
+    user_table: Arc<Roster>,
+    /// The cached rights, by [`Claims::principal`].
     rights: HashMap<u128, Arc<Rights>>,
-    /// When the question was sent that the first metadata shard has answered last. It begins a
-    /// lease that this process holds, so it is by the machine's clock.
+    /// When this shard sent the last request for the user table that the first shard answered. That
+    /// begins a lease which this process holds, so the time is by the machine's clock.
     followed: Option<Instant>,
 }
 
-/// What the leader remembers of the roster.
+/// The leader's cache of the user table.
 #[derive(Default)]
-pub(crate) struct Access(Mutex<Known>);
+pub(crate) struct Access(Mutex<RightsCache>);
 
 impl Access {
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, RightsCache> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that this shard has the roster that the first one had at this time.
+    /// Records that this shard's user table is as new as the first shard's was at `at`.
     pub(crate) fn followed(&self, at: Instant) {
         self.known().followed = Some(at);
     }
 }
 
-/// A token that is valid now.
+/// The sender of a request, whose token is valid now.
 pub(crate) struct Caller {
     pub(crate) holder: Holder,
     pub(crate) rights: Arc<Rights>,
-    roster: Arc<Roster>,
+    user_table: Arc<Roster>,
     /// The token is for some volumes only.
-    is_narrowed: bool,
+    is_restricted: bool,
     /// The request is a query whose session and needs are checked already.
-    pub(super) may_ask: bool,
+    pub(super) is_query_checked: bool,
 }
 
 impl Caller {
-    /// Whether a session is this token's, and may go on. One that ends sooner than the opener's may
-    /// be a copy that was narrowed for somebody else.
+    /// Whether this token may use a session that `opener` opened, and the session hasn't lost a
+    /// right. A token that expires before the opener's may not: it may be a restricted copy for
+    /// another person.
     fn owns(&self, opener: &Holder) -> bool {
-        let is_its = opener.principal == self.holder.principal && opener.until <= self.holder.until;
-        is_its && !self.roster.has_lost(opener)
+        let is_same_token =
+            opener.principal == self.holder.principal && opener.until <= self.holder.until;
+        is_same_token && !self.user_table.has_lost(opener)
     }
 
     fn check(&self, r: Reader<'_>, session: SessionId, need: Need) -> FsResult<()> {
@@ -115,7 +118,7 @@ fn session_of(request: &Request) -> Option<SessionId> {
     }
 }
 
-/// The response that has this error.
+/// Wraps an error in the kind of response that the request expects.
 pub(super) fn failure(request: &Request, error: FsError) -> Response {
     match request {
         Request::Mutate { .. } => Response::Op(Err(error)),
@@ -128,34 +131,35 @@ pub(super) fn failure(request: &Request, error: FsError) -> Response {
 }
 
 impl Service {
-    /// The present roster.
-    pub(crate) fn roster(&self) -> FsResult<Arc<Roster>> {
-        self.voter.peek(|_, r| self.roster_in(r)).map_err(fs_error)?
+    /// The present user table.
+    pub(crate) fn user_table(&self) -> FsResult<Arc<Roster>> {
+        self.voter.peek(|_, r| self.user_table_in(r)).map_err(fs_error)?
     }
 
-    fn roster_in(&self, r: Reader<'_>) -> FsResult<Arc<Roster>> {
+    fn user_table_in(&self, r: Reader<'_>) -> FsResult<Arc<Roster>> {
         let mut known = self.access.known();
-        if known.roster.version != r.roster_version()? {
-            known.roster = Arc::new(r.roster()?);
+        if known.user_table.version != r.roster_version()? {
+            known.user_table = Arc::new(r.roster()?);
             known.rights.clear();
         }
-        Ok(Arc::clone(&known.roster))
+        Ok(Arc::clone(&known.user_table))
     }
 
-    /// What a token allows now. `Denied` if it was revoked, or has ended. The same look at the
-    /// state checks the usual query, because each look costs a tenth of its time.
+    /// Returns the token's present rights. `Denied` if it was revoked or has expired. If `request`
+    /// is a query, it is checked in the same read of the state, because each read costs a tenth of
+    /// a query's time.
     pub(super) fn caller(
         &self,
         claims: &Claims,
         principal: u128,
         request: Option<&Request>,
     ) -> FsResult<Caller> {
-        let look = self.voter.peek(|_, r| {
+        let read = self.voter.peek(|_, r| {
             let mut caller = self.caller_in(r, claims, principal)?;
             if let Some(Request::Query { session, query }) = request {
                 let is_own =
                     |opener: Holder| caller.owns(&opener) && opener.roster <= caller.holder.roster;
-                caller.may_ask = r.holder_of(*session)?.is_some_and(is_own)
+                caller.is_query_checked = r.holder_of(*session)?.is_some_and(is_own)
                     && query
                         .needs()
                         .into_iter()
@@ -163,7 +167,7 @@ impl Service {
             }
             Ok(caller)
         });
-        look.map_err(fs_error)?
+        read.map_err(fs_error)?
     }
 
     fn caller_in(&self, r: Reader<'_>, claims: &Claims, principal: u128) -> FsResult<Caller> {
@@ -171,15 +175,15 @@ impl Service {
         if until <= (clock::day().0 / 1_000_000_000).unsigned_abs() {
             return Err(FsError::Denied("the token has ended: get a new one".into()));
         }
-        let roster = self.roster_in(r)?;
+        let table = self.user_table_in(r)?;
         let mut known = self.access.known();
         if !self.shard.is_first() && known.followed.is_none_or(|at| at.elapsed() > ROSTER_AGE_MAX) {
-            return Err(crate::base::again("this metadata shard may have an old roster"));
+            return Err(crate::base::again("this metadata shard may have an old user table"));
         }
-        let rights = match known.rights.get(&principal).filter(|r| r.roster == roster.version) {
+        let rights = match known.rights.get(&principal).filter(|r| r.roster == table.version) {
             Some(rights) => Arc::clone(rights),
             None => {
-                let rights = Arc::new(roster.rights(claims)?);
+                let rights = Arc::new(table.rights(claims)?);
                 if known.rights.len() >= RIGHTS_KEPT_MAX {
                     known.rights.clear();
                 }
@@ -188,25 +192,26 @@ impl Service {
             }
         };
         Ok(Caller {
-            may_ask: false,
-            is_narrowed: claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))),
-            holder: Holder { user: rights.user, principal, until, roster: roster.version },
+            is_query_checked: false,
+            is_restricted: claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))),
+            holder: Holder { user: rights.user, principal, until, roster: table.version },
             rights,
-            roster,
+            user_table: table,
         })
     }
 
     /// Whether a session exists, and is the caller's.
-    async fn is_callers(&self, caller: &Caller, session: SessionId) -> FsResult<bool> {
+    async fn is_callers_session(&self, caller: &Caller, session: SessionId) -> FsResult<bool> {
         let opener = || self.voter.peek(|_, r| r.holder_of(session)).map_err(fs_error)?;
         let opener = match opener()? {
-            None if session != NOBODY && Box::pin(self.admit(session)).await? => opener()?,
+            None if session != NO_SESSION && Box::pin(self.admit(session)).await? => opener()?,
             known => known,
         };
         match opener.filter(|opener| caller.owns(opener)) {
-            // The old roster may allow more, and no later change would end this session (R118).
+            // This shard's user table is older than the session. It may allow more than the newer
+            // table, and no later change would end this session (R118).
             Some(opener) if opener.roster > caller.holder.roster => {
-                Err(ebb_namespace::again("this metadata shard has an old roster"))
+                Err(ebb_namespace::again("this metadata shard has an old user table"))
             }
             opener => Ok(opener.is_some()),
         }
@@ -218,24 +223,25 @@ impl Service {
         session: SessionId,
         needs: impl IntoIterator<Item = Need>,
     ) -> FsResult<()> {
-        let look = self.voter.peek(|_, r| {
+        let read = self.voter.peek(|_, r| {
             needs.into_iter().enumerate().try_for_each(|(i, need)| {
                 match caller.check(r, session, need) {
-                    // The first inode is in a volume here, and a volume is in one shard.
+                    // The first inode is in this shard, and a volume lies within one shard. So this
+                    // inode is in another volume.
                     Err(FsError::Elsewhere { .. }) if i > 0 => Err(FsError::CrossDevice),
                     checked => checked,
                 }
             })
         });
-        look.map_err(fs_error)?
+        read.map_err(fs_error)?
     }
 
-    /// Checks an operation's rights, and that its user has room for what it takes (R122, R123).
+    /// Checks an operation's rights, and its user's limits (R122, R123).
     fn check_op(&self, caller: &Caller, session: SessionId, op: &Op) -> FsResult<()> {
         let needs = op.needs();
         self.check_all(caller, session, needs.iter().copied())?;
         self.users.check_records(caller.rights.user, op)?;
-        if !op.grants_write() || !self.users.has_overfull() {
+        if !op.grants_write() || !self.users.is_any_over_quota() {
             return Ok(());
         }
         let volume = self.voter.peek(|_, r| match needs.first() {
@@ -246,8 +252,8 @@ impl Service {
         self.users.check_dirty(volume.map_err(fs_error)??)
     }
 
-    /// Answers the request of a token. Sets `refusal` if its operation isn't allowed, whatever
-    /// reply the log remembers for its sequence.
+    /// Answers the request of a token. If the operation isn't allowed, sets `refusal` for the audit
+    /// trail, even if the client gets a reply that the log remembers from an earlier attempt.
     pub(super) async fn respond_to_token(
         self: &Arc<Self>,
         peer: &Peer,
@@ -255,11 +261,11 @@ impl Service {
         mut request: Request,
         refusal: &mut Option<FsError>,
     ) -> Response {
-        if let Some(session) = session_of(&request).filter(|_| !caller.may_ask) {
-            match (self.is_callers(caller, session).await, &mut request) {
+        if let Some(session) = session_of(&request).filter(|_| !caller.is_query_checked) {
+            match (self.is_callers_session(caller, session).await, &mut request) {
                 (Ok(true), _) => {}
                 // A read needs no session.
-                (Ok(false), Request::Query { session, .. }) => *session = NOBODY,
+                (Ok(false), Request::Query { session, .. }) => *session = NO_SESSION,
                 (Ok(false), _) => return failure(&request, FsError::SessionExpired),
                 (Err(e), _) => return failure(&request, e),
             }
@@ -269,7 +275,8 @@ impl Service {
             batch.wanted.dirs.truncate(WANTED_MAX);
             batch.wanted.dirs.retain(|dir| self.check_all(caller, *session, needs(dir)).is_ok());
             if batch.is_late_in(*session) {
-                // A right may have been lost since (R118). The log drops changes in the root.
+                // The user may have lost a right since it queued these changes (R118). Such a
+                // change is redirected to the root, where the state machine drops it.
                 for dir in batch.changes.iter_mut().take(CHANGES_MAX).map(|change| &mut change.dir)
                 {
                     let is_new = self.voter.peek(|_, r| r.attr(*dir) == Err(FsError::Stale));
@@ -286,7 +293,7 @@ impl Service {
                 Response::Query(self.query_of(caller, session, query).await)
             }
             Request::Mutate { session, sequence, answered_below, ref op, .. } => {
-                // This comes first, because a refusal is remembered, too.
+                // This limit is checked first, because a refusal adds a remembered reply, too.
                 let distance = sequence.0.saturating_sub(answered_below.0);
                 if let Err(again) = self.users.check_replies(caller.rights.user, distance) {
                     return Response::Op(Err(again));
@@ -301,7 +308,7 @@ impl Service {
             Request::Admin(call) => {
                 Response::Admin(Box::pin(self.admin_of(peer, caller, call)).await)
             }
-            // `respond` refuses the last two to every client.
+            // `respond` refuses `Node` and `Shard` requests from every client.
             Request::Session(_) | Request::Node(_) | Request::Shard(_) => {
                 self.respond(peer, Some(caller), request).await
             }
@@ -314,7 +321,7 @@ impl Service {
         session: SessionId,
         query: Query,
     ) -> FsResult<QueryReply> {
-        if !caller.may_ask {
+        if !caller.is_query_checked {
             self.check_all(caller, session, query.needs())?;
         }
         let rights = &caller.rights;
@@ -322,8 +329,8 @@ impl Service {
         match query {
             Query::Rights(None) => Ok(QueryReply::Rights(Rights::clone(rights))),
             Query::Resolve { path } if rights.everywhere.is_none() => {
-                let top = self.top_of(rights, &path)?;
-                let mut attr = self.resolve(NOBODY, InodeId::ROOT, &path[..top]).await?;
+                let top = self.volume_depth(rights, &path)?;
+                let mut attr = self.resolve(NO_SESSION, InodeId::ROOT, &path[..top]).await?;
                 if path.len() > top {
                     attr = self.resolve(session, attr.inode, &path[top..]).await?;
                 }
@@ -333,7 +340,7 @@ impl Service {
             }
             Query::Fetch(inode, ahead) => {
                 crate::base::count(&self.counts.queries);
-                self.fetch(session, (inode, None), &ahead, Some(rights)).await
+                self.fetch(session, inode, None, &ahead, Some(rights)).await
             }
             Query::Parent(_) => match self.counted_query(session, query).await? {
                 QueryReply::Attr(parent) => {
@@ -352,9 +359,10 @@ impl Service {
         }
     }
 
-    /// How many names of a path lead to one of the token's volumes or jobs. `NotFound` if none do.
-    fn top_of(&self, rights: &Rights, path: &[Name]) -> FsResult<usize> {
-        // Each name must be one name of the text.
+    /// The number of leading names of a path that leadership to one of the token's volumes or jobs.
+    /// `NotFound` if the path is in none of them.
+    fn volume_depth(&self, rights: &Rights, path: &[Name]) -> FsResult<usize> {
+        // A name that isn't UTF-8 or has a '/' ends the text, so it can't pose as several names.
         let names = path.iter().map_while(|name| str::from_utf8(name).ok());
         let text = names.take_while(|name| !name.contains('/')).collect::<Vec<_>>().join("/");
         if let Some(volume) = rights.volume_at(&text) {
@@ -379,46 +387,50 @@ impl Service {
         let rights = &caller.rights;
         match &call {
             _ if rights.is_operator() => return self.admin(peer.hello.role, call).await,
-            // A token for some volumes is made to be handed on, and a right would outlive it.
+            // A token that is restricted to some volumes may change no rights. It is meant to be
+            // passed on, and a right that it granted would outlive it.
             AdminCall::Change(change)
-                if !caller.is_narrowed && caller.roster.is_owners_to_make(rights, change) => {}
+                if !caller.is_restricted && caller.user_table.is_owners_to_make(rights, change) => {
+            }
             AdminCall::Change(Change::Share { .. }) => {
                 let why = "only operators take a right away. The owner gives one, with a token that has no --volume and no --read-only";
                 return Err(FsError::Denied(why.into()));
             }
             AdminCall::Volumes => return self.volumes(Some(rights)).await.map(AdminReply::Volumes),
-            _ => self.check_all(caller, NOBODY, call.needs())?,
+            _ => self.check_all(caller, NO_SESSION, call.needs())?,
         }
         if let AdminCall::Store { .. } = call {
-            // Each close in a write-through directory sends this.
+            // This call doesn't count as a long call, because each close in a write-through
+            // directory sends it.
             return self.admin(peer.hello.role, call).await;
         }
-        let errand = self.users.turns(rights.user).errand()?;
+        let permit = self.users.permits_of(rights.user).long_call_permit()?;
         let (service, rights) = (Arc::clone(self), Arc::clone(rights));
         match call {
-            // An operator's flush also waits for the deletes of others, and names those that fail.
+            // Not an operator's flush: that also waits for the deletes of other users, and names
+            // those that fail.
             AdminCall::Flush { inode, wait: true } => {
                 self.flush_in_volume(inode, &rights).await.map(AdminReply::Flushed)
             }
             AdminCall::Flush { inode, wait: false } => {
                 tokio::spawn(
-                    async move { (service.flush_in_volume(inode, &rights).await, errand).0 },
+                    async move { (service.flush_in_volume(inode, &rights).await, permit).0 },
                 );
                 Ok(AdminReply::Flushed(FlushReport::default()))
             }
             AdminCall::Warm { inode } => {
-                tokio::spawn(async move { (service.warm(inode).await, errand).0 });
+                tokio::spawn(async move { (service.warm(inode).await, permit).0 });
                 Ok(AdminReply::Done)
             }
             AdminCall::Usage { since, user } if rights.everywhere.is_none() => {
-                let own = self.roster()?.user_of(rights.user).map(|own| own.name.clone());
+                let own = self.user_table()?.user_of(rights.user).map(|own| own.name.clone());
                 if user.is_some() && user != own {
                     return Err(FsError::Denied("a user sees only their own bill".into()));
                 }
                 let mut lines = self.usage(since, Some(rights.user)).await?;
-                // A narrowed token sees the lines of its own volumes.
+                // A token that is restricted to some volumes sees only their lines.
                 lines.retain(|line| match line.path.trim_start_matches('/') {
-                    _ if !caller.is_narrowed => true,
+                    _ if !caller.is_restricted => true,
                     path if is_within(path, JOBS_PATH) => rights.jobs.is_some(),
                     path => rights.volume_at(path).is_some(),
                 });

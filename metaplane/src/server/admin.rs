@@ -3,7 +3,7 @@
 use crate::base::fs_error;
 use crate::flush::failures::Cause;
 use crate::flush::flusher::{Flushed, is_ready};
-use crate::leader::group_moves::are_there;
+use crate::leader::group_moves::check_cores_exist;
 use crate::nodes::cores;
 use crate::service::Service;
 use ebb_dataplane_protocol::auth::Role;
@@ -28,19 +28,19 @@ use std::time::Duration;
 /// Inodes visited by one step of a walk.
 const WALK_STEP: usize = 1_000;
 /// Most failures named in a report.
-const FAILED_NAMED: usize = 20;
+const FAILURES_NAMED_MAX: usize = 20;
 /// Attempts for one inode in one flush.
 const FLUSH_ATTEMPTS: usize = 4;
 /// An inode is given up only after failing for this long: a busy node or a late notice may refuse
 /// now and accept a moment later.
 const FAILING_MIN: Duration = Duration::from_secs(3);
-/// A flush gives up a file or a key that has waited this long: for its key, for a request in doubt,
-/// or for a node. Time in which another flush stores the file doesn't count.
+/// A flush gives up a file or a key that has waited this long: for its key, for an unanswered
+/// request, or for a node. Time in which another flush uploads the file doesn't count.
 pub(super) const BLOCKED_MAX: Duration = Duration::from_secs(60);
 /// A shutdown that drops dirty data waits this long for S3 to take the owner object.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(10);
-/// A new leader owns the bucket after this time, unless S3 or another cluster prevents it.
-const TAKEN_OVER_MAX: Duration = Duration::from_secs(10);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A new leader owns the bucket within this time, unless S3 or another cluster prevents it.
+const OWNERSHIP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause while another flush has the files, and the shortest pause between two attempts. It
 /// doubles after failures.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -56,27 +56,27 @@ const WARM_CONCURRENCY: usize = 16;
 const WARM_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A file that a flush couldn't store yet.
-struct Failing {
+struct FailingFile {
     since: Instant,
-    /// How often it failed. A wait isn't counted.
+    /// The number of failed attempts. Waits aren't counted.
     attempts: usize,
     why: String,
 }
 
-/// Since when a shutdown has had nothing left to store.
+/// The progress of a shutdown's last phase, in which only unlinked files are left.
 #[derive(Default)]
-pub(crate) struct Stored {
+pub(crate) struct ShutdownProgress {
     since: Option<Instant>,
     /// When it last checked which sessions have unlinked files open.
-    looked: Option<Instant>,
+    readers_checked: Option<Instant>,
 }
 
-impl Failing {
+impl FailingFile {
     fn new() -> Self {
         Self { since: Instant::now(), attempts: 0, why: String::new() }
     }
 
-    fn is_hopeless(&self) -> bool {
+    fn should_give_up(&self) -> bool {
         let long = self.since.elapsed();
         self.attempts >= FLUSH_ATTEMPTS && long >= FAILING_MIN || long >= BLOCKED_MAX
     }
@@ -88,7 +88,8 @@ impl Service {
         asker: Role,
         call: AdminCall,
     ) -> FsResult<AdminReply> {
-        // Other metadata servers ask only about this metadata shard: the first one asks all.
+        // A call from another metadata server concerns only this shard: that server asks each shard
+        // itself.
         if asker != Role::Meta
             && let Some(reply) = Box::pin(self.admin_elsewhere(&call)).await?
         {
@@ -105,12 +106,12 @@ impl Service {
             AdminCall::SetDesired { nodes } => {
                 self.check_copies(nodes).await?;
                 let before = self.counts_now()?;
-                let reason = self.why_set(&before, nodes)?;
+                let reason = self.manual_resize_reason(&before, nodes)?;
                 if before.sizing.is_some() {
                     self.submit_internal(Command::SetSizing(None)).await?;
                 }
                 self.submit_internal(Command::SetDesired(nodes)).await?;
-                self.decided(before.desired_nodes, nodes, reason, false);
+                self.record_resize(before.desired_nodes, nodes, reason, false);
                 Ok(AdminReply::Done)
             }
             AdminCall::Size(sizing) => {
@@ -131,9 +132,9 @@ impl Service {
                     self.submit_internal(Command::Resize(nodes)).await?;
                 }
                 if counts.sizing.is_some() {
-                    self.decided(counts.desired_nodes, nodes, &reason, is_dry);
+                    self.record_resize(counts.desired_nodes, nodes, &reason, is_dry);
                 }
-                *self.resized.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+                *self.resize_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
                 Ok(AdminReply::Done)
             }
             AdminCall::Warn(warnings) => {
@@ -150,8 +151,8 @@ impl Service {
                 if map.group(pg).is_none() {
                     return Err(FsError::Invalid(format!("there is no placement group {pg}")));
                 }
-                are_there(&map, &to)?;
-                self.nodes.group_moves.state().by_hand.insert(pg, to);
+                check_cores_exist(&map, &to)?;
+                self.nodes.group_moves.state().manual_targets.insert(pg, to);
                 self.wakes.members.notify_one();
                 Ok(AdminReply::Done)
             }
@@ -218,11 +219,11 @@ impl Service {
                 Ok(AdminReply::Shards { count: self.shard.count, renames })
             }
             AdminCall::Change(change) => {
-                self.change_roster(&change).await.map(|()| AdminReply::Done)
+                self.change_user_table(&change).await.map(|()| AdminReply::Done)
             }
             AdminCall::Users => {
-                let roster = self.voter.read(|_, r| r.roster()).await.map_err(fs_error)??;
-                Ok(AdminReply::Users(roster.users))
+                let table = self.voter.read(|_, r| r.roster()).await.map_err(fs_error)??;
+                Ok(AdminReply::Users(table.users))
             }
             AdminCall::Usage { since, user } => {
                 self.usage(since, self.user_named(user.as_ref())?).await.map(AdminReply::Usage)
@@ -231,7 +232,7 @@ impl Service {
             AdminCall::Volumes => self.volumes(None).await.map(AdminReply::Volumes),
             AdminCall::Token(user) => self.token_of(&user).await.map(AdminReply::Token),
             AdminCall::Strays => Ok(AdminReply::Strays(self.strays().await?)),
-            AdminCall::Voters => Ok(AdminReply::Voters(self.own_voters().await?)),
+            AdminCall::Voters => Ok(AdminReply::Voters(self.shard_voters().await?)),
             AdminCall::AddVoter { id, address } => {
                 self.voter.add_voter(id, address).await.map(|()| AdminReply::Done)
             }
@@ -243,7 +244,7 @@ impl Service {
 
     /// Fails if this process no longer leads in the term in which a long call began. The caller
     /// then repeats the call at the new leader.
-    pub(crate) fn still_leads(&self, term: Option<u64>) -> FsResult<()> {
+    pub(crate) fn check_still_leader(&self, term: Option<u64>) -> FsResult<()> {
         match self.voter.serves() {
             Ok(_) if self.voter.leading_term() == term => Ok(()),
             other => Err(FsError::NotLeader(other.err().flatten())),
@@ -277,7 +278,8 @@ impl Service {
             if map.groups_of(node).next().is_some() {
                 return Err(FsError::Invalid(format!("node {node} still holds groups")));
             }
-            // I8: the node itself must have reported this, under a map in which it holds nothing.
+            // I8: the node itself must have reported that it is clean, under a map in which it has
+            // no group.
             if !self.nodes.liveness.is_clean(node, map.version) {
                 return Err(FsError::Again {
                     retry_after_ms: 500,
@@ -298,10 +300,10 @@ impl Service {
     pub(crate) async fn flush_under(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();
-        self.take_queues(root).await?;
+        self.wait_for_queued_changes(root).await?;
         self.flush_tree(term, root, &mut report).await?;
         let open = self.free_old_keys(term, BLOCKED_MAX, |_| true).await?;
-        self.not_deleted(&mut report, open);
+        self.report_undeleted(&mut report, open);
         self.finish_deletes(term, &mut report).await?;
         Ok(report)
     }
@@ -313,10 +315,11 @@ impl Service {
         root: InodeId,
         report: &mut FlushReport,
     ) -> FsResult<()> {
-        // Until the pending moves are complete, not all files to store again are known.
+        // Pending directory renames come first: until they are complete, some files aren't marked
+        // dirty yet.
         let last = self.voter.peek(|_, r| r.last_move()).map_err(fs_error)??;
         while !self.voter.peek(|_, r| r.is_moved(last)).map_err(fs_error)?? {
-            self.still_leads(term)?;
+            self.check_still_leader(term)?;
             self.wakes.moves.notify_one();
             tokio::time::sleep(PAUSE_MIN).await;
         }
@@ -330,11 +333,11 @@ impl Service {
             }
             if found.len() >= WALK_STEP || walk.is_done() {
                 let mut these = std::mem::take(&mut found);
-                self.flush_these(term, these.clone(), report).await?;
-                // A clean file may have a new name.
+                self.flush_with_retries(term, these.clone(), report).await?;
+                // A clean file may have a new hard link, which needs an object, too.
                 these.extend(walk.is_done().then_some(root));
                 let links = self.voter.peek(|_, r| r.dirty_links(&these)).map_err(fs_error)??;
-                self.flush_these(term, links, report).await?;
+                self.flush_with_retries(term, links, report).await?;
             }
             if walk.is_done() && found.is_empty() {
                 return Ok(());
@@ -342,7 +345,8 @@ impl Service {
         }
     }
 
-    /// Waits until objects are deleted, at most until `end`. Returns the keys of the others.
+    /// Waits until the objects at these keys are deleted, or until `end`. Returns the keys that
+    /// remain.
     pub(crate) async fn wait_for_deletes(
         &self,
         mut due: Vec<String>,
@@ -367,10 +371,10 @@ impl Service {
         }
     }
 
-    /// Adds objects to a report that should be deleted, and still exist.
-    fn not_deleted(&self, report: &mut FlushReport, keys: Vec<String>) {
+    /// Adds keys to a report whose objects should have been deleted, but still exist.
+    fn report_undeleted(&self, report: &mut FlushReport, keys: Vec<String>) {
         report.remaining += keys.len() as u64;
-        for key in keys.into_iter().take(FAILED_NAMED.saturating_sub(report.failed.len())) {
+        for key in keys.into_iter().take(FAILURES_NAMED_MAX.saturating_sub(report.failed.len())) {
             let why = match self.flusher.flushes.key_failures.get(&key) {
                 Some(failure) => failure.text(),
                 None => "removed or renamed here, but not yet deleted from the bucket".to_owned(),
@@ -379,8 +383,8 @@ impl Service {
         }
     }
 
-    /// Waits for the pending deletes, for each key once. Includes the objects at keys of other
-    /// metadata shards that files left.
+    /// Waits for the pending deletes, for each key once. Includes the old objects of files that
+    /// were renamed to this metadata shard from another.
     async fn finish_deletes(&self, term: Option<u64>, report: &mut FlushReport) -> FsResult<()> {
         let (failures, asked) = (&self.flusher.flushes.key_failures, std::time::Instant::now());
         failures.try_again(|_| true);
@@ -395,15 +399,15 @@ impl Service {
             after = Some(last.clone());
             let mut progressed = Instant::now();
             while !due.is_empty() {
-                self.still_leads(term)?;
+                self.check_still_leader(term)?;
                 let before = due.len();
                 due = self.wait_for_deletes(due, Instant::now() + PAUSE_MAX).await?;
                 if due.iter().all(is_refused) {
-                    self.not_deleted(report, std::mem::take(&mut due));
+                    self.report_undeleted(report, std::mem::take(&mut due));
                 } else if due.len() < before {
                     progressed = Instant::now();
                 } else if progressed.elapsed() >= BLOCKED_MAX {
-                    self.not_deleted(report, due);
+                    self.report_undeleted(report, due);
                     return Ok(());
                 }
             }
@@ -411,7 +415,7 @@ impl Service {
         self.finish_deletes_elsewhere(term, report).await
     }
 
-    /// Waits until the objects are deleted that files have left at keys of other metadata shards.
+    /// Waits until other metadata shards have deleted the old objects of files that moved here.
     pub(super) async fn finish_deletes_elsewhere(
         &self,
         term: Option<u64>,
@@ -426,29 +430,29 @@ impl Service {
                 return Ok(());
             }
             if begun.elapsed() >= BLOCKED_MAX {
-                self.not_deleted(report, untaken);
+                self.report_undeleted(report, untaken);
                 return Ok(());
             }
-            self.still_leads(term)?;
+            self.check_still_leader(term)?;
             self.wakes.transfers.notify_one();
             tokio::time::sleep(PAUSE_MIN).await;
         }
     }
 
     /// Flushes these inodes until each was stored once, or failed too often.
-    async fn flush_these(
+    async fn flush_with_retries(
         self: &Arc<Self>,
         term: Option<u64>,
         inodes: Vec<InodeId>,
         report: &mut FlushReport,
     ) -> FsResult<()> {
         let mut waiting: BTreeSet<InodeId> = inodes.into_iter().collect();
-        let mut failures: HashMap<InodeId, Failing> = HashMap::new();
+        let mut failures: HashMap<InodeId, FailingFile> = HashMap::new();
         let (mut pause, mut refused) = (PAUSE_MIN, HashSet::new());
         let begun = Instant::now();
         while !waiting.is_empty() {
-            self.still_leads(term)?;
-            if !self.objects.may_store() && begun.elapsed() < TAKEN_OVER_MAX {
+            self.check_still_leader(term)?;
+            if !self.objects.may_store() && begun.elapsed() < OWNERSHIP_WAIT_MAX {
                 // A new leader first has to take ownership of the bucket.
                 tokio::time::sleep(PAUSE_MIN).await;
                 continue;
@@ -472,14 +476,14 @@ impl Service {
                     continue;
                 };
                 if self.flusher.flushes.is_active(id) {
-                    // Another flush is at work, and is bounded itself.
+                    // Another flush has the file, and has its own timeouts.
                     failures.entry(id).and_modify(|f| f.since = Instant::now());
                 } else if d.needs_attrs {
                     attrs.push(id);
                 } else if is_ready(&d) {
                     ready.push(id);
                 } else {
-                    let f = failures.entry(id).or_insert_with(Failing::new);
+                    let f = failures.entry(id).or_insert_with(FailingFile::new);
                     f.why = match d.stage {
                         FlushStage::Flushing(..) => "its last request got no reply".into(),
                         _ => "a data node doesn't answer".into(),
@@ -510,13 +514,13 @@ impl Service {
                     Flushed::Blocked(_) => (0, "its key is busy".into()),
                 };
                 failed |= !paused || attempts > 0;
-                let f = failures.entry(id).or_insert_with(Failing::new);
+                let f = failures.entry(id).or_insert_with(FailingFile::new);
                 (f.attempts, f.why) = (f.attempts + attempts, why);
             }
             let given_up: Vec<InodeId> = failures
                 .iter()
-                // Not while another flush has it: that one may succeed.
-                .filter(|(id, f)| f.is_hopeless() && !self.flusher.flushes.is_active(**id))
+                // A file isn't given up while another flush has it, because that flush may succeed.
+                .filter(|(id, f)| f.should_give_up() && !self.flusher.flushes.is_active(**id))
                 .filter(|(id, _)| waiting.contains(id))
                 .map(|(id, _)| *id)
                 .collect();
@@ -524,14 +528,15 @@ impl Service {
                 waiting.remove(&id);
                 report.remaining += 1;
                 report.is_refused |= refused.contains(&id);
-                if report.failed.len() < FAILED_NAMED {
-                    let why = self.flusher.why(id).or(failures.remove(&id).map(|f| f.why));
+                if report.failed.len() < FAILURES_NAMED_MAX {
+                    let why =
+                        self.flusher.failure_reason(id).or(failures.remove(&id).map(|f| f.why));
                     let why = why.unwrap_or_default();
                     report.failed.push((self.path_text(id), why));
                 }
             }
             if (paused || failed) && !waiting.is_empty() {
-                // Each attempt seals at the cores. Notices remove what it left there.
+                // Each attempt leaves pins at the cores, which the notices remove.
                 self.wakes.notices.notify_one();
                 tokio::time::sleep(pause).await;
                 pause = if failed { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
@@ -610,8 +615,8 @@ impl Service {
         while begun.elapsed() < WARM_TIMEOUT {
             let s = Box::pin(self.status()).await?;
             let active = s.map.nodes.iter().filter(|n| n.state == NodeState::Active).count();
-            let are_there = !s.wake_wanted && active >= s.desired_nodes as usize;
-            if are_there && s.moves.is_empty() && s.misplaced() == 0 {
+            let check_cores_exist = !s.wake_wanted && active >= s.desired_nodes as usize;
+            if check_cores_exist && s.moves.is_empty() && s.misplaced() == 0 {
                 break;
             }
             tokio::time::sleep(PAUSE_MIN).await;
@@ -629,11 +634,11 @@ impl Service {
         }
         let map = self.map()?;
         let grant = SignedGrant::sign(&grant, &self.key);
-        for run in 0..RunIndex::count_for(attr.size) {
-            let run = RunIndex(run);
-            let Some(core) = cores::primary_of_run(&map, inode, run) else { continue };
-            let end = (run.start() + RUN_BYTES).min(attr.size);
-            let request = Control::Warm(grant.clone(), ByteRange { start: run.start(), end });
+        for stripe in 0..RunIndex::count_for(attr.size) {
+            let stripe = RunIndex(stripe);
+            let Some(core) = cores::primary_of_stripe(&map, inode, stripe) else { continue };
+            let end = (stripe.start() + RUN_BYTES).min(attr.size);
+            let request = Control::Warm(grant.clone(), ByteRange { start: stripe.start(), end });
             self.nodes
                 .cores
                 .order(&map, core, &request, WARM_TIMEOUT)
@@ -659,17 +664,17 @@ impl Service {
         }
         if abandon {
             let release = async {
-                // Not even this shutdown may drop a revoke (R119).
-                self.objects.store_roster(false).await?;
-                self.objects.put_to_sleep().await
+                // Even a shutdown that drops dirty data must not lose a token's revocation (R119).
+                self.objects.store_user_table(false).await?;
+                self.objects.mark_asleep().await
             };
-            let released = tokio::time::timeout(RELEASE_PATIENCE, release);
+            let released = tokio::time::timeout(RELEASE_TIMEOUT, release);
             let silent = |_| FsError::S3Unavailable("the bucket could not be released".into());
             released.await.map_err(silent)??;
             return Ok(FlushReport::default());
         }
         if !self.objects.owns_bucket()
-            && self.counts_now()?.dirty_inodes + self.left_elsewhere().await? == 0
+            && self.counts_now()?.dirty_inodes + self.work_left_in_other_shards().await? == 0
         {
             // An earlier call has put the bucket to sleep.
             return Ok(FlushReport::default());
@@ -681,23 +686,25 @@ impl Service {
         let before = self.counts.flushed.load(Ordering::Relaxed);
         let bytes = self.counts.flushed_bytes.load(Ordering::Relaxed);
         let begun = Instant::now();
-        let (mut stored, mut was_done) = (Stored::default(), false);
+        let (mut stored, mut was_done) = (ShutdownProgress::default(), false);
         let mut report = loop {
-            self.still_leads(term)?;
-            let left = self.left_to_store(&mut stored).await? + self.left_elsewhere().await?;
+            self.check_still_leader(term)?;
+            let left =
+                self.left_to_store(&mut stored).await? + self.work_left_in_other_shards().await?;
             let left = left.max(u64::from(self.flusher.flushes.is_busy()));
-            // A message between metadata shards may give work to one that had none when it was
-            // asked.
+            // Two checks in a row must find nothing left: a message between metadata shards may
+            // give work to a shard that has just reported none.
             if left == 0 && was_done {
-                self.objects.store_roster(true).await?;
+                self.objects.store_user_table(true).await?;
                 self.store_hours(None).await?;
                 self.ask_others(&ShardCall::StoreHours).await?;
-                self.objects.put_to_sleep().await?;
+                self.objects.mark_asleep().await?;
                 self.flusher.flushes.all.store(false, Ordering::Release);
                 break FlushReport::default();
             }
             was_done = left == 0;
-            // A report with nothing left would say that the bucket sleeps.
+            // Only with work left: a report of zero would tell the caller that the bucket is
+            // asleep.
             if !was_done && begun.elapsed() >= SHUTDOWN_SLICE {
                 break FlushReport {
                     remaining: left,
@@ -714,8 +721,9 @@ impl Service {
     }
 
     /// Counts what is left to do before the bucket has everything, and wakes the loops for it.
-    pub(crate) async fn left_to_store(&self, stored: &mut Stored) -> FsResult<u64> {
-        // Before the counts: when no session has a delegation, they have all changes.
+    pub(crate) async fn left_to_store(&self, stored: &mut ShutdownProgress) -> FsResult<u64> {
+        // This comes before the counts, which include all changes only when no session has a
+        // delegation.
         let holders = self.recall_below(InodeId::ROOT)?.len() as u64;
         let c = self.counts_now()?;
         let transfers = self.voter.peek(|_, r| r.has_transfers()).map_err(fs_error)?;
@@ -737,11 +745,12 @@ impl Service {
         }
         let since = *stored.since.get_or_insert_with(Instant::now);
         let mut left = self.lingering()?;
-        // Only the bucket remains, and an unlinked file would be in it. So sessions that have such
-        // files open end. Finding them reads the record of every open file.
-        if left == 0 || stored.looked.is_none_or(|at| at.elapsed() >= READERS_EVERY) {
+        // After the shutdown only the bucket remains, and an unlinked file's object must not stay
+        // there. So the sessions that have such files open are ended. Finding them reads the record
+        // of every open file.
+        if left == 0 || stored.readers_checked.is_none_or(|at| at.elapsed() >= READERS_EVERY) {
             let readers = self.readers_of_unlinked(since.elapsed() >= LEASE)?;
-            stored.looked = Some(Instant::now());
+            stored.readers_checked = Some(Instant::now());
             left += readers.len() as u64;
             if !readers.is_empty() {
                 tracing::info!(?readers, "ending the sessions that have unlinked files open");
@@ -758,11 +767,12 @@ impl Service {
             .voter
             .peek(|_, r| r.dirty_batch(WALK_STEP, everything, None))
             .map_err(fs_error)??;
-        let keys = self.voter.peek(|_, r| r.dangling_keys(FAILED_NAMED)).map_err(fs_error)??;
+        let keys =
+            self.voter.peek(|_, r| r.dangling_keys(FAILURES_NAMED_MAX)).map_err(fs_error)??;
         let jobs = self.voter.peek(|_, r| r.jobs()).map_err(fs_error)?.unwrap_or_default();
         let jobs = jobs.into_iter().map(|job| (job.path(), "this job has not ended".to_owned()));
         let now = std::time::Instant::now();
-        let (_, refused) = self.flusher.flushes.key_failures.overdue(FAILED_NAMED, now);
+        let (_, refused) = self.flusher.flushes.key_failures.overdue(FAILURES_NAMED_MAX, now);
         let at = ebb_voter::raft::clock::now().0;
         let waiting = keys.into_iter().map(|(key, until)| {
             let left = until.0.saturating_sub(at).max(0) / 1_000_000_000;
@@ -773,10 +783,10 @@ impl Service {
         });
         Ok(dirty
             .iter()
-            .filter_map(|d| Some((self.path_text(d.inode), self.flusher.why(d.inode)?)))
-            .take(FAILED_NAMED)
+            .filter_map(|d| Some((self.path_text(d.inode), self.flusher.failure_reason(d.inode)?)))
+            .take(FAILURES_NAMED_MAX)
             .chain(refused.into_iter().map(|(key, failure)| (key, failure.text())))
-            .chain(jobs.take(FAILED_NAMED))
+            .chain(jobs.take(FAILURES_NAMED_MAX))
             .chain(waiting)
             .collect())
     }

@@ -12,20 +12,21 @@ use ebb_metaplane_protocol::{
 use ebb_rpc::server::Peer;
 use ebb_rpc::{AUDIT, AUDIT_ADMIN};
 
-/// What a request is about. It is found before the request changes any path.
+/// What a request is about. The paths are found before the request is executed, which may change
+/// them.
 pub(super) struct Event {
     action: &'static str,
     path: Option<String>,
-    /// Its path is found only if the request is refused.
+    /// An inode whose path is looked up only if the request is refused.
     inode: Option<InodeId>,
     /// A second path, or the arguments of a call.
     detail: Option<String>,
     /// The changes of a batch, each of which gets a line: directory, action and path.
     more: Vec<(InodeId, &'static str, String)>,
-    /// Only a refusal is worth a line.
+    /// The request is logged only if it is refused.
     is_quiet: bool,
     is_admin: bool,
-    /// The log has a reply for its sequence, so it does nothing.
+    /// The request is a retry: the state machine remembers its reply, and doesn't execute it again.
     is_repeated: bool,
 }
 
@@ -78,7 +79,7 @@ impl Service {
         format!("{}/{}", self.path_text(place.dir), String::from_utf8_lossy(place.name))
     }
 
-    /// The event of a request; `None`: it has none, whatever the reply is.
+    /// The audit event of a request. `None`: the request is never audited, whatever the reply is.
     pub(super) fn event_of(
         &self,
         peer: &Peer,
@@ -98,7 +99,7 @@ impl Service {
         let is_token = peer.token.is_some();
         Some(match request {
             Request::Admin(call) => {
-                let has_users = || self.roster().is_ok_and(|roster| roster.version > 0);
+                let has_users = || self.user_table().is_ok_and(|table| table.version > 0);
                 let is_quiet = is_routine(call);
                 if !is_token && (is_quiet || !matches!(call, AdminCall::Change(_)) && !has_users())
                 {
@@ -171,8 +172,8 @@ impl Service {
         })
     }
 
-    /// Reports the changes of a batch, and the files that a token has got with another one. It may
-    /// open those without a request.
+    /// Reports each change of a batch, and each file that a token was sent ahead with an open. The
+    /// client may open those files without a request.
     pub(super) fn audit_parts(&self, peer: &Peer, event: &Event, response: &Response) {
         if let Response::Op(Ok(OpReply::Batched(done))) = response {
             for (dir, action, path) in &event.more {
@@ -201,9 +202,9 @@ impl Service {
                 let is_dir = |r: ebb_namespace::Reader<'_>| {
                     r.attr(inode).is_ok_and(|(attr, _)| attr.kind == FileKind::Directory)
                 };
-                let look =
+                let read =
                     || (self.path_text(inode), self.voter.peek(|_, r| is_dir(r)).unwrap_or(false));
-                known.entry(inode).or_insert_with(look).clone()
+                known.entry(inode).or_insert_with(read).clone()
             };
             let action = match act {
                 Act::Make { kind: FileKind::Directory, .. } => "mkdir",
@@ -219,7 +220,7 @@ impl Service {
                 Some(name) => format!("{}/{}", find(*dir).0, String::from_utf8_lossy(name)),
                 None => find(*inode).0,
             };
-            // Nothing has checked the names yet.
+            // The names aren't validated yet, so they may be of any length.
             path.truncate(path.floor_char_boundary(ebb_namespace::limits::KEY_BYTES_MAX + 1));
             if let Act::Make { kind, .. } = act
                 // A client must not choose the path under which a change of an inode is reported.
@@ -234,11 +235,11 @@ impl Service {
 
     /// Reports an event with its result.
     pub(super) fn audit(&self, peer: &Peer, mut event: Event, error: Option<&FsError>) {
-        let comes_again = matches!(
+        let is_retried = matches!(
             error,
             Some(FsError::Again { .. } | FsError::NotLeader(_) | FsError::Elsewhere { .. })
         );
-        if comes_again || event.is_quiet && !error.is_some_and(is_refusal) {
+        if is_retried || event.is_quiet && !error.is_some_and(is_refusal) {
             return;
         }
         event.path = event.path.or_else(|| event.inode.map(|inode| self.path_text(inode)));
@@ -249,7 +250,7 @@ impl Service {
 }
 
 /// Reports a request of a token that was revoked, or has ended.
-pub(super) fn dead_token(peer: &Peer, why: &str) {
+pub(super) fn report_invalid_token(peer: &Peer, why: &str) {
     let event = Event {
         action: "call",
         path: None,

@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::check::{BATCH_MAX, CheckProgress, Finding, Stray, St
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{Check, Reader};
 use ebb_rpc::awake::Instant;
-use ebb_voter::raft::kv::Moment;
+use ebb_voter::raft::kv::FrozenState;
 use futures::StreamExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -30,28 +30,28 @@ const CORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The running check, or the last one.
 #[derive(Default)]
-pub(crate) struct Checks(Mutex<Option<Arc<Running>>>);
+pub(crate) struct Checks(Mutex<Option<Arc<RunningCheck>>>);
 
 impl Checks {
-    fn current(&self) -> MutexGuard<'_, Option<Arc<Running>>> {
+    fn current(&self) -> MutexGuard<'_, Option<Arc<RunningCheck>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-struct Running {
+struct RunningCheck {
     number: u64,
-    state: Mutex<State>,
+    state: Mutex<CheckState>,
     progressed: Notify,
 }
 
-struct State {
+struct CheckState {
     progress: CheckProgress,
     asked: Instant,
     failed: Option<String>,
 }
 
-impl Running {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl RunningCheck {
+    fn state(&self) -> MutexGuard<'_, CheckState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -61,8 +61,8 @@ impl Running {
     }
 
     /// Checks the whole snapshot. Blocks on disk.
-    fn work(&self, moment: &Moment) {
-        let view = moment.view();
+    fn work(&self, frozen_state: &FrozenState) {
+        let view = frozen_state.view();
         let (mut check, mut found) = (Check::new(), Vec::new());
         loop {
             let step = check.step(Reader(&view), &mut |f: Finding| found.push(f));
@@ -72,9 +72,10 @@ impl Running {
                 (_, Err(e)) => Err(e.to_string()),
             };
             let mut state = self.state();
-            let room = WAITING_MAX.saturating_sub(state.progress.findings.len()).min(found.len());
-            state.progress.unnamed += (found.len() - room) as u64;
-            state.progress.findings.extend(found.drain(..).take(room));
+            let capacity =
+                WAITING_MAX.saturating_sub(state.progress.findings.len()).min(found.len());
+            state.progress.unnamed += (found.len() - capacity) as u64;
+            state.progress.findings.extend(found.drain(..).take(capacity));
             state.progress.checked = check.checked();
             let over = match step {
                 Ok(more) => !more,
@@ -126,11 +127,11 @@ impl Service {
         Ok(CheckProgress { findings, done, ..state.progress.clone_without_findings() })
     }
 
-    async fn begin_check(&self) -> FsResult<Arc<Running>> {
+    async fn begin_check(&self) -> FsResult<Arc<RunningCheck>> {
         // The snapshot includes everything that was acknowledged before this call.
         let inodes =
             self.voter.read(|_, r| r.counts().map(|c| c.inodes)).await.map_err(fs_error)??;
-        let moment = self.voter.moment().await.map_err(fs_error)?;
+        let frozen_state = self.voter.frozen_state().await.map_err(fs_error)?;
         let mut current = self.checks.current();
         if current.as_ref().is_some_and(|r| !r.is_over()) {
             return Err(FsError::Again {
@@ -141,11 +142,11 @@ impl Service {
         let number = current.as_ref().map_or(1, |r| r.number + 1);
         // Three records per inode: the inode, its name, and its object's owner.
         let progress = CheckProgress { check: number, records: inodes * 3, ..Default::default() };
-        let state = Mutex::new(State { progress, asked: Instant::now(), failed: None });
-        let running = Arc::new(Running { number, state, progressed: Notify::new() });
+        let state = Mutex::new(CheckState { progress, asked: Instant::now(), failed: None });
+        let running = Arc::new(RunningCheck { number, state, progressed: Notify::new() });
         *current = Some(Arc::clone(&running));
         let works = Arc::clone(&running);
-        tokio::task::spawn_blocking(move || works.work(&moment));
+        tokio::task::spawn_blocking(move || works.work(&frozen_state));
         Ok(running)
     }
 
@@ -188,8 +189,8 @@ impl Service {
                 Ok(strays)
             });
             let strays = strays.map_err(fs_error)??;
-            let places: Vec<_> = strays.iter().map(|s| (s.pg, s.inode)).collect();
-            let elsewhere = self.dirty_elsewhere(&places).await?;
+            let voter_addresses: Vec<_> = strays.iter().map(|s| (s.pg, s.inode)).collect();
+            let elsewhere = self.dirty_elsewhere(&voter_addresses).await?;
             for (stray, (dirty, known)) in strays.into_iter().zip(elsewhere) {
                 found
                     .strays

@@ -1,5 +1,5 @@
 //! The leader's part of delegations (PROTOCOL R49): which directories a batch gets, and the recalls
-//! for calls that wait. The log alone says who has a directory.
+//! for calls that wait. Only the state machine records which session has a directory.
 
 use crate::base::fs_error;
 use crate::service::Service;
@@ -12,25 +12,26 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a call waits here for a return.
+/// How long a call waits here for a delegation to be returned.
 const RETURN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Longest pause between two checks whether a delegation was returned.
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// A directory that another session has waited for is not delegated for this time.
-const SHARED: Duration = Duration::from_secs(10);
+const CONTENDED_FOR: Duration = Duration::from_secs(10);
 /// No directory is delegated for this time after a call has waited for a whole tree.
-const PAUSED: Duration = Duration::from_millis(250);
-/// With more such directories, all are forgotten.
+const PAUSE_ALL_FOR: Duration = Duration::from_millis(250);
+/// Most directories in [`DelegationBackoff`]. When there are more, all are forgotten.
 const SHARED_MAX: usize = 65_536;
 
 /// Stands for no session.
-const NOBODY: SessionId = SessionId(0);
+const NO_SESSION: SessionId = SessionId(0);
 
-/// Until when directories are not delegated. [`ALL`] stands for all.
+/// The directories that are not delegated for now, each with the end of that time. [`ALL`] stands
+/// for all directories.
 #[derive(Default)]
-pub(crate) struct Withheld(Mutex<HashMap<InodeId, Instant>>);
+pub(crate) struct DelegationBackoff(Mutex<HashMap<InodeId, Instant>>);
 
-impl Withheld {
+impl DelegationBackoff {
     fn all(&self) -> MutexGuard<'_, HashMap<InodeId, Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -43,9 +44,10 @@ impl Withheld {
         all.insert(dir, Instant::now() + time);
     }
 
-    /// Stops new delegations for a moment. Otherwise a tree that is being filled always has one.
+    /// Stops new delegations for a moment. Otherwise a call that waits for a whole tree might never
+    /// run: while a client fills the tree, some directory in it is always delegated.
     pub(crate) fn pause(&self) {
-        self.add(ALL, PAUSED);
+        self.add(ALL, PAUSE_ALL_FOR);
     }
 
     fn has(&self, dir: InodeId) -> bool {
@@ -54,9 +56,9 @@ impl Withheld {
     }
 }
 
-/// Repeats a check until it says that the wait is over. `false`: `patience` has ended first.
-async fn wait_until(patience: Duration, is_over: impl Fn() -> FsResult<bool>) -> FsResult<bool> {
-    let (end, mut pause) = (Instant::now() + patience, Duration::from_millis(1));
+/// Polls `is_over` until it returns true. Returns `false` if `timeout` ends first.
+async fn wait_until(timeout: Duration, is_over: impl Fn() -> FsResult<bool>) -> FsResult<bool> {
+    let (end, mut pause) = (Instant::now() + timeout, Duration::from_millis(1));
     while !is_over()? {
         if Instant::now() >= end {
             return Ok(false);
@@ -68,31 +70,33 @@ async fn wait_until(patience: Duration, is_over: impl Fn() -> FsResult<bool>) ->
 }
 
 impl Service {
-    /// Decides which directories a batch asks the log for.
+    /// Prepares a batch for the log: recalls what it waits for, and chooses which of the wanted
+    /// directories are delegated.
     pub(super) async fn prepare_batch(
         self: &Arc<Self>,
         session: SessionId,
         batch: &mut Batch,
     ) -> FsResult<()> {
-        batch.must_end = self.may_grow().is_err() || self.objects.ownership.is_lost();
+        batch.must_end = self.check_may_grow().is_err() || self.objects.ownership.is_lost();
         let may_change = match batch.is_late_in(session) {
-            true => self.make_way(session, batch)?,
+            true => self.recall_for_late_batch(session, batch)?,
             false => !matches!(self.voter.peek(|_, r| r.stamp_of(session, ALL)), Ok(Ok(None))),
         };
         if may_change && batch.is_late_in(session) {
             self.recall_removed(batch).await?;
         }
         if !may_change {
-            // The log would apply no change, so it needn't store their bytes.
+            // The state machine would apply no change, so the log needn't store the changes' bytes.
             batch.changes.dedup_by_key(|change| change.dir);
             for change in batch.changes.iter_mut().filter(|change| change.act != Act::Return) {
-                // This link lacks its target, so the log would report it as dropped.
+                // A placeholder: a symbolic link without a target, which the state machine reports
+                // as dropped.
                 let (name, at, stat, body) = Default::default();
                 change.act = Act::Make { name, at, kind: FileKind::Symlink, stat, body };
             }
         }
-        // The holder asks for no names where it makes some, so nothing else would find those of
-        // other tools.
+        // A holder sends no lookups in the directories where it makes names. So only this refresh
+        // finds the names that other programs make there.
         let makes = batch.changes.iter().filter(|change| matches!(change.act, Act::Make { .. }));
         for dir in BTreeSet::from_iter(makes.map(|change| change.dir)) {
             if matches!(self.voter.peek(|_, r| r.stamp_of(session, dir)), Ok(Ok(Some(_)))) {
@@ -102,42 +106,46 @@ impl Service {
         let Some(&first) = batch.wanted.dirs.first() else { return Ok(()) };
         let is_free = |dir| !self.withheld.has(dir);
         if is_free(first) {
-            // After an error the names are those that a listing would show, too.
+            // An error is ignored: the client then gets the known names, as it would from a
+            // listing.
             let _ = self.objects.refresh_names(first, None).await;
         }
         let chosen = self.voter.peek(|_, r| r.choose_delegations(session, &batch.wanted, is_free));
         let is_fresh = |dir: &InodeId| match *dir == first {
-            true => self.objects.has_usual_age(first),
+            true => self.objects.has_default_age_limit(first),
             false => self.objects.is_fresh(*dir, true),
         };
         batch.wanted.dirs = chosen.into_iter().flatten().flatten().take_while(is_fresh).collect();
         Ok(())
     }
 
-    /// Recalls the delegations that a late batch waits for, and says `Again` until the log can take
-    /// it. `false`: it changes nothing.
-    fn make_way(&self, session: SessionId, batch: &Batch) -> FsResult<bool> {
+    /// Recalls the delegations that a late batch (one from an earlier session) waits for, and
+    /// returns `Again` until they are back. `false`: the batch will change nothing.
+    fn recall_for_late_batch(&self, session: SessionId, batch: &Batch) -> FsResult<bool> {
         let awaited = self.voter.peek(|_, r| r.awaited_by(session, batch)).map_err(fs_error)?;
         if let Err(FsError::Again { why, .. }) = &awaited {
             self.recall_reserved(why)?;
         }
         let Some(dirs) = awaited? else { return Ok(false) };
-        dirs.iter().try_for_each(|dir| self.recall(*dir, NOBODY, session).map(drop))?;
+        dirs.iter().try_for_each(|dir| self.recall(*dir, NO_SESSION, session).map(drop))?;
         match dirs.is_empty() {
             true => Ok(true),
             false => Err(ebb_namespace::again(ebb_namespace::why::DELEGATED)),
         }
     }
 
-    /// Recalls the lent files that a late batch removes (R59). A client that has one open gets a
-    /// handle, so that the log keeps the file. A silent client delays the batch only for a moment.
+    /// Recalls the open leases of the files that a late batch removes (R59). A client that has such
+    /// a file open gets a handle, so that the state machine keeps the file. A silent client delays
+    /// the batch only for a moment.
     async fn recall_removed(&self, batch: &Batch) -> FsResult<()> {
         let files = self.voter.peek(|_, r| r.removed_by(batch)).map_err(fs_error)?;
-        let are_returned = || Ok(self.voter.leases().may_go(&files).len() == files.len());
+        let are_returned =
+            || Ok(self.voter.leases().recall_open_leases(&files).len() == files.len());
         wait_until(RETURN_WAIT_MAX, are_returned).await.map(drop)
     }
 
-    /// The reply to a batch. The log doesn't remember the listings.
+    /// Builds the reply to a batch. The listings are read now, because the remembered reply doesn't
+    /// include them.
     pub(super) fn batched(&self, session: SessionId, applied: Applied) -> Batched {
         let listing =
             |dir: &InodeId| self.voter.peek(|_, r| r.listing(session, *dir)).ok()?.ok()?;
@@ -150,9 +158,9 @@ impl Service {
         }
     }
 
-    /// Returns when no other session has the delegation of `dir`, so that `session` may read what
-    /// it covers.
-    pub(super) async fn may_look(&self, session: SessionId, dir: InodeId) -> FsResult<()> {
+    /// Recalls the delegation of `dir` from any other session, and returns when it is back. Then
+    /// `session` may read the directory.
+    pub(super) async fn recall_for_read(&self, session: SessionId, dir: InodeId) -> FsResult<()> {
         let is_over = || Ok(self.recall(dir, session, session)?.is_none());
         match wait_until(RETURN_WAIT_MAX, is_over).await? {
             true => Ok(()),
@@ -160,21 +168,26 @@ impl Service {
         }
     }
 
-    /// The same for a look at the attributes of directories whose parent is not delegated. Only
-    /// their times may be old, so a dead holder doesn't stop `ls -l` above it.
-    pub(super) async fn may_stat(&self, session: SessionId, dirs: &[InodeId]) -> FsResult<()> {
+    /// Recalls delegations before a `stat` of directories whose parent is not delegated. Waits only
+    /// for live holders, and for one lease at most. Only the directories' times may be outdated, so
+    /// a dead holder doesn't block `ls -l` in the parent.
+    pub(super) async fn recall_for_stat(
+        &self,
+        session: SessionId,
+        dirs: &[InodeId],
+    ) -> FsResult<()> {
         let is_over = || {
             let answers = |dir| Ok(self.recall(dir, session, session)? == Some(true));
             dirs.iter().try_fold(true, |is_over, dir| answers(*dir).map(|yes| is_over && !yes))
         };
-        // A call without a session may be one of the holder.
-        if session == NOBODY { Ok(()) } else { wait_until(LEASE, is_over).await.map(drop) }
+        // A call without a session doesn't wait, because it may come from the holder itself.
+        if session == NO_SESSION { Ok(()) } else { wait_until(LEASE, is_over).await.map(drop) }
     }
 
     /// Recalls the delegations that an operation of `session` waits for.
     pub(super) fn recall_for(&self, session: SessionId, op: &Op) -> FsResult<()> {
         if let Op::Batch(batch) = op {
-            return self.make_way(session, batch).map(drop);
+            return self.recall_for_late_batch(session, batch).map(drop);
         }
         let touches = op.touches();
         // A directory that is removed, or gets a policy, must be delegated to no session.
@@ -185,13 +198,13 @@ impl Service {
                 && let Ok(Ok(LookupState::Found { attr, .. })) =
                     self.voter.peek(|_, r| r.lookup_state(place.dir, place.name))
             {
-                self.recall(attr.inode, if ends { NOBODY } else { session }, session)?;
+                self.recall(attr.inode, if ends { NO_SESSION } else { session }, session)?;
             }
         }
         if let Some(inode) = touches.inode {
             let covering =
                 self.voter.peek(|_, r| r.covering(inode, session)).map_err(fs_error)??;
-            self.recall(covering.unwrap_or(inode), NOBODY, session)?;
+            self.recall(covering.unwrap_or(inode), NO_SESSION, session)?;
         }
         Ok(())
     }
@@ -207,10 +220,10 @@ impl Service {
         let holder = self.voter.peek(|_, r| r.delegated_to_another(dir, besides));
         Ok(holder.map_err(fs_error)??.map(|holder| {
             if holder != asker {
-                self.withheld.add(dir, SHARED);
+                self.withheld.add(dir, CONTENDED_FOR);
                 self.note_recall(holder, dir);
             }
-            self.voter.leases().want_names(holder, dir)
+            self.voter.leases().recall_delegation(holder, dir)
         }))
     }
 
@@ -222,8 +235,8 @@ impl Service {
         self.recall_in(self.voter.peek(|_, r| volume(r)).map_err(fs_error)?)
     }
 
-    /// Recalls the delegations whose reserved names are in the way of a change, if that is `why` it
-    /// waits (R152).
+    /// If a change waits (`why`) because delegations have reserved the rest of a quota of names,
+    /// recalls these delegations (R152).
     pub(super) fn recall_reserved(&self, why: &str) -> FsResult<()> {
         match why.strip_prefix(ebb_namespace::why::RESERVED).and_then(|id| id.parse().ok()) {
             Some(account) => self.recall_in(VolumeId(account)).map(drop),
@@ -235,19 +248,19 @@ impl Service {
         let holders = self.voter.peek(|_, r| r.delegates(volume)).map_err(fs_error)??;
         for (holder, _) in &holders {
             self.note_recall(*holder, ALL);
-            self.voter.leases().want_names(*holder, ALL);
+            self.voter.leases().recall_delegation(*holder, ALL);
         }
         Ok(holders)
     }
 
-    /// Like [`Self::recall_below`], and waits for their queues.
-    /// It doesn't wait for a client that is away.
-    pub(crate) async fn take_queues(&self, inode: InodeId) -> FsResult<()> {
+    /// Like [`Self::recall_below`], and waits until the holders have sent their queued changes. It
+    /// doesn't wait for a client without a lease.
+    pub(crate) async fn wait_for_queued_changes(&self, inode: InodeId) -> FsResult<()> {
         let holders = self.recall_below(inode)?;
         let is_coming = |(holder, stamp): &(SessionId, u64)| {
             let now = self.voter.peek(|_, r| r.stamp_of(*holder, ALL));
             matches!(now, Ok(Ok(Some(now))) if now == *stamp)
-                && self.voter.leases().want_names(*holder, ALL)
+                && self.voter.leases().recall_delegation(*holder, ALL)
         };
         wait_until(RETURN_WAIT_MAX, || Ok(!holders.iter().any(is_coming))).await.map(drop)
     }

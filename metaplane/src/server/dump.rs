@@ -10,7 +10,7 @@ use ebb_metaplane_protocol::dump::{DumpPage, RECORDS_MAX};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{Reader, Walk};
 use ebb_rpc::awake::Instant;
-use ebb_voter::raft::kv::Moment;
+use ebb_voter::raft::kv::FrozenState;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,15 +19,15 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
 
 /// The snapshot that is being dumped.
 #[derive(Default)]
-pub(crate) struct Dumps(Arc<Mutex<Slot>>);
+pub(crate) struct Dumps(Arc<Mutex<DumpSlot>>);
 
 #[derive(Default)]
-struct Slot {
+struct DumpSlot {
     number: u64,
-    held: Option<(Arc<Moment>, Instant)>,
+    held: Option<(Arc<FrozenState>, Instant)>,
 }
 
-fn open(slot: &Mutex<Slot>) -> MutexGuard<'_, Slot> {
+fn open(slot: &Mutex<DumpSlot>) -> MutexGuard<'_, DumpSlot> {
     slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -42,19 +42,20 @@ impl Service {
                 (number, Some(walk))
             }
         };
-        let moment = {
+        let frozen_state = {
             let mut slot = open(&self.dumps.0);
             let current = slot.number == number;
-            let held = slot.held.as_mut().filter(|_| current).map(|(moment, asked)| {
+            let held = slot.held.as_mut().filter(|_| current).map(|(frozen_state, asked)| {
                 *asked = Instant::now();
-                Arc::clone(moment)
+                Arc::clone(frozen_state)
             });
             held.ok_or_else(|| {
                 FsError::Invalid("this dump ended (new leader, or a timeout): start again".into())
             })?
         };
         let cluster = self.cluster.to_string();
-        let page = tokio::task::spawn_blocking(move || page(&moment, number, walk, cluster)).await;
+        let page =
+            tokio::task::spawn_blocking(move || page(&frozen_state, number, walk, cluster)).await;
         let page = page.map_err(|e| FsError::Io(e.to_string()))??;
         if page.next.is_none() {
             let mut slot = open(&self.dumps.0);
@@ -68,8 +69,8 @@ impl Service {
     async fn begin_dump(&self) -> FsResult<u64> {
         // The snapshot includes everything that was acknowledged before this call.
         self.voter.read(|_, _| ()).await.map_err(fs_error)?;
-        let moment = self.voter.moment().await.map_err(fs_error)?;
-        if Reader(&moment.view()).has_prepared() {
+        let frozen_state = self.voter.frozen_state().await.map_err(fs_error)?;
+        if Reader(&frozen_state.view()).has_prepared() {
             // The name would be in the dump twice, or not at all.
             return Err(ebb_namespace::again("a name is on its way to another metadata shard"));
         }
@@ -80,16 +81,16 @@ impl Service {
                 return Err(FsError::Again { retry_after_ms: 1_000, why });
             }
             slot.number += 1;
-            slot.held = Some((Arc::new(moment), Instant::now()));
+            slot.held = Some((Arc::new(frozen_state), Instant::now()));
             slot.number
         };
-        tokio::spawn(forget(Arc::downgrade(&self.dumps.0), number));
+        tokio::spawn(drop_when_idle(Arc::downgrade(&self.dumps.0), number));
         Ok(number)
     }
 }
 
 /// Drops a snapshot that no client asks for. While a snapshot is held, the state's file only grows.
-async fn forget(slot: std::sync::Weak<Mutex<Slot>>, number: u64) {
+async fn drop_when_idle(slot: std::sync::Weak<Mutex<DumpSlot>>, number: u64) {
     loop {
         tokio::time::sleep(FORGOTTEN_AFTER / 3).await;
         let Some(slot) = slot.upgrade() else { return };
@@ -103,9 +104,14 @@ async fn forget(slot: std::sync::Weak<Mutex<Slot>>, number: u64) {
     }
 }
 
-/// Blocks on disk.
-fn page(moment: &Moment, dump: u64, walk: Option<Walk>, cluster: String) -> FsResult<DumpPage> {
-    let view = moment.view();
+/// Reads one page of a dump. Blocks on disk.
+fn page(
+    frozen_state: &FrozenState,
+    dump: u64,
+    walk: Option<Walk>,
+    cluster: String,
+) -> FsResult<DumpPage> {
+    let view = frozen_state.view();
     let r = Reader(&view);
     let first = walk.is_none();
     let mut walk = walk.unwrap_or_else(|| Walk::below(InodeId::ROOT));

@@ -1,8 +1,9 @@
-//! An open for reading without a log entry (docs/PROTOCOL.md, R59), and the files and listings that
-//! come with it. Also the entries that come with a look-up.
+//! Opens a file for reading under a lease, without a log entry (docs/PROTOCOL.md, R59). The reply
+//! also has the files and listings that the client will probably need next. So has the reply to a
+//! lookup.
 //!
-//! Nothing but the open's own file may make it wait. So a walk first chooses what needs no request
-//! to S3 and no recall. Then one view of the state gives all of that, under one lease.
+//! An open may wait only for its own file. So a walk first chooses further files that need no
+//! request to S3 and no recall. Then one read of the state returns all of them, under one lease.
 
 use super::query::is_delegated;
 use crate::base::fs_error;
@@ -17,18 +18,18 @@ use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryRe
 use ebb_namespace::{LookupState, Origin, Reader};
 use std::sync::Arc;
 
-/// No further file is sent ahead after bodies of so many bytes.
+/// A reply gets no further file once it has this many bytes of inline data.
 const BODIES_BYTES_MAX: u32 = 512 << 10;
 
 /// A session, and the rights of its token.
 #[derive(Clone, Copy)]
-struct Asker<'a>(SessionId, Option<&'a Rights>);
+struct Requester<'a>(SessionId, Option<&'a Rights>);
 
 /// A directory, and a name in it.
 type Place<'a> = (InodeId, &'a [u8]);
 
-/// The file at a name, if a look-up would wait neither for S3 nor for another session.
-fn file_at(r: Reader<'_>, session: SessionId, (dir, name): Place<'_>) -> Option<InodeId> {
+/// The file at a name, if a lookup would wait neither for S3 nor for another session.
+fn file_at(r: Reader<'_>, session: SessionId, dir: InodeId, name: &[u8]) -> Option<InodeId> {
     match r.lookup_for(session, dir, name).ok()? {
         (LookupState::Found { attr, needs_attrs: false }, None) if attr.kind == FileKind::File => {
             Some(attr.inode)
@@ -37,10 +38,15 @@ fn file_at(r: Reader<'_>, session: SessionId, (dir, name): Place<'_>) -> Option<
     }
 }
 
-/// The entry at a name, and those of the next `ahead` ones, whose look-ups would wait neither for a
-/// HEAD nor for another session.
-fn entries_from(r: Reader<'_>, session: SessionId, place: Place<'_>, ahead: u32) -> Vec<DirEntry> {
-    let (dir, name) = place;
+/// Returns the entry at a name and up to `ahead` following entries. Leaves out entries whose lookup
+/// would wait for a HEAD or for another session.
+fn entries_from(
+    r: Reader<'_>,
+    session: SessionId,
+    dir: InodeId,
+    name: &[u8],
+    ahead: u32,
+) -> Vec<DirEntry> {
     let Ok((LookupState::Found { attr, needs_attrs: false }, None)) =
         r.lookup_for(session, dir, name)
     else {
@@ -53,43 +59,48 @@ fn entries_from(r: Reader<'_>, session: SessionId, place: Place<'_>, ahead: u32)
 }
 
 /// Something that can be sent ahead.
-enum Found {
+enum Prefetched {
     File(Box<(Attr, Grant)>),
     Listing(Vec<DirEntry>),
 }
 
-/// The result of a look at the file of an open.
-enum Look {
-    /// The open's own file is the first.
-    Lent(Lease, Vec<(Attr, Grant)>, Vec<(InodeId, Vec<DirEntry>)>),
-    /// The log must first record that the session may have lent files.
-    NotYet,
+/// The result of an attempt to open a file under a lease.
+enum OpenOutcome {
+    /// The lease, the files and the listings. The file that the client opens is the first.
+    Leased(Lease, Vec<(Attr, Grant)>, Vec<(InodeId, Vec<DirEntry>)>),
+    /// The state machine must first record that the session may have open leases.
+    NeedsRegistration,
     /// The file needs a handle in the log.
-    No,
+    NeedsHandle,
 }
 
 impl Service {
     /// Answers [`ebb_metaplane_protocol::Query::Fetch`]. The caller has checked the right to read
-    /// `inode`. With a `place`, the file is lent only if it is there, and the lease covers that.
+    /// `inode`. With a `place`, the client gets an open lease only if the file has that name, and
+    /// the lease covers the name, too.
     pub(super) async fn fetch(
         self: &Arc<Self>,
         session: SessionId,
-        (inode, place): (InodeId, Option<Place<'_>>),
+        inode: InodeId,
+        place: Option<Place<'_>>,
         ahead: &Ahead,
         rights: Option<&Rights>,
     ) -> FsResult<QueryReply> {
-        if self.objects.has_shorter_age(inode) == Some(true) {
-            // A client opens a lent file again without a request, and so without a comparison.
+        if self.objects.has_lower_age_limit(inode) == Some(true) {
+            // No open lease: the client could open the file again without a request, and so without
+            // a comparison with the bucket.
             return Ok(QueryReply::Fetched(None));
         }
-        Box::pin(self.freshen(inode)).await?;
-        let asker = Asker(session, rights);
-        let chosen = self.walk_ahead(asker, ahead);
+        Box::pin(self.refresh_for_open(inode)).await?;
+        let requester = Requester(session, rights);
+        let chosen = self.walk_ahead(requester, ahead);
         for _ in 0..2 {
-            let look = self.voter.read(|_, r| self.lend_all(r, asker, (inode, place), &chosen));
-            match look.await.map_err(fs_error)?? {
-                Look::Lent(lease, files, listings) => {
-                    listings.iter().for_each(|(dir, entries)| self.objects.watch(*dir, entries));
+            let read = self.voter.read(|_, r| self.lease_all(r, requester, inode, place, &chosen));
+            match read.await.map_err(fs_error)?? {
+                OpenOutcome::Leased(lease, files, listings) => {
+                    listings
+                        .iter()
+                        .for_each(|(dir, entries)| self.objects.include_in_scans(*dir, entries));
                     let mut files = files.into_iter().map(|(attr, grant)| LentFile {
                         attr,
                         grant: SignedGrant::sign(&grant, &self.key),
@@ -98,84 +109,91 @@ impl Service {
                     let fetched = Fetched { lease, file, ahead: files.collect(), listings };
                     return Ok(QueryReply::Fetched(Some(Box::new(fetched))));
                 }
-                Look::NotYet => drop(self.submit(Command::Borrow(session)).await?),
-                Look::No => break,
+                OpenOutcome::NeedsRegistration => {
+                    drop(self.submit(Command::Borrow(session)).await?)
+                }
+                OpenOutcome::NeedsHandle => break,
             }
         }
         Ok(QueryReply::Fetched(None))
     }
 
-    /// Answers [`ebb_metaplane_protocol::Query::FetchName`], if the file can be lent. A file is in
-    /// the volume of its directory, so the right to read that is enough.
+    /// Answers [`ebb_metaplane_protocol::Query::FetchName`], if the file can be opened under a
+    /// lease. A file is in the volume of its directory, so the right to read the directory is
+    /// enough.
     pub(super) async fn fetch_name(
         self: &Arc<Self>,
         session: SessionId,
-        place: Place<'_>,
+        dir: InodeId,
+        name: &[u8],
     ) -> FsResult<Option<QueryReply>> {
-        let found = self.voter.peek(|_, r| file_at(r, session, place)).map_err(fs_error)?;
+        let found = self.voter.peek(|_, r| file_at(r, session, dir, name)).map_err(fs_error)?;
         let Some(inode) = found else { return Ok(None) };
-        match Box::pin(self.fetch(session, (inode, Some(place)), &Ahead::default(), None)).await {
+        match Box::pin(self.fetch(session, inode, Some((dir, name)), &Ahead::default(), None)).await
+        {
             Ok(reply @ QueryReply::Fetched(Some(_))) => Ok(Some(reply)),
             Err(e @ FsError::S3Unavailable(_)) => Err(e),
-            // The look-up, or the open after it, reports any other error.
+            // The lookup, or the open after it, reports any other error.
             _ => Ok(None),
         }
     }
 
-    /// Answers a look-up with its entry and the next ones. `None`: its own entry needs a wait.
+    /// Answers a lookup with its entry and the following ones. `None`: the entry itself would have
+    /// to wait, or no further entry is ready.
     pub(super) async fn look_up_ahead(
         &self,
         session: SessionId,
-        place @ (dir, name): Place<'_>,
+        dir: InodeId,
+        name: &[u8],
         ahead: u32,
     ) -> FsResult<Option<LeasedPage>> {
         let leases = self.voter.leases();
-        if dir == InodeId::ROOT || !leases.has_much_room(session) {
+        if dir == InodeId::ROOT || !leases.has_few_leases(session) {
             return Ok(None);
         }
         let is_ready = |attr: &&Attr| {
             leases.is_settled(attr.inode)
                 && (attr.kind == FileKind::Directory || self.objects.is_fresh(attr.inode, false))
         };
-        let seen = self.voter.peek(|_, r| entries_from(r, session, place, ahead));
+        let seen = self.voter.peek(|_, r| entries_from(r, session, dir, name, ahead));
         let seen = seen.map_err(fs_error)?;
         let ready = seen.iter().map(|entry| &entry.attr).take_while(is_ready);
         let chosen: Vec<InodeId> = ready.map(|attr| attr.inode).collect();
         if chosen.len() < 2 {
             return Ok(None);
         }
-        let look = self.voter.read(|_, r| {
-            let mut entries = entries_from(r, session, place, chosen.len() as u32 - 1);
+        let read = self.voter.read(|_, r| {
+            let mut entries = entries_from(r, session, dir, name, chosen.len() as u32 - 1);
             entries.retain(|entry| chosen.contains(&entry.attr.inode));
             entries.first().filter(|own| own.name == name)?;
             let shown = entries.iter().map(|entry| entry.attr.inode).chain([dir]);
             let lease = self.lease_page(session, shown)?;
             Some(LeasedPage { entries, end: false, lease, compared: false })
         });
-        look.await.map_err(fs_error)
+        read.await.map_err(fs_error)
     }
 
     /// Chooses the files and directories to send ahead. Stops at the first that can't be sent.
-    fn walk_ahead(&self, asker: Asker<'_>, ahead: &Ahead) -> Vec<InodeId> {
+    fn walk_ahead(&self, requester: Requester<'_>, ahead: &Ahead) -> Vec<InodeId> {
         let leases = self.voter.leases();
-        if ahead.next.is_empty() || !leases.has_much_room(asker.0) {
+        if ahead.next.is_empty() || !leases.has_few_leases(requester.0) {
             return Vec::new();
         }
         let most = ahead.files.min(AHEAD_MAX);
-        let (mut files, mut dirs, mut room) = (0, 0, PAGE_ENTRIES_MAX);
+        let (mut files, mut dirs, mut entries_left) = (0, 0, PAGE_ENTRIES_MAX);
         let mut next: Vec<_> = ahead.next.iter().take(AHEAD_MAX as usize).rev().copied().collect();
-        let (mut chosen, mut bodies) = (Vec::new(), 0);
+        let (mut chosen, mut inline_bytes) = (Vec::new(), 0);
         while let Some(inode) =
-            next.pop().filter(|_| files.max(dirs) < most && bodies < BODIES_BYTES_MAX)
+            next.pop().filter(|_| files.max(dirs) < most && inline_bytes < BODIES_BYTES_MAX)
         {
-            let found = self.voter.peek(|_, r| self.find(r, asker, inode, &mut room));
+            let found = self.voter.peek(|_, r| self.find(r, requester, inode, &mut entries_left));
             let Ok(Some(found)) = found else { break };
             let entries = match &found {
-                Found::File(file) => {
-                    bodies += file.1.view.body_bytes;
+                Prefetched::File(file) => {
+                    inline_bytes += file.1.view.body_bytes;
                     None
                 }
-                Found::Listing(entries) => Some(entries),
+                Prefetched::Listing(entries) => Some(entries),
             };
             let below = entries.into_iter().flatten().map(|entry| &entry.attr);
             let mut shown = below.clone().map(|attr| attr.inode).chain([inode]);
@@ -192,23 +210,24 @@ impl Service {
         chosen
     }
 
-    /// A file that can be lent, or a whole directory with at most `room` entries. Only if the asker
-    /// may read it, and S3 has nothing to add.
+    /// Returns a file that can be opened under a lease, or a whole directory with at most
+    /// `entries_left` entries. `None` if the requester may not read the inode, or if S3 must be
+    /// asked first.
     fn find(
         &self,
         r: Reader<'_>,
-        asker: Asker<'_>,
+        requester: Requester<'_>,
         inode: InodeId,
-        room: &mut u32,
-    ) -> Option<Found> {
-        let Asker(session, rights) = asker;
+        entries_left: &mut u32,
+    ) -> Option<Prefetched> {
+        let Requester(session, rights) = requester;
         if let Some(rights) = rights {
             rights.right_in(r.volume_of_inode(inode).ok()?)?;
         }
         let (attr, lacks_attrs) = self.attr_for_client(r, inode).ok()?;
         if attr.kind != FileKind::Directory {
             let file = r.lend(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
-            return Some(Found::File(Box::new(file)));
+            return Some(Prefetched::File(Box::new(file)));
         }
         // Other metadata shards may have names in the root.
         if inode == InodeId::ROOT
@@ -217,40 +236,46 @@ impl Service {
         {
             return None;
         }
-        let mut page = r.page(inode, b"", *room).ok().filter(|page| page.end)?;
-        *room = room.checked_sub(page.entries.len() as u32)?;
+        let mut page = r.page(inode, b"", *entries_left).ok().filter(|page| page.end)?;
+        *entries_left = entries_left.checked_sub(page.entries.len() as u32)?;
         if self.objects.is_listing_enough(r, inode) {
             page.entries.iter_mut().for_each(|entry| entry.known = KnownPart::Attrs);
         }
         let is_known = page.entries.iter().all(|entry| entry.known == KnownPart::Attrs)
             && page.entries.iter().all(|entry| !is_delegated(r, session, &entry.attr));
-        is_known.then_some(Found::Listing(page.entries))
+        is_known.then_some(Prefetched::Listing(page.entries))
     }
 
-    /// Lends a file and the chosen ones, under the view that they are read from.
-    fn lend_all(
+    /// Gives open leases on a file and on the `chosen` files. Runs within the read of the state
+    /// that `r` belongs to.
+    fn lease_all(
         &self,
         r: Reader<'_>,
-        asker: Asker<'_>,
-        (inode, place): (InodeId, Option<Place<'_>>),
+        requester: Requester<'_>,
+        inode: InodeId,
+        place: Option<Place<'_>>,
         chosen: &[InodeId],
-    ) -> FsResult<Look> {
-        let (session, leases) = (asker.0, self.voter.leases());
+    ) -> FsResult<OpenOutcome> {
+        let (session, leases) = (requester.0, self.voter.leases());
         if !r.is_borrower(session) {
             if !r.session_exists(session)? {
                 return Err(FsError::SessionExpired);
             }
-            return Ok(if leases.grant(session, &[]).is_some() { Look::NotYet } else { Look::No });
+            return Ok(if leases.grant(session, &[]).is_some() {
+                OpenOutcome::NeedsRegistration
+            } else {
+                OpenOutcome::NeedsHandle
+            });
         }
-        if place.is_some_and(|place| file_at(r, session, place) != Some(inode)) {
-            return Ok(Look::No);
+        if place.is_some_and(|(dir, name)| file_at(r, session, dir, name) != Some(inode)) {
+            return Ok(OpenOutcome::NeedsHandle);
         }
-        let Some(own) = r.lend(session, inode)? else { return Ok(Look::No) };
-        let (mut files, mut listings, mut room) = (vec![own], Vec::new(), PAGE_ENTRIES_MAX);
+        let Some(own) = r.lend(session, inode)? else { return Ok(OpenOutcome::NeedsHandle) };
+        let (mut files, mut listings, mut entries_left) = (vec![own], Vec::new(), PAGE_ENTRIES_MAX);
         for &inode in chosen {
-            match self.find(r, asker, inode, &mut room) {
-                Some(Found::File(file)) => files.push(*file),
-                Some(Found::Listing(entries)) => listings.push((inode, entries)),
+            match self.find(r, requester, inode, &mut entries_left) {
+                Some(Prefetched::File(file)) => files.push(*file),
+                Some(Prefetched::Listing(entries)) => listings.push((inode, entries)),
                 None => break,
             }
         }
@@ -259,10 +284,10 @@ impl Service {
         for (dir, entries) in &listings {
             shown.extend(entries.iter().map(|entry| entry.attr.inode).chain([*dir]));
         }
-        let Some((lease, lent)) = leases.lend(session, &shown, files.len()) else {
-            return Ok(Look::No);
+        let Some((lease, leased_count)) = leases.grant_open(session, &shown, files.len()) else {
+            return Ok(OpenOutcome::NeedsHandle);
         };
-        files.truncate(lent);
-        Ok(Look::Lent(lease, files, listings))
+        files.truncate(leased_count);
+        Ok(OpenOutcome::Leased(lease, files, listings))
     }
 }

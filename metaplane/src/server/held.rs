@@ -1,4 +1,5 @@
-//! Where a file's data is, for the page's file browser. This starts no node, and asks S3 nothing.
+//! Reports how many bytes of a file the data nodes have cached, for the web page's file browser.
+//! This starts no node, and sends no request to S3.
 
 use crate::base::fs_error;
 use crate::nodes::cores;

@@ -17,7 +17,7 @@ const CLOSING_MAX: usize = 10_000;
 
 /// Most waits that one search for a deadlock follows. Linux follows 10.
 const SEARCH_MAX: usize = 16;
-/// Most owners of one lock that it looks at.
+/// Most owners of one lock that the search for a deadlock follows.
 const OWNERS_MAX: usize = 64;
 
 /// An owner of locks, among all clients.
@@ -27,17 +27,17 @@ pub(crate) type Locker = (SessionId, u64);
 #[derive(Debug)]
 struct Close {
     user: UserId,
-    /// Until then its session's locks on the file may be about to end.
+    /// Until this time, the session's locks on the file may be about to end.
     until: Instant,
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct WaitTable {
     last: u64,
     /// By the waiting owner and a number: the lock that it waits for.
     waits: BTreeMap<(Locker, u64), (InodeId, Lock)>,
     closing: BTreeMap<(InodeId, SessionId), Close>,
-    /// How many of those each user has (R122).
+    /// The number of entries in `closing` that each user has (R122).
     closing_by_user: BTreeMap<UserId, usize>,
     /// When old closes were last removed.
     swept: Option<Instant>,
@@ -45,7 +45,7 @@ struct Table {
 
 /// All requests that wait for a lock on this leader.
 #[derive(Debug, Default)]
-pub(crate) struct LockWaits(Mutex<Table>);
+pub(crate) struct LockWaits(Mutex<WaitTable>);
 
 /// One waiting request. Dropping this ends the wait.
 pub(crate) struct Waiting<'w>(&'w LockWaits, (Locker, u64));
@@ -57,14 +57,14 @@ impl Drop for Waiting<'_> {
 }
 
 impl LockWaits {
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, WaitTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a session closed a descriptor of a file on which it has locks.
     pub(crate) fn closing(&self, user: UserId, session: SessionId, inode: InodeId) {
         let now = Instant::now();
-        let Table { closing, closing_by_user, swept, .. } = &mut *self.table();
+        let WaitTable { closing, closing_by_user, swept, .. } = &mut *self.table();
         if swept.is_none_or(|at| at + CLOSE_MAX / 10 < now) {
             closing.retain(|_, close| now < close.until);
             closing_by_user.clear();
@@ -78,7 +78,8 @@ impl LockWaits {
         }
     }
 
-    /// Until when all locks of `lockers` on a file may be about to end. `None`: one of them isn't.
+    /// Until when all locks of `lockers` on a file may be about to end. `None`: one of the owners
+    /// hasn't closed the file recently.
     pub(crate) fn closed_until(&self, inode: InodeId, lockers: &[Locker]) -> Option<Instant> {
         let closing = &self.table().closing;
         lockers.iter().map(|(session, _)| Some(closing.get(&(inode, *session))?.until)).min()?
@@ -89,7 +90,9 @@ impl LockWaits {
     /// locks currently conflict with a lock.
     pub(crate) fn begin(
         &self,
-        (session, inode, lock): (SessionId, InodeId, Lock),
+        session: SessionId,
+        inode: InodeId,
+        lock: Lock,
         mut in_the_way: impl FnMut(SessionId, InodeId, &Lock) -> FsResult<Vec<Locker>>,
     ) -> FsResult<Waiting<'_>> {
         // Locked throughout: if two requests complete a cycle at once, exactly one is refused.
@@ -121,9 +124,14 @@ mod tests {
     use super::*;
     use ebb_metaplane_protocol::lock::LockMode;
 
-    fn wants(owner: u64, file: u64) -> (SessionId, InodeId, Lock) {
+    fn wait_for(
+        waits: &LockWaits,
+        owner: u64,
+        file: u64,
+        in_the_way: impl FnMut(SessionId, InodeId, &Lock) -> FsResult<Vec<Locker>>,
+    ) -> FsResult<Waiting<'_>> {
         let lock = Lock { owner, start: 0, end: u64::MAX, mode: LockMode::Exclusive, pid: 1 };
-        (SessionId(1), InodeId(file), lock)
+        waits.begin(SessionId(1), InodeId(file), lock, in_the_way)
     }
 
     #[test]
@@ -159,13 +167,13 @@ mod tests {
             let others = all.into_iter().filter(|o| *o != lock.owner);
             Ok(others.map(|o| (SessionId(1), o)).collect())
         };
-        let _one = waits.begin(wants(1, 9), held).expect("2 and 3 wait for nobody");
-        let two = waits.begin(wants(2, 4), held).expect("4 waits for nobody");
-        assert!(matches!(waits.begin(wants(3, 1), held), Err(FsError::Deadlock)), "3, 1, 3");
-        assert!(matches!(waits.begin(wants(4, 1), held), Err(FsError::Deadlock)), "4, 1, 2, 4");
-        let _five = waits.begin(wants(5, 1), held).expect("nobody waits for 5");
+        let _one = wait_for(&waits, 1, 9, held).expect("2 and 3 wait for nobody");
+        let two = wait_for(&waits, 2, 4, held).expect("4 waits for nobody");
+        assert!(matches!(wait_for(&waits, 3, 1, held), Err(FsError::Deadlock)), "3, 1, 3");
+        assert!(matches!(wait_for(&waits, 4, 1, held), Err(FsError::Deadlock)), "4, 1, 2, 4");
+        let _five = wait_for(&waits, 5, 1, held).expect("nobody waits for 5");
         drop(two);
-        let _four = waits.begin(wants(4, 1), held).expect("2 waits no more");
+        let _four = wait_for(&waits, 4, 1, held).expect("2 waits no more");
     }
 
     #[test]
@@ -177,9 +185,9 @@ mod tests {
             let owners = if file.0 == 1 { 0..1_000 } else { 1_000..2_000 };
             Ok(owners.map(|owner| (SessionId(1), owner)).collect())
         };
-        let _all: Vec<_> = (0..1_000).map(|owner| waits.begin(wants(owner, 2), held)).collect();
+        let _all: Vec<_> = (0..1_000).map(|owner| wait_for(&waits, owner, 2, held)).collect();
         reads.set(0);
-        waits.begin(wants(5_000, 1), held).expect("no deadlock");
+        wait_for(&waits, 5_000, 1, held).expect("no deadlock");
         assert_eq!(reads.get(), 1 + SEARCH_MAX);
     }
 }

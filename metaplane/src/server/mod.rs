@@ -1,10 +1,23 @@
 //! The RPC port: receives frames, dispatches the requests, sends the replies.
 //!
+//! An open with a user's token:
+//!
+//! 1. [`Port`] decodes the frame. A server that doesn't lead replies with the leader's address.
+//! 2. `access.rs` checks the token, and its rights to each inode of the request.
+//! 3. A change goes to `mutate.rs`, which submits one command and signs the grant. A read goes to
+//!    `query.rs`, and an open for reading to `fetch.rs`.
+//! 4. The request may wait: in `delegations.rs` for a recall, in `lock_waits.rs` for a lock, in
+//!    `write_through.rs` for S3.
+//! 5. `audit.rs` logs the request with its result.
+//!
+//! Data nodes call `nodes.rs`. Operators call `admin.rs`, which uses `status.rs`, `user_table.rs`,
+//! `check.rs` and `dump.rs`.
+//!
 //! Reads are linearizable and mutations are done exactly once, both by Raft and the state machine.
-//! A server that doesn't lead names the leader. Everything that a peer sends is checked before use:
-//! an invalid request is refused and counted, and has no other effect (I12). Requests in progress
-//! are bounded per connection (in ebb-rpc) and per user (here). No request waits for a permit that
-//! all share, except on its way into the log (R150).
+//! Everything that a peer sends is checked before use: an invalid request is refused and counted,
+//! and has no other effect (I12). Requests in progress are bounded per connection (in ebb-rpc) and
+//! per user (here). No request waits for a permit that all share, except on its way into the log
+//! (R150).
 
 pub(crate) mod access;
 pub(crate) mod admin;
@@ -26,7 +39,7 @@ use self::access::Caller;
 pub(crate) use self::mutate::Call;
 use crate::base::{count, fs_error};
 use crate::bucket::turns::Client;
-use crate::leader::users::Turns;
+use crate::leader::users::UserPermits;
 use crate::service::Service;
 use bytes::Bytes;
 use ebb_dataplane_protocol::UserId;
@@ -48,16 +61,16 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tracing::Instrument;
 
-/// Most commands of clients on their way through the log. The leader's own commands don't count, so
-/// they wait behind no more than these.
+/// Most commands of clients on their way through the log. The leader's own commands aren't limited,
+/// and wait behind at most this many.
 pub(crate) const COMMANDS_MAX: usize = 4096;
 
-/// Limit of a token's request that goes into the log, unless it has bodies. The largest one
-/// has the target of a symbolic link.
+/// Most bytes of a token's request that goes into the log, without its inline data. The largest
+/// valid request has the target of a symbolic link.
 const LOGGED_BYTES_MAX: usize = 16 << 10;
 
-/// The turns of a request that reads or changes many records, or a large one.
-const COSTLY: u32 = 32;
+/// The permits that a request takes if it is large, or reads or changes many records.
+const COSTLY_REQUEST_PERMITS: u32 = 32;
 
 /// The port's handler.
 pub(crate) struct Port {
@@ -87,7 +100,7 @@ impl Handler for Port {
         match frame.header.opcode {
             // Lists all voters' addresses: the client's own list may be outdated.
             Opcode::Ping => {
-                let (membership, addresses) = service.places();
+                let (membership, addresses) = service.voter_addresses();
                 let header = frame.header.reply(Status::Ok).with_membership(membership);
                 Frame::new(header, Bytes::from(addresses.join(",")), Bytes::new())
             }
@@ -95,18 +108,22 @@ impl Handler for Port {
             Opcode::Meta if !self.ready.load(Ordering::Acquire) => {
                 Frame::refusal(&frame.header, Status::NotLeader, "")
             }
-            Opcode::Meta => match service.voter.serves_soon(patience_of(peer.hello.role)).await {
-                Ok(term) => self.meta(service, &peer, &frame, term).await,
-                Err(hint) => {
-                    let hint = match hint {
-                        // Not for servers: they would ask each other in a circle.
-                        None if peer.hello.role != Role::Meta => service.leader_of_others().await,
-                        hint => hint,
-                    };
-                    let hint = hint.unwrap_or_default();
-                    Frame::refusal(&frame.header, Status::NotLeader, &hint)
+            Opcode::Meta => {
+                match service.voter.serves_soon(new_leader_timeout(peer.hello.role)).await {
+                    Ok(term) => self.meta(service, &peer, &frame, term).await,
+                    Err(hint) => {
+                        let hint = match hint {
+                            // Only clients get this hint. Servers would ask each other in a circle.
+                            None if peer.hello.role != Role::Meta => {
+                                service.leader_if_not_a_voter().await
+                            }
+                            hint => hint,
+                        };
+                        let hint = hint.unwrap_or_default();
+                        Frame::refusal(&frame.header, Status::NotLeader, &hint)
+                    }
                 }
-            },
+            }
             _ => Frame::refusal(&frame.header, Status::Forbidden, "not served on this port"),
         }
     }
@@ -124,26 +141,30 @@ impl Port {
         let mut caller = check();
         let watches = matches!(request, Request::Session(SessionCall::Watch(..)));
         let user = caller.as_ref().and_then(|caller| Some(caller.as_ref().ok()?.rights.user));
-        let turns = user.map(|user| service.users.turns(user));
-        let mut turn = None;
-        if let Some((all, weight)) = turns.as_ref().and_then(|turns| turn_of(turns, &request)) {
-            turn = Arc::clone(all).try_acquire_many_owned(weight).ok();
-            if turn.is_none() {
-                turn = Arc::clone(all).acquire_many_owned(weight).await.ok();
-                // The user has chosen how long that took, and may have lost a right meanwhile.
+        let permits = user.map(|user| service.users.permits_of(user));
+        let mut permit = None;
+        if let Some((all, weight)) =
+            permits.as_ref().and_then(|permits| permits_of(permits, &request))
+        {
+            permit = Arc::clone(all).try_acquire_many_owned(weight).ok();
+            if permit.is_none() {
+                permit = Arc::clone(all).acquire_many_owned(weight).await.ok();
+                // The token is checked again: the user controls how long the wait took, and may
+                // have lost a right meanwhile.
                 caller = check();
             }
         }
         if let Some(Err(FsError::Denied(why))) = &caller {
-            audit::dead_token(peer, why);
+            audit::report_invalid_token(peer, why);
             return Frame::refusal(&frame.header, Status::Forbidden, why);
         }
         let valid = caller.as_ref().and_then(|caller| caller.as_ref().ok());
         let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
         let event = service.event_of(peer, is_operator, &request);
-        // A query returns its turn when it waits for S3. A change still needs it for the log.
-        let turn_of_query = turn.take_if(|_| matches!(request, Request::Query { .. }));
-        let client = Client::new(user.unwrap_or(UserId::OPERATOR), peer.connection, turn_of_query);
+        // A query releases its permit when it begins to wait for S3. A change keeps its permit for
+        // the log.
+        let query_permit = permit.take_if(|_| matches!(request, Request::Query { .. }));
+        let client = Client::new(user.unwrap_or(UserId::OPERATOR), peer.connection, query_permit);
         let _busy = (!watches).then(|| service.voter.busy());
         let mut refusal = None;
         let response = client
@@ -153,8 +174,9 @@ impl Port {
                     Some(Ok(_)) if let Some(e) = too_large(&request, frame) => {
                         access::failure(&request, e)
                     }
-                    // Without the large future of the next arm.
-                    Some(Ok(caller)) if caller.may_ask => match request {
+                    // A shortcut for checked queries, which avoids the large future of the next
+                    // arm.
+                    Some(Ok(caller)) if caller.is_query_checked => match request {
                         Request::Query { session, query } => {
                             Response::Query(service.query_of(&caller, session, query).await)
                         }
@@ -172,11 +194,13 @@ impl Port {
             service.audit_parts(peer, &event, &response);
             service.audit(peer, event, refusal.as_ref().or(response.error()));
         }
-        // This node may have lost the lead and won it again meanwhile. Then it neither knows the
-        // leases of the leader in between, nor has it waited for their end: it must not reply.
-        let tells = matches!(response, Response::Query(_) | Response::Op(_) | Response::Leased(..));
-        let astray = tells && service.voter.serves() != Ok(term);
-        if let Some(hint) = not_leader(&response).or_else(|| astray.then_some("")) {
+        // This server may have lost the leadership and won it again meanwhile. Then it doesn't know
+        // the leases of the leader in between, and hasn't waited for their end. So it must not
+        // reply.
+        let reveals_state =
+            matches!(response, Response::Query(_) | Response::Op(_) | Response::Leased(..));
+        let has_term_changed = reveals_state && service.voter.serves() != Ok(term);
+        if let Some(hint) = not_leader(&response).or_else(|| has_term_changed.then_some("")) {
             // A proposed command may still be applied. A read can simply be repeated.
             let status = match &response {
                 Response::Op(_) | Response::Leased(..) => Status::Superseded,
@@ -190,16 +214,21 @@ impl Port {
     }
 }
 
-/// How long a request waits for a new leader that waits for the end of earlier leases (R55).
-fn patience_of(role: Role) -> Duration {
+/// How long a request waits at a new leader that doesn't serve yet, because earlier leases haven't
+/// ended (R55).
+fn new_leader_timeout(role: Role) -> Duration {
     if role == Role::Client { LEASE + LEASE / 10 } else { Duration::ZERO }
 }
 
-/// Which of its user's turns a request takes, and how many. Some read a whole table, or ask S3.
-fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Arc<Semaphore>, u32)> {
+/// The semaphore of its user from which a request takes permits, and how many. Requests that read a
+/// whole table or ask S3 take more. `None`: the request takes none.
+fn permits_of<'t>(
+    permits: &'t UserPermits,
+    request: &Request,
+) -> Option<(&'t Arc<Semaphore>, u32)> {
     let weight = match request {
         Request::Mutate { op: Op::Lock { wait: true, .. }, .. } => {
-            return Some((&turns.waiting, 1));
+            return Some((&permits.waiting, 1));
         }
         Request::Query { query: Query::Jobs | Query::Compare(_), .. }
         | Request::Mutate { op: Op::BeginJob { .. }, .. }
@@ -211,24 +240,26 @@ fn turn_of<'t>(turns: &'t Turns, request: &Request) -> Option<(&'t Arc<Semaphore
         | Request::Mutate {
             op: Op::Release { .. } | Op::Lock { .. } | Op::ReleaseLocks { .. },
             ..
-        } => COSTLY,
+        } => COSTLY_REQUEST_PERMITS,
         Request::Mutate { op: Op::Batch(batch), .. } => {
-            COSTLY + batch.changes.len().min(CHANGES_MAX) as u32 / 2
+            COSTLY_REQUEST_PERMITS + batch.changes.len().min(CHANGES_MAX) as u32 / 2
         }
-        Request::Mutate { op, .. } if let Some(body) = op.body() => 1 + (body.0.len() >> 12) as u32,
-        Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => COSTLY,
+        Request::Mutate { op, .. } if let Some(data) = op.body() => 1 + (data.0.len() >> 12) as u32,
+        Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => {
+            COSTLY_REQUEST_PERMITS
+        }
         Request::Session(SessionCall::Watch(_, watch)) if watch.call > 0 => return None,
         Request::Admin(_) | Request::Shard(_) => return None,
         _ => 1,
     };
-    Some((&turns.working, weight))
+    Some((&permits.working, weight))
 }
 
 /// The error for a token's request that is too large for the log.
 fn too_large(request: &Request, frame: &Frame) -> Option<FsError> {
     match request {
         _ if frame.body.len() <= LOGGED_BYTES_MAX => None,
-        // As for any value that doesn't fit into an object's metadata.
+        // The same error as for any value that doesn't fit into an object's metadata.
         Request::Mutate { op: Op::SetXattr { .. }, .. } => Some(FsError::NoSpace),
         Request::Mutate { op, .. }
             if op.body().is_some() && frame.body.len() <= LOGGED_BYTES_MAX + Body::BYTES_MAX =>
@@ -249,7 +280,8 @@ fn not_leader(response: &Response) -> Option<&str> {
     }
 }
 
-/// A failure is a warning, so that the id in a user's error is found in the log.
+/// Logs a request's result. An I/O failure is a warning, so that the request id in a user's error
+/// message can be found in the log.
 fn log_result(request: RequestId, error: Option<&FsError>) {
     match error {
         None => tracing::debug!(target: RequestId::LOG, %request, "done"),
@@ -272,7 +304,8 @@ impl Service {
         reply
     }
 
-    /// Answers a request of a caller with the cluster key, or one that `caller` was allowed.
+    /// Answers a request that has the cluster key (`caller` is `None`), or whose rights are already
+    /// checked.
     async fn respond(
         self: &Arc<Self>,
         peer: &Peer,
@@ -291,7 +324,7 @@ impl Service {
                 }
                 self.voter.leases().dropped(session, &dropped);
                 let kept = if matches!(op, Op::Batch(_)) { vec![Kept::ALL] } else { kept };
-                let _keeping = self.voter.leases().keeps(session, sequence, kept);
+                let _exemption = self.voter.leases().exempt_from_recall(session, sequence, kept);
                 let call = Call { session, sequence, answered_below };
                 let id = RequestId(session, sequence);
                 let span = tracing::info_span!("mutate", request = %id);
@@ -324,9 +357,9 @@ impl Service {
             SessionCall::Open { client, label } => {
                 let holder = caller.map(|caller| caller.holder);
                 let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
-                let turns = holder.map(|_| self.users.turns(user));
-                let _alone = match &turns {
-                    Some(turns) => Some(turns.opening.lock().await),
+                let permits = holder.map(|_| self.users.permits_of(user));
+                let _alone = match &permits {
+                    Some(permits) => Some(permits.opening.lock().await),
                     None => None,
                 };
                 holder.map_or(Ok(()), |_| self.check_sessions(user))?;
@@ -351,8 +384,9 @@ impl Service {
             }
             SessionCall::Watch(session, watch) => {
                 if self.shard.is_first() {
-                    // Before the read, which a slow leader may not finish in time (R101). The
-                    // session outlasts the lease, under which its client uses delegations.
+                    // The session is renewed before the read, which a slow leader may not finish in
+                    // time (R101). The session must outlast the lease under which its client uses
+                    // delegations.
                     self.sessions.renew(session);
                 }
                 // This read proves that a majority confirmed this leader after the client sent its
@@ -372,7 +406,7 @@ impl Service {
                     // The client can't use its cache before it knows the epoch.
                     return Ok(SessionReply::Watched(answer));
                 }
-                Ok(SessionReply::Watched(leases.hold(session, answer).await))
+                Ok(SessionReply::Watched(leases.finish_watch(session, answer).await))
             }
         }
     }

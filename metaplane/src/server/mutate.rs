@@ -1,7 +1,7 @@
-//! Mutations: first looks up what the operation depends on, then one command decides. Grants are
-//! signed here, because the state machine doesn't hold the key.
+//! Mutations: first loads from S3 what the operation depends on, then one command decides it.
+//! Grants are signed here, because the state machine doesn't hold the key.
 //!
-//! Rare calls are boxed: otherwise each request's future has room for the largest of them.
+//! Rare calls are boxed: otherwise each request's future would be as large as the largest of them.
 
 use crate::base::fs_error;
 use crate::bucket::NO_DELETE;
@@ -21,13 +21,13 @@ use std::time::{Duration, Instant};
 
 /// How long a mutation waits here for a seal or an ack before the client has to retry.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// How long a truncate waits until its cut is acknowledged. The truncate is already committed, so
-/// this is long, but shorter than a client's timeout for one reply.
-const CUT_WAIT_MAX: Duration = Duration::from_secs(20);
+/// How long a truncate waits until the data nodes have acknowledged it. The truncate is already
+/// committed, so this is long, but shorter than a client's timeout for one reply.
+const TRUNCATE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// How long a request waits here for a lock before the client has to retry, and the pause between
 /// two checks.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
-const LOCK_LOOK: Duration = Duration::from_millis(250);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest pause between two attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Most keys below a directory that a rename lists. A larger directory gets EXDEV.
@@ -41,15 +41,15 @@ pub(crate) struct Call {
     pub(crate) answered_below: Sequence,
 }
 
-/// Sorts an error that was found outside of the log. `Ok`: the log must record it before the client
-/// gets it (R70). `Err`: the client gets it at once.
-fn answer_of(e: FsError) -> FsResult<FsError> {
+/// Classifies an error that was found before the command was proposed. `Ok`: the error is final, so
+/// the log must record it before the client gets it (R70). `Err`: the client gets it at once.
+fn classify_error(e: FsError) -> FsResult<FsError> {
     match e {
         FsError::Again { .. }
         | FsError::NotLeader(_)
         | FsError::ShuttingDown
         | FsError::SessionExpired => Err(e),
-        // The error is about an inode that was looked up on the way.
+        // The error is about another inode, which `prepare` looked up. A retry finds its new shard.
         FsError::Elsewhere { .. } => {
             Err(FsError::Again { retry_after_ms: 1, why: why::MOVED.to_owned() })
         }
@@ -64,7 +64,8 @@ impl Service {
         mut op: Op,
     ) -> FsResult<(OpReply, Option<Changed>)> {
         let session = call.session;
-        let mut refusal = self.prepare(call.session, &op).await.err().map(answer_of).transpose()?;
+        let mut refusal =
+            self.prepare(call.session, &op).await.err().map(classify_error).transpose()?;
         if let Op::Reserve { purpose: purpose @ Purpose::JobInMemory, .. } = &mut op
             && self.flusher.is_memory_short()
         {
@@ -76,8 +77,9 @@ impl Service {
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
             Box::pin(self.extend_holds()).await?;
         }
-        // Also with a refusal: an earlier attempt may have succeeded, and its reply must be held.
-        let left_through = self.leaves_through(session, &op).await?;
+        // This is needed even after a refusal: an earlier attempt may have succeeded, and its reply
+        // must wait for S3.
+        let left_write_through = self.leaves_write_through(session, &op).await?;
         let mut admitted = false;
         let begun = Instant::now();
         let mut pause = Duration::from_millis(1);
@@ -87,7 +89,7 @@ impl Service {
                 None => match self.attempt(call, &op).await {
                     Ok(decided) => decided,
                     Err(e) => {
-                        refusal = Some(answer_of(e)?);
+                        refusal = Some(classify_error(e)?);
                         continue;
                     }
                 },
@@ -102,12 +104,15 @@ impl Service {
                     {
                         self.wakes.unlocked.notify_waiters();
                     }
-                    self.cut_everywhere(session, &op, &outcome).await?;
-                    self.store_names(&op, left_through).await?;
-                    return Ok((self.sign(session, &op, outcome), self.changed_by(session, &op)));
+                    self.wait_for_truncate(session, &op, &outcome).await?;
+                    self.store_names(&op, left_write_through).await?;
+                    return Ok((
+                        self.sign(session, &op, outcome),
+                        self.attrs_changed_by(session, &op),
+                    ));
                 }
                 Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
-                // The files without a name are really in use.
+                // The unlinked files that fill the quota are still open after the wait.
                 Err(FsError::Again { why, .. }) if why == why::NAMELESS => {
                     refusal = Some(FsError::QuotaExceeded);
                     continue;
@@ -125,13 +130,13 @@ impl Service {
                 Box::pin(self.open_pool(pool)).await?;
             }
             if let Some(key) = why.strip_prefix(why::UNSHOWN) {
-                let looked = Box::pin(self.objects.look_for_unshown(key)).await;
-                refusal = looked.err().map(answer_of).transpose()?;
+                let checked = Box::pin(self.objects.check_hidden_key(key)).await;
+                refusal = checked.err().map(classify_error).transpose()?;
                 continue;
             }
             if why == why::LISTING || why == why::ATTRIBUTES {
-                let completed = Box::pin(self.complete(&op, &why)).await;
-                refusal = completed.err().map(answer_of).transpose()?;
+                let completed = Box::pin(self.load_missing(&op, &why)).await;
+                refusal = completed.err().map(classify_error).transpose()?;
                 continue;
             }
             if why == why::DELEGATED {
@@ -153,24 +158,29 @@ impl Service {
         }
     }
 
-    /// One attempt. Inner result: the log's decision. Outer error: found outside of the log.
+    /// One attempt at an operation. The inner result is the state machine's decision. The outer
+    /// error was found before the command was applied.
     async fn attempt(self: &Arc<Self>, call: Call, op: &Op) -> FsResult<FsResult<OpOutcome>> {
-        let mut turns = None;
+        let mut permits = None;
         if let Op::Lock { inode, lock, wait, .. } = op {
             Box::pin(self.until_unlocked(call.session, *inode, lock, *wait)).await?;
             if *wait && call.session.is_of_token() {
                 let holder =
                     self.voter.peek(|_, r| r.holder_of(call.session)).map_err(fs_error)??;
-                turns = holder.map(|holder| self.users.turns(holder.user));
+                permits = holder.map(|holder| self.users.permits_of(holder.user));
             }
         }
-        // A lock that has waited costs the log as much as any other.
-        let _turn = match &turns {
-            Some(turns) => Box::pin(turns.working.acquire_many(super::COSTLY)).await.ok(),
+        // A lock request that has waited costs the log as much as any other, so it takes the usual
+        // permits now.
+        let _user_permits = match &permits {
+            Some(permits) => {
+                Box::pin(permits.working.acquire_many(super::COSTLY_REQUEST_PERMITS)).await.ok()
+            }
             None => None,
         };
-        if let Some(source) = self.moves_from(op)? {
-            // All jobs are in one metadata shard, so this rename would change the bucket.
+        if let Some(source) = self.rename_source_shard(op)? {
+            // All jobs are in one metadata shard. So a rename between shards is of ordinary files,
+            // and would change the bucket.
             if self.config.bucket.read_only {
                 return Err(FsError::ReadOnly);
             }
@@ -181,7 +191,8 @@ impl Service {
         }
         let Call { session, sequence, answered_below } = call;
         let command = Command::Client { session, sequence, answered_below, op: op.clone() };
-        // Large commands have a limit in bytes. While they wait, they would hold all permits.
+        // Large commands take no permit: the voter limits them in bytes, and while they wait there
+        // they would hold all permits.
         let _permit = match ebb_voter::raft::propose::is_large(&command) {
             true => None,
             false => self.commands.acquire().await.ok(),
@@ -209,9 +220,9 @@ impl Service {
         }
     }
 
-    /// Refuses an operation that its token doesn't allow (R116). An earlier attempt may have
-    /// succeeded, and its inode may be gone since. That reply has only what the log remembers: a
-    /// lying client can name any inode in its operation.
+    /// Refuses an operation that its token doesn't allow (R116). If an earlier attempt succeeded,
+    /// returns that reply: its inode may be gone since. The reply is built only from what the log
+    /// remembers, because a malicious client can name any inode in its operation.
     pub(super) async fn deny(&self, call: Call, error: FsError) -> FsResult<OpReply> {
         if let FsError::Again { .. } | FsError::NotLeader(_) = error {
             return Err(error);
@@ -219,9 +230,9 @@ impl Service {
         Ok(self.sign(call.session, &Op::Cancel { shard: 0 }, self.refuse(call, error).await??))
     }
 
-    /// Waits until no other owner's lock is in the way, before the lock is proposed: a failed
-    /// attempt makes no log entry. A request that doesn't want to wait is proposed at once, unless
-    /// the locks in its way may be about to end (R74).
+    /// Waits until no other owner's lock conflicts with `lock`. Waiting here, before the lock is
+    /// proposed, saves a log entry for each failed attempt. Without `wait`, returns at once, unless
+    /// the conflicting locks may be about to end (R74).
     pub(super) async fn until_unlocked(
         &self,
         session: SessionId,
@@ -233,7 +244,7 @@ impl Service {
             self.voter.peek(|_, r| r.lockers(session, inode, lock)).map_err(fs_error)?
         };
         let waits = &self.lock_waits;
-        let patience = Instant::now() + LOCK_WAIT_MAX;
+        let deadline = Instant::now() + LOCK_WAIT_MAX;
         let mut waiting = None;
         loop {
             let unlocked = self.wakes.unlocked.notified();
@@ -244,7 +255,7 @@ impl Service {
                 return Ok(());
             }
             let now = Instant::now();
-            let end = if wait { Some(patience) } else { waits.closed_until(inode, &in_the_way) };
+            let end = if wait { Some(deadline) } else { waits.closed_until(inode, &in_the_way) };
             let Some(end) = end.filter(|end| now < *end) else {
                 return match wait {
                     true => Err(FsError::Again { retry_after_ms: 1, why: why::LOCKED.to_owned() }),
@@ -252,18 +263,19 @@ impl Service {
                 };
             };
             if wait && waiting.is_none() {
-                waiting = Some(waits.begin((session, inode, *lock), lockers)?);
+                waiting = Some(waits.begin(session, inode, *lock, lockers)?);
             }
             // Locks also end with handles and sessions, which don't notify this task.
-            let look_again = (now + LOCK_LOOK).min(end);
-            let _ = tokio::time::timeout_at(look_again.into(), unlocked).await;
+            let next_poll = (now + LOCK_POLL_INTERVAL).min(end);
+            let _ = tokio::time::timeout_at(next_poll.into(), unlocked).await;
         }
     }
 
-    /// R14: replies to a truncate only when every primary has its cut. Otherwise another client
-    /// could write under an older grant, get an ack, and lose the write to the cut. If no other
-    /// session may write, there is no wait: the truncating client sends the new view itself.
-    async fn cut_everywhere(
+    /// R14: delays the reply to a truncate until every primary has applied it. Otherwise another
+    /// client could write under an older grant, get an ack, and lose the write to the pending
+    /// truncate. If no other session may write, there is no wait: the truncating client sends the
+    /// new layout itself.
+    async fn wait_for_truncate(
         &self,
         session: SessionId,
         op: &Op,
@@ -288,7 +300,7 @@ impl Service {
             if !waits {
                 return Ok(());
             }
-            if begun.elapsed() >= CUT_WAIT_MAX {
+            if begun.elapsed() >= TRUNCATE_WAIT_MAX {
                 // The retry finds the remembered reply and continues to wait.
                 let why = why::CUTS.to_owned();
                 return Err(FsError::Again { retry_after_ms: 100, why });
@@ -311,7 +323,8 @@ impl Service {
             OpOutcome::Job(job) => OpReply::Job(Box::new(job)),
             OpOutcome::Opened { attr, handle, mut grant, created } => {
                 if grant.view.lacks_body() {
-                    // Without the body, the node refuses the grant, and the client asks again.
+                    // An error is ignored: without the inline data, the node refuses the grant, and
+                    // the client asks again.
                     let _ = self.voter.peek(|_, r| r.fill_view(grant.inode, &mut grant.view));
                 }
                 let lineage = grant.view.lineage;
@@ -334,7 +347,7 @@ impl Service {
     }
 
     /// The current attributes of what an operation changed, for its client to cache.
-    fn changed_by(&self, session: SessionId, op: &Op) -> Option<Changed> {
+    fn attrs_changed_by(&self, session: SessionId, op: &Op) -> Option<Changed> {
         let leases = self.voter.leases();
         let touches = op.touches();
         let affects_cache = touches.changes || touches.names().next().is_some();
@@ -342,7 +355,7 @@ impl Service {
         if !affects_cache || matches!(op, Op::BeginJob { .. }) || !leases.has_client(session) {
             return None;
         }
-        let look = self.voter.peek(|_, r| -> FsResult<Option<Changed>> {
+        let read = self.voter.peek(|_, r| -> FsResult<Option<Changed>> {
             let mut attrs: Vec<Attr> = Vec::new();
             for inode in touches.changed() {
                 if attrs.iter().any(|a| a.inode == inode) {
@@ -361,7 +374,8 @@ impl Service {
                 entry = Some(attr);
             }
             let inodes: Vec<InodeId> = attrs.iter().chain(&entry).map(|a| a.inode).collect();
-            // Until other clients dropped older cached attributes, this one gets none.
+            // This client gets no lease until other clients have dropped their older cached
+            // attributes.
             let may_keep =
                 |i: &InodeId| leases.is_settled(*i) && r.covering(*i, session) == Ok(None);
             if inodes.is_empty() || !inodes.iter().all(may_keep) {
@@ -370,26 +384,27 @@ impl Service {
             let lease = leases.grant(session, &inodes);
             Ok(lease.map(|lease| Changed { lease, attrs, entry }))
         });
-        look.ok()?.ok()?
+        read.ok()?.ok()?
     }
 
     /// Whether another session may write a file.
     fn has_other_writers(&self, session: SessionId, inode: InodeId) -> bool {
-        let look = self.voter.peek(|_, r| r.another_session_writes(inode, session));
-        !matches!(look, Ok(Ok(false)))
+        let read = self.voter.peek(|_, r| r.another_session_writes(inode, session));
+        !matches!(read, Ok(Ok(false)))
     }
 
     /// Loads what must be known before the command is proposed.
     async fn prepare(self: &Arc<Self>, session: SessionId, op: &Op) -> FsResult<()> {
         let touches = op.touches();
         let (_, there) =
-            tokio::try_join!(self.known_at(touches.removes), self.known_at(touches.adds))?;
+            tokio::try_join!(self.inode_at(touches.removes), self.inode_at(touches.adds))?;
         if self.objects.conditions().delete_denied
             && self.voter.peek(|_, r| r.needs_delete(&touches)).map_err(fs_error)?
         {
             return Err(FsError::NotPermitted(NO_DELETE.into()));
         }
-        // Files that are open go on, so that their data can be copied out.
+        // After the bucket is lost, only new files and opens are refused. Open files keep working,
+        // so that their data can be copied out.
         if self.objects.ownership.is_lost()
             && (touches.grows || touches.opens)
             && self.voter.peek(|_, r| r.changes_bucket(session, op)).map_err(fs_error)??
@@ -397,24 +412,24 @@ impl Service {
             return Err(FsError::NotPermitted(BUCKET_LOST.into()));
         }
         if touches.grows && there.is_none() || op.body().is_some() {
-            self.may_grow()?;
+            self.check_may_grow()?;
         }
         if let Some(inode) = touches.inode.or(there).filter(|_| touches.opens) {
-            self.freshen(inode).await?;
+            self.refresh_for_open(inode).await?;
         }
         Ok(())
     }
 
     /// The inode at a name. Asks S3 if the state machine doesn't know the name.
-    async fn known_at(self: &Arc<Self>, place: Option<Place<'_>>) -> FsResult<Option<InodeId>> {
+    async fn inode_at(self: &Arc<Self>, place: Option<Place<'_>>) -> FsResult<Option<InodeId>> {
         match place {
-            Some(place) => self.know(place.dir, place.name).await,
+            Some(place) => self.ensure_name_known(place.dir, place.name).await,
             None => Ok(None),
         }
     }
 
     /// Updates the attributes of a file that is about to be opened, and checks its object in S3.
-    pub(crate) async fn freshen(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
+    pub(crate) async fn refresh_for_open(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         match self.voter.peek(|_, r| self.attr_for_client(r, inode)).map_err(fs_error)? {
             Ok((_, true)) => Box::pin(self.objects.hydrate_ahead(inode)).await?.map_or(Ok(()), Err),
             Ok((_, false)) => self.objects.refresh_file(inode, true).await.map(drop),
@@ -423,10 +438,10 @@ impl Service {
         }
     }
 
-    /// Loads what the state machine requested with `Again`.
-    async fn complete(self: &Arc<Self>, op: &Op, reason: &str) -> FsResult<()> {
+    /// Loads the attributes or the listing that the state machine has asked for with `Again`.
+    async fn load_missing(self: &Arc<Self>, op: &Op, reason: &str) -> FsResult<()> {
         let touches = op.touches();
-        let named = tokio::try_join!(self.known_at(touches.removes), self.known_at(touches.adds))?;
+        let named = tokio::try_join!(self.inode_at(touches.removes), self.inode_at(touches.adds))?;
         let inodes: Vec<InodeId> =
             touches.inode.into_iter().chain(named.0).chain(named.1).collect();
         if reason == why::ATTRIBUTES {

@@ -2,7 +2,7 @@
 //! of the node and carries the map if it is newer.
 
 use crate::base::fs_error;
-use crate::nodes::liveness::Heard;
+use crate::nodes::liveness::LastHeartbeat;
 use crate::nodes::tally::Source;
 use crate::service::Service;
 use ebb_dataplane_protocol::replica::Wishes;
@@ -34,7 +34,7 @@ impl Service {
                 map_version,
                 stats,
                 dirty_groups,
-                wishes,
+                wishes: requests,
                 s3_error,
                 s3_requests,
                 s3_failing,
@@ -43,7 +43,7 @@ impl Service {
                 sessions,
             } => {
                 let clock_ahead_ms = (day.0 - clock::day().0) / 1_000_000;
-                // Before the map is read: a stand-in that is decided later waits for this lease,
+                // Before the map is read: a replacement that is decided later waits for this lease,
                 // and one that is being decided isn't in the map yet (R23).
                 let leased = self.nodes.liveness.begin_lease(node);
                 self.nodes.liveness.arrived(node, boot);
@@ -58,9 +58,9 @@ impl Service {
                 let stop = known != Some(boot);
                 if !stop {
                     self.nodes.tally.report(Source::Node(boot), Totals::of(&stats, s3_requests));
-                    let asks = wishes != Wishes::default();
+                    let asks = requests != Wishes::default();
                     let at = Instant::now();
-                    let heard = Heard {
+                    let heard = LastHeartbeat {
                         at,
                         arrived: at,
                         is_in_memory: map.is_in_memory(node),
@@ -68,20 +68,20 @@ impl Service {
                         map_version,
                         stats,
                         dirty_groups,
-                        wishes,
+                        membership_requests: requests,
                         s3_error,
                         s3_failing,
                         upload_steps,
                         clock_ahead_ms,
                     };
-                    let before = self.nodes.liveness.heard(node, heard);
+                    let before = self.nodes.liveness.record_heartbeat(node, heard);
                     if before.is_some_and(|before| before.upload_steps < upload_steps) {
                         crate::base::count(&self.counts.upload_steps);
                     }
                     if asks {
                         self.wakes.members.notify_one();
                     }
-                    if self.nodes.liveness.pressed() {
+                    if self.nodes.liveness.is_under_pressure() {
                         self.wakes.flush.notify_one();
                     }
                 }

@@ -15,13 +15,13 @@ use std::sync::atomic::Ordering;
 
 /// Most rounds of asking S3 for one read. Each makes progress, unless the bucket keeps changing.
 const ROUNDS_MAX: usize = 16;
-/// Most pages listed for one page of entries.
+/// Most pages of S3's listing that are read to fill one page of directory entries.
 const PAGES_MAX: usize = 1_000;
 
 /// Stands for a session that may cache nothing.
-const NOBODY: SessionId = SessionId(0);
+const NO_SESSION: SessionId = SessionId(0);
 
-fn changing() -> FsError {
+fn bucket_keeps_changing() -> FsError {
     FsError::Again { retry_after_ms: 50, why: "the bucket keeps changing".into() }
 }
 
@@ -41,13 +41,12 @@ impl Service {
         }
         match &query {
             Query::FetchName { parent, name }
-                if let Some(lent) = self.fetch_name(session, (*parent, name)).await? =>
+                if let Some(opened) = self.fetch_name(session, *parent, name).await? =>
             {
-                Ok(lent)
+                Ok(opened)
             }
             Query::Lookup { parent, name, ahead: ahead @ 1.. }
-                if let Some(page) =
-                    self.look_up_ahead(session, (*parent, name), *ahead).await? =>
+                if let Some(page) = self.look_up_ahead(session, *parent, name, *ahead).await? =>
             {
                 Ok(QueryReply::LeasedPage(page))
             }
@@ -69,9 +68,10 @@ impl Service {
                 Ok(QueryReply::Rights(Arc::unwrap_or_clone(rights)))
             }
             Query::Version(inode) if self.is_in_delegation_of_another(session, *inode)? => {
-                // The log's state is enough, but another tool may have replaced the object.
+                // This needs no recall, because the state machine's version is enough. But another
+                // program may have replaced the object.
                 Box::pin(self.objects.refresh_file(*inode, false)).await?;
-                self.plain(&query).await
+                self.query_state(&query).await
             }
             Query::GetAttr(inode) | Query::Version(inode) => {
                 Ok(match self.attr_leased(session, *inode).await? {
@@ -84,14 +84,15 @@ impl Service {
                 Ok(QueryReply::Attr(self.attr(*inode).await?))
             }
             Query::Locked(inode, lock) => {
-                // R74. An error shows again in the read below.
+                // Waits for locks that are about to end (R74). An error is ignored, because the
+                // read below returns it again.
                 let _ = Box::pin(self.until_unlocked(session, *inode, lock, false)).await;
-                let look = self.voter.read(|_, r| match r.attr(*inode) {
+                let read = self.voter.read(|_, r| match r.attr(*inode) {
                     // The file's locks move with it to another metadata shard.
                     Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) => Err(e),
                     _ => r.locked(session, *inode, lock),
                 });
-                Ok(QueryReply::Locked(look.await.map_err(fs_error)??))
+                Ok(QueryReply::Locked(read.await.map_err(fs_error)??))
             }
             Query::Closing(inode) => {
                 let holder = self.voter.peek(|_, r| r.holder_of(session)).map_err(fs_error)??;
@@ -108,35 +109,35 @@ impl Service {
                 Ok(QueryReply::Handles(page.map_err(fs_error)??))
             }
             Query::Held(inode) => Box::pin(self.held(*inode)).await,
-            Query::Fetch(inode, ahead) => self.fetch(session, (*inode, None), ahead, None).await,
+            Query::Fetch(inode, ahead) => self.fetch(session, *inode, None, ahead, None).await,
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
-                self.own_page(session, *inode, after, *limit, with_attrs).await
+                self.page_in_this_shard(session, *inode, after, *limit, with_attrs).await
             }
             Query::IsThrough(inode) => {
                 self.attr(*inode).await?;
-                let is_set = self.plain(&query).await? == QueryReply::IsThrough(true);
+                let is_set = self.query_state(&query).await? == QueryReply::IsThrough(true);
                 Ok(QueryReply::IsThrough(is_set && self.is_through(*inode)))
             }
             Query::ReadLink(inode) | Query::Xattrs(inode) => {
                 self.attr(*inode).await?;
-                self.plain(&query).await
+                self.query_state(&query).await
             }
-            Query::Parent(_) => match self.plain(&query).await? {
+            Query::Parent(_) => match self.query_state(&query).await? {
                 QueryReply::Attr(parent) => Ok(QueryReply::Attr(self.attr(parent.inode).await?)),
                 other => Ok(other),
             },
             Query::Map { wake, .. } => {
-                let reply = self.plain(&query).await?;
+                let reply = self.query_state(&query).await?;
                 if *wake {
                     self.nodes.wake_wanted.store(true, Ordering::Release);
                 }
                 Ok(reply)
             }
-            Query::StatFs => match self.plain(&query).await? {
+            Query::StatFs => match self.query_state(&query).await? {
                 QueryReply::StatFs(mut s) => {
                     let mut counts = self.voter.peek(|_, r| r.counts()).map_err(fs_error)??;
-                    let others = Box::pin(self.add_others(&mut counts)).await?;
+                    let others = Box::pin(self.add_counts_of_other_shards(&mut counts)).await?;
                     (s.inodes, s.used_bytes) = (counts.inodes, counts.used_bytes);
                     let counters = others.into_iter().flat_map(|shard| shard.counters);
                     let steps =
@@ -168,7 +169,7 @@ impl Service {
         Ok(attr)
     }
 
-    async fn plain(&self, query: &Query) -> FsResult<QueryReply> {
+    async fn query_state(&self, query: &Query) -> FsResult<QueryReply> {
         self.voter.read(|kv, _| Machine::query(kv, query)).await.map_err(fs_error)?
     }
 
@@ -178,9 +179,10 @@ impl Service {
         Ok((attr, lacks_some && !self.objects.is_listing_enough(r, inode)))
     }
 
-    /// The complete attributes of an inode. Those of the listing if S3 refuses the object's HEAD.
+    /// The complete attributes of an inode. If S3 refuses the object's HEAD, the attributes from
+    /// the listing.
     pub(super) async fn attr(self: &Arc<Self>, inode: InodeId) -> FsResult<Attr> {
-        Ok(self.attr_leased(NOBODY, inode).await?.0)
+        Ok(self.attr_leased(NO_SESSION, inode).await?.0)
     }
 
     fn is_in_delegation_of_another(&self, session: SessionId, inode: InodeId) -> FsResult<bool> {
@@ -196,33 +198,34 @@ impl Service {
     ) -> FsResult<(Attr, Option<Lease>)> {
         match inode {
             _ if self.shard.has_part_of(inode) => Ok((Box::pin(self.root(session)).await?.0, None)),
-            _ => self.own_attr(session, inode).await,
+            _ => self.attr_in_this_shard(session, inode).await,
         }
     }
 
     /// Like `attr_leased`, but only with what this metadata shard knows.
-    pub(crate) async fn own_attr(
+    pub(crate) async fn attr_in_this_shard(
         self: &Arc<Self>,
         session: SessionId,
         inode: InodeId,
     ) -> FsResult<(Attr, Option<Lease>)> {
         let mut asked = false;
         for _ in 0..ROUNDS_MAX {
-            let look = self.voter.read(|_, r| -> FsResult<_> {
+            let read = self.voter.read(|_, r| -> FsResult<_> {
                 let (attr, due) = self.attr_for_client(r, inode)?;
-                let covering = if session == NOBODY { None } else { r.covering(inode, session)? };
+                let covering =
+                    if session == NO_SESSION { None } else { r.covering(inode, session)? };
                 let is_top = covering == Some(inode) && !r.is_delegated_with_parent(inode)?;
                 let lease = covering.map_or_else(|| self.lease(session, &[inode]), |_| None);
                 Ok((attr, due, lease, covering.map(|dir| (dir, is_top))))
             });
-            let (attr, due, lease, covering) = look.await.map_err(fs_error)??;
+            let (attr, due, lease, covering) = read.await.map_err(fs_error)??;
             match covering {
                 Some((dir, false)) => {
-                    Box::pin(self.may_look(session, dir)).await?;
+                    Box::pin(self.recall_for_read(session, dir)).await?;
                     continue;
                 }
                 Some((dir, true)) if !std::mem::replace(&mut asked, true) => {
-                    Box::pin(self.may_stat(session, &[dir])).await?;
+                    Box::pin(self.recall_for_stat(session, &[dir])).await?;
                     continue;
                 }
                 _ => {}
@@ -241,21 +244,22 @@ impl Service {
                 return Ok((attr, lease));
             }
         }
-        Err(changing())
+        Err(bucket_keeps_changing())
     }
 
-    /// A lease on what a view shows. Must be requested while that view is open.
+    /// Grants a lease on inodes. Must be called within the read of the state that returns them to
+    /// the client.
     fn lease(&self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
-        (session != NOBODY).then(|| self.voter.leases().grant(session, inodes)).flatten()
+        (session != NO_SESSION).then(|| self.voter.leases().grant(session, inodes)).flatten()
     }
 
-    /// A lease on a page of a directory, only if the session has much room for leases.
+    /// Grants a lease on a page of a directory, but only if the session has few leases so far.
     pub(super) fn lease_page(
         &self,
         session: SessionId,
         inodes: impl Iterator<Item = InodeId>,
     ) -> Option<Lease> {
-        if session == NOBODY || !self.voter.leases().has_much_room(session) {
+        if session == NO_SESSION || !self.voter.leases().has_few_leases(session) {
             return None;
         }
         self.lease(session, &inodes.collect::<Vec<_>>())
@@ -305,13 +309,13 @@ impl Service {
                 .await
                 .map_err(fs_error)??;
             if held.is_some() {
-                Box::pin(self.may_look(session, parent)).await?;
+                Box::pin(self.recall_for_read(session, parent)).await?;
                 continue;
             }
             match state {
                 LookupState::Found { attr, .. } if is_changing && !asked => {
                     asked = true;
-                    Box::pin(self.may_stat(session, &[attr.inode])).await?;
+                    Box::pin(self.recall_for_stat(session, &[attr.inode])).await?;
                 }
                 LookupState::Found { attr, needs_attrs: false } => {
                     if asked || attr.kind == FileKind::Directory {
@@ -342,18 +346,19 @@ impl Service {
                 }
             }
         }
-        Err(changing())
+        Err(bucket_keeps_changing())
     }
 
-    /// Makes the state machine know whether a name exists, before a command that depends on it.
-    pub(crate) async fn know(
+    /// Looks a name up in S3 if the state machine doesn't know whether it exists. Called before a
+    /// command that depends on the name.
+    pub(crate) async fn ensure_name_known(
         self: &Arc<Self>,
         parent: InodeId,
         name: &[u8],
     ) -> FsResult<Option<InodeId>> {
         for _ in 0..ROUNDS_MAX {
-            // This look may be outdated: the command checks again. Only `AskS3` must not be missed,
-            // and a listed directory stays listed.
+            // This read may be outdated, because the command checks again. Only `AskS3` must not be
+            // missed, and a listed directory stays listed.
             let state = self.voter.peek(|_, r| r.lookup_state(parent, name)).map_err(fs_error)?;
             match state {
                 Ok(LookupState::Found { attr, .. }) => return Ok(Some(attr.inode)),
@@ -367,12 +372,12 @@ impl Service {
                 }
             }
         }
-        Err(changing())
+        Err(bucket_keeps_changing())
     }
 
     /// A page of the names that this metadata shard has in a directory. `with_attrs`: fetches the
     /// attributes that S3's listing lacks.
-    pub(crate) async fn own_page(
+    pub(crate) async fn page_in_this_shard(
         self: &Arc<Self>,
         session: SessionId,
         dir: InodeId,
@@ -384,13 +389,14 @@ impl Service {
         if after.is_empty() {
             Box::pin(self.objects.refresh_names(dir, None)).await?;
         }
-        // Up to the name `passed` the listing can add no subdirectory that this page must show.
+        // Up to the name `passed`, the rest of S3's listing can add no subdirectory that this page
+        // must show.
         let (mut passed, mut has_listed, mut refused) = (after.to_vec(), false, Vec::new());
         let mut has_recalled = false;
         for _ in 0..PAGES_MAX {
-            let compared = self.objects.is_compared(dir);
-            // One view for both: between two views, another session could get the names delegated
-            // and add some that the page lacks.
+            let compared = self.objects.is_recently_compared(dir);
+            // The delegation and the page come from one read. Between two reads, another session
+            // could get the delegation and add names that the page lacks.
             let (page, origin, held, changing, lease) = self
                 .voter
                 .read(|_, r| {
@@ -415,11 +421,11 @@ impl Service {
                 .await
                 .map_err(fs_error)??;
             if held.is_some() {
-                Box::pin(self.may_look(session, dir)).await?;
+                Box::pin(self.recall_for_read(session, dir)).await?;
                 continue;
             }
             if with_attrs && !changing.is_empty() && !std::mem::replace(&mut has_recalled, true) {
-                Box::pin(self.may_stat(session, &changing)).await?;
+                Box::pin(self.recall_for_stat(session, &changing)).await?;
                 continue;
             }
             refused.extend(changing);
@@ -428,9 +434,10 @@ impl Service {
                 let (known, may_be_directory) = known_below(prefix, continuation, &passed);
                 let sure = entries.iter().take_while(|e| e.name.as_slice() < known).count();
                 if sure == 0 && may_be_directory && (has_listed || !end) {
-                    // Otherwise no name would be certain before the listing has passed all
-                    // names like `part-00001`, because a directory `part` may follow them.
-                    Box::pin(self.objects.look_for_directory(dir, known)).await?;
+                    // Asks S3 for this one directory. Otherwise no name would be certain until the
+                    // listing has passed all names like `part-00001`, because a directory `part`
+                    // may follow them.
+                    Box::pin(self.objects.look_up_directory(dir, known)).await?;
                     passed = known.to_vec();
                     continue;
                 }
@@ -448,7 +455,7 @@ impl Service {
             if due.is_empty() {
                 return Ok(match lease {
                     Some(lease) => {
-                        self.objects.watch(dir, &entries);
+                        self.objects.include_in_scans(dir, &entries);
                         QueryReply::LeasedPage(LeasedPage { entries, end, lease, compared })
                     }
                     None => QueryReply::Page { entries, end },
@@ -457,12 +464,12 @@ impl Service {
             let failed = Box::pin(self.objects.hydrate_readable(due)).await?;
             refused.extend(failed.into_iter().map(|(inode, _)| inode));
         }
-        Err(changing())
+        Err(bucket_keeps_changing())
     }
 }
 
-/// All names after `passed` and below this bound are known when a prefix is listed up to a key.
-/// Also returns whether the bound itself may be a directory that isn't listed yet.
+/// Returns the name below which all names after `passed` are known, when `prefix` is listed up to
+/// the key `continuation`. Also returns whether that name may be a directory that isn't listed yet.
 ///
 /// Keys come in byte order, and a directory's name ends with `/` in them. So a directory `a` is
 /// listed after a file `a-b`. Unlisted names below the last key's own name can only be its proper
@@ -470,8 +477,8 @@ impl Service {
 fn known_below<'a>(prefix: &str, continuation: &'a str, passed: &[u8]) -> (&'a [u8], bool) {
     let Some(last) = continuation.strip_prefix(prefix) else { return (b"", false) };
     let last = last.trim_end_matches('/').as_bytes();
-    let cut = (1..last.len()).find(|&i| last[i] < b'/' && &last[..i] > passed);
-    (&last[..cut.unwrap_or(last.len())], cut.is_some())
+    let prefix_len = (1..last.len()).find(|&i| last[i] < b'/' && &last[..i] > passed);
+    (&last[..prefix_len.unwrap_or(last.len())], prefix_len.is_some())
 }
 
 #[cfg(test)]

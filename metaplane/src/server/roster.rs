@@ -1,4 +1,4 @@
-//! Operators' calls about users and volumes, and the leader's work that follows from the roster
+//! Operators' calls about users and volumes, and the leader's work that follows from the user table
 //! (R114, R118, R119).
 
 use crate::base::{Stop, fs_error};
@@ -16,47 +16,49 @@ use std::time::Duration;
 
 /// Hard links that one step of a scan reads.
 const STEP: usize = 1_000;
-/// How often the leader looks for volumes that aren't listed, and for a roster that the bucket
+/// How often the leader checks for volumes that aren't listed, and for a user table that the bucket
 /// lacks.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Service {
-    /// Returns when the change is in force, and in the bucket.
-    pub(super) async fn change_roster(self: &Arc<Self>, change: &Change) -> FsResult<()> {
+    /// Changes the user table. Returns when the change is in force, and in the bucket.
+    pub(super) async fn change_user_table(self: &Arc<Self>, change: &Change) -> FsResult<()> {
         if self.config.bucket.read_only || !self.shard.is_first() {
             let why = "this cluster takes its users from the bucket, and doesn't write there";
             return Err(FsError::NotPermitted(why.into()));
         }
         if let Change::CreateVolume { path, .. } = change {
             match of_key(path, self.shard.count) {
-                0 => self.check_border(path).await?,
+                0 => self.check_volume_root(path).await?,
                 shard => drop(self.ask_shard(shard, ShardCall::CheckBorder(path.clone())).await?),
             }
         }
         {
-            let _alone = self.roster_change.lock().await;
+            let _alone = self.user_table_change.lock().await;
             if self.voter.read(|_, r| r.counts()).await.map_err(fs_error)??.shutting_down {
                 return Err(FsError::ShuttingDown);
             }
-            let before = self.roster()?;
-            let roster = before.changed(change, (clock::day().0 / 1_000_000).unsigned_abs())?;
-            if roster.version != before.version {
-                let (roster, after) = (Box::new(roster), Some(before.version));
-                self.submit_internal(Command::SetRoster { roster, after }).await?;
-                self.wakes.roster.notify_one();
+            let before = self.user_table()?;
+            let table = before.changed(change, (clock::day().0 / 1_000_000).unsigned_abs())?;
+            if table.version != before.version {
+                let (table, after) = (Box::new(table), Some(before.version));
+                self.submit_internal(Command::SetRoster { roster: table, after }).await?;
+                self.wakes.user_table.notify_one();
             }
         }
-        // No server serves these sessions any more. Their end frees locks and delegations.
+        // Wakes the loop that ends the sessions which lost a right. No server serves them any more,
+        // but their end frees locks and delegations.
         self.wakes.rights.notify_one();
-        self.objects.store_roster(false).await.map_err(|e| {
+        self.objects.store_user_table(false).await.map_err(|e| {
             FsError::S3Unavailable(format!(
                 "the change holds, but the bucket doesn't have it yet; the cluster keeps trying: {e}"
             ))
         })
     }
 
-    /// Refuses a volume at a path that is no directory, or with a hard link across its border.
-    pub(crate) async fn check_border(self: &Arc<Self>, path: &str) -> FsResult<()> {
+    /// Checks that a path can become a volume: it is a directory or doesn't exist, and no file has
+    /// hard links both inside and outside of it.
+    pub(crate) async fn check_volume_root(self: &Arc<Self>, path: &str) -> FsResult<()> {
         match self.at_path(path).await {
             Ok(attr) if attr.kind != FileKind::Directory => return Err(FsError::NotDirectory),
             Ok(_) | Err(FsError::NotFound) => {}
@@ -81,21 +83,21 @@ impl Service {
         self.resolve(SessionId(0), InodeId::ROOT, &names).await
     }
 
-    /// Ends the sessions from before their user lost a right (R118).
+    /// Ends the sessions that were opened before their user lost a right (R118).
     async fn end_sessions_that_lost_rights(&self) -> FsResult<()> {
-        let roster = self.roster()?;
-        if roster.version == 0 {
+        let table = self.user_table()?;
+        if table.version == 0 {
             return Ok(());
         }
         let mut all = self.voter.peek(|_, r| r.holders()).map_err(fs_error)??;
-        all.retain(|(_, holder, _)| roster.has_lost(holder));
+        all.retain(|(_, holder, _)| table.has_lost(holder));
         self.end_sessions(all.into_iter().map(|(session, ..)| session).collect()).await
     }
 
     /// The text of a user's token without caveats.
     pub(super) async fn token_of(&self, name: &str) -> FsResult<String> {
-        let roster = self.voter.read(|_, r| r.roster()).await.map_err(fs_error)??;
-        let user = roster.user(name)?;
+        let table = self.voter.read(|_, r| r.roster()).await.map_err(fs_error)??;
+        let user = table.user(name)?;
         if user.is_revoked {
             let why = format!("{name} was revoked: `ebb user add {name}` allows new tokens");
             return Err(FsError::Invalid(why));
@@ -104,7 +106,7 @@ impl Service {
         Ok(Token::new(&self.key, server, name, user.epoch).text())
     }
 
-    /// The volumes that a token may use; without one, all.
+    /// The volumes that a token with these rights may use. `None`: all volumes.
     pub(super) async fn volumes(&self, rights: Option<&Rights>) -> FsResult<Vec<VolumeStatus>> {
         let mut uses = self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??;
         for reply in self.ask_others(&ShardCall::Uses).await? {
@@ -112,8 +114,8 @@ impl Service {
             uses.extend(theirs);
         }
         let uses: HashMap<_, _> = uses.into_iter().map(|used| (used.id, used)).collect();
-        let roster = self.roster()?;
-        let name = |id: UserId| roster.user_of(id).map(|user| user.name.clone());
+        let table = self.user_table()?;
+        let name = |id: UserId| table.user_of(id).map(|user| user.name.clone());
         let status = |volume: &Volume| {
             let is_shown = |id| {
                 rights
@@ -132,7 +134,7 @@ impl Service {
             }
         };
         let is_shown = |v: &&Volume| rights.is_none_or(|rights| rights.right_in(v.id).is_some());
-        let mut all: Vec<_> = roster.volumes.iter().filter(is_shown).map(status).collect();
+        let mut all: Vec<_> = table.volumes.iter().filter(is_shown).map(status).collect();
         all.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(all)
     }
@@ -145,9 +147,9 @@ impl Service {
         self.evict(root).await
     }
 
-    /// The number of the user of a name, if one is given.
+    /// The id of the user with this name, if a name is given.
     pub(super) fn user_named(&self, name: Option<&String>) -> FsResult<Option<UserId>> {
-        name.map(|name| Ok(self.roster()?.user(name)?.id)).transpose()
+        name.map(|name| Ok(self.user_table()?.user(name)?.id)).transpose()
     }
 
     /// The leader's loop that lists each volume, because a quota only counts known inodes.
@@ -156,18 +158,18 @@ impl Service {
             if let Some(Err(e)) = stop.0.run_until_cancelled(self.list_volumes()).await {
                 tracing::debug!(error = %e, "listing a volume failed; retrying");
             }
-            if stop.wait(&self.wakes.roster, LOOK_EVERY).await {
+            if stop.wait(&self.wakes.user_table, POLL_INTERVAL).await {
                 return;
             }
         }
     }
 
     async fn list_volumes(self: &Arc<Self>) -> FsResult<()> {
-        let roster = self.roster()?;
+        let table = self.user_table()?;
         let uses = self.voter.peek(|_, r| r.volume_uses()).map_err(fs_error)??;
         let uses: HashMap<_, _> = uses.into_iter().map(|used| (used.id, used.counted)).collect();
         let mut result = Ok(());
-        for Volume { id, path, .. } in &roster.volumes {
+        for Volume { id, path, .. } in &table.volumes {
             if of_key(path, self.shard.count) == self.shard.own && uses.get(id) != Some(&true) {
                 result = result.and(match self.at_path(path).await {
                     Ok(dir) => self.objects.list_below(dir.inode).await,
@@ -180,18 +182,19 @@ impl Service {
 
     /// The leader's loop that ends the sessions of users who have lost a right.
     pub(crate) async fn run_lost_rights(&self, stop: Stop) {
-        while !stop.wait(&self.wakes.rights, LOOK_EVERY).await {
+        while !stop.wait(&self.wakes.rights, POLL_INTERVAL).await {
             if let Err(e) = self.end_sessions_that_lost_rights().await {
                 tracing::debug!(error = %e, "ending sessions failed; retrying");
             }
         }
     }
 
-    /// The leader's loop that writes the roster to the bucket, if a change couldn't.
-    pub(crate) async fn run_roster_store(&self, stop: Stop) {
-        while !stop.sleep(LOOK_EVERY).await {
-            if let Err(e) = self.objects.store_roster(false).await {
-                tracing::debug!(error = %e, "storing the roster failed; retrying");
+    /// The leader's loop that writes the user table to the bucket, if that failed at the time of a
+    /// change.
+    pub(crate) async fn run_user_table_store(&self, stop: Stop) {
+        while !stop.sleep(POLL_INTERVAL).await {
+            if let Err(e) = self.objects.store_user_table(false).await {
+                tracing::debug!(error = %e, "storing the user table failed; retrying");
             }
         }
     }

@@ -12,7 +12,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A new leader owns the bucket after this time, unless something is wrong.
+/// A new leader owns the bucket within this time, unless something is wrong.
 const ATTACHED_WITHIN: Duration = Duration::from_secs(3);
 
 /// A core with this pressure causes a warning.
@@ -21,8 +21,8 @@ const FULL_PERMILLE: u16 = 950;
 /// Clocks that differ by more cause a warning. A heartbeat may take a second or two.
 const CLOCKS_DIFFER_MS: i64 = 5_000;
 
-/// A failed S3 request causes a warning for this time, unless a later request succeeds. A flush is
-/// tried again sooner.
+/// A failed S3 request causes a warning for this time, unless a later request succeeds. A failed
+/// flush is retried sooner, so the warning has no gaps.
 const S3_FAILS_FOR_MS: u64 = 35_000;
 
 /// The warning for a disk whose syncs take long.
@@ -47,7 +47,8 @@ fn clock_text(whose: &str, ahead_ms: i64) -> Option<String> {
     })
 }
 
-/// The warning for copies of file data that a single voter makes useless.
+/// The warning for a cluster that replicates file data but has only one voter, whose loss would
+/// lose the data anyway.
 fn single_voter_text(copies: u8, voters: usize) -> Option<String> {
     (copies > 1 && voters == 1).then(|| {
         format!(
@@ -110,7 +111,7 @@ impl Service {
             .await
             .map_err(fs_error)??;
         let mut warnings = Vec::new();
-        let others = self.add_others(&mut counts).await;
+        let others = self.add_counts_of_other_shards(&mut counts).await;
         let are_shards_silent = others.is_err();
         let others = others.unwrap_or_else(|e| {
             warnings.push(format!(
@@ -121,7 +122,8 @@ impl Service {
         let is_wanted_elsewhere = others.iter().any(|shard| shard.wake_wanted);
         let oldest = counts.dirty_oldest.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
         let cut_off = self.nodes.cut_offs(&map).await?;
-        // A group with several copies serves as ever while it gets other members.
+        // A group with several copies isn't reported as moving: it serves normally while its
+        // members change.
         let moves = self.plan_groups(&map, &counts, &cut_off).0.into_iter().filter(|(pg, to)| {
             let is_unheld = map.group(*pg).is_some_and(|group| group.members.is_empty());
             is_unheld || to.is_empty() || map.replicas(*pg, self.config.replicas) <= 1
@@ -130,7 +132,7 @@ impl Service {
         moves.extend(map.groups().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
         moves.sort_unstable();
         moves.dedup();
-        warnings.extend(self.objects.lacks());
+        warnings.extend(self.objects.missing_features());
         let mut unstored = self.flusher.unstored();
         others.iter().for_each(|other| unstored.add(other.unstored.clone()));
         warnings.extend_from_slice(&unstored.overdue);
@@ -141,12 +143,12 @@ impl Service {
         } else if !self.objects.owns_bucket()
             && !self.config.bucket.read_only
             && (self.objects.is_attached().await
-                || self.nodes.liveness.leads_for() > ATTACHED_WITHIN)
+                || self.nodes.liveness.leadership_age() > ATTACHED_WITHIN)
         {
             warnings.push("the cluster doesn't own the bucket now: nothing is stored".into());
         }
-        warnings.extend(self.room_warning());
-        warnings.extend(self.bodies_warning()?);
+        warnings.extend(self.disk_space_warning());
+        warnings.extend(self.inline_data_warning()?);
         warnings.extend(others.iter().flat_map(|other| other.warnings.clone()));
         for c in &cut_off {
             warnings.push(cut_off_text(c, map.groups_of(c.node).count()));
@@ -221,7 +223,7 @@ impl Service {
         counters.push(("lingering_files".into(), self.lingering()?));
         counters.push(("moves_pending".into(), counts.moves));
         counters.push(("dirty_bytes".into(), self.nodes.liveness.dirty_bytes()));
-        counters.push(("meta_disk_full".into(), self.room.is_short().into()));
+        counters.push(("meta_disk_full".into(), self.disk_space.is_short().into()));
         counters.push(("bucket_lost".into(), self.objects.ownership.is_lost().into()));
         counters.push(("shards_silent".into(), are_shards_silent.into()));
         let wake_wanted = self.nodes.is_wake_wanted(&map) || is_wanted_elsewhere;
@@ -247,7 +249,7 @@ impl Service {
             wake_nodes: counts.wake_nodes,
             wake_wanted,
             sizing: counts.sizing.map(|sizing| {
-                let why = self.resized.lock().unwrap_or_else(PoisonError::into_inner);
+                let why = self.resize_reason.lock().unwrap_or_else(PoisonError::into_inner);
                 (sizing, why.clone())
             }),
             moves,

@@ -1,13 +1,13 @@
 //! Write-through directories: a call there returns when the bucket has its change (PROTOCOL R109).
 //!
-//! The leader holds the reply to a change of names. Only the client knows which commit belongs to
-//! an fsync or a close, so it asks for a file's data itself. Neither waits for the upload of
-//! another file.
+//! For a change of names, the leader delays the reply. For file data, the client requests the
+//! upload itself, because only it knows which commit belongs to an fsync or a close. Neither waits
+//! for the upload of another file.
 
 use super::admin::BLOCKED_MAX;
 use crate::base::fs_error;
 use crate::flush::failures::{Cause, Failure};
-use crate::flush::overdue::is_aside;
+use crate::flush::overdue::has_conflict_name;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::admin::FlushReport;
@@ -22,11 +22,11 @@ use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the leader holds one reply. The client then sends the request again.
+/// How long the leader delays one reply. The client then sends the request again.
 const HOLD_MAX: Duration = Duration::from_secs(20);
-/// Time limit of a question to another metadata shard.
-const ASK_PATIENCE: Duration = Duration::from_secs(5);
-/// Pause between two looks at a pending delete.
+/// The timeout of a query to another metadata shard.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause between two checks of a pending delete.
 const PAUSE: Duration = Duration::from_millis(10);
 
 fn not_stored(report: FlushReport) -> String {
@@ -34,15 +34,15 @@ fn not_stored(report: FlushReport) -> String {
     first.map_or("S3 takes nothing".into(), |(path, why)| format!("{path} is not in S3: {why}"))
 }
 
-/// The keys of a name: that of a file, and those of a directory and all below it.
-struct Keys(String);
+/// The S3 keys that a name may have: a file's key, or a directory's marker and all keys below it.
+struct KeysOfName(String);
 
-impl Keys {
+impl KeysOfName {
     fn contains(&self, key: &str) -> bool {
         key.strip_prefix(&self.0).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// The inode that has left the name, if its object is still at the key.
+    /// The inode that no longer has this name, but whose object is still at its key.
     fn former_owner(&self, r: Reader<'_>) -> FsResult<Option<InodeId>> {
         match r.owner_of(&self.0)? {
             Some(inode) if r.key_of(inode)?.as_ref() != Some(&self.0) => Ok(Some(inode)),
@@ -66,18 +66,18 @@ impl Service {
     /// edit it.
     pub(super) fn is_through(&self, inode: InodeId) -> bool {
         matches!(self.voter.peek(|_, r| r.is_through(inode)), Ok(Ok(true)))
-            && !is_aside(inode, &self.path_text(inode))
+            && !has_conflict_name(inode, &self.path_text(inode))
     }
 
     /// Returns when the bucket has what was committed to a file, under the file's name.
     pub(super) async fn store_file(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
-        let look = self.voter.read(|_, r| r.attr(inode).and_then(|_| r.is_through(inode)));
-        if !look.await.map_err(fs_error)?? {
+        let read = self.voter.read(|_, r| r.attr(inode).and_then(|_| r.is_through(inode)));
+        if !read.await.map_err(fs_error)?? {
             return Ok(());
         }
         self.store_tree(inode).await?;
         let path = self.path_text(inode);
-        match is_aside(inode, &path) {
+        match has_conflict_name(inode, &path) {
             true => Err(FsError::Io(format!(
                 "another program changed the object at the same time; this file is now {path}"
             ))),
@@ -85,7 +85,7 @@ impl Service {
         }
     }
 
-    /// Stores what is dirty of an inode, under all its names, and below it.
+    /// Flushes an inode under all its names, and everything below it.
     async fn store_tree(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let mut progressed = Instant::now();
@@ -106,7 +106,7 @@ impl Service {
         }
     }
 
-    /// Fails if a flush has found a conflict since then, at a name of the inode or below it.
+    /// Fails if a flush has found a conflict since `since`, at a name of the inode or below it.
     fn check_conflicts(&self, root: InodeId, since: std::time::Instant) -> FsResult<()> {
         for (inode, text) in self.flusher.conflicts_since(since) {
             let file = self.voter.peek(|_, r| r.file_of(inode)).map_err(fs_error)?;
@@ -119,12 +119,14 @@ impl Service {
     }
 
     /// Whether an operation removes a name from a write-through directory.
-    pub(super) async fn leaves_through(&self, session: SessionId, op: &Op) -> FsResult<bool> {
+    pub(super) async fn leaves_write_through(&self, session: SessionId, op: &Op) -> FsResult<bool> {
         let Some(Place { dir, .. }) = op.touches().removes else { return Ok(false) };
-        let Some(mut shard) = self.moves_from(op)? else { return Ok(self.is_through(dir)) };
+        let Some(mut shard) = self.rename_source_shard(op)? else {
+            return Ok(self.is_through(dir));
+        };
         let request = Request::Query { session, query: Query::IsThrough(dir) };
         for _ in 0..self.shard.count {
-            match Box::pin(self.request_shard(shard, &request, ASK_PATIENCE)).await? {
+            match Box::pin(self.request_shard(shard, &request, QUERY_TIMEOUT)).await? {
                 Response::Query(Ok(reply)) => return Ok(reply == QueryReply::IsThrough(true)),
                 Response::Query(Err(FsError::Elsewhere { shard: next, .. })) => shard = next,
                 // The rename reports that its directory is gone.
@@ -135,17 +137,22 @@ impl Service {
         Err(again(why::MOVING))
     }
 
-    /// After an operation: holds its reply until the bucket shows the names that it changed in
-    /// write-through directories. `left_through`: see [`Self::leaves_through`].
-    pub(super) async fn store_names(self: &Arc<Self>, op: &Op, left_through: bool) -> FsResult<()> {
+    /// Called after an operation. Returns when the bucket shows the names that the operation
+    /// changed in write-through directories. `left_write_through` is the result of
+    /// [`Self::leaves_write_through`].
+    pub(super) async fn store_names(
+        self: &Arc<Self>,
+        op: &Op,
+        left_write_through: bool,
+    ) -> FsResult<()> {
         if let Op::SetXattr { inode, name, .. } = op
             && name == DURABILITY
         {
-            Box::pin(self.take_queues(*inode)).await?;
+            Box::pin(self.wait_for_queued_changes(*inode)).await?;
         }
         // A new file is stored when it is closed.
         let adds = op.touches().adds.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
-        if !left_through && !adds.is_some_and(|place| self.is_through(place.dir)) {
+        if !left_write_through && !adds.is_some_and(|place| self.is_through(place.dir)) {
             return Ok(());
         }
         let (service, op) = (Arc::clone(self), op.clone());
@@ -163,13 +170,13 @@ impl Service {
             let found = self.voter.peek(|_, r| r.lookup_state(place.dir, place.name));
             if let LookupState::Found { attr, .. } = found.map_err(fs_error)?? {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
-                    self.take_queues(attr.inode).await?;
+                    self.wait_for_queued_changes(attr.inode).await?;
                 }
                 self.store_tree(attr.inode).await?;
             }
         }
         match touches.removes {
-            Some(_) if self.moves_from(op)?.is_some() => {
+            Some(_) if self.rename_source_shard(op)?.is_some() => {
                 let mut report = FlushReport::default();
                 self.finish_deletes_elsewhere(self.voter.leading_term(), &mut report).await?;
                 if report.remaining > 0 {
@@ -189,11 +196,11 @@ impl Service {
     async fn delete_keys(self: &Arc<Self>, place: Place<'_>) -> FsResult<()> {
         let prefix = match self.voter.peek(|_, r| r.prefix_of(place.dir)).map_err(fs_error)? {
             Ok(prefix) => prefix,
-            // The directory has been removed since, and that call waits for all below it.
+            // The directory has been removed since, and its rmdir waits for all keys below it.
             Err(FsError::Stale | FsError::NotFound) => return Ok(()),
             Err(e) => return Err(e),
         };
-        self.delete_all(Keys(prefix + &String::from_utf8_lossy(place.name))).await
+        self.delete_all(KeysOfName(prefix + &String::from_utf8_lossy(place.name))).await
     }
 
     /// `ebb flush` of a token. It waits for the old keys in its own volume, and names no others.
@@ -203,12 +210,12 @@ impl Service {
         rights: &Rights,
     ) -> FsResult<FlushReport> {
         let (term, mut report) = (self.voter.leading_term(), FlushReport::default());
-        self.take_queues(inode).await?;
+        self.wait_for_queued_changes(inode).await?;
         self.flush_tree(term, inode, &mut report).await?;
         if let Some(volume) = rights.volume_at(self.path_text(inode).trim_start_matches('/'))
             && report.remaining == 0
         {
-            let keys = Keys(volume.path.clone());
+            let keys = KeysOfName(volume.path.clone());
             self.free_old_keys(term, BLOCKED_MAX, |key| keys.contains(key)).await?;
             self.delete_all(keys).await?;
         }
@@ -218,25 +225,25 @@ impl Service {
     /// Stores what is dirty in a subtree. Fails if something stays dirty.
     pub(super) async fn store_all(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let mut report = FlushReport::default();
-        self.take_queues(root).await?;
+        self.wait_for_queued_changes(root).await?;
         self.flush_tree(self.voter.leading_term(), root, &mut report).await?;
         if report.remaining == 0 { Ok(()) } else { Err(FsError::S3Unavailable(not_stored(report))) }
     }
 
-    async fn delete_all(self: &Arc<Self>, keys: Keys) -> FsResult<()> {
+    async fn delete_all(self: &Arc<Self>, keys: KeysOfName) -> FsResult<()> {
         let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let failures = &self.flusher.flushes.key_failures;
         failures.try_again(|key| keys.contains(key));
         let (mut waited_for, mut progressed) = (String::new(), Instant::now());
         loop {
-            self.still_leads(term)?;
-            let look = self.voter.peek(|_, r| -> FsResult<_> {
+            self.check_still_leader(term)?;
+            let read = self.voter.peek(|_, r| -> FsResult<_> {
                 let owner = keys.former_owner(r)?;
                 let has_name = owner.map(|inode| r.key_of(inode)).transpose()?.flatten().is_some();
                 Ok((owner, has_name, keys.undeleted(r)?))
             });
-            let key = match look.map_err(fs_error)?? {
-                // Another name of the file, or its new one.
+            let key = match read.map_err(fs_error)?? {
+                // The file has another name, or a new one. Flushing it there frees this key.
                 (Some(inode), true, _) => self.store_tree(inode).await.map(|()| keys.0.clone())?,
                 (Some(_), false, _) => {
                     self.free_old_keys(term, HOLD_MAX, |key| keys.contains(key)).await?;

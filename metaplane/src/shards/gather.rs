@@ -10,14 +10,14 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An operator may wait this long: a flush of terabytes takes hours.
-const PATIENCE_ADMIN: Duration = Duration::from_secs(7 * 86_400);
+/// The timeout of an operator's call to another shard. A flush of terabytes takes hours.
+const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 
 impl Service {
-    pub(super) async fn own_counts(&self) -> FsResult<ShardCounts> {
-        let look =
+    pub(super) async fn shard_counts(&self) -> FsResult<ShardCounts> {
+        let read =
             self.voter.read(|_, r| -> FsResult<_> { Ok((r.counts()?, r.renames()?, r.map()?)) });
-        let (c, renames, map) = look.await.map_err(fs_error)??;
+        let (c, renames, map) = read.await.map_err(fs_error)??;
         Ok(ShardCounts {
             inodes: c.inodes,
             used_bytes: c.used_bytes,
@@ -32,13 +32,16 @@ impl Service {
             recent_sync_ms: self.voter.log.recent_sync_ms(),
             jobs: c.jobs,
             unstored: self.flusher.unstored(),
-            warnings: Vec::from_iter(self.bodies_warning()?),
+            warnings: Vec::from_iter(self.inline_data_warning()?),
             wake_wanted: self.nodes.is_wake_wanted(&map),
         })
     }
 
     /// Adds the counts of the other shards. Returns what each of them reported.
-    pub(crate) async fn add_others(&self, own: &mut MachineCounts) -> FsResult<Vec<ShardCounts>> {
+    pub(crate) async fn add_counts_of_other_shards(
+        &self,
+        own: &mut MachineCounts,
+    ) -> FsResult<Vec<ShardCounts>> {
         let mut all = Vec::new();
         for reply in self.ask_others(&ShardCall::Counts).await? {
             let ShardReply::Counts(c) = reply else { return unexpected(&reply) };
@@ -63,7 +66,7 @@ impl Service {
 
     /// The number of renames between shards so far.
     pub(crate) async fn renames(&self) -> FsResult<u64> {
-        let mut renames = self.own_counts().await?.renames;
+        let mut renames = self.shard_counts().await?.renames;
         for reply in self.ask_others(&ShardCall::Counts).await? {
             let ShardReply::Counts(c) = reply else { return unexpected(&reply) };
             renames += c.renames;
@@ -77,7 +80,7 @@ impl Service {
     }
 
     /// How much the other shards still have to store.
-    pub(crate) async fn left_elsewhere(&self) -> FsResult<u64> {
+    pub(crate) async fn work_left_in_other_shards(&self) -> FsResult<u64> {
         let mut left = 0;
         for reply in self.ask_others(&ShardCall::Drain).await? {
             let ShardReply::Number(n) = reply else { return unexpected(&reply) };
@@ -86,16 +89,17 @@ impl Service {
         Ok(left)
     }
 
-    /// What the other shards know of these inodes, as in [`ShardCall::Dirty`].
+    /// For each inode, whether another shard expects dirty data of it in the group, and whether
+    /// another shard has the inode. See [`ShardCall::Dirty`].
     pub(crate) async fn dirty_elsewhere(
         &self,
-        places: &[(PgId, InodeId)],
+        voter_addresses: &[(PgId, InodeId)],
     ) -> FsResult<Vec<(bool, bool)>> {
-        let mut known = vec![(false, false); places.len()];
-        if places.is_empty() {
+        let mut known = vec![(false, false); voter_addresses.len()];
+        if voter_addresses.is_empty() {
             return Ok(known);
         }
-        for reply in self.ask_others(&ShardCall::Dirty(places.to_vec())).await? {
+        for reply in self.ask_others(&ShardCall::Dirty(voter_addresses.to_vec())).await? {
             let ShardReply::Dirty(theirs) = reply else { return unexpected(&reply) };
             for (known, (dirty, there)) in known.iter_mut().zip(theirs) {
                 *known = (known.0 || dirty, known.1 || there);
@@ -114,7 +118,7 @@ impl Service {
         }
         let ask = |shard: u8| async move {
             let request = Request::Admin(call.clone());
-            match self.request_shard(shard, &request, PATIENCE_ADMIN).await? {
+            match self.request_shard(shard, &request, ADMIN_CALL_TIMEOUT).await? {
                 Response::Admin(reply) => reply,
                 other => Err(FsError::Io(format!("unexpected reply of a shard: {other:?}"))),
             }
@@ -123,7 +127,9 @@ impl Service {
             _ if let Some(inode) = call.inode() => inode,
             AdminCall::Revert => InodeId::ROOT,
             AdminCall::AddVoter { .. } | AdminCall::RemoveVoter { .. } => {
-                return Box::pin(self.seat(call)).await.map(|()| Some(AdminReply::Done));
+                return Box::pin(self.rebalance_voters(call))
+                    .await
+                    .map(|()| Some(AdminReply::Done));
             }
             _ => return Ok(None),
         };

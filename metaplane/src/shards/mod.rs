@@ -2,7 +2,17 @@
 //!
 //! A process has a voter for each shard, with its own log, state and leader. All share one port,
 //! and a connection's lane selects the shard. Leaders in the same process use the port, too,
-//! because leadership can move.
+//! because leadership can move. A rename into another shard:
+//!
+//! 1. The target's leader gets the client's request. If it doesn't know the session, `admit` asks
+//!    the first shard.
+//! 2. `transfer.rs` sends `Prepare` through [`crate::peers`]. In the source's leader,
+//!    `answer_shard` receives it, and `transfer.rs` locks the name and returns its records.
+//! 3. The target commits the records, replies to the client, and sends `Finish` to the source.
+//!
+//! `follow.rs` copies the cluster map and the user table from the first shard. `root.rs` merges the
+//! root directory, `gather.rs` sends operators' calls to all shards, and `seating.rs` spreads
+//! voters and leaders over the servers.
 
 pub(crate) mod follow;
 mod gather;
@@ -11,7 +21,7 @@ mod seating;
 pub(crate) mod transfer;
 
 use crate::base::fs_error;
-use crate::server::admin::Stored;
+use crate::server::admin::ShutdownProgress;
 use crate::service::Service;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::ShardCommand;
@@ -30,30 +40,30 @@ impl Service {
     pub(crate) async fn answer_shard(self: &Arc<Self>, call: ShardCall) -> FsResult<ShardReply> {
         let done = |_| ShardReply::Done;
         Ok(match call {
-            ShardCall::Follow(map, roster) => {
-                ShardReply::Followed(Box::new(self.followed(map, roster).await?))
+            ShardCall::Follow(map, table_version) => {
+                ShardReply::Followed(Box::new(self.followed(map, table_version).await?))
             }
-            ShardCall::Hours => ShardReply::Hours(self.own_hours().await?),
+            ShardCall::Hours => ShardReply::Hours(self.shard_billing_lines().await?),
             ShardCall::StoreHours => self.store_hours(None).await.map(|()| ShardReply::Done)?,
             ShardCall::Uses => {
                 ShardReply::Uses(self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??)
             }
             ShardCall::CheckBorder(path) => {
-                self.check_border(&path).await.map(|()| ShardReply::Done)?
+                self.check_volume_root(&path).await.map(|()| ShardReply::Done)?
             }
             ShardCall::Session(session) => {
                 let client = self.voter.read(|_, r| r.client_of(session)).await;
                 ShardReply::Session(client.map_err(fs_error)??)
             }
             ShardCall::Ended(sessions) => {
-                let look = self.voter.read(|_, r| -> FsResult<Vec<_>> {
+                let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
                     let mut ended = Vec::new();
                     for session in sessions {
                         ended.extend((!r.session_exists(session)?).then_some(session));
                     }
                     Ok(ended)
                 });
-                ShardReply::Sessions(look.await.map_err(fs_error)??)
+                ShardReply::Sessions(read.await.map_err(fs_error)??)
             }
             ShardCall::OpenPool(pool) => {
                 let open = Command::Shard(ShardCommand::OpenPool(pool));
@@ -63,7 +73,7 @@ impl Service {
                 let found = Command::Shard(ShardCommand::Found(shard, group));
                 self.submit_internal(found).await.map(done)?
             }
-            ShardCall::Voters => ShardReply::Voters(self.own_voters().await?),
+            ShardCall::Voters => ShardReply::Voters(self.shard_voters().await?),
             ShardCall::AddVoter(id, address) => {
                 self.voter.add_voter(id, address).await?;
                 ShardReply::Done
@@ -82,37 +92,41 @@ impl Service {
                 ShardReply::Number(sequence.map_err(fs_error)??)
             }
             ShardCall::Held(groups) => {
-                let look = self.voter.read(|_, r| -> FsResult<Vec<_>> {
+                let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
                     let mut held = Vec::new();
                     for (pg, cut_off) in groups {
                         held.extend((!r.may_stand_in(pg, cut_off)?).then_some(pg));
                     }
                     Ok(held)
                 });
-                ShardReply::Groups(look.await.map_err(fs_error)??)
+                ShardReply::Groups(read.await.map_err(fs_error)??)
             }
-            ShardCall::Flush(inodes) => ShardReply::Number(self.flusher.flush_own(inodes).await?),
-            ShardCall::Spill(inodes) => ShardReply::Number(self.flusher.spill_own(inodes).await?),
+            ShardCall::Flush(inodes) => {
+                ShardReply::Number(self.flusher.flush_in_this_shard(inodes).await?)
+            }
+            ShardCall::Spill(inodes) => {
+                ShardReply::Number(self.flusher.spill_in_this_shard(inodes).await?)
+            }
             ShardCall::GiveUpJobFiles(node, cut_off, map) => {
-                self.know_map(map).await?;
+                self.wait_for_map(map).await?;
                 self.nodes.give_up_job_files(node, cut_off).await?;
                 ShardReply::Done
             }
             ShardCall::MakeWay(inode, via) => {
-                ShardReply::Number(self.flusher.make_way(inode, via).await)
+                ShardReply::Number(self.flusher.free_key(inode, via).await)
             }
-            ShardCall::Dirty(places) => {
-                let look = self.voter.read(|_, r| -> FsResult<Vec<_>> {
+            ShardCall::Dirty(voter_addresses) => {
+                let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
                     let one = |(pg, inode)| Ok((r.may_hold(pg, inode)?, r.attr(inode).is_ok()));
-                    places.into_iter().map(one).collect()
+                    voter_addresses.into_iter().map(one).collect()
                 });
-                ShardReply::Dirty(look.await.map_err(fs_error)??)
+                ShardReply::Dirty(read.await.map_err(fs_error)??)
             }
             ShardCall::Abandon { node, cut_off, map, yes } => {
-                self.know_map(map).await?;
+                self.wait_for_map(map).await?;
                 ShardReply::Abandoned(self.nodes.give_up(node, cut_off, yes).await?)
             }
-            ShardCall::Counts => ShardReply::Counts(self.own_counts().await?),
+            ShardCall::Counts => ShardReply::Counts(self.shard_counts().await?),
             ShardCall::ShutDown(down) => {
                 if !down {
                     self.flusher.flushes.all.store(false, Ordering::Release);
@@ -121,7 +135,7 @@ impl Service {
             }
             ShardCall::Drain => {
                 self.flusher.flushes.all.store(true, Ordering::Release);
-                ShardReply::Number(self.left_to_store(&mut Stored::default()).await?)
+                ShardReply::Number(self.left_to_store(&mut ShutdownProgress::default()).await?)
             }
             ShardCall::Prepare(p) => ShardReply::Payload(self.prepare_rename(p).await?),
             ShardCall::Finish(tx, committed) => {
@@ -134,23 +148,25 @@ impl Service {
                 let released = released.map(str::to_owned).collect();
                 let take = Command::Shard(ShardCommand::TakeMessages(from, messages));
                 self.submit_internal(take).await?;
-                // When a message is taken, the bucket has changed, too, unless S3 is slow.
+                // The reply waits for the deletes, so that the sender can assume that the bucket
+                // has changed, too, unless S3 is slow.
                 self.wait_for_deletes(released, Instant::now() + DELETES_WAIT).await?;
                 ShardReply::Done
             }
             ShardCall::RecallLoans(mut files) => {
-                // In a read: only the present leader knows all loans.
-                let look = self.voter.read(|_, _| self.voter.leases().may_go(&files));
-                let free = look.await.map_err(fs_error)?;
+                // A linearizable read, because only the present leader knows all open leases.
+                let read = self.voter.read(|_, _| self.voter.leases().recall_open_leases(&files));
+                let free = read.await.map_err(fs_error)?;
                 files.retain(|file| !free.contains(file));
                 ShardReply::Inodes(files)
             }
             ShardCall::Root(session) => {
-                let (attr, lease) = self.own_attr(session, InodeId::ROOT).await?;
+                let (attr, lease) = self.attr_in_this_shard(session, InodeId::ROOT).await?;
                 ShardReply::Root(attr, lease)
             }
             ShardCall::Names { after, limit, with_attrs } => {
-                let (entries, end) = self.own_names(&after, limit, with_attrs).await?;
+                let (entries, end) =
+                    self.root_names_in_this_shard(&after, limit, with_attrs).await?;
                 ShardReply::Names { entries, end }
             }
         })

@@ -32,8 +32,8 @@ fn merge(pages: Vec<Page>, limit: usize) -> Page {
 }
 
 impl Service {
-    /// The root's attributes with the names of all shards. Owner and permissions are those of the
-    /// first shard. Also returns a lease of each shard, or none.
+    /// The root's attributes, merged from all shards. Owner and permissions are those of the first
+    /// shard. Also returns one lease from each shard, or none if any shard gave none.
     pub(crate) async fn root(self: &Arc<Self>, session: SessionId) -> FsResult<(Attr, Vec<Lease>)> {
         let asked = self.shard.others().map(|shard| async move {
             match self.ask_shard(shard, ShardCall::Root(session)).await? {
@@ -41,7 +41,7 @@ impl Service {
                 other => unexpected(&other),
             }
         });
-        let own = self.own_attr(session, InodeId::ROOT);
+        let own = self.attr_in_this_shard(session, InodeId::ROOT);
         let (own, others) = futures::join!(own, join_all(asked));
         let (mut root, lease) = own?;
         let mut all = vec![(self.shard.own, root.clone(), lease)];
@@ -64,13 +64,14 @@ impl Service {
     }
 
     /// The root's names in this shard.
-    pub(super) async fn own_names(
+    pub(super) async fn root_names_in_this_shard(
         self: &Arc<Self>,
         after: &[u8],
         limit: u32,
         with_attrs: bool,
     ) -> FsResult<Page> {
-        match self.own_page(SessionId(0), InodeId::ROOT, after, limit, with_attrs).await? {
+        match self.page_in_this_shard(SessionId(0), InodeId::ROOT, after, limit, with_attrs).await?
+        {
             QueryReply::Page { entries, end } => Ok((entries, end)),
             _ => Ok((Vec::new(), true)),
         }
@@ -91,7 +92,7 @@ impl Service {
                 other => unexpected(&other),
             }
         });
-        let own = self.own_names(after, limit, with_attrs);
+        let own = self.root_names_in_this_shard(after, limit, with_attrs);
         let (own, others) = futures::join!(own, join_all(asked));
         let mut pages = vec![own?];
         for other in others {

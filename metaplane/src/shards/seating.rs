@@ -1,6 +1,6 @@
 //! Changes which servers vote and lead in which metadata shard, as [`crate::seats`] plans. The
-//! first shard's leader moves votes when an operator asks, and spreads leads by itself. All shards
-//! serve meanwhile: a new voter catches up before an old one leaves.
+//! first shard's leader moves voters when an operator asks, and balances the leaderships by itself.
+//! All shards serve meanwhile: a new voter catches up before an old one leaves.
 
 use crate::base::{Stop, fs_error};
 use crate::seats::{self, Seats, Step};
@@ -13,14 +13,14 @@ use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Pause between two checks whether the leads are spread well.
+/// Pause between two checks whether the leaderships are balanced.
 const BALANCE_EVERY: Duration = Duration::from_secs(3);
 /// Most metadata servers.
 const SERVERS_MAX: usize = 64;
 
 impl Service {
     /// This shard's voters, as its leader knows them.
-    pub(crate) async fn own_voters(&self) -> FsResult<Vec<VoterStatus>> {
+    pub(crate) async fn shard_voters(&self) -> FsResult<Vec<VoterStatus>> {
         self.voter.read(|_, _| ()).await.map_err(fs_error)?;
         Ok(self.voter.voters())
     }
@@ -33,13 +33,13 @@ impl Service {
                 other => unexpected(&other),
             }
         });
-        let (own, others) = futures::join!(self.own_voters(), join_all(others));
+        let (own, others) = futures::join!(self.shard_voters(), join_all(others));
         [own].into_iter().chain(others).collect()
     }
 
-    /// Adds or removes a server: moves votes until each server has its share of the shards. A
-    /// repeated call continues the work.
-    pub(super) async fn seat(&self, call: &AdminCall) -> FsResult<()> {
+    /// Adds or removes a server: changes the voters until each server has its share of the shards.
+    /// A repeated call continues the work.
+    pub(super) async fn rebalance_voters(&self, call: &AdminCall) -> FsResult<()> {
         loop {
             let all = self.all_voters().await?;
             let known = all.iter().flatten().map(|v| (v.id, v.address.clone()));
@@ -85,11 +85,11 @@ impl Service {
                 };
             };
             tracing::info!(?step, "changing the voters of a metadata shard");
-            self.take(step, &addresses).await?;
+            self.change_voters(step, &addresses).await?;
         }
     }
 
-    async fn take(&self, step: Step, addresses: &BTreeMap<u64, String>) -> FsResult<()> {
+    async fn change_voters(&self, step: Step, addresses: &BTreeMap<u64, String>) -> FsResult<()> {
         let (shard, call) = match step {
             Step::Add { shard, id } => {
                 (shard, ShardCall::AddVoter(id, addresses.get(&id).cloned().unwrap_or_default()))
@@ -106,11 +106,12 @@ impl Service {
         }
     }
 
-    /// Moves leads, so that no voter leads many shards while another leads few.
+    /// The leader's loop that transfers leaderships, so that no server leads many shards while
+    /// another leads few.
     pub(crate) async fn run_balance(self: &std::sync::Arc<Self>, stop: Stop) {
         while self.shard.has_others() && !stop.sleep(BALANCE_EVERY).await {
             if let Err(e) = self.balance().await {
-                tracing::debug!(error = %e, "spreading the leads failed");
+                tracing::debug!(error = %e, "balancing the leaderships failed");
             }
         }
     }
@@ -125,22 +126,23 @@ impl Service {
         let able =
             |of: &Vec<VoterStatus>| of.iter().filter(|v| may_lead(v)).map(|v| v.id).collect();
         let able: Seats = all.iter().map(able).collect();
-        match seats::next_lead(&leaders, &able) {
+        match seats::next_leadership_transfer(&leaders, &able) {
             None => Ok(()),
-            Some((0, heir)) => {
-                self.voter.hand_over_to(heir).await;
+            Some((0, next_leader)) => {
+                self.voter.hand_over_to(next_leader).await;
                 Ok(())
             }
-            Some((shard, heir)) => {
+            Some((shard, next_leader)) => {
                 let shard = u8::try_from(shard).map_err(|e| FsError::Invalid(e.to_string()))?;
-                self.ask_shard(shard, ShardCall::LeadBy(heir)).await.map(drop)
+                self.ask_shard(shard, ShardCall::LeadBy(next_leader)).await.map(drop)
             }
         }
     }
 
-    /// The addresses of this shard's voters, and the log index of that membership. If this server
-    /// never had a voter of the shard: all servers that it knows. One of them will know.
-    pub(crate) fn places(&self) -> (u64, Vec<String>) {
+    /// The log index of this shard's membership, and the addresses of its voters. If this server
+    /// never had a voter of the shard, returns all servers that it knows: one of them will know the
+    /// leader.
+    pub(crate) fn voter_addresses(&self) -> (u64, Vec<String>) {
         let (membership, voters) = self.voter.addresses();
         if voters.is_empty() {
             (0, self.peers.addresses(self.shard.own))
@@ -150,7 +152,7 @@ impl Service {
     }
 
     /// The address of this shard's leader, if this server has no voter of the shard.
-    pub(crate) async fn leader_of_others(&self) -> Option<String> {
+    pub(crate) async fn leader_if_not_a_voter(&self) -> Option<String> {
         if !self.voter.addresses().1.is_empty() {
             return None;
         }

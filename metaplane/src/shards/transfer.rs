@@ -24,44 +24,45 @@ use std::time::{Duration, Instant};
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// Longest pause between two attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// A source asks for the outcome this long after it prepared. Nanoseconds of the log's clock.
+/// The source shard asks for a transaction's outcome this long after it prepared it, in nanoseconds
+/// of the log's clock.
 const ASK_AFTER_NS: i64 = 2_000_000_000;
 /// Most transactions, and most messages, of one round.
 const PAGE: usize = 1_000;
 
 /// The transactions that requests of this server are executing.
 #[derive(Debug, Default)]
-pub(crate) struct Running(Mutex<BTreeSet<u128>>);
+pub(crate) struct RunningTransactions(Mutex<BTreeSet<u128>>);
 
 /// A transaction is running until this is dropped.
-struct Runs<'r>(&'r Running, u128);
+struct RunningGuard<'r>(&'r RunningTransactions, u128);
 
-impl Running {
+impl RunningTransactions {
     fn all(&self) -> MutexGuard<'_, BTreeSet<u128>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn begin(&self, tx: u128) -> Runs<'_> {
+    fn begin(&self, tx: u128) -> RunningGuard<'_> {
         self.all().insert(tx);
-        Runs(self, tx)
+        RunningGuard(self, tx)
     }
 }
 
-impl Drop for Runs<'_> {
+impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
         self.0.all().remove(&self.1);
     }
 }
 
 /// Sleeps, and doubles the pause for the next time.
-async fn rest(pause: &mut Duration) {
+async fn back_off(pause: &mut Duration) {
     tokio::time::sleep(*pause).await;
     *pause = (*pause * 2).min(PAUSE_MAX);
 }
 
 impl Service {
     /// The shard that has the source of a rename into this one. `None`: this shard has it.
-    pub(crate) fn moves_from(&self, op: &Op) -> FsResult<Option<u8>> {
+    pub(crate) fn rename_source_shard(&self, op: &Op) -> FsResult<Option<u8>> {
         let touches = op.touches();
         let is_rename = self.shard.has_others() && touches.is_rename();
         let Some(from) = touches.removes.filter(|_| is_rename) else { return Ok(None) };
@@ -88,30 +89,30 @@ impl Service {
         }
         let Call { session, sequence, answered_below } = call;
         // An earlier attempt may have been decided, even under the last leader.
-        let look = self
+        let read = self
             .voter
             .read(|_, s| -> FsResult<_> { Ok((s.remembered(session, sequence)?, s.sequence()?)) });
-        let (known, begun) = look.await.map_err(fs_error)??;
+        let (known, begun) = read.await.map_err(fs_error)??;
         if let Some(decided) = known {
             return Ok(decided);
         }
         let (tx, to) = (random(), self.shard.own);
-        let _runs = self.transactions.begin(tx);
+        let _running = self.transactions.begin(tx);
         let payload = loop {
-            self.rest_before_step().await;
+            self.pause_before_step().await;
             let prepare = Prepare { tx, to, parent: *parent, name: name.clone() };
             match self.ask_shard(source, ShardCall::Prepare(prepare)).await {
                 Ok(ShardReply::Payload(payload)) => break payload,
                 Ok(other) => return unexpected(&other),
-                // The source moved to a third shard: asks there. If it moved to this one, the
-                // rename isn't between shards any more.
+                // The name has moved to a third shard, which is asked next. If it moved to this
+                // shard, the rename isn't between shards any more.
                 Err(FsError::Elsewhere { shard, .. }) if shard != source && shard != to => {
                     source = shard;
                 }
                 Err(e) => return Err(e),
             }
         };
-        self.rest_before_step().await;
+        self.pause_before_step().await;
         let place = (*new_parent, new_name.clone());
         let tx_begun = (tx, begun);
         let commit = ShardCommand::Commit {
@@ -129,7 +130,8 @@ impl Service {
             other => return Err(crate::server::unexpected(&other)),
         };
         let service = Arc::clone(self);
-        // The source keeps the name locked until then, so clients can't see the old state.
+        // The source keeps the name locked until it gets the outcome, so clients can't see the old
+        // state.
         let finish = async move { service.finish(source, tx, committed).await };
         if committed {
             tokio::spawn(finish);
@@ -137,17 +139,18 @@ impl Service {
             finish.await;
         }
         if matches!(&decided, Err(FsError::Again { why, .. }) if why == why::LISTING)
-            && let Some(dir) = self.know(*new_parent, new_name).await?
+            && let Some(dir) = self.ensure_name_known(*new_parent, new_name).await?
         {
-            // Only whether the directory is empty must be known.
+            // The rename needs to know only whether the directory is empty, so one page is enough.
             self.objects.list_page(dir).await?;
             return Err(FsError::Again { retry_after_ms: 1, why: why::MOVING.to_owned() });
         }
         Ok(decided)
     }
 
-    /// Whether a transaction is committed. If not, it never will be. One that is still running gets
-    /// no decision: its records may need longer to arrive than its source waits (R65).
+    /// Tells the source shard whether a transaction is committed. If not, it never will be. A
+    /// transaction that is still running gets `Again`: its records may need longer to arrive than
+    /// the source waits (R65).
     pub(super) async fn decide_rename(&self, tx: u128) -> FsResult<bool> {
         if self.transactions.all().contains(&tx) {
             return Err(again(why::MOVING));
@@ -158,7 +161,7 @@ impl Service {
         }
     }
 
-    async fn rest_before_step(&self) {
+    async fn pause_before_step(&self) {
         let rest = self.config.timings.rename_rest_ms;
         if rest > 0 {
             tokio::time::sleep(Duration::from_millis(rest)).await;
@@ -168,10 +171,10 @@ impl Service {
     /// Reports the outcome of a transaction to the shard that prepared it.
     async fn finish(&self, source: u8, tx: u128, committed: bool) {
         let told = async {
-            self.rest_before_step().await;
+            self.pause_before_step().await;
             self.ask_shard(source, ShardCall::Finish(tx, committed)).await?;
             if committed {
-                self.rest_before_step().await;
+                self.pause_before_step().await;
                 self.submit_internal(Command::Shard(ShardCommand::Forget(vec![tx]))).await?;
             }
             Ok::<_, FsError>(())
@@ -185,7 +188,7 @@ impl Service {
     /// changes them any more.
     pub(super) async fn prepare_rename(self: &Arc<Self>, p: Prepare) -> FsResult<Vec<u8>> {
         let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
-        let inode = self.know(p.parent, &p.name).await?;
+        let inode = self.ensure_name_known(p.parent, &p.name).await?;
         let directories =
             || self.voter.peek(|_, r| r.directories_at(p.parent, &p.name)).map_err(fs_error)?;
         loop {
@@ -213,9 +216,9 @@ impl Service {
                     for some in files.chunks(crate::flush::flusher::BATCH_INODES) {
                         self.flusher.flush_with_blockers(some.to_vec()).await;
                     }
-                    rest(&mut pause).await;
+                    back_off(&mut pause).await;
                 }
-                _ => rest(&mut pause).await,
+                _ => back_off(&mut pause).await,
             }
         }
         loop {
@@ -223,7 +226,9 @@ impl Service {
             let payload = self.voter.read(|_, r| r.payload(p.tx)).await.map_err(fs_error)?;
             match payload {
                 Ok(payload) => return Ok(payload),
-                Err(FsError::Again { .. }) if begun.elapsed() < WAIT_MAX => rest(&mut pause).await,
+                Err(FsError::Again { .. }) if begun.elapsed() < WAIT_MAX => {
+                    back_off(&mut pause).await
+                }
                 Err(e) => {
                     self.submit_internal(Command::Shard(ShardCommand::Finish(p.tx, false))).await?;
                     return Err(e);
@@ -232,9 +237,9 @@ impl Service {
         }
     }
 
-    /// Those of these unnamed files that no other shard has lent to a session (R95). The other
-    /// shards recall the rest.
-    pub(crate) async fn not_lent_elsewhere(
+    /// Returns those of these unlinked files on which no other shard has given an open lease (R95).
+    /// The other shards recall the leases of the rest.
+    pub(crate) async fn without_open_leases_elsewhere(
         &self,
         mut files: Vec<InodeId>,
     ) -> FsResult<Vec<InodeId>> {
@@ -245,12 +250,12 @@ impl Service {
             }
         }
         for (shard, asked) in by_shard {
-            let lent = match self.ask_shard(shard, ShardCall::RecallLoans(asked.clone())).await {
-                Ok(ShardReply::Inodes(lent)) => lent,
-                // Without an answer, each of these files may be lent.
+            let leased = match self.ask_shard(shard, ShardCall::RecallLoans(asked.clone())).await {
+                Ok(ShardReply::Inodes(leased)) => leased,
+                // Without an answer, each of these files may be open under a lease.
                 _ => asked,
             };
-            files.retain(|file| !lent.contains(file));
+            files.retain(|file| !leased.contains(file));
         }
         Ok(files)
     }
@@ -264,15 +269,15 @@ impl Service {
     /// The leader's loop: ends transactions of earlier leaders, and sends messages.
     pub(crate) async fn run_transfers(self: &Arc<Self>, stop: Stop) {
         let tick = self.config.timings.tick();
-        let mut looked = Instant::now();
+        let mut checked = Instant::now();
         while self.shard.has_others() && !stop.wait(&self.wakes.transfers, tick).await {
             if !matches!(self.voter.peek(|_, r| r.has_transfers()), Ok(true)) {
                 continue;
             }
             // Most renames are ended by the requests that began them.
-            if looked.elapsed() >= tick {
-                looked = Instant::now();
-                if let Err(e) = self.end_transfers().await {
+            if checked.elapsed() >= tick {
+                checked = Instant::now();
+                if let Err(e) = self.resolve_renames().await {
                     tracing::debug!(error = %e, "ending renames of metadata shards failed; retrying");
                 }
             }
@@ -282,7 +287,7 @@ impl Service {
         }
     }
 
-    async fn end_transfers(&self) -> FsResult<()> {
+    async fn resolve_renames(&self) -> FsResult<()> {
         let old = Time(now().0.saturating_sub(ASK_AFTER_NS));
         let undecided = self.voter.peek(|_, r| r.undecided(old, PAGE)).map_err(fs_error)??;
         for (tx, Prepared { to, .. }) in undecided {

@@ -73,7 +73,7 @@ async fn names_are_found_without_a_listing_and_the_clusters_own_are_hidden() {
     let rmdir = Op::Rmdir { parent: x, name: b"y".to_vec() };
     assert_eq!(c.op(rmdir).await, Err(FsError::NotEmpty));
     // A whole subtree moves, although it was never listed.
-    c.rename((ROOT, "x"), (ROOT, "new"), 0).await.expect("renamed");
+    c.rename(ROOT, "x", ROOT, "new", 0).await.expect("renamed");
     c.settle().await;
     let keys = world.keys().await;
     assert!(keys.contains(&"new/y/file".to_owned()), "{keys:?}");
@@ -105,7 +105,7 @@ async fn a_directory_with_keys_that_no_path_shows_is_neither_removed_nor_renamed
             }
             other => panic!("{key}: {other:?}"),
         };
-        refused(c.rename((ROOT, name), (ROOT, "new"), 0).await);
+        refused(c.rename(ROOT, name, ROOT, "new", 0).await);
         refused(c.op(Op::Rmdir { parent: ROOT, name: name.into() }).await);
         assert!(world.head(key).await.is_some(), "{key} stays");
         world.bucket.delete(key, None).await.expect("deleted");
@@ -193,7 +193,7 @@ async fn objects_made_and_removed_outside_show_in_a_listed_directory() {
     world.put("own/theirs", b"5").await;
     let query = Query::ReadDir { inode: own, after: Vec::new(), limit: 10 };
     let as_holder = Request::Query { session: c.session, query };
-    seen(async || match c.meta.call(&as_holder, PATIENCE).await.expect("an answer") {
+    seen(async || match c.meta.call(&as_holder, TIMEOUT).await.expect("an answer") {
         Response::Query(Ok(QueryReply::Page { entries, .. })) => {
             entries.iter().map(|entry| &entry.name[..]).eq([&b"mine"[..], b"theirs"])
         }
@@ -213,7 +213,7 @@ async fn seen(ask: impl AsyncFn() -> bool) {
     }
 }
 
-/// Look-ups of missing names ask S3 only now and then, not each time.
+/// Lookups of missing names ask S3 only now and then, not each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn look_ups_of_missing_names_seldom_ask_s3() {
     let world = World::new().await;
@@ -230,14 +230,15 @@ async fn look_ups_of_missing_names_seldom_ask_s3() {
         asked += 1;
     }
     let lists = lists(&c.status().await) - before;
-    // Each time the names are too old: one listing, and one look below the requested name.
+    // Each time the names are too old, there is one listing, and one scan from the requested name
+    // on.
     let times = begun.elapsed().as_millis() as u64 / 500 + 1;
     assert!((1..=times * 2).contains(&lists), "{lists} lists for {asked} names");
     meta.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_strangers_object_keeps_the_name_and_ours_gets_another() {
+async fn another_writers_object_keeps_the_name_and_ours_gets_another() {
     let world = World::new().await;
     let meta = world.start(7, "meta").await;
     let c = meta.session().await;

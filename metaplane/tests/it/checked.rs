@@ -23,8 +23,8 @@ async fn a_lost_reply_holds_back_nothing_that_is_written_later() {
     let (nodes, c) = cluster(&world, &meta, 1).await;
     let fs = fs(&meta.address).await;
     let mut rng = StdRng::seed_from_u64(3);
-    let mut body = bytes(&mut rng, 100_000);
-    let attr = fs.write_file(b"db", &body, 0o600, OWNER).await.expect("written");
+    let mut content = bytes(&mut rng, 100_000);
+    let attr = fs.write_file(b"db", &content, 0o600, OWNER).await.expect("written");
     c.settle().await;
     world.s3.faults().add(Fault::next(Operation::Put, 1, FaultKind::LostRequest).on_key("db"));
     let begun = Instant::now();
@@ -34,21 +34,21 @@ async fn a_lost_reply_holds_back_nothing_that_is_written_later() {
     for round in 0..6 {
         let (at, piece) = (round * 10_000, bytes(&mut rng, 5_000));
         write_at(&fs, attr.inode, at as u64, &piece).await;
-        body[at..at + piece.len()].copy_from_slice(&piece);
+        content[at..at + piece.len()].copy_from_slice(&piece);
         stored().await;
-        check(&world, "db", &body).await;
+        check(&world, "db", &content).await;
     }
     let set = SetAttr { mode: Some(0o640), ..SetAttr::default() };
     fs.setattr(attr.inode, set).await.expect("changed");
     stored().await;
-    check(&world, "db", &body).await;
+    check(&world, "db", &content).await;
     assert!(world.s3.faults().pending().is_empty() && begun.elapsed() < Duration::from_secs(30));
     fs.close().await.expect("closed");
     nodes.stop().await;
     meta.stop().await;
 }
 
-/// A server that allows two parts stands for a file above 156 GiB: each part has several runs.
+/// A server that allows two parts stands for a file above 156 GiB: each part has several stripes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parts_of_several_runs_make_the_same_object_with_the_same_checksums() {
     let world = World::new().await;
@@ -57,19 +57,19 @@ async fn parts_of_several_runs_make_the_same_object_with_the_same_checksums() {
     let meta = world.start_with(config).await;
     let (nodes, c) = cluster(&world, &meta, 2).await;
     let fs = fs(&meta.address).await;
-    let mut body = bytes(&mut StdRng::seed_from_u64(5), MIB + 1).repeat(50);
-    let file = fs.write_file(b"f", &body, 0o600, OWNER).await.expect("written").inode;
+    let mut content = bytes(&mut StdRng::seed_from_u64(5), MIB + 1).repeat(50);
+    let file = fs.write_file(b"f", &content, 0o600, OWNER).await.expect("written").inode;
     c.settle().await;
-    // The first part is clean now. The second one has a clean run and a dirty one.
+    // The first part is clean now. The second one has a clean stripe and a dirty one.
     write_at(&fs, file, 49 * MIB as u64, b"new").await;
-    body[49 * MIB..][..3].copy_from_slice(b"new");
+    content[49 * MIB..][..3].copy_from_slice(b"new");
     c.settle().await;
-    check(&world, "f", &body).await;
+    check(&world, "f", &content).await;
     assert!(world.head("f").await.expect("there").etag.as_str().ends_with("-2"));
     c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
     let flip = Fault::next(Operation::Get, 3, FaultKind::Flip { byte: 9 });
     world.s3.faults().add(flip.on_key("f"));
-    assert!(fs.read_file(b"f").await.expect("read") == body.as_slice());
+    assert!(fs.read_file(b"f").await.expect("read") == content.as_slice());
     let staged = ebb_s3::ListRequest { prefix: ".ebb/stage/".into(), ..Default::default() };
     assert_eq!(world.bucket.list(&staged).await.expect("listed").objects, []);
     assert_eq!(world.bucket.list_multipart_uploads("").await.expect("listed"), []);
@@ -90,34 +90,34 @@ async fn bytes_that_s3_sends_wrong_reach_no_reader() {
     world.put("theirs", &theirs).await;
     let mut files = vec![("theirs".to_owned(), theirs)];
     for (i, size) in [5, 300_000, 3 * MIB + 5].into_iter().enumerate() {
-        let (path, body) = (format!("f{i}"), bytes(&mut rng, size));
-        fs.write_file(path.as_bytes(), &body, 0o600, OWNER).await.expect("written");
-        files.push((path, body));
+        let (path, content) = (format!("f{i}"), bytes(&mut rng, size));
+        fs.write_file(path.as_bytes(), &content, 0o600, OWNER).await.expect("written");
+        files.push((path, content));
     }
     c.settle().await;
     c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
-    for (path, body) in &mut files {
+    for (path, content) in &mut files {
         for byte in [3, 1] {
             let flip =
                 Fault::next(Operation::Get, 1, FaultKind::Flip { byte }).on_key(path.as_str());
             world.s3.faults().add(flip);
         }
         let found = fs.read_file(path.as_bytes()).await.expect("read");
-        assert!(found == body.as_slice(), "{path}");
+        assert!(found == content.as_slice(), "{path}");
         assert!(world.s3.faults().pending().is_empty(), "{path} was not read from S3");
     }
     // Wrong bytes also don't get into the unchanged part of a file that is modified.
     c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
-    for (path, body) in &mut files[2..] {
+    for (path, content) in &mut files[2..] {
         let flip =
             Fault::next(Operation::Get, 1, FaultKind::Flip { byte: 7 }).on_key(path.as_str());
         world.s3.faults().add(flip);
         let inode = fs.resolve(path.as_bytes()).await.expect("there").inode;
         write_at(&fs, inode, 100_001, b"x").await;
-        body[100_001] = b'x';
+        content[100_001] = b'x';
         c.settle().await;
         assert!(world.s3.faults().pending().is_empty(), "{path} was not read from S3");
-        check(&world, path, body).await;
+        check(&world, path, content).await;
     }
     fs.close().await.expect("closed");
     nodes.stop().await;

@@ -67,7 +67,7 @@ impl Nodes {
     pub(crate) async fn stop(self) {
         let _ = self.stop.send(true);
         for task in self.tasks {
-            let _ = tokio::time::timeout(PATIENCE, task).await;
+            let _ = tokio::time::timeout(TIMEOUT, task).await;
         }
     }
 }
@@ -178,8 +178,8 @@ async fn headers_and_metadata_of_other_tools_survive_each_change() {
     let of_bytes = pairs(&[("mtime", "12.5")]);
     let put = async |key: &str, size: usize, more: &ebb_s3::Metadata| {
         let metadata = theirs.iter().chain(more).map(|(k, v)| (k.clone(), v.clone())).collect();
-        let body = vec![b'x'; size];
-        world.bucket.put(key, body, &metadata, &ebb_s3::Condition::None).await.expect("a put");
+        let content = vec![b'x'; size];
+        world.bucket.put(key, content, &metadata, &ebb_s3::Condition::None).await.expect("a put");
     };
     let large = 17 * MIB;
     let sizes = [("small", 10), ("empty", 0), ("large", large)];
@@ -203,7 +203,7 @@ async fn headers_and_metadata_of_other_tools_survive_each_change() {
         let attr = c.lookup(ROOT, &format!("mode-{name}.html")).await.expect("there");
         fs.setattr(attr.inode, mode).await.expect("changed");
         let (from, to) = (format!("moved-{name}.html"), format!("new-{name}.css"));
-        c.rename((ROOT, &from), (ROOT, &to), 0).await.expect("renamed");
+        c.rename(ROOT, &from, ROOT, &to, 0).await.expect("renamed");
         let attr = c.lookup(ROOT, &format!("written-{name}.html")).await.expect("there");
         write_at(&fs, attr.inode, attr.size, b"more").await;
     }
@@ -211,7 +211,7 @@ async fn headers_and_metadata_of_other_tools_survive_each_change() {
     fs.setattr(inode("long").await, mode).await.expect("changed");
     fs.setattr(inode("mode-of").await, mode).await.expect("changed");
     fs.write_file(b"made-in/new.css", b"css", 0o644, OWNER).await.expect("written");
-    c.rename((ROOT, "moved"), (ROOT, "elsewhere"), 0).await.expect("renamed");
+    c.rename(ROOT, "moved", ROOT, "elsewhere", 0).await.expect("renamed");
     c.unlink(inode("left").await, "old.css").await.expect("removed");
     // An object that appears while its directory exists already.
     c.mkdir(ROOT, "own").await.expect("made");
@@ -259,53 +259,53 @@ async fn files_of_every_size_reach_the_bucket_whole_and_changes_of_them_too() {
     let sizes = [1, 4097, MIB, 16 * MIB - 1, 16 * MIB, 16 * MIB + 1, 40 * MIB + 12345];
     let mut files = Vec::new();
     for (i, size) in sizes.into_iter().enumerate() {
-        let body = bytes(&mut rng, size);
+        let content = bytes(&mut rng, size);
         let path = format!("f{i}");
-        let attr = fs.write_file(path.as_bytes(), &body, 0o600, OWNER).await.expect("written");
-        files.push((path, attr.inode, body));
+        let attr = fs.write_file(path.as_bytes(), &content, 0o600, OWNER).await.expect("written");
+        files.push((path, attr.inode, content));
     }
     let report = c.settle().await;
     assert_eq!((report.remaining, &report.failed[..]), (0, &[][..]), "{report:?}");
-    for (path, _, body) in &files {
-        check(&world, path, body).await;
+    for (path, _, content) in &files {
+        check(&world, path, content).await;
     }
     // Small changes of clean files: most of the object is copied or read back.
-    for (path, inode, body) in &mut files {
-        let at = rng.random_range(0..body.len());
+    for (path, inode, content) in &mut files {
+        let at = rng.random_range(0..content.len());
         let piece = bytes(&mut rng, 5_000);
         write_at(&fs, *inode, at as u64, &piece).await;
         let end = at + piece.len();
-        if body.len() < end {
-            body.resize(end, 0);
+        if content.len() < end {
+            content.resize(end, 0);
         }
-        body[at..end].copy_from_slice(&piece);
+        content[at..end].copy_from_slice(&piece);
         c.settle().await;
-        check(&world, path, body).await;
+        check(&world, path, content).await;
     }
-    // After a cut and an extension, the file has zeros there, never the old bytes.
-    for (path, inode, body) in &mut files {
-        let (cut, end) = (body.len() / 2, body.len() + 100_000);
-        for size in [cut, end] {
+    // After a truncate and an extension, the file has zeros there, never the old bytes.
+    for (path, inode, content) in &mut files {
+        let (truncated, end) = (content.len() / 2, content.len() + 100_000);
+        for size in [truncated, end] {
             let set = SetAttr { size: Some(size as u64), ..SetAttr::default() };
             fs.setattr(*inode, set).await.expect("resized");
         }
-        body.truncate(cut);
-        body.resize(end, 0);
+        content.truncate(truncated);
+        content.resize(end, 0);
         c.settle().await;
-        check(&world, path, body).await;
+        check(&world, path, content).await;
     }
     // After a rename, the objects follow.
-    for (path, _, body) in &files {
+    for (path, _, content) in &files {
         let new = format!("{path}-moved");
         fs.rename(ROOT, path.as_bytes(), ROOT, new.as_bytes(), 0).await.expect("renamed");
         c.settle().await;
-        check(&world, &new, body).await;
+        check(&world, &new, content).await;
         assert!(world.head(path).await.is_none());
     }
     c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
-    for (path, _, body) in &files {
+    for (path, _, content) in &files {
         let found = fs.read_file(format!("{path}-moved").as_bytes()).await.expect("read back");
-        assert!(found == body.as_slice(), "{path} after eviction");
+        assert!(found == content.as_slice(), "{path} after eviction");
     }
     fs.close().await.expect("closed");
     nodes.stop().await;
@@ -322,8 +322,8 @@ async fn writer(
 ) -> Vec<u8> {
     let fs = fs(&address).await;
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut body = bytes(&mut rng, size);
-    let attr = fs.write_file(path.as_bytes(), &body, 0o600, OWNER).await.expect("written");
+    let mut content = bytes(&mut rng, size);
+    let attr = fs.write_file(path.as_bytes(), &content, 0o600, OWNER).await.expect("written");
     let flags = OpenFlags { write: true, ..OpenFlags::default() };
     let file = fs.open(attr.inode, flags).await.expect("opened");
     while !*stop.borrow_and_update() {
@@ -332,13 +332,13 @@ async fn writer(
             let at = rng.random_range(0..size - len);
             let piece = bytes(&mut rng, len);
             fs.write(file.handle, at as u64, &piece).await.expect("written");
-            body[at..at + len].copy_from_slice(&piece);
+            content[at..at + len].copy_from_slice(&piece);
         }
         fs.fsync(file.handle).await.expect("durable");
     }
     fs.release(file.handle).await.expect("released");
     fs.close().await.expect("closed");
-    body
+    content
 }
 
 async fn written_during(address: &str, mut during: impl AsyncFnMut()) -> Vec<(String, Vec<u8>)> {
@@ -384,8 +384,8 @@ async fn flushes_during_writes_and_lost_replies_lose_nothing() {
     })
     .await;
     c.settle().await;
-    for (path, body) in &files {
-        check(&world, path, body).await;
+    for (path, content) in &files {
+        check(&world, path, content).await;
     }
     assert_eq!(world.keys().await, ["w0", "w1", "w2"], "no conflict was made up");
     assert!(world.s3.faults().struck() > 0);
@@ -408,21 +408,21 @@ async fn groups_change_hands_under_writes_and_come_back_from_zero_nodes() {
     })
     .await;
     let reader = fs(&meta.address).await;
-    for (path, body) in &files {
+    for (path, content) in &files {
         let found = reader.read_file(path.as_bytes()).await.expect("read");
-        assert!(found == body.as_slice(), "{path} after the moves");
+        assert!(found == content.as_slice(), "{path} after the moves");
     }
     // Removes all groups from the nodes: the bucket has everything, and a read asks for nodes.
     place(&c, |_, _| Vec::new()).await;
     c.settle().await;
-    for (path, body) in &files {
-        check(&world, path, body).await;
+    for (path, content) in &files {
+        check(&world, path, content).await;
     }
     let address = meta.address.clone();
-    let (path, body) = files[1].clone();
+    let (path, content) = files[1].clone();
     let waiting = tokio::spawn(async move {
         let reader = fs(&address).await;
-        reader.read_file(path.as_bytes()).await.expect("read") == body.as_slice()
+        reader.read_file(path.as_bytes()).await.expect("read") == content.as_slice()
     });
     until("the status asks for nodes", || async { c.status().await.wake_wanted }).await;
     place(&c, |pg, nodes| on(nodes, usize::from(pg) % 2)).await;
@@ -436,9 +436,9 @@ async fn groups_change_hands_under_writes_and_come_back_from_zero_nodes() {
     let holder = c.status().await.map.nodes[0].id;
     let call = AdminCall::SetNodeState { node: holder, state: NodeState::Gone };
     assert!(c.admin(call).await.is_err(), "a node that holds groups never goes (I8)");
-    for (path, body) in &files {
+    for (path, content) in &files {
         let found = reader.read_file(path.as_bytes()).await.expect("read");
-        assert!(found == body.as_slice(), "{path} in the end");
+        assert!(found == content.as_slice(), "{path} in the end");
     }
     nodes.stop().await;
     meta.stop().await;
@@ -519,13 +519,13 @@ async fn a_leader_killed_in_the_middle_of_flushes_and_moves_loses_nothing() {
     .await;
     world.s3.faults().clear();
     let reader = fs(&address).await;
-    for (path, body) in &files {
+    for (path, content) in &files {
         let found = reader.read_file(path.as_bytes()).await.expect("read");
-        assert!(found == body.as_slice(), "{path} as a reader sees it");
+        assert!(found == content.as_slice(), "{path} as a reader sees it");
     }
     c.settle().await;
-    for (path, body) in &files {
-        check(&world, path, body).await;
+    for (path, content) in &files {
+        check(&world, path, content).await;
     }
     assert_eq!(world.keys().await, ["w0", "w1", "w2"], "no conflict was made up");
     nodes.stop().await;
@@ -543,14 +543,14 @@ async fn a_late_put_in_place_of_its_own_files_base_loses_nothing() {
     let (nodes, c) = cluster(&world, &meta, 2).await;
     let fs = fs(&meta.address).await;
     let mut rng = StdRng::seed_from_u64(5);
-    let mut body = bytes(&mut rng, 3 * MIB);
-    let attr = fs.write_file(b"f", &body, 0o600, OWNER).await.expect("written");
+    let mut content = bytes(&mut rng, 3 * MIB);
+    let attr = fs.write_file(b"f", &content, 0o600, OWNER).await.expect("written");
     c.settle().await;
     c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
     let mut change = async |at: usize, len: usize| {
         let piece = bytes(&mut rng, len);
         write_at(&fs, attr.inode, at as u64, &piece).await;
-        body[at..at + len].copy_from_slice(&piece);
+        content[at..at + len].copy_from_slice(&piece);
     };
     change(MIB, 5_000).await;
     let was = world.head("f").await.expect("there").etag;
@@ -566,10 +566,10 @@ async fn a_late_put_in_place_of_its_own_files_base_loses_nothing() {
     faults.clear();
     // Other attempts may also be applied late, and a flush may first have to wait for them.
     c.settle().await;
-    check(&world, "f", &body).await;
+    check(&world, "f", &content).await;
     c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
     let found = fs.read_file(b"f").await.expect("read back");
-    assert!(found == body.as_slice(), "after eviction");
+    assert!(found == content.as_slice(), "after eviction");
     assert_eq!(world.keys().await, ["f"]);
     nodes.stop().await;
     meta.stop().await;
@@ -608,11 +608,11 @@ async fn dirty_ranges_of_a_file_without_its_base_are_stored_and_no_byte_is_made_
     let fs = fs(&meta.address).await;
     let mut rng = StdRng::seed_from_u64(6);
     for (name, gone) in [("replaced", false), ("deleted", true)] {
-        let body = bytes(&mut rng, 40 * MIB);
-        let attr = fs.write_file(name.as_bytes(), &body, 0o640, OWNER).await.expect("written");
+        let content = bytes(&mut rng, 40 * MIB);
+        let attr = fs.write_file(name.as_bytes(), &content, 0o640, OWNER).await.expect("written");
         c.settle().await;
         c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
-        // One range within a run, and one across the border of two runs.
+        // One range within a stripe, and one across the border of two stripes.
         let mut pieces = Vec::new();
         for (at, len) in [(5 * MIB, MIB), (32 * MIB - 4096, 8192)] {
             let piece = bytes(&mut rng, len);
@@ -624,15 +624,15 @@ async fn dirty_ranges_of_a_file_without_its_base_are_stored_and_no_byte_is_made_
         if gone {
             world.bucket.delete(name, None).await.expect("deleted");
         } else {
-            world.put(name, b"a stranger's").await;
+            world.put(name, b"foreign data").await;
         }
         c.settle().await;
         if gone {
             assert_eq!(c.lookup(ROOT, name).await, Err(FsError::NotFound));
         } else {
-            check(&world, name, b"a stranger's").await;
+            check(&world, name, b"foreign data").await;
             let found = fs.read_file(name.as_bytes()).await.expect("read");
-            assert!(found == b"a stranger's"[..]);
+            assert!(found == b"foreign data"[..]);
         }
         let conflict = format!("{name}.conflict-{:x}", attr.inode.0);
         let dir = c.lookup(ROOT, &conflict).await.expect("beside it");

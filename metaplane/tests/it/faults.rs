@@ -13,23 +13,23 @@ const ROOT: InodeId = InodeId::ROOT;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_reply_of_put_copy_and_delete_is_resolved_by_looking() {
     let world = World::new().await;
-    let bodies = ["body0", "body1", "body2"];
-    for body in bodies {
-        world.put(body, b"a body that S3 copies").await;
+    let keys = ["body0", "body1", "body2"];
+    for key in keys {
+        world.put(key, b"a body that S3 copies").await;
     }
     let meta = world.start(7, "meta").await;
     let c = meta.session().await;
     let kinds = [FaultKind::LostReply, FaultKind::InternalErrorAfter, FaultKind::LostRequest];
     for (round, kind) in kinds.into_iter().enumerate() {
         let faults = world.s3.faults();
-        let rest = &bodies[round..];
+        let rest = &keys[round..];
         c.touch(ROOT, "f").await;
         faults.add(Fault::next(Operation::Put, 1, kind.clone()).on_key("f"));
         c.settle().await;
         assert_eq!(world.keys().await, [rest, &["f"]].concat(), "{kind:?}");
 
         faults.add(Fault::next(Operation::Copy, 1, kind.clone()));
-        c.rename((ROOT, bodies[round]), (ROOT, "g"), 0).await.expect("renamed");
+        c.rename(ROOT, keys[round], ROOT, "g", 0).await.expect("renamed");
         c.settle().await;
         assert_eq!(world.keys().await, [&rest[1..], &["f", "g"]].concat(), "{kind:?}");
 
@@ -72,7 +72,7 @@ async fn a_name_made_anew_is_not_hit_by_the_delete_of_its_predecessor() {
 }
 
 /// A metadata server that gives up a lost request soon, though it is valid for `valid_ms`.
-async fn hasty(world: &World, valid_ms: u64) -> Meta {
+async fn start_with_short_resolve(world: &World, valid_ms: u64) -> Meta {
     let mut config = world.config(7, "meta");
     config.timings.resolve_after_ms = 50;
     config.timings.request_valid_ms = valid_ms;
@@ -87,7 +87,7 @@ async fn tag_at(world: &World, key: &str) -> Option<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delete_that_arrives_late_does_not_hit_an_equal_file_made_anew() {
     let world = World::new().await;
-    let meta = hasty(&world, 3_000).await;
+    let meta = start_with_short_resolve(&world, 3_000).await;
     let c = meta.session().await;
     c.touch(ROOT, "f").await;
     c.settle().await;
@@ -122,7 +122,7 @@ async fn a_delete_that_arrives_late_does_not_hit_an_equal_file_made_anew() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_put_that_arrives_late_does_not_bring_a_removed_file_back() {
     let world = World::new().await;
-    let meta = hasty(&world, 3_000).await;
+    let meta = start_with_short_resolve(&world, 3_000).await;
     let c = meta.session().await;
     let late = Duration::from_millis(2_000);
     let kind = FaultKind::Late { ms: late.as_millis() as u64 };
@@ -162,7 +162,7 @@ async fn a_put_that_arrives_late_does_not_bring_a_removed_file_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_content_does_not_wait_for_a_lost_request() {
     let world = World::new().await;
-    let meta = hasty(&world, 60_000).await;
+    let meta = start_with_short_resolve(&world, 60_000).await;
     let c = meta.session().await;
     c.touch(ROOT, "f").await;
     c.settle().await;
@@ -262,7 +262,7 @@ async fn garbage_and_wrong_keys_are_refused_and_counted() {
     let refused = ebb_rpc::MetaClient::new(vec![meta.address.clone()], wrong)
         .call(
             &Request::Query { session: ebb_dataplane_protocol::SessionId(0), query: Query::StatFs },
-            PATIENCE,
+            TIMEOUT,
         )
         .await;
     assert!(matches!(refused, Err(ebb_rpc::RpcError::WrongKey { .. })), "{refused:?}");

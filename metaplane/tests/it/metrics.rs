@@ -1,6 +1,6 @@
 //! The metrics of a leader with many nodes. The nodes are only their heartbeats.
 
-use crate::common::{KEY, PATIENCE, World};
+use crate::common::{KEY, TIMEOUT, World};
 use ebb_dataplane_protocol::MapVersion;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::control::CoreStats;
@@ -28,7 +28,7 @@ async fn scrape(address: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_scrape_of_the_leader_has_the_figures_of_100_nodes() {
+async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
     let world = World::new().await;
     let mut config = world.config(1, "meta");
     config.metrics = Some(([127, 0, 0, 1], 0).into());
@@ -39,7 +39,7 @@ async fn one_scrape_of_the_leader_has_the_figures_of_100_nodes() {
         serde_json::from_slice(&std::fs::read(ready).expect("read")).expect("JSON");
     let identity = Identity::new(ClusterKey::new(KEY), Role::Data);
     let client = MetaClient::new(vec![meta.address.clone()], identity);
-    let call = async |call| match client.call(&Request::Node(call), PATIENCE).await {
+    let call = async |call| match client.call(&Request::Node(call), TIMEOUT).await {
         Ok(Response::Node(Ok(reply))) => reply,
         other => panic!("not a reply to a node: {other:?}"),
     };

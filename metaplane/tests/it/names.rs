@@ -26,8 +26,8 @@ async fn new_names_are_in_the_bucket_after_a_flush_and_known_after_a_restart() {
     let link = world.head("d/link").await.expect("stored");
     assert_eq!(link.metadata["file-permissions"], "0120777");
     assert!(EbbTag::from_metadata(&link.metadata).is_some_and(|t| t.cluster == 7));
-    let body = world.bucket.get_bytes("d/link", None, 0..link.size).await.expect("read");
-    assert_eq!(body.as_ref(), b"../somewhere else");
+    let content = world.bucket.get_bytes("d/link", None, 0..link.size).await.expect("read");
+    assert_eq!(content.as_ref(), b"../somewhere else");
     let marker = world.head("d/").await.expect("stored");
     assert_eq!((marker.metadata["file-owner"].as_str(), marker.size), ("10", 0));
 
@@ -61,8 +61,8 @@ async fn deletes_and_renames_reach_the_bucket() {
     assert_eq!(world.keys().await.len(), 25);
 
     c.unlink(ROOT, "gone").await.expect("removed");
-    c.rename((ROOT, "a"), (ROOT, "over"), 0).await.expect("renamed over");
-    c.rename((ROOT, "d"), (ROOT, "moved"), 0).await.expect("renamed");
+    c.rename(ROOT, "a", ROOT, "over", 0).await.expect("renamed over");
+    c.rename(ROOT, "d", ROOT, "moved", 0).await.expect("renamed");
     // A flush ends when the old keys are deleted.
     let report = c.flush().await;
     assert_eq!((report.remaining, report.failed.len()), (0, 0), "{report:?}");
@@ -75,7 +75,7 @@ async fn deletes_and_renames_reach_the_bucket() {
     let tag = |info: ebb_s3::ObjectInfo| EbbTag::from_metadata(&info.metadata).expect("ours").inode;
     let before =
         (tag(world.head("b").await.expect("b")), tag(world.head("over").await.expect("over")));
-    c.rename((ROOT, "b"), (ROOT, "over"), RENAME_EXCHANGE).await.expect("swapped");
+    c.rename(ROOT, "b", ROOT, "over", RENAME_EXCHANGE).await.expect("swapped");
     c.settle().await;
     let after =
         (tag(world.head("b").await.expect("b")), tag(world.head("over").await.expect("over")));
@@ -86,7 +86,7 @@ async fn deletes_and_renames_reach_the_bucket() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attributes_travel_with_the_object_without_its_body() {
+async fn attributes_travel_with_the_object_without_its_content() {
     let world = World::new().await;
     world.put("data.bin", b"twelve bytes").await;
     let meta = world.start(7, "meta").await;
@@ -105,14 +105,14 @@ async fn attributes_travel_with_the_object_without_its_body() {
     assert_eq!(info.metadata["file-permissions"], "0104711");
     assert_eq!(info.metadata["file-mtime"], "1234567890123456789ns");
     assert_eq!((info.metadata["file-owner"].as_str(), info.size), ("77", 12));
-    let body = world.bucket.get_bytes("data.bin", None, 0..12).await.expect("read");
-    assert_eq!(body.as_ref(), b"twelve bytes");
-    // After a rename, S3 itself copies the body.
-    c.rename((ROOT, "data.bin"), (ROOT, "other.bin"), 0).await.expect("renamed");
+    let content = world.bucket.get_bytes("data.bin", None, 0..12).await.expect("read");
+    assert_eq!(content.as_ref(), b"twelve bytes");
+    // After a rename, S3 itself copies the content.
+    c.rename(ROOT, "data.bin", ROOT, "other.bin", 0).await.expect("renamed");
     c.settle().await;
     assert_eq!(world.keys().await, ["other.bin"]);
-    let body = world.bucket.get_bytes("other.bin", None, 0..12).await.expect("read");
-    assert_eq!(body.as_ref(), b"twelve bytes");
+    let content = world.bucket.get_bytes("other.bin", None, 0..12).await.expect("read");
+    assert_eq!(content.as_ref(), b"twelve bytes");
     meta.stop().await;
 }
 
@@ -123,15 +123,15 @@ async fn a_repeated_request_takes_effect_once() {
     let c = meta.session().await;
     let op = Op::Mkdir { parent: ROOT, name: b"once".to_vec(), mode: 0o755, uid: 0, gid: 0 };
     let request = c.request(op);
-    let first = c.meta.call(&request, PATIENCE).await.expect("an answer");
+    let first = c.meta.call(&request, TIMEOUT).await.expect("an answer");
     assert!(matches!(first, Response::Op(Ok(OpReply::Attr(_)))), "{first:?}");
     for _ in 0..3 {
-        assert_eq!(c.meta.call(&request, PATIENCE).await.expect("an answer"), first);
+        assert_eq!(c.meta.call(&request, TIMEOUT).await.expect("an answer"), first);
     }
     meta.stop().await;
     // The remembered replies survive a restart.
     let meta = world.start(7, "meta").await;
-    assert_eq!(meta.client.call(&request, PATIENCE).await.expect("an answer"), first);
+    assert_eq!(meta.client.call(&request, TIMEOUT).await.expect("an answer"), first);
     meta.stop().await;
 }
 
@@ -156,10 +156,10 @@ async fn a_delegation_outlives_the_server_that_gave_it() {
     assert!(waits(other.query(Query::Resolve { path }).await));
     // The holder itself doesn't wait.
     let own = Request::Query { session: holder.session, query: lookup() };
-    let reply = meta.client.call(&own, PATIENCE).await.expect("an answer");
+    let reply = meta.client.call(&own, TIMEOUT).await.expect("an answer");
     assert!(matches!(reply, Response::Query(Ok(QueryReply::Attr(_)))), "{reply:?}");
     let close = Request::Session(SessionCall::Close(holder.session));
-    meta.client.call(&close, PATIENCE).await.expect("an answer");
+    meta.client.call(&close, TIMEOUT).await.expect("an answer");
     assert!(other.query(lookup()).await.is_ok(), "the delegation ended with its session");
     meta.stop().await;
 }

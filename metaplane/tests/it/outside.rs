@@ -61,11 +61,11 @@ async fn one_listing_compares_the_files_of_many_directories() {
     for file in &files {
         open(&c, *file).await;
     }
-    let turns = begun.elapsed().as_millis() as u64 / 300 + 2;
+    let rounds = begun.elapsed().as_millis() as u64 / 300 + 2;
     let heads = count(&c, "s3_heads").await - before.0;
     let lists = count(&c, "s3_lists").await - before.1;
     assert!(heads <= 20, "{heads} HEADs for 240 files that nobody changed");
-    assert!(lists <= turns * 3, "{lists} LISTs in {turns} turns");
+    assert!(lists <= rounds * 3, "{lists} LISTs in {rounds} rounds");
     // A file that another program changes is still noticed.
     world.put("tree/d3/f3", b"longer").await;
     let file = c.resolve("/tree/d3/f3").await.expect("there").inode;

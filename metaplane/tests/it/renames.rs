@@ -75,7 +75,7 @@ async fn a_rename_is_atomic_under_a_kill_at_any_step() {
         let other = client_of_all(&configs).await;
         let renaming = {
             let name = name.clone();
-            tokio::spawn(async move { other.rename((a, &name), (b, &name), 0).await })
+            tokio::spawn(async move { other.rename(a, &name, b, &name, 0).await })
         };
         let answer = match step {
             Step::Asked { us } | Step::AskedByTheDead { us } => {
@@ -91,7 +91,7 @@ async fn a_rename_is_atomic_under_a_kill_at_any_step() {
                 tokio::time::sleep(HELD / 4).await;
                 renaming.abort();
                 running[victim].kill();
-                others.iter().filter(|i| **i != victim).for_each(|i| running[*i].go_on());
+                others.iter().filter(|i| **i != victim).for_each(|i| running[*i].resume());
                 // Two voters continue by themselves.
                 let _ = leader(&c).await;
                 renaming.await
@@ -112,18 +112,18 @@ async fn a_rename_is_atomic_under_a_kill_at_any_step() {
                         tokio::time::sleep(Duration::from_millis(1)).await;
                     }
                 };
-                tokio::time::timeout(PATIENCE, held).await.expect("S3 got the request");
+                tokio::time::timeout(TIMEOUT, held).await.expect("S3 got the request");
                 running[victim].kill();
                 answer
             }
         };
         running[victim] = Process::start(&configs[victim]).await;
 
-        // Repeats until two looks agree: the rename may happen between looking up the two names.
-        let look = async || (target(&c, a, &name).await, target(&c, b, &name).await);
-        let mut shown = look().await;
+        // Repeats until two checks agree: the rename may happen between looking up the two names.
+        let lookup = async || (target(&c, a, &name).await, target(&c, b, &name).await);
+        let mut shown = lookup().await;
         loop {
-            let again = look().await;
+            let again = lookup().await;
             if again == shown {
                 break;
             }
@@ -143,7 +143,7 @@ async fn a_rename_is_atomic_under_a_kill_at_any_step() {
         }
         // The killed server and its client hold no locks, but their request may still be executed.
         if !happened {
-            let now = c.rename((a, &name), (b, &name), 0).await;
+            let now = c.rename(a, &name, b, &name, 0).await;
             assert!(matches!(now, Ok(_) | Err(FsError::NotFound)), "{step:?}, {who}: {now:?}");
         }
         c.settle().await;

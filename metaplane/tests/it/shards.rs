@@ -19,7 +19,7 @@ const STEPS: [&str; 5] = ["prepare", "commit", "finish", "forget", "nothing"];
 /// The index of the configuration whose voter leads a shard.
 async fn leads(c: &Client, shard: u8) -> Option<usize> {
     let request = Request::Admin(AdminCall::Voters);
-    let reply = c.meta.shard(shard).call(&request, PATIENCE).await.expect("an answer");
+    let reply = c.meta.shard(shard).call(&request, TIMEOUT).await.expect("an answer");
     let Response::Admin(Ok(AdminReply::Voters(voters))) = reply else { return None };
     let leader = voters.iter().find(|v| v.role == VoterRole::Leader)?;
     Some(usize::try_from(leader.id).expect("small") - 1)
@@ -27,7 +27,7 @@ async fn leads(c: &Client, shard: u8) -> Option<usize> {
 
 /// Waits until the shards have different leaders.
 async fn leaders(c: &Client) -> [usize; 2] {
-    let end = Instant::now() + PATIENCE * 2;
+    let end = Instant::now() + TIMEOUT * 2;
     loop {
         if let (Some(a), Some(b)) = (leads(c, 0).await, leads(c, 1).await)
             && a != b
@@ -40,13 +40,13 @@ async fn leaders(c: &Client) -> [usize; 2] {
 }
 
 async fn target(c: &Client, dir: InodeId, name: &str) -> Option<String> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     loop {
-        let look = async {
+        let lookup = async {
             let inode = c.lookup(dir, name).await?.inode;
             c.query(Query::ReadLink(inode)).await
         };
-        match look.await {
+        match lookup.await {
             Ok(QueryReply::Link(target)) => return Some(String::from_utf8(target).expect("UTF-8")),
             Err(FsError::NotFound) => return None,
             // No server can tell yet.
@@ -78,7 +78,7 @@ async fn a_rename_whose_records_take_long_is_not_given_up() {
     c.symlink(a, "f", "moved").await.expect("made");
     let (name, new_name) = (b"f".to_vec(), b"f".to_vec());
     let rename = c.request(Op::Rename { parent: a, name, new_parent: b, new_name, flags: 0 });
-    let reply = c.meta.call(&rename, PATIENCE).await.expect("an answer");
+    let reply = c.meta.call(&rename, TIMEOUT).await.expect("an answer");
     assert_eq!(reply.error(), None);
     assert_eq!(target(&c, b, "f").await.as_deref(), Some("moved"));
     meta.stop().await;
@@ -106,7 +106,7 @@ async fn a_rename_between_shards_that_is_asked_for_again_happens_once() {
         let request = rename(&name);
         // An attempt that finds no file is refused for good, whatever gets that name later.
         let missed = rename("later");
-        let refused = c.meta.call(&missed, PATIENCE).await.expect("an answer");
+        let refused = c.meta.call(&missed, TIMEOUT).await.expect("an answer");
         assert_eq!(refused, Response::Op(Err(FsError::NotFound)));
         c.symlink(a, "later", "stays").await.expect("made");
         c.symlink(a, &name, "moved").await.expect("made");
@@ -116,7 +116,7 @@ async fn a_rename_between_shards_that_is_asked_for_again_happens_once() {
             tokio::spawn(async move {
                 tokio::time::sleep(REST / 8 * n).await;
                 loop {
-                    match meta.call(&request, PATIENCE).await.expect("an answer") {
+                    match meta.call(&request, TIMEOUT).await.expect("an answer") {
                         Response::Op(Err(FsError::Again { .. })) => {}
                         answer => return answer,
                     }
@@ -124,7 +124,7 @@ async fn a_rename_between_shards_that_is_asked_for_again_happens_once() {
             })
         });
         let tries: Vec<_> = tries.collect();
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while let Err(e) = c.symlink(a, &name, "new").await {
             assert!(matches!(e, FsError::Exists | FsError::Again { .. }), "{e}");
             assert!(Instant::now() < end, "the name is free at some time");
@@ -132,7 +132,7 @@ async fn a_rename_between_shards_that_is_asked_for_again_happens_once() {
         for one in tries {
             assert_eq!(one.await.expect("no panic"), Response::Op(Ok(OpReply::Done)));
         }
-        assert_eq!(c.meta.call(&missed, PATIENCE).await.expect("an answer"), refused);
+        assert_eq!(c.meta.call(&missed, TIMEOUT).await.expect("an answer"), refused);
         assert_eq!(target(&c, a, "later").await.as_deref(), Some("stays"));
         assert_eq!(target(&c, a, &name).await.as_deref(), Some("new"), "round {round}");
         assert_eq!(target(&c, b, &name).await.as_deref(), Some("moved"), "round {round}");
@@ -170,7 +170,7 @@ async fn a_rename_between_shards_is_atomic_under_a_kill_at_any_step() {
                     let op = Op::Rename { parent: a, name, new_parent: b, new_name, flags: 0 };
                     let request = other.request(op);
                     loop {
-                        match other.meta.call(&request, PATIENCE).await.expect("an answer") {
+                        match other.meta.call(&request, TIMEOUT).await.expect("an answer") {
                             Response::Op(Err(FsError::Again { .. })) => {
                                 tokio::time::sleep(Duration::from_millis(5)).await;
                             }

@@ -1,5 +1,5 @@
-//! R14 over real sockets: if another session may write, a truncate waits until the cores have its
-//! cut. Otherwise it returns at once.
+//! R14 over real sockets: if another session may write, a truncate waits until the cores have
+//! applied it. Otherwise it returns at once.
 
 use crate::common::*;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
@@ -20,10 +20,10 @@ const KEY: [u8; 32] = [0x5e; 32];
 const CLUSTER: ClusterId = ClusterId(7);
 const ROOT: InodeId = InodeId::ROOT;
 
-/// A core without data, which acknowledges cuts only while its gate is open.
+/// A core without data, which acknowledges pending truncates only while its gate is open.
 struct FakeCore {
     gate: watch::Receiver<bool>,
-    cuts_seen: watch::Sender<u64>,
+    truncates_seen: watch::Sender<u64>,
 }
 
 impl Handler for FakeCore {
@@ -39,7 +39,7 @@ impl Handler for FakeCore {
                 ControlReply::Sealed(items.into_iter().map(empty).collect())
             }
             Control::ApplyViews(_) => {
-                self.cuts_seen.send_modify(|n| *n += 1);
+                self.truncates_seen.send_modify(|n| *n += 1);
                 self.gate.clone().wait_for(|open| *open).await.expect("the test lives");
                 ControlReply::Done
             }
@@ -55,16 +55,16 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let port = listener.local_addr().expect("an address").port();
     let (open, gate) = watch::channel(true);
-    let (cuts_seen, seen) = watch::channel(0);
+    let (truncates_seen, seen) = watch::channel(0);
     let stop = CancellationToken::new();
-    let (handler, stopped) = (Arc::new(FakeCore { gate, cuts_seen }), stop.clone());
+    let (handler, stopped) = (Arc::new(FakeCore { gate, truncates_seen }), stop.clone());
     tokio::spawn(async move {
         let counters = Arc::new(Counters::default());
         serve(listener, ClusterKey::new(KEY), CLUSTER, 1 << 20, handler, counters, stopped).await;
     });
     let identity = Identity::new(ClusterKey::new(KEY), Role::Data);
     let node = MetaClient::new(vec![meta.address.clone()], identity);
-    let call = async |call| match node.call(&Request::Node(call), PATIENCE).await {
+    let call = async |call| match node.call(&Request::Node(call), TIMEOUT).await {
         Ok(Response::Node(Ok(reply))) => reply,
         other => panic!("not a reply to a node: {other:?}"),
     };

@@ -62,7 +62,7 @@ pub(crate) async fn leader(c: &Client) -> usize {
 
 /// Repeats a call while the reply is `Again`.
 async fn admin(c: &Client, call: AdminCall) -> FsResult<AdminReply> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     loop {
         match c.admin(call.clone()).await {
             Err(FsError::Again { .. }) if Instant::now() < end => {
@@ -76,8 +76,8 @@ async fn admin(c: &Client, call: AdminCall) -> FsResult<AdminReply> {
 /// The reply of one server, without a redirect to another.
 async fn ask(address: &str, request: &Request) -> Result<Response, RpcError> {
     let identity = Identity::new(ClusterKey::new(KEY), Role::Client);
-    let connection = Connection::connect(address, &identity, PATIENCE).await?;
-    connection.meta(request, PATIENCE).await
+    let connection = Connection::connect(address, &identity, TIMEOUT).await?;
+    connection.meta(request, TIMEOUT).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -145,13 +145,13 @@ async fn a_leader_that_stops_hands_over_and_no_call_fails() {
             stopping.await;
             // Without a new leader, the others would name the old one until they notice its end.
             let (a, b) = (&configs[(leads + 1) % 3], &configs[(leads + 2) % 3]);
-            let (old, end) = (&configs[leads].listen, Instant::now() + PATIENCE);
+            let (old, end) = (&configs[leads].listen, Instant::now() + TIMEOUT);
             loop {
                 let named = [leader_named_by(a).await, leader_named_by(b).await];
                 if named.iter().flatten().any(|leader| leader != old) {
                     break;
                 }
-                assert!(named.contains(&None) && Instant::now() < end, "no successor");
+                assert!(named.contains(&None) && Instant::now() < end, "no new leader");
             }
         };
         let making = async {
@@ -182,7 +182,7 @@ async fn a_new_leader_changes_nothing_while_a_lease_of_the_old_one_lasts() {
     let old = running[leader(&c).await].take().expect("runs");
     let watch = SessionCall::Watch(c.session, lease::Watch { call: 1, ..Default::default() });
     let sent = Instant::now();
-    let reply = c.meta.call(&Request::Session(watch), PATIENCE).await.expect("a reply");
+    let reply = c.meta.call(&Request::Session(watch), TIMEOUT).await.expect("a reply");
     let Response::Session(Ok(SessionReply::Watched(watched))) = reply else { panic!("{reply:?}") };
     assert_eq!(Duration::from_millis(watched.lease_ms.into()), lease::LEASE);
     old.stop().await;
@@ -221,7 +221,7 @@ async fn a_lead_that_comes_back_to_a_process_finds_it_fit() {
         assert_ne!(leader(&c).await, leads);
         let report = c.flush().await;
         assert!(report.failed.is_empty() && report.remaining == 0, "{report:?}");
-        running[leads].go_on();
+        running[leads].resume();
         // The old leader may still believe that it leads, but it refuses requests.
         let asked = Request::Query { session: c.session, query: Query::GetAttr(ROOT) };
         let answer = ask(&configs[leads].listen, &asked).await;
@@ -261,8 +261,8 @@ async fn a_leader_without_a_majority_says_so_and_goes_on_when_it_has_one() {
             "{name}: {answer:?}"
         );
     }
-    assert!(begun.elapsed() < PATIENCE / 2, "{:?}", begun.elapsed());
-    others.iter().for_each(|i| running[*i].go_on());
+    assert!(begun.elapsed() < TIMEOUT / 2, "{:?}", begun.elapsed());
+    others.iter().for_each(|i| running[*i].resume());
     // The first request may have been executed meanwhile. A new request must not get its reply.
     c.mkdir(ROOT, "after").await.expect("made");
     let names = c.names(ROOT, 10).await;
@@ -388,7 +388,7 @@ async fn a_sole_voter_becomes_three_and_one_again() {
     }
     c.mkdir(ROOT, "three").await.expect("made");
     assert_eq!(voters(&c).await.len(), 3);
-    // The leader is to leave: it first hands over its lead.
+    // The leader is to leave: it first hands over its leadership.
     admin(&c, AdminCall::RemoveVoter { id: 1 }).await.expect("removed");
     first.stop().await;
     c.mkdir(ROOT, "two").await.expect("made");
@@ -435,7 +435,7 @@ async fn a_majority_goes_on_and_a_returning_voter_catches_up() {
     assert!(answer.is_err(), "{answer:?}");
     running[0] = Some(world.start_with(configs[0].clone()).await);
     // The same request succeeds when there is a majority again.
-    let answer = c.meta.call(&request, PATIENCE).await;
+    let answer = c.meta.call(&request, TIMEOUT).await;
     assert!(matches!(answer, Ok(Response::Op(Ok(OpReply::Attr(_))))), "{answer:?}");
     for meta in running.into_iter().flatten() {
         meta.stop().await;

@@ -58,8 +58,8 @@ async fn extended_attributes_are_in_the_bucket_and_a_new_cluster_has_them() {
     assert!(text.starts_with("user.binary:") && text.ends_with(",user.text=plain%2C%20nearly"));
     assert_eq!(of("d/").await.expect("stored").metadata[XATTRS], "trusted.of%20a%20directory=");
     assert_eq!(of("d/l").await.expect("stored").metadata[XATTRS], "trusted.of-a-link=1");
-    let body = world.bucket.get_bytes("theirs", None, 0..12).await.expect("read");
-    assert_eq!(body.as_ref(), b"twelve bytes", "the body is as it was");
+    let content = world.bucket.get_bytes("theirs", None, 0..12).await.expect("read");
+    assert_eq!(content.as_ref(), b"twelve bytes", "the body is as it was");
 
     // A restart. Then a new cluster that has only the bucket.
     meta.stop().await;

@@ -1,5 +1,5 @@
 //! The environment of a voter: disk, network, clock, and the timing of Raft. A server uses the real
-//! machine. The simulator (`crate::sim`) runs whole groups on one that fails.
+//! machine. The simulator (`crate::sim`) runs whole groups in an environment with faults.
 
 use crate::raft::clock;
 use crate::raft::dial::Dial;
@@ -22,7 +22,8 @@ pub struct Pace {
     pub persist_ms: u64,
     /// How much the log grows before the next snapshot, in percent of the last snapshot's size.
     pub log_growth: u64,
-    /// The most log that a leader keeps for a follower, in intervals between two snapshots.
+    /// The most log that a leader keeps for a follower, as a multiple of the log between two
+    /// snapshots.
     pub lag_intervals: u64,
     /// The timeout of a reply to a small message, after which its connection is replaced.
     pub reply_ms: u64,

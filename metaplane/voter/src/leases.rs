@@ -9,46 +9,46 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// Numbers of the changes that a reply waits for.
+/// The numbers of the changes whose recalls a reply must wait for.
 pub type Waits = Vec<u64>;
 
 /// The leases, shared by the tasks that apply commands and those that reply.
 #[derive(Default)]
 pub struct SharedLeases {
-    state: Mutex<State>,
+    state: Mutex<LeaseState>,
     /// No client has a lease, and no reply waits.
     idle: AtomicBool,
-    /// Some replies have to wait.
+    /// Some change still waits for recalls, so replies that show it have to wait.
     changes: AtomicBool,
-    /// Wakes when a change needs no more waiting.
+    /// Notified when all recalls of a change are answered, or their leases have ended.
     settled: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct LeaseState {
     leases: Leases,
-    lent: Lent,
+    open_leases: Lent,
     /// Waiting `Watch` calls, which the next recall answers.
-    calls: HashMap<SessionId, Arc<Notify>>,
-    /// Sessions that get no lease and no loan, because their user has too many (R122).
+    watch_calls: HashMap<SessionId, Arc<Notify>>,
+    /// Sessions that get no new leases of any kind, because their user has too many (R122).
     withheld: HashSet<SessionId>,
     /// The recalled delegations, by their holder.
     names: HashMap<SessionId, HashSet<InodeId>>,
-    /// The directory entries that clients keep cached, by the command that changes the directory.
+    /// For each command in flight, the directories whose entries its own client keeps cached.
     kept: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
 }
 
-impl State {
+impl LeaseState {
     fn grant(&mut self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
         let is_allowed = !self.withheld.contains(&session);
         is_allowed.then(|| self.leases.grant(session, inodes, Instant::now())).flatten()
     }
 }
 
-/// A request whose client keeps cached entries ([`SharedLeases::keeps`]). Dropping this ends it.
-pub struct Keeping<'a>(&'a SharedLeases, (SessionId, Sequence));
+/// The guard of [`SharedLeases::exempt_from_recall`]. Dropping it ends the exemption from recalls.
+pub struct RecallExemption<'a>(&'a SharedLeases, (SessionId, Sequence));
 
-impl Drop for Keeping<'_> {
+impl Drop for RecallExemption<'_> {
     fn drop(&mut self) {
         self.0.state().kept.remove(&self.1);
     }
@@ -65,12 +65,12 @@ impl SharedLeases {
         Self { idle: AtomicBool::new(true), ..Self::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LeaseState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes the leases, and updates the flags.
-    fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
+    fn with<T>(&self, f: impl FnOnce(&mut LeaseState) -> T) -> T {
         let mut state = self.state();
         let before = state.leases.change_count();
         let result = f(&mut state);
@@ -87,12 +87,13 @@ impl SharedLeases {
     pub fn lead(&self, shard: u8, term: u64) {
         self.with(|s| {
             s.leases.lead(shard, term);
-            s.lent.lead(term);
+            s.open_leases.lead(term);
         });
     }
 
-    /// Whether commands need no tracking. A lease that is granted after this check is granted under
-    /// a view of the state, and the caller allows no such view until it has applied its commands.
+    /// Whether no client has a lease, so that commands need no tracking. The answer stays true
+    /// while the caller applies commands: a lease is granted only within a read of the state, and
+    /// the caller's write lock excludes reads.
     pub fn is_idle(&self) -> bool {
         self.idle.load(Ordering::SeqCst)
     }
@@ -107,22 +108,23 @@ impl SharedLeases {
         self.changes.load(Ordering::SeqCst)
     }
 
-    /// While the returned guard exists, the command with this session and number doesn't recall
-    /// these directories from the session.
-    pub fn keeps(
+    /// While the returned guard exists, the command with this session and sequence doesn't recall
+    /// these directories from its own session. That client updates its cache itself.
+    pub fn exempt_from_recall(
         &self,
         session: SessionId,
         sequence: Sequence,
         dirs: Vec<(InodeId, u64)>,
-    ) -> Option<Keeping<'_>> {
+    ) -> Option<RecallExemption<'_>> {
         if dirs.is_empty() {
             return None;
         }
         self.state().kept.insert((session, sequence), dirs);
-        Some(Keeping(self, (session, sequence)))
+        Some(RecallExemption(self, (session, sequence)))
     }
 
-    /// See [`Leases::set_apart`].
+    /// Marks a directory that all users change, so that replies which show it wait only for its own
+    /// recalls. See [`Leases::set_apart`].
     pub fn set_apart(&self, dir: InodeId) {
         self.state().leases.set_apart(dir);
     }
@@ -138,7 +140,7 @@ impl SharedLeases {
             let kept = by.and_then(|by| Some(Kept { session: by.0, dirs: s.kept.get(&by)? }));
             let waits = s.leases.applied(read, written, kept, Instant::now());
             for session in s.leases.recalled() {
-                if let Some(call) = s.calls.get(&session) {
+                if let Some(call) = s.watch_calls.get(&session) {
                     call.notify_one();
                 }
             }
@@ -146,24 +148,27 @@ impl SharedLeases {
         })
     }
 
-    /// The changes that a reply with these inodes waits for. Call it under the view that was read.
-    pub fn looked(&self, seen: &[InodeId]) -> Waits {
+    /// The changes that a reply with these inodes must wait for. Call it within the read of the
+    /// state that returned them.
+    pub fn waits_for(&self, seen: &[InodeId]) -> Waits {
         if seen.is_empty() { Waits::new() } else { self.state().leases.looked(seen) }
     }
 
-    /// Whether a reply with this inode needs no wait. Call it under the view that shows it.
+    /// Whether a reply with this inode needs no wait. Call it within the read of the state that
+    /// returned the inode.
     pub fn is_settled(&self, inode: InodeId) -> bool {
         !self.has_changes() || self.state().leases.is_settled(inode)
     }
 
-    /// Grants a lease. Must be called under the view from which the client gets the inodes.
+    /// Grants a lease. Call it within the read of the state from which the client gets the inodes.
     pub fn grant(&self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
         self.with(|s| s.grant(session, inodes))
     }
 
-    /// Grants a lease on inodes, and lends the first `files` of them, which must have names. Also
-    /// returns how many it has lent: the first ones, and at least one.
-    pub fn lend(
+    /// Grants a lease on inodes, and open leases on the first `files` of them, which must have
+    /// names. Also returns how many open leases it gave: they are on the first inodes, and there is
+    /// at least one.
+    pub fn grant_open(
         &self,
         session: SessionId,
         inodes: &[InodeId],
@@ -171,50 +176,51 @@ impl SharedLeases {
     ) -> Option<(Lease, usize)> {
         self.with(|s| {
             let lease = s.grant(session, inodes)?;
-            let lend = |file: &&InodeId| s.lent.lend(session, **file, lease.number);
-            Some((lease, inodes.iter().take(files).take_while(lend).count()))
+            let give_open_lease =
+                |file: &&InodeId| s.open_leases.lend(session, **file, lease.number);
+            Some((lease, inodes.iter().take(files).take_while(give_open_lease).count()))
                 .filter(|(_, n)| *n > 0)
         })
     }
 
-    /// Whether [`Self::lent_earlier`] must be called.
-    pub fn is_lender_new(&self) -> bool {
-        self.state().lent.is_new()
+    /// Whether this leader has yet to call [`Self::record_earlier_open_leases`].
+    pub fn needs_earlier_open_leases(&self) -> bool {
+        self.state().open_leases.is_new()
     }
 
-    /// Records the sessions to which leaders before `term` may have lent files.
-    pub fn lent_earlier(&self, term: u64, sessions: Vec<SessionId>) {
-        self.state().lent.earlier(term, sessions);
+    /// Records the sessions that may have open leases from leaders before `term`.
+    pub fn record_earlier_open_leases(&self, term: u64, sessions: Vec<SessionId>) {
+        self.state().open_leases.earlier(term, sessions);
     }
 
-    /// Sessions that may have files open without a handle.
-    pub fn borrowers(&self) -> HashSet<SessionId> {
-        self.state().lent.sessions()
+    /// The sessions that may have files open under a lease.
+    pub fn open_lease_holders(&self) -> HashSet<SessionId> {
+        self.state().open_leases.sessions()
     }
 
-    /// Sessions that may still have these unnamed files open.
-    pub fn borrowers_of(&self, files: &[InodeId]) -> HashSet<SessionId> {
-        self.state().lent.holders(files)
+    /// The sessions that may still have these unlinked files open under a lease.
+    pub fn open_lease_holders_of(&self, files: &[InodeId]) -> HashSet<SessionId> {
+        self.state().open_leases.holders(files)
     }
 
-    /// Returns those of these files that only handles keep open. Recalls the others.
-    pub fn may_go(&self, files: &[InodeId]) -> Vec<InodeId> {
+    /// Returns those of these files that have no open lease. Recalls the open leases of the others.
+    pub fn recall_open_leases(&self, files: &[InodeId]) -> Vec<InodeId> {
         let mut state = self.state();
-        let State { lent, calls, .. } = &mut *state;
+        let LeaseState { open_leases, watch_calls, .. } = &mut *state;
         let mut wake = |session| {
-            if let Some(call) = calls.get(&session) {
+            if let Some(call) = watch_calls.get(&session) {
                 call.notify_one();
             }
         };
-        files.iter().copied().filter(|file| lent.may_go(*file, &mut wake)).collect()
+        files.iter().copied().filter(|file| open_leases.may_go(*file, &mut wake)).collect()
     }
 
-    /// Whether a client has room for leases on inodes that it didn't ask for one by one.
-    pub fn has_much_room(&self, session: SessionId) -> bool {
+    /// Whether a client has so few leases that it may get some on inodes that it didn't ask for.
+    pub fn has_few_leases(&self, session: SessionId) -> bool {
         self.state().leases.has_much_room(session)
     }
 
-    /// Records that a client dropped these from its cache by itself.
+    /// Records that a client has dropped these inodes from its cache without a recall.
     pub fn dropped(&self, session: SessionId, inodes: &[(InodeId, u64)]) {
         if !inodes.is_empty() {
             self.with(|s| s.leases.dropped(session, inodes));
@@ -225,8 +231,8 @@ impl SharedLeases {
     pub fn forget(&self, session: SessionId) {
         self.with(|s| {
             s.leases.forget(session);
-            s.lent.forget(session);
-            s.calls.remove(&session);
+            s.open_leases.forget(session);
+            s.watch_calls.remove(&session);
             s.names.remove(&session);
         });
     }
@@ -236,34 +242,36 @@ impl SharedLeases {
         !self.is_idle() && self.state().leases.has_client(session)
     }
 
-    /// Begins a `Watch` call of a live session. This node has led since after the call arrived.
+    /// Begins a `Watch` call of a live session. The caller has confirmed, after the call arrived,
+    /// that this voter leads.
     pub fn watch(&self, session: SessionId, watch: &Watch) -> Watched {
         self.with(|s| {
-            s.lent.returned(session, &watch.returned);
+            s.open_leases.returned(session, &watch.returned);
             let answer = s.leases.watch(session, watch, Instant::now());
             // A report about another epoch belongs to another leader, or to a lease that has ended.
             if watch.settled != 0 && watch.settled == answer.epoch {
-                s.lent.settled(session, answer.epoch);
+                s.open_leases.settled(session, answer.epoch);
             }
             answer
         })
     }
 
-    /// Decides which users get no more leases and loans. Takes the user of each token's session.
-    pub fn share_out(&self, sessions: &[(SessionId, ebb_dataplane_protocol::UserId)]) {
+    /// Decides which users get no more leases and open leases. `sessions` has each session of a
+    /// token, with its user.
+    pub fn enforce_user_shares(&self, sessions: &[(SessionId, ebb_dataplane_protocol::UserId)]) {
         let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
         sessions.iter().for_each(|(session, user)| users.entry(user).or_default().push(*session));
         let mut s = self.state();
-        users.retain(|_, own| !s.leases.has_room_for(own) || !s.lent.has_room_for(own));
+        users.retain(|_, own| !s.leases.has_room_for(own) || !s.open_leases.has_room_for(own));
         s.withheld = users.into_values().flatten().collect();
     }
 
     /// Recalls a delegation (R49). `false`: the client has no lease, and so makes no changes now.
-    pub fn want_names(&self, session: SessionId, dir: InodeId) -> bool {
+    pub fn recall_delegation(&self, session: SessionId, dir: InodeId) -> bool {
         let mut state = self.state();
         if state.leases.has_client(session) {
             state.names.entry(session).or_default().insert(dir);
-            if let Some(call) = state.calls.get(&session) {
+            if let Some(call) = state.watch_calls.get(&session) {
                 call.notify_one();
             }
         }
@@ -271,45 +279,45 @@ impl SharedLeases {
     }
 
     /// The second part of a `Watch` call: waits until there is something to report.
-    pub async fn hold(&self, session: SessionId, answer: Watched) -> Watched {
-        let mut answer = self.hold_for_recalls(session, answer).await;
+    pub async fn finish_watch(&self, session: SessionId, answer: Watched) -> Watched {
+        let mut answer = self.wait_for_recalls(session, answer).await;
         let names = self.state().names.remove(&session);
         answer.names = names.into_iter().flatten().collect();
         answer
     }
 
-    async fn hold_for_recalls(&self, session: SessionId, mut answer: Watched) -> Watched {
+    async fn wait_for_recalls(&self, session: SessionId, mut answer: Watched) -> Watched {
         if answer.epoch == 0 || !answer.recalled.is_empty() || answer.lease_ms == 0 {
             return answer;
         }
         let call: Arc<Notify> = Arc::default();
         // Only the latest call of a session gets the recalls.
-        if let Some(before) = self.state().calls.insert(session, Arc::clone(&call)) {
+        if let Some(before) = self.state().watch_calls.insert(session, Arc::clone(&call)) {
             before.notify_one();
         }
         let (recalled, through) = self.with(|s| s.leases.recalls(session, answer.epoch));
         (answer.recalled, answer.through) = (recalled, through.max(answer.through));
-        if answer.recalled.is_empty() && !self.is_wanted_from(session) {
+        if answer.recalled.is_empty() && !self.has_other_recalls(session) {
             let _ = tokio::time::timeout(HOLD, call.notified()).await;
             self.with(|s| {
-                if s.calls.get(&session).is_some_and(|c| Arc::ptr_eq(c, &call)) {
-                    s.calls.remove(&session);
+                if s.watch_calls.get(&session).is_some_and(|c| Arc::ptr_eq(c, &call)) {
+                    s.watch_calls.remove(&session);
                     let (recalled, through) = s.leases.recalls(session, answer.epoch);
                     (answer.recalled, answer.through) = (recalled, through.max(answer.through));
                 }
             });
         }
-        answer.wanted = self.state().lent.wanted(session);
+        answer.wanted = self.state().open_leases.wanted(session);
         answer
     }
 
     /// Whether there is something to report to a session besides recalls of cached metadata.
-    fn is_wanted_from(&self, session: SessionId) -> bool {
+    fn has_other_recalls(&self, session: SessionId) -> bool {
         let state = self.state();
-        state.lent.is_wanted(session) || state.names.contains_key(&session)
+        state.open_leases.is_wanted(session) || state.names.contains_key(&session)
     }
 
-    /// Returns when no client uses the old state of these changes any more.
+    /// Returns when no client can still use what it cached before these changes.
     pub async fn settle(&self, waits: &[u64]) {
         loop {
             let settled = self.settled.notified();

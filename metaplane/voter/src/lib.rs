@@ -1,8 +1,18 @@
 //! A voter of the metadata plane: the replicated log, the state machine, and the membership.
+//! Upholds I1 and I7 for metadata. This crate doesn't know S3, data nodes or clients' requests.
 //!
-//! Upholds I1 and I7 for metadata. [`Voter`] is the entry point: [`Voter::submit`] commits a
-//! command, [`Voter::read`] reads the state linearizably. The metadata server (`ebb-metaplane`)
-//! works with these two calls. This crate doesn't know S3, data nodes or clients' requests.
+//! The metadata server (`ebb-metaplane`) works with two calls of [`Voter`] (`voter.rs`):
+//!
+//! 1. [`Voter::submit`] hands a command to `raft/`, which has a majority write it and then applies
+//!    it.
+//! 2. While the command is applied, [`leases`] recalls the inodes that it changes from the clients
+//!    that cache them. `submit` returns when these clients have answered, or their leases have
+//!    ended.
+//! 3. [`Voter::read`] has a majority confirm the leader, and then reads the state linearizably. It
+//!    waits for the recalls of the inodes that it has read, too.
+//!
+//! `membership.rs` founds the group, and adds and removes voters. `environment.rs` supplies disk,
+//! network and clock, which `sim/` replaces by simulated ones.
 
 pub mod environment;
 pub mod leases;

@@ -1,9 +1,9 @@
 //! The membership of a Raft group: founding it, the state of its voters, adding and removing
-//! voters, and handing over the lead.
+//! voters, and leadership transfer.
 //!
 //! The membership is in the log. The founder with the lowest id founds the group, once it has
-//! reached all others and none of them has ever voted. So each founder takes part knowingly. And a
-//! founder whose directory was emptied notices that instead of founding a second group.
+//! reached all other founders and none of them has ever voted. So a founder whose directory was
+//! emptied notices that the group exists, and doesn't found a second one.
 
 use crate::VoterConfig;
 use crate::VoterError;
@@ -23,16 +23,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Pause between two checks of the other voters.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How often the log mentions that this voter waits for others.
-const SAY_EVERY: Duration = Duration::from_secs(10);
-/// A voter without a reply in this time doesn't get the lead.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a warning says that this voter waits for the other founders.
+const WARN_EVERY: Duration = Duration::from_secs(10);
+/// A voter without a reply in this time doesn't get the leadership.
 const HEARD_MAX: Duration = Duration::from_millis(500);
-/// A voter that lacks more entries than this doesn't get the lead, if there is another.
+/// A voter that lacks more entries than this doesn't get the leadership, if there is another.
 const LAG_MAX: u64 = 100;
-/// The same for the bytes of the committed entries that it lacks.
+/// Like [`LAG_MAX`], for the bytes of the committed entries that a voter lacks.
 const LAG_BYTES_MAX: u64 = 2 << 20;
-/// The timeout for another voter to take over the lead.
+/// The timeout for another voter to take over the leadership.
 const HAND_OVER_MAX: Duration = Duration::from_millis(1_500);
 /// A leader that no majority confirmed for this long stops serving clients. Longer than an election
 /// takes.
@@ -47,7 +47,7 @@ const CHANGE_MAX: Duration = Duration::from_secs(10);
 const VOTERS_MAX: usize = 7;
 
 /// Whether the voter replied recently.
-fn may_hear(v: &VoterStatus) -> bool {
+fn has_replied_recently(v: &VoterStatus) -> bool {
     v.heard_ms.is_some_and(|ms| u128::from(ms) < HEARD_MAX.as_millis())
 }
 
@@ -56,19 +56,20 @@ fn has_caught_up(v: &VoterStatus) -> bool {
     v.lag.is_some_and(|lag| lag < LAG_MAX) && v.lag_bytes < LAG_BYTES_MAX
 }
 
-/// Whether a voter could take the lead over now.
+/// Whether a voter could take the leadership over now.
 pub fn may_lead(v: &VoterStatus) -> bool {
-    v.role != VoterRole::Learner && may_hear(v) && has_caught_up(v)
+    v.role != VoterRole::Learner && has_replied_recently(v) && has_caught_up(v)
 }
 
-/// The voter that gets the lead from this one: the first after it by address that could lead now,
-/// else the replying one with the longest log. A StatefulSet restarts its pods from the last to the
-/// first, so this voter isn't the next to stop, and no call waits for two new leaders (R55).
-fn heir(mut voters: Vec<VoterStatus>) -> Option<u64> {
+/// Chooses the target of a leadership transfer: the next voter in the order of addresses that could
+/// lead now, else the replying voter with the longest log. A StatefulSet restarts its pods from the
+/// last to the first, so the chosen voter isn't the next to stop, and no call waits for two new
+/// leaders (R55).
+fn next_leader(mut voters: Vec<VoterStatus>) -> Option<u64> {
     voters.sort_by(|a, b| a.address.cmp(&b.address));
     let own = voters.iter().position(|v| v.role == VoterRole::Leader)?;
     voters.rotate_left(own);
-    let others = voters.iter().filter(|v| v.role == VoterRole::Follower && may_hear(v));
+    let others = voters.iter().filter(|v| v.role == VoterRole::Follower && has_replied_recently(v));
     let longest = || others.clone().min_by_key(|v| v.lag.unwrap_or(u64::MAX));
     others.clone().find(|v| may_lead(v)).or_else(longest).map(|v| v.id)
 }
@@ -83,9 +84,9 @@ impl Voter {
         self.raft.is_initialized().await.map_err(raft_error)
     }
 
-    /// Founds the group if this voter has to, else returns when another voter has founded it. A
-    /// voter that joins later returns at once. Fails if the voter has taken part with a directory
-    /// that is lost. Returns `true` if the group is new.
+    /// Founds the group if this voter is the founder with the lowest id. Any other founder returns
+    /// when the group is founded, and a voter that joins later returns at once. Fails if the voter
+    /// has taken part before with a directory that is lost. Returns `true` if the group is new.
     #[boxed]
     pub async fn found(&self, config: &VoterConfig) -> Result<bool, VoterError> {
         if self.is_initialized().await? {
@@ -100,7 +101,7 @@ impl Voter {
         let own = founders.entry(id).or_insert(VoterNode { addr, store: String::new() });
         own.store = self.own.store.clone();
         let founds = !config.join && founders.keys().next() == Some(&self.own.id);
-        let mut said = Instant::now();
+        let mut warned = Instant::now();
         loop {
             let others: Vec<u64> = founders.keys().copied().filter(|i| *i != self.own.id).collect();
             let greetings =
@@ -124,21 +125,21 @@ impl Voter {
                 return match self.raft.initialize(founders).await {
                     Ok(()) => {
                         self.log.flush().await.map_err(raft_error)?;
-                        self.take_part().await?;
+                        self.record_participation().await?;
                         Ok(true)
                     }
                     Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(true),
                     Err(e) => Err(raft_error(e)),
                 };
             }
-            if said.elapsed() >= SAY_EVERY {
-                said = Instant::now();
+            if warned.elapsed() >= WARN_EVERY {
+                warned = Instant::now();
                 tracing::warn!(
                     missing = missing.join("; "),
                     "waiting for the other founders of the group"
                 );
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -152,7 +153,8 @@ impl Voter {
         founds: bool,
     ) -> Result<(), VoterError> {
         let another = there.yours.as_ref().is_some_and(|store| *store != self.own.store);
-        // Only the founding voter can have begun a group.
+        // Only the founding voter can have begun the group. If that is this voter, it has lost its
+        // directory since.
         if another || founds && there.initialized {
             return Err(VoterError::LostDirectory { id: self.own.id, dir: config.dir.clone() });
         }
@@ -193,7 +195,7 @@ impl Voter {
     }
 
     /// Whether a majority confirmed this leader recently. `since`: when it began to lead.
-    pub fn is_heard(&self, since: Instant) -> bool {
+    pub fn has_recent_quorum(&self, since: Instant) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         if metrics.membership_config.membership().voter_ids().count() <= 1 {
@@ -205,30 +207,32 @@ impl Voter {
         age < QUORUM_AGE_MAX
     }
 
-    /// Hands the lead to another voter, if this voter leads.
+    /// Hands the leadership to another voter, if this voter leads.
     pub async fn hand_over(&self) {
-        if let Some(heir) = heir(self.voters()) {
-            self.hand_over_to(heir).await;
+        if let Some(next_leader) = next_leader(self.voters()) {
+            self.hand_over_to(next_leader).await;
         }
     }
 
     #[boxed]
-    pub async fn hand_over_to(&self, heir: u64) {
-        if self.raft.trigger().transfer_leader(heir).await.is_err() {
+    pub async fn hand_over_to(&self, next_leader: u64) {
+        if self.raft.trigger().transfer_leader(next_leader).await.is_err() {
             return;
         }
         let id = self.own.id;
         let wait = self.raft.wait(Some(HAND_OVER_MAX));
         match wait.metrics(|m| m.current_leader.is_some_and(|l| l != id), "another leader").await {
-            Ok(_) => tracing::info!(heir, "another voter took over the lead"),
-            Err(e) => tracing::warn!(heir, error = %e, "no other voter took over the lead"),
+            Ok(_) => tracing::info!(next_leader, "another voter took over the leadership"),
+            Err(e) => {
+                tracing::warn!(next_leader, error = %e, "no other voter took over the leadership")
+            }
         }
     }
 
-    /// All voters and their progress. Only the leader knows this.
+    /// All voters and their progress. Only the leader knows the progress.
     ///
     /// A new voter counts as a learner until the joint membership has ended. Until then the group
-    /// also needs a majority of the old voters, so it could not do without one of them.
+    /// also needs a majority of the old voters, so it may not be able to lose one of them yet.
     pub fn voters(&self) -> Vec<VoterStatus> {
         let metrics = self.raft.metrics();
         let m = metrics.borrow_watched();
@@ -270,7 +274,7 @@ impl Voter {
 
     /// Updates the leader's own address and directory in the membership.
     #[boxed]
-    pub async fn note_own_address(&self) -> Result<(), String> {
+    pub async fn update_own_address(&self) -> Result<(), String> {
         let own = VoterNode { addr: self.address.clone(), store: self.own.store.clone() };
         if self.node_of(self.own.id).is_none_or(|known| known == own) {
             return Ok(());
@@ -323,7 +327,7 @@ impl Voter {
                 let lag = voter.lag.map_or("all".to_owned(), |l| l.to_string());
                 return Err(busy(format!("voter {id} still lacks {lag} entries")));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let change = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
         self.change(change, true).await
@@ -355,7 +359,7 @@ impl Voter {
                     remain.len()
                 )));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         let ids = BTreeSet::from([id]);
         if voter.role == VoterRole::Leader {
@@ -367,9 +371,9 @@ impl Voter {
             // for election as long as it runs.
             self.change(ChangeMembers::RemoveVoters(ids.clone()), true).await?;
             let begun = Instant::now();
-            let hears = |v: &VoterStatus| v.id == id && v.lag != Some(0) && may_hear(v);
+            let hears = |v: &VoterStatus| v.id == id && v.lag != Some(0) && has_replied_recently(v);
             while self.voters().iter().any(hears) && begun.elapsed() < ANSWER_MAX {
-                tokio::time::sleep(LOOK_EVERY / 10).await;
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
             }
         }
         self.change(ChangeMembers::RemoveNodes(ids), false).await
@@ -398,7 +402,8 @@ impl Voter {
         }
     }
 
-    /// Decisions about voters use the leader's knowledge, so this voter must be the leader.
+    /// Fails unless a majority confirms this voter as the leader. Only the leader knows enough to
+    /// decide about voters.
     async fn lead_confirmed(&self) -> FsResult<()> {
         let confirmed = self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
         confirmed.map(drop).map_err(|_| FsError::NotLeader(None))
@@ -422,24 +427,24 @@ mod tests {
     }
 
     #[test]
-    fn a_rolling_restart_never_stops_the_heir_next() {
+    fn a_rolling_restart_never_stops_the_new_leader_next() {
         for count in [3, 5] {
             for leader in 1..count {
-                assert_ne!(heir(voters(leader, count)), Some(leader - 1));
+                assert_ne!(next_leader(voters(leader, count)), Some(leader - 1));
             }
         }
     }
 
     #[test]
-    fn a_silent_voter_is_no_heir_and_a_lagging_one_is_the_last() {
+    fn leadership_never_goes_to_a_silent_voter_and_last_to_a_lagging_one() {
         let mut all = voters(0, 3);
         (all[1].lag, all[1].lag_bytes) = (Some(3), LAG_BYTES_MAX);
-        assert_eq!(heir(all.clone()), Some(2), "a few large entries");
+        assert_eq!(next_leader(all.clone()), Some(2), "a few large entries");
         (all[1].lag, all[1].lag_bytes) = (Some(LAG_MAX), 0);
-        assert_eq!(heir(all.clone()), Some(2));
+        assert_eq!(next_leader(all.clone()), Some(2));
         all[2].heard_ms = None;
-        assert_eq!(heir(all.clone()), Some(1));
+        assert_eq!(next_leader(all.clone()), Some(1));
         all[1].heard_ms = None;
-        assert_eq!(heir(all), None);
+        assert_eq!(next_leader(all), None);
     }
 }

@@ -1,11 +1,11 @@
-//! A voter: log, state and Raft of one process. Submits commands and reads confirmed views.
+//! A voter: log, state and Raft of one process. Submits commands, and reads the state linearizably.
 
 use crate::environment::Environment;
 use crate::leases::{SharedLeases, Waits};
 use crate::raft::compaction::Compaction;
 use crate::raft::disk::{self, Disk};
 use crate::raft::identity::VoterIdentity;
-use crate::raft::kv::{Moment, Reader as View};
+use crate::raft::kv::{FrozenState, Reader as View};
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::network::{Network, Peers, send_heartbeats};
 use crate::raft::pieces::Assembly;
@@ -39,17 +39,17 @@ const PROPOSE_PAUSE: Duration = Duration::from_millis(20);
 /// A voter.
 pub struct Voter {
     pub(crate) raft: Raft,
-    /// Its identity.
+    /// The voter's id, and the name of its directory.
     pub own: VoterIdentity,
     /// host:port at which other voters reach it.
     pub address: String,
     pub network: Network,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// The voter has sent or acknowledged a message that binds it, and the identity on disk records
-    /// that.
-    taken_part: AtomicBool,
-    taking_part: Mutex<()>,
+    /// The voter has sent a vote or an acknowledgement that it must never forget, and the identity
+    /// on disk records that.
+    has_participated: AtomicBool,
+    participation_lock: Mutex<()>,
     proposer: Proposer,
     reads: ReadIndex,
     state: StateReader,
@@ -78,8 +78,8 @@ impl Voter {
             (config.dir.join("log"), config.dir.clone(), config.cache_bytes);
         let id = config.node_id;
         let load = Arc::new(AtomicUsize::new(0));
-        // Only a sole voter delays writes under load: followers should not wait for the leader's
-        // disk.
+        // Only a sole voter may write the log on the caller's task. With other voters, followers
+        // should not wait for the leader's disk.
         let sole = (config.members.len() <= 1 && !config.join).then(|| Arc::clone(&load));
         let segment_bytes = env.pace.segment_bytes;
         let options = LogOptions { load: sole, segment_bytes, ..LogOptions::default() };
@@ -96,7 +96,7 @@ impl Voter {
                 .map_err(|e| VoterError::io(&log_dir, e))?;
             let state =
                 StateStore::open(&disk, &dir, cache).map_err(|e| VoterError::io(&dir, e))?;
-            state.cover(log.last()).map_err(|e| VoterError::io(&dir, e))?;
+            state.snapshot_if_ahead_of_log(log.last()).map_err(|e| VoterError::io(&dir, e))?;
             Ok((own, log, state))
         };
         let (own, log, store) =
@@ -144,16 +144,16 @@ impl Voter {
         tokio::spawn(compaction.run());
         tokio::spawn(send_heartbeats(raft.clone(), Duration::from_millis(pace.heartbeat_ms)));
         let voter = Self {
-            proposer: Proposer::start(raft.clone(), env.clock, log.turn()),
+            proposer: Proposer::start(raft.clone(), env.clock, log.gate()),
             reads: ReadIndex::new(raft.clone()),
             raft,
-            taken_part: AtomicBool::new(own.joined),
+            has_participated: AtomicBool::new(own.joined),
             own,
             address: address.to_owned(),
             network,
             disk: env.disk,
             dir: config.dir.clone(),
-            taking_part: Mutex::default(),
+            participation_lock: Mutex::default(),
             state,
             log,
             incoming,
@@ -164,8 +164,9 @@ impl Voter {
             ended: watch::Sender::new(0),
         };
         if initialized {
-            // Its version kept no identity, or it stopped before the identity was written.
-            voter.take_part().await?;
+            // An earlier version kept no identity, or the voter stopped before the identity was
+            // written.
+            voter.record_participation().await?;
             if voter.is_alone() {
                 // No other voter could lead.
                 let elected = voter.raft.trigger().elect(false).await;
@@ -175,29 +176,29 @@ impl Voter {
         Ok(voter)
     }
 
-    /// Whether it is the only voter that it knows.
+    /// Whether this is the only voter in the membership.
     fn is_alone(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().voter_ids().eq([self.own.id])
     }
 
-    /// Records that from now on this directory must not be lost. This is durable before the first
-    /// binding message leaves, and after the log entry or vote that the message is about. So a
-    /// voter that is recorded here but has neither log nor vote has lost them.
+    /// Records that from now on this directory must not be lost. The record is durable after the
+    /// first log entry or vote, and before the message about it leaves. So a voter that has this
+    /// record but neither log nor vote has lost them.
     #[boxed]
-    pub async fn take_part(&self) -> Result<(), VoterError> {
-        if self.taken_part.load(Ordering::Acquire) {
+    pub async fn record_participation(&self) -> Result<(), VoterError> {
+        if self.has_participated.load(Ordering::Acquire) {
             return Ok(());
         }
-        let _one = self.taking_part.lock().await;
+        let _one = self.participation_lock.lock().await;
         let (own, dir) = (VoterIdentity { joined: true, ..self.own.clone() }, self.dir.clone());
         let disk = Arc::clone(&self.disk);
         let saved = disk::work(&*self.disk, move || own.save(&*disk, &dir)).await;
         saved
             .map_err(|e| VoterError::Raft(e.to_string()))?
             .map_err(|e| VoterError::io(&self.dir, e))?;
-        self.taken_part.store(true, Ordering::Release);
+        self.has_participated.store(true, Ordering::Release);
         Ok(())
     }
 
@@ -212,10 +213,10 @@ impl Voter {
         self.raft.is_leader()
     }
 
-    /// Waits until this voter knows a leader. Fails after `patience`, or if Raft has stopped.
+    /// Waits until this voter knows a leader. Fails after `timeout`, or if Raft has stopped.
     #[boxed]
-    pub async fn wait_for_leader(&self, patience: Duration) -> Result<(), VoterError> {
-        let wait = self.raft.wait(Some(patience));
+    pub async fn wait_for_leader(&self, timeout: Duration) -> Result<(), VoterError> {
+        let wait = self.raft.wait(Some(timeout));
         let led = wait.metrics(|m| m.current_leader.is_some(), "a leader").await;
         led.map(drop).map_err(|e| VoterError::Raft(format!("no leader was elected: {e}")))
     }
@@ -227,8 +228,8 @@ impl Voter {
         }))
     }
 
-    /// Commits and applies a command. A leader that loses its majority returns at once that it
-    /// doesn't lead. The command may or may not have been applied then.
+    /// Commits and applies a command. If the leader loses its majority meanwhile, returns
+    /// `NotLeader` at once. The command may or may not have been applied then.
     #[boxed]
     pub async fn submit(&self, command: Command) -> Result<CommandReply, ProposeError> {
         let mut ended = self.ended.subscribe();
@@ -237,8 +238,9 @@ impl Voter {
         Ok(reply)
     }
 
-    /// The same for a command whose result no client is told. Clients may still cache what it has
-    /// changed; each reply that shows the change waits for them.
+    /// Like [`Self::submit`], but doesn't wait for recalls. Only for a command whose result goes to
+    /// no client. Clients may still cache what it has changed, so each reply that shows the change
+    /// waits for their recalls.
     #[boxed]
     pub async fn submit_without_waiting(&self, command: Command) -> Result<(), ProposeError> {
         self.apply(command, &mut self.ended.subscribe()).await.map(drop)
@@ -259,12 +261,13 @@ impl Voter {
                 reply = submitted => reply,
                 _ = ended.changed() => Err(ProposeError::NotLeader(None)),
             };
-            reply.map_err(|e| self.hinted(e))
+            reply.map_err(|e| self.without_own_address(e))
         }
     }
 
-    /// Proposes a command until Raft takes it. Raft refuses commands after a shorter silence
-    /// of the majority than ends the lead. But a command may fail only with its lead (R93).
+    /// Proposes a command until Raft takes it. When the majority is silent, Raft refuses commands
+    /// sooner than the leadership ends. But a command may fail only together with the leadership
+    /// (R93).
     async fn propose(&self, mut command: Command) -> Result<(CommandReply, Waits), ProposeError> {
         let term = self.leading_term();
         loop {
@@ -296,7 +299,7 @@ impl Voter {
         }
     }
 
-    /// The metadata that clients may cache.
+    /// The leases on the metadata that clients cache.
     pub fn leases(&self) -> &SharedLeases {
         self.state.leases()
     }
@@ -319,20 +322,21 @@ impl Voter {
     }
 
     /// Like [`Self::serves`], but a voter that was just elected first waits until it serves, at
-    /// most for `patience`. A refusal would send the caller to the other voters, and so to the one
-    /// that has stopped.
-    pub async fn serves_soon(&self, patience: Duration) -> Result<u64, Option<String>> {
+    /// most for `timeout`. A refusal would send the caller to the other voters, including the old
+    /// leader, which has stopped.
+    pub async fn serves_soon(&self, timeout: Duration) -> Result<u64, Option<String>> {
         if self.serves().is_err()
             && let Some(term) = self.leading_term()
         {
             let mut served = self.served.subscribe();
             let begins = served.wait_for(|served| *served >= term);
-            let _ = Box::pin(tokio::time::timeout(patience, begins)).await;
+            let _ = Box::pin(tokio::time::timeout(timeout, begins)).await;
         }
         self.serves()
     }
 
-    /// Stops serving, since the lead ended or no majority confirms it. Ends the calls in flight.
+    /// Stops serving, since the leadership ended or no majority confirms it. Ends the calls in
+    /// flight.
     pub fn end_serving(&self) {
         self.serving.store(0, Ordering::Release);
         self.ended.send_modify(|n| *n += 1);
@@ -361,7 +365,7 @@ impl Voter {
     }
 
     /// Removes a hint that would send the caller back to this voter.
-    fn hinted(&self, e: ProposeError) -> ProposeError {
+    fn without_own_address(&self, e: ProposeError) -> ProposeError {
         match e {
             ProposeError::NotLeader(Some(hint)) if hint == self.address => {
                 ProposeError::NotLeader(None)
@@ -377,7 +381,8 @@ impl Voter {
     ) -> Result<T, ProposeError> {
         if self.reads.is_sole() {
             self.reads.confirm().await?;
-            let (result, waits) = self.look(read, |seen| self.leases().looked(seen))?;
+            let (result, waits) =
+                self.read_with_waits(read, |seen| self.leases().waits_for(seen))?;
             if !waits.is_empty() {
                 self.settle(&waits, &mut self.ended.subscribe()).await?;
             }
@@ -386,26 +391,26 @@ impl Voter {
         let mut ended = self.ended.subscribe();
         tokio::select! {
             biased;
-            confirmed = self.reads.confirm() => confirmed.map_err(|e| self.hinted(e))?,
+            confirmed = self.reads.confirm() => confirmed.map_err(|e| self.without_own_address(e))?,
             _ = ended.changed() => return Err(ProposeError::NotLeader(None)),
         }
-        let (result, waits) = self.look(read, |seen| self.leases().looked(seen))?;
+        let (result, waits) = self.read_with_waits(read, |seen| self.leases().waits_for(seen))?;
         self.settle(&waits, &mut ended).await?;
         Ok(result)
     }
 
-    /// Reads the state as applied on this voter. For the leader's own work: its commands are
-    /// checked again when they are applied.
+    /// Reads the state as applied on this voter, without confirming the leadership. That is enough
+    /// for the leader's own work, whose commands are checked again when they are applied.
     pub fn peek<T>(
         &self,
         read: impl FnOnce(&View<'_>, Reader<'_>) -> T,
     ) -> Result<T, ProposeError> {
-        self.look(read, |_| Waits::new()).map(|(result, _)| result)
+        self.read_with_waits(read, |_| Waits::new()).map(|(result, _)| result)
     }
 
     /// Like `peek`, and also returns what the reply must wait for. `waits` gets the inodes that
     /// were read, before another command is applied.
-    fn look<T>(
+    fn read_with_waits<T>(
         &self,
         read: impl FnOnce(&View<'_>, Reader<'_>) -> T,
         waits: impl FnOnce(&[InodeId]) -> Waits,
@@ -418,8 +423,8 @@ impl Voter {
         Ok((result, waits))
     }
 
-    /// [`Voter::peek`] for one step of a long scan. Afterwards other tasks get a turn: a directory
-    /// may have millions of entries.
+    /// [`Voter::peek`] for one step of a long scan. Then it yields to other tasks, because a
+    /// directory may have millions of entries.
     pub async fn step<T>(
         &self,
         read: impl FnOnce(&View<'_>, Reader<'_>) -> T,
@@ -430,9 +435,9 @@ impl Voter {
     }
 
     /// The state as applied on this voter, frozen while commands continue. For long scans.
-    pub async fn moment(&self) -> Result<Moment, ProposeError> {
+    pub async fn frozen_state(&self) -> Result<FrozenState, ProposeError> {
         let state = self.state.clone();
-        let opened = tokio::task::spawn_blocking(move || state.moment()).await;
+        let opened = tokio::task::spawn_blocking(move || state.frozen_state()).await;
         let opened = opened.unwrap_or_else(|e| Err(io::Error::other(e)));
         opened.map_err(|e| ProposeError::Stopped(e.to_string()))
     }
@@ -509,7 +514,7 @@ impl Voter {
         // between the two can still start. A voter without a vote on disk has neither voted nor
         // acknowledged an entry.
         if self.log.has_voted() {
-            self.take_part().await.map_err(|e| failed(e.to_string()))?;
+            self.record_participation().await.map_err(|e| failed(e.to_string()))?;
         }
         json.map_err(|e| failed(e.to_string()))
     }

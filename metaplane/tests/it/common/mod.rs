@@ -25,7 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub const BUCKET: &str = "shore";
 pub const SECRET: &str = "what-the-tide-pool-hides";
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 pub const KEY: [u8; 32] = [0x5e; 32];
 
 /// The directories and the S3 server. They outlive the metadata servers.
@@ -77,9 +77,9 @@ impl World {
         config
     }
 
-    pub async fn put(&self, key: &str, body: &[u8]) {
-        let body = body.to_vec();
-        self.bucket.put(key, body, &Metadata::new(), &Condition::None).await.expect("a put");
+    pub async fn put(&self, key: &str, content: &[u8]) {
+        let content = content.to_vec();
+        self.bucket.put(key, content, &Metadata::new(), &Condition::None).await.expect("a put");
     }
 
     pub async fn head(&self, key: &str) -> Option<ObjectInfo> {
@@ -193,7 +193,7 @@ impl Client {
         let n = CLIENTS.fetch_add(1, Ordering::Relaxed);
         let client = salt << 64 | u128::from(n) << 32 | u128::from(std::process::id());
         let call = SessionCall::Open { client, label: "a test".into() };
-        let reply = meta.call(&Request::Session(call), PATIENCE).await.expect("an answer");
+        let reply = meta.call(&Request::Session(call), TIMEOUT).await.expect("an answer");
         let Response::Session(Ok(SessionReply::Opened { session, .. })) = reply else {
             panic!("no session: {reply:?}")
         };
@@ -201,7 +201,7 @@ impl Client {
         let _renewing = AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_secs(10)).await;
-                let _ = leader.call(&renew, PATIENCE).await;
+                let _ = leader.call(&renew, TIMEOUT).await;
             }
         }));
         Self { meta, session, sequence: AtomicU64::new(1), _renewing }
@@ -221,7 +221,7 @@ impl Client {
     }
 
     pub async fn op(&self, op: Op) -> FsResult<OpReply> {
-        let reply = self.meta.call(&self.request(op), PATIENCE).await.expect("an answer");
+        let reply = self.meta.call(&self.request(op), TIMEOUT).await.expect("an answer");
         let Response::Op(reply) = reply else { panic!("not a reply to an operation: {reply:?}") };
         reply
     }
@@ -317,8 +317,10 @@ impl Client {
 
     pub async fn rename(
         &self,
-        (parent, name): (InodeId, &str),
-        (new_parent, new_name): (InodeId, &str),
+        parent: InodeId,
+        name: &str,
+        new_parent: InodeId,
+        new_name: &str,
         flags: u32,
     ) -> FsResult<OpReply> {
         let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
@@ -330,7 +332,7 @@ impl Client {
     }
 
     pub async fn admin(&self, call: AdminCall) -> FsResult<AdminReply> {
-        let reply = self.meta.call(&Request::Admin(call), PATIENCE * 3).await.expect("an answer");
+        let reply = self.meta.call(&Request::Admin(call), TIMEOUT * 3).await.expect("an answer");
         let Response::Admin(reply) = reply else { panic!("not a reply to an operator: {reply:?}") };
         reply
     }
@@ -387,7 +389,7 @@ impl Client {
 
 pub async fn query_of(meta: &MetaClient, query: Query) -> FsResult<QueryReply> {
     let reply = meta
-        .call(&Request::Query { session: SessionId(0), query }, PATIENCE)
+        .call(&Request::Query { session: SessionId(0), query }, TIMEOUT)
         .await
         .expect("an answer");
     let Response::Query(reply) = reply else { panic!("not a reply to a query: {reply:?}") };
@@ -438,7 +440,7 @@ impl Process {
     }
 
     /// Sends SIGCONT.
-    pub fn go_on(&self) {
+    pub fn resume(&self) {
         self.signal("-CONT");
     }
 

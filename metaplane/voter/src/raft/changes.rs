@@ -1,4 +1,4 @@
-//! The recent changes of keys: a hash map for look-ups, and a tree for the order.
+//! The recent changes of keys: a hash map for lookups, and a tree for the order.
 //!
 //! A command reads some thirty rows and changes twenty, mostly the same ones each time (counters,
 //! its session, its directory). In a tree, each access compares a dozen keys. Here only a key that
@@ -9,13 +9,13 @@ use smallvec::SmallVec;
 use std::collections::{BTreeSet, btree_set};
 use std::ops::Bound;
 
-/// Most keys fit into the table's own memory.
+/// A key. Most keys are short enough to need no allocation.
 pub(super) type Key = SmallVec<[u8; 23]>;
 
-/// A key in the tree. Its first bytes are compared as a number, which mostly decides.
+/// A key in the tree. Its first 16 bytes are compared as a number, which decides most comparisons.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sorted {
-    /// Padded with zeros if the key is shorter. Then the key itself decides.
+    /// The first 16 bytes, padded with zeros. If they are equal, `key` decides.
     head: u128,
     pub(super) key: Key,
 }
@@ -33,7 +33,7 @@ impl Sorted {
 struct Change {
     /// `None`: the key was removed.
     value: Option<Vec<u8>>,
-    /// No layer below has the key, so its removal leaves nothing behind.
+    /// No layer below has the key, so removing it needs no tombstone.
     is_new: bool,
 }
 
@@ -58,8 +58,8 @@ pub(super) enum Known {
 }
 
 impl Changes {
-    /// Allocates room for this many keys.
-    pub(super) fn with_room(keys: usize) -> Self {
+    /// An empty layer with capacity for this many keys.
+    pub(super) fn with_capacity(keys: usize) -> Self {
         let rows = RandomMap::with_capacity_and_hasher(keys, Default::default());
         Self { rows, ..Self::default() }
     }

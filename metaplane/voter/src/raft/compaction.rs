@@ -2,16 +2,18 @@
 //!
 //! A snapshot has the whole state. If one were built every few entries, it would cost more than the
 //! entries when the namespace is large. So a snapshot is due when the log has grown by the size of
-//! the last one: the *interval*. Then both together write at most twice as much as the log alone,
-//! for any size of the state. (Redis rewrites its append-only file at 100 % growth in the same
-//! way.) I9: for any size, the interval is limited by [`LOG_BYTES_MAX`] and [`LOG_ENTRIES_MAX`].
+//! the last one; that amount of log is an *interval*. Then log and snapshots together write at most
+//! twice as much as the log alone, for any size of the state. (Redis rewrites its append-only file
+//! at 100 % growth in the same way.) I9: for any size, the interval is limited by [`LOG_BYTES_MAX`]
+//! and [`LOG_ENTRIES_MAX`].
 //!
 //! Of the entries that a snapshot covers, every voter keeps the newest few. A leader also keeps
 //! those that a follower lacks, up to two intervals. That is enough for a follower that is faster
 //! than the load: its snapshot is at most one interval old, and takes less than another to arrive.
 //!
-//! On a *tight* disk, which is at its reserve or close to it, the log may not grow any more. There
-//! a snapshot is due as soon as it frees space, and a state file that is mostly empty is rewritten.
+//! On a disk that is *low on space* (at its reserve or close to it), the log may not grow any more.
+//! There a snapshot is due as soon as it frees space, and a state file that is mostly empty is
+//! rewritten.
 
 use super::Raft;
 use super::log::{Amount, LogStore};
@@ -24,21 +26,21 @@ use std::io;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Most bytes of an interval. A start reads them again in some seconds.
+/// Most bytes of log between two snapshots. A restart replays that much in some seconds.
 const LOG_BYTES_MAX: u64 = 2 << 30;
-/// Most entries of an interval. The log's index takes some 70 MB of memory for them.
+/// Most entries between two snapshots. The log's index takes some 70 MB of memory for them.
 const LOG_ENTRIES_MAX: u64 = 1_000_000;
 /// A leader keeps at most this many intervals of log for a follower.
 pub(crate) const LAG_INTERVALS_MAX: u64 = 2;
 /// Every voter keeps this fraction of the least interval, so that a follower that lags a little
 /// needs no snapshot from a new leader.
 const KEPT_SHARE: u64 = 4;
-/// Longest pause between two rounds. A log that grows gets more of them.
+/// Longest pause between two rounds. While the log grows, rounds are more frequent.
 const ROUND_EVERY: Duration = Duration::from_secs(1);
 /// Measuring the state reads all of it. The pause afterwards is this multiple of its duration.
-const MEASURE_REST: u32 = 10;
-/// Pause between two checks whether a snapshot has space.
-const ROOM_EVERY: Duration = Duration::from_secs(5);
+const MEASURE_PAUSE_FACTOR: u32 = 10;
+/// Pause between two checks whether the disk has space for a snapshot.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The bytes of log between two snapshots: `wanted`, but at least `least`.
 fn interval(wanted: u64, least: u64) -> u64 {
@@ -65,13 +67,14 @@ struct Space {
 }
 
 impl Space {
-    /// Begins before the leader refuses new names, and ends after it allows them again.
-    fn is_tight(self) -> bool {
+    /// Whether the disk is low on space. This begins before the leader refuses new names, and ends
+    /// after it allows them again.
+    fn is_low(self) -> bool {
         self.free < self.reserve + self.reserve / 4
     }
 
-    /// Whether a new file fits. The log grows while the file is written, and a voter that can't
-    /// write its log or its snapshot stops.
+    /// Whether a new file of this size fits, with a margin. The log grows while the file is
+    /// written, and a voter that can't write its log or its snapshot stops.
     fn fits(self, bytes: u64) -> bool {
         self.free >= bytes + bytes / 8 + bytes.min(self.reserve / 4)
     }
@@ -81,16 +84,17 @@ impl Space {
 struct Progress {
     snapshot: u64,
     applied: u64,
-    /// What all followers are known to have. `u64::MAX`: this voter leads none.
+    /// The position that all followers are known to have reached. `u64::MAX`: this voter has no
+    /// followers.
     replicated: u64,
 }
 
-/// The task.
+/// The task that builds snapshots and purges the log.
 pub(crate) struct Compaction {
     raft: Raft,
     log: LogStore,
     state: StateReader,
-    /// The least interval.
+    /// The least bytes of log between two snapshots.
     least: u64,
     pace: Pace,
     /// The position at which the last snapshot was requested.
@@ -136,19 +140,19 @@ impl Compaction {
                     return;
                 }
                 tracing::warn!(%error, "the metadata could not be compacted");
-                sleep(ROOM_EVERY).await;
+                sleep(SPACE_CHECK_INTERVAL).await;
             }
         }
     }
 
     /// The bytes of log that every voter keeps.
-    fn kept(&self) -> u64 {
+    fn retained_bytes(&self) -> u64 {
         self.least / KEPT_SHARE
     }
 
     /// The growth of the log that is worth a round, or a purge.
     fn step(&self) -> u64 {
-        self.kept() / 4
+        self.retained_bytes() / 4
     }
 
     fn progress(&self) -> Progress {
@@ -168,7 +172,7 @@ impl Compaction {
         let (snapshot_bytes, is_building) = self.state.snapshot();
         let at = self.progress();
         let interval = interval(snapshot_bytes * self.pace.log_growth / 100, self.least);
-        let lag = if space.is_tight() { 0 } else { interval * self.pace.lag_intervals };
+        let lag = if space.is_low() { 0 } else { interval * self.pace.lag_intervals };
         self.purge(&at, lag).await?;
         if is_building {
             return Ok(());
@@ -178,11 +182,13 @@ impl Compaction {
         if is_due && space.fits(self.state.bytes_at_most()?) {
             return self.request_snapshot(&at).await;
         }
-        if !(is_due || space.is_tight()) || Instant::now() < self.measure_at {
+        if !(is_due || space.is_low()) || Instant::now() < self.measure_at {
             return Ok(());
         }
         let size = self.measure(&at).await?;
-        if is_worth_rewriting(size, self.rewritten, self.kept()) && space.fits(2 * size.pages) {
+        if is_worth_rewriting(size, self.rewritten, self.retained_bytes())
+            && space.fits(2 * size.pages)
+        {
             self.measured = None;
             if let Some(bytes) = self.state.rewrite().await? {
                 tracing::info!(before = size.file, bytes, "the state file was rewritten");
@@ -191,14 +197,14 @@ impl Compaction {
             }
         }
         let freed = (grown.bytes + snapshot_bytes).saturating_sub(size.snapshot);
-        if !is_due && (grown.entries == 0 || freed < self.kept().max(size.snapshot / 4)) {
+        if !is_due && (grown.entries == 0 || freed < self.retained_bytes().max(size.snapshot / 4)) {
             return Ok(());
         }
         if space.fits(size.snapshot) {
             return self.request_snapshot(&at).await;
         }
         tracing::error!(free, size.snapshot, "no space for a metadata snapshot: the log grows");
-        self.measure_at = self.measure_at.max(Instant::now() + ROOM_EVERY);
+        self.measure_at = self.measure_at.max(Instant::now() + SPACE_CHECK_INTERVAL);
         Ok(())
     }
 
@@ -206,14 +212,15 @@ impl Compaction {
     async fn purge(&self, at: &Progress, lag: u64) -> io::Result<()> {
         let newest =
             |bytes| self.log.newest(Amount { bytes, entries: LAG_INTERVALS_MAX * LOG_ENTRIES_MAX });
-        let wanted = newest(self.kept()).min(at.replicated);
-        let until = wanted.max(newest(lag.max(self.kept()))).min(at.snapshot);
+        let wanted = newest(self.retained_bytes()).min(at.replicated);
+        let until = wanted.max(newest(lag.max(self.retained_bytes()))).min(at.snapshot);
         let freed = self.log.between(self.log.kept_from(), until);
         if freed.entries == 0 || freed.bytes < self.step() && until < at.snapshot {
             return Ok(());
         }
         self.raft.trigger().purge_log(until - 1).await.map_err(io::Error::other)?;
-        // After the trigger: a stream of appends that this ends must not begin again.
+        // This comes after the trigger, so that a stream of appends that it ends doesn't begin
+        // again.
         self.log.keep_from(until);
         Ok(())
     }
@@ -230,7 +237,8 @@ impl Compaction {
             _ => self.state.measure().await?,
         };
         self.measured = Some((at.applied, size));
-        self.measure_at = Instant::now() + (begun.elapsed() * MEASURE_REST).max(ROUND_EVERY / 2);
+        self.measure_at =
+            Instant::now() + (begun.elapsed() * MEASURE_PAUSE_FACTOR).max(ROUND_EVERY / 2);
         Ok(size)
     }
 }

@@ -15,11 +15,11 @@ pub trait Dial: Send + Sync {
         &'a self,
         address: &'a str,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Arc<dyn Line>, RpcError>>;
+    ) -> BoxFuture<'a, Result<Arc<dyn VoterLink>, RpcError>>;
 }
 
 /// A connection.
-pub trait Line: Send + Sync {
+pub trait VoterLink: Send + Sync {
     /// Sends a request. Any reply but `Ok`, or none within the timeout, is an error.
     fn call(
         &self,
@@ -37,16 +37,16 @@ impl Dial for Identity {
         &'a self,
         address: &'a str,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Arc<dyn Line>, RpcError>> {
+    ) -> BoxFuture<'a, Result<Arc<dyn VoterLink>, RpcError>> {
         async move {
             let connection = Connection::connect(address, self, timeout).await?;
-            Ok(Arc::new(connection) as Arc<dyn Line>)
+            Ok(Arc::new(connection) as Arc<dyn VoterLink>)
         }
         .boxed()
     }
 }
 
-impl Line for Connection {
+impl VoterLink for Connection {
     fn call(
         &self,
         header: Header,

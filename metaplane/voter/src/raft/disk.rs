@@ -61,10 +61,10 @@ pub trait Disk: Debug + Send + Sync {
     fn database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError>;
     /// The free and the total bytes of the disk that has a directory.
     fn space(&self, dir: &Path) -> io::Result<(u64, u64)>;
-    /// The duration of the next operation on a simulated disk, which never blocks: its caller
+    /// How long the next operation takes on a simulated disk. Such a disk never blocks: its caller
     /// sleeps for this time on the runtime's clock. `None`: a real disk, whose work runs on a
     /// thread that may block.
-    fn takes(&self) -> Option<Duration> {
+    fn simulated_latency(&self) -> Option<Duration> {
         None
     }
 }
@@ -155,7 +155,8 @@ pub(super) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
 pub(super) fn replace(
     disk: &dyn Disk,
     dir: &Path,
-    (temporary, name): (&str, &str),
+    temporary: &str,
+    name: &str,
     bytes: &[u8],
 ) -> io::Result<()> {
     let from = dir.join(temporary);
@@ -171,7 +172,7 @@ pub(crate) async fn work<T: Send + 'static>(
     disk: &dyn Disk,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    match disk.takes() {
+    match disk.simulated_latency() {
         None => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
         Some(time) => {
             tokio::time::sleep(time).await;

@@ -18,7 +18,7 @@ pub struct VoterIdentity {
     pub id: u64,
     /// The directory's name, 32 hexadecimal digits.
     pub store: String,
-    /// Whether it has taken part in the group. From then on, its log must exist.
+    /// Whether the voter has taken part in the group. From then on, its log must exist.
     pub joined: bool,
 }
 
@@ -40,9 +40,9 @@ impl VoterIdentity {
         }
     }
 
-    /// Saves it durably. Blocks on disk.
+    /// Saves the identity durably. Blocks on disk.
     pub fn save(&self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         let json = serde_json::to_vec(self).map_err(io::Error::other)?;
-        disk::replace(disk, dir, (TEMPORARY, NAME), &json)
+        disk::replace(disk, dir, TEMPORARY, NAME, &json)
     }
 }

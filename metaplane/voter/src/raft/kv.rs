@@ -19,11 +19,11 @@ use std::sync::Arc;
 /// The table under the layers, as of one transaction.
 pub(super) type Base = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
-/// The first error.
+/// Keeps the first error of the table.
 #[derive(Default)]
-struct First(RefCell<Option<io::Error>>);
+struct FirstError(RefCell<Option<io::Error>>);
 
-impl First {
+impl FirstError {
     fn ok<T: Default>(&self, result: Result<T, StorageError>) -> T {
         result.unwrap_or_else(|e| {
             self.0.borrow_mut().get_or_insert(failed(e));
@@ -38,18 +38,18 @@ impl First {
 /// A consistent view of the state. Keep it only for a short time: no entry is applied meanwhile.
 pub struct Reader<'s> {
     layers: Box<dyn Deref<Target = Layers> + 's>,
-    error: First,
-    /// The inodes that were read, recorded if a reply may have to wait for one.
+    error: FirstError,
+    /// The inodes that were read. They are recorded only while some change waits for recalls.
     seen: Option<RefCell<Vec<InodeId>>>,
 }
 
 impl<'s> Reader<'s> {
     pub(super) fn new(layers: impl Deref<Target = Layers> + 's) -> Self {
-        Self { layers: Box::new(layers), error: First::default(), seen: None }
+        Self { layers: Box::new(layers), error: FirstError::default(), seen: None }
     }
 
-    /// From now on records the inodes that are read.
-    pub(super) fn watched(mut self) -> Self {
+    /// Makes this view record the inodes that are read.
+    pub(super) fn recording_reads(mut self) -> Self {
         self.seen = Some(RefCell::default());
         self
     }
@@ -59,7 +59,7 @@ impl<'s> Reader<'s> {
         self.seen.as_ref().map(|seen| seen.borrow().clone()).unwrap_or_default()
     }
 
-    fn see(&self, key: &[u8]) {
+    fn record_read(&self, key: &[u8]) {
         if let (Some(seen), Some(inode)) = (&self.seen, footprint::inode_of(key)) {
             seen.borrow_mut().push(inode);
         }
@@ -71,15 +71,15 @@ impl<'s> Reader<'s> {
     }
 }
 
-/// A frozen state, for scans of the whole state while commands continue. It keeps the old pages of
-/// the file, which grows with each change meanwhile.
-pub struct Moment {
+/// A frozen state, for scans of the whole state while commands continue. While it exists, the
+/// database can't reuse old pages, so its file grows with each change.
+pub struct FrozenState {
     layers: Layers,
     /// The file isn't rewritten while this exists.
     _reader: Arc<()>,
 }
 
-impl Moment {
+impl FrozenState {
     pub(super) fn new(base: Base, reader: Arc<()>) -> Self {
         Self { layers: Layers::new(base), _reader: reader }
     }
@@ -92,12 +92,12 @@ impl Moment {
 
 impl KvRead for Reader<'_> {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.see(key);
+        self.record_read(key);
         self.error.ok(self.layers.get(key))
     }
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<Pair> {
-        self.see(start);
-        self.error.ok(self.layers.scan((start, end), limit, reverse))
+        self.record_read(start);
+        self.error.ok(self.layers.scan(start, end, limit, reverse))
     }
 }
 
@@ -109,7 +109,7 @@ struct Footprint {
 }
 
 impl Footprint {
-    fn saw(&self, key: &[u8]) {
+    fn record_read(&self, key: &[u8]) {
         self.read.borrow_mut().extend(footprint::inode_of(key));
     }
 }
@@ -117,9 +117,9 @@ impl Footprint {
 /// The state while a batch of entries is applied.
 pub(super) struct Writer<'s> {
     layers: &'s mut Layers,
-    error: First,
+    error: FirstError,
     leases: &'s SharedLeases,
-    /// Recorded only if a client has a lease.
+    /// The inodes of the current command. They are recorded only if some client has a lease.
     footprint: Option<Footprint>,
     /// The session and number of each command of the entry, if a client sent it.
     senders: Vec<Option<(SessionId, Sequence)>>,
@@ -137,7 +137,7 @@ impl<'s> Writer<'s> {
     pub(super) fn new(layers: &'s mut Layers, leases: &'s SharedLeases) -> Self {
         let footprint = (!leases.is_idle()).then(Footprint::default);
         let (senders, waits) = (Vec::new(), Vec::new());
-        Self { layers, error: First::default(), leases, footprint, senders, waits }
+        Self { layers, error: FirstError::default(), leases, footprint, senders, waits }
     }
 
     /// Applies an entry. Returns the replies and the changes that each one waits for (empty: none).
@@ -158,25 +158,26 @@ impl<'s> Writer<'s> {
 impl KvRead for Writer<'_> {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         if let Some(footprint) = &self.footprint {
-            footprint.saw(key);
+            footprint.record_read(key);
         }
         self.error.ok(self.layers.get(key))
     }
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<Pair> {
         if let Some(footprint) = &self.footprint {
-            footprint.saw(start);
+            footprint.record_read(start);
         }
-        self.error.ok(self.layers.scan((start, end), limit, reverse))
+        self.error.ok(self.layers.scan(start, end, limit, reverse))
     }
 }
 
 impl Writer<'_> {
     /// Records that a row is about to be set.
-    fn writes(&mut self, key: &[u8], value: &[u8], is_new: bool) {
+    fn record_write(&mut self, key: &[u8], value: &[u8], is_new: bool) {
         let Some(footprint) = &mut self.footprint else { return };
         let Some(inode) = footprint::inode_of(key) else { return };
-        // The old value is read only where that may save a recall, or a wait. Each new depth is
-        // noted in all directories up to the root, which all users read.
+        // A write that changes nothing that clients see needs no recall. The old value is read for
+        // that comparison only for leased inodes and for directories: a new depth is written to all
+        // directories up to the root, which all users read.
         let before =
             match !is_new && (self.leases.is_held(inode) || footprint::is_directory(key, value)) {
                 true => self.error.ok(self.layers.get(key)),
@@ -190,11 +191,11 @@ impl Writer<'_> {
 
 impl Kv for Writer<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.writes(key, value, false);
+        self.record_write(key, value, false);
         self.layers.put(key, value);
     }
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
-        self.writes(key, value, true);
+        self.record_write(key, value, true);
         self.layers.put_new(key, value);
     }
     fn delete(&mut self, key: &[u8]) {

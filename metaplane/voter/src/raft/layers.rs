@@ -1,8 +1,8 @@
 //! Recent changes in memory on top of an ordered table on disk.
 //!
 //! A change costs a map insert instead of a transaction. Many changes go to the table together
-//! (`state.rs`), while newer ones gather in another layer. Reads look through the layers, from the
-//! newest down to the table. A removed key also is a change, until the table has dropped it.
+//! (`state.rs`), while newer ones gather in another layer. Reads go through the layers, from the
+//! newest down to the table. A removed key is kept as a tombstone until the table has dropped it.
 
 use super::changes::{Changes, Key, Known, Sorted};
 use super::kv::Base;
@@ -42,15 +42,15 @@ impl Table {
 }
 
 /// The changes in a range, in the direction of a scan.
-struct Walk<'a> {
+struct Cursor<'a> {
     /// `None`: the range has no changes.
     changes: Option<(&'a Changes, btree_set::Range<'a, Sorted>)>,
     reverse: bool,
     head: Option<&'a Key>,
 }
 
-impl<'a> Walk<'a> {
-    fn new(changes: Option<&'a Changes>, (start, end): (&[u8], &[u8]), reverse: bool) -> Self {
+impl<'a> Cursor<'a> {
+    fn new(changes: Option<&'a Changes>, start: &[u8], end: &[u8], reverse: bool) -> Self {
         let changes = changes.map(|c| (c, c.range(start, end)));
         let mut walk = Self { changes, reverse, head: None };
         walk.step();
@@ -108,8 +108,8 @@ impl Layers {
         self.skips.set(key);
     }
 
-    /// Removes a key. A key that was added and removed between two transactions leaves nothing
-    /// behind. So a scan of a queue doesn't walk over all its old entries.
+    /// Removes a key. A key that was added and removed between two transactions leaves no
+    /// tombstone. So a scan of a queue doesn't walk over all its old entries.
     pub(super) fn delete(&mut self, key: &[u8]) -> Result<(), StorageError> {
         self.changed_bytes += key.len();
         let leaves_nothing = match self.recent.known(key) {
@@ -127,7 +127,7 @@ impl Layers {
     /// Freezes the recent layer and begins a new one. The last frozen one must have been replaced.
     pub(super) fn freeze(&mut self) -> Arc<Changes> {
         self.changed_bytes = 0;
-        let next = Changes::with_room(self.recent.len());
+        let next = Changes::with_capacity(self.recent.len());
         let frozen = Arc::new(std::mem::replace(&mut self.recent, next));
         self.frozen = Some(Arc::clone(&frozen));
         frozen
@@ -158,17 +158,18 @@ impl Layers {
     /// Up to `limit` pairs with `start <= key < end`, in key order, or backwards from the end.
     pub(super) fn scan(
         &self,
-        (start, end): (&[u8], &[u8]),
+        start: &[u8],
+        end: &[u8],
         limit: usize,
         reverse: bool,
     ) -> Result<Vec<Pair>, StorageError> {
         let mut out = Vec::new();
         let asked = start;
-        let jumped = (!reverse).then(|| self.skips.jump(start)).flatten();
+        let jumped = (!reverse).then(|| self.skips.skip_to(start)).flatten();
         let start = jumped.as_deref().unwrap_or(start);
         let Some(table) = self.table.as_ref().filter(|_| start < end) else { return Ok(out) };
-        let mut newer = Walk::new(Some(&self.recent), (start, end), reverse);
-        let mut older = Walk::new(self.frozen.as_deref(), (start, end), reverse);
+        let mut newer = Cursor::new(Some(&self.recent), start, end, reverse);
+        let mut older = Cursor::new(self.frozen.as_deref(), start, end, reverse);
         let mut range = table.base.range::<&[u8]>(start..end)?;
         let mut step = || if reverse { range.next_back() } else { range.next() }.transpose();
         let mut stored = step()?;
@@ -179,7 +180,7 @@ impl Layers {
             let first = if reverse { heads.flatten().max() } else { heads.flatten().min() };
             let Some(first) = first else {
                 if out.is_empty() && !reverse {
-                    self.skips.walked(asked, jumped.as_deref(), dead, end);
+                    self.skips.record_scan(asked, jumped.as_deref(), dead, end);
                 }
                 break;
             };
@@ -192,7 +193,7 @@ impl Layers {
             };
             match value {
                 Some(_) if out.is_empty() && !reverse => {
-                    self.skips.walked(asked, jumped.as_deref(), dead, first);
+                    self.skips.record_scan(asked, jumped.as_deref(), dead, first);
                 }
                 Some(_) => {}
                 None => dead += 1,
@@ -300,7 +301,7 @@ mod tests {
                     _ => {
                         let (start, end) = (key(), key());
                         let (limit, reverse) = (random.random_range(0..12), random.random());
-                        let have = layers.scan((&start, &end), limit, reverse).expect("scans");
+                        let have = layers.scan(&start, &end, limit, reverse).expect("scans");
                         let within = model.iter().filter(|(k, _)| **k >= start && **k < end);
                         let mut want: Vec<Pair> =
                             within.map(|(k, v)| (k.clone(), v.clone())).collect();

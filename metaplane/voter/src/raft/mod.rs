@@ -1,9 +1,17 @@
-//! The replicated log and state: openraft with a segmented log ([`log`]), redb ([`state`]),
-//! snapshot files ([`snapshot`]) and the cluster's own frames ([`network`]).
+//! The replicated log and state, on openraft. Upholds I1 and I7 for metadata: an operation gets its
+//! reply only after its entry is on stable storage of a quorum and applied. A restart replays it.
 //!
-//! Upholds I1 and I7 for metadata: an operation gets its reply only after its entry is on stable
-//! storage of a quorum and applied. A restart replays it. The logic of files is in `ebb-namespace`,
-//! which is applied here, entry by entry.
+//! The path of a command:
+//!
+//! 1. `propose.rs` joins waiting commands into one entry, with the time of `clock.rs`. On a slow
+//!    disk it waits in `write_gate.rs` for the previous entry.
+//! 2. `log/` writes the entry through `disk.rs`. `network.rs` sends it to the followers, encoded by
+//!    `wire.rs` and split by `pieces.rs`.
+//! 3. When a majority has it, `state.rs` applies it with `ebb-namespace`, which has the logic of
+//!    files and reads and writes through `kv.rs`.
+//! 4. The changes stay in memory (`layers.rs`, `changes.rs`) until `state.rs` writes many of them
+//!    to redb. `rows.rs` and `skips.rs` speed up reads.
+//! 5. Later `compaction.rs` has `snapshot.rs` write the whole state, and purges the log.
 
 mod changes;
 pub mod clock;
@@ -110,8 +118,8 @@ pub struct VoterNode {
     /// host:port
     pub addr: String,
     /// The directory's random name ([`identity`]). A voter that lost its directory has lost its
-    /// votes and acknowledged entries, so it no longer is the voter that this names. Empty: written
-    /// by an earlier version, and not known yet.
+    /// votes and acknowledged entries, so it must not count as the same voter. Empty: an earlier
+    /// version wrote this entry, and the name isn't known yet.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub store: String,
 }

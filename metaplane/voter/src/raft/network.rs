@@ -6,7 +6,7 @@
 //! whose id or directory differs from the membership gets no messages and doesn't count for a
 //! majority.
 
-use super::dial::{Dial, Line};
+use super::dial::{Dial, VoterLink};
 use super::identity::VoterIdentity;
 use super::log::LogStore;
 use super::pieces::{PieceSize, travel_time};
@@ -40,12 +40,12 @@ const SNAPSHOT_WRITE_TIME: Duration = Duration::from_secs(10);
 /// The reply to the last piece comes after the installation. For that, the timeout grows by a
 /// second per this many bytes.
 const INSTALL_BYTES_PER_S: u64 = 8 << 20;
-/// The timeout to connect and greet where no Raft message sets one.
+/// The timeout to connect and greet, for calls that don't come from Raft.
 const GREET_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Refused = RPCError<TypeConfig>;
+type RaftRpcError = RPCError<TypeConfig>;
 
-fn refused(e: &RpcError) -> Refused {
+fn refused(e: &RpcError) -> RaftRpcError {
     match e {
         RpcError::Connect { .. }
         | RpcError::WrongKey { .. }
@@ -55,11 +55,11 @@ fn refused(e: &RpcError) -> Refused {
     }
 }
 
-fn failed(why: impl ToString) -> Refused {
+fn failed(why: impl ToString) -> RaftRpcError {
     RPCError::Network(NetworkError::from_string(why.to_string()))
 }
 
-fn parse<T: DeserializeOwned>(reply: &Frame) -> Result<T, Refused> {
+fn parse<T: DeserializeOwned>(reply: &Frame) -> Result<T, RaftRpcError> {
     serde_json::from_slice(&reply.body).map_err(failed)
 }
 
@@ -68,15 +68,15 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// A connection to a voter of the membership.
-struct Greeted {
-    line: Arc<dyn Line>,
+struct VoterConnection {
+    line: Arc<dyn VoterLink>,
     /// The time that the greeting took.
     round_trip: Duration,
     /// The time of the last reply.
     heard: Mutex<Instant>,
 }
 
-impl Greeted {
+impl VoterConnection {
     async fn call(
         &self,
         body: Vec<u8>,
@@ -110,7 +110,7 @@ impl Network {
         self.greet_on(&*connection, GREET_TIMEOUT).await
     }
 
-    async fn greet_on(&self, on: &dyn Line, timeout: Duration) -> Result<Greeting, String> {
+    async fn greet_on(&self, on: &dyn VoterLink, timeout: Duration) -> Result<Greeting, String> {
         let hello = Message::Greet { id: self.own.id, store: self.own.store.clone() };
         let body = Bytes::from(wire::encode(&hello, &[]));
         let header = Header::request(Opcode::Raft, 0);
@@ -126,7 +126,7 @@ impl Network {
         target: u64,
         node: VoterNode,
         timeout: Duration,
-    ) -> Result<Arc<Greeted>, Refused> {
+    ) -> Result<Arc<VoterConnection>, RaftRpcError> {
         let other = |why: String| RPCError::Unreachable(Unreachable::from_string(why));
         let address = &node.addr;
         let line = self.dial.connect(address, timeout * 2).await.map_err(|e| refused(&e))?;
@@ -141,17 +141,17 @@ impl Network {
             return Err(other(why));
         }
         let (round_trip, heard) = (begun.elapsed(), Mutex::new(Instant::now()));
-        Ok(Arc::new(Greeted { line, round_trip, heard }))
+        Ok(Arc::new(VoterConnection { line, round_trip, heard }))
     }
 }
 
 /// The control connection to a voter, which may still be connecting.
-struct Control {
+struct ControlConnection {
     node: VoterNode,
-    connection: Shared<BoxFuture<'static, Result<Arc<Greeted>, Refused>>>,
+    connection: Shared<BoxFuture<'static, Result<Arc<VoterConnection>, RaftRpcError>>>,
 }
 
-impl Control {
+impl ControlConnection {
     /// A connection without a reply for `timeout` may be dead, so it is replaced.
     fn is_usable(&self, timeout: Duration) -> bool {
         match self.connection.peek() {
@@ -170,7 +170,7 @@ pub(crate) struct Peers {
     /// The timeout of a reply to a small message.
     timeout: Duration,
     piece_bytes_min: usize,
-    controls: Arc<Mutex<BTreeMap<u64, Control>>>,
+    controls: Arc<Mutex<BTreeMap<u64, ControlConnection>>>,
 }
 
 impl Peers {
@@ -193,8 +193,9 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
     }
 }
 
-/// Sends heartbeats while this voter leads others, until Raft stops. openraft has one setting for
-/// their interval and their timeout. That setting is the timeout, and this task is the interval.
+/// Sends heartbeats while this voter leads others, until Raft stops. openraft has only one setting
+/// for both the interval and the timeout of heartbeats. So that setting is used as the timeout, and
+/// this task triggers the heartbeats at `interval`.
 pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration) {
     let mut metrics = raft.server_metrics();
     loop {
@@ -216,13 +217,13 @@ pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration) {
 }
 
 /// The connection for entries, or for a snapshot.
-struct Bulk {
-    connection: Arc<Greeted>,
+struct BulkConnection {
+    connection: Arc<VoterConnection>,
     size: PieceSize,
 }
 
-impl Bulk {
-    /// Sends one piece. `time` is the timeout, without the time for the bytes.
+impl BulkConnection {
+    /// Sends one piece. Its timeout is `time`, plus an allowance for its bytes.
     async fn call(
         &mut self,
         body: Vec<u8>,
@@ -254,7 +255,7 @@ impl Bulk {
 }
 
 /// The part of a snapshot that a voter has confirmed.
-struct Confirmed {
+struct SnapshotProgress {
     meta: SnapshotMeta,
     bytes: u64,
 }
@@ -265,31 +266,34 @@ pub(crate) struct Peer {
     node: VoterNode,
     peers: Peers,
     is_for_heartbeats: bool,
-    bulk: Option<Bulk>,
+    bulk: Option<BulkConnection>,
     /// After a broken connection, the same snapshot continues from here.
-    snapshot: Option<Confirmed>,
+    snapshot: Option<SnapshotProgress>,
 }
 
 impl Peer {
-    fn connect(&self) -> impl Future<Output = Result<Arc<Greeted>, Refused>> + use<> {
+    fn connect(&self) -> impl Future<Output = Result<Arc<VoterConnection>, RaftRpcError>> + use<> {
         self.peers.network.clone().connect(self.target, self.node.clone(), self.peers.timeout)
     }
 
-    /// Sends a heartbeat or a vote. If Raft can't wait any longer, a task finishes the call. So the
-    /// next message finds a connection, also if the handshake takes longer than a message may.
+    /// Sends a heartbeat or a vote. If Raft's timeout ends first, a spawned task finishes the call.
+    /// So the next message finds a connection, even if the handshake takes longer than Raft waits
+    /// for a message.
     async fn control<T: DeserializeOwned>(
         &self,
         body: Vec<u8>,
         option: &RPCOption,
-    ) -> Result<T, Refused> {
+    ) -> Result<T, RaftRpcError> {
         let timeout = self.peers.timeout;
         let connection = {
             let mut controls = lock(&self.peers.controls);
             controls.retain(|id, control| {
                 control.is_usable(timeout) && (*id != self.target || control.node == self.node)
             });
-            let connect =
-                || Control { node: self.node.clone(), connection: self.connect().boxed().shared() };
+            let connect = || ControlConnection {
+                node: self.node.clone(),
+                connection: self.connect().boxed().shared(),
+            };
             controls.entry(self.target).or_insert_with(connect).connection.clone()
         };
         let mut call = Box::pin(async move {
@@ -306,19 +310,19 @@ impl Peer {
     }
 
     /// Takes the connection for large messages. The caller puts it back, unless a call fails.
-    async fn take_bulk(&mut self) -> Result<Bulk, Refused> {
+    async fn take_bulk(&mut self) -> Result<BulkConnection, RaftRpcError> {
         if let Some(bulk) = self.bulk.take().filter(|bulk| !bulk.connection.line.is_closed()) {
             return Ok(bulk);
         }
         let connection = self.connect().await?;
         let size = PieceSize::new(self.peers.piece_bytes_min, connection.round_trip);
-        Ok(Bulk { connection, size })
+        Ok(BulkConnection { connection, size })
     }
 
     async fn send_append(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Refused> {
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RaftRpcError> {
         let mut bulk = self.take_bulk().await?;
         let reply = bulk.send(wire::encode_append(request), self.peers.timeout).await;
         let reply = reply.map_err(|e| refused(&e))?;
@@ -330,7 +334,7 @@ impl Peer {
         &mut self,
         vote: Vote,
         snapshot: &SnapshotOf<TypeConfig, SnapshotFile>,
-    ) -> Result<SnapshotResponse<TypeConfig>, Refused> {
+    ) -> Result<SnapshotResponse<TypeConfig>, RaftRpcError> {
         let (meta, total) = (&snapshot.meta, snapshot.snapshot.bytes());
         let mut bulk = self.take_bulk().await?;
         let confirmed = self.snapshot.take().filter(|confirmed| confirmed.meta == *meta);
@@ -347,7 +351,7 @@ impl Peer {
             let reply = reply.map_err(|e| {
                 // A voter that refuses a piece has lost the earlier ones.
                 if !matches!(e, RpcError::Status { .. }) {
-                    self.snapshot = Some(Confirmed { meta: meta.clone(), bytes: offset });
+                    self.snapshot = Some(SnapshotProgress { meta: meta.clone(), bytes: offset });
                 }
                 refused(&e)
             })?;
@@ -367,7 +371,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Refused> {
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RaftRpcError> {
         if self.is_for_heartbeats {
             return self.control(wire::encode_append(&rpc), &option).await;
         }
@@ -388,7 +392,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, Refused> {
+    ) -> Result<VoteResponse<TypeConfig>, RaftRpcError> {
         self.control(wire::encode(&Message::Vote(rpc), &[]), &option).await
     }
 
@@ -396,7 +400,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, Refused> {
+    ) -> Result<VoteResponse<TypeConfig>, RaftRpcError> {
         self.control(wire::encode(&Message::PreVote(rpc), &[]), &option).await
     }
 
@@ -404,7 +408,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<TypeConfig>, Refused> {
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RaftRpcError> {
         let (vote, to) = (*rpc.from_leader(), *rpc.to_node_id());
         let message = Message::Transfer { vote, to, last: rpc.last_log_id().copied() };
         self.control(wire::encode(&message, &[]), &option).await

@@ -14,12 +14,12 @@ pub(crate) const PIECE_BYTES_MIN: usize = 64 << 10;
 const GROWTH_MAX: usize = 8;
 /// The time that a piece should take, beyond a round trip.
 const QUEUE_TIME: Duration = Duration::from_millis(60);
-/// The timeout of a piece grows by a second for this many bytes.
+/// The timeout of a piece grows by a second for each this many bytes.
 const BYTES_PER_S_MIN: u64 = 256 << 10;
 /// Most bytes of a message in pieces. Its last entry may be larger than a frame.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
-/// The time that a timeout allows for so many bytes.
+/// The extra time that a timeout allows for sending this many bytes.
 pub(super) fn travel_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1_000 / BYTES_PER_S_MIN)
 }
@@ -55,7 +55,8 @@ impl PieceSize {
     }
 }
 
-/// The pieces of one message that have arrived. Only a leader sends pieces, so one is enough.
+/// Collects the pieces of one message. Only a leader sends pieces, so a voter needs only one of
+/// these.
 #[derive(Debug, Default)]
 pub(crate) struct Assembly {
     crc: u32,

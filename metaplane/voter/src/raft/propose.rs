@@ -2,12 +2,12 @@
 //!
 //! Commands that wait together become one entry: one log write, one sync, one transaction. A few
 //! entries may be in flight at once, so the next batch is written while the last one is applied.
-//! Reads that arrive together share one confirmation of the lead.
+//! Reads that arrive together share one confirmation of the leadership.
 //!
-//! The queue keeps the order of its commands. Large commands of clients wait before it, until few
-//! bytes are ahead of them. So a small command doesn't wait for all clients' files (PROTOCOL R144).
+//! The queue keeps the order of its commands. A client's large command enters it only when the
+//! queue has few bytes. So a small command doesn't wait for all clients' files (PROTOCOL R144).
 
-use super::turn::{Taken, Turn};
+use super::turn::{GatePermit, WriteGate};
 use super::{Applied, Proposal, Raft, TypeConfig};
 use crate::leases::Waits;
 use ebb_dataplane_protocol::codec;
@@ -31,7 +31,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 const BATCH_COMMANDS_MAX: usize = 256;
 /// Most bytes of an entry with several commands.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Most commands that wait. More callers wait for room (I9).
+/// Most commands in the queue. Further callers wait (I9).
 const QUEUE_MAX: usize = 8192;
 /// Most entries in flight.
 const ENTRIES_IN_FLIGHT_MAX: usize = 4;
@@ -39,8 +39,8 @@ const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 const SMALL_BYTES_MAX: usize = 4 << 10;
 /// Most bytes of large commands that are queued or in flight. Further ones wait.
 const LARGE_BYTES_MAX: usize = 2 << 20;
-/// Most bytes of large commands, including those that wait. Further ones are refused (I9). A slow
-/// link commits these before their clients send them again.
+/// Most bytes of large commands, including those that wait. Further ones are refused (I9). Even a
+/// slow link commits this much before the clients time out and send their commands again.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// Why a command failed.
@@ -60,40 +60,42 @@ pub enum ProposeError {
 /// Returns the time for entries.
 pub type Clock = Arc<dyn Fn() -> Time + Send + Sync>;
 
-/// A command's reply, and the changes that must settle before the caller passes it on. `Err` is the
-/// command itself, which is not in the log: this node leads, but no majority has replied lately.
+/// A command's reply, and the changes whose recalls must end before the caller passes the reply on.
+/// `Err` returns the command, which is not in the log: this node leads, but no majority has replied
+/// lately.
 pub type Outcome = Result<(CommandReply, Waits), Box<Command>>;
 
-/// The way to a command's caller.
-struct Answer {
+/// The channel for a command's reply.
+struct ReplyChannel {
     caller: oneshot::Sender<Result<Outcome, ProposeError>>,
     /// The bytes of a large command count until its outcome, even if the caller is gone.
     _bytes: Option<Admitted>,
 }
 
-/// A large command's place in the queue. A listing isn't counted.
-type Admitted = (Option<Counted>, OwnedSemaphorePermit);
+/// A large command's share of the limits in bytes. A listing has no `ByteCount`, so it is never
+/// refused.
+type Admitted = (Option<ByteCount>, OwnedSemaphorePermit);
 
 /// The bytes of a large command. They are part of a total until this is dropped.
-struct Counted {
+struct ByteCount {
     total: Arc<AtomicUsize>,
     bytes: usize,
 }
 
-impl Drop for Counted {
+impl Drop for ByteCount {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
-impl Answer {
+impl ReplyChannel {
     /// If the caller is gone, it will repeat the command with the same sequence.
     fn send(self, outcome: Result<Outcome, ProposeError>) {
         drop(self.caller.send(outcome));
     }
 }
 
-/// Whether a command waits for room in bytes before it joins the queue.
+/// Whether a command is large, and so subject to the limits in bytes.
 pub fn is_large(command: &Command) -> bool {
     client_bytes(command) > SMALL_BYTES_MAX
 }
@@ -107,13 +109,14 @@ fn client_bytes(command: &Command) -> usize {
         Command::Client { op: Op::SetXattr { .. }, .. } | Command::Ingest { .. } => {
             codec::encode(command).len()
         }
-        Command::Client { op, .. } => op.body().map_or(0, |body| body.0.len()),
+        Command::Client { op, .. } => op.body().map_or(0, |data| data.0.len()),
         Command::Shard(ShardCommand::Commit { payload, .. }) => payload.len(),
         _ => 0,
     }
 }
 
-/// Raft calls this with an entry's outcome, on the task that applied it. Saves a channel.
+/// Raft calls this with an entry's outcome, on the task that applied it. That is cheaper than a
+/// channel.
 pub struct Callback<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T: Send + 'static> Responder<TypeConfig, T> for Callback<T> {
@@ -124,36 +127,37 @@ impl<T: Send + 'static> Responder<TypeConfig, T> for Callback<T> {
 
 /// The handles that are needed to send entries to Raft.
 #[derive(Clone)]
-struct Way {
+struct EntrySender {
     raft: Raft,
     clock: Clock,
     slots: Arc<Semaphore>,
-    turn: Turn,
+    gate: WriteGate,
 }
 
 /// Proposes commands. Cheap to clone.
 #[derive(Clone)]
 pub struct Proposer {
-    way: Way,
-    queue: mpsc::Sender<(Command, Answer)>,
+    sender: EntrySender,
+    queue: mpsc::Sender<(Command, ReplyChannel)>,
     /// The bytes of all large commands.
     waiting_bytes: Arc<AtomicUsize>,
     /// What is left of [`LARGE_BYTES_MAX`].
     large_bytes: Arc<Semaphore>,
-    /// The same for listings of the bucket, which must not wait behind all clients' files.
+    /// A second such budget for listings of the bucket, which must not wait behind all clients'
+    /// files.
     listing_bytes: Arc<Semaphore>,
 }
 
 impl Proposer {
-    /// Starts the task that makes entries of waiting commands. `turn` is that of this voter's log.
-    pub fn start(raft: Raft, clock: Clock, turn: Turn) -> Self {
+    /// Starts the task that makes entries of waiting commands. `gate` is that of this voter's log.
+    pub fn start(raft: Raft, clock: Clock, gate: WriteGate) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
-        let way = Way { raft, clock, slots, turn };
-        tokio::spawn(way.clone().propose(waiting));
+        let sender = EntrySender { raft, clock, slots, gate };
+        tokio::spawn(sender.clone().propose(waiting));
         let [large_bytes, listing_bytes] =
             [(); 2].map(|()| Arc::new(Semaphore::new(LARGE_BYTES_MAX)));
-        Self { way, queue, waiting_bytes: Arc::default(), large_bytes, listing_bytes }
+        Self { sender, queue, waiting_bytes: Arc::default(), large_bytes, listing_bytes }
     }
 
     /// Waits until a large command may join the queue. `None`: too many wait.
@@ -166,8 +170,9 @@ impl Proposer {
             ));
         }
         let before = self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let counted = Counted { total: Arc::clone(&self.waiting_bytes), bytes };
-        // Its own size doesn't matter. Otherwise smaller commands could keep it out for ever.
+        let counted = ByteCount { total: Arc::clone(&self.waiting_bytes), bytes };
+        // The command's own size isn't counted here. Otherwise smaller commands could keep it out
+        // for ever.
         if before >= WAITING_BYTES_MAX {
             return None;
         }
@@ -182,41 +187,42 @@ impl Proposer {
             bytes => Some(Box::pin(self.admit(&command, bytes)).await.ok_or(ProposeError::Busy)?),
         };
         let (caller, reply) = oneshot::channel();
-        let answer = Answer { caller, _bytes: bytes };
+        let answer = ReplyChannel { caller, _bytes: bytes };
         let stopped = || ProposeError::Stopped("shutting down".into());
-        // No command waits and an entry may be sent: skips the queue.
-        let slot = (self.queue.capacity() == QUEUE_MAX).then(|| self.way.try_slot()).flatten();
+        // If the queue is empty and an entry may be sent, the command skips the queue.
+        let slot = (self.queue.capacity() == QUEUE_MAX).then(|| self.sender.try_slot()).flatten();
         match slot {
-            Some(slot) => self.way.send(slot, vec![command], vec![answer]).await,
+            Some(slot) => self.sender.send(slot, vec![command], vec![answer]).await,
             None => self.queue.send((command, answer)).await.map_err(|_| stopped())?,
         }
         reply.await.map_err(|_| stopped())?
     }
 }
 
-/// Held by an entry until it ends.
-type Slot = (OwnedSemaphorePermit, Taken);
+/// The permits that an entry holds until it is applied or refused.
+type Slot = (OwnedSemaphorePermit, GatePermit);
 
-impl Way {
+impl EntrySender {
     fn try_slot(&self) -> Option<Slot> {
-        Some((Arc::clone(&self.slots).try_acquire_owned().ok()?, self.turn.try_take()?))
+        Some((Arc::clone(&self.slots).try_acquire_owned().ok()?, self.gate.try_take()?))
     }
 
-    async fn propose(self, mut waiting: mpsc::Receiver<(Command, Answer)>) {
-        let mut left = None;
+    async fn propose(self, mut waiting: mpsc::Receiver<(Command, ReplyChannel)>) {
+        let mut carried_over = None;
         loop {
-            let first = if left.is_some() { left.take() } else { waiting.recv().await };
+            let first =
+                if carried_over.is_some() { carried_over.take() } else { waiting.recv().await };
             let Some(first) = first else { return };
             // While this waits, more commands gather for the entry.
             let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else { return };
-            let turn = self.turn.take().await;
+            let gate = self.gate.take().await;
             let mut commands = Vec::with_capacity(1);
             let mut answers = Vec::with_capacity(1);
             let (mut next, mut bytes) = (Some(first), 0);
             while let Some((command, answer)) = next.take() {
                 bytes += codec::encode(&command).len();
                 if bytes > BATCH_BYTES_MAX && !commands.is_empty() {
-                    left = Some((command, answer));
+                    carried_over = Some((command, answer));
                     break;
                 }
                 commands.push(command);
@@ -225,13 +231,13 @@ impl Way {
                     next = waiting.try_recv().ok();
                 }
             }
-            self.send((slot, turn), commands, answers).await;
+            self.send((slot, gate), commands, answers).await;
         }
     }
 
     /// Sends one entry to Raft. The callers get their replies when it is applied. If Raft drops it
     /// without an outcome, their channels close.
-    async fn send(&self, slot: Slot, commands: Vec<Command>, answers: Vec<Answer>) {
+    async fn send(&self, slot: Slot, commands: Vec<Command>, answers: Vec<ReplyChannel>) {
         let proposal = Proposal::new(LogEntry { now: (self.clock)(), commands });
         let sent = proposal.clone();
         let done = Callback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
@@ -245,7 +251,7 @@ impl Way {
                         answer.send(Ok(Err(Box::new(command.clone()))));
                     }
                 }
-                Err(e) => refuse(answers, &refusal(&e)),
+                Err(e) => fail_all(answers, &refusal(&e)),
             }
         }));
         if let Err(e) = self.raft.client_write_ff(proposal, Some(done)).await {
@@ -254,7 +260,7 @@ impl Way {
     }
 }
 
-fn distribute(answers: Vec<Answer>, applied: Applied) {
+fn distribute(answers: Vec<ReplyChannel>, applied: Applied) {
     let mut replies = applied.replies.into_iter();
     let mut waits = applied.waits.into_iter();
     for answer in answers {
@@ -266,7 +272,7 @@ fn distribute(answers: Vec<Answer>, applied: Applied) {
     }
 }
 
-fn refuse(answers: Vec<Answer>, why: &ProposeError) {
+fn fail_all(answers: Vec<ReplyChannel>, why: &ProposeError) {
     for answer in answers {
         answer.send(Err(why.clone()));
     }
@@ -296,7 +302,7 @@ struct ReadInner {
     raft: Raft,
     /// How Raft confirms that this node leads.
     proof: LinearizerOption,
-    /// The lead as Raft last published it.
+    /// Raft's role and membership, as it last published them.
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     /// Number of rounds that have begun.
     begun: AtomicU64,

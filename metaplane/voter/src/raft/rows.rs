@@ -11,8 +11,8 @@ use std::sync::{Mutex, PoisonError};
 
 /// Most bytes of keys and values. When there are more, the cache is cleared.
 const BYTES_MAX: usize = 4 << 20;
-/// Number of marks that remember the rows with one read.
-const MARKS: usize = 1 << 13;
+/// The number of fingerprints that remember which rows were read once.
+const FINGERPRINTS: usize = 1 << 13;
 /// Memory of a row besides its bytes, approximately.
 const ROW_BYTES: usize = 96;
 
@@ -20,8 +20,8 @@ struct Inner {
     /// `None`: the table has no such row.
     rows: RandomMap<Box<[u8]>, Option<Box<[u8]>>>,
     bytes: usize,
-    /// For each place, the mark of the last uncached row that hashed to it.
-    marks: Vec<u32>,
+    /// For each hash bucket, the fingerprint of the last uncached row that hashed to it.
+    fingerprints: Vec<u32>,
 }
 
 /// The cache.
@@ -29,16 +29,20 @@ pub(super) struct Rows(Mutex<Inner>);
 
 impl Default for Rows {
     fn default() -> Self {
-        Self(Mutex::new(Inner { rows: RandomMap::default(), bytes: 0, marks: vec![0; MARKS] }))
+        Self(Mutex::new(Inner {
+            rows: RandomMap::default(),
+            bytes: 0,
+            fingerprints: vec![0; FINGERPRINTS],
+        }))
     }
 }
 
 impl Inner {
-    /// Whether the row was read before, according to the marks.
-    fn is_second(&mut self, key: &[u8]) -> bool {
+    /// Records a read of a row. Returns whether it was read before, according to the fingerprints.
+    fn is_second_read(&mut self, key: &[u8]) -> bool {
         let hash = self.rows.hasher().hash_one(key);
-        let (place, mark) = ((hash as usize) % MARKS, (hash >> 32) as u32 | 1);
-        std::mem::replace(&mut self.marks[place], mark) == mark
+        let (place, fingerprint) = ((hash as usize) % FINGERPRINTS, (hash >> 32) as u32 | 1);
+        std::mem::replace(&mut self.fingerprints[place], fingerprint) == fingerprint
     }
 
     fn keep(&mut self, key: &[u8], value: Option<&[u8]>) {
@@ -54,11 +58,11 @@ impl Inner {
 }
 
 impl Rows {
-    /// Returns a row from the cache, or else from the table with `look`.
+    /// Returns a row from the cache, or else from the table with `read`.
     pub(super) fn get<E>(
         &self,
         key: &[u8],
-        look: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
+        read: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
     ) -> Result<Option<Vec<u8>>, E> {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let second = {
@@ -66,9 +70,9 @@ impl Rows {
             if let Some(row) = inner.rows.get(key) {
                 return Ok(row.as_deref().map(<[u8]>::to_vec));
             }
-            inner.is_second(key)
+            inner.is_second_read(key)
         };
-        let found = look()?;
+        let found = read()?;
         if second {
             lock().keep(key, found.as_deref());
         }
@@ -84,30 +88,30 @@ mod tests {
     #[test]
     fn a_row_is_looked_up_twice_and_a_scan_of_many_pushes_nothing_out() {
         let rows = Rows::default();
-        let looks = Cell::new(0);
+        let reads = Cell::new(0);
         let get = |key: &[u8], value: Option<&[u8]>| {
-            let look = || {
-                looks.set(looks.get() + 1);
+            let read = || {
+                reads.set(reads.get() + 1);
                 Ok::<_, ()>(value.map(<[u8]>::to_vec))
             };
-            assert_eq!(rows.get(key, look).expect("found").as_deref(), value);
+            assert_eq!(rows.get(key, read).expect("found").as_deref(), value);
         };
         for _ in 0..5 {
             get(b"hot", Some(b"value"));
             get(b"absent", None);
         }
-        assert_eq!(looks.get(), 4);
+        assert_eq!(reads.get(), 4);
         for n in 0..100_000u32 {
             get(&n.to_be_bytes(), Some(&[7; 400]));
         }
-        let before = looks.get();
+        let before = reads.get();
         get(b"hot", Some(b"value"));
         get(b"absent", None);
-        assert_eq!(looks.get(), before);
+        assert_eq!(reads.get(), before);
     }
 
     #[test]
-    fn it_is_bounded_and_a_failed_look_is_not_kept() {
+    fn the_cache_is_bounded_and_a_failed_read_is_not_cached() {
         let rows = Rows::default();
         for n in 0..40_000u32 {
             for _ in 0..2 {

@@ -1,9 +1,9 @@
 //! Remembers ranges of removed keys, so that scans skip them.
 //!
 //! Queues (dirty inodes, notices, keys with work) are emptied from the front. Until the table has
-//! dropped the removed keys, every look at the next entry would step over all of them. After one
-//! such walk, the range without a live key is remembered. It ends at the first key that is set in
-//! it.
+//! dropped the removed keys, every read of the next entry would step over all their tombstones.
+//! After one such scan, the range without a live key is remembered. Setting a key in the range
+//! shortens it.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -24,15 +24,22 @@ pub(super) struct Skips(Mutex<Vec<Skip>>);
 
 impl Skips {
     /// The key at which a scan from `start` may begin instead.
-    pub(super) fn jump(&self, start: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn skip_to(&self, start: &[u8]) -> Option<Vec<u8>> {
         let skips = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let over = |s: &&Skip| s.start.as_slice() <= start && start < s.first.as_slice();
         skips.iter().find(over).map(|s| s.first.clone())
     }
 
     /// Records that a scan from `start` found `dead` removed keys before `first`, which is the
-    /// first live key or the scan's end. `jumped`: the key at which [`Skips::jump`] let it begin.
-    pub(super) fn walked(&self, start: &[u8], jumped: Option<&[u8]>, dead: usize, first: &[u8]) {
+    /// first live key or the scan's end. `jumped`: the key at which [`Skips::skip_to`] let it
+    /// begin.
+    pub(super) fn record_scan(
+        &self,
+        start: &[u8],
+        jumped: Option<&[u8]>,
+        dead: usize,
+        first: &[u8],
+    ) {
         if dead < if jumped.is_some() { 1 } else { DEAD_MIN } {
             return;
         }

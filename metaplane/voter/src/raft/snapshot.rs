@@ -22,7 +22,8 @@ const END: u32 = u32::MAX;
 /// Longest key or value of the state machine. A greater length means damage.
 const FIELD_BYTES_MAX: u32 = 64 << 20;
 
-/// A complete snapshot file. It can be read while this exists, even after a newer one replaced it.
+/// A complete snapshot file. It stays readable as long as this handle exists, even after a newer
+/// snapshot replaced it.
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
     disk: Arc<dyn Disk>,
@@ -84,7 +85,7 @@ impl SnapshotFile {
         &self,
         mut take: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let at = At { file: &*self.file, offset: 0, bytes: self.bytes };
+        let at = FileReader { file: &*self.file, offset: 0, bytes: self.bytes };
         let mut from = BufReader::with_capacity(self.bytes.min(1 << 20) as usize, at);
         let mut head = [0u8; 16];
         from.read_exact(&mut head)?;
@@ -125,13 +126,13 @@ impl SnapshotFile {
 }
 
 /// Sequential reading of a shared file.
-struct At<'a> {
+struct FileReader<'a> {
     file: &'a dyn DiskFile,
     offset: u64,
     bytes: u64,
 }
 
-impl Read for At<'_> {
+impl Read for FileReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let n = (self.bytes - self.offset).min(into.len() as u64) as usize;
         self.file.read_at(&mut into[..n], self.offset)?;
@@ -141,12 +142,12 @@ impl Read for At<'_> {
 }
 
 /// Sequential writing of a file.
-struct End {
+struct FileWriter {
     file: Arc<dyn DiskFile>,
     offset: u64,
 }
 
-impl Write for End {
+impl Write for FileWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write_at(bytes, self.offset)?;
         self.offset += bytes.len() as u64;
@@ -162,7 +163,7 @@ pub(super) struct SnapshotWriter {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     name: String,
-    out: BufWriter<End>,
+    out: BufWriter<FileWriter>,
     crc: u32,
     count: u64,
 }
@@ -179,7 +180,7 @@ impl SnapshotWriter {
     ) -> io::Result<Self> {
         let json = serde_json::to_vec(meta).map_err(io::Error::other)?;
         let file = disk.open(&temporary(dir), Open::Create)?;
-        let mut out = BufWriter::with_capacity(1 << 20, End { file, offset: 0 });
+        let mut out = BufWriter::with_capacity(1 << 20, FileWriter { file, offset: 0 });
         out.write_all(MAGIC)?;
         out.write_all(&(json.len() as u32).to_le_bytes())?;
         out.write_all(&crc32c(&json).to_le_bytes())?;
@@ -221,7 +222,8 @@ fn publish(disk: &Arc<dyn Disk>, dir: &Path, from: &Path, name: &str) -> io::Res
     disk.rename(from, &path)?;
     disk.sync_dir(dir)?;
     let file = SnapshotFile::open(disk, path)?;
-    // The newest may be another one, which the leader sent while this one was built.
+    // The newest snapshot may not be this one: the leader may have sent a newer one while this was
+    // built.
     for old in list(&**disk, dir)?.iter().rev().skip(1) {
         disk::discard(&**disk, old)?;
     }

@@ -10,7 +10,7 @@
 //! are written in the background. Past [`CHANGES_HARD_BYTES`], applying waits for that.
 
 use super::disk::{self, Disk, Open};
-use super::kv::{Base, Moment, Reader, Writer};
+use super::kv::{Base, FrozenState, Reader, Writer};
 use super::layers::Layers;
 use super::log::entry_bytes;
 use super::snapshot::{self, SnapshotFile, SnapshotWriter};
@@ -51,10 +51,10 @@ const BATCH_ENTRIES_MAX: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
 /// With this many bytes of changes, they are written in the background.
 const CHANGES_SOFT_BYTES: usize = 16 << 20;
-/// The same for all changes, including those that later ones replaced. Together with
+/// Like [`CHANGES_SOFT_BYTES`], but counting changes that later ones replaced, too. Together with
 /// `ENTRIES_SOFT`, this bounds the replay after a crash.
 const REPLAY_SOFT_BYTES: usize = 64 << 20;
-/// The same for the number of entries.
+/// After this many entries, the changes are written in the background.
 const ENTRIES_SOFT: u64 = 10_000;
 /// With this many bytes of changes, applying waits until they are written.
 const CHANGES_HARD_BYTES: usize = 64 << 20;
@@ -72,7 +72,7 @@ pub(super) fn failed(e: impl Into<redb::Error>) -> io::Error {
 }
 
 /// The applied state.
-struct State {
+struct AppliedState {
     layers: Layers,
     position: Position,
     /// Entries since the layers were frozen last.
@@ -81,7 +81,7 @@ struct State {
     broken: Option<String>,
 }
 
-impl State {
+impl AppliedState {
     fn usable(&self) -> io::Result<()> {
         match &self.broken {
             Some(why) => Err(io::Error::other(why.clone())),
@@ -93,15 +93,15 @@ impl State {
 
 struct Shared {
     disk: Arc<dyn Disk>,
-    state: RwLock<State>,
+    state: RwLock<AppliedState>,
     /// `None` when closed. Locked while changes are written, so only one task does that.
     database: Mutex<Option<Database>>,
-    /// Each long read transaction has a clone, which it takes while the database is locked.
+    /// Counts the long read transactions. Each takes a clone while the database is locked.
     readers: Arc<()>,
     dir: PathBuf,
     cache_bytes: usize,
     /// A background write is due or running.
-    writing_soon: AtomicBool,
+    is_persist_scheduled: AtomicBool,
     snapshots: PathBuf,
     /// Bytes of the last snapshot. 0: there is none.
     snapshot_bytes: AtomicU64,
@@ -115,10 +115,10 @@ struct Shared {
 }
 
 impl Shared {
-    fn read(&self) -> RwLockReadGuard<'_, State> {
+    fn read(&self) -> RwLockReadGuard<'_, AppliedState> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
+    fn write(&self) -> RwLockWriteGuard<'_, AppliedState> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
     fn database(&self) -> MutexGuard<'_, Option<Database>> {
@@ -232,11 +232,11 @@ impl Shared {
 /// The sizes of the state on disk, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StateSize {
-    /// A snapshot of it.
+    /// The size that a snapshot of the state would have.
     pub(crate) snapshot: u64,
-    /// The pages of its file that are in use.
+    /// The pages of the state's file that are in use.
     pub(crate) pages: u64,
-    /// Its file.
+    /// The whole file.
     pub(crate) file: u64,
 }
 
@@ -263,7 +263,7 @@ fn begin(database: &Database) -> io::Result<WriteTransaction> {
 }
 
 /// Makes an empty database. It is renamed when it is complete: an incomplete one can't be opened.
-fn make(disk: &dyn Disk, dir: &Path, path: &Path) -> io::Result<()> {
+fn create_database(disk: &dyn Disk, dir: &Path, path: &Path) -> io::Result<()> {
     let temporary = dir.join(TEMPORARY);
     drop(disk.database(&temporary, 1 << 20).map_err(failed)?);
     disk.rename(&temporary, path)?;
@@ -315,8 +315,8 @@ pub struct StateReader {
 }
 
 /// The layers of a state that is locked for reading.
-struct Held<'s>(RwLockReadGuard<'s, State>);
-impl Deref for Held<'_> {
+struct LockedLayers<'s>(RwLockReadGuard<'s, AppliedState>);
+impl Deref for LockedLayers<'_> {
     type Target = Layers;
     fn deref(&self) -> &Layers {
         &self.0.layers
@@ -329,8 +329,8 @@ impl StateReader {
     pub fn view(&self) -> io::Result<Reader<'_>> {
         let state = self.shared.read();
         state.usable()?;
-        let reader = Reader::new(Held(state));
-        Ok(if self.shared.leases.has_changes() { reader.watched() } else { reader })
+        let reader = Reader::new(LockedLayers(state));
+        Ok(if self.shared.leases.has_changes() { reader.recording_reads() } else { reader })
     }
 
     /// The leases on metadata that clients cache.
@@ -339,9 +339,9 @@ impl StateReader {
     }
 
     /// The last applied state, frozen while commands continue. Blocks on disk.
-    pub fn moment(&self) -> io::Result<Moment> {
+    pub fn frozen_state(&self) -> io::Result<FrozenState> {
         let (txn, reader) = self.shared.begin_read()?;
-        Ok(Moment::new(txn.open_table(PAIRS).map_err(failed)?, reader))
+        Ok(FrozenState::new(txn.open_table(PAIRS).map_err(failed)?, reader))
     }
 
     /// Bytes of the last snapshot, and whether one is being built.
@@ -378,7 +378,8 @@ impl StateReader {
         &self.shared.applied
     }
 
-    /// Returns the reason when the store failed and can't apply or read any more. For one waiter.
+    /// Returns the reason when the store has failed and can't apply or read any more. Only one task
+    /// may wait here.
     pub(crate) async fn failed(&self) -> String {
         self.shared.failed.notified().await;
         self.shared.read().broken.clone().unwrap_or_default()
@@ -417,7 +418,7 @@ impl StateStore {
         let path = dir.join(FILE);
         disk::discard(&**disk, &dir.join(TEMPORARY))?;
         if disk.open(&path, Open::Read).is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
-            make(&**disk, dir, &path)?;
+            create_database(&**disk, dir, &path)?;
         }
         let database = disk.database(&path, cache_bytes).map_err(failed)?;
         // The open database is locked, so no other process writes these.
@@ -442,7 +443,7 @@ impl StateStore {
         };
         txn.commit().map_err(failed)?;
         let layers = Layers::new(base(&database)?);
-        let state = State { layers, position, entries: 0, broken: None };
+        let state = AppliedState { layers, position, entries: 0, broken: None };
         let snapshot = snapshot::current(disk, &snapshots)?.map_or(0, |file| file.bytes());
         let shared = Shared {
             disk: Arc::clone(disk),
@@ -451,7 +452,7 @@ impl StateStore {
             readers: Arc::default(),
             dir: dir.to_owned(),
             cache_bytes,
-            writing_soon: AtomicBool::new(false),
+            is_persist_scheduled: AtomicBool::new(false),
             snapshots,
             snapshot_bytes: AtomicU64::new(snapshot),
             building: AtomicBool::new(false),
@@ -467,11 +468,12 @@ impl StateStore {
         StateReader { shared: Arc::clone(&self.shared) }
     }
 
-    /// Makes sure that the log or a snapshot reaches as far as the state, and builds a snapshot if
-    /// not. The state may be ahead: entries that a majority has are applied, and can be durable
-    /// here before this voter's own log is. Also, an arriving snapshot first replaces the state.
-    /// Must run before Raft starts, which begins the log after the state then. Blocks on disk.
-    pub fn cover(&self, log: Option<LogId>) -> io::Result<()> {
+    /// Builds a snapshot if neither the log nor a snapshot reaches as far as the state. The state
+    /// may be ahead: entries that a majority has are applied, and can be durable here before this
+    /// voter's own log is. Also, an arriving snapshot replaces the state before it becomes the
+    /// current snapshot. Must run before Raft starts, which then begins the log after the state.
+    /// Blocks on disk.
+    pub fn snapshot_if_ahead_of_log(&self, log: Option<LogId>) -> io::Result<()> {
         let applied = self.shared.read().position.last;
         if log >= applied {
             return Ok(());
@@ -536,14 +538,14 @@ impl StateStore {
         }
         let due =
             bytes >= CHANGES_SOFT_BYTES || replay >= REPLAY_SOFT_BYTES || entries >= ENTRIES_SOFT;
-        if due && !self.shared.writing_soon.swap(true, Ordering::AcqRel) {
+        if due && !self.shared.is_persist_scheduled.swap(true, Ordering::AcqRel) {
             let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(&self.shared.disk));
             let persist = move || {
                 // The failure is recorded in the state, which stops the next batch.
                 if let Err(e) = shared.persist() {
                     tracing::error!(error = %e, "the metadata store failed");
                 }
-                shared.writing_soon.store(false, Ordering::Release);
+                shared.is_persist_scheduled.store(false, Ordering::Release);
             };
             tokio::spawn(async move { disk::work(&*disk, persist).await });
         }
@@ -564,7 +566,7 @@ impl StateStore {
         set_position(&txn, &position)?;
         txn.commit().map_err(failed)?;
         let layers = Layers::new(base(database)?);
-        *self.shared.write() = State { layers, position, entries: 0, broken: None };
+        *self.shared.write() = AppliedState { layers, position, entries: 0, broken: None };
         snapshot::adopt(&self.shared.snapshots, file, meta)?;
         self.shared.snapshot_bytes.store(file.bytes(), Ordering::Relaxed);
         self.shared.applied.notify_waiters();
@@ -637,7 +639,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
             if batch.len() >= BATCH_ENTRIES_MAX || bytes >= BATCH_BYTES {
                 self.apply_batch(std::mem::take(&mut batch)).await?;
                 bytes = 0;
-                // Heartbeats may wait for this thread.
+                // Yields, because heartbeats may be waiting for this thread.
                 tokio::task::yield_now().await;
             }
         }

@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A log with writes of at least this duration is slow: longer than the pause between two writes.
+/// A log is slow if its writes take at least this long, which is longer than the pause between two
+/// writes.
 const SLOW: Duration = Duration::from_micros(500);
 
-/// The right to send an entry. Clones share it.
+/// A gate that each entry passes before it is sent to Raft. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Turn(Arc<Inner>);
+pub struct WriteGate(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -24,33 +25,33 @@ struct Inner {
     free: Notify,
 }
 
-/// An entry's turn. It ends when the log has written the entry, or when this is dropped.
+/// An entry's permit. It ends when the log has written the entry, or when this is dropped.
 #[derive(Debug)]
-pub struct Taken {
-    turn: Turn,
+pub struct GatePermit {
+    gate: WriteGate,
     /// 0: the log was fast, and no other entry has to wait.
     number: u64,
 }
 
-impl Turn {
+impl WriteGate {
     /// Whether the last write was slow.
     pub fn is_slow(&self) -> bool {
         self.0.slow.load(Ordering::Relaxed)
     }
 
-    /// Takes the turn if it is free.
-    pub fn try_take(&self) -> Option<Taken> {
+    /// Takes a permit, unless the log is slow and another entry has one.
+    pub fn try_take(&self) -> Option<GatePermit> {
         let inner = &self.0;
         if !self.is_slow() {
-            return Some(Taken { turn: self.clone(), number: 0 });
+            return Some(GatePermit { gate: self.clone(), number: 0 });
         }
         let number = inner.last.fetch_add(1, Ordering::Relaxed) + 1;
         let free = inner.current.compare_exchange(0, number, Ordering::AcqRel, Ordering::Relaxed);
-        free.is_ok().then(|| Taken { turn: self.clone(), number })
+        free.is_ok().then(|| GatePermit { gate: self.clone(), number })
     }
 
-    /// Waits until the turn is free, and takes it.
-    pub async fn take(&self) -> Taken {
+    /// Waits for a permit, and takes it.
+    pub async fn take(&self) -> GatePermit {
         loop {
             let freed = self.0.free.notified();
             if let Some(taken) = self.try_take() {
@@ -69,9 +70,9 @@ impl Turn {
     }
 }
 
-impl Drop for Taken {
+impl Drop for GatePermit {
     fn drop(&mut self) {
-        let Self { turn: Turn(inner), number } = self;
+        let Self { gate: WriteGate(inner), number } = self;
         let ended = |n| inner.current.compare_exchange(n, 0, Ordering::AcqRel, Ordering::Relaxed);
         if *number != 0 && ended(*number).is_ok() {
             inner.free.notify_one();
@@ -85,27 +86,27 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_log_takes_one_entry_at_a_time() {
-        let turn = Turn::default();
-        let (a, b) = (turn.try_take(), turn.try_take());
+        let gate = WriteGate::default();
+        let (a, b) = (gate.try_take(), gate.try_take());
         assert!(a.is_some() && b.is_some(), "a log counts as fast until a slow write");
-        turn.written(SLOW);
-        let first = turn.try_take().expect("free");
+        gate.written(SLOW);
+        let first = gate.try_take().expect("free");
         drop((a, b));
-        assert!(turn.try_take().is_none(), "dropping those doesn't end this turn");
+        assert!(gate.try_take().is_none(), "dropping those doesn't end this permit");
         let waiting = tokio::spawn({
-            let turn = turn.clone();
-            async move { turn.take().await }
+            let gate = gate.clone();
+            async move { gate.take().await }
         });
         tokio::task::yield_now().await;
-        turn.written(SLOW);
+        gate.written(SLOW);
         let second = waiting.await.expect("no panic");
         drop(first);
-        assert!(turn.try_take().is_none(), "the first had ended already");
+        assert!(gate.try_take().is_none(), "the first had ended already");
         // Raft refused or dropped this entry, so it was never written.
         drop(second);
-        let third = turn.take().await;
-        turn.written(Duration::ZERO);
-        assert!(turn.try_take().is_some() && turn.try_take().is_some(), "fast again");
+        let third = gate.take().await;
+        gate.written(Duration::ZERO);
+        assert!(gate.try_take().is_some() && gate.try_take().is_some(), "fast again");
         drop(third);
     }
 }

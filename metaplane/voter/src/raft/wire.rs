@@ -26,7 +26,7 @@ pub enum Message {
     Vote(VoteRequest<TypeConfig>),
     /// Asks whether the receiver would vote for the sender.
     PreVote(VoteRequest<TypeConfig>),
-    /// The leader hands over its lead.
+    /// The leader hands over its leadership.
     Transfer {
         /// The leader's vote.
         vote: Vote,

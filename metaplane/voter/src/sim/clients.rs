@@ -3,7 +3,7 @@
 //! change happens once. Clients also read each other's directories.
 
 use super::seen::Known;
-use super::world::{Break, Life, World};
+use super::world::{Break, Process, World};
 use crate::raft::kv::Reader as View;
 use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::{ClusterId, Incarnation, InodeId, Sequence, SessionId};
@@ -16,18 +16,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The number of the first client as an end of the network.
+/// The network endpoint of the first client.
 const END: u64 = 1000;
 
 pub(super) struct Client {
     world: Arc<World>,
     id: u64,
     session: SessionId,
-    /// The sequence of its last change.
+    /// The sequence of the client's last change.
     sequence: u64,
-    /// Its directory.
+    /// The client's own directory.
     dir: InodeId,
-    /// Number of entries that it has made and keeps there.
+    /// The number of entries that the client has made there and keeps.
     entries: u64,
     /// The voter that gets the next request.
     target: u64,
@@ -40,8 +40,8 @@ fn entry(number: u64) -> Vec<u8> {
     format!("a{number:06}").into_bytes()
 }
 
-/// The number of applied commands, and the last entry up to which a directory has all from `from`
-/// on.
+/// Returns the number of applied commands, and the highest number up to which a directory has all
+/// entries from `from` on.
 fn seen_of(r: &Reader<'_>, dir: InodeId, from: u64) -> (u64, u64) {
     let page = r.entries(dir, &entry(from.saturating_sub(1)), PAGE).unwrap_or_default();
     let there = (from.max(1)..).zip(&page).take_while(|(n, (name, _))| *name == entry(*n));
@@ -50,13 +50,17 @@ fn seen_of(r: &Reader<'_>, dir: InodeId, from: u64) -> (u64, u64) {
 
 /// The result of [`seen_of`] for a client's directory, read at a voter.
 async fn entries(
-    life: Arc<Life>,
+    process: Arc<Process>,
     dir: InodeId,
     from: u64,
     unconfirmed: bool,
 ) -> Result<(u64, u64), ProposeError> {
-    let look = move |_: &View<'_>, r: Reader<'_>| seen_of(&r, dir, from);
-    if unconfirmed { life.voter.peek(look) } else { life.voter.read(look).await }
+    let check_voters = move |_: &View<'_>, r: Reader<'_>| seen_of(&r, dir, from);
+    if unconfirmed {
+        process.voter.peek(check_voters)
+    } else {
+        process.voter.read(check_voters).await
+    }
 }
 
 impl Client {
@@ -72,57 +76,58 @@ impl Client {
         }
     }
 
-    fn dice(&self) -> &super::dice::Dice {
-        &self.world.dice
+    fn rng(&self) -> &super::dice::SimRng {
+        &self.world.rng
     }
 
     /// The voter that gets the next request, or another one if that is down.
-    fn somebody(&mut self) -> Option<Arc<Life>> {
-        if let Some(life) = self.world.life(self.target) {
-            return Some(life);
+    fn next_voter(&mut self) -> Option<Arc<Process>> {
+        if let Some(process) = self.world.process(self.target) {
+            return Some(process);
         }
-        let lives = self.world.lives();
-        let life = self.dice().pick(&lives)?;
-        self.target = life.id;
-        Some(life)
+        let processes = self.world.processes();
+        let process = self.rng().pick(&processes)?;
+        self.target = process.id;
+        Some(process)
     }
 
-    fn look_elsewhere(&mut self, hint: Option<&str>) {
+    fn try_another_voter(&mut self, hint: Option<&str>) {
         let hinted = hint.and_then(|h| h.strip_prefix("voter")?.strip_suffix(":1")?.parse().ok());
-        match hinted.filter(|_| self.dice().chance(0.8)) {
+        match hinted.filter(|_| self.rng().chance(0.8)) {
             Some(id) => self.target = id,
             None => {
-                let lives = self.world.lives();
-                self.target = self.dice().pick(&lives).map_or(self.target, |l| l.id);
+                let processes = self.world.processes();
+                self.target = self.rng().pick(&processes).map_or(self.target, |l| l.id);
             }
         }
     }
 
     /// One attempt. `None`: there was no reply, or one without a result.
-    async fn attempt<T, F>(&mut self, does: impl Fn(&Arc<Life>) -> F) -> Option<T>
+    async fn attempt<T, F>(&mut self, does: impl Fn(&Arc<Process>) -> F) -> Option<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, ProposeError>> + Send + 'static,
     {
-        let Some(life) = self.somebody() else {
+        let Some(process) = self.next_voter() else {
             tokio::time::sleep(Duration::from_millis(20)).await;
             return None;
         };
-        let patience = Duration::from_millis(self.dice().between(50, 900));
+        let timeout = Duration::from_millis(self.rng().between(50, 900));
         let world = Arc::clone(&self.world);
-        let exchange = world.net.exchange(&world, (END + self.id, life.id), &life, || does(&life));
-        match tokio::time::timeout(patience, exchange).await {
+        let exchange =
+            world.net.exchange(&world, END + self.id, process.id, &process, || does(&process));
+        match tokio::time::timeout(timeout, exchange).await {
             Ok(Some(Ok(answer))) => Some(answer),
             Ok(Some(Err(ProposeError::NotLeader(hint)))) => {
-                self.look_elsewhere(hint.as_deref());
-                tokio::time::sleep(Duration::from_millis(self.dice().below(30))).await;
+                self.try_another_voter(hint.as_deref());
+                tokio::time::sleep(Duration::from_millis(self.rng().below(30))).await;
                 None
             }
             // The voter is gone or didn't reply. The command may have been executed.
             _ => {
                 self.world.count("unanswered requests");
-                self.look_elsewhere(None);
-                tokio::time::sleep(Duration::from_millis(self.dice().below(30))).await;
+                self.try_another_voter(None);
+                tokio::time::sleep(Duration::from_millis(self.rng().below(30))).await;
                 None
             }
         }
@@ -131,9 +136,9 @@ impl Client {
     async fn submit(&mut self, command: impl Fn(u64) -> Command) -> CommandReply {
         loop {
             let next = command(self.sequence);
-            let answer = self.attempt(|life| {
-                let (life, command) = (Arc::clone(life), next.clone());
-                async move { life.voter.submit(command).await }
+            let answer = self.attempt(|process| {
+                let (process, command) = (Arc::clone(process), next.clone());
+                async move { process.voter.submit(command).await }
             });
             if let Some(reply) = answer.await {
                 return reply;
@@ -174,7 +179,7 @@ impl Client {
         match self.change(Op::Mkdir { parent, name, mode, uid, gid }).await? {
             OpOutcome::Attr(attr) => {
                 let made = self.world.seen().made(known, attr.ctime.0);
-                self.wrong(made);
+                self.report_violation(made);
                 Some(attr.inode)
             }
             other => {
@@ -188,7 +193,7 @@ impl Client {
         self.world.seen().begin(self.id)
     }
 
-    fn wrong(&self, found: Result<(), String>) {
+    fn report_violation(&self, found: Result<(), String>) {
         if let Err(why) = found {
             self.world.fail(format!("client {}: {why}", self.id));
         }
@@ -218,7 +223,7 @@ impl Client {
 
     /// Reads a client's directory, and checks which entries from `from` on exist.
     async fn read(&mut self, of: u64, dir: InodeId, from: u64) {
-        let applied = self.world.lives().iter().map(|l| l.sequence()).max().unwrap_or(0);
+        let applied = self.world.processes().iter().map(|l| l.sequence()).max().unwrap_or(0);
         let known = {
             let mut seen = self.world.seen();
             seen.applied(applied);
@@ -226,16 +231,16 @@ impl Client {
         };
         let unconfirmed = self.world.broken == Some(Break::Reads);
         loop {
-            if unconfirmed && self.somebody().is_none_or(|l| l.leads().is_none()) {
-                self.look_elsewhere(None);
+            if unconfirmed && self.next_voter().is_none_or(|l| l.leads().is_none()) {
+                self.try_another_voter(None);
                 tokio::time::sleep(Duration::from_millis(5)).await;
                 continue;
             }
-            let read = self.attempt(|life| entries(Arc::clone(life), dir, from, unconfirmed));
+            let read = self.attempt(|process| entries(Arc::clone(process), dir, from, unconfirmed));
             if let Some((sequence, last)) = read.await {
                 self.world.count("reads");
-                let found = self.world.seen().read(known, of, (sequence, last));
-                self.wrong(found);
+                let found = self.world.seen().read(known, of, sequence, last);
+                self.report_violation(found);
                 return;
             }
         }
@@ -251,7 +256,7 @@ impl Client {
         all().push((self.id, self.dir));
         let (name, other): (Vec<u8>, Vec<u8>) = (b"m".to_vec(), b"n".to_vec());
         let mut step = 0;
-        while !self.world.calm.load(Ordering::SeqCst) && self.world.failure().is_none() {
+        while !self.world.faults_ended.load(Ordering::SeqCst) && self.world.failure().is_none() {
             let dir = self.dir;
             step += 1;
             match step % 9 {
@@ -270,7 +275,7 @@ impl Client {
                 6 => drop(self.change(Op::Rmdir { parent: dir, name: other.clone() }).await),
                 0 | 3 | 5 | 7 => {
                     let whose = all().clone();
-                    if let Some((of, dir)) = self.dice().pick(&whose) {
+                    if let Some((of, dir)) = self.rng().pick(&whose) {
                         let from = self.world.seen().made_by(of);
                         self.read(of, dir, from).await;
                     }
@@ -284,8 +289,8 @@ impl Client {
                     }
                 }
             }
-            let think = if self.dice().chance(0.2) { 200 } else { 20 };
-            tokio::time::sleep(Duration::from_millis(self.dice().below(think))).await;
+            let think = if self.rng().chance(0.2) { 200 } else { 20 };
+            tokio::time::sleep(Duration::from_millis(self.rng().below(think))).await;
         }
         let (id, dir) = (self.id, self.dir);
         self.read(id, dir, 1).await;

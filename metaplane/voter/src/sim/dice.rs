@@ -10,15 +10,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A shared random generator.
 #[derive(Clone)]
-pub(super) struct Dice(Arc<Mutex<(SmallRng, u64)>>);
+pub(super) struct SimRng(Arc<Mutex<(SmallRng, u64)>>);
 
-impl Debug for Dice {
+impl Debug for SimRng {
     fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Dice")
+        f.write_str("SimRng")
     }
 }
 
-impl Dice {
+impl SimRng {
     pub(super) fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new((SmallRng::seed_from_u64(seed), seed))))
     }

@@ -3,9 +3,9 @@
 //! The power fails between two operations or within one. That one then has happened in part and
 //! returns an error, as do all operations after it.
 //!
-//! A [`Lie`] breaks one of the disk's promises, to test whether the simulation detects that.
+//! A [`DiskDefect`] breaks one of the disk's promises, to test whether the simulation detects that.
 
-use super::dice::Dice;
+use super::dice::SimRng;
 use crate::raft::disk::{Disk, DiskFile, Open};
 use redb::{Database, DatabaseError, StorageBackend};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ const SECTOR: u64 = 512;
 
 /// A promise that the disk breaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lie {
+pub(super) enum DiskDefect {
     /// Synced parts of the log are lost.
     Log,
     /// A synced vote is lost.
@@ -32,7 +32,7 @@ pub(super) enum Lie {
     StateAndSnapshot,
 }
 
-impl Lie {
+impl DiskDefect {
     fn is_about(self, path: &Path) -> bool {
         let ends = |with: &str| path.to_string_lossy().ends_with(with);
         match self {
@@ -85,24 +85,24 @@ impl Content {
     }
 
     /// Keeps what was synced and a part of the rest. Returns `true` if a write was torn.
-    fn lose_power(&mut self, dice: &Dice) -> bool {
+    fn lose_power(&mut self, rng: &SimRng) -> bool {
         let mut torn = false;
         // Between two syncs, a database writes its pages in an order that differs from run to run.
         self.since.sort_by_key(|(at, change)| (matches!(change, Change::Write(_)), *at));
         for (at, change) in std::mem::take(&mut self.since) {
             let Change::Write(bytes) = change else {
-                if dice.chance(0.5) {
+                if rng.chance(0.5) {
                     self.synced.resize(at as usize, 0);
                 }
                 continue;
             };
             // Mostly all or nothing. Otherwise each sector by itself.
-            let odds = [0.0, 0.0, 1.0, 0.5, 0.9][dice.below(5) as usize];
+            let odds = [0.0, 0.0, 1.0, 0.5, 0.9][rng.below(5) as usize];
             let (mut from, end) = (at, at + bytes.len() as u64);
             let mut kept = 0;
             while from < end {
                 let to = ((from / SECTOR + 1) * SECTOR).min(end);
-                if odds == 1.0 || odds > 0.0 && dice.chance(odds) {
+                if odds == 1.0 || odds > 0.0 && rng.chance(odds) {
                     write(&mut self.synced, from, &bytes[(from - at) as usize..(to - at) as usize]);
                     kept += to - from;
                 }
@@ -133,7 +133,7 @@ impl Entry {
 
 /// The content of the device.
 #[derive(Debug, Default)]
-struct Platter {
+struct DeviceContent {
     files: BTreeMap<u64, Content>,
     next: u64,
     dirs: BTreeSet<PathBuf>,
@@ -143,7 +143,7 @@ struct Platter {
     since: Vec<(PathBuf, Vec<Entry>)>,
 }
 
-impl Platter {
+impl DeviceContent {
     fn change(&mut self, dir: &Path, entries: Vec<Entry>) {
         entries.iter().for_each(|e| e.apply(&mut self.names));
         self.since.push((dir.to_owned(), entries));
@@ -154,26 +154,28 @@ impl Platter {
     }
 }
 
-/// A device. It survives the lives of its node.
+/// A device. It survives the restarts of its node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Device(Arc<Mutex<Platter>>);
+pub(super) struct Device(Arc<Mutex<DeviceContent>>);
 
 impl Device {
-    fn lock(&self) -> MutexGuard<'_, Platter> {
+    fn lock(&self) -> MutexGuard<'_, DeviceContent> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Leaves the content as after a power failure. Returns the number of torn writes.
-    pub(super) fn lose_power(&self, dice: &Dice, lie: Option<Lie>) -> u64 {
+    pub(super) fn lose_power(&self, rng: &SimRng, defect: Option<DiskDefect>) -> u64 {
         let platter = &mut *self.lock();
         let mut stopped = BTreeSet::new();
         for (dir, entries) in std::mem::take(&mut platter.since) {
             // A journal of names keeps their order.
             let lied = |e: &Entry| match e {
-                Entry::Set(path, _) => lie.is_some_and(|l| l != Lie::Log && l.is_about(path)),
+                Entry::Set(path, _) => {
+                    defect.is_some_and(|l| l != DiskDefect::Log && l.is_about(path))
+                }
                 Entry::Gone(_) => false,
             };
-            if stopped.contains(&dir) || dice.chance(0.5) || entries.iter().any(lied) {
+            if stopped.contains(&dir) || rng.chance(0.5) || entries.iter().any(lied) {
                 stopped.insert(dir);
             } else {
                 entries.iter().for_each(|e| e.apply(&mut platter.synced_names));
@@ -182,12 +184,12 @@ impl Device {
         platter.names = platter.synced_names.clone();
         let kept: BTreeSet<u64> = platter.names.values().copied().collect();
         platter.files.retain(|file, _| kept.contains(file));
-        platter.files.values_mut().map(|f| u64::from(f.lose_power(dice))).sum()
+        platter.files.values_mut().map(|f| u64::from(f.lose_power(rng))).sum()
     }
 
     /// Deletes everything.
     pub(super) fn wipe(&self) {
-        *self.lock() = Platter::default();
+        *self.lock() = DeviceContent::default();
     }
 
     /// Removes a directory's files.
@@ -198,7 +200,7 @@ impl Device {
     }
 }
 
-/// The power of one life of a node.
+/// The power supply of a node, from one start to the next crash.
 #[derive(Debug)]
 pub(super) struct Power {
     on: AtomicBool,
@@ -245,13 +247,13 @@ fn absent(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("no {}", path.display()))
 }
 
-/// The device, as used by one life of a node.
+/// The device, as one process of a node uses it.
 #[derive(Clone, Debug)]
 pub(super) struct SimDisk {
     pub(super) device: Device,
     pub(super) power: Arc<Power>,
-    pub(super) dice: Dice,
-    pub(super) lie: Option<Lie>,
+    pub(super) rng: SimRng,
+    pub(super) defect: Option<DiskDefect>,
     /// Whether writes can bypass the cache.
     pub(super) direct: bool,
     /// Whether the disk says that it is at its reserve. No write fails for that.
@@ -263,14 +265,17 @@ pub(super) struct SimDisk {
 impl SimDisk {
     /// Does an operation if there is power. If the power fails within it, the operation still
     /// happens, but unsynced.
-    fn operation<T>(&self, does: impl FnOnce(&mut Platter) -> io::Result<T>) -> io::Result<T> {
+    fn operation<T>(
+        &self,
+        does: impl FnOnce(&mut DeviceContent) -> io::Result<T>,
+    ) -> io::Result<T> {
         let survives = self.power.spend()?;
         let done = does(&mut self.device.lock());
         if survives { done } else { Err(gone()) }
     }
 
-    /// The same for a sync. If the power fails within it, the sync doesn't happen.
-    fn barrier(&self, does: impl FnOnce(&mut Platter)) -> io::Result<()> {
+    /// Does a sync if there is power. If the power fails within it, the sync doesn't happen.
+    fn barrier(&self, does: impl FnOnce(&mut DeviceContent)) -> io::Result<()> {
         if !self.power.spend()? {
             return Err(gone());
         }
@@ -293,7 +298,7 @@ impl SimFile {
     fn make_stable(&self) -> io::Result<()> {
         self.disk.barrier(|p| {
             let lied =
-                self.disk.lie.zip(p.path_of(self.file)).is_some_and(|(l, at)| l.is_about(at));
+                self.disk.defect.zip(p.path_of(self.file)).is_some_and(|(l, at)| l.is_about(at));
             if !lied {
                 p.files.entry(self.file).or_default().sync();
             }
@@ -312,7 +317,7 @@ impl DiskFile for SimFile {
         Ok(())
     }
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        let write = |p: &mut Platter| {
+        let write = |p: &mut DeviceContent| {
             p.files.entry(self.file).or_default().write(at, bytes);
             Ok(())
         };
@@ -430,11 +435,11 @@ impl Disk for SimDisk {
     }
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.barrier(|p| {
-            let lie = self.lie.filter(|l| *l != Lie::Log);
+            let defect = self.defect.filter(|l| *l != DiskDefect::Log);
             let (done, left) =
                 std::mem::take(&mut p.since).into_iter().partition(|(of, entries)| {
                     let lied = |e: &Entry| match e {
-                        Entry::Set(path, _) => lie.is_some_and(|l| l.is_about(path)),
+                        Entry::Set(path, _) => defect.is_some_and(|l| l.is_about(path)),
                         Entry::Gone(_) => false,
                     };
                     of == dir && !entries.iter().any(lied)
@@ -452,10 +457,10 @@ impl Disk for SimDisk {
     fn space(&self, _dir: &Path) -> io::Result<(u64, u64)> {
         Ok((if self.is_short { 200 << 20 } else { 100 << 30 }, 100 << 30))
     }
-    fn takes(&self) -> Option<Duration> {
+    fn simulated_latency(&self) -> Option<Duration> {
         let most = self.slow_ms.load(Ordering::SeqCst).max(1);
         // Mostly quick, so that other operations overtake slow ones.
-        let ms = if self.dice.chance(0.7) { self.dice.below(2) } else { self.dice.below(most) };
+        let ms = if self.rng.chance(0.7) { self.rng.below(2) } else { self.rng.below(most) };
         Some(Duration::from_millis(ms))
     }
 }

@@ -1,8 +1,8 @@
 //! How voters start and end: by a crash, in order, or with the loss of their directories.
 
-use super::disk::{Lie, Power, SimDisk};
+use super::disk::{DiskDefect, Power, SimDisk};
 use super::net::SimDial;
-use super::world::{Break, Life, World, address};
+use super::world::{Break, Process, World, address};
 use crate::VoterConfig;
 use crate::VoterError;
 use crate::environment::Environment;
@@ -20,21 +20,21 @@ impl World {
         let begun = {
             let mut nodes = self.nodes();
             let Some(node) = nodes.get_mut(&id) else { return };
-            if node.out || node.starting || node.life.is_some() {
+            if node.out || node.starting || node.process.is_some() {
                 return;
             }
             node.starting = true;
             let power = Power::new();
             // Sometimes the power fails again while the voter reads its files.
-            if !self.calm.load(Ordering::SeqCst) && self.dice.chance(0.1) {
-                power.cut_after(self.dice.between(1, 60));
+            if !self.faults_ended.load(Ordering::SeqCst) && self.rng.chance(0.1) {
+                power.cut_after(self.rng.between(1, 60));
             }
             let slow_ms = Arc::new(AtomicU64::new(4));
             let disk = SimDisk {
                 device: node.device.clone(),
                 power: Arc::clone(&power),
-                dice: self.dice.clone(),
-                lie: self.lie(),
+                rng: self.rng.clone(),
+                defect: self.defect(),
                 direct: node.direct,
                 is_short: node.is_short,
                 slow_ms: Arc::clone(&slow_ms),
@@ -54,7 +54,7 @@ impl World {
             (node.config.clone(), env, power, slow_ms)
         };
         let world = Arc::clone(self);
-        self.dice.spawn(async move {
+        self.rng.spawn(async move {
             let (config, env, power, slow_ms) = begun;
             let started = Voter::start(&config, &address(id), env).await;
             world.started(id, config, started, power, slow_ms);
@@ -82,24 +82,24 @@ impl World {
                     } else if on {
                         self.fail(format!("voter {id} does not start: {e}"));
                     }
-                    node.device.lose_power(&self.dice, self.lie());
+                    node.device.lose_power(&self.rng, self.defect());
                 }
                 return;
             }
         };
-        let life = Arc::new(Life { id, voter, power, slow_ms });
+        let process = Arc::new(Process { id, voter, power, slow_ms });
         {
             let mut nodes = self.nodes();
             let Some(node) = nodes.get_mut(&id) else { return };
             node.starting = false;
-            node.life = Some(Arc::clone(&life));
+            node.process = Some(Arc::clone(&process));
         }
         self.count("starts");
         self.trace(|| format!("voter {id} runs"));
         let world = Arc::clone(self);
-        self.dice.spawn(async move {
-            if let Err(e) = life.voter.found(&config).await
-                && world.life(id).is_some_and(|l| Arc::ptr_eq(&l, &life))
+        self.rng.spawn(async move {
+            if let Err(e) = process.voter.found(&config).await
+                && world.process(id).is_some_and(|l| Arc::ptr_eq(&l, &process))
             {
                 world.trace(|| format!("voter {id} ends: {e}"));
                 let lost = world.nodes().get(&id).is_some_and(|n| n.lost);
@@ -117,65 +117,65 @@ impl World {
         });
     }
 
-    fn lie(&self) -> Option<Lie> {
+    fn defect(&self) -> Option<DiskDefect> {
         match self.broken {
-            Some(Break::Disk(lie)) => Some(lie),
+            Some(Break::Disk(defect)) => Some(defect),
             _ => None,
         }
     }
 
     /// Cuts a voter's power.
     pub(super) fn crash(self: &Arc<Self>, id: u64) {
-        let life = {
+        let process = {
             let mut nodes = self.nodes();
             let Some(node) = nodes.get_mut(&id) else { return };
-            let Some(life) = node.life.take() else { return };
-            life.power.cut();
-            let torn = node.device.lose_power(&self.dice, self.lie());
+            let Some(process) = node.process.take() else { return };
+            process.power.cut();
+            let torn = node.device.lose_power(&self.rng, self.defect());
             if torn > 0 {
                 self.count("torn writes");
             }
-            life
+            process
         };
         self.count("crashes");
         self.trace(|| format!("voter {id} loses its power"));
         // The rest of its tasks can't change anything any more.
-        self.dice.spawn(async move { life.voter.stop().await });
+        self.rng.spawn(async move { process.voter.stop().await });
     }
 
     /// Stops a voter in order.
     pub(super) async fn stop(self: &Arc<Self>, id: u64) {
-        let Some(life) = self.life(id) else { return };
+        let Some(process) = self.process(id) else { return };
         self.trace(|| format!("voter {id} stops"));
-        life.voter.hand_over().await;
+        process.voter.hand_over().await;
         {
             let mut nodes = self.nodes();
             let Some(node) = nodes.get_mut(&id) else { return };
             // The voter may have crashed and restarted meanwhile.
-            if !node.life.as_ref().is_some_and(|l| Arc::ptr_eq(l, &life)) {
+            if !node.process.as_ref().is_some_and(|l| Arc::ptr_eq(l, &process)) {
                 return;
             }
-            (node.life, node.starting) = (None, true);
+            (node.process, node.starting) = (None, true);
         }
-        life.voter.stop().await;
+        process.voter.stop().await;
         if let Some(node) = self.nodes().get_mut(&id) {
             node.starting = false;
-            if life.power.is_on() {
+            if process.power.is_on() {
                 self.count("orderly stops");
             } else {
-                node.device.lose_power(&self.dice, self.lie());
+                node.device.lose_power(&self.rng, self.defect());
             }
         }
-        life.power.cut();
+        process.power.cut();
     }
 
     /// Deletes a voter's directory, or only its log.
     pub(super) fn lose(self: &Arc<Self>, id: u64) {
         self.crash(id);
-        if self.life(id).is_some() {
+        if self.process(id).is_some() {
             return;
         }
-        let whole = self.dice.chance(0.6);
+        let whole = self.rng.chance(0.6);
         let (device, identity, disk) = {
             let mut nodes = self.nodes();
             let Some(node) = nodes.get_mut(&id) else { return };
@@ -183,8 +183,8 @@ impl World {
             let disk = SimDisk {
                 device: node.device.clone(),
                 power: Power::new(),
-                dice: self.dice.clone(),
-                lie: None,
+                rng: self.rng.clone(),
+                defect: None,
                 direct: false,
                 is_short: false,
                 slow_ms: Arc::default(),

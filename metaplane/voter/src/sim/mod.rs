@@ -3,7 +3,13 @@
 //! simulated network and simulated time. Checks I1 and I7 for metadata, and PROTOCOL R20.
 //!
 //! One thread runs all voters of a group, and time advances when all tasks wait. A seed replays its
-//! run exactly: all randomness, including openraft's, comes from the seed (`dice`).
+//! run exactly: all randomness, including openraft's, comes from it (`rng.rs`, `runtime.rs`). One
+//! run:
+//!
+//! 1. `world.rs` makes the nodes, and `processes.rs` starts a voter on each.
+//! 2. A client (`clients.rs`) sends a change through `net.rs`. The voters write it to `disk.rs`.
+//! 3. Meanwhile `faults.rs` crashes voters, cuts links and changes the membership.
+//! 4. `seen.rs` checks each reply against all that was known before the request.
 //!
 //! The checks: each acknowledged change happened exactly once, in an order that agrees with what
 //! was known when it began. Reads see everything that any voter was known to have applied. Voters
@@ -11,6 +17,7 @@
 //! and no voter refuses its own directory. After the faults, all clients soon get replies. Not
 //! simulated: threads, TCP, and the leader's loops. A pause delays a node's messages and disk, but
 //! not its timers. Clocks of different speeds are simulated by timeouts of different lengths.
+//! `silence.rs` and `slow_links.rs` are fixed scenarios.
 //!
 //! To print the steps of one seed: `EBB_SIM_TRACE=1 EBB_SEED=7 cargo test -p ebb-voter --lib
 //! sim::groups -- --nocapture`.
@@ -28,7 +35,7 @@ mod troubles;
 mod world;
 
 use clients::Client;
-use disk::Lie;
+use disk::DiskDefect;
 use ebb_dataplane_protocol::seeds::{is_long_form, seeds_by_form};
 use runtime::Seeded;
 use std::collections::BTreeMap;
@@ -39,7 +46,7 @@ use tokio::time::Instant;
 use world::{Break, World};
 
 /// After the faults end, all requests get their replies within this time.
-const CALM_MAX: Duration = Duration::from_secs(60);
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The events that must occur in a run of many seeds.
 const EVENTS: [&str; 24] = [
@@ -85,37 +92,37 @@ fn run(seed: u64, broken: Option<Break>) -> Result<Run, String> {
 
 async fn play(seed: u64, broken: Option<Break>) -> Result<Run, String> {
     let world = World::new(seed, broken);
-    let mut around = vec![world.dice.spawn(Arc::clone(&world).watch())];
+    let mut around = vec![world.rng.spawn(Arc::clone(&world).watch())];
     let ids: Vec<u64> = world.nodes().keys().copied().collect();
     ids.iter().for_each(|id| world.start(*id));
     let dirs = Arc::new(Mutex::default());
-    let clients = world.dice.between(2, 4);
+    let clients = world.rng.between(2, 4);
     let clients: Vec<_> = (0..clients)
-        .map(|id| world.dice.spawn(Client::new(&world, id).run(Arc::clone(&dirs))))
+        .map(|id| world.rng.spawn(Client::new(&world, id).run(Arc::clone(&dirs))))
         .collect();
     // The group is founded before the first fault.
-    tokio::time::sleep(Duration::from_millis(world.dice.between(100, 2000))).await;
-    around.push(world.dice.spawn(Arc::clone(&world).troubles()));
-    around.push(world.dice.spawn(Arc::clone(&world).revive()));
-    around.push(world.dice.spawn(Arc::clone(&world).members()));
-    let end = Instant::now() + Duration::from_millis(world.dice.between(1000, 5000));
+    tokio::time::sleep(Duration::from_millis(world.rng.between(100, 2000))).await;
+    around.push(world.rng.spawn(Arc::clone(&world).inject_faults()));
+    around.push(world.rng.spawn(Arc::clone(&world).revive()));
+    around.push(world.rng.spawn(Arc::clone(&world).members()));
+    let end = Instant::now() + Duration::from_millis(world.rng.between(1000, 5000));
     while Instant::now() < end && world.failure().is_none() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    world.calm.store(true, Ordering::SeqCst);
+    world.faults_ended.store(true, Ordering::SeqCst);
     world.clear();
     world.trace(|| "calm".to_owned());
-    let calm = Instant::now();
+    let faults_ended = Instant::now();
     let done = || clients.iter().all(|c| c.is_finished()) && world.agree();
     while !done() && world.failure().is_none() {
         // Voters with a scheduled crash still crash now.
         world.clear();
-        if calm.elapsed() > CALM_MAX {
+        if faults_ended.elapsed() > RECOVERY_TIME_MAX {
             world.fail(format!("clients without a reply, or voters behind: {}", world.state()));
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    world.look(true);
+    world.check_voters(true);
     around.iter().for_each(|task| task.abort());
     if let Some(why) = world.failure() {
         return Err(why);
@@ -123,7 +130,7 @@ async fn play(seed: u64, broken: Option<Break>) -> Result<Run, String> {
     for client in clients {
         client.await.map_err(|e| e.to_string())?;
     }
-    Ok(Run { tally: world.tally(), trace: world.dice.trace() })
+    Ok(Run { tally: world.tally(), trace: world.rng.trace() })
 }
 
 /// Adds the events of a run.
@@ -177,9 +184,9 @@ fn a_seed_replays_its_run_exactly() {
 #[test]
 fn every_rule_that_is_taken_out_is_missed() {
     let rules = [
-        Break::Disk(Lie::Log),
-        Break::Disk(Lie::Vote),
-        Break::Disk(Lie::StateAndSnapshot),
+        Break::Disk(DiskDefect::Log),
+        Break::Disk(DiskDefect::Vote),
+        Break::Disk(DiskDefect::StateAndSnapshot),
         Break::Replies,
         Break::Reads,
         Break::Lost,
@@ -191,20 +198,21 @@ fn every_rule_that_is_taken_out_is_missed() {
     }
 }
 
-/// The log begins after both, so one of them is enough to continue.
+/// The log begins after the position of both the state and the snapshot, so one of them is enough
+/// to continue.
 #[test]
 fn a_state_or_a_snapshot_may_be_lost_but_not_both() {
-    for lie in [Lie::State, Lie::Snapshot] {
+    for defect in [DiskDefect::State, DiskDefect::Snapshot] {
         for seed in 0..40 {
-            if let Err(why) = run(seed, Some(Break::Disk(lie))) {
-                panic!("seed {seed} without {lie:?}: {why}");
+            if let Err(why) = run(seed, Some(Break::Disk(defect))) {
+                panic!("seed {seed} without {defect:?}: {why}");
             }
         }
     }
 }
 
 /// Each of these seeds failed with a defect that has been fixed.
-const MENDED: [u64; 9] = [
+const REGRESSION_SEEDS: [u64; 9] = [
     // A restarted leader continued in its old term. There it didn't know what it had committed, and
     // its reads missed that.
     6, 16, 21, //
@@ -216,8 +224,8 @@ const MENDED: [u64; 9] = [
 ];
 
 #[test]
-fn seeds_that_found_a_defect_stay_mended() {
-    for seed in MENDED {
+fn seeds_that_found_a_defect_still_pass() {
+    for seed in REGRESSION_SEEDS {
         if let Err(why) = run(seed, None) {
             panic!("seed {seed}: {why}");
         }

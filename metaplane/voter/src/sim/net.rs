@@ -2,9 +2,9 @@
 //! paused nodes. Messages may overtake each other. A request whose reply is lost has been executed.
 //! A [`Link`] with little bandwidth has one queue for all connections, and drops nothing.
 
-use super::dice::Dice;
-use super::world::{Life, World};
-use crate::raft::dial::{Dial, Line};
+use super::dice::SimRng;
+use super::world::{Process, World};
+use crate::raft::dial::{Dial, VoterLink};
 use crate::raft::wire::{self, Message};
 use bytes::Bytes;
 use ebb_dataplane_protocol::{Header, Status};
@@ -47,7 +47,7 @@ fn enqueue(queues: &Mutex<BTreeMap<u64, Queue>>, end: u64, bytes: u64, per_ms: u
 
 /// The present state of the network. An end is a voter's id. Clients have larger numbers.
 #[derive(Debug)]
-pub(super) struct Weather {
+pub(super) struct NetworkFaults {
     /// Cut links: from, to.
     pub(super) cut: BTreeSet<(u64, u64)>,
     pub(super) loss: f64,
@@ -62,7 +62,7 @@ pub(super) struct Weather {
     pub(super) narrow: BTreeMap<u64, u64>,
 }
 
-impl Default for Weather {
+impl Default for NetworkFaults {
     fn default() -> Self {
         let (cut, still) = (BTreeSet::new(), BTreeMap::new());
         let (links, narrow) = (BTreeMap::new(), BTreeMap::new());
@@ -71,23 +71,23 @@ impl Default for Weather {
 }
 
 pub(super) struct Net {
-    dice: Dice,
-    weather: Mutex<Weather>,
+    rng: SimRng,
+    faults: Mutex<NetworkFaults>,
     sending: Mutex<BTreeMap<u64, Queue>>,
     receiving: Mutex<BTreeMap<u64, Queue>>,
 }
 
 impl Net {
-    pub(super) fn new(dice: Dice) -> Self {
+    pub(super) fn new(rng: SimRng) -> Self {
         Self {
-            dice,
-            weather: Mutex::default(),
+            rng,
+            faults: Mutex::default(),
             sending: Mutex::default(),
             receiving: Mutex::default(),
         }
     }
-    pub(super) fn weather(&self) -> MutexGuard<'_, Weather> {
-        self.weather.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn faults(&self) -> MutexGuard<'_, NetworkFaults> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The bytes that a voter has sent on a link with limits.
@@ -98,12 +98,12 @@ impl Net {
 
     /// Waits until the links have carried a message from one voter to another.
     async fn carry(&self, from: u64, to: u64, bytes: usize) {
-        let link = self.weather().links.get(&from).copied();
+        let link = self.faults().links.get(&from).copied();
         if let Some(link) = link {
             let sent = enqueue(&self.sending, from, bytes as u64, link.bytes_per_ms);
             tokio::time::sleep_until(sent + Duration::from_millis(link.latency_ms)).await;
         }
-        let narrow = self.weather().narrow.get(&to).copied();
+        let narrow = self.faults().narrow.get(&to).copied();
         if let Some(per_ms) = narrow {
             tokio::time::sleep_until(enqueue(&self.receiving, to, bytes as u64, per_ms)).await;
         }
@@ -111,7 +111,7 @@ impl Net {
 
     async fn wake(&self, end: u64) {
         loop {
-            let until = self.weather().still.get(&end).copied().filter(|at| *at > Instant::now());
+            let until = self.faults().still.get(&end).copied().filter(|at| *at > Instant::now());
             let Some(until) = until else { return };
             tokio::time::sleep_until(until).await;
         }
@@ -121,13 +121,13 @@ impl Net {
     async fn hop(&self, world: &World, from: u64, to: u64) {
         self.wake(from).await;
         let (lost, ms) = {
-            let w = self.weather();
+            let w = self.faults();
             // Some messages take much longer than others.
-            let most = if self.dice.chance(0.05) { w.delay_ms * 8 } else { w.delay_ms };
-            (w.cut.contains(&(from, to)) || self.dice.chance(w.loss), self.dice.below(most + 1))
+            let most = if self.rng.chance(0.05) { w.delay_ms * 8 } else { w.delay_ms };
+            (w.cut.contains(&(from, to)) || self.rng.chance(w.loss), self.rng.below(most + 1))
         };
         tokio::time::sleep(Duration::from_millis(ms)).await;
-        if lost || self.weather().cut.contains(&(from, to)) {
+        if lost || self.faults().cut.contains(&(from, to)) {
             world.count("lost messages");
             std::future::pending::<()>().await;
         }
@@ -139,8 +139,9 @@ impl Net {
     pub(super) async fn exchange<T, F>(
         &self,
         world: &Arc<World>,
-        (from, to): (u64, u64),
-        there: &Arc<Life>,
+        from: u64,
+        to: u64,
+        there: &Arc<Process>,
         does: impl Fn() -> F,
     ) -> Option<T>
     where
@@ -148,14 +149,14 @@ impl Net {
         F: Future<Output = T> + Send + 'static,
     {
         self.hop(world, from, to).await;
-        let odds = self.weather().duplicates;
-        if self.dice.chance(odds) {
+        let odds = self.faults().duplicates;
+        if self.rng.chance(odds) {
             world.count("duplicates");
-            let (late, ms) = (does(), self.dice.below(400));
-            let life = Arc::clone(there);
-            self.dice.spawn(async move {
+            let (late, ms) = (does(), self.rng.below(400));
+            let process = Arc::clone(there);
+            self.rng.spawn(async move {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
-                if life.power.is_on() {
+                if process.power.is_on() {
                     late.await;
                 }
             });
@@ -164,11 +165,11 @@ impl Net {
             return None;
         }
         let (answer, answered) = oneshot::channel();
-        let (work, life) = (does(), Arc::clone(there));
-        self.dice.spawn(async move {
+        let (work, process) = (does(), Arc::clone(there));
+        self.rng.spawn(async move {
             let done = work.await;
             // A node without power sends no reply.
-            if life.power.is_on() {
+            if process.power.is_on() {
                 drop(answer.send(done));
             }
         });
@@ -178,7 +179,7 @@ impl Net {
     }
 }
 
-/// The connections of one life of a voter to others.
+/// The connections of one process of a voter to others.
 pub(super) struct SimDial {
     pub(super) world: Weak<World>,
     pub(super) id: u64,
@@ -190,7 +191,7 @@ struct SimLine {
     from: u64,
     power: Arc<super::disk::Power>,
     address: String,
-    there: Arc<Life>,
+    there: Arc<Process>,
 }
 
 fn no_way(address: &str) -> RpcError {
@@ -203,10 +204,10 @@ impl Dial for SimDial {
         &'a self,
         address: &'a str,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Arc<dyn Line>, RpcError>> {
+    ) -> BoxFuture<'a, Result<Arc<dyn VoterLink>, RpcError>> {
         async move {
             let world = self.world.upgrade().ok_or_else(|| no_way(address))?;
-            let there = world.life_at(address);
+            let there = world.process_at(address);
             let to = there.as_ref().map_or(0, |l| l.id);
             let way = async {
                 for _ in 0..HANDSHAKE_ROUND_TRIPS {
@@ -221,13 +222,14 @@ impl Dial for SimDial {
             let there = there.filter(|l| l.power.is_on()).ok_or_else(|| no_way(address))?;
             let (world, power) = (self.world.clone(), Arc::clone(&self.power));
             let address = address.to_owned();
-            Ok(Arc::new(SimLine { world, from: self.id, power, address, there }) as Arc<dyn Line>)
+            Ok(Arc::new(SimLine { world, from: self.id, power, address, there })
+                as Arc<dyn VoterLink>)
         }
         .boxed()
     }
 }
 
-impl Line for SimLine {
+impl VoterLink for SimLine {
     fn call(
         &self,
         header: Header,
@@ -258,17 +260,17 @@ impl Line for SimLine {
             };
             let bytes = body.len() + payload.len();
             let frame = Arc::new(Frame::new(header, body, payload));
-            if last_piece && !world.calm.load(Ordering::SeqCst) && world.dice.chance(0.2) {
-                self.there.power.cut_after(world.dice.between(1, 12));
+            if last_piece && !world.faults_ended.load(Ordering::SeqCst) && world.rng.chance(0.2) {
+                self.there.power.cut_after(world.rng.between(1, 12));
             }
             let answer = || {
-                let (life, frame) = (Arc::clone(&self.there), Arc::clone(&frame));
-                async move { life.voter.answer(&frame).await }
+                let (process, frame) = (Arc::clone(&self.there), Arc::clone(&frame));
+                async move { process.voter.answer(&frame).await }
             };
             let (from, to) = (self.from, self.there.id);
             let exchange = async {
                 world.net.carry(from, to, bytes).await;
-                let reply = world.net.exchange(&world, (from, to), &self.there, answer).await?;
+                let reply = world.net.exchange(&world, from, to, &self.there, answer).await?;
                 world.net.carry(to, from, reply.body.len()).await;
                 Some(reply)
             };

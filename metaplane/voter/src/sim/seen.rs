@@ -77,7 +77,8 @@ impl Seen {
         &mut self,
         known: Known,
         of: u64,
-        (sequence, entries): (u64, u64),
+        sequence: u64,
+        entries: u64,
     ) -> Result<(), String> {
         if sequence < known.sequence {
             let known = known.sequence;

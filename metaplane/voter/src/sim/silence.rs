@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Returns whether the lead has outlived the silence.
+/// Returns whether the leadership has outlived the silence.
 async fn play(seed: u64) -> bool {
     let world = World::new(seed, None);
-    world.calm.store(true, Ordering::SeqCst);
+    world.faults_ended.store(true, Ordering::SeqCst);
     for (id, node) in world.nodes().iter_mut() {
         // The others are slow to elect a new leader.
         node.pace = world.pace(if *id == 1 { 100 } else { 1_000 });
@@ -20,12 +20,12 @@ async fn play(seed: u64) -> bool {
     sleep(Duration::from_secs(30)).await;
     let Some(leader) = world.leader().filter(|l| l.id == 1 && ids.len() > 1) else { return false };
     let (term, before) = (leader.leads(), leader.sequence());
-    world.look(false);
-    world.net.weather().cut.extend(ids.iter().map(|id| (*id, 1)));
+    world.check_voters(false);
+    world.net.faults().cut.extend(ids.iter().map(|id| (*id, 1)));
     sleep(Duration::from_millis(1_000)).await;
     let heal = async {
         sleep(Duration::from_millis(100)).await;
-        world.net.weather().cut.clear();
+        world.net.faults().cut.clear();
     };
     let (reply, ()) = tokio::join!(leader.voter.submit(Command::FlushAbort(Vec::new())), heal);
     if leader.leads() != term {

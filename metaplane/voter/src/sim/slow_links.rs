@@ -3,7 +3,7 @@
 
 use super::net::Link;
 use super::runtime::Seeded;
-use super::world::{Life, World, address};
+use super::world::{Process, World, address};
 use crate::environment::Pace;
 use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::seeds::seeds_by_form;
@@ -45,14 +45,14 @@ async fn wait_for(what: &str, seconds: u64, mut is_true: impl FnMut() -> bool) {
 }
 
 /// Three voters, each with this link. Returns their leader.
-async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Life>) {
+async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Process>) {
     let world = World::new(seed, None);
-    world.calm.store(true, Ordering::SeqCst);
+    world.faults_ended.store(true, Ordering::SeqCst);
     world.nodes().clear();
     let members = BTreeMap::from_iter((1..=3).map(|id| (id.to_string(), address(id))));
     for id in 1..=3 {
         world.make(id, members.clone(), false);
-        world.net.weather().links.insert(id, link);
+        world.net.faults().links.insert(id, link);
     }
     for node in world.nodes().values_mut() {
         node.pace = Pace { segment_bytes: 1 << 20, ..Pace::default() };
@@ -61,18 +61,18 @@ async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Life>) {
     (1..=3).for_each(|id| world.start(id));
     wait_for("a leader", 10, || world.leader().is_some()).await;
     let leader = world.leader().expect("a leader");
-    world.look(false);
+    world.check_voters(false);
     let (cluster, incarnation, access) = (ClusterId(7), Incarnation(1), Default::default());
     let format = Command::Format { cluster, pg_count: 1, incarnation, backed: false, access };
     leader.voter.submit(format).await.expect("formatted");
     (world, leader)
 }
 
-fn follower_of(leader: &Life) -> u64 {
+fn follower_of(leader: &Process) -> u64 {
     leader.id % 3 + 1
 }
 
-async fn open_session(leader: &Life, client: u128) -> SessionId {
+async fn open_session(leader: &Process, client: u128) -> SessionId {
     let open = Command::OpenSession { client, label: "sim".into(), holder: None };
     match leader.voter.submit(open).await {
         Ok(CommandReply::Session(Ok(session))) => session,
@@ -96,7 +96,7 @@ fn put(session: SessionId, sequence: u64) -> Command {
 }
 
 /// Each client replaces its file so many times. Returns the bytes of all files.
-async fn load(leader: &Life, clients: std::ops::Range<u128>, rounds: u64) -> u64 {
+async fn load(leader: &Process, clients: std::ops::Range<u128>, rounds: u64) -> u64 {
     let client = async |client| {
         let session = open_session(leader, client).await;
         for sequence in 1..=rounds {
@@ -122,7 +122,7 @@ async fn beside<T>(work: impl Future<Output = T>, mut check: impl AsyncFnMut()) 
 
 async fn all_agree(world: &Arc<World>) {
     wait_for("all voters to catch up", 60, || world.agree()).await;
-    world.look(true);
+    world.check_voters(true);
     assert_eq!(world.failure(), None);
 }
 
@@ -155,7 +155,7 @@ fn a_leader_is_elected_over_slow_links_and_its_snapshot_arrives() {
         world.crash(away);
         load(&first, 0..30, 5).await;
         assert!(first.voter.log.kept_from() > 0, "the follower needs a snapshot");
-        world.net.weather().links.values_mut().for_each(|link| *link = SLOW);
+        world.net.faults().links.values_mut().for_each(|link| *link = SLOW);
         world.crash(first.id);
         world.start(away);
         wait_for("another leader", 15, || world.leader().is_some()).await;
@@ -166,10 +166,10 @@ fn a_leader_is_elected_over_slow_links_and_its_snapshot_arrives() {
         let sent = || world.net.sent_by(leader.id) - before;
         wait_for("a third of the snapshot", 30, || sent() > 10 * FILE_BYTES as u64).await;
         // A piece is lost, and with it the connection.
-        world.net.weather().cut.insert((leader.id, away));
+        world.net.faults().cut.insert((leader.id, away));
         sleep(Duration::from_millis(300)).await;
-        world.net.weather().cut.clear();
-        let has_all = || world.life(away).is_some_and(|l| l.sequence() > 150);
+        world.net.faults().cut.clear();
+        let has_all = || world.process(away).is_some_and(|l| l.sequence() > 150);
         wait_for("the snapshot", 60, has_all).await;
         assert_eq!(leader.leads(), term);
         assert_eq!(world.tally().get("snapshots begun"), Some(&1), "it continues where it was");
@@ -186,7 +186,7 @@ fn a_follower_that_is_slow_or_away_does_not_make_the_log_grow() {
             let behind = follower_of(&leader);
             match is_away {
                 true => world.crash(behind),
-                false => drop(world.net.weather().narrow.insert(behind, SLOW.bytes_per_ms)),
+                false => drop(world.net.faults().narrow.insert(behind, SLOW.bytes_per_ms)),
             }
             let log_is_bounded = async || {
                 let bytes = leader.voter.log.between(0, u64::MAX).bytes;
@@ -209,7 +209,7 @@ fn large_commands_that_wait_are_bounded_in_bytes() {
         let replies = join_all((0..400).map(submit)).await;
         let refused = replies.iter().filter(|r| matches!(r, Ok(Err(ProposeError::Busy)))).count();
         assert_eq!(400 - refused, (32usize << 20).div_ceil(FILE_BYTES));
-        // The callers are gone, and have left their room.
+        // The callers are gone, and their bytes no longer count against the limit.
         load(&leader, 0..30, 1).await;
     });
 }

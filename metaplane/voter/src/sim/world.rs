@@ -1,8 +1,8 @@
-//! A simulated group of voters. Each has a device, and a life that may end at any moment. Also
+//! A simulated group of voters. Each has a device, and a process that may end at any moment. Also
 //! keeps what was observed of them.
 
-use super::dice::Dice;
-use super::disk::{Device, Lie, Power};
+use super::dice::SimRng;
+use super::disk::{Device, DiskDefect, Power};
 use super::net::Net;
 use super::seen::Seen;
 use crate::VoterConfig;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Break {
     /// The disk loses data that it reported as stable.
-    Disk(Lie),
+    Disk(DiskDefect),
     /// A client repeats requests with a new sequence, so that it gets no remembered reply.
     Replies,
     /// A leader replies to reads without asking a majority.
@@ -35,14 +35,14 @@ pub(super) enum Break {
 }
 
 /// A running voter.
-pub(super) struct Life {
+pub(super) struct Process {
     pub(super) id: u64,
     pub(super) voter: Voter,
     pub(super) power: Arc<Power>,
     pub(super) slow_ms: Arc<AtomicU64>,
 }
 
-impl Life {
+impl Process {
     fn raft(&self) -> &Raft {
         &self.voter.raft
     }
@@ -65,7 +65,7 @@ impl Life {
     pub(super) fn sequence(&self) -> u64 {
         self.voter.peek(|_, r| r.sequence().unwrap_or(0)).unwrap_or(0)
     }
-    /// The same number, and a hash of the whole state.
+    /// The number of commands that the voter has applied, and a hash of its whole state.
     fn digest(&self) -> Option<(u64, u64)> {
         let all = |view: &View<'_>, r: Reader<'_>| {
             let mut hash = 0xcbf2_9ce4_8422_2325u64;
@@ -91,7 +91,7 @@ pub(super) struct Node {
     pub(super) pace: Pace,
     /// Added to the time in its log entries.
     pub(super) skew_ns: i64,
-    pub(super) life: Option<Arc<Life>>,
+    pub(super) process: Option<Arc<Process>>,
     pub(super) starting: bool,
     /// The voter was removed from the group or lost its directory, and won't run any more.
     pub(super) out: bool,
@@ -103,19 +103,19 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn is_down(&self) -> bool {
-        self.life.is_none() && !self.starting && !self.out
+        self.process.is_none() && !self.starting && !self.out
     }
 }
 
 pub(super) struct World {
-    pub(super) dice: Dice,
+    pub(super) rng: SimRng,
     pub(super) net: Net,
     pub(super) broken: Option<Break>,
     pub(super) seen: Mutex<Seen>,
     nodes: Mutex<BTreeMap<u64, Node>>,
     tally: Mutex<BTreeMap<&'static str, u64>>,
     failure: Mutex<Option<String>>,
-    pub(super) calm: AtomicBool,
+    pub(super) faults_ended: AtomicBool,
     /// Whether voters are being added or removed.
     pub(super) changing: AtomicBool,
     pub(super) started: Instant,
@@ -138,27 +138,27 @@ pub(super) fn address(id: u64) -> String {
 
 impl World {
     pub(super) fn new(seed: u64, broken: Option<Break>) -> Arc<Self> {
-        let dice = Dice::new(seed);
+        let rng = SimRng::new(seed);
         let world = Self {
-            net: Net::new(dice.clone()),
+            net: Net::new(rng.clone()),
             broken,
             seen: Mutex::default(),
             nodes: Mutex::default(),
             tally: Mutex::default(),
             failure: Mutex::default(),
-            calm: AtomicBool::new(false),
+            faults_ended: AtomicBool::new(false),
             changing: AtomicBool::new(false),
             started: Instant::now(),
             traced: std::env::var_os("EBB_SIM_TRACE").is_some(),
-            snapshot_log_bytes: dice.between(1_000, 12_000),
-            lag_intervals: dice.below(3),
-            piece_bytes: [256, 4096][dice.below(2) as usize],
-            segment_bytes: [4096, 8192, 32768][dice.below(3) as usize],
-            skew_ns: [0, 1_000_000, 2_000_000_000][dice.below(3) as usize],
-            dice,
+            snapshot_log_bytes: rng.between(1_000, 12_000),
+            lag_intervals: rng.below(3),
+            piece_bytes: [256, 4096][rng.below(2) as usize],
+            segment_bytes: [4096, 8192, 32768][rng.below(3) as usize],
+            skew_ns: [0, 1_000_000, 2_000_000_000][rng.below(3) as usize],
+            rng,
         };
         let world = Arc::new(world);
-        let founders = [1, 3, 3, 3, 3, 3, 5][world.dice.below(7) as usize];
+        let founders = [1, 3, 3, 3, 3, 3, 5][world.rng.below(7) as usize];
         let members: BTreeMap<String, String> =
             (1..=founders).map(|id| (id.to_string(), address(id))).collect();
         for id in 1..=founders {
@@ -178,7 +178,7 @@ impl World {
             cache_bytes: 1 << 20,
             snapshot_log_bytes: self.snapshot_log_bytes,
         };
-        let d = &self.dice;
+        let d = &self.rng;
         // Clocks run at different speeds: measured by a perfect clock, all timeouts of a node are
         // longer or shorter.
         let pace = self.pace(d.between(70, 140));
@@ -190,7 +190,7 @@ impl World {
             is_short: d.chance(0.2),
             pace,
             skew_ns: d.between(0, 2 * self.skew_ns) as i64 - self.skew_ns as i64,
-            life: None,
+            process: None,
             starting: false,
             out: false,
             lost: false,
@@ -227,7 +227,7 @@ impl World {
     pub(super) fn count(&self, what: &'static str) {
         *lock(&self.tally).entry(what).or_default() += 1;
         let first = what.bytes().fold(0u64, |h, b| h.wrapping_mul(31) + u64::from(b));
-        self.dice.note(first ^ (self.now_ms() << 20));
+        self.rng.note(first ^ (self.now_ms() << 20));
     }
     pub(super) fn tally(&self) -> BTreeMap<&'static str, u64> {
         lock(&self.tally).clone()
@@ -246,49 +246,50 @@ impl World {
         lock(&self.failure).clone()
     }
 
-    pub(super) fn lives(&self) -> Vec<Arc<Life>> {
+    pub(super) fn processes(&self) -> Vec<Arc<Process>> {
         let nodes = self.nodes();
-        nodes.values().filter_map(|n| n.life.clone()).filter(|l| l.power.is_on()).collect()
+        nodes.values().filter_map(|n| n.process.clone()).filter(|l| l.power.is_on()).collect()
     }
-    pub(super) fn life_at(&self, place: &str) -> Option<Arc<Life>> {
+    pub(super) fn process_at(&self, place: &str) -> Option<Arc<Process>> {
         let nodes = self.nodes();
-        nodes.iter().find(|(id, _)| address(**id) == place).and_then(|(_, n)| n.life.clone())
+        nodes.iter().find(|(id, _)| address(**id) == place).and_then(|(_, n)| n.process.clone())
     }
-    pub(super) fn life(&self, id: u64) -> Option<Arc<Life>> {
-        self.nodes().get(&id).and_then(|n| n.life.clone()).filter(|l| l.power.is_on())
+    pub(super) fn process(&self, id: u64) -> Option<Arc<Process>> {
+        self.nodes().get(&id).and_then(|n| n.process.clone()).filter(|l| l.power.is_on())
     }
     /// The voter that believes to lead. If there are several, the one with the latest term.
-    pub(super) fn leader(&self) -> Option<Arc<Life>> {
-        self.lives().into_iter().filter(|l| l.leads().is_some()).max_by_key(|l| l.leads())
+    pub(super) fn leader(&self) -> Option<Arc<Process>> {
+        self.processes().into_iter().filter(|l| l.leads().is_some()).max_by_key(|l| l.leads())
     }
 
     // --- what must always hold -------------------------------------------------------------------
 
     /// Checks all voters once.
-    pub(super) fn look(self: &Arc<Self>, whole: bool) {
-        let lives: Vec<Arc<Life>> = self.nodes().values().filter_map(|n| n.life.clone()).collect();
-        for life in lives {
-            if !life.power.is_on() {
+    pub(super) fn check_voters(self: &Arc<Self>, whole: bool) {
+        let processes: Vec<Arc<Process>> =
+            self.nodes().values().filter_map(|n| n.process.clone()).collect();
+        for process in processes {
+            if !process.power.is_on() {
                 // The power failed within a disk operation.
                 self.count("crashes in the middle of an operation");
-                self.crash(life.id);
+                self.crash(process.id);
                 continue;
             }
-            let metrics = life.raft().metrics();
+            let metrics = process.raft().metrics();
             let running = metrics.borrow_watched().running_state.clone();
             if let Err(e) = running {
-                self.fail(format!("Raft of voter {} stopped: {e}", life.id));
+                self.fail(format!("Raft of voter {} stopped: {e}", process.id));
             }
-            if let Some(term) = life.leads() {
-                life.voter.serve_term(term);
-                if self.seen().leads(term, life.id) {
+            if let Some(term) = process.leads() {
+                process.voter.serve_term(term);
+                if self.seen().leads(term, process.id) {
                     self.count("leads");
                 }
             }
-            if whole && let Some((sequence, digest)) = life.digest() {
-                self.dice.note(digest);
+            if whole && let Some((sequence, digest)) = process.digest() {
+                self.rng.note(digest);
                 self.count("states compared");
-                if let Err(e) = self.seen().state(sequence, digest, life.id) {
+                if let Err(e) = self.seen().state(sequence, digest, process.id) {
                     self.fail(e);
                 }
             }
@@ -301,13 +302,13 @@ impl World {
         let wanted = leader.sequence();
         let voters = leader.voter.voters();
         let lost = |id| self.nodes().get(&id).is_none_or(|n| n.out || n.lost);
-        let has = |id| self.life(id).is_some_and(|l| l.sequence() == wanted);
+        let has = |id| self.process(id).is_some_and(|l| l.sequence() == wanted);
         voters.iter().all(|v| has(v.id) || lost(v.id))
     }
 
     /// The state of all voters, as text.
     pub(super) fn state(&self) -> String {
-        let all = self.lives().into_iter().map(|l| {
+        let all = self.processes().into_iter().map(|l| {
             let m = l.raft().metrics();
             let m = m.borrow_watched();
             format!("{}: {} commands, {}", l.id, l.sequence(), &*m)
@@ -318,7 +319,7 @@ impl World {
     /// Checks all voters every few milliseconds until the run ends.
     pub(super) async fn watch(self: Arc<Self>) {
         for round in 0u64.. {
-            self.look(round.is_multiple_of(60));
+            self.check_voters(round.is_multiple_of(60));
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

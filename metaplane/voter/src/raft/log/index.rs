@@ -100,20 +100,20 @@ impl Index {
         self.slots.get(position).map_or(self.appended_bytes, |s| s.offset)
     }
 
-    /// The amount of the entries of `[start, end)` that exist.
+    /// The bytes and the number of the entries in `[start, end)` that the log has.
     pub(super) fn between(&self, start: u64, end: u64) -> Amount {
         let (from, to) = (self.position(start.min(end)), self.position(end));
         Amount { bytes: self.offset(to) - self.offset(from), entries: (to - from) as u64 }
     }
 
-    /// The lowest index from which on the log has at most this amount.
+    /// The index at which the newest entries begin that together are at most `most`.
     pub(super) fn newest(&self, most: Amount) -> u64 {
         let by_bytes = self.slots.partition_point(|s| self.appended_bytes - s.offset > most.bytes);
         let by_entries = (self.slots.len() as u64).saturating_sub(most.entries);
         self.first_index() + by_entries.max(by_bytes as u64)
     }
 
-    /// The end of the entries that begin within `bytes` from `start` on.
+    /// The index after the last entry that begins within `bytes` of the entry `start`.
     pub(super) fn end_within(&self, start: u64, bytes: u64) -> u64 {
         let limit = self.offset(self.position(start)) + bytes;
         self.first_index() + self.slots.partition_point(|s| s.offset < limit) as u64

@@ -1,9 +1,18 @@
 //! The Raft log: append-only segments with checksummed frames, and one sync for all queued writes.
+//! I1: nothing is acknowledged before it is stable.
 //!
-//! An append returns at once, and its entries can be read. A separate thread writes and syncs them,
-//! then completes openraft's callback. So no sync runs on openraft's core task. The same thread
-//! saves votes, in order with the log writes. I1: nothing is acknowledged before it is stable.
-//! Recovery drops a torn tail, and refuses damage before it.
+//! The append of an entry:
+//!
+//! 1. [`LogStore`] encodes it (`frame.rs`), adds it to `index.rs`, and returns. The entry can be
+//!    read at once.
+//! 2. The thread of `writer.rs` joins all queued appends into one frame. So no sync runs on
+//!    openraft's core task, except for a single request on a fast disk.
+//! 3. `appender.rs` writes and syncs the frame, in a file that `segment.rs` has filled with zeros.
+//! 4. The thread completes openraft's callback. It also saves votes (`vote.rs`), in order with the
+//!    appends.
+//!
+//! At a start, `recovery.rs` rebuilds the index. It drops a torn tail, and refuses damage before
+//! it.
 
 mod appender;
 mod frame;
@@ -16,7 +25,7 @@ mod vote;
 mod writer;
 
 use super::disk::{self, Disk};
-use super::turn::Turn;
+use super::turn::WriteGate;
 use super::{Entry, LogId, TypeConfig, Vote};
 use futures::{Stream, TryStreamExt, stream};
 pub(super) use index::entry_bytes;
@@ -55,8 +64,9 @@ pub struct LogOptions {
     pub segment_bytes: u64,
     /// Bytes of entries kept in memory, without those that aren't on disk yet.
     pub cache_bytes_max: usize,
-    /// Requests in progress in this process. While there is only one, its caller writes the append:
-    /// passing it to the thread takes as long as a fast device. `None`: the thread writes always.
+    /// The number of requests in progress in this process. While there is only one, the caller
+    /// writes an append itself, because passing it to the thread takes as long as a fast device.
+    /// `None`: the thread always writes.
     pub load: Option<Arc<AtomicUsize>>,
 }
 
@@ -125,7 +135,7 @@ pub struct LogStore {
     /// Jobs that were sent to the thread and aren't finished.
     outstanding: Arc<AtomicUsize>,
     load: Option<Arc<AtomicUsize>>,
-    turn: Turn,
+    gate: WriteGate,
     syncs: Arc<Syncs>,
     /// Entries before this index are purged, or will be as soon as Raft doesn't use them.
     kept_from: watch::Sender<u64>,
@@ -151,13 +161,13 @@ impl LogStore {
         };
         let vote = vote::load(&**disk, dir)?;
         let index = Arc::new(Mutex::new(index));
-        let turn = Turn::default();
+        let gate = WriteGate::default();
         let syncs = Arc::new(Syncs::new());
         let writer = Writer {
             syncs: Arc::clone(&syncs),
             disk: Arc::clone(disk),
             dir: dir.to_owned(),
-            turn: turn.clone(),
+            gate: gate.clone(),
             segment_bytes: options.segment_bytes,
             tail,
             index: Arc::clone(&index),
@@ -167,9 +177,9 @@ impl LogStore {
         let writer = Arc::new(Mutex::new(writer));
         let outstanding = Arc::new(AtomicUsize::new(0));
         let (own, count) = (Arc::clone(&writer), Arc::clone(&outstanding));
-        let jobs = if disk.takes().is_some() {
+        let jobs = if disk.simulated_latency().is_some() {
             let (jobs, queue) = unbounded_channel();
-            tokio::spawn(writer::run_timed(own, count, queue));
+            tokio::spawn(writer::run_simulated(own, count, queue));
             Jobs::Task(jobs)
         } else {
             let (jobs, queue) = channel();
@@ -182,7 +192,7 @@ impl LogStore {
         let dir = dir.to_owned();
         let (disk, load) = (Arc::clone(disk), options.load);
         let kept_from = watch::Sender::new(0);
-        Ok(Self { disk, dir, index, vote, jobs, writer, outstanding, load, turn, syncs, kept_from })
+        Ok(Self { disk, dir, index, vote, jobs, writer, outstanding, load, gate, syncs, kept_from })
     }
 
     /// The number of the log's syncs, and their summed time in ms.
@@ -190,7 +200,7 @@ impl LogStore {
         self.syncs.with(|times, _| (times.count, times.total_ms))
     }
 
-    /// The time of a sync lately, in ms.
+    /// The duration of recent syncs, in ms.
     pub fn recent_sync_ms(&self) -> u64 {
         self.syncs.with(|times, now_ms| times.recent_ms(now_ms))
     }
@@ -213,9 +223,10 @@ impl LogStore {
         stable.await.map_err(|_| ended())?
     }
 
-    /// The turn, which becomes free when entries have been written.
-    pub(crate) fn turn(&self) -> Turn {
-        self.turn.clone()
+    /// The gate that lets one entry at a time go to a slow log. The writer opens it after each
+    /// write.
+    pub(crate) fn gate(&self) -> WriteGate {
+        self.gate.clone()
     }
 
     /// Waits until everything appended before is stable.
@@ -233,12 +244,12 @@ impl LogStore {
         self.index().appended_bytes()
     }
 
-    /// The amount of the entries of `[start, end)` that exist.
+    /// The bytes and the number of the entries in `[start, end)` that the log has.
     pub(crate) fn between(&self, start: u64, end: u64) -> Amount {
         self.index().between(start, end)
     }
 
-    /// The lowest index from which on the log has at most this amount.
+    /// The index at which the newest entries begin that together are at most `most`.
     pub(crate) fn newest(&self, most: Amount) -> u64 {
         self.index().newest(most)
     }
@@ -248,12 +259,12 @@ impl LogStore {
         self.kept_from.send_replace(index);
     }
 
-    /// No follower gets the entries before this index any more.
+    /// The first index that is still sent to followers. Earlier entries are about to be purged.
     pub(crate) fn kept_from(&self) -> u64 {
         *self.kept_from.borrow()
     }
 
-    /// Returns when the log doesn't keep an entry any more.
+    /// Returns when the entry at `index` is about to be purged.
     pub(crate) async fn until_dropped(&self, index: u64) {
         // The sender is part of `self`, so this doesn't fail.
         let _ = self.kept_from.subscribe().wait_for(|from| index < *from).await;
@@ -295,7 +306,8 @@ impl LogStore {
         }
         let log = self.clone();
         match disk::work(&*self.disk, move || log.load(found)).await? {
-            // The task that reads may belong to a lead that has ended. No purge waits for it.
+            // The entries were purged during the read. That can happen to a task of an ended
+            // leadership, for which no purge waits.
             Err(_) if is_purged(&self.index()) => Ok(Vec::new()),
             read => read,
         }
@@ -386,13 +398,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
         }
         let job = Job::Append { payload, entries: spans, flushed };
-        // A slow write would delay other requests. Without a request, the append comes from the
+        // The caller writes only if exactly one request is in progress, and the disk is fast. With
+        // more requests, the write would delay the others. With none, the append comes from the
         // leader's own loops (a flush, a delete), which no client waits for.
         let alone = self.load.as_ref().is_some_and(|l| l.load(Ordering::Relaxed) == 1)
-            && !self.turn.is_slow();
+            && !self.gate.is_slow();
         // Only openraft's core calls this, so no job is queued between this check and the write.
         if alone && self.outstanding.load(Ordering::Acquire) == 0 {
-            self.writer.lock().unwrap_or_else(PoisonError::into_inner).now(job);
+            self.writer.lock().unwrap_or_else(PoisonError::into_inner).write_now(job);
             return Ok(());
         }
         self.send(job)

@@ -19,7 +19,8 @@ pub(super) struct Tail {
     pub(super) number: u64,
     /// Sequence of the next frame.
     pub(super) sequence: u64,
-    /// Number and highest entry index of each older segment. When that is purged, the file goes.
+    /// The number and the highest entry index of each older segment. When that entry is purged, the
+    /// file is removed.
     pub(super) older: Vec<(u64, u64)>,
     /// Highest entry index in the current segment.
     pub(super) last_index: u64,

@@ -14,7 +14,7 @@ const TEMPORARY: &str = "vote.tmp";
 pub(super) fn save(disk: &dyn Disk, dir: &Path, vote: &Vote) -> io::Result<()> {
     let json = serde_json::to_vec(vote).map_err(io::Error::other)?;
     let text = [format!("{:08x} ", crc32c(&json)).as_bytes(), &json].concat();
-    disk::replace(disk, dir, (TEMPORARY, NAME), &text)
+    disk::replace(disk, dir, TEMPORARY, NAME, &text)
 }
 
 /// Reads the vote. `None` if this node never voted.

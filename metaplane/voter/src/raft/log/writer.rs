@@ -5,7 +5,7 @@
 //! After the first I/O error the log acknowledges nothing: the device's content is unknown.
 
 use super::super::disk::Disk;
-use super::super::turn::Turn;
+use super::super::turn::WriteGate;
 use super::super::{LogId, TypeConfig, Vote};
 use super::frame::{self, FRAME_HEADER_BYTES, Op, OpSpan, SEGMENT_HEADER_BYTES, SegmentHeader};
 use super::index::{Index, Location};
@@ -49,8 +49,8 @@ enum Waiter {
     Done(oneshot::Sender<io::Result<()>>),
 }
 
-/// The times of the log's syncs. They have a lock of their own, because the writer's is held during
-/// a sync.
+/// The durations of the log's syncs. They have a lock of their own, because the writer's lock is
+/// held during a sync.
 #[derive(Debug)]
 pub(super) struct Syncs {
     since: Instant,
@@ -73,7 +73,7 @@ pub(super) struct Writer {
     pub(super) syncs: Arc<Syncs>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
-    pub(super) turn: Turn,
+    pub(super) gate: WriteGate,
     pub(super) segment_bytes: u64,
     pub(super) tail: Tail,
     pub(super) index: Arc<Mutex<Index>>,
@@ -131,35 +131,36 @@ impl Batch {
 /// Runs until all senders are dropped. `outstanding` counts the jobs that aren't finished.
 pub(super) fn run(writer: &Mutex<Writer>, outstanding: &AtomicUsize, jobs: &Receiver<Job>) {
     while let Ok(job) = jobs.recv() {
-        if turn(writer, outstanding, (job, None), || jobs.try_recv().ok()).is_break() {
+        if write_batch(writer, outstanding, job, None, || jobs.try_recv().ok()).is_break() {
             return;
         }
     }
     writer.lock().unwrap_or_else(PoisonError::into_inner).join_spare();
 }
 
-/// The same as a task, for a simulated disk that never blocks.
-pub(super) async fn run_timed(
+/// Like [`run`], as an async task, for a simulated disk that never blocks.
+pub(super) async fn run_simulated(
     writer: Arc<Mutex<Writer>>,
     outstanding: Arc<AtomicUsize>,
     mut jobs: UnboundedReceiver<Job>,
 ) {
     let disk = Arc::clone(&writer.lock().unwrap_or_else(PoisonError::into_inner).disk);
     while let Some(job) = jobs.recv().await {
-        let takes = disk.takes();
+        let takes = disk.simulated_latency();
         tokio::time::sleep(takes.unwrap_or_default()).await;
-        if turn(&writer, &outstanding, (job, takes), || jobs.try_recv().ok()).is_break() {
+        if write_batch(&writer, &outstanding, job, takes, || jobs.try_recv().ok()).is_break() {
             return;
         }
     }
 }
 
-/// Does a job and all others that are queued. Breaks when the log is closed. `took`: the duration
-/// on a simulated disk.
-fn turn(
+/// Executes `first` and the jobs queued after it as one batch. Breaks when the log is closed.
+/// `took` is the duration of the write on a simulated disk.
+fn write_batch(
     writer: &Mutex<Writer>,
     outstanding: &AtomicUsize,
-    (first, took): (Job, Option<Duration>),
+    first: Job,
+    took: Option<Duration>,
     mut next: impl FnMut() -> Option<Job>,
 ) -> ControlFlow<()> {
     let mut taken = 1;
@@ -186,10 +187,10 @@ fn turn(
 
 impl Writer {
     /// Does a job at once. No other job may be queued.
-    pub(super) fn now(&mut self, job: Job) {
+    pub(super) fn write_now(&mut self, job: Job) {
         let mut batch = Batch::default();
         batch.take(job);
-        self.finish(batch, self.disk.takes());
+        self.finish(batch, self.disk.simulated_latency());
     }
 
     fn join_spare(&mut self) {
@@ -212,8 +213,8 @@ impl Writer {
             self.broken = Some(why.clone());
         }
         if !batch.entries.is_empty() {
-            // Before the replies, while the next entry isn't written yet.
-            self.turn.written(took.unwrap_or_else(|| begun.elapsed()));
+            // The gate opens before the replies are sent, while the next entry isn't written yet.
+            self.gate.written(took.unwrap_or_else(|| begun.elapsed()));
         }
         let answer = || result.clone().map_err(io::Error::other);
         for waiter in batch.waiters {
@@ -263,7 +264,7 @@ impl Writer {
         if let Some(through) = batch.purge {
             self.drop_older(through.index)?;
         }
-        self.keep_spare();
+        self.start_spare_segment();
         Ok(())
     }
 
@@ -292,9 +293,9 @@ impl Writer {
         if count > 0 { self.disk.sync_dir(&self.dir) } else { Ok(()) }
     }
 
-    /// Lets another thread fill the next segment once this one is half full.
-    fn keep_spare(&mut self) {
-        let may_block = self.disk.takes().is_none();
+    /// Starts a thread that fills the next segment with zeros, once the current one is half full.
+    fn start_spare_segment(&mut self) {
+        let may_block = self.disk.simulated_latency().is_none();
         if may_block && self.spare.is_none() && self.tail.file.at() * 2 > self.segment_bytes {
             let (disk, dir, bytes) = (self.disk.clone(), self.dir.clone(), self.segment_bytes);
             let prepare = move || segment::prepare_spare(&*disk, &dir, bytes);
