@@ -11,7 +11,7 @@ use std::io;
 const LOOKED_AT: u64 = 4 << 20;
 const STEP: usize = 1 << 20;
 
-/// The first thing found on a device.
+/// The first data that was found on a device that should be blank.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotBlank {
     /// Byte offset of the first byte that is not zero.
@@ -67,7 +67,8 @@ pub(crate) fn look(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<Option
     Ok(None)
 }
 
-/// Makes a device blank whose first `bytes` are a store. The store has written nothing beyond them.
+/// Erases the store in the first `bytes` of a device, so that the device counts as blank. The store
+/// has written nothing beyond them.
 pub(crate) fn make(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<()> {
     let zeros = vec![0u8; LOOKED_AT.min(bytes) as usize];
     device.write_at(bytes - zeros.len() as u64, &zeros)?;

@@ -14,7 +14,7 @@ pub const ARENA_BYTES_MIN: u64 = 48 << 20;
 
 /// Memory for upload bodies, shared by all cores of a node.
 pub(crate) const FLUSH_BYTES: u64 = 48 << 20;
-/// The least part that one core gets of `FLUSH_BYTES` and of the memory for its index.
+/// The minimum that one core gets of `FLUSH_BYTES`, and of the memory for indexes.
 pub(crate) const SHARE_MIN: u64 = 16 << 20;
 /// Memory of a busy node beside its budgets: the program, connections, replies of S3.
 const UNBUDGETED_BYTES: u64 = 112 << 20;
@@ -26,7 +26,8 @@ pub const DRAM_BYTES_DEFAULT: u64 = 32 << 20;
 
 /// How many bytes a core scrubs per second by default: 1 TiB in three days.
 pub const SCRUB_BYTES_PER_S: u64 = 4 << 20;
-/// The default limit of a hand-over: less than the 90 s after which systemd kills.
+/// The default timeout of a hand-over. It is below the 90 s after which systemd kills a stopping
+/// process.
 const HAND_OVER_S: u64 = 60;
 /// The default pause between two scrubs: a day.
 pub const SCRUB_REST_S: u64 = 24 * 3600;
@@ -49,8 +50,8 @@ pub struct NodeConfig {
     /// replaces the one that had its name.
     #[serde(default)]
     pub name: Option<String>,
-    /// Seconds for which a node that is told to stop hands its groups over, at most. 0: it stops at
-    /// once, and keeps its groups and its cache.
+    /// How long a node that is told to stop may take to hand its groups over, in seconds. 0: it
+    /// stops at once, and keeps its groups and its cache.
     #[serde(default = "hand_over_default")]
     pub hand_over_s: u64,
     /// Address to listen on.

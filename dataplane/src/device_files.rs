@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 const COPY_BYTES: usize = 1 << 20;
 /// How long to wait for a device file that another process has locked.
 const LOCK_PATIENCE: Duration = Duration::from_secs(10);
-/// The same for a check: enough for a process that has just ended.
+/// How long [`check`] waits for that lock: enough for a process that has just ended.
 const LOOK_PATIENCE: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 /// How many bytes of a new device file's data area have zeros before it serves.
@@ -263,7 +263,7 @@ fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
 const PIECE_BYTES: usize = 128 << 10;
 /// The pause after each piece, as a multiple of the time it took.
 const REST: u32 = 3;
-/// The same while the store writes.
+/// That multiple while the store is busy.
 const REST_BUSY: u32 = 30;
 /// The longest pause, also after a write that was slow because the device was busy.
 const REST_MAX: Duration = Duration::from_secs(2);
@@ -333,7 +333,7 @@ impl Unopened {
         let geometry = Geometry::for_device(bytes)
             .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
         let temporary = Temporary(path.with_extension("ebb.new"));
-        // A file from a format that was killed.
+        // Removes the leftover of a process that was killed while it formatted.
         let _ = std::fs::remove_file(&temporary.0);
         check_room(&path, geometry.device_bytes, is_memory)?;
         let file = DeviceFile::open(&temporary.0, OpenMode::CreateNew)?;

@@ -32,7 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const REGISTER_PATIENCE: Duration = Duration::from_secs(5);
 /// A leaving node stops when no leader has answered for so long: the cluster is stopping, too.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
-/// The pause between two of its requests to be removed.
+/// The pause between two requests of a leaving node to be removed.
 const LEAVE_PAUSE: Duration = Duration::from_millis(100);
 
 /// How this process registers with the metadata plane.
@@ -121,8 +121,8 @@ pub(crate) async fn register(
     }
 }
 
-/// Has the node's groups moved away, and the node removed (R136). Returns after `seconds` at the
-/// latest. Then the node keeps the rest, as after a crash.
+/// Asks the leader to move the node's groups away and to remove the node (R136). Returns after
+/// `seconds` at the latest. The node then keeps its remaining groups, as after a crash.
 pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, seconds: u64) {
     if seconds == 0 {
         return;
@@ -136,7 +136,7 @@ pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, 
         tracing::info!(seconds, "handing the groups over; a second signal stops at once");
         loop {
             match ask(AdminCall::Status).await? {
-                // `ebb down` has flushed, and moves no group.
+                // `ebb down` has already flushed everything, so no group needs to move.
                 Some(AdminReply::Status(status)) if status.shutting_down => return Some(()),
                 _ => set(NodeState::Leaving).await?,
             };

@@ -1,9 +1,17 @@
 //! The data node: serves chunks over io_uring, with one thread (core) per device file.
 //!
-//! The layers, from the top: [`node`] starts and stops the process. `heartbeat` renews the node's
-//! lease. `reactor_glue` runs one ring per core and reads and writes frames. [`core`] decides what
-//! happens with a request, without any I/O. `ebb-store` keeps the data on the device. `mover` calls
-//! S3 and `resolve` calls the system's resolver, both on threads of their own.
+//! [`node`] starts and stops the process, and `device_files.rs` opens its stores. A read that
+//! misses the cache takes this path:
+//!
+//! 1. `reactor_glue/` runs one io_uring per core. It receives the frame, and passes it to the core.
+//! 2. [`core`] decides what happens, without any I/O. It serves only under a lease and a cluster
+//!    map, which `heartbeat.rs` renews.
+//! 3. `ebb-store` says that the blocks are not on the device, so the core asks for a fetch.
+//! 4. `mover/` runs the GET on a tokio thread, and returns the bytes by the core's mailbox.
+//! 5. The core replies and caches the blocks. `reactor_glue/` sends the reply and writes to the
+//!    device.
+//!
+//! Links to other nodes get their addresses from `resolve.rs`, which has threads of its own.
 
 mod blank;
 mod clock;

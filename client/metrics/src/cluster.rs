@@ -1,4 +1,4 @@
-//! The metrics of the whole cluster, made from its status. The leader has all figures from
+//! The metrics of the whole cluster, made from its status. The leader has all stats from
 //! heartbeats, so a scrape asks no data node, and sends nothing to S3.
 
 use crate::sheet::{Sheet, Value};
@@ -8,10 +8,10 @@ use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{NodeStatus, VoterStatus};
 use std::collections::BTreeMap;
 
-/// A voter counts as down if the leader has not heard of it for this time.
+/// A voter counts as down if the leader has not heard from it for this time.
 const VOTER_SILENT_MS: u64 = 3_000;
 
-/// What the leader says about the cluster.
+/// The leader's report of the cluster's state.
 #[derive(Debug)]
 pub struct ClusterFigures {
     /// The status.
@@ -132,7 +132,8 @@ impl ClusterFigures {
             *groups.entry(member.node).or_default() += 1;
         }
         sheet.gauge("ebb_node_groups", "Groups of which the node has a copy.").by("node", groups);
-        // A node that this leader has not heard of has no figures. Zeros would look like a reset.
+        // A node that this leader has not heard from gets no series, because zeros would look like
+        // a counter reset.
         let heard = || s.nodes.iter().filter(|n| !n.cores.is_empty());
         sheet
             .gauge("ebb_node_clock_offset_seconds", "How far its clock is ahead of the leader's.")
@@ -176,13 +177,14 @@ const TIMES_MS: [Figure; 2] = [
     ("busy_seconds", "Processor time of the cores.", |c| c.busy_ms),
 ];
 
-/// The worst core counts. The values are thousandths.
+/// Gauges that report the maximum over the cores. The values are in thousandths.
 const WORST: [Figure; 2] = [
     ("recent_sync_seconds", "Time of a sync of the device, lately.", |c| c.recent_sync_ms),
     ("pressure_ratio", "Used share of the room for dirty data.", |c| c.pressure_permille.into()),
 ];
 
-/// Writes a series for each part. `label` names the parts, and is in the metrics' names.
+/// Writes one series for each part, which is a node or a single core. `label` is the label of the
+/// parts, and also appears in the metrics' names.
 fn figures_of_cores(sheet: &mut Sheet, label: &'static str, parts: &[(String, &[CoreStats])]) {
     let each = |of: fn(&CoreStats) -> u64, with: fn(u64, u64) -> u64| {
         parts.iter().map(move |(part, cores)| (part, cores.iter().map(of).fold(0, with)))

@@ -1,7 +1,14 @@
 //! The port for `/metrics`, `/livez` and `/readyz`, which each server and a mount can have.
 //!
 //! A process opens a [`Monitor`] early in its start, and gives it a [`Watched`] when it serves. A
-//! scrape reads the counters that the process has anyway, and writes them on a [`Sheet`].
+//! scrape then takes this path:
+//!
+//! 1. `monitor.rs` accepts the request, and selects the reply by its path.
+//! 2. `process.rs` adds CPU time and memory to a [`Sheet`]. The [`Watched`] adds the counters that
+//!    the process has anyway.
+//! 3. If the process reports for the whole cluster, `cluster.rs` adds the metrics from the leader's
+//!    status.
+//! 4. The [`Sheet`] is encoded as OpenMetrics text.
 //!
 //! The port needs no token. So no metric and no reply has a path, a label of a job, a user's name,
 //! or the text of an S3 error. docs/METRICS.md lists the metrics.

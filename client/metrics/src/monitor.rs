@@ -8,7 +8,8 @@
 //! | `/metrics/own` | only those of the process |
 //! | `/targets` | the ports of the processes that this one has started, for Prometheus' `http_sd` |
 //!
-//! A stranger may ask at any rate. So an answer that needs the leader is used again for a moment.
+//! An unauthenticated peer may send requests at any rate. So replies that need a call to the leader
+//! are cached for a moment.
 
 use crate::cluster::ClusterFigures;
 use crate::sheet::Sheet;
@@ -31,9 +32,9 @@ use tokio::task::JoinHandle;
 
 /// Connections of the port at most.
 const CONNECTIONS_MAX: usize = 32;
-/// An answer of the leader is used again for this time.
+/// How long a reply of the leader is cached.
 const REUSED_FOR: Duration = Duration::from_millis(200);
-/// Timeout of a question to the leader.
+/// Timeout of a call to the leader.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -42,7 +43,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// Why a process is not ready if the leader doesn't answer.
 pub const NO_LEADER: &str = "no leader of the metadata servers answers";
 
-/// A process that serves.
+/// A running process, as the source of its metrics and its readiness.
 pub trait Watched: Send + Sync + 'static {
     /// Writes the metrics of this process.
     fn write(&self, sheet: &mut Sheet);
@@ -50,7 +51,7 @@ pub trait Watched: Send + Sync + 'static {
     /// Whether the process is ready. The error says why not.
     fn ready(&self) -> BoxFuture<'_, Result<(), String>>;
 
-    /// The figures of the whole cluster, if this process shows them.
+    /// The stats of the whole cluster, if this process reports them.
     fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
         Box::pin(async { None })
     }
@@ -99,11 +100,12 @@ pub struct ListenError {
     source: std::io::Error,
 }
 
-/// The last answer to a question, with its time.
+/// A cached reply, with the time at which it was fetched.
 struct Reused<T>(Mutex<Option<(Instant, T)>>);
 
 impl<T: Clone> Reused<T> {
-    /// The last answer if it is fresh, or else that of `ask`. Callers wait for each other.
+    /// Returns the cached reply if it is fresh, and otherwise runs `ask`. Concurrent callers wait
+    /// for that one call.
     async fn get(&self, ask: impl Future<Output = T>, at_timeout: T) -> T {
         let mut last = self.0.lock().await;
         match &*last {
@@ -174,7 +176,8 @@ impl Monitor {
         self.0.as_ref().map(|open| open.address)
     }
 
-    /// From now on `watched` answers. Only the first call counts.
+    /// From now on `source` provides the metrics and the readiness. Only the first call has an
+    /// effect.
     pub fn watch(&self, watched: impl Watched) {
         if let Some(open) = &self.0 {
             let _ = open.shared.watched.set(Box::new(watched));
@@ -197,7 +200,8 @@ impl Shared {
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
-        // A connection that has sent a whole request outlasts those that send nothing.
+        // At the connection limit, the port closes silent connections first. Marks this one as
+        // having sent a request.
         if let Some(proof) = request.extensions.get::<OnProof>() {
             (proof.0)();
         }

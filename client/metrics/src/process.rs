@@ -5,7 +5,7 @@ use ebb_s3::server::port::Replies;
 use nix::time::{ClockId, clock_gettime};
 use std::time::{Duration, SystemTime};
 
-/// The memory of this process: now, and the most so far.
+/// The resident memory of this process in bytes: the current value, and the peak.
 pub fn resident_bytes() -> (u64, u64) {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bytes = |name: &str| {

@@ -135,7 +135,7 @@ impl Sheet {
     pub(crate) fn into_text(self) -> String {
         let (mut registry, mut text) = (Registry::default(), String::new());
         registry.register_collector(Box::new(self));
-        // A string takes every write.
+        // Writing to a `String` can't fail.
         let _ = text::encode_registry(&mut text, &registry);
         text
     }

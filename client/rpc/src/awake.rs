@@ -1,18 +1,19 @@
-//! The clock for deadlines that judge others (PROTOCOL R101). It counts only time in which this
-//! process runs.
+//! The clock for timeouts of peers (PROTOCOL R101). It counts only time in which this process runs.
 //!
-//! A process that was stopped, swapped out or frozen with its machine has heard nobody meanwhile.
-//! By the machine's clock all its peers would be late. So a thread ticks, and this clock never gets
-//! more than [`LEAD`] ahead of the last tick. So the first reader after a stall needs no tick.
+//! A process that was stopped, swapped out or frozen with its machine has received nothing
+//! meanwhile. By the machine's clock all its peers would have timed out. So a thread ticks, and
+//! this clock never gets more than [`LEAD`] ahead of the last tick. The time is thus correct right
+//! after a stall, even before the next tick.
 //!
-//! A server that can't keep up has heard its peers too late, or not at all. So its runtime ticks in
-//! place of the thread, and only if its tasks run without much delay.
+//! An overloaded server also reads its peers' messages too late, or not at all. So in a server the
+//! tokio runtime ticks instead of the thread, and only while its tasks run without much delay.
 //!
-//! This clock is never fast, so it may also time the wait for the end of another's lease. A lease
-//! that this process holds must use the machine's clock.
+//! This clock is never fast, so it may also time the wait for the end of another process's lease. A
+//! lease that this process holds must use the machine's clock.
 //!
-//! A forked child has no threads of its parent. So the reader that finds the clock stopped starts
-//! the thread, if this process has none. No lock is used: it could be held at the fork.
+//! A forked child doesn't inherit the thread. So a caller that finds the clock stopped starts the
+//! thread, if this process has none. No lock is used, because it could be held at the time of the
+//! fork.
 
 use std::ops::Add;
 use std::sync::LazyLock;
@@ -21,19 +22,22 @@ use std::time::Duration;
 
 /// Time between two ticks.
 const TICK: Duration = Duration::from_millis(250);
-/// The most that one stall counts.
+/// How far the clock may run ahead of the last tick. So one stall counts for at most this time.
 const LEAD: Duration = Duration::from_secs(1);
 
-/// A runtime can't keep up if a task needs longer than this for [`STEPS`] steps. A data node has
-/// twice this time to connect and send a heartbeat, which takes as many.
+/// A runtime is overloaded if a task needs longer than this to be scheduled [`STEPS`] times.
+/// Connecting and sending a heartbeat takes as many steps, and a data node has twice this time for
+/// it.
 const LAG_MAX: Duration = Duration::from_millis(500);
 const STEPS: usize = 5;
 /// So many late ticks in a row cause a warning. One stall causes one late tick.
 const LATE_TICKS_WARNED: u64 = 3;
-/// Of so many late ticks in a row, one counts. A live peer is heard within one of them. A dead peer
-/// must be noticed in the end: its clients' retries may be the overload.
+/// While ticks are late, only one in this many advances the clock. That is enough time to hear from
+/// a live peer. The clock must not stop for good, because a dead peer must be noticed eventually:
+/// the retries of its clients may be the cause of the overload.
 const LATE_TICKS_PER_TICK: u64 = 8;
-/// Least pause between two checks of a deadline. While the clock stands, deadlines come no nearer.
+/// Minimum pause between two checks of a deadline. It prevents a busy loop while the clock is
+/// stopped.
 const RECHECK_MIN: Duration = Duration::from_millis(50);
 
 /// The state of the clock. Its caller passes the machine's time, in ns.
@@ -127,9 +131,9 @@ impl Process {
     }
 }
 
-/// From now on, time in which the caller's runtime is blocked or overloaded is a stall, too: by a
-/// log on a disk that hangs, or by a crowd of clients. The runtime must live as long as the
-/// process.
+/// From now on, time in which the caller's runtime is blocked or overloaded also counts as a stall.
+/// Typical causes are logging to a disk that hangs, and too many clients. The runtime must live as
+/// long as the process.
 pub fn follow_runtime() {
     tokio::spawn(async {
         PROCESS.has_runtime.store(true, SeqCst);
@@ -171,7 +175,7 @@ impl Instant {
         Self::now().0.saturating_sub(self.0)
     }
 
-    /// The time until then; zero if it is over.
+    /// The time until this instant; zero if it has passed.
     pub fn left(self) -> Duration {
         self.0.saturating_sub(Self::now().0)
     }

@@ -15,7 +15,8 @@ pub struct Stream {
     tls: Option<Arc<Mutex<Tls>>>,
 }
 
-/// Sends, and receives the next bytes of a handshake. None arrive if the connection has ended.
+/// Sends `output`, and returns the next received bytes of the handshake. The result is empty if the
+/// connection has ended.
 fn exchange(socket: &mut TcpStream, output: &[u8]) -> Vec<u8> {
     let mut input = vec![0; HANDSHAKE_BYTES_MAX];
     let n = socket.write_all(output).and_then(|()| socket.read(&mut input));
@@ -42,7 +43,8 @@ impl Stream {
         }
     }
 
-    /// Runs the server's side. With `clear` it takes any offer to go on in the clear.
+    /// Runs the server's side of the handshake. With `clear` it always agrees to continue without
+    /// TLS.
     pub fn accept(
         mut socket: TcpStream,
         port: &Port,
@@ -69,7 +71,7 @@ impl Stream {
         Ok(Self { socket: BufReader::new(self.socket().try_clone()?), tls: self.tls.clone() })
     }
 
-    /// The socket itself, if the connection goes on in the clear. Call this before any read.
+    /// The plain socket, if the connection continues without TLS. Call this before any read.
     pub fn into_clear(self) -> Option<TcpStream> {
         self.tls.is_none().then(|| self.socket.into_inner())
     }

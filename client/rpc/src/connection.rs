@@ -27,13 +27,13 @@ use tokio_util::sync::CancellationToken;
 
 /// Limit of calls in flight on one connection. Further calls wait (I9).
 const IN_FLIGHT_MAX: usize = 256;
-/// So many of them are reserved for the metadata requests that renew a lease (R150).
+/// This many of the calls in flight are reserved for metadata requests that renew a lease (R150).
 const RENEWALS_RESERVED: usize = 16;
 
 /// With more calls in flight than this, several callers probably send at the same time.
 const CROWD_MIN: usize = 2;
 
-/// So many times within its timeout, a ping checks whether other bytes have arrived.
+/// How often within its timeout a ping checks whether other bytes have arrived.
 const PING_CHECKS: u32 = 4;
 
 /// A connection to one port.
@@ -62,7 +62,7 @@ struct Inner {
     received: Arc<AtomicU64>,
     closed: AtomicBool,
     in_flight: Semaphore,
-    /// The part of `in_flight` that other metadata requests may have.
+    /// The permits of `in_flight` that are available to metadata requests other than renewals.
     unreserved: Semaphore,
     stop: CancellationToken,
 }
@@ -89,7 +89,7 @@ impl Inner {
     }
 }
 
-/// Removes a call whose caller no longer waits.
+/// When dropped, removes a call from `pending`, because its caller no longer waits.
 struct Forget<'a>(&'a Inner, u64);
 impl Drop for Forget<'_> {
     fn drop(&mut self) {
@@ -103,8 +103,8 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-/// Connects to one of a name's addresses. Each call begins with another one, by chance: the first
-/// that accepts may be a server that can't help.
+/// Connects to one of the addresses of a name. They are tried in random order, so that a retry can
+/// reach another server if the first one accepts but can't serve.
 async fn connect_to_any(address: &str) -> std::io::Result<TcpStream> {
     use std::hash::{BuildHasher, RandomState};
     let (mut all, dice) =
@@ -174,7 +174,7 @@ impl Connection {
         self.inner.cluster
     }
 
-    /// Whether frames are encrypted. Only those of a data connection may not be (R112).
+    /// Whether frames are encrypted. Only a connection for file data can be unencrypted (R112).
     pub fn is_encrypted(&self) -> bool {
         self.inner.is_encrypted
     }
@@ -271,7 +271,7 @@ impl Connection {
     /// reached, so the peer may not read the ping.
     ///
     /// On a slow link the ping and its reply wait behind large frames. So `timeout` counts only
-    /// time in which no byte arrives (R144). While a request arrives, its server sends receipts.
+    /// time in which no byte arrives (R144). While a request arrives, the server sends keepalives.
     pub async fn ping(&self, timeout: Duration) -> Result<Option<Frame>, RpcError> {
         let Inner { in_flight, unreserved, .. } = &*self.inner;
         if in_flight.available_permits().min(unreserved.available_permits()) == 0 {
@@ -309,7 +309,8 @@ impl Connection {
         self.meta_of(request, timeout).await.map(|(response, _)| response)
     }
 
-    /// The same. Also returns the number of the last change of the voters that the server knows.
+    /// Like [`Self::meta`]. Also returns the log index of the last membership change that the
+    /// server knows.
     pub(crate) async fn meta_of(
         &self,
         request: &Request,

@@ -1,4 +1,5 @@
-//! What a caller proves itself with: the cluster key, a token, or a session's pass (R115, R117).
+//! The secret with which a caller authenticates: the cluster key, a token, or a session's pass
+//! (R115, R117).
 
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::{ClusterKey, Proof};
@@ -14,7 +15,7 @@ pub enum Credential {
     Token {
         /// The token.
         token: Token,
-        /// Where it is from. Another program may put a newer one there.
+        /// The file that the token was read from. Another program may put a newer token there.
         file: Option<PathBuf>,
     },
     /// For a user's calls to data nodes.
@@ -41,7 +42,7 @@ impl From<Token> for Credential {
 }
 
 fn read(file: &Path) -> Result<Token, String> {
-    // The error must not show it.
+    // A token that was passed as the file name must not appear in the error.
     if file.to_str().is_some_and(|name| Token::of_text(name).is_ok()) {
         return Err("a token was given in place of a token file: put it into EBB_TOKEN".into());
     }
@@ -66,7 +67,8 @@ impl Credential {
         }
     }
 
-    /// The same with the token that its file has now, if that can be read.
+    /// This credential with the token that is in its file now. Unchanged if there is no file, or if
+    /// it can't be read.
     #[must_use]
     pub fn renewed(&self) -> Self {
         match self {

@@ -9,16 +9,18 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 /// Bytes that one read asks for. So a small frame costs one system call, not three, and many frames
 /// that arrive together also cost one. Larger payloads are read directly into their buffer.
 pub(crate) const READ_AHEAD_BYTES: usize = 64 << 10;
-/// The same for a server's port, which has many connections.
+/// Like [`READ_AHEAD_BYTES`], but smaller, because a server's port has many connections.
 pub(crate) const REQUESTS_READ_AHEAD_BYTES: usize = 16 << 10;
 
-/// Limit of the body of a token's request. The largest one returns 8,192 loans.
+/// Limit of the body of a request that is sent with a token. The largest such request returns 8,192
+/// open leases.
 const USERS_BODY_BYTES_MAX: u32 = 192 << 10;
-/// A token's connection is closed if one request or reply takes this long (R122).
+/// A connection with a token is closed if the transfer of one request or reply takes this long
+/// (R122).
 pub(crate) const USERS_FRAME_MAX: Duration = Duration::from_secs(5);
 
-/// Bytes of a payload that are read at a time if checksums are needed. These still fit into a
-/// core's own cache.
+/// Bytes of a payload that are read at a time if checksums are needed. This many still fit into the
+/// CPU core's cache.
 const SUMMED_AT_ONCE: usize = 128 << 10;
 
 /// A frame: header, body, payload.

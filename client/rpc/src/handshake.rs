@@ -23,7 +23,7 @@ use std::sync::Arc;
 pub const HANDSHAKE_BYTES_MAX: usize = 8192;
 /// Limit of the body of `Hello` and of its reply.
 const BODY_BYTES_MAX: u32 = 4096;
-/// Why a server refuses a token whose secret isn't that of its claims.
+/// The reason that a server gives for refusing a token whose secret doesn't match its claims.
 pub(crate) const INVALID_TOKEN: &str =
     "the token is damaged or forged: copy it again, or get a new one";
 /// The first byte of a TLS handshake.
@@ -32,7 +32,7 @@ const TLS_HANDSHAKE: u8 = 22;
 /// The caller's part of the handshake.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// What the caller proves itself with.
+    /// The secret with which the caller authenticates.
     pub credential: Credential,
     /// The wanted cluster. Zero means any cluster with this key.
     pub cluster: ClusterId,
@@ -42,11 +42,12 @@ pub struct Identity {
     pub session: SessionId,
     /// The caller's node id, if it is a data node.
     pub node: NodeId,
-    /// Number of the connection within the session. A newer one with the same lane closes it.
+    /// Number of the connection within the session. The server closes the connection when a newer
+    /// one has the same lane.
     pub lane: u32,
     /// Sent by a core to a core of another node.
     pub peer: Option<PeerHello>,
-    /// The connection is for file data, and goes on in the clear if the node agrees (R112).
+    /// The connection is for file data, and continues without TLS if the node agrees (R112).
     pub offers_clear: bool,
 }
 
@@ -89,7 +90,7 @@ pub enum HandshakeError {
          on both sides"
     )]
     Version(u8),
-    /// The server ended the connection before its first byte, as those without TLS do.
+    /// The server closed the connection without sending a byte, as versions without TLS do.
     #[error(
         "it closed the connection without an answer to TLS. If that lasts, check the address, and \
          that `ebb --version` says wire {WIRE_VERSION} there, too"
@@ -104,7 +105,7 @@ pub enum HandshakeError {
     /// TLS failed.
     #[error("{0}; check the address and the port, and that no proxy between the two ends TLS")]
     Tls(TlsError),
-    /// The other side sent something that no program of ours sends.
+    /// The other side sent something that no version of ebb sends.
     #[error("it sent {0}")]
     Invalid(&'static str),
     /// The server refused the hello, for this reason.
@@ -122,7 +123,7 @@ impl From<TlsError> for HandshakeError {
     }
 }
 
-/// What both sides do: TLS, and in it one frame each way.
+/// The part of the handshake that both sides share: TLS, and inside it one frame each way.
 #[derive(Debug)]
 struct Exchange {
     tls: Tls,
@@ -168,7 +169,7 @@ impl Exchange {
     }
 }
 
-/// The caller's side.
+/// The caller's side of the handshake.
 #[derive(Debug)]
 pub struct Calling {
     exchange: Exchange,
@@ -190,14 +191,14 @@ impl Calling {
         Ok(Self { exchange, identity: identity.clone(), ends, has_said_hello: false })
     }
 
-    /// Takes the bytes to send. After an error they tell the server its reason.
+    /// Takes the bytes to send. After an error they tell the server why the handshake failed.
     pub fn output(&mut self) -> Vec<u8> {
         self.exchange.tls.take_records(&mut self.exchange.output);
         std::mem::take(&mut self.exchange.output)
     }
 
-    /// Takes received bytes; none mean that the connection has ended. Returns the server's reply
-    /// at the end of the handshake.
+    /// Takes received bytes; an empty slice means that the connection has ended. Returns the
+    /// server's reply at the end of the handshake.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<Welcome>, HandshakeError> {
         match (self.exchange.received, bytes.first()) {
             (0, None) => return Err(HandshakeError::NoAnswer),
@@ -237,7 +238,7 @@ impl Calling {
         self.exchange.send(&Header::request(Opcode::Hello, 0).with_body(&body).encode(), &body)
     }
 
-    /// What encrypts the connection from here on; `None`: it goes on in the clear.
+    /// Returns the TLS state for the rest of the connection, or `None` if it continues without TLS.
     pub fn finish(self, welcome: &Welcome) -> Option<Tls> {
         (!welcome.clear).then_some(self.exchange.tls)
     }
@@ -265,13 +266,15 @@ impl Port {
         }
     }
 
-    /// The same for tokens, too. The server must check each of their requests (R116).
+    /// Also accepts callers with a token. The server must then authorize each of their requests
+    /// (R116).
     #[must_use]
     pub fn with_tokens(self) -> Self {
         Self { takes_tokens: true, ..self }
     }
 
-    /// The same for passes, too. The server must shut out sessions that have ended (R118).
+    /// Also accepts callers with a pass. The server must then disconnect sessions that have ended
+    /// (R118).
     #[must_use]
     pub fn with_passes(self) -> Self {
         Self { takes_passes: true, ..self }
@@ -285,7 +288,7 @@ impl Port {
     }
 }
 
-/// The server's side.
+/// The server's side of the handshake.
 #[derive(Debug)]
 pub struct Answering {
     exchange: Exchange,
@@ -297,14 +300,14 @@ pub struct Answering {
 }
 
 impl Answering {
-    /// Takes the bytes to send. After an error they tell a program of ours its reason. Others get
-    /// nothing.
+    /// Takes the bytes to send. After an error they tell an ebb program why it was refused. Other
+    /// programs get nothing.
     pub fn output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.exchange.output)
     }
 
-    /// Takes received bytes; none mean that the connection has ended. Returns the hello when the
-    /// caller has proved itself. Then [`Self::welcome`] or [`Self::refuse`] follows.
+    /// Takes received bytes; an empty slice means that the connection has ended. Returns the hello
+    /// once the caller is authenticated. [`Self::welcome`] or [`Self::refuse`] must follow.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<Hello>, HandshakeError> {
         let Some(&first) = bytes.first() else {
             let is_junk = !self.without_tls.is_empty();
@@ -371,8 +374,8 @@ impl Answering {
         let _ = self.exchange.send(&header.encode(), why.as_bytes());
     }
 
-    /// Accepts the hello. Returns the last bytes to send, and what encrypts the connection after
-    /// them, unless it goes on in the `clear`.
+    /// Accepts the hello. Returns the last bytes to send, and the TLS state for the rest of the
+    /// connection. With `clear` the connection continues without TLS, and there is no such state.
     pub fn welcome(mut self, clear: bool) -> Result<(Vec<u8>, Option<Tls>), HandshakeError> {
         let body = codec::encode(&Welcome { cluster: self.port.cluster, clear });
         self.exchange.send(&self.hello.reply(Status::Ok).with_body(&body).encode(), &body)?;

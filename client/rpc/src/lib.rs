@@ -5,7 +5,18 @@
 //! says whether the request may have taken effect. Only [`MetaClient`] retries: its requests are
 //! exactly-once by session and sequence number, or idempotent (I7).
 //!
-//! The meaning of the calls, grants, maps and sessions are in ebb-client.
+//! A metadata request takes this path:
+//!
+//! 1. `shards.rs` selects the metadata shard, and `meta.rs` finds its leader and retries.
+//! 2. `connection.rs` connects: `socket.rs` runs the [`handshake`] over [`tls`], with a secret from
+//!    `credential.rs`.
+//! 3. `writer.rs` sends the request as a frame (`frame.rs`). Its timeout runs on the clock of
+//!    [`awake`].
+//! 4. [`server`] reads the frame, and `receipts.rs` sends keepalives if that takes long. `users.rs`
+//!    limits each user's share, and the server's handler makes the reply.
+//! 5. `connection.rs` matches the reply to its call by the request id.
+//!
+//! What the calls mean, and how grants, maps and sessions are used, is in ebb-client.
 
 pub mod awake;
 pub mod blocking;
@@ -35,5 +46,5 @@ pub use shards::MetaClient;
 
 /// The target of `tracing` events for the audit trail (docs/PROTOCOL.md, R125).
 pub const AUDIT: &str = "ebb::audit";
-/// The same for logins, and for operators' calls.
+/// The target of audit events for logins and for operators' calls.
 pub const AUDIT_ADMIN: &str = "ebb::audit::admin";

@@ -26,12 +26,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a connect if there are other addresses to try.
 const CONNECT_ONE_OF_TIMEOUT: Duration = Duration::from_secs(1);
-/// While calls wait for a server, it gets a ping at this interval. Without a reply in time the
-/// connection is closed. With other servers to try, that is faster than a data node's lease ends.
+/// While calls wait for a server, the server gets a ping at this interval. Without a reply in time
+/// the connection is closed. If there are other servers to try, the timeout is shorter than a data
+/// node's lease.
 const PING_EVERY: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_ONE_OF_TIMEOUT: Duration = Duration::from_secs(1);
-/// Without waiting calls a server gets a ping only every tenth time. So the client learns of new
+/// An idle connection sends a ping only once in this many intervals. That is enough to learn of new
 /// voters before the old ones are gone.
 const IDLE_TURNS: u32 = 10;
 /// Limit of remembered addresses (I9).
@@ -67,12 +68,12 @@ struct Current {
     credential: Option<Credential>,
 }
 
-/// The servers that a call has tried since one last replied. A single voter of another wire version
-/// must not fail a call that the other voters would serve.
+/// The servers that have failed since a call last got any reply. A single voter of another wire
+/// version must not fail a call that the other voters would serve.
 #[derive(Default)]
 struct UnusableServers {
     addresses: BTreeSet<String>,
-    /// One of them, and its wire version.
+    /// One of these servers that speaks another wire version, with that version.
     other_version: Option<(String, u8)>,
 }
 
@@ -101,7 +102,7 @@ struct Known {
     addresses: Vec<String>,
     /// The present voters, from the last ping.
     voters: Vec<String>,
-    /// The number of the last change of the voters that is included here.
+    /// The log index of the newest membership change that `voters` reflects.
     membership: u64,
     /// Index of the address to try next.
     next: usize,
@@ -112,7 +113,8 @@ impl Inner {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the number of the last change of the voters from a reply. A new one causes a ping.
+    /// Notes the log index of the last membership change, from a reply. A newer index triggers a
+    /// ping, which fetches the voters.
     fn heard_of(&self, membership: u64) {
         if membership > self.known().membership {
             self.changed.notify_one();
@@ -164,8 +166,8 @@ impl LeaderClient {
         self.inner.known().addresses.clone()
     }
 
-    /// Accepts the next list of voters, even if its number is lower. A new cluster counts from the
-    /// start.
+    /// Accepts the next list of voters even if its log index is lower, because a new cluster starts
+    /// a new log.
     pub fn begin_anew(&self) {
         self.inner.known().membership = 0;
     }
@@ -183,8 +185,8 @@ impl LeaderClient {
         self.call_in_doubt(request, patience).await.map(|(response, _)| response)
     }
 
-    /// The same. Also returns whether an earlier attempt may have been carried out: it was sent,
-    /// and there was no refusal.
+    /// Like [`Self::call`]. Also returns whether an earlier attempt may have been carried out: it
+    /// was sent, and there was no refusal.
     pub async fn call_in_doubt(
         &self,
         request: &Request,
@@ -204,7 +206,7 @@ impl LeaderClient {
             if let Some(other_version) = unusable.add(&error, &self.known_addresses()) {
                 return Err(other_version);
             }
-            // The token may have ended, and its file may have the next one.
+            // The token may have expired, and its file may have a renewed one.
             if error.status() == Some(Status::Forbidden)
                 && let Credential::Token { file: Some(_), .. } = self.inner.identity.credential
                 && !std::mem::replace(&mut has_renewed, true)
@@ -347,8 +349,8 @@ fn is_elsewhere(status: Status) -> bool {
     matches!(status, Status::NotLeader | Status::Superseded)
 }
 
-/// Asks for the voters' addresses, at once and after each change. Closes the connection if calls
-/// wait, and the server doesn't reply to a ping. Ends with the connection, or with the client.
+/// Fetches the voters' addresses, at once and after each membership change. Closes the connection
+/// if the server doesn't reply to a ping. Ends with the connection, or with the client.
 async fn watch(inner: Weak<Inner>, connection: WeakConnection, changed: Arc<Notify>) {
     for turn in 0u32.. {
         let changed_now = tokio::time::timeout(PING_EVERY, changed.notified()).await.is_ok();

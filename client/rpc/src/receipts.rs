@@ -1,8 +1,8 @@
 //! Tells a client that its requests are arriving, while a slow link carries them (PROTOCOL R144).
 //!
 //! A client's ping waits behind its large requests. Without a sign of life the client would close
-//! the connection, and send the same requests again, without end. A *receipt* is an empty reply to
-//! the request id 0, which no call has.
+//! the connection, and send the same requests again, without end. So the server sends *keepalives*:
+//! empty replies to the request id 0, which no call has.
 
 use crate::frame::Frame;
 use crate::socket::ReadHalf;
@@ -16,14 +16,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Least time between two receipts.
+/// Minimum time between two keepalives.
 const EVERY: Duration = Duration::from_millis(250);
 
-/// The receipts of one connection.
+/// Sends the keepalives of one connection.
 pub(crate) struct Receipts<'w> {
     received: Arc<AtomicU64>,
     writer: &'w FrameWriter,
-    /// The time of the last receipt, or of the first incomplete frame.
+    /// The time of the last keepalive, or of the first incomplete frame.
     since: Option<Instant>,
 }
 
@@ -32,7 +32,7 @@ impl<'w> Receipts<'w> {
         Self { received: Arc::clone(&read.received), writer, since: None }
     }
 
-    /// Runs the read of one frame. Sends receipts while bytes arrive that don't complete it.
+    /// Runs the read of one frame. Sends keepalives while bytes arrive that don't complete it.
     pub(crate) async fn during<T>(&mut self, read: impl Future<Output = T>) -> T {
         let mut read = pin!(read);
         poll_fn(|cx| {
@@ -53,7 +53,7 @@ impl<'w> Receipts<'w> {
         }
         self.since = Some(now);
         let header = Header::request(Opcode::Ping, 0).reply(Status::Ok);
-        // If the writer is busy, the client gets other bytes.
+        // A busy writer may drop the keepalive: the client then receives other bytes anyway.
         self.writer.send([Frame::new(header, Bytes::new(), Bytes::new())], false).now_or_never();
     }
 }

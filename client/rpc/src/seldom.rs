@@ -1,12 +1,12 @@
-//! Limits log lines that strangers can cause: one of a kind in ten seconds, which counts the
-//! others.
+//! Limits the rate of log lines that unauthenticated peers can cause. Each kind is logged once in
+//! ten seconds, with the number of lines that were omitted.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// One kind of line.
+/// The rate limit of one kind of log line.
 #[derive(Debug, Default)]
 pub struct Seldom(Mutex<State>);
 

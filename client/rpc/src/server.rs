@@ -28,10 +28,11 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Limit of connections (I9). If all of them have finished the handshake, a further one is closed
-/// at once.
+/// Limit of connections (I9). If all of them are authenticated, a further connection is closed at
+/// once.
 const CONNECTIONS_MAX: usize = 5120;
-/// Limit of those of clients. The others stay for servers, operators' commands and handshakes.
+/// Limit of clients' connections. The remainder is reserved for servers, operators' commands and
+/// handshakes.
 const CLIENTS_MAX: usize = 4096;
 /// Limit of running requests per connection.
 const REQUESTS_PER_CONNECTION_MAX: usize = 256;
@@ -41,7 +42,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The client at the other end of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// Its hello, which the handshake has proved.
+    /// The client's hello, whose proof the handshake has verified.
     pub hello: Arc<Hello>,
     /// The claims of its token, and their [`Claims::principal`]; `None`: it has the cluster key.
     pub token: Option<Arc<(Claims, u128)>>,
@@ -67,7 +68,7 @@ pub struct Counters {
     refusals: Seldom,
 }
 
-/// Connections without a finished handshake, by number. So the oldest is the first.
+/// The tasks of unauthenticated connections, by connection number. So the oldest comes first.
 type Strangers = Mutex<BTreeMap<u64, AbortHandle>>;
 
 /// Handles requests.
@@ -75,8 +76,8 @@ pub trait Handler: Send + Sync + 'static {
     /// Handles one request. The reply's header must be `request.header.reply(status)`.
     fn handle(&self, peer: Peer, frame: Frame) -> impl Future<Output = Frame> + Send;
 
-    /// Whether a token is valid now. The connection of one that isn't lasts a few seconds, in which
-    /// the caller can learn why.
+    /// Whether a token is valid now. A connection with an invalid token stays open for a few
+    /// seconds, so that the caller can learn the reason.
     fn is_valid(&self, _claims: &Claims) -> bool {
         false
     }
@@ -181,13 +182,14 @@ impl<H: Handler> Serving<H> {
                 let principal = claims.principal();
                 Some(Arc::new((claims, principal)))
             }
-            // The handshake has refused these.
+            // The handshake has already refused passes and malformed claims.
             Proof::Token(..) | Proof::Pass(..) => return,
         };
         let mut user = None;
         let is_valid = token.as_deref().is_none_or(|(claims, _)| self.handler.is_valid(claims));
         if let Some((claims, _)) = token.as_deref() {
-            // Dead tokens share one part of the port, and give way as strangers do.
+            // All invalid tokens share one user's quota. At the connection limit they are closed
+            // first, like unauthenticated peers.
             user = match is_valid {
                 true => {
                     let used = CLIENTS_MAX - self.clients.available_permits();

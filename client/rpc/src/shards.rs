@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Limit of shards to which one request is sent in turn. A change is sent to each only once.
+/// Limit of the redirects of one request. A mutation is sent to each shard only once.
 const HOPS_MAX: usize = 64;
 
 /// A client of the metadata plane. Clones are cheap, and share the connections.
@@ -87,12 +87,13 @@ impl MetaClient {
         self.call_in_doubt(request, patience).await.map(|(response, _)| response)
     }
 
-    /// The same. Also returns whether an earlier attempt may have been carried out: it was sent,
-    /// and there was no refusal.
+    /// Like [`Self::call`]. Also returns whether an earlier attempt may have been carried out: it
+    /// was sent, and there was no refusal.
     ///
-    /// A change can return `Elsewhere`. Then it was sent from shard to shard, after an inode that
-    /// kept moving, and came back to one. No shard has made the change, or will under this sequence
-    /// number (docs/PROTOCOL.md, R70): the caller must use another.
+    /// A mutation can return `Elsewhere`. Then it was redirected from shard to shard, because its
+    /// inode kept moving, until a redirect named a shard that it had already visited. No shard has
+    /// applied the mutation, or will under this sequence number (docs/PROTOCOL.md, R70). The caller
+    /// must retry with a new number.
     #[boxed]
     pub async fn call_in_doubt(
         &self,

@@ -26,7 +26,8 @@ pub(crate) struct Socket {
     tls: Option<Tls>,
 }
 
-/// Sends, and receives the next bytes of a handshake. None arrive if the connection has ended.
+/// Sends `output`, and returns the next received bytes of the handshake. The result is empty if the
+/// connection has ended.
 async fn exchange(stream: &mut TcpStream, output: &[u8]) -> Vec<u8> {
     let mut input = Vec::with_capacity(HANDSHAKE_BYTES_MAX);
     if stream.write_all(output).await.is_ok() {
@@ -152,7 +153,7 @@ impl ReadHalf {
 pub(crate) struct WriteHalf {
     half: OwnedWriteHalf,
     tls: Option<Arc<Mutex<Tls>>>,
-    /// What is encrypted and not written: one batch at most.
+    /// TLS records that are not written yet: one batch at most.
     records: VecDeque<Bytes>,
 }
 
@@ -193,7 +194,8 @@ fn try_write(half: &OwnedWriteHalf, pieces: &mut VecDeque<Bytes>) -> io::Result<
     Ok(true)
 }
 
-/// Shows up to `bytes_max` of the first pieces to `take`, and removes as many bytes as it returns.
+/// Passes up to `bytes_max` from the front of `pieces` to `take`, and removes as many bytes as
+/// `take` returns.
 fn take_front(
     pieces: &mut VecDeque<Bytes>,
     mut bytes_max: usize,

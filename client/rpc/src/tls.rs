@@ -20,17 +20,17 @@ use std::io::{BufRead, ErrorKind, IoSlice, Write};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// Bytes that a sender encrypts before it hands them to the socket. They still fit into a
-/// processor's own cache, and a peer that doesn't read holds no more.
+/// Bytes that a sender encrypts before it hands them to the socket. This many fit into the CPU's
+/// cache. It also limits the memory that a peer can tie up by not reading.
 pub const BATCH_BYTES: usize = 128 << 10;
 
 /// What precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 7).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// The same for its public half (section 4).
+/// What precedes the 32 bytes of a public Ed25519 key (RFC 8410, section 4).
 const SPKI_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 
-/// Both ends are our programs, so there is one choice of everything.
+/// Both ends are ebb, so one cipher suite and one key exchange are enough.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
@@ -47,7 +47,7 @@ pub(crate) fn server_key(key: &ClusterKey) -> (Arc<dyn SigningKey>, CertificateD
     (private, public.into())
 }
 
-/// The 32 bytes of the public half, which a token brings.
+/// The servers' public key. Each token contains it.
 pub fn public_key(key: &ClusterKey) -> [u8; 32] {
     *server_key(key).1.last_chunk().expect("it ends with the key")
 }
@@ -61,7 +61,8 @@ pub fn server_config(key: &ClusterKey) -> Arc<ServerConfig> {
         .expect("the cipher suite is one of TLS 1.3")
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(raw)));
-    // Connections last long. Without resumption a server remembers nothing of a stranger.
+    // Connections are long-lived, so resumption gains little. Without it a server stores nothing
+    // for an unauthenticated peer.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Arc::new(config)
@@ -166,7 +167,7 @@ impl Tls {
 
     /// The end of a caller, who accepts only servers with this public key.
     pub(crate) fn caller(server: [u8; 32]) -> Result<Self, TlsError> {
-        // rustls needs a name. An address is not sent.
+        // rustls needs a server name. If that is an IP address, it is not sent to the server.
         let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
         Ok(Self::new(ClientConnection::new(client_config(server)?, name)?.into()))
     }

@@ -1,4 +1,4 @@
-//! What each user holds of a tokio port: connections, memory for requests, and time (R122).
+//! Limits each user's share of a tokio port: connections, memory for requests, and CPU time (R122).
 
 use ebb_dataplane_protocol::share::has_room;
 use std::collections::HashMap;
@@ -7,23 +7,26 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A user's requests in progress, with their replies. Each 4 KiB of a body count as one more.
+/// Limit of a user's requests in progress, until their replies are sent. Each 4 KiB of a body count
+/// as one more request.
 const REQUESTS_PER_USER_MAX: usize = 16_384;
-/// After so many microseconds of work for a user, all other tasks come first.
+/// After this many microseconds of work for one user, the user yields to all other tasks.
 const SLICE_US: u64 = 2_000;
 
-/// One user's part of a port. Its requests have it, too: they outlast their connections.
+/// One user's share of a port. Requests hold a reference too, because they can outlast their
+/// connections.
 pub(crate) struct Part {
     room: Arc<Semaphore>,
     worked_us: AtomicU64,
-    /// Locked while the user lets the others go first.
+    /// Locked while the user yields to other tasks.
     pause: tokio::sync::Mutex<()>,
 }
 
-/// Each of a user's connections has a clone.
+/// Each connection of a user holds a clone. So the outer reference count is the number of the
+/// user's connections.
 pub(crate) type User = Arc<Arc<Part>>;
 
-/// A user's connections, and its part.
+/// Weak references to a user's connections, and to the user's share.
 type Known = (Weak<Arc<Part>>, Weak<Part>);
 
 /// The users that have connections or requests, by name.
@@ -31,7 +34,8 @@ type Known = (Weak<Arc<Part>>, Weak<Part>);
 pub(crate) struct Users(Mutex<HashMap<String, Known>>);
 
 impl Users {
-    /// Counts a connection to a port with `used` of `size`. `None`: the user has too many.
+    /// Admits a connection to a port on which `used` of `size` connections are taken. `None`: the
+    /// user has too many.
     pub(crate) fn admit(&self, name: &str, size: usize, used: usize) -> Option<User> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (connections, part) = all.get(name).cloned().unwrap_or_default();
@@ -53,9 +57,10 @@ impl Part {
         Arc::new(Self { room, worked_us: AtomicU64::new(0), pause: tokio::sync::Mutex::default() })
     }
 
-    /// Waits until the user may begin a request. The runtime is fair to tasks, and a user can have
-    /// thousands: one for each connection. Most requests never wait, so no limit on their number
-    /// would stop them.
+    /// Waits until the user may begin a request, and yields first if the user's time slice is used
+    /// up. Tokio is fair to tasks, not to users, and a user can have thousands of tasks: one for
+    /// each connection. Most requests never wait, so a limit on their number alone would not slow
+    /// that user.
     pub(crate) async fn room_for(&self, body_bytes: usize) -> Option<OwnedSemaphorePermit> {
         if self.worked_us.load(Relaxed) >= SLICE_US {
             let _alone = self.pause.lock().await;

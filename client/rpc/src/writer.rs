@@ -56,7 +56,8 @@ impl Shared {
         self.line.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a frame. Returns whether another caller writes the queue, or `None` if it is full.
+    /// Queues a frame. Returns whether another caller is already writing the queue, or `None` if
+    /// the queue is full.
     fn stand_in_line(&self, bytes: usize, pieces: &mut VecDeque<Bytes>) -> Option<bool> {
         let mut line = self.line();
         if line.bytes + bytes > LINE_BYTES_MAX {
@@ -74,7 +75,8 @@ impl Shared {
         std::mem::take(&mut line.pieces)
     }
 
-    /// The same for the caller that writes the queue. `None`: the queue is empty, and it may stop.
+    /// Like [`Self::take`], for the caller that writes the queue. `None`: the queue is empty, and
+    /// the caller stops being its writer.
     fn take_or_leave(&self) -> Option<VecDeque<Bytes>> {
         let mut line = self.line();
         line.led = !line.pieces.is_empty();
@@ -125,7 +127,7 @@ impl Shared {
     }
 }
 
-/// The duty to write the queue. If its caller is cancelled, a task takes it over.
+/// Held by the caller that must write the queue. If that caller is cancelled, a task takes over.
 struct Lead(Option<Arc<Shared>>);
 
 impl Lead {
@@ -147,7 +149,8 @@ impl Lead {
 
 impl Drop for Lead {
     fn drop(&mut self) {
-        // The caller was cancelled, but others rely on the queue. Without a runtime all have ended.
+        // The caller was cancelled, but other callers rely on the queue being written. If there is
+        // no runtime, they have all ended.
         if let Some(shared) = self.0.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {

@@ -18,7 +18,8 @@ pub const MAC_BYTES: usize = 32;
 #[derive(Clone)]
 pub struct ClusterKey {
     bytes: [u8; 32],
-    /// HMAC state after the key: saves a third of the work for a short message.
+    /// The HMAC state with the key already processed. Reusing it saves a third of the work for a
+    /// short message.
     begun: Hmac<Sha256>,
 }
 
@@ -56,12 +57,13 @@ impl ClusterKey {
         ClusterId(mac.into_iter().take(16).fold(0, |id, byte| id << 8 | u128::from(byte)))
     }
 
-    /// The secret half of the Ed25519 key that all servers show in TLS.
+    /// The private Ed25519 key with which all servers authenticate in TLS.
     pub fn server_seed(&self) -> [u8; 32] {
         self.sign(&[b"ebb-tls-server"])
     }
 
-    /// The *pass* of a session: with it the session's opener reaches data nodes (R117).
+    /// Derives the *pass* of a session: the secret with which a user's client authenticates to data
+    /// nodes (R117).
     pub fn pass(&self, session: SessionId, user: UserId) -> [u8; MAC_BYTES] {
         self.sign(&[b"ebb-pass", &session.0.to_le_bytes(), &user.0.to_le_bytes()])
     }
@@ -101,8 +103,9 @@ pub enum Role {
     Node,
 }
 
-/// Identifies the calling core and the core that it wants to reach. Another node may use the port
-/// since the caller's map was made, and its replies must not count as the right node's.
+/// Identifies the calling core and the core that it wants to reach. The caller's map may be old,
+/// and another node may listen on the port by now. That node's replies must not be mistaken for
+/// those of the intended node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PeerHello {
     /// The caller.
@@ -111,21 +114,22 @@ pub struct PeerHello {
     pub store: u128,
     /// Random identity of the caller's process.
     pub boot: u128,
-    /// The core that it calls.
+    /// The called core.
     pub to: CoreRef,
     /// The store of the called node, from the caller's map.
     pub to_store: u128,
 }
 
-/// How a caller shows that it may use the cluster: with a MAC of the connection's *binding*, a
-/// secret that TLS gives to both ends. So the proof is worth nothing on another connection.
+/// A caller's proof that it may use the cluster: a MAC of the connection's *channel binding*, a
+/// secret that TLS gives to both ends. So the proof can't be replayed on another connection.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Proof {
     /// The MAC's key is the cluster key.
     Key([u8; MAC_BYTES]),
-    /// It is the secret of a token with these claims ([`Claims::text`]). For metadata servers.
+    /// The MAC's key is the secret of a token with these claims ([`Claims::text`]). Metadata
+    /// servers accept this proof.
     Token(String, [u8; MAC_BYTES]),
-    /// It is the pass of [`Hello::session`] and this user. For data nodes.
+    /// The MAC's key is the pass of [`Hello::session`] and this user. Data nodes accept this proof.
     Pass(UserId, [u8; MAC_BYTES]),
 }
 
@@ -136,14 +140,15 @@ impl Proof {
     }
 }
 
-/// The sessions of tokens that have not ended (R118).
+/// The sessions that were opened with a token and have not ended (R118).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LiveSessions {
-    /// Changes when one ends, and with the roster.
+    /// Changes when such a session ends, and when the user table changes.
     pub version: u64,
-    /// The number of the last session that was opened by then. Nothing is known of later ones.
+    /// The number of the newest session at this version. The list says nothing about later
+    /// sessions.
     pub newest: u64,
-    /// In order.
+    /// The live sessions, sorted.
     pub live: Vec<SessionId>,
 }
 
@@ -156,17 +161,17 @@ impl LiveSessions {
     }
 }
 
-/// The two ends of a TCP connection, as one of them sees them.
+/// The addresses of a TCP connection, as one of its two sides sees them.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Ends {
     caller: SocketAddr,
     server: SocketAddr,
-    /// Names the kernel and the network namespace of the side that looks, if they are known.
+    /// Identifies the kernel and the network namespace of the observing side, if they are known.
     network: Option<String>,
 }
 
 impl Ends {
-    /// A socket for IPv6 shows IPv4 addresses in a form of its own, which this removes.
+    /// Converts IPv4-mapped addresses, which an IPv6 socket reports, to plain IPv4 addresses.
     pub fn new(caller: SocketAddr, server: SocketAddr, network: Option<String>) -> Self {
         let plain = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
         Self { caller: plain(caller), server: plain(server), network }
@@ -176,29 +181,32 @@ impl Ends {
 /// First frame of every connection, inside TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Hello {
-    /// The caller's right to be here.
+    /// Authenticates the caller.
     pub proof: Proof,
     /// The cluster that the caller expects; zero means any (at the first contact).
     pub cluster: ClusterId,
     /// The caller's role.
     pub role: Role,
-    /// The caller's session (0 if none). One live connection per (session, lane, core): after its
-    /// proof, a newer one closes the older before it takes a write (PROTOCOL §5).
+    /// The caller's session (0 if none). A core has one live connection per (session, lane): once a
+    /// newer connection is authenticated, the core closes the older one before it accepts a write
+    /// (PROTOCOL §5).
     pub session: SessionId,
     /// The caller's node id if it is a data node.
     pub node: NodeId,
     /// Number of the connection among those that the session has to this core.
     pub lane: u32,
-    /// Only for [`Role::Node`]. One live connection per (calling core, lane, core): after its
-    /// proof, a newer one closes the older before its first request is taken.
+    /// Only for [`Role::Node`]. A core has one live connection per (calling core, lane): once a
+    /// newer connection is authenticated, the core closes the older one before it accepts a
+    /// request.
     pub peer: Option<PeerHello>,
-    /// An offer to go on in the clear: the connection as the caller sees it.
+    /// If set, the caller proposes to continue without TLS. The value is the connection as the
+    /// caller sees it.
     pub ends: Option<Ends>,
 }
 
 impl Hello {
-    /// Whether the proof was made for this cluster key and this connection. Without the key a
-    /// caller can only be a client.
+    /// Whether the proof was made for this cluster key and this connection. A token or a pass is
+    /// accepted only for the role `Client`.
     pub fn is_proved(&self, key: &ClusterKey, binding: &[u8; 32]) -> bool {
         let is_by = |secret: &ClusterKey, mac| secret.verify(&[b"ebb-hello", binding], mac);
         match &self.proof {
@@ -210,8 +218,9 @@ impl Hello {
         }
     }
 
-    /// Whether a data node that sees the connection as `here` takes the offer (R112). `encrypt` is
-    /// its setting. A relay has two connections, so the two sides see different ends.
+    /// Whether a data node agrees to continue without TLS (R112). `here` is the connection as the
+    /// node sees it, and `encrypt` is the node's setting. The node never agrees behind a relay,
+    /// which it detects because the two sides see different addresses.
     pub fn may_go_clear(&self, here: &Ends, encrypt: bool) -> bool {
         let Some(there) = &self.ends else { return false };
         let is_for_data = matches!(self.role, Role::Client | Role::Node);

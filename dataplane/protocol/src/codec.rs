@@ -19,7 +19,7 @@ pub struct Malformed {
 
 /// The highest alignment of any archived type.
 const ALIGNMENT: usize = 16;
-/// Extra room for names and similar fields, so that most records need no reallocation.
+/// Extra capacity for names and similar fields, so that most records need no reallocation.
 const BESIDE: usize = 96;
 
 /// Serialises a value. This fails only if memory runs out.

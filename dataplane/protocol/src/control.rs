@@ -8,52 +8,57 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Inodes in one batch at most.
 pub const BATCH_MAX: usize = 1000;
-/// A census names all files of a core that has no more than this, else a sample of this size.
+/// A usage scan reports all files of a core that has at most this many. Otherwise it reports a
+/// sample of this size.
 pub const CENSUS_FILES: usize = 4_096;
-/// Writes of jobs wait above this [`CoreStats::pressure_permille`]. The rest of the core is for
-/// other files, also while S3 is away (R90).
+/// Writes of jobs wait while [`CoreStats::pressure_permille`] is above this. The remaining space is
+/// reserved for other files, even while S3 is unavailable (R90).
 pub const JOBS_PERMILLE_MAX: u16 = 900;
 
-/// Window entries in one page of a hand-over.
+/// Entries of the deduplication windows in one page, when a group is handed over.
 pub const WINDOW_PAGE: usize = 1024;
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Control {
-    /// Ends a generation of each inode (PROTOCOL §3): journals floor = g+1, refuses tags ≤ g, pins
-    /// g. A repeated seal returns the same pins. Applies to every group that the core leads in this
-    /// map or a newer one, below each inode's limit. Reply [`ControlReply::Sealed`].
+    /// Ends the generation g of each inode (PROTOCOL §3). The core journals g+1 as the minimum
+    /// generation, refuses writes of generations ≤ g, and pins their blocks. A repeated seal
+    /// returns the same pins. Applies to every group that the core leads in this map or a newer
+    /// one, below each inode's allocation limit. Reply [`ControlReply::Sealed`].
     Seal(MapVersion, Vec<SealItem>),
-    /// Uploads whole files, each as one object (at most one run, completely on this core). Reply
+    /// Uploads whole files, each as one object (at most one stripe, completely on this core). Reply
     /// [`ControlReply::Stored`], one result per item.
     PutObjects(Vec<PutObject>),
-    /// Uploads one run of a sealed generation as one multipart part. Reply [`ControlReply::Part`].
+    /// Uploads one stripe of a sealed generation as one multipart part. Reply
+    /// [`ControlReply::Part`].
     UploadPart(UploadPart),
     /// Reports a committed flush (I3). Dirty extents of generations ≤ g become clean under the new
-    /// content, and so do clean extents of the old content, cut at `valid_bytes`. Pins of ≤ g are
-    /// dropped. Applies to the groups that the core leads in this map or a newer one. `Refused` if
-    /// a group changed its primary since that map: the sender has to find the new primaries. Reply
-    /// [`ControlReply::Done`].
+    /// content, and so do clean extents of the old content, truncated at `valid_bytes`. Pins of ≤ g
+    /// are dropped. Applies to the groups that the core leads in this map or a newer one. `Refused`
+    /// if a group changed its primary since that map: the sender has to find the new primaries.
+    /// Reply [`ControlReply::Done`].
     FlushDone(MapVersion, Vec<FlushDone>),
-    /// Reports an aborted flush: drops pins of ≤ g; extents stay dirty, and the floor stays. The
-    /// map as in [`Control::FlushDone`]. Reply `Done`.
+    /// Reports an aborted flush: drops the pins of generations ≤ g. The extents stay dirty, and the
+    /// minimum generation doesn't change. The map version means the same as in
+    /// [`Control::FlushDone`]. Reply `Done`.
     FlushAborted(MapVersion, Vec<(InodeId, Generation)>),
-    /// Installs newer views: journals their cuts and drops the data that they cut. The grants have
-    /// mode `Read`. Reply `Done`.
+    /// Installs newer layouts: journals their pending truncates and drops the truncated data. The
+    /// grants have mode `Read`. Reply `Done`.
     ApplyViews(Vec<SignedGrant>),
-    /// Drops everything of deleted inodes. The map as in [`Control::FlushDone`]. Reply `Done`.
+    /// Drops all data and state of deleted inodes. The map version means the same as in
+    /// [`Control::FlushDone`]. Reply `Done`.
     DropInodes(MapVersion, Vec<InodeId>),
     /// Drops clean chunks of these inodes, or of all inodes if the list is empty. Reply `Done`.
     EvictClean(Vec<InodeId>),
     /// Freezes a group, durably: its writes get `Frozen` until its epoch changes. Reply `Done`.
     Freeze(PgId, PgEpoch),
     /// Stops serving the group in this epoch, even reads, because another member takes over
-    /// (PROTOCOL R44). Sent after `Freeze`. A restart of the process forgets it, but also starts a
-    /// new epoch (R45). Reply `Done`.
+    /// (PROTOCOL R44). Sent after `Freeze`. The core forgets this when its process restarts, but a
+    /// restart also starts a new epoch (R45). Reply `Done`.
     Yield(PgId, PgEpoch),
-    /// Asks for a page of the windows of a group that is frozen in this epoch, starting after
-    /// (session, sequence) (PROTOCOL R27). Reply [`ControlReply::Windows`]; the last page has fewer
-    /// than [`WINDOW_PAGE`] entries.
+    /// Asks for a page of the deduplication windows of a group that is frozen in this epoch,
+    /// starting after (session, sequence) (PROTOCOL R27). Reply [`ControlReply::Windows`]; the last
+    /// page has fewer than [`WINDOW_PAGE`] entries.
     Windows(PgId, PgEpoch, Option<(SessionId, Sequence)>),
     /// Takes over window entries, at most [`WINDOW_PAGE`], of a group that moves here in this
     /// epoch. They are journaled before the epoch is committed. A late `ReleasePg` of an older
@@ -61,25 +66,28 @@ pub enum Control {
     TakeWindows(PgId, PgEpoch, Vec<WindowEntry>),
     /// Asks what the core holds of a group. Reply [`ControlReply::Pg`].
     PgStatus(PgId),
-    /// Other cores hold the group as of this epoch. Refused if it has dirty data or pins here; else
-    /// its clean data is dropped, though other cores may read it for a while. Reply `Done` or
-    /// `Refused`.
+    /// Releases a group that other cores hold as of this epoch. Refused if the group has dirty data
+    /// or pins here. Otherwise its clean data moves to the handover cache, where other cores may
+    /// read it for a while. Reply `Done` or `Refused`.
     ReleasePg(PgId, PgEpoch),
-    /// Other cores hold the group as of this epoch, perhaps without this node's acknowledgement
-    /// (R24): drops everything of it, also dirty data and pins. `true`: this core was in-sync until
-    /// that epoch, so other cores may read its clean data for a while. Refused if this core holds
-    /// the group in this epoch or a later one, by its own map. Reply `Done` or `Refused`.
+    /// Drops everything of a group, even dirty data and pins. Other cores hold the group as of this
+    /// epoch, perhaps without this node's acknowledgement (R24). The flag says that this core was
+    /// in sync until that epoch, so other cores may read its clean data for a while. Refused if, by
+    /// the core's own map, it holds the group in this epoch or a later one. Reply `Done` or
+    /// `Refused`.
     DiscardPg(PgId, PgEpoch, bool),
     /// Fetches chunks of a file into the cache. The grant has mode `Read`. Reply `Done`.
     Warm(SignedGrant, ByteRange),
-    /// A page of the files that the core holds. Reply [`ControlReply::Census`].
+    /// Asks for a page of the usage scan: the files that the core holds, with their bytes. Reply
+    /// [`ControlReply::Census`].
     Census(CensusAt),
     /// Asks for the core's counters. Reply [`ControlReply::Stats`].
     Stats,
     /// Asks how much of a file the core has in the groups that it leads, from this chunk on. Clean
     /// data of another content doesn't count. Reply [`ControlReply::Held`].
     Held(InodeId, ContentId, ChunkIndex),
-    /// Has the node fetch this map, unless it has it. Reply `Done`, when it has.
+    /// Makes the node fetch this version of the map if it lacks it. Reply `Done`, once the node has
+    /// it.
     AwaitMap(MapVersion),
 }
 
@@ -103,7 +111,8 @@ pub struct SealedItem {
     pub generation: Generation,
     /// Dirty ranges of generations ≤ g on this core, coalesced, in bytes of the file.
     pub extents: Vec<ByteRange>,
-    /// One past the last byte written on this core under generations ≤ g and not cut; 0: none.
+    /// One past the last byte that was written on this core under generations ≤ g and not
+    /// truncated. 0 if there is no such byte.
     pub high_water: u64,
 }
 
@@ -118,7 +127,7 @@ pub enum PutCondition {
     IfMatch(String),
 }
 
-/// Upload one whole file of at most one run.
+/// Uploads one whole file of at most one stripe.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PutObject {
     /// S3 must refuse the request after this time of its clock, in seconds since 1970 (R32).
@@ -127,7 +136,7 @@ pub struct PutObject {
     pub inode: InodeId,
     /// The sealed generation.
     pub generation: Generation,
-    /// Read-mode grant whose view names the base (for clean ranges).
+    /// A grant with mode `Read`. Its layout names the existing object, which has the clean ranges.
     pub grant: SignedGrant,
     /// Key to write.
     pub key: String,
@@ -139,22 +148,22 @@ pub struct PutObject {
     pub condition: PutCondition,
 }
 
-/// Upload one run as a part.
+/// Uploads one stripe as a part of a multipart upload.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct UploadPart {
     /// The inode.
     pub inode: InodeId,
     /// The sealed generation.
     pub generation: Generation,
-    /// Read-mode grant whose view names the base.
+    /// A grant with mode `Read`. Its layout names the existing object, which has the clean ranges.
     pub grant: SignedGrant,
     /// Key of the upload.
     pub key: String,
     /// S3's upload id.
     pub upload_id: String,
-    /// 1-based part number = run + 1.
+    /// S3's part number: the stripe's index plus one.
     pub part_number: u32,
-    /// The run.
+    /// The stripe to upload.
     pub run: RunIndex,
     /// Bytes of the part (the last one is short).
     pub length: u32,
@@ -176,7 +185,7 @@ pub enum StoreOutcome {
     Ambiguous,
     /// The mutation certainly did not happen; try later.
     Failed(String),
-    /// The base object isn't the one in the view.
+    /// The file's existing object is no longer the one that the layout names.
     BaseGone,
     /// This core doesn't have the sealed generation (moved, or restarted empty): seal again.
     NotSealed,
@@ -195,7 +204,7 @@ pub struct FlushDone {
     pub generation: Generation,
     /// The new content id of the object.
     pub content: ContentId,
-    /// The content id before the flush; clean chunks of any other are dropped.
+    /// The content id before the flush. Clean chunks with any other content id are dropped.
     pub old_content: ContentId,
     /// min(length, limit) of the new backing: clean data past it is dropped.
     pub valid_bytes: u64,
@@ -203,7 +212,8 @@ pub struct FlushDone {
     pub old_valid_bytes: u64,
 }
 
-/// An applied write that the client may repeat.
+/// An entry of a session's deduplication window: a write that was applied, and that the client may
+/// send again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct WindowEntry {
     /// The session that wrote.
@@ -212,7 +222,7 @@ pub struct WindowEntry {
     pub below: Sequence,
     /// Sequence of the write.
     pub sequence: Sequence,
-    /// The tag that the write was taken under.
+    /// The generation under which the write was applied.
     pub generation: Generation,
     /// The inode it wrote to.
     pub inode: InodeId,
@@ -271,11 +281,11 @@ pub struct CoreStats {
     pub journal_batches: u64,
     /// Mutations in these batches, also those of the metadata plane and of the cache.
     pub journal_records: u64,
-    /// Syncs of the device that were timed.
+    /// Syncs of the device whose duration was measured.
     pub syncs: u64,
-    /// Their time, summed, in ms.
+    /// The total duration of those syncs, in ms.
     pub sync_ms: u64,
-    /// The time of a sync lately, in ms ([`crate::figures::SyncTimes::recent_ms`]).
+    /// The duration of recent syncs, in ms ([`crate::figures::SyncTimes::recent_ms`]).
     pub recent_sync_ms: u64,
     /// Reads that found the blocks on the device.
     pub hits: u64,
@@ -285,13 +295,14 @@ pub struct CoreStats {
     pub dram_bytes: u64,
     /// Reads that went to S3.
     pub misses: u64,
-    /// Bytes of these reads that the cluster would have had in its cache with one more node like
-    /// this one. An estimate.
+    /// An estimate of the missed bytes that would have been cache hits if the cluster had one more
+    /// node of this size.
     pub ghost_bytes: u64,
-    /// Time that requests waited for the core, summed over them, in ms. It is counted while the
-    /// core never rests: a core that does has no request waiting for long.
+    /// Total time that requests waited for the core, in ms. It is counted only while the core is
+    /// saturated: a core with idle time keeps no request waiting for long.
     pub wait_ms: u64,
-    /// Time in which the core's device was full, in ms: 16 reads and writes or more waited for it.
+    /// Time in which the core's device was saturated, in ms: 16 or more reads and writes waited for
+    /// it.
     pub device_ms: u64,
     /// Refused frames: malformed, wrong keys, forged or stale grants (I12).
     pub refused_frames: u64,
@@ -305,12 +316,12 @@ pub struct CoreStats {
     pub checksum_repairs: u64,
     /// Clean bytes evicted.
     pub evicted_bytes: u64,
-    /// Fills whose data came from the former holder of their group instead of S3.
+    /// Cache fills whose data came from the group's former primary instead of S3.
     pub peer_reads: u64,
     /// Live connections.
     pub connections: u64,
-    /// Members of groups that this core leads whose copy isn't complete: new ones, and those that
-    /// fell behind after a lost connection.
+    /// In the groups that this core leads, the members without a complete copy: new members, and
+    /// members that fell behind after a lost connection.
     pub members_syncing: u64,
     /// Bytes of copies sent to members.
     pub copied_bytes: u64,
@@ -326,8 +337,9 @@ pub struct CoreStats {
     pub scrub_passes: u64,
     /// Damaged blocks that S3 doesn't have, found by the last scrub and by the current one so far.
     pub damaged_blocks: u64,
-    /// How much of the room for dirty data is used, in thousandths: blocks of the device, the index
-    /// on it, or RAM, whichever is scarcest. 1000: a write was just refused for lack of space.
+    /// How much of the capacity for dirty data is used, in thousandths: blocks of the device, the
+    /// index on it, or RAM, whichever is scarcest. 1000: a write was just refused for lack of
+    /// space.
     pub pressure_permille: u16,
 }
 
@@ -349,15 +361,15 @@ pub enum ControlReply {
     Windows(Vec<WindowEntry>),
     /// Reply to `PgStatus`.
     Pg(PgHolding),
-    /// A page of a census.
+    /// A page of a usage scan.
     Census(Census),
     /// Reply to `Stats`.
     Stats(CoreStats),
-    /// Reply to `Held`, and the chunk at which the next request begins; `None`: the file's end.
+    /// A file's usage, and the chunk at which the next request begins (`None` at the file's end).
     Held(Held, Option<ChunkIndex>),
 }
 
-/// Where a census goes on.
+/// The position at which a usage scan continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CensusAt {
     /// The first inode.
@@ -366,18 +378,18 @@ pub struct CensusAt {
     pub phase: u64,
 }
 
-/// A file that a core holds. In a sample it stands for other small files, too.
+/// The space that a file takes on a core. In a sample, one entry also represents other small files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Held {
     /// The file.
     pub inode: InodeId,
     /// Bytes of its blocks.
     pub bytes: u64,
-    /// The part that S3 doesn't have.
+    /// The part of `bytes` that S3 doesn't have.
     pub dirty_bytes: u64,
 }
 
-/// A page of the files that a core holds (docs/PROTOCOL.md, R124).
+/// A page of a usage scan: files that a core holds (docs/PROTOCOL.md, R124).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Census {
     /// The files.

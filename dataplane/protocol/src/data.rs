@@ -3,7 +3,7 @@
 //! **Read**: the header names inode, chunk, offset, length (any bytes); the body is a
 //! [`DataContext`]. The reply's header names the *block-aligned range* that it carries; its body is
 //! one CRC-32C per block (from the index, I10), its payload the blocks. Holes and bytes past the
-//! backing object are zeros (I4). The caller cuts the data at the file's size.
+//! backing object are zeros (I4). The caller truncates the data at the file's size.
 //!
 //! **Write**: the header names the exact byte range; the body is a [`DataContext`] followed by one
 //! CRC-32C per piece of [`crate::checksum::block_pieces`]; the payload is the bytes. `Ok` means
@@ -17,7 +17,7 @@ pub const CONTEXT_BYTES: usize = 64;
 /// The fields that the protocol adds to a read or a write (PROTOCOL §2, §4–6, §9).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DataContext {
-    /// Generation of the caller's grant; a write is tagged with it.
+    /// Generation of the caller's grant. A write is stored under this generation.
     pub generation: Generation,
     /// Version of the view that the caller uses.
     pub view_version: ViewVersion,
@@ -25,13 +25,14 @@ pub struct DataContext {
     pub map_version: MapVersion,
     /// Epoch of the placement group in that map.
     pub pg_epoch: PgEpoch,
-    /// Clean content that the caller wants (reads).
+    /// The content id of the clean data that the caller wants (reads).
     pub content: ContentId,
     /// The caller's session.
     pub session: SessionId,
     /// Sequence of this write in the session (writes). It is unique; a retry repeats it.
     pub sequence: Sequence,
-    /// The session has the replies to all writes below this sequence: the window may forget them.
+    /// The session has the replies to all writes below this sequence, so the core may drop them
+    /// from its deduplication window.
     pub answered_below: Sequence,
 }
 
@@ -78,8 +79,8 @@ impl DataContext {
 /// The body of a write's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteReply {
-    /// The tag that the write was taken under; for a repeated write, the tag of the first time. The
-    /// writer credits the end of its bytes to this generation (R15, R19).
+    /// The generation under which the write was applied; for a repeated write, that of the first
+    /// attempt. The writer records the end of its bytes under this generation (R15, R19).
     pub generation: Generation,
 }
 

@@ -1,16 +1,16 @@
-//! Figures that data nodes and metadata servers both report: requests to S3, and syncs of a disk.
+//! Stats that data nodes and metadata servers both report: requests to S3, and syncs of a disk.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A disk is slow if its syncs take this long. A sync of an NVMe device takes about 1 ms.
 pub const SLOW_SYNC_MS: u64 = 100;
-/// The number of the last syncs whose median counts.
+/// The median is taken over this many recent syncs.
 const SYNCS_KEPT: usize = 9;
 /// Fewer syncs than this say nothing about a disk.
 const SYNCS_MIN: usize = 3;
 /// Older syncs don't count.
 const SYNC_AGE_MAX_MS: u64 = 30_000;
-/// A sync that has not ended after this time counts alone.
+/// A sync that is still running after this time is reported instead of the median.
 const STUCK_SYNC_MS: u64 = 5_000;
 
 /// Requests to S3, by the kinds that S3 bills. Each attempt counts.
@@ -28,7 +28,7 @@ pub struct S3Requests {
     pub put: u64,
     /// Copies of objects and parts.
     pub copy: u64,
-    /// Begins and ends of multipart uploads.
+    /// Requests that start or complete a multipart upload.
     pub post: u64,
     /// Deletes, and aborts of multipart uploads.
     pub delete: u64,
@@ -52,7 +52,7 @@ impl S3Requests {
         ]
     }
 
-    /// Combines each figure with the same one of `other`.
+    /// Combines each counter with the same counter of `other`.
     #[must_use]
     pub fn zip(self, other: Self, with: fn(u64, u64) -> u64) -> Self {
         Self {
@@ -69,14 +69,14 @@ impl S3Requests {
     }
 }
 
-/// How long the syncs of one disk take. It follows one sync at a time.
+/// Measures the duration of one disk's syncs, one sync at a time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SyncTimes {
     /// Syncs that have ended.
     pub count: u64,
     /// Their time, summed, in ms.
     pub total_ms: u64,
-    /// The begin of the sync in progress.
+    /// When the sync in progress began.
     begun_ms: Option<u64>,
     /// The end and the duration of the last syncs.
     last: [Option<(u64, u64)>; SYNCS_KEPT],
@@ -97,8 +97,9 @@ impl SyncTimes {
         self.total_ms += took_ms;
     }
 
-    /// The median of the last syncs, or the time of one that is stuck. 0 if there were too few
-    /// lately. So one slow sync doesn't make a disk slow, and a disk that is idle is not slow.
+    /// The median duration of recent syncs, or the age of a stuck sync if that is longer. The
+    /// median is 0 if there were too few recent syncs. So neither one slow sync nor idleness makes
+    /// a disk count as slow.
     pub fn recent_ms(&self, now_ms: u64) -> u64 {
         let is_recent = |(end_ms, _): &&(u64, u64)| now_ms < end_ms + SYNC_AGE_MAX_MS;
         let mut times: Vec<u64> =

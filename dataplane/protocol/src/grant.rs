@@ -6,7 +6,7 @@ use crate::codec::{self, Malformed};
 use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Most cuts in a view; a further truncate waits.
+/// Limit of pending truncates in a layout. A further truncate waits.
 pub const CUTS_MAX: usize = 8;
 
 /// Where the clean bytes of a file are in S3.
@@ -29,29 +29,30 @@ impl Backing {
     }
 }
 
-/// The first content of a small file. It is in the metadata plane until the file has an object
-/// (docs/PROTOCOL.md, R142).
+/// Inline data: the first content of a small file. The metadata plane stores it until the file has
+/// an object (docs/PROTOCOL.md, R142).
 #[derive(Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Body(pub Vec<u8>);
 
 impl Body {
-    /// Most bytes of a body.
+    /// Limit of a file's inline data.
     pub const BYTES_MAX: usize = 128 << 10;
 }
 
-/// Logs must not have a file's bytes.
+/// Prints only the length, because logs must not contain a file's bytes.
 impl std::fmt::Debug for Body {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
 }
 
-/// A truncate, as nodes see it: removes the bytes from `at` on of generations up to `generation`.
+/// A truncate that nodes have yet to apply. It removes the bytes from `at` on that were written
+/// under generations up to `generation`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct Cut {
-    /// Highest generation that is cut.
+    /// The highest generation that the truncate affects.
     pub generation: Generation,
-    /// First byte of the file that is cut.
+    /// The first byte of the file that is removed.
     pub at: u64,
 }
 
@@ -64,14 +65,15 @@ pub struct ByteRange {
     pub end: u64,
 }
 
-/// Everything that a node needs to serve a file.
+/// Where a file's clean bytes are, and which truncates are pending: everything that a node needs to
+/// serve the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FileView {
     /// Grows with every change of the view; requests name it.
     pub version: ViewVersion,
-    /// Names the clean content; a clean chunk with another content id is stale.
+    /// Identifies the clean content. A clean chunk with another content id is stale.
     pub content: ContentId,
-    /// Increased by an outside change.
+    /// Increases when another writer replaces the object in S3.
     pub lineage: Lineage,
     /// The object contains the generations up to this one.
     pub clean_generation: Generation,
@@ -79,19 +81,20 @@ pub struct FileView {
     pub backing: Option<Backing>,
     /// Truncates that not every primary has journaled yet, oldest first.
     pub cuts: Vec<Cut>,
-    /// Length of the body, which takes the place of an object. 0: the file has none.
+    /// Length of the inline data, which takes the place of an object. 0 if the file has none.
     pub body_bytes: u32,
-    /// The body. The state and the log have views without it, and a node refuses those.
+    /// The inline data. The metadata state and its log store layouts with this field empty, and a
+    /// node refuses such a layout.
     pub body: Body,
 }
 
 impl FileView {
-    /// Bytes of the file that its object or its body has.
+    /// Bytes of the file that are in its object or its inline data.
     pub fn valid_bytes(&self) -> u64 {
         self.backing.as_ref().map_or(self.body_bytes.into(), Backing::valid_bytes)
     }
 
-    /// Whether the file has a body that this value lacks.
+    /// Whether the file has inline data that is not filled in here.
     pub fn lacks_body(&self) -> bool {
         self.body.0.len() != self.body_bytes as usize
     }
@@ -124,15 +127,17 @@ pub struct Grant {
     /// The file's view when the grant was issued.
     pub view: FileView,
     /// The cluster map's version when the grant was issued. A node refuses the grant for a group
-    /// with a newer `since_map_version`: what the old primary sealed stays sealed at the new one.
+    /// with a newer `since_map_version`. So a generation that the old primary sealed stays sealed
+    /// at the new primary.
     pub least_map_version: MapVersion,
-    /// Writes must end at or below this byte (it grows by doubling). It limits seals and cuts.
+    /// Writes must end at or below this byte, which grows by doubling. Seals and truncates go only
+    /// to the groups below it.
     pub alloc_limit: u64,
 }
 
-/// The part of a grant that requests are checked against. A core has one grant for each inode and
-/// session, and the client keeps one. Both keep the greatest: the one that was issued last, and of
-/// two with the same limits the one for writing.
+/// The part of a grant that requests are checked against. Core and client each keep one grant per
+/// inode and session: the one with the greatest tag. That is the grant issued last, or the write
+/// grant if two have the same limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GrantTag {
     /// Version of [`Grant::view`].
@@ -148,7 +153,7 @@ pub struct GrantTag {
 }
 
 impl Grant {
-    /// All bytes of the file, if it has a body and was never written or cut.
+    /// All bytes of the file, if it has inline data and was neither written nor truncated since.
     pub fn whole_body(&self) -> Option<&[u8]> {
         Some(self.view.body.0.as_slice()).filter(|body| !body.is_empty() && self.alloc_limit == 0)
     }

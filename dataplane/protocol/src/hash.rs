@@ -1,4 +1,4 @@
-//! The hash tables of code that does no I/O, and those that each request goes through.
+//! Hash tables for the sans-IO code, and for the paths that every request takes.
 
 #![expect(clippy::disallowed_types, reason = "the aliases choose the hashers of std's tables")]
 

@@ -41,7 +41,8 @@ pub const FLAG_RANDOM: u16 = 4;
 /// Flag of a read: fetch the range into the cache. The reply has no data; it means that the whole
 /// range was processed.
 pub const FLAG_PREFETCH: u16 = 8;
-/// Flag of a write: the file belongs to a job, and may not take the last of the device (R90).
+/// Flag of a write: the file belongs to a job, so the write must not use the space that is reserved
+/// for other files (R90).
 pub const FLAG_JOB: u16 = 16;
 /// Flag of a read's reply: the node's cache lacked some of the data. Only for statistics.
 pub const FLAG_MISSED: u16 = 32;

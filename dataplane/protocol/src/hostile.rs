@@ -37,7 +37,7 @@ pub struct Decoder {
     pub run: fn(&[u8]),
 }
 
-/// A small generator (xorshift); not for secrets.
+/// A small random number generator (xorshift); not for secrets.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
@@ -369,8 +369,8 @@ fn some_token() -> Token {
     caveats.into_iter().try_fold(token, Token::narrow).expect("valid caveats")
 }
 
-/// Tokens, their claims, and access keys. Each has one text, and no other claims get the secret of
-/// a known token.
+/// Checks tokens, claims and access keys. Each value has exactly one text form, and other claims
+/// never yield the secret of a known token.
 pub fn token(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(token) = Token::of_text(text) {

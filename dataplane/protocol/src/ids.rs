@@ -1,4 +1,4 @@
-//! A newtype for every id, and the arithmetic of blocks, chunks and runs.
+//! A newtype for every id, and the arithmetic of blocks, chunks and stripes.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -6,11 +6,12 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const BLOCK_BYTES: u32 = 4096;
 /// Bytes in a chunk: the unit of addressing on the wire.
 pub const CHUNK_BYTES: u32 = 4 << 20;
-/// Chunks in a run. One node holds a whole run, so that it can upload it as one multipart part.
+/// Chunks in a stripe, the unit of placement. One node holds a whole stripe, so that it can upload
+/// it as one multipart part.
 pub const RUN_CHUNKS: u32 = 4;
-/// Bytes in a run (16 MiB): also the multipart part size and the limit of a single PUT.
+/// Bytes in a stripe (16 MiB): also the multipart part size and the limit of a single PUT.
 pub const RUN_BYTES: u64 = CHUNK_BYTES as u64 * RUN_CHUNKS as u64;
-/// Largest file: 10,000 multipart parts of one run each (S3's limit on parts).
+/// Largest file: 5 TiB, which is S3's limit for an object.
 pub const FILE_BYTES_MAX: u64 = 5 << 40;
 /// Longest name of a directory entry, in bytes (NAME_MAX).
 pub const NAME_BYTES_MAX: usize = 255;
@@ -116,23 +117,23 @@ impl SessionId {
     pub const fn of_token(number: u64) -> Self {
         Self(number | Self::OF_TOKEN)
     }
-    /// Whether a token has opened it, and not the cluster key.
+    /// Whether the session was opened with a token instead of the cluster key.
     pub const fn is_of_token(self) -> bool {
         self.0 & Self::OF_TOKEN != 0
     }
-    /// Counts up with each session of a cluster.
+    /// The session's number, which counts up with each session of a cluster.
     pub const fn number(self) -> u64 {
         self.0 & !Self::OF_TOKEN
     }
 }
 
 impl UserId {
-    /// Stands for those who have the cluster key.
+    /// The user id of all callers that have the cluster key.
     pub const OPERATOR: Self = Self(0);
 }
 
 impl VolumeId {
-    /// Stands for all that is in no volume.
+    /// The volume id of inodes that are in no volume.
     pub const NONE: Self = Self(0);
     const JOB: u64 = 1 << 63;
     const JOB_BITS: u32 = 40;
@@ -141,11 +142,11 @@ impl VolumeId {
     pub const fn of_job(owner: UserId, job: u64) -> Self {
         Self(Self::JOB | (owner.0 as u64) << Self::JOB_BITS | job & ((1 << Self::JOB_BITS) - 1))
     }
-    /// Stands for all jobs of a user together. No inode is in it.
+    /// A pseudo volume for all jobs of a user together. No inode is in it.
     pub const fn of_jobs(owner: UserId) -> Self {
         Self::of_job(owner, 0)
     }
-    /// Whether this is one job.
+    /// Whether this is the volume of a single job.
     pub fn is_job(self) -> bool {
         self.job_owner().is_some_and(|owner| self != Self::of_jobs(owner))
     }
@@ -162,9 +163,10 @@ impl InodeId {
     pub const COUNTER_BITS: u32 = 36;
     /// Bits of the incarnation.
     pub const INCARNATION_BITS: u32 = 16;
-    /// Bits of the origin.
+    /// Bits of the origin (see [`Self::origin`]).
     const ORIGIN_BITS: u32 = 12;
-    /// Other bits in an inode's number: the origin, and the length of the incarnation.
+    /// The fixed-size fields of an inode's number: the origin, and the bit length of the
+    /// incarnation.
     const FIXED_BITS: u32 = Self::ORIGIN_BITS + 4;
 
     /// Builds an id; `origin` is taken modulo 4096, `counter` must fit 36 bits.
@@ -220,8 +222,8 @@ impl InodeId {
         upper << Self::ORIGIN_BITS | self.origin() as u64
     }
 
-    /// Further numbers that [`Self::of_number`] turns into this id. They store the incarnation in
-    /// more bits than it needs, or have bits above the counter. The root has none.
+    /// The other inode numbers that [`Self::of_number`] maps to this id. They store the incarnation
+    /// in more bits than it needs, or have bits above the counter. The root has no other numbers.
     pub fn other_numbers(self) -> impl Iterator<Item = u64> {
         let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
         let lengths = significant(self.incarnation())..=Self::INCARNATION_BITS;
@@ -272,22 +274,22 @@ impl ChunkIndex {
     pub const fn start(self) -> u64 {
         self.0 as u64 * CHUNK_BYTES as u64
     }
-    /// The run this chunk belongs to.
+    /// The stripe that this chunk belongs to.
     pub const fn run(self) -> RunIndex {
         RunIndex(self.0 / RUN_CHUNKS)
     }
 }
 
 impl RunIndex {
-    /// The run that holds byte `offset` of a file.
+    /// The stripe that holds byte `offset` of a file.
     pub const fn of_offset(offset: u64) -> Self {
         Self((offset / RUN_BYTES) as u32)
     }
-    /// First byte of this run in its file.
+    /// First byte of this stripe in its file.
     pub const fn start(self) -> u64 {
         self.0 as u64 * RUN_BYTES
     }
-    /// Number of runs that cover `bytes` bytes.
+    /// Number of stripes that cover `bytes` bytes.
     pub const fn count_for(bytes: u64) -> u32 {
         bytes.div_ceil(RUN_BYTES) as u32
     }
@@ -301,7 +303,7 @@ const fn mix(mut z: u64) -> u64 {
 }
 
 /// How many placement groups a cluster has: the same number in each of its pools. A file's pool is
-/// the upper four bits of its inode id. [`Copies::of_pool`] says what it means.
+/// the upper four bits of its inode id. [`Copies::of_pool`] says how many copies each pool has.
 ///
 /// Clusters from before pools existed, and those with more than [`PgCount::PER_POOL_MAX`] groups,
 /// have one pool. Stored in 16 bits (superblock, cluster map): the groups of a pool, and the
@@ -318,8 +320,8 @@ impl PgCount {
     pub const PER_POOL_MAX: u16 = 256;
     const POOLED: u16 = 1 << 15;
 
-    /// The count for a new cluster with `groups` per pool: several pools, unless that are too many
-    /// groups for each.
+    /// The count for a new cluster with `groups` per pool. The cluster gets several pools if
+    /// `groups` is at most [`Self::PER_POOL_MAX`], and otherwise one pool.
     pub const fn new(groups: u16) -> Self {
         match groups {
             1..=Self::PER_POOL_MAX => Self(groups | Self::POOLED),
@@ -405,8 +407,8 @@ impl Copies {
 }
 
 impl PgId {
-    /// The placement group of a run: `pool * groups + hash(inode, run) mod groups`. Part of the
-    /// format: after a change of this function, stored data isn't found.
+    /// The placement group of a stripe: `pool * groups + hash(inode, stripe) mod groups`. This
+    /// function is part of the format: after a change of it, stored data isn't found.
     pub fn of(inode: InodeId, run: RunIndex, count: impl Into<PgCount>) -> Self {
         let count = count.into();
         let h = mix(mix(inode.0.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ run.0 as u64);

@@ -1,6 +1,13 @@
 //! The types that all planes share: ids, the 64-byte frame header, grants, the cluster map and the
 //! requests to data nodes. No I/O, no clock, no randomness.
 //!
+//! A write uses the files in this order. The client connects with a handshake ([`auth`]), and
+//! proves the cluster key or a pass that it got for its [`token`]. It finds the chunk's placement
+//! group ([`ids`]) and the group's primary ([`map`]). It presents a signed [`grant`]. Then it sends
+//! a [`header`], a body from [`data`] with a [`checksum`] for each block, and the bytes. The
+//! primary forwards the write to the backups ([`replica`]), and replies with a [`status`]. Later
+//! the metadata leader seals and uploads the file with the requests in [`control`].
+//!
 //! Every message on a socket is one *frame* (see [`header`]): a fixed 64-byte header, a small
 //! `body`, and for bulk data a `payload`, which is received directly into an aligned buffer.
 //! Frequent requests have fixed little-endian bodies ([`data`]). All others use `rkyv` and are

@@ -27,9 +27,11 @@ pub enum NodeState {
     Active,
     /// Its groups are being moved away.
     Draining,
-    /// Acknowledged an epoch without groups and reported dirty = pins = 0. It never returns.
+    /// The node acknowledged an epoch without groups, and reported no dirty data and no pins. It
+    /// never returns.
     Gone,
-    /// Drains, even if the cluster then has too few nodes (PROTOCOL R136).
+    /// The node was told to stop. Its groups are moved away, even if the cluster then has too few
+    /// nodes (PROTOCOL R136).
     Leaving,
 }
 
@@ -67,7 +69,8 @@ pub struct NodeInfo {
     pub capacity_bytes: u64,
 }
 
-/// Where a node keeps its data. The identity of its store says it, so it never changes.
+/// Where a node keeps its data. The medium is encoded in the identity of the node's store, so it
+/// never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Medium {
     /// The data survives a reboot.
@@ -146,8 +149,8 @@ pub struct PgEntry {
     pub since_map_version: MapVersion,
     /// The group is moving to other members: its primary refuses writes.
     pub moving: bool,
-    /// The last epoch in which the group got a primary without its windows (PROTOCOL R24, R27). If
-    /// a write was sent in an older epoch and never answered, it can't be known whether it was
+    /// The last epoch in which the group got a new primary that lacks the deduplication windows
+    /// (PROTOCOL R24, R27). For an unanswered write of an older epoch, it is unknown whether it was
     /// applied.
     pub windows_since: PgEpoch,
     /// With fewer in-sync members, writes are refused with `Busy` (R42). 0 and 1 have no effect.
@@ -241,8 +244,8 @@ impl ClusterMap {
     pub fn is_in_memory(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|n| n.medium() == Medium::Memory)
     }
-    /// In-sync members that a group should have. `own`: the cluster's setting, for groups whose
-    /// pool doesn't ask for another number.
+    /// In-sync members that a group should have: the number that its pool asks for, or else `own`,
+    /// the cluster's setting.
     pub fn replicas(&self, pg: PgId, own: u8) -> u8 {
         self.copies(pg).map_or(own, |copies| copies.replicas)
     }

@@ -14,7 +14,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Blocks of one [`Ship::Stage`] at most.
 pub const STAGE_BLOCKS_MAX: usize = 256;
-/// Chunks that one [`Ship::Inode`] names at most.
+/// Limit of the chunks that one [`Ship::Inode`] lists.
 pub const CHUNKS_NAMED_MAX: usize = 16_384;
 
 /// A mutation and its position in the stream.
@@ -34,19 +34,20 @@ pub struct Shipped {
     pub ship: Ship,
 }
 
-/// A mutation.
+/// A mutation that the primary ships to another member, or a step of a copy.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Ship {
-    /// Starts a copy of the group. From here on the member records what the copy names.
+    /// Starts a copy of the group. From here on the member records which inodes and chunks the copy
+    /// includes.
     Begin,
-    /// In a copy: applied writes, at most a page. The member keeps them in memory until it gets the
-    /// last list of their chunk, the [`Ship::Inode`] that doesn't name the chunk, or the end mark.
-    /// Outside of a copy: see `Control::TakeWindows`.
+    /// At most a page of deduplication window entries. During a copy the member keeps each entry in
+    /// memory until it gets the last list of the entry's chunk, a [`Ship::Inode`] that omits the
+    /// chunk, or [`Ship::End`]. Outside of a copy this is `Control::TakeWindows`.
     Windows(Vec<WindowEntry>),
-    /// The next inode of the copy. The named chunks of it in the group have dirty or pinned data.
-    /// In all other chunks the member drops such data with its window entries, and takes the
-    /// entries that it was sent. `true`: another `Inode` with more chunks of this inode follows, in
-    /// order.
+    /// The next inode of the copy, with those of its chunks in the group that have dirty or pinned
+    /// data. In all other chunks the member drops such data, and replaces the window entries by
+    /// those that it was sent. The flag says that another `Inode` with further chunks of this inode
+    /// follows.
     Inode(InodeId, Vec<ChunkIndex>, bool),
     /// Blocks for the next [`Ship::Chunk`] of this chunk: a checksum each, in the payload's order.
     Stage {
@@ -57,12 +58,12 @@ pub enum Ship {
         /// One CRC-32C per block.
         crcs: Vec<u32>,
     },
-    /// One list of a chunk at the primary; it replaces the member's list.
+    /// One extent list of a chunk at the primary. It replaces the member's list.
     Chunk(CopiedList),
     /// State of an inode in this group that stays when its chunks are gone. Sent after the chunks;
     /// it ends the copy of this inode.
     Scope(CopiedScope),
-    /// Ends the copy: the member drops everything that was not named.
+    /// Ends the copy: the member drops everything that the copy did not include.
     End,
     /// A write of whole blocks, merged by the primary.
     Write(ShippedWrite),
@@ -72,7 +73,7 @@ pub enum Ship {
     FlushDone(FlushDone),
     /// See `Control::FlushAborted`.
     FlushAborted(InodeId, Generation),
-    /// A newer view.
+    /// A newer layout.
     View {
         /// The inode.
         inode: InodeId,
@@ -82,7 +83,7 @@ pub enum Ship {
         content: ContentId,
         /// Valid bytes of the object.
         valid_bytes: u64,
-        /// Cuts of the view.
+        /// The layout's pending truncates.
         cuts: Vec<Cut>,
     },
     /// The inode was deleted.
@@ -102,7 +103,7 @@ pub struct ShippedWrite {
     pub offset: u32,
     /// Bytes that the client wrote.
     pub len: u32,
-    /// The tag.
+    /// The generation under which the write was applied.
     pub generation: Generation,
     /// The writer's session.
     pub session: SessionId,
@@ -156,22 +157,23 @@ pub struct CopiedExtent {
     pub blocks: u16,
     /// Valid bytes of the last block.
     pub tail: u16,
-    /// The tag that the blocks were written under.
+    /// The generation under which the blocks were written.
     pub generation: Generation,
     /// Number of the first staged block.
     pub staged: u16,
 }
 
-/// Floor, view, seals and marks of an inode in one group.
+/// The state of an inode in one group: minimum generation, layout version, seals and high-water
+/// marks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CopiedScope {
     /// The inode.
     pub inode: InodeId,
-    /// Lowest tag that may write, by fences.
+    /// The lowest generation that may write, as raised by seals, truncates and fences.
     pub floor: Generation,
-    /// Newest view.
+    /// Version of the newest layout.
     pub view: ViewVersion,
-    /// Newest content.
+    /// The newest content id.
     pub content: ContentId,
     /// Sealed generations and their high-water marks.
     pub seals: Vec<(Generation, u64)>,
@@ -179,33 +181,37 @@ pub struct CopiedScope {
     pub marks: Vec<(Generation, u64)>,
 }
 
-/// Most wishes of each kind in one heartbeat; the others follow in later ones.
+/// Limit of the membership requests of each kind in one heartbeat. The others follow in later
+/// heartbeats.
 pub const WISHES_MAX: usize = 1024;
 
-/// Membership changes that a node's cores ask for, as primaries of their groups. Each heartbeat
-/// repeats them until they are done or obsolete. They decide nothing: a command of the metadata
-/// plane changes the members, and only if the group is still in the wish's epoch (R43).
+/// Membership changes that a node's cores request, as primaries of their groups. Each heartbeat
+/// repeats the requests until they are done or obsolete. A request changes nothing by itself: a
+/// command of the metadata plane changes the members, and only if the group is still in the
+/// request's epoch (R43).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Wishes {
     /// Syncing members that acknowledged the end mark of a copy and every mutation since. They
     /// should become in-sync, as the last in the order (R47). The primary already needs their acks.
     pub in_sync: Vec<Wish>,
-    /// Members whose acks the primary needs but that it can't reach, or that lacked space for long
-    /// and can be spared (R56). They should be removed, unless the metadata plane finds that the
-    /// primary itself is cut off. Until that decision, the primary acknowledges nothing.
+    /// Members that should be removed: the primary needs their acks but can't reach them, or they
+    /// have long lacked space and the group can do without them (R56). The metadata plane removes
+    /// them, unless it finds that the primary itself is cut off. Until that decision, the primary
+    /// acknowledges nothing.
     pub unreachable: Vec<Wish>,
-    /// Cores that want to lead all their groups anew, so that they can forget floors (R96). Each
-    /// wish is valid for the map version that the core has.
+    /// Cores that request a new primary term in all their groups, so that they can forget the
+    /// minimum generations of files without data (R96). Each request is valid for the map version
+    /// that the core has.
     pub new_leads: Vec<(CoreRef, MapVersion)>,
 }
 
-/// A wish about one member of a group.
+/// A request to change the state of one member of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub struct Wish {
     /// The group.
     pub pg: PgId,
-    /// The epoch in which the wish is valid.
+    /// The epoch in which the request is valid.
     pub epoch: PgEpoch,
-    /// The member that the wish is about.
+    /// The member whose state should change.
     pub member: CoreRef,
 }

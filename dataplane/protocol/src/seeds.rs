@@ -22,8 +22,8 @@ pub fn seeds_by_form(short: u64, long: u64) -> Range<u64> {
     seeds(if std::env::var_os("EBB_LONG").is_some() { long } else { short })
 }
 
-/// Whether [`seeds_by_form`] gives all seeds of the long form. Only then must each rare event of a
-/// simulation occur.
+/// Whether [`seeds_by_form`] gives all seeds of the long test run. Only then may a simulation
+/// assert that each of its rare events occurred.
 pub fn is_long_form() -> bool {
     seeds_by_form(0, u64::MAX).end == u64::MAX
 }

@@ -1,8 +1,8 @@
-//! The one rule for tables that users share (R122).
+//! The fair-share rule for all bounded tables that several users fill (R122).
 
-/// Whether a user who has `own` entries may add one to a table with `used` of `size` entries. Who
-/// has a quarter of the table gets nothing of its last quarter. So one user alone gets three
-/// quarters, and leaves one to all others.
+/// Whether a user who has `own` entries may add one to a table in which `used` of `size` entries
+/// are taken. The last quarter of the table is reserved for users who have less than a quarter. So
+/// one user alone can take three quarters, and no more.
 pub const fn has_room(size: usize, used: usize, own: usize) -> bool {
     let quarter = size.div_ceil(4);
     own < quarter || used + quarter < size

@@ -10,11 +10,12 @@ pub enum Status {
     BadRequest = 1,
     /// The peer didn't prove that it has the key, or the grant is forged. Refused and counted.
     Forbidden = 2,
-    /// The core has no grant for (inode, session, generation) at this view: present one, retry.
+    /// The core has no grant for (inode, session, generation) with this layout: present a grant,
+    /// and retry.
     NeedGrant = 3,
     /// The core knows a newer view of the inode: fetch a fresh grant from the metadata plane.
     StaleView = 4,
-    /// The generation is sealed or cut: fetch a fresh grant.
+    /// The generation is sealed or truncated: fetch a fresh grant.
     StaleGeneration = 5,
     /// Another epoch or another primary: fetch the cluster map.
     StaleEpoch = 6,
@@ -32,8 +33,9 @@ pub enum Status {
     BackingChanged = 12,
     /// S3 does not answer; retry later.
     S3Unavailable = 13,
-    /// A newer connection of the session replaced this one: reconnect. From a metadata server: it
-    /// lost leadership; the request may still be carried out. The body names the leader.
+    /// From a data node: a newer connection of the session replaced this one, so reconnect. From a
+    /// metadata server: the server lost its leadership, and the request may still be carried out.
+    /// The body names the leader.
     Superseded = 14,
     /// A bug or an unexpected condition; the body has details.
     Internal = 15,
@@ -46,7 +48,7 @@ pub enum Status {
     Answered = 18,
     /// The clean data that another node's core asked for isn't here: that core reads it from S3.
     NotHere = 19,
-    /// S3 refuses to read the object: a right is missing, or its encryption key.
+    /// S3 refuses to read the object: a permission or the object's encryption key is missing.
     S3Refused = 20,
     /// The object is in an archive, and must be restored first.
     Archived = 21,

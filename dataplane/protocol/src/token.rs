@@ -16,13 +16,13 @@ pub const CLAIMS_BYTES_MAX: usize = 2048;
 pub const USER_BYTES_MAX: usize = 64;
 /// A token's text begins with its format.
 const PREFIX: &str = "ebb1.";
-/// The same for an access key of S3.
+/// The prefix of an S3 access key that encodes a token's claims.
 const ACCESS_KEY_PREFIX: &str = "EBB1";
 
 /// Why a text is no token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
-    /// It hasn't the form of a token.
+    /// The text doesn't have the form of a token.
     #[error("this is no token, or a part of it is missing: `ebb token create` prints one")]
     Form,
     /// A caveat that this program can't enforce.
@@ -82,12 +82,12 @@ impl Caveat {
     }
 }
 
-/// What a token says. It is no secret, and proves nothing.
+/// The public part of a token: user, epoch and caveats. Without the secret, claims prove nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
     /// The user's name.
     pub user: String,
-    /// The user's epoch when the token was made. A revoke begins another.
+    /// The user's epoch when the token was made. Revoking the user's tokens begins a new epoch.
     pub epoch: u64,
     /// In the order in which they were added.
     pub caveats: Vec<Caveat>,
@@ -103,7 +103,7 @@ impl Claims {
         self.caveats.iter().fold(self.first_line(), |text, c| text + "\n" + &c.text())
     }
 
-    /// The reverse of [`Self::text`]. Claims have only one text.
+    /// Parses the result of [`Self::text`]. Any other spelling of the same claims is refused.
     pub fn of_text(text: &str) -> Result<Self, BadToken> {
         if text.len() > CLAIMS_BYTES_MAX {
             return Err(BadToken::TooLong);
@@ -143,7 +143,8 @@ impl Claims {
         self.caveats.iter().map(end).min().unwrap_or(u64::MAX)
     }
 
-    /// A hash of all but the end. A token and the one that replaces it have the same (R117).
+    /// A hash of the claims without their expiry time. So a token and its renewal have the same
+    /// principal (R117).
     pub fn principal(&self) -> u128 {
         let mut lasting = self.clone();
         lasting.caveats.retain(|c| !matches!(c, Caveat::Until(_)));
@@ -173,7 +174,7 @@ impl Token {
         Self { secret: claims.secret(key), claims, server }
     }
 
-    /// The token whose parts a gateway has sent.
+    /// Rebuilds a token from the parts that a gateway has sent.
     pub fn of_parts(claims: Claims, secret: [u8; MAC_BYTES], server: [u8; 32]) -> Self {
         Self { claims, secret, server }
     }
@@ -191,7 +192,7 @@ impl Token {
         &self.claims
     }
 
-    /// Its secret. In hexadecimal digits this is the secret key of S3.
+    /// The token's secret. Written in hexadecimal digits, it is the S3 secret key.
     pub fn secret(&self) -> [u8; MAC_BYTES] {
         self.secret
     }

@@ -1,7 +1,8 @@
 //! Decides which reads and writes the core may serve (PROTOCOL §2–6, §9).
 //!
 //! Placement is checked before grants (another node may know better), and grants before views (a
-//! view without a grant means nothing). The store also checks floor, freeze and window.
+//! view without a grant means nothing). The store also checks the minimum generation, the freeze
+//! and the deduplication window.
 
 use super::placement::{Claim, Refusal};
 use super::{Buffer, Core, PeerInfo};
@@ -52,7 +53,8 @@ impl<B: Buffer> Core<B> {
         let Some(held) = self.grants.grant(header.inode, context.session) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
-        // The store may lack the floors that would refuse a grant from before this lead (R26, R96).
+        // A grant from before this primary term is refused here, because the store may lack the
+        // minimum generations that would refuse it (R26, R96).
         if held.least_map_version < since {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleEpoch));
@@ -81,7 +83,8 @@ impl<B: Buffer> Core<B> {
         end: u64,
     ) -> Result<(), Refusal> {
         // A generation below the grant's was fenced; one above it needs its own grant. A write past
-        // the limit needs a larger one, because seals and cuts would not reach it (I2).
+        // the limit needs a grant with a larger limit, because seals and truncates would not reach
+        // it (I2).
         if context.generation < held.generation {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleGeneration));

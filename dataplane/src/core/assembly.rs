@@ -4,8 +4,8 @@
 //! use it. So one device piece at a time is read into the target, and the others are read in
 //! parallel into temporary buffers and copied later. Without a free temporary buffer the pieces are
 //! read one after another. That is slower but never stuck, because an assembly waits for its target
-//! only. A client's read that S3 must answer takes its target when the bytes have come. So a slow
-//! S3 holds up no read of cached data.
+//! only. A client's read that S3 must answer takes its target buffer only when the bytes have
+//! arrived. So a slow S3 holds up no read of cached data.
 //!
 //! Every device block is checked against the index (I10). After a mismatch it is read once more.
 //! Clean data that stays wrong is dropped and fetched from S3; dirty data ends in `Io`.
@@ -43,14 +43,14 @@ pub(crate) struct Wanted {
     pub(crate) view: Arc<FileView>,
     /// A sealed generation; `None`: the current data.
     pub(crate) pinned: Option<Generation>,
-    /// Read what is left of a group that this core released, not a group that it holds.
+    /// Read from the handover cache: the range is in a group that this core has released.
     pub(crate) remnant: bool,
     pub(crate) purpose: Purpose,
     /// The client reads sequentially: fetch ahead.
     pub(crate) sequential: bool,
 }
 
-/// What the assembly is for.
+/// The task that gets the result of an assembly.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum For {
     Read(u64),
@@ -108,7 +108,7 @@ pub(crate) struct Assembly<B> {
     then: For,
     guard: Option<ReadGuard>,
     has_target: bool,
-    /// No target was free when a fill's bytes came. The assembly must begin again.
+    /// No target buffer was free when a fill's bytes arrived. The assembly must begin again.
     has_skipped: bool,
     /// The target, unless the kernel reads into it.
     buf: Option<B>,
@@ -116,14 +116,16 @@ pub(crate) struct Assembly<B> {
     copies: Vec<Piece<B>>,
     crcs: Vec<u32>,
     todo: VecDeque<DevicePiece>,
-    /// Data that came while the kernel had the target: (buffer, source bytes, target byte).
+    /// Data that arrived while the kernel was reading into the target: (buffer, source range,
+    /// offset in the target).
     parked: Vec<(Source<B>, Range<usize>, usize)>,
     device_reads: usize,
     temporaries: usize,
     fills: usize,
     missed: bool,
     failed: Option<Refusal>,
-    /// Set when a block did not match: whether any such block was dirty.
+    /// `Some` if a block did not match its checksum. The value says whether any such block was
+    /// dirty.
     rot: Option<bool>,
     attempts: u8,
 }
@@ -253,7 +255,8 @@ impl<B: Buffer> Core<B> {
             }
         }
         assert_eq!(at, wanted.blocks.end, "the plan's pieces end too early");
-        // Counts one fill too many: fills that answer immediately must not end the assembly.
+        // Holds one extra count during the loop, so that fills that complete at once don't end the
+        // assembly.
         a.fills += 1;
         for blocks in misses {
             let to = Target::Assembly(id, matches!(then, For::Read(_)));
@@ -309,7 +312,7 @@ impl<B: Buffer> Core<B> {
         true
     }
 
-    /// A fill will bring a part of the range.
+    /// Notes that the assembly waits for one more fill.
     pub(crate) fn assembly_waits(&mut self, id: AsmId) {
         if let Some(a) = self.assemblies.get_mut(&id) {
             a.fills += 1;
@@ -498,8 +501,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Gives up an assembly that waited too long; uploads wait on, as the leader's timeout is
-    /// longer.
+    /// Fails an assembly that waited too long for a buffer. Uploads keep waiting, because the
+    /// leader's timeout is longer.
     pub(crate) fn give_up_assembly(&mut self, id: AsmId) -> bool {
         match self.assemblies.get(&id).map(|a| a.then) {
             Some(For::Upload(..)) => false,
@@ -531,7 +534,7 @@ fn finish_piece(piece: &DevicePiece, bytes: &mut [u8], crcs: &mut [u32]) {
     }
 }
 
-/// Checks a piece that was read from the device, and offers its blocks to `dram`.
+/// Checks a piece that was read from the device, and passes its blocks to `dram`.
 fn take_piece<B: Buffer>(
     piece: &DevicePiece,
     bytes: &mut [u8],

@@ -4,7 +4,8 @@
 //! *link* is one connection to another core. Calls on one link reach that core in the order in
 //! which they were made, without a gap. When a link ends, every call on it without an answer ends
 //! as `Broken`, and so does every later call on it; none of them arrives afterwards. A caller that
-//! needs an order without gaps names the link from its first answer. Other callers name no link.
+//! needs this order passes the link of its first answer in all later calls. Other callers pass no
+//! link.
 
 use super::event::Token;
 use ebb_dataplane_protocol::{CoreRef, Header};
@@ -15,8 +16,8 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LinkId(pub u64);
 
-/// The kind of connection to a core. Each kind has links of its own, so neither waits for the
-/// other's data nor ends with it.
+/// The kind of connection to a core. Each kind has its own links, so one kind neither waits behind
+/// the other's data nor breaks with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Channel {
     /// Small, ordered requests for which a client waits, and their data.

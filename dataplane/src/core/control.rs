@@ -30,7 +30,7 @@ pub(crate) enum Step {
     FlushDone(PgId, FlushDone),
     FlushAborted(Scope, Generation),
     View(ViewUpdate),
-    /// Serves the view from now on. Runs when all steps before it are durable.
+    /// Starts to serve requests under the layout. Runs when all steps before it are durable.
     Install(InodeId, Arc<FileView>),
     /// The inode is removed: none of its grants and views serves any more.
     Forget(InodeId),
@@ -96,7 +96,7 @@ pub(crate) struct ControlTask {
     owed: Owed,
     steps: Vec<Step>,
     next: usize,
-    /// The value of `Core::leads` when the task began.
+    /// The value of `Core::terms_begun` when the task began.
     leads: u64,
     /// The map by which the metadata plane chose this core for the request.
     by_map: Option<MapVersion>,
@@ -109,7 +109,7 @@ pub(crate) struct ControlTask {
     barriers: Vec<Awaited>,
 }
 
-/// What to wait for in one group, during one lead of this core.
+/// The mutations that a reply waits for in one group, within one primary term.
 #[derive(Clone, Copy, Debug)]
 struct Awaited {
     pg: PgId,
@@ -128,7 +128,7 @@ pub(crate) struct AwaitsMap {
     since_ms: u64,
 }
 
-/// Whether a request only reads counters: others than the metadata plane may send that.
+/// Whether a request only reads stats. Operators' tools may send such a request, too.
 pub(crate) fn is_harmless(body: &[u8]) -> bool {
     matches!(codec::decode(body), Ok(Control::Stats))
 }
@@ -169,9 +169,9 @@ impl<B: Buffer> Core<B> {
             if self.placement.map().is_none() {
                 return self.await_map(MapVersion(1), owed, None, body);
             }
-            // A core that follows the group by an older map waits too: its primary's stream still
-            // builds upon this data. So does one that leads it by an older map: it would go on to
-            // align members that know no newer map either, and they would drop what it dropped.
+            // The request also waits if this core is a member by an older map. As a backup, it gets
+            // a stream that still builds upon this data. As primary, it would copy its state to
+            // members that know no newer map either, and they would drop the data too.
             if known.is_some_and(|known| known < *epoch) {
                 let next = MapVersion(self.placement.version().0 + 1);
                 return self.await_map(next, owed, None, body);
@@ -231,8 +231,8 @@ impl<B: Buffer> Core<B> {
                 });
                 let steps = steps.collect();
                 let id = self.begin_control(by_map, owed, steps, Finish::Done);
-                // The inode is gone here, but maybe not on all members. Nothing remembers in which
-                // groups it was.
+                // The inode may be gone here but not yet on all members. The core no longer knows
+                // its groups, so it waits in all groups.
                 self.await_what_leads_began_with(id);
                 if again {
                     self.await_all_since(id);
@@ -316,9 +316,9 @@ impl<B: Buffer> Core<B> {
             if self.placement.version() < grant.least_map_version {
                 return self.await_map(grant.least_map_version, owed, None, body);
             }
-            // A view that is not newer, or whose inode is gone, changes nothing. But what it
-            // changed before may not be durable yet, or not on all members: a client may have
-            // presented it just now.
+            // A layout that is not newer, or whose inode is gone, changes nothing. But the reply
+            // must still wait: a client may have presented the same layout just now, and its effect
+            // may not be durable or replicated yet.
             match self.view_steps(&grant) {
                 Ok(more) if !more.is_empty() => steps.extend(more),
                 Ok(_) | Err(_) => steps.extend(self.applied_steps(&grant)),
@@ -331,8 +331,8 @@ impl<B: Buffer> Core<B> {
         self.io.reply(owed, Status::Ok, codec::encode(reply));
     }
 
-    /// A request may name a group whose primary is another core by now. The metadata plane sends it
-    /// again, by a newer map.
+    /// Refuses a request that was routed by an old map, because one of its groups may have another
+    /// primary by now. The metadata plane sends it again, by a newer map.
     fn refuse_old_map(&mut self, owed: Owed) {
         let text = "a group has changed its primary since that map".to_owned();
         self.control_reply(owed, &ControlReply::Refused(text));
@@ -376,8 +376,9 @@ impl<B: Buffer> Core<B> {
         id
     }
 
-    /// Before the reply, all members must have what this core's leads began with. The core may have
-    /// done the request before a restart or an earlier lead, and not remember it.
+    /// Makes the reply wait until all members have the mutations from before this core's primary
+    /// terms. The core may have carried out the request before a restart or in an earlier term, and
+    /// not remember it.
     fn await_what_leads_began_with(&mut self, id: ControlId) {
         let all = self.replication.led_groups().into_iter().filter_map(|pg| {
             let barrier = Barrier::All(0);
@@ -549,11 +550,12 @@ impl<B: Buffer> Core<B> {
         if let Some(ticket) = ticket.filter(|_| self.replication.leads(pg)) {
             self.with_primary(|primary| primary.ship(pg, ticket, ship, Vec::new()));
         }
-        // This also holds if the step changed nothing: the members may not have its first run yet.
+        // The reply waits even if the step changed nothing: the members may still lack the mutation
+        // from an earlier attempt.
         let Some((lead, newest)) = self.replication.op_newest(pg) else { return };
         let barrier = match step {
-            // A view waits only for itself, and for its inode's part of what the lead began with.
-            // So an open of a file does not wait until the whole group is copied.
+            // A layout waits only for itself, and for its own inode's mutations from before this
+            // primary term. So an open of a file does not wait until the whole group is copied.
             Step::View(update) => Barrier::Inode(newest, update.scope.inode),
             _ => Barrier::All(newest),
         };
@@ -606,9 +608,10 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// What this core knows of an inode in the groups that it leads. Mutations of a group that it
-    /// follows come in the primary's stream, in order (R41). Data left of other groups must not
-    /// count: a flush's result would make data clean that other cores have overwritten.
+    /// The inode's scopes in the groups that this core leads. Groups in which it is a backup are
+    /// left out, because their mutations come in order in the primary's stream (R41). Leftover data
+    /// of other groups is left out too: a flush's result would mark data as clean that other cores
+    /// have overwritten.
     pub(crate) fn own_scopes(&self, inode: InodeId) -> Vec<Scope> {
         let mut scopes = self.store.scopes(inode);
         scopes.retain(|s| self.placement.own_epoch(s.pg).is_some());

@@ -7,10 +7,10 @@
 //!
 //! **Admission.** Making a copy costs as much CPU as it saves later, so a scan would pay for
 //! nothing. Therefore the first read of a block only puts its number into a table of recent reads,
-//! and the second read makes the copy. **Eviction.** A hand goes round the entries. It keeps an
-//! entry once for each use since its last visit, at most three times. This is S3-FIFO (Yang et al.,
-//! "FIFO queues are all you need for cache eviction", SOSP 2023), but the small queue holds only
-//! block numbers: the data is on the device, a hundred microseconds away.
+//! and the second read makes the copy. **Eviction.** A clock hand goes round the entries. It keeps
+//! an entry once for each use since its last visit, at most three times. This is S3-FIFO (Yang et
+//! al., "FIFO queues are all you need for cache eviction", SOSP 2023), but the small queue holds
+//! only block numbers: the data is on the device, a hundred microseconds away.
 
 use super::{Buffer, Buffers, Purpose};
 use ebb_store::BLOCK;
@@ -18,10 +18,10 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// How many recent reads are remembered per slot of `seen`, which has about as many slots as there
+/// Recent reads that are remembered per slot of `seen`. That table has about as many slots as there
 /// are copies.
 const SEEN_WAYS: usize = 4;
-/// How many uses of an entry count.
+/// Limit of an entry's use counter.
 const USES_MAX: u8 = 3;
 
 /// Hashes block numbers.

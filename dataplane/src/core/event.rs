@@ -12,7 +12,7 @@ use ebb_store::AlignedBuf;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The glue's id of a connection. Never reused in the life of a process.
+/// The id that `reactor_glue` gives a connection. Never reused in the life of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnRef(pub u64);
 
@@ -112,7 +112,7 @@ pub enum Piece<B> {
     Buf(B, Range<usize>),
     /// A part of a buffer that others use too.
     Shared(Arc<B>, Range<usize>),
-    /// So many zeros.
+    /// This many zero bytes.
     Zeros(usize),
 }
 
@@ -196,7 +196,7 @@ pub struct Reply<B> {
     pub payload: Vec<Piece<B>>,
 }
 
-/// Work for the mover.
+/// An S3 call for `crate::mover`, which runs it on another thread.
 #[derive(Debug)]
 pub struct Job<B> {
     /// Comes back in the completion.
@@ -252,7 +252,7 @@ pub enum Work<B> {
 /// Why a fetch failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FetchError {
-    /// 404, 412, another etag, or too short: not the object the view names.
+    /// The object is not the one that the layout names: 404, 412, another etag, or too short.
     Changed,
     /// S3 does not answer, or not with these bytes.
     Unavailable,

@@ -1,6 +1,6 @@
 //! Fills fetch missing blocks from S3, with one GET for all requests of the same blocks (PROTOCOL
 //! §9, I4, I10). The group's former primary (`peer_read.rs`) comes first. A small file without an
-//! object has its bytes in its view (R142).
+//! object has its bytes in its layout, as inline data (R142).
 //!
 //! A fill covers adjacent granules (256 KiB each) of one chunk under one content id, at most 1 MiB.
 //! No second fill covers the same granules: later misses join the first. When the bytes arrive,
@@ -54,7 +54,7 @@ pub(crate) type FillKey = (InodeId, ChunkIndex, ContentId);
 /// A task that waits for blocks of a fill.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
-    /// With `true` it is for a client's read.
+    /// An assembly. The flag says whether it is for a client's read.
     Assembly(AsmId, bool),
     Edge(WriteKey, usize),
     Warm(WarmId),
@@ -66,8 +66,9 @@ enum State<B> {
     Coming,
     /// The bytes are here and are being cached.
     Here { buf: Arc<B>, crcs: Vec<u32> },
-    /// The bytes are on the device, and another fill has the buffer. Clients' reads are answered
-    /// `Busy` until the index shows the bytes. Other work can't try again, and fetches them twice.
+    /// The bytes are on the device but not in the index yet, and another fill has taken the buffer.
+    /// Clients' reads get `Busy` until the index has the bytes. Other tasks can't retry, so they
+    /// fetch the bytes again.
     Written,
 }
 
@@ -226,7 +227,7 @@ impl<B: Buffer> Filler<'_, B> {
         }
     }
 
-    /// Starts the fills that a sequential reader needs next, within its run.
+    /// Starts the fills that a sequential reader needs next, within its stripe.
     fn fetch_ahead(&mut self, inode: InodeId, view: &Arc<FileView>, from: u64) {
         let run_end =
             (ChunkIndex::of_offset(from.saturating_sub(1)).0 / RUN_CHUNKS + 1) * RUN_CHUNKS;
@@ -339,7 +340,7 @@ impl<B: Buffer> Filler<'_, B> {
             }
         };
         if view.backing.is_none() {
-            // A body is smaller than a granule, so this fill has all of it.
+            // Inline data is smaller than a granule, so this fill covers all of it.
             buf.bytes_mut()[..view.body.0.len()].copy_from_slice(&view.body.0);
             self.fetched(no, buf, Ok(()));
             self.arrived.push(no);
@@ -410,7 +411,7 @@ impl<B: Buffer> Filler<'_, B> {
         let State::Here { buf, .. } = &fill.state else { return };
         let buf = Arc::clone(buf);
         let (inode, chunk, content) = fill.key;
-        // The file has a newer content by now: the bytes are served, but not cached.
+        // If the file has a newer content id by now, the bytes are served but not cached.
         let current = self.grants.view(inode).is_none_or(|v| v.content == content)
             && self.store.content(inode) <= content;
         if !current || self.dropped.peek(&inode).is_some() {

@@ -3,8 +3,8 @@
 //! A grant's MAC is checked once, when the client presents it. Later requests name the grant by
 //! (inode, session). Only the newest view of an inode is kept. A request under an older view is
 //! refused; a request under a newer one must present it first. Both tables are bounded and forget
-//! the entries unused for longest (I9). That costs a `NeedGrant`, never correctness: floors and
-//! cuts are in the store. `admit` decides whether a request may pass.
+//! the entries unused for longest (I9). That costs a `NeedGrant`, never correctness: minimum
+//! generations and truncates are in the store. `admit` decides whether a request may pass.
 
 use super::lru::Lru;
 use ebb_dataplane_protocol::{
@@ -19,7 +19,7 @@ pub(crate) const GRANTS_MAX: usize = 65_536;
 /// Views that a core remembers. A view holds a key of up to 1 KiB.
 pub(crate) const VIEWS_MAX: usize = 32_768;
 
-/// Those among them that have a body, of up to 128 KiB.
+/// Limit of the remembered layouts that carry inline data, which takes up to 128 KiB each.
 const BODIES_MAX: usize = 512;
 
 /// How a presented view relates to the known one.
@@ -29,8 +29,9 @@ pub(crate) enum Freshness {
     Stale,
     /// The core has this view.
     Same,
-    /// To be installed. `lineage` is that of the view it replaces, if any, with the map version at
-    /// which that was installed. It says nothing about groups that this core took over later.
+    /// The layout must be installed. `lineage` is the lineage of the layout that it replaces, if
+    /// any, with the map version at which that layout was installed. The lineage says nothing about
+    /// groups that this core took over later.
     Newer { lineage: Option<(Lineage, MapVersion)> },
 }
 
@@ -50,7 +51,7 @@ pub(crate) struct Grants {
     /// The keys of `held` in order, to find all grants of an inode.
     by_inode: BTreeSet<(InodeId, SessionId)>,
     views: Lru<InodeId, Known>,
-    /// The inodes of the last views with a body.
+    /// The inodes whose layouts carry inline data, to limit their number.
     bodies: Lru<InodeId, ()>,
     /// Views installed before this map version must be presented again before they serve.
     served_from: MapVersion,

@@ -13,8 +13,8 @@ use ebb_store::{
 };
 use std::sync::Arc;
 
-/// How many moves are read at once. All moves of a step would keep the device busy for
-/// milliseconds, and the next journal batch, for which writers wait, would come after them.
+/// Limit of the moves that are read at once. Reading all moves of a step would occupy the device
+/// for milliseconds, and delay the next journal batch, for which writers wait.
 const MOVES_READ_MAX: usize = 16;
 
 /// A completed part of the journal's or the checkpoint's work.
@@ -28,13 +28,13 @@ pub(crate) enum Step {
     Checkpoint(CheckpointToken),
     /// The data of a move was read.
     MoveRead(MoveTo),
-    /// A run of moves was written.
+    /// A merged write of moves is done.
     RunWritten,
     /// All moves of the step are durable.
     MovesSynced(CheckpointToken),
 }
 
-/// A move, and the place of its bytes in the buffer of its run.
+/// A move, and the position of its bytes in the buffer of its merged write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MoveTo {
     from: u64,
@@ -65,7 +65,7 @@ pub(crate) struct Driver {
     /// Inline data is being moved.
     relocating: bool,
     step: Option<CheckpointToken>,
-    /// The runs of the step that are not written yet.
+    /// The merged writes of the step that have not started yet.
     runs: Vec<Option<Run>>,
     unwritten: usize,
     /// Moves whose read has not started.
@@ -73,7 +73,7 @@ pub(crate) struct Driver {
     reading: usize,
 }
 
-/// Groups the moves of a step into runs.
+/// Merges the moves with adjacent targets into one write each.
 fn in_runs(mut moves: Vec<RelocationMove>) -> (Vec<Option<Run>>, Vec<MoveTo>) {
     moves.sort_unstable_by_key(|m| m.to);
     let mut lengths: Vec<(u64, usize, usize)> = Vec::new();
@@ -93,7 +93,7 @@ fn in_runs(mut moves: Vec<RelocationMove>) -> (Vec<Option<Run>>, Vec<MoveTo>) {
     (lengths.into_iter().map(run).collect(), parts)
 }
 
-/// Copies a move's bytes into its run, and returns the run when it is complete.
+/// Copies a move's bytes into its merged write, and returns that write when it is complete.
 fn place(runs: &mut [Option<Run>], m: MoveTo, bytes: &[u8]) -> Option<Run> {
     let slot = runs.get_mut(m.run)?;
     let run = slot.as_mut()?;
@@ -118,7 +118,7 @@ pub(super) struct Journal<'a, B> {
     pub(super) store: &'a mut Store,
     pub(super) buffers: &'a mut dyn Buffers<B>,
     pub(super) io: &'a mut Io<B>,
-    /// Set when the store may have room for waiting writes.
+    /// Set when the store may have space for waiting writes.
     pub(super) has_room: &'a mut bool,
 }
 
@@ -127,7 +127,8 @@ impl<B: Buffer> Journal<'_, B> {
         self.io.expect(Pending::Journal(step))
     }
 
-    /// Starts the next batch, if this write was a batch. Returns whether one was started.
+    /// If the completed write was a journal batch, starts the next batch. Returns whether a batch
+    /// was started.
     pub(super) fn batch_written(&mut self, token: Token) -> Result<bool> {
         match self.io.pending.get(&token) {
             Some(&Pending::Journal(Step::Batch(id))) if !self.store.failed() => {

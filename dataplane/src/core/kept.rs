@@ -1,4 +1,5 @@
-//! Journal batches that stay in memory until their inline data has moved to its place.
+//! A cache of journal batches. They stay in memory until their in-journal data has been relocated
+//! to data blocks.
 //!
 //! A small write is journaled together with its bytes, and a checkpoint moves these to their blocks
 //! later. Reading them from the device would cost one read per write, and other clients' writes
@@ -9,17 +10,17 @@ use ebb_store::AlignedBuf;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Bytes of batches that a core keeps.
+/// Limit of the cached batches of a core.
 const KEPT_BYTES_MAX: usize = 32 << 20;
-/// From so many bytes on, the inline data should be moved.
+/// A relocation should start when the cache has this many bytes.
 const MOVE_AT_BYTES: usize = KEPT_BYTES_MAX / 2;
 
 /// Batches by their device offset.
 #[derive(Debug, Default)]
 pub(crate) struct Kept {
-    /// Batches that no pass moves yet.
+    /// Batches that are not being relocated yet.
     fresh: BTreeMap<u64, Arc<AlignedBuf>>,
-    /// Batches that the running pass moves.
+    /// Batches that the running relocation covers.
     moving: BTreeMap<u64, Arc<AlignedBuf>>,
     bytes: usize,
 }
@@ -44,17 +45,17 @@ impl Kept {
         }
     }
 
-    /// Whether enough is kept to start a pass.
+    /// Whether the cache is full enough to start a relocation.
     pub(crate) fn wants_moving(&self) -> bool {
         self.moving.is_empty() && self.bytes >= MOVE_AT_BYTES
     }
 
-    /// A pass begins: it moves all batches that are durable now.
+    /// Notes that a relocation begins. It covers all batches that are durable now.
     pub(crate) fn pass_began(&mut self) {
         self.moving.append(&mut self.fresh);
     }
 
-    /// The pass ended.
+    /// Drops the batches of the relocation that has ended.
     pub(crate) fn pass_ended(&mut self) {
         let gone: usize = self.moving.values().map(|b| b.len()).sum();
         self.moving.clear();

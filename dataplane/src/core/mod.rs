@@ -10,7 +10,21 @@
 //! * It answers a read with blocks whose checksum it verified (I10), with known zeros (I4), or with
 //!   bytes that were fetched under If-Match from the object in the signed view (PROTOCOL §9).
 //! * Every table is bounded (I9): requests, grants, views, fills, uploads. Buffers come from the
-//!   caller, and a request that waits too long for one is answered `Busy`.
+//! caller, and a request that waits too long for one is answered `Busy`.
+//!
+//! # The path of a write
+//!
+//! 1. The client first presents its grant: `present.rs` verifies it, and `grants.rs` remembers it.
+//! 2. [`Core::handle`] gets the write as an [`Event`] (`event.rs`), and passes it to `write.rs`.
+//! 3. `admit.rs` checks grant and layout, and `placement.rs` checks lease and epoch.
+//! 4. `write.rs` gets a plan from the store. If blocks are short, `space.rs` evicts. If a partly
+//!    written block is only in S3, `fill.rs` fetches it.
+//! 5. `journal.rs` makes the record durable, and `replica/` sends the write to the backups. Then
+//!    `write.rs` replies.
+//!
+//! A read goes from `read.rs` to `assembly.rs`, which takes blocks from `dram.rs`, the device or
+//! `fill.rs`. Requests of the metadata leader go to `control.rs`, and uploads from there to
+//! `upload.rs`.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -76,10 +90,10 @@ const RETRY_BUSY_MS: u32 = 20;
 /// Limits of a core.
 #[derive(Clone, Copy, Debug)]
 pub struct CoreLimits {
-    /// Bytes of upload bodies in memory at once, beside a reserve for small PUTs. One upload is
-    /// always allowed.
+    /// Limit of the bytes of upload bodies in memory, not counting the reserve for small PUTs. One
+    /// upload is always allowed.
     pub flush_bytes: u64,
-    /// Small PUTs in progress at once, and as many other uploads.
+    /// Limit of small PUTs in progress. Other uploads have a separate limit of the same size.
     pub uploads: usize,
     /// Grants in memory at most.
     pub grants: usize,
@@ -116,11 +130,11 @@ pub struct Report {
     pub map_version: MapVersion,
     /// Groups with dirty data or pins.
     pub dirty_groups: Vec<PgId>,
-    /// What the core asks of the metadata plane for its groups.
+    /// The membership changes that the core requests from the metadata plane.
     pub wishes: Wishes,
 }
 
-/// A request that has no reply yet.
+/// A request that has no reply yet: what is needed to send the reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Owed {
     conn: ConnRef,
@@ -168,9 +182,9 @@ pub(crate) enum Waiter {
     Space,
     /// A read that found damaged clean data, which is now dropped.
     Repair(AsmId),
-    /// The same for a write's edge.
+    /// A write that found a damaged clean block at its edge, which is now dropped.
     RepairWrite(WriteKey),
-    /// A mutation that another core sent: its reply.
+    /// The reply to a mutation that the primary sent.
     Shipped(Owed),
     /// A read of data that not all members have yet.
     Read(u64),
@@ -195,7 +209,7 @@ pub struct Core<B> {
     grants: Grants,
     dropped: Lru<InodeId, ()>,
     placement: Placement,
-    /// How often this core became primary of a group.
+    /// Counts the maps in which this core began a new primary term of some group.
     leads: u64,
     /// Counters; the glue adds those of connections and frames.
     pub stats: CoreStats,
@@ -288,9 +302,9 @@ impl<B: Buffer> Core<B> {
                 let before = self.placement.map();
                 self.placement.update(me, map, lease_until_ms);
                 if self.placement.leads_anew(before.as_deref()) {
-                    // A view in memory is journaled in the groups that this core led before, not in
-                    // the new one. So clients must present every view again, also those being
-                    // presented now.
+                    // A remembered layout was journaled in the groups that this core led before,
+                    // but not in the new group. So clients must present every layout again,
+                    // including those being presented now.
                     self.grants.present_again(self.placement.version());
                     self.leads += 1;
                 }
@@ -354,7 +368,8 @@ impl<B: Buffer> Core<B> {
         self.io.out.drain(..)
     }
 
-    /// Whether something waits that no completion will wake: the caller should soon take a turn.
+    /// Whether some task needs a retry that no completion will trigger. The caller should then call
+    /// [`Core::end_turn`] soon.
     pub fn wants_turn(&self) -> bool {
         !self.starved.is_empty()
             || !self.waiting.is_empty()
@@ -363,7 +378,8 @@ impl<B: Buffer> Core<B> {
             || self.replication.has_work()
     }
 
-    /// Whether a waiting write may go on now: the caller should take a turn without sleeping.
+    /// Whether a waiting write can continue now. The caller should then call [`Core::end_turn`]
+    /// without sleeping.
     pub fn has_ready_work(&self) -> bool {
         self.retry_waiting && !self.waiting.is_empty()
     }
@@ -403,7 +419,7 @@ impl<B: Buffer> Core<B> {
         self.placement.lease_lives(now_ms)
     }
 
-    /// Ends the lease earlier, by a time that the caller's clock has left out.
+    /// Shortens the lease by `ms`: a stall that the caller's clock did not count.
     pub fn shorten_lease(&mut self, ms: u64) {
         self.placement.shorten_lease(ms);
     }
@@ -452,7 +468,7 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Drops what the store remembers of the writes of tokens' sessions that have ended.
+    /// Drops the deduplication windows of token sessions that have ended.
     pub(crate) fn forget_sessions(
         &mut self,
         sessions: &ebb_dataplane_protocol::auth::LiveSessions,

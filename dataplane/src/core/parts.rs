@@ -33,7 +33,8 @@ pub(super) struct Filler<'a, B> {
     pub(super) placement: &'a Placement,
     pub(super) now_ms: u64,
     pub(super) progress: Vec<(Target, Progress<B>)>,
-    /// Fills that had their bytes at once. They are cached after their waiters got them.
+    /// Fills that completed at once, from inline data. They are cached after their waiters got the
+    /// bytes.
     pub(super) arrived: Vec<FillNo>,
 }
 
@@ -54,11 +55,11 @@ pub(super) struct Primary<'a, B> {
 /// How the wait for the other members of a group has ended.
 #[derive(Clone, Copy)]
 pub(super) enum Outcome {
-    /// The members that count have what was waited for, or more of it.
+    /// The required members have the awaited mutations, or a further part of them.
     Ready,
     /// This core is not the primary any more, and members may lack the mutation.
     LeadOver,
-    /// A member that counts has no space (R56).
+    /// A required member has no space (R56).
     MemberFull,
 }
 
@@ -74,7 +75,7 @@ pub(super) struct Follower<'a, B> {
 }
 
 impl<B: Buffer> Core<B> {
-    /// Lends the journal its parts. If it fails, the store stops.
+    /// Runs `work` on the parts of the core that the journal may use. If it fails, the store stops.
     pub(super) fn with_journal<T: Default>(
         &mut self,
         work: impl FnOnce(&mut Journal<'_, B>) -> journal::Result<T>,

@@ -6,11 +6,11 @@
 //! there, busy, no connection) the fill goes to S3 with the same buffer. A former primary that
 //! cannot be reached, or repeatedly has nothing, is forgotten.
 //!
-//! **The former primary** keeps what is left of a released group (`ebb_store::remnant`) in space
-//! that counts as free. It also serves a group that it has not been ordered to release yet. It
-//! answers without lease or epoch: clean data is named by its content (R34), so it cannot be stale,
-//! and the request names the content and how many bytes of it count. As there is no grant in the
-//! request, only cores of other nodes may send it (I12).
+//! **The former primary** keeps a released group's clean data in the store's handover cache, in
+//! space that counts as free. It also serves a group that it has not been ordered to release yet.
+//! It answers without lease or epoch: clean data is identified by its content id (R34), so it
+//! cannot be stale, and the request names the content and how many bytes of it count. As there is
+//! no grant in the request, only cores of other nodes may send it (I12).
 //!
 //! Checksums travel with the blocks, from the sender's index to the comparison here (I10).
 
@@ -38,7 +38,7 @@ const KEPT_MS: u64 = 600_000;
 const ASKED_MAX: usize = 64;
 /// The timeout, which breaks the link: much longer than a device read takes.
 const ASK_MS: u32 = 5000;
-/// After so many answers in a row without bytes, a former primary is forgotten.
+/// A former primary is forgotten after this many answers in a row without data.
 const NOTHING_MAX: u32 = 32;
 
 #[derive(Debug)]
@@ -162,7 +162,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// This core released a group: keeps what is left of it for a while.
+    /// Notes that this core released a group, whose clean data stays in the handover cache for a
+    /// while.
     pub(crate) fn note_released(&mut self, pg: PgId) {
         self.moved.released.retain(|(_, other)| *other != pg);
         self.moved.released.push_back((self.now_ms + KEPT_MS, pg));

@@ -35,7 +35,7 @@ impl Refusal {
     }
 }
 
-/// The placement that a data request names.
+/// The group, epoch and map version that a read or write claims to be current.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claim {
     pub(crate) inode: InodeId,
@@ -109,8 +109,8 @@ impl Placement {
         self.map.as_ref()?.pgs.get(usize::from(pg.0))
     }
 
-    /// Whether a group that this core leads has enough in-sync members without one of them.
-    /// `in_sync`: whether the member to leave out is in-sync (R56, R48).
+    /// Whether a group that this core leads still has enough in-sync members if one member is
+    /// removed. `in_sync`: whether that member is in sync (R56, R48).
     pub(crate) fn spares(&self, pg: PgId, in_sync: bool) -> bool {
         let enough = |e: &PgEntry| {
             let left = e.members.len() - usize::from(in_sync);
@@ -119,7 +119,7 @@ impl Placement {
         self.led(pg).is_some_and(enough)
     }
 
-    /// Whether this core leads a group that it did not lead in the map `before`, or leads one anew.
+    /// Whether this core has begun a primary term of any group since the map `before`.
     pub(crate) fn leads_anew(&self, before: Option<&ClusterMap>) -> bool {
         let Some(map) = &self.map else { return false };
         map.pgs.iter().enumerate().any(|(n, entry)| {
@@ -131,12 +131,12 @@ impl Placement {
         })
     }
 
-    /// Whether this core's lead of each of its groups began after this map version.
+    /// Whether this core's primary terms of all its groups began after this map version.
     pub(crate) fn leads_all_since(&self, version: MapVersion) -> bool {
         self.groups().filter_map(|pg| self.led(pg)).all(|e| e.since_map_version > version)
     }
 
-    /// Whether any group's lead began after this map version.
+    /// Whether any group, on any core, began a new primary term after this map version.
     pub(crate) fn led_anew_since(&self, version: MapVersion) -> bool {
         let groups = self.map.iter().flat_map(|m| &m.pgs);
         groups.into_iter().any(|pg| pg.since_map_version > version)
@@ -162,7 +162,8 @@ impl Placement {
         let own = |pg: &PgId| self.own_epoch(*pg).is_some();
         let runs = RunIndex::count_for(limit);
         let many = map.pgs.len() * 4;
-        // With so many runs nearly every group is met. Returning all groups is correct too.
+        // With this many stripes the file is in nearly every group. Returning all groups is correct
+        // too.
         if runs as usize > many {
             return self.groups().filter(own).collect();
         }
@@ -181,7 +182,7 @@ impl Placement {
         self.lease_until_ms = self.lease_until_ms.saturating_sub(ms);
     }
 
-    /// The group has other members since `epoch`.
+    /// Notes that other cores hold the group as of `epoch`.
     pub(crate) fn release(&mut self, pg: PgId, epoch: PgEpoch) {
         let e = self.released.entry(pg).or_insert(epoch);
         *e = (*e).max(epoch);

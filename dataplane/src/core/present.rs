@@ -1,8 +1,9 @@
-//! Presenting a grant: checks its signature, learns the view, and journals the view's cuts.
+//! Presenting a grant: checks its signature, installs its layout, and journals the layout's pending
+//! truncates.
 //!
-//! A newer view's cuts are durable before the inode is served under it (PROTOCOL §4). Nothing is
-//! journaled for a view without cuts if the store has no view of the inode: reads name the content,
-//! so older clean data is never used.
+//! The truncates of a newer layout are durable before the inode is served under that layout
+//! (PROTOCOL §4). Nothing is journaled if the layout has no truncates and the store has no layout
+//! of the inode: reads name the content id, so older clean data is never used.
 
 use super::control::{Finish, Step};
 use super::grants::{Freshness, base_of};
@@ -60,9 +61,9 @@ impl<B: Buffer> Core<B> {
         grant
     }
 
-    /// Whether no flush has made a newer content of the inode here. Under an older view, flushed
-    /// data would look like a hole (I4). Every step that uses a remembered view must check this
-    /// again.
+    /// Whether the layout has the newest content id that the store knows. Under an older layout,
+    /// flushed data would look like a hole (I4). Every step that uses a remembered layout must
+    /// check this again.
     pub(crate) fn is_current(&self, inode: InodeId, view: &FileView) -> bool {
         self.store.content(inode) <= view.content
     }
@@ -85,7 +86,8 @@ impl<B: Buffer> Core<B> {
         }
         let mut steps = Vec::new();
         steps.extend(known.iter().filter_map(|s| self.superseded_dirt(*s, view, lineage)));
-        // A cut also fences groups of which nothing is known yet: a write may be on its way there.
+        // A truncate also fences groups in which the inode is still unknown: a write may be on its
+        // way there.
         let all =
             if view.cuts.is_empty() { known } else { self.scopes_below(inode, grant.alloc_limit) };
         for scope in all {
@@ -116,9 +118,10 @@ impl<B: Buffer> Core<B> {
         scopes.into_iter().map(again).collect()
     }
 
-    /// Dirty data stays right if a flush stored it and only its `FlushDone` was lost. But after an
-    /// outside change (another lineage) it must not cover the new object, nor if the lineage it was
-    /// written under is unknown (after a restart, or since this core took over the group).
+    /// Returns the step that drops sealed dirty data which must not hide the layout's object. If a
+    /// flush stored the data and only its `FlushDone` was lost, the data is still correct and
+    /// stays. It is dropped if another writer has replaced the object (the lineage differs). It is
+    /// also dropped if its lineage is unknown, as after a restart or a takeover of the group.
     fn superseded_dirt(
         &self,
         scope: Scope,

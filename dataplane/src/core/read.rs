@@ -59,7 +59,7 @@ impl<B: Buffer> Core<B> {
         self.assemble(wanted, For::Read(id));
     }
 
-    /// All members have now what the read had to wait for.
+    /// Continues a parked read, now that the members have the writes that it waited for.
     pub(crate) fn read_again(&mut self, id: u64) {
         let Some((task, done)) = self.parked_reads.remove(&id) else { return };
         self.reads.insert(id, task);
@@ -94,7 +94,8 @@ impl<B: Buffer> Core<B> {
         self.stats.read_bytes += bytes as u64;
         if done.missed {
             self.stats.misses += 1;
-            // The groups of one more node would come from all nodes alike.
+            // One more node would take groups from all nodes equally, which gives each core this
+            // much more cache.
             let more = self.stats.capacity_bytes / self.placement.active_nodes().max(1);
             let (inode, chunk) = key;
             self.stats.ghost_bytes += self.store.missed(inode, chunk, bytes as u64, more);

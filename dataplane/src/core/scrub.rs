@@ -13,7 +13,7 @@ use ebb_store::{BLOCK, ScrubAt, ScrubPiece};
 
 /// Blocks of one read: as many as a small buffer holds.
 const STEP_BLOCKS: u32 = 16;
-/// The budget that unused time can add up to, at most.
+/// Limit of the budget that accumulates while the scrub doesn't read.
 const BUDGET_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Default)]

@@ -1,5 +1,6 @@
-//! Space for writes: evicts clean data before a write is refused (`NoSpace`, I11), keeps a part
-//! of the device from jobs (R90), and forgets the floors of files that have no data here (R96).
+//! Space for writes: evicts clean data before a write is refused (`NoSpace`, I11), reserves a part
+//! of the device for files that are not in jobs (R90), and forgets the minimum generations of files
+//! that have no data here (R96).
 
 use super::io::Io;
 use super::{Buffer, Core, Waiter};
@@ -7,9 +8,9 @@ use ebb_dataplane_protocol::control::JOBS_PERMILLE_MAX;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion};
 use ebb_store::{Store, StoreStats, Ticket};
 
-/// The least that one eviction frees, so that one journal record makes space for several writes.
+/// The minimum that one eviction frees, so that it makes space for several writes.
 const EVICT_BYTES_MIN: u64 = 8 << 20;
-/// One part in so many of the capacity is kept free, while there is clean data.
+/// While there is clean data to evict, one part in this many of the capacity is kept free.
 const FREE_SHARE: u64 = 32;
 /// The upper limit of that free part.
 const FREE_BYTES_MAX: u64 = 256 << 20;
@@ -22,11 +23,11 @@ const REFUSED_MS: u64 = 2_000;
 pub(crate) struct Space {
     /// An eviction is in the journal.
     evicting: bool,
-    /// When to check the free space again; a check is not free of cost.
+    /// When to check the free space again. The check is too expensive for every turn.
     look_at_ms: u64,
     /// Until this time a refused write counts as pressure.
     refused_until_ms: u64,
-    /// The last record that forgets floors.
+    /// The last record that forgets empty scopes.
     forgetting: Option<Ticket>,
     pub(super) evicted_bytes: u64,
 }
@@ -63,8 +64,8 @@ impl Space {
 }
 
 impl<B: Buffer> Core<B> {
-    /// Whether writes of jobs must wait (R90). Not while other files fill the whole device: then a
-    /// job would wait until their writers are done.
+    /// Whether writes of jobs must wait for space (R90). The limit is lifted while other files fill
+    /// the whole device, because a job would then wait until their writers are done.
     pub(crate) fn is_full_for_jobs(&self) -> bool {
         self.now_ms >= self.space.refused_until_ms
             && self.store.taken_permille() > JOBS_PERMILLE_MAX
@@ -75,21 +76,23 @@ impl<B: Buffer> Core<B> {
         if self.now_ms < self.space.refused_until_ms { 1000 } else { s.dirty_permille() }
     }
 
-    /// Each file that was written here leaves a floor, also after its data is evicted. If these
-    /// floors fill the index, the core asks to lead its groups anew, and can then forget them.
+    /// Each file that was written here leaves its minimum generation in the index, even after its
+    /// data is evicted. If these entries fill the index, the core requests new primary terms for
+    /// its groups. Then it can forget the entries.
     pub(crate) fn wish_for_new_leads(&self) -> Option<(CoreRef, MapVersion)> {
         let settled = self.space.forgetting.is_none_or(|ticket| self.store.is_durable(ticket));
         let me = self.placement.me().filter(|_| settled && self.store.has_many_bare())?;
         Some((me, self.placement.version()))
     }
 
-    /// Called with each map, before any request is served under it. Each grant that a floor refuses
-    /// was made under the map `before`, or an older one. Newer leads refuse it anyway (R26).
+    /// Forgets the empty scopes if all primary terms are new. Called with each map, before any
+    /// request is served under it. This is safe: each grant that such a scope would refuse was made
+    /// under the map `before` or an older one, and a newer term refuses that grant anyway (R26).
     pub(crate) fn forget_bare(&mut self, before: Option<&ClusterMap>) {
         let Some(before) = before.filter(|map| map.version < self.placement.version()) else {
             return;
         };
-        // If the journal is busy, the wish is repeated.
+        // If the journal is busy, the core requests new terms again.
         if self.placement.leads_all_since(before.version)
             && let Ok(Some(ticket)) = self.store.forget_bare()
         {

@@ -1,11 +1,11 @@
 //! Flushing: reads a sealed generation and uploads it. The metadata plane is responsible for I3.
 //!
-//! A body is the pinned dirty data of generation g over the clean base, which the view in the read
-//! grant names. Bytes that neither has are zero. Bodies are assembled chunk by chunk in memory that
-//! the core counts (`flush_bytes`); then one job sends them. The reply of S3 goes back unchanged:
-//! the leader decides whether to retry, to look the object up, or to give up.
+//! An upload's body is the pinned dirty data of generation g, laid over the existing object that
+//! the grant's layout names. Bytes that neither has are zero. Bodies are assembled chunk by chunk
+//! in memory that the core counts (`flush_bytes`); then one job sends them. The reply of S3 goes
+//! back unchanged: the leader decides whether to retry, to look the object up, or to give up.
 //!
-//! Small PUTs have places and memory of their own, so they wait for no large upload (R146).
+//! Small PUTs have their own concurrency limit and memory, so they wait for no large upload (R146).
 
 use super::assembly::{Assembled, For, Wanted};
 use super::placement::Refusal;
@@ -250,7 +250,8 @@ impl<B: Buffer> Core<B> {
             .collect();
         let Some(upload) = self.uploads.get_mut(&id) else { return };
         upload.parts = chunks.iter().map(|(_, len)| Some(Piece::Zeros(*len as usize))).collect();
-        // Counts one part too many: parts that complete immediately must not start the upload.
+        // Holds one extra count during the loop, so that parts that complete at once don't start
+        // the upload.
         upload.outstanding = chunks.len() + 1;
         for (part, (chunk, len)) in chunks.into_iter().enumerate() {
             let wanted = Wanted {

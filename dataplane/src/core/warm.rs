@@ -42,7 +42,7 @@ impl<B: Buffer> Core<B> {
         self.begin_warm(owed, grant.inode, Arc::new(grant.view), range);
     }
 
-    /// Warms a range for a client, which may read it.
+    /// Warms a range at the request of a client that has a grant for it.
     pub(crate) fn prefetch(
         &mut self,
         owed: Owed,

@@ -57,7 +57,7 @@ pub(crate) struct WriteTask<B> {
     state: State,
     /// Reads of edges, or data writes, that are not done yet.
     outstanding: usize,
-    /// The reply once nothing is outstanding.
+    /// The refusal to send once nothing is outstanding.
     failed: Option<Refusal>,
     /// The write was applied before. The reply waits until all members have its chunk's data.
     duplicate: bool,
@@ -183,7 +183,7 @@ impl<B: Buffer> Core<B> {
                 let edges = plan.edges.len();
                 task.plan = Some(plan);
                 if self.replication.has_full_member(pg) {
-                    // R56. Duplicates were answered above.
+                    // A required member is full (R56). Duplicates were answered above.
                     self.space.refused(self.now_ms);
                     self.finish_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
                     return true;
@@ -291,7 +291,7 @@ impl<B: Buffer> Core<B> {
         } else {
             self.stats.checksum_errors += 1;
             task.edge_retries += 1;
-            // A second mismatch: `edges_done` repairs the block.
+            // `edges_done` reads the block again, and repairs it after a second mismatch.
             task.failed = Some(Refusal::of(Status::Io));
         }
         self.edge_done(key);
@@ -420,7 +420,8 @@ impl<B: Buffer> Core<B> {
 
     fn commit(&mut self, key: WriteKey) {
         let Some(task) = self.writes.get_mut(&key) else { return };
-        // In a new epoch the store may have forgotten the floor that refuses this write (R96).
+        // In a new epoch the store may have forgotten the minimum generation that refuses this
+        // write (R96).
         if self.placement.own_epoch(task.pg) != Some(task.claim.epoch) {
             return self.finish_write(key, Err(Refusal::of(Status::StaleEpoch)));
         }
@@ -529,7 +530,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    // --- the line --------------------------------------------------------------------------------
+    // --- waiting writes
+    // ------------------------------------------------------------------------------
 
     /// Tries the waiting writes again, chunk by chunk, in order.
     pub(crate) fn retry_writes(&mut self) {

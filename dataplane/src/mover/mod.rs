@@ -1,5 +1,12 @@
 //! The S3 mover: runs the cores' S3 jobs on tokio threads, and returns the results by mailbox.
 //!
+//! A fetch takes this path:
+//!
+//! 1. The core emits a [`Job`], and its [`JobSender`] puts it into the queue.
+//! 2. [`run`] takes the job, waits for a free slot, and starts a task.
+//! 3. `work.rs` calls S3, and translates the result for the core.
+//! 4. [`deliver`] puts the result into the core's mailbox, which wakes the core's ring.
+//!
 //! Everything is bounded: the queue here, the requests in flight in the bucket's client, and the
 //! jobs of a core (by its fill buffers and uploads). The mover decides nothing: it returns what S3
 //! answered (I3: a lost reply is `Ambiguous`, never success).

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// The timeout of a fetch with its retries: it holds a buffer, and a reader waits for it.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A part of a buffer as an owner of bytes.
+/// A range of a buffer, in the form that `Bytes::from_owner` needs.
 struct Part<T>(T, Range<usize>);
 
 impl<T: Borrow<Buf>> AsRef<[u8]> for Part<T> {
@@ -22,7 +22,7 @@ impl<T: Borrow<Buf>> AsRef<[u8]> for Part<T> {
     }
 }
 
-/// Bytes that are zeros.
+/// A shared source of zeros, for holes in uploads.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 
 fn body_of(pieces: Vec<Piece<Buf>>) -> UploadBody {

@@ -11,18 +11,21 @@ use std::ops::Range;
 pub(super) const RECEIVE_BYTES: usize = 16 << 10;
 /// Requests of one connection that are in progress, or whose reply is not sent yet, at most.
 pub(super) const IN_FLIGHT_MAX: usize = 256;
-/// If there is room for fewer connections than this, the oldest unauthenticated one is closed
-/// (R83). Half as many such connections may stay, for peers that are just authenticating.
+/// If fewer than this many connections are free, the oldest unauthenticated one is closed (R83). Up
+/// to half this many unauthenticated connections are spared, so that peers can finish their
+/// handshakes.
 const ROOM_MIN: usize = 64;
 /// A peer that has not authenticated itself by then is disconnected.
 const HANDSHAKE_MS: u64 = 5000;
 /// A frame must be complete by then, because it holds a buffer; otherwise its connection is closed.
 const FRAME_MS: u64 = 30_000;
-/// Bytes of a payload that one receive waits for. Each such piece shows that the frame moves.
+/// Bytes of a payload that one receive waits for. Each completed piece shows that the sender makes
+/// progress.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
 /// While slots are short, a connection is closed if a piece of its payload takes this long (R103).
 const PIECE_MS: u64 = 2000;
-/// The same if it takes this long to read its replies, which hold slots, too.
+/// While slots are short, a connection is closed if its peer reads no reply for this long. Unsent
+/// replies hold slots, too.
 const REPLIES_MS: u64 = 10_000;
 
 /// The state of a connection's handshake.
@@ -47,15 +50,17 @@ pub(super) struct Partial {
 pub(super) enum Payload {
     /// There is no payload, or its first block has not arrived yet.
     None,
-    /// No buffer has been free since then.
+    /// The payload has waited for a free buffer since `since_ms`.
     Waiting { since_ms: u64 },
-    /// The ring receives a piece of it into its buffer, since then, and holds that buffer.
+    /// The ring holds the payload's buffer, and has been receiving a piece into it since
+    /// `since_ms`.
     Receiving { since_ms: u64 },
     /// No buffer was free for too long: the payload is dropped, and then the reply is `Busy`.
     Discarding { left: usize },
 }
 
-/// The owner of a connection. A newer connection of the same lane closes the older one.
+/// The logical channel that a connection serves. A newer connection of the same lane closes the
+/// older one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Lane {
     /// A connection of a client's session, by number.
@@ -75,7 +80,8 @@ pub(super) struct Conn {
     pub(super) partial: Option<Partial>,
     /// Frames whose reply is not sent yet.
     pub(super) in_flight: usize,
-    /// Replies that the ring has, and since when none of them was sent.
+    /// The number of replies in the ring's send queue, and the time of the last progress in
+    /// sending.
     pub(super) sending: usize,
     pub(super) sending_ms: u64,
     pub(super) opened_ms: u64,
@@ -83,9 +89,9 @@ pub(super) struct Conn {
     pub(super) partial_ms: u64,
     /// The connection's key in the table of lanes.
     pub(super) lane: Option<Lane>,
-    /// `None`: the peer has the cluster key.
+    /// The user, if the peer authenticated with a pass. `None`: the peer has the cluster key.
     pub(super) user: Option<UserId>,
-    /// What it adds to its user's counts.
+    /// The connection's part of its user's requests in progress.
     pub(super) requests: super::users::Requests,
     pub(super) closing: bool,
 }
@@ -96,7 +102,8 @@ impl Conn {
         self.in_flight
     }
 
-    /// The pool for the slots of its payloads. Only other cores use that of replication.
+    /// The buffer pool for the connection's current payload. Only other cores may use the
+    /// replication pool.
     pub(super) fn pool(&self) -> Pool {
         let is_core = matches!(self.stage, Stage::Ready(PeerInfo { node: Some(_), .. }));
         let replicates =
@@ -104,7 +111,8 @@ impl Conn {
         if is_core && replicates { Pool::Replication } else { Pool::Clients }
     }
 
-    /// Whether it holds slots of clients, and its peer doesn't send or doesn't read.
+    /// Whether the connection holds slots of the clients' pool while its peer has stopped sending
+    /// or reading.
     fn is_stalled(&self, now_ms: u64) -> bool {
         let receives = match self.partial {
             Some(Partial { payload: Payload::Receiving { since_ms }, .. }) => {
@@ -239,7 +247,8 @@ impl Glue {
         let late: Vec<(ConnRef, bool)> = self
             .conns
             .iter()
-            // A connection that closes after its last reply may never get rid of that reply.
+            // Includes connections that are to close after their last reply, because the peer may
+            // never read that reply.
             .filter(|(_, c)| !c.closing || c.sending > 0)
             .filter_map(|(key, c)| {
                 let ready = matches!(c.stage, Stage::Ready(_));

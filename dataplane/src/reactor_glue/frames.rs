@@ -210,8 +210,8 @@ impl Glue {
     }
 
     /// Retries connections that wait for a slot, oldest first. A client that waited too long gets
-    /// `Busy`. Another core's stream would end by that, so it goes on waiting, with everything
-    /// behind it.
+    /// `Busy`. A replication stream keeps waiting instead, with all frames behind it, because
+    /// `Busy` would end the stream.
     pub(super) fn feed_slotless(&mut self) {
         // Pools without a free slot: later connections need not try them, but may try other pools.
         let mut empty: Vec<Pool> = Vec::new();

@@ -70,8 +70,8 @@ impl Glue {
         self.sessions = sessions;
     }
 
-    /// Another node's core names itself and the core that it wants to reach. That must be this one:
-    /// the caller's map may be older than the port's last change of owner.
+    /// Checks that a calling core wants to reach this core, and returns its identity. The caller's
+    /// map may be older than the port's last change of owner.
     fn other_core(&self, hello: &Hello) -> Result<Option<PeerHello>, String> {
         match (hello.role, hello.peer) {
             (Role::Node, Some(peer)) => {

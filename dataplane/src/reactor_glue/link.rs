@@ -222,7 +222,7 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// What this core says in its hello to another one.
+    /// The identity that this core sends in its hello to another core.
     pub(super) fn identity(&self, (to, channel): (CoreRef, Channel), to_store: u128) -> Identity {
         let peer = PeerHello { from: self.me, store: self.store, boot: self.boot, to, to_store };
         Identity {

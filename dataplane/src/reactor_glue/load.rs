@@ -1,17 +1,17 @@
-//! How long requests wait because a core has no time for them.
+//! Estimates how long requests wait because a core is saturated.
 //!
-//! The kernel knows for how long the core's thread ran, and for how long it waited for a processor.
-//! In the remaining time it rested: nothing was to be done. While a core never rests, each request
-//! waits for about one turn: for the rest of the turn in which it came, and for the requests before
-//! it in the next one.
+//! The kernel reports how long the core's thread ran, and how long it waited for a processor. In
+//! the remaining time the thread was idle. While a core is never idle, each request waits for about
+//! one turn: for the rest of the turn in which it arrived, and for the requests before it in the
+//! next turn.
 
-/// A core that rests for less than one part in so many counts as one that never rests.
+/// A core counts as saturated if it is idle for less than one part in this many.
 const REST_SHARE: u64 = 10;
 
-/// Figures of a core's thread, all since its start.
+/// Stats of a core's thread, all since its start.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
-    /// When they were read.
+    /// When the stats were read.
     pub(super) at_ms: u64,
     /// Time that the thread ran or waited for a processor.
     awake_ms: u64,
@@ -20,7 +20,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Reads the figures of the calling thread.
+    /// Reads the stats of the calling thread.
     pub(super) fn now(at_ms: u64, turns: u64, requests: u64) -> Self {
         // "NS_RUNNING NS_WAITING SLICES"
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();

@@ -4,6 +4,16 @@
 //! commands. Then one system call submits everything. The replies of a turn leave in one `sendmsg`
 //! per connection (the ring gathers them). This module only moves bytes and checks frames; the core
 //! decides everything about data.
+//!
+//! A write takes this path:
+//!
+//! 1. `conn.rs` accepts the connection. `net/` runs TLS, `handshake.rs` admits the caller, and
+//!    `users.rs` limits its share.
+//! 2. `frames.rs` parses the frame, receives the payload into a buffer from `slots.rs`, and passes
+//!    it to the core.
+//! 3. `commands.rs` submits the core's device writes to the ring. Calls to backups go through
+//!    `peers.rs` and `link.rs`.
+//! 4. This file passes the completions to the core, and `commands.rs` sends the core's reply.
 
 mod commands;
 mod conn;
@@ -47,7 +57,7 @@ use std::time::Duration;
 const MAILBOX_MAX: usize = 8192;
 /// The longest sleep: the report and other regular work need a turn this often.
 const TICK_MS: u64 = 250;
-/// The sleep while something waits that no completion will wake.
+/// The sleep while a task needs a retry that no completion will trigger.
 const RETRY_MS: u64 = 10;
 /// A core counts as busy for this long after a request.
 const BUSY_MS: u64 = 20;
@@ -97,7 +107,7 @@ pub(crate) struct CoreSetup {
     pub(crate) refresh: Arc<tokio::sync::Notify>,
     /// This core, its store and its process, as other cores know them.
     pub(crate) caller: Caller,
-    /// Whether file data of other machines is encrypted.
+    /// Whether file data from and to other machines is encrypted.
     pub(crate) encrypt: bool,
     pub(crate) resolver: ResolveSender,
 }
@@ -161,7 +171,7 @@ pub(crate) struct Glue {
     /// The current connection of each lane.
     lanes: HashMap<Lane, ConnRef>,
     users: HashMap<UserId, users::User>,
-    /// Users whose waiting connections may go on.
+    /// Users whose paused connections may continue.
     with_room: Vec<UserId>,
     /// Connections that wait for a payload buffer, oldest first.
     slotless: VecDeque<ConnRef>,
@@ -173,7 +183,8 @@ pub(crate) struct Glue {
     jobs: JobSender,
     report: Arc<Mutex<Report>>,
     refresh: Arc<tokio::sync::Notify>,
-    /// The node's clock without the stalls of its process, which count against no peer (R101).
+    /// The node's clock minus the stalls of this process, so that a stall doesn't make peers time
+    /// out (R101).
     now_ms: u64,
     /// The time of these stalls.
     stalled_ms: u64,
@@ -184,7 +195,7 @@ pub(crate) struct Glue {
     published_ms: u64,
     load: load::Load,
     syncs: SyncTimes,
-    /// The sync or durable write that `syncs` follows.
+    /// The sync or durable write whose duration `syncs` is measuring.
     timed_sync: Option<crate::core::Token>,
     draining_since_ms: Option<u64>,
     stop: bool,
@@ -460,7 +471,7 @@ impl Glue {
     fn tick(&mut self) {
         self.tick_at_ms = self.now_ms + TICK_MS;
         self.close_late();
-        // Some ticks come early.
+        // A new map forces an early tick. The load is measured only after a full interval.
         if self.now_ms >= self.load.at_ms + TICK_MS {
             let (turns, stats) = (self.net.ring.stats().turns, &mut self.core.stats);
             let load = load::Load::now(self.now_ms, turns, stats.reads + stats.writes);

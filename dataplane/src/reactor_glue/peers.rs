@@ -39,9 +39,11 @@ const GREETING_MS: u64 = 5000;
 /// The pause after the first failure. It doubles with each further one, up to the maximum.
 const PAUSE_MS: u64 = 20;
 const PAUSE_MAX_MS: u64 = 2000;
-/// Calls behind an answered one get a further ms for so many bytes of its payload.
+/// The slowest transfer rate that is tolerated. When a call is answered, the deadlines of the calls
+/// behind it are extended by the time that its payload takes at this rate.
 const BYTES_PER_MS_MIN: usize = 2_000;
-/// Smaller payloads don't count: all calls to a core take the slowest link less than a timeout.
+/// Smaller payloads extend no deadline: even on the slowest link, all such calls to a core take
+/// less than a timeout.
 const COUNTED_BYTES_MIN: usize = 16 << 10;
 
 /// A core, and the channel to it.
@@ -99,7 +101,7 @@ pub(super) struct Peers {
     answers: Vec<Answer<Buf>>,
     last_link: u64,
     last_request: u64,
-    /// No deadline is earlier than this.
+    /// When to check the deadlines again. No deadline is earlier than this.
     look_at_ms: u64,
 }
 
@@ -342,7 +344,7 @@ impl Peers {
         }
     }
 
-    /// The handshake has ended well.
+    /// The handshake has succeeded: sends the waiting calls.
     pub(super) fn welcomed(&mut self, net: &mut Net, conn: ConnId, now_ms: u64) {
         let Some(&key) = self.conns.get(&conn) else { return };
         let Some(Peer { state: State::Up(link), .. }) = self.peers.get_mut(&key) else { return };

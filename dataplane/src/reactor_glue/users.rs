@@ -1,7 +1,7 @@
-//! What each user holds of a core: connections, requests and slots (R122).
+//! Limits each user's share of a core: connections, requests and slots (R122).
 //!
-//! A user without room isn't refused. Its connections are not read until one of its replies is
-//! sent.
+//! The requests of a user at the limit are not refused. The user's connections are not read until
+//! one of its replies is sent.
 
 use super::{ConnRef, Glue};
 use ebb_dataplane_protocol::share::has_room;
@@ -9,7 +9,8 @@ use ebb_dataplane_protocol::{Header, Opcode, UserId};
 use ebb_ring::{Class, Pool};
 use ebb_store::BLOCK;
 
-/// Requests in progress: those without a slot, and then by the class of their slot.
+/// Counts of requests in progress. Index 0 counts those that need no slot, and the others count by
+/// the slot's size class.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Requests([usize; 1 + Class::ALL.len()]);
 
@@ -21,12 +22,12 @@ fn kind_of(header: &Header) -> usize {
     class.map_or(0, |class| 1 + class as usize)
 }
 
-/// One user's part of a core.
+/// One user's share of a core.
 #[derive(Debug, Default)]
 pub(super) struct User {
     conns: usize,
     requests: Requests,
-    /// Connections whose next request waits for room.
+    /// Connections whose next request waits because the user is at a limit.
     waiting: Vec<ConnRef>,
 }
 
@@ -67,7 +68,8 @@ impl Glue {
         true
     }
 
-    /// A reply was sent. The ring doesn't say which, so the smallest request is taken off.
+    /// Ends a request whose reply was sent. The ring doesn't say which reply it was, so the request
+    /// of the smallest class is subtracted.
     pub(super) fn end_request(&mut self, key: ConnRef) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
         let Some(id) = conn.user else { return };
@@ -79,7 +81,7 @@ impl Glue {
         self.give_back(id, 0, ended);
     }
 
-    /// Takes connections and requests off a user's counts.
+    /// Subtracts connections and requests from a user's counts.
     pub(super) fn give_back(&mut self, id: UserId, conns: usize, requests: Requests) {
         let Some(user) = self.users.get_mut(&id) else { return };
         user.conns -= conns;
@@ -91,7 +93,7 @@ impl Glue {
         }
     }
 
-    /// Goes on with the connections of users who may have room again.
+    /// Resumes the paused connections of users who may be below their limits again.
     pub(super) fn resume_users(&mut self) {
         for id in std::mem::take(&mut self.with_room) {
             let waiting = self.users.get_mut(&id).map(|user| std::mem::take(&mut user.waiting));
@@ -99,7 +101,7 @@ impl Glue {
         }
     }
 
-    /// Whether a request of this user waits for room.
+    /// Whether a request of this user waits because the user is at a limit.
     pub(super) fn is_crowded(&self, id: Option<UserId>) -> bool {
         id.and_then(|id| self.users.get(&id)).is_some_and(|user| !user.waiting.is_empty())
     }

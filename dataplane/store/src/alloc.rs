@@ -1,8 +1,8 @@
 //! The block allocator: a bitmap in RAM, rebuilt at open from the blocks that the index refers to.
 //! So no stored free list can be inconsistent, and no block leaks across a restart (I11).
 //!
-//! Large requests get contiguous runs in unused 4 MiB regions; small ones fill partly used regions.
-//! The store decides when a block may be freed.
+//! Large requests get contiguous blocks in unused 4 MiB regions; small ones fill partly used
+//! regions. The store decides when a block may be freed.
 
 use crate::extent::{Run, total};
 use crate::types::CHUNK_BLOCKS;
@@ -25,7 +25,8 @@ pub(crate) struct Allocator {
     free: u32,
     /// Region that is being filled: for small and for large requests.
     open: [usize; 2],
-    /// Free regions that are not in use yet, and the state shared with the writer of zeros.
+    /// Free regions that are reserved for the zero-filling thread, and the state shared with that
+    /// thread.
     unwritten: Option<(Range<usize>, Arc<Unwritten>)>,
 }
 
@@ -51,8 +52,9 @@ impl Allocator {
     pub(crate) fn memory_bytes(&self) -> usize {
         self.words.len() * 8 + self.region_free.len() * 2
     }
-    /// Reserves the free regions from block `first` of the data area on for a writer of zeros. They
-    /// are allocated only when that writer has written them, or when no other block is free.
+    /// Reserves the free regions from block `first` of the data area on for the zero-filling
+    /// thread. They are allocated only when that thread has written them, or when no other block is
+    /// free.
     pub(crate) fn leave_unwritten(
         &mut self,
         first: u32,
@@ -70,7 +72,7 @@ impl Allocator {
         Some(shared)
     }
 
-    /// Says that the store writes, so that the writer of zeros pauses.
+    /// Notes that the store wrote a batch, so that the zero-filling thread slows down.
     pub(crate) fn batch(&self) {
         if let Some((_, shared)) = &self.unwritten {
             shared.batch();
@@ -87,8 +89,8 @@ impl Allocator {
         self.region_free[regions].iter().map(|&free| u32::from(free)).sum()
     }
 
-    /// Takes more of the reserved regions into use. `false`: there are none, or the last one is
-    /// being written.
+    /// Makes more of the reserved regions available. `false`: there are none, or the last one is
+    /// being zero-filled.
     fn use_more(&mut self) -> bool {
         let Some((regions, shared)) = &mut self.unwritten else { return false };
         let written = shared.first_unwritten().min(regions.end);
@@ -126,7 +128,8 @@ impl Allocator {
         }
     }
 
-    /// Marks a run as used. `false` if one of its blocks was (two owners: corruption).
+    /// Marks blocks as used. `false` if one of them was used already: a block with two owners means
+    /// corruption.
     pub(crate) fn mark(&mut self, run: Run) -> bool {
         assert!(self.contains(run), "only data blocks are allocated");
         let at = run.start - self.base;
@@ -137,10 +140,11 @@ impl Allocator {
         true
     }
 
-    /// Frees a run.
+    /// Frees contiguous blocks.
     ///
     /// # Panics
-    /// If one of its blocks is free already: another extent may own it by now.
+    ///
+    /// If one of the blocks is free already: another extent may own it by now.
     pub(crate) fn release(&mut self, run: Run) {
         assert!(self.contains(run), "only data blocks are freed");
         let at = run.start - self.base;

@@ -85,7 +85,8 @@ impl Index {
                 Ok(i) => x.marks[i].1 = x.marks[i].1.max(end),
                 Err(i) => x.marks.insert(i, (w.generation, end)),
             }
-            // At most 16 marks: the oldest are merged. A mark with a higher tag only overstates.
+            // Keeps at most 16 high-water marks by merging the oldest. That is safe: a mark under a
+            // higher generation can only overstate.
             while x.marks.len() > 16 {
                 let (_, low) = x.marks.remove(0);
                 x.marks[0].1 = x.marks[0].1.max(low);
@@ -191,7 +192,8 @@ impl Index {
     fn apply_flush_done(&mut self, pg: PgId, d: &FlushDone) {
         let scope = Scope { inode: d.inode, pg };
         let Some(inode) = self.inodes.get(&scope) else { return };
-        // The object has only what was sealed here. Data with a tag at or above the floor was not.
+        // The object has only the data that was sealed here. Data at or above the minimum
+        // generation was not sealed.
         let flushed = |e: Generation, floor: Generation| e <= d.generation && e < floor;
         let floor = inode.floor;
         for key in self.chunk_keys(scope) {
@@ -354,8 +356,8 @@ impl Index {
                 unpin_chunk(chunk, Generation(u64::MAX), dropped);
             });
         }
-        // Also drop seals and marks. Seals without pins would count against later seals, and marks
-        // without their data would make a file regrow.
+        // Also drop seals and high-water marks. Seals without pins would count against the limit of
+        // seals, and marks without their data would make a file grow again.
         let known = self.inodes.iter().filter(|(scope, _)| scope.pg == pg);
         for scope in known.map(|(scope, _)| *scope).collect::<Vec<_>>() {
             self.with_extra(scope, |extra| {

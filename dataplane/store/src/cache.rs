@@ -1,17 +1,19 @@
 //! Decides which clean chunk is evicted first: S3-FIFO by bytes (Yang et al., "FIFO queues are all
-//! you need for cache eviction", SOSP 2023), with a test for chunks that come back.
+//! you need for cache eviction", SOSP 2023), extended by an admission test for chunks that return
+//! after an eviction.
 //!
 //! New chunks enter a small queue, which holds a tenth of the clean bytes. At its end they are
 //! evicted, unless they were read again. Those that were read again move to the main queue. There,
-//! each further read buys one more turn, three at most. So a scan, which reads everything once,
-//! takes only a tenth of the space from data that is read often.
+//! each further read earns one more pass through the queue, three at most. So a scan, which reads
+//! everything once, takes only a tenth of the space from data that is read often.
 //!
-//! The cache remembers evicted chunks ([`ghost`]). S3-FIFO lets those that come back soon into the
-//! main queue. That is right for a skewed load. But in epochs over a data set that is larger than
-//! the cache, all chunks come back, and each would displace one that is needed sooner. So unless
-//! the reads show a skewed load ([`End`]), such chunks enter a third queue, *back*. At its end a
-//! chunk is compared with the one that S3-FIFO would evict ([`Cache::displaces`]), and the loser
-//! goes. In epochs the cache then keeps the same chunks, and no order of evictions hits more.
+//! The cache remembers evicted chunks ([`ghost`]). S3-FIFO admits those that return soon to the
+//! main queue. That is right for a skewed load. But in training epochs over a data set that is
+//! larger than the cache, all chunks return, and each would displace one that is needed sooner. So
+//! unless the reads show a skewed load ([`End`]), returning chunks enter a third queue, `back`. At
+//! its end a chunk is compared with the chunk that S3-FIFO would evict ([`Cache::displaces`]), and
+//! the less valuable one is evicted. In training epochs the cache then keeps the same chunks, which
+//! gives the best possible hit rate.
 //!
 //! This module decides only the order, and none of its state is journaled. The eviction itself is a
 //! record. After a restart every chunk begins in the main queue.
@@ -28,20 +30,22 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 /// The small queue's share of the clean bytes: one in this many.
 const SMALL_SHARE: u64 = 10;
-/// The same for the queue of chunks that came back. Their readers must have time to finish them.
+/// The share of the queue of returning chunks: one in this many. It must be long enough for readers
+/// to finish a chunk.
 const BACK_SHARE: u64 = 25;
-/// Turns that reads can buy, at most.
+/// Limit of the extra passes through the main queue that reads can earn a chunk.
 const TURNS_MAX: u8 = 3;
 /// Further reads in the small queue that move a chunk to the main one.
 const PROMOTED_AT: u8 = 1;
-/// Further turns that one search grants at most. Then it evicts the next chunk even if it was read
-/// again. Otherwise the first search after many reads could walk all chunks three times.
+/// Limit of the extra passes that one search for a victim grants. Beyond it the next chunk is
+/// evicted even if it was read again. Otherwise the first search after many reads could walk all
+/// chunks three times.
 const TURNS_PER_SEARCH: u32 = 4096;
-/// A read of a chunk that came back belongs to the same use if it follows within so many ticks.
+/// A read of a returning chunk counts as the same use if it follows within this many ticks.
 const ECHO_TICKS: u32 = 16;
-/// The limit of [`End::skew`]: after about so many reads the cache notices another load.
+/// The limit of [`End::skew`]. The cache notices a change of the load after about this many reads.
 const SKEW_MAX: i8 = 16;
-/// Number of stale entries that don't justify a sweep.
+/// Stale queue entries up to this number never cause a sweep.
 const SLACK: usize = 4096;
 
 /// The cache's clock counts uses of chunks. It wraps, so only differences have a meaning.
@@ -84,7 +88,7 @@ pub(crate) trait Chunks {
     fn entry(&mut self, key: &ChunkKey) -> Option<(&mut Residency, u32)>;
 }
 
-/// What the reads of a queue's chunks say about the load.
+/// Classifies the load as skewed or cyclic, from the age of the chunks that are read in one queue.
 #[derive(Debug, Default)]
 struct End {
     /// The last use of the chunk that was last found at the queue's end.
@@ -94,7 +98,8 @@ struct End {
     /// The last read of a *young* chunk: unused for a sixteenth to a quarter of that time. Still
     /// younger ones don't count, so that a few hot chunks don't hide epochs.
     young_read_at: Tick,
-    /// Reads of young chunks, less those of old ones. Below zero in epochs.
+    /// Reads of young chunks minus reads of old chunks. Negative for cyclic loads, such as training
+    /// epochs.
     skew: i8,
 }
 
@@ -114,7 +119,7 @@ impl End {
 pub(crate) struct Cache {
     small: VecDeque<ChunkKey>,
     main: VecDeque<ChunkKey>,
-    /// Each chunk with its uses before it came back.
+    /// Returning chunks, each with its uses before the eviction.
     back: VecDeque<(ChunkKey, Uses)>,
     /// Clean blocks of the chunks in `small` and in `back`.
     small_blocks: u64,
@@ -187,7 +192,8 @@ impl Cache {
         if main.skew <= 0 || self.now - main.young_read_at > away {
             return Place::Back;
         }
-        // The load is skewed, and S3-FIFO is right. Its ghost would have a shorter memory.
+        // The load is skewed, so S3-FIFO's rule applies. The age limit imitates S3-FIFO's ghost
+        // queue, which forgets sooner than ours.
         if away < (self.now - main.oldest) / 4 * 3 { Place::Main } else { Place::Small }
     }
 
@@ -296,16 +302,18 @@ impl Cache {
         }
     }
 
-    /// Whether a chunk that came back, after these uses, is worth more than its rival.
+    /// Whether a returning chunk with these earlier uses is worth more than `rival`, the chunk that
+    /// S3-FIFO would evict.
     fn displaces(&self, uses: Uses, r: &Residency, rival: Residency) -> bool {
         let age = |at: Tick| self.now - at;
-        // Between two uses of a chunk, epochs use no other chunk three times.
+        // In a cyclic load, no other chunk is used three times between two uses of a chunk.
         if r.turns >= PROMOTED_AT || uses.before != uses.last && age(rival.used) > age(uses.before)
         {
             return true;
         }
         match rival.place {
-            // New chunks will soon push the rival out. If they stopped, it may still be read.
+            // New chunks will soon push the rival out anyway. If no new chunks arrive, the rival
+            // may still be read.
             Place::Small => age(self.new_at) < age(self.small_end.old_read_at),
             // Since the chunk's last use nobody has read the rival, or any chunk of its age.
             _ => age(rival.used).min(age(self.main_end.old_read_at)) > age(uses.last),
@@ -345,8 +353,9 @@ impl Cache {
         }
     }
 
-    /// How many missing chunks this one stands for, if a cache with `more` further blocks would
-    /// have it; else 0. An estimate: the sum over many misses is right.
+    /// Notes a miss. If a cache with `more` further blocks would have had the chunk, returns the
+    /// number of misses that this sampled one represents; else 0. An estimate: only the sum over
+    /// many misses is accurate.
     pub(crate) fn missed(&mut self, key: &ChunkKey, more: u64) -> u64 {
         self.evicted.missed(self.hasher.hash_one(key), more)
     }

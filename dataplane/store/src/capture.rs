@@ -36,7 +36,7 @@ const PIN_BYTES: usize = 16;
 const GLOBAL_BYTES: usize = 32;
 const PG_BYTES: usize = 24;
 
-/// Stream bytes of a chunk, without those of its current extents.
+/// Bytes that a chunk takes in the stream, not counting its current extents.
 pub(crate) fn chunk_overhead(c: &Chunk) -> usize {
     let list = |l: &ExtentList| l.0.iter().map(Extent::encoded_len).sum::<usize>();
     CHUNK_BYTES + c.pins.iter().map(|p| PIN_BYTES + list(&p.extents)).sum::<usize>()

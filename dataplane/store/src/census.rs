@@ -1,8 +1,9 @@
-//! Which files a store holds, for the bill (docs/PROTOCOL.md, R124).
+//! The usage scan: which files a store holds, for the bill (docs/PROTOCOL.md, R124).
 //!
-//! A store may have millions of files. So it names those with at least one *unit*, which is 1/4,096
-//! of its bytes. Of the others it names a systematic sample: they are laid end to end, and the file
-//! at each unit's end stands for that unit. The expected sum of any set of files is the true one.
+//! A store may have millions of files. So it reports only the files of at least one *unit*, which
+//! is 1/4,096 of the stored bytes. The smaller files are sampled systematically: they are laid end
+//! to end, and the file at each unit's end represents that unit. For any set of files, the expected
+//! sum equals the true sum.
 
 use crate::Store;
 use crate::extent::Origin;
@@ -10,10 +11,11 @@ use crate::types::BLOCK;
 use ebb_dataplane_protocol::control::{CENSUS_FILES, Census, CensusAt, Held};
 use ebb_dataplane_protocol::{ChunkIndex, ContentId, InodeId};
 
-/// Chunks after which a page ends with the next file. A page takes about a millisecond.
+/// After this many chunks, a page ends at the next file boundary. A page takes about a millisecond.
 const PAGE_CHUNKS: usize = 16_384;
 
-/// Adds a file to a sample. `phase` is where the files before it have ended within a unit.
+/// Returns the file's entry in the sample, if it has one. `phase` is the position within a unit at
+/// which the previous files ended.
 fn sample(file: Held, unit: u64, phase: &mut u64) -> Option<Held> {
     if file.bytes >= unit {
         return Some(file);
@@ -24,7 +26,7 @@ fn sample(file: Held, unit: u64, phase: &mut u64) -> Option<Held> {
 }
 
 impl Store {
-    /// A page of the census.
+    /// Returns a page of the usage scan.
     pub fn census(&self, CensusAt { from, mut phase }: CensusAt) -> Census {
         let index = &self.index;
         let bytes = (index.counters.dirty_blocks + index.counters.clean_blocks) * BLOCK as u64;
@@ -51,8 +53,8 @@ impl Store {
         Census { files, next: None }
     }
 
-    /// The blocks of one file in the chunks that `counts` selects, for a page of chunks. Also
-    /// returns where the next page begins.
+    /// Sums the blocks of one file over a page of its chunks, for the chunks that `counts` selects.
+    /// Also returns where the next page begins.
     pub fn held(
         &self,
         (inode, content): (InodeId, ContentId),

@@ -23,7 +23,7 @@ pub(crate) enum Checkpoint {
     Relocating {
         until: u64,
         step: Relocation,
-        /// Save the index afterwards. If false, the relocation is everything.
+        /// Whether to save the index afterwards. If false, only the relocation runs.
         then_save: bool,
     },
     /// The index is being written.

@@ -1,4 +1,5 @@
-//! Control: seals, flush results, views, fences, drops, placement groups (PROTOCOL §3–4, §6).
+//! Control mutations: seals, flush results, layouts, fences, drops, placement groups (PROTOCOL
+//! §3–4, §6).
 //!
 //! Each call appends at most one record. Repeated calls are recognised, so that a leader may send
 //! everything twice: `Ok(None)` means that the change is durable already.
@@ -13,7 +14,7 @@ use ebb_dataplane_protocol::control::{BATCH_MAX, FlushDone, PgHolding};
 use ebb_dataplane_protocol::grant::CUTS_MAX;
 use ebb_dataplane_protocol::*;
 
-/// Bare scopes may take 1/4 of the room that the index has for writes.
+/// Empty scopes may take one part in this many of the index space that is available to writes.
 const BARE_SHARE: u64 = 4;
 
 impl Store {
@@ -25,14 +26,16 @@ impl Store {
         self.control(Record::Node { node }, true, |_| {}).map(Some)
     }
 
-    /// Lowest tag that may write, with everything appended, durable or not. It is above every seal
-    /// and cut, and not below any tag that was taken (R7).
+    /// The lowest generation that may write, by all appended records, durable or not. It is above
+    /// every sealed or truncated generation, and not below the generation of any accepted write
+    /// (R7).
     pub fn floor(&self, scope: Scope) -> Generation {
         let durable = self.index.inodes.get(&scope).map_or(Generation(0), Inode::tag);
         let appended = self.tags.get(&scope).map_or(Generation(0), |t| t.highest);
         self.fenced_below(scope).max(durable).max(appended)
     }
-    /// The part of the floor that seals, cuts and fences raised. Dirty data below it was sealed.
+    /// The minimum generation as raised by seals, truncates and fences alone. Dirty data below it
+    /// was sealed.
     fn fenced_below(&self, scope: Scope) -> Generation {
         let durable = self.index.inodes.get(&scope).map_or(Generation(0), |i| i.floor);
         self.heads.get(&scope).map_or(durable, |h| h.floor)
@@ -55,9 +58,9 @@ impl Store {
     pub fn scope_of(&self, inode: InodeId, chunk: ChunkIndex) -> Scope {
         self.index.scope_of((inode, chunk))
     }
-    /// The newest content that a durable view or flush named, in any group. A view of an older
-    /// content can't tell which bytes are holes: data that was dirty under that view may be clean
-    /// now.
+    /// The newest content id in any durable layout or flush result of the inode, in any group. A
+    /// layout with an older content id can't tell which bytes are holes: data that was dirty under
+    /// that layout may be clean now.
     pub fn content(&self, inode: InodeId) -> ContentId {
         self.index.content(inode)
     }
@@ -73,9 +76,9 @@ impl Store {
     /// Seals generation `g`: raises the floor to g+1 and pins Dirty(<= g). When that is durable,
     /// [`Store::sealed`] returns the result.
     ///
-    /// The cuts of the newest view must have been appended before (`apply_view`). A cut after the
-    /// seal shortens the current data but not the pins, and `flush_done` would then treat both as
-    /// equal.
+    /// The pending truncates of the newest layout must have been appended before (`apply_view`). A
+    /// truncate after the seal shortens the current data but not the pins, and `flush_done` would
+    /// then treat both as equal.
     pub fn seal(&mut self, scope: Scope, g: Generation) -> Result<Option<Ticket>, ControlError> {
         self.check_pg(scope.pg)?;
         let seals = self.index.inodes.get(&scope).map_or(&[][..], |i| i.seals());
@@ -142,7 +145,8 @@ impl Store {
             || self.writes.values().any(|w| w.scope == scope && w.op.generation <= g)
     }
 
-    /// The flush of `g` was aborted: drops the pins of <= g. The data stays dirty, the floor stays.
+    /// The flush of `g` was aborted: drops the pins of <= g. The data stays dirty, and the minimum
+    /// generation doesn't change.
     pub fn flush_aborted(
         &mut self,
         scope: Scope,
@@ -156,9 +160,10 @@ impl Store {
         self.control(Record::FlushAborted { scope, generation: g }, true, |_| {}).map(Some)
     }
 
-    /// Installs a newer view. Applies its cuts (each raises the floor past its generation), then
-    /// drops clean data of older contents and past `valid_bytes`. `Ok(None)`: there is nothing to
-    /// wait for, because the view is old and durable, or changes nothing here.
+    /// Installs a newer layout. Applies its pending truncates, each of which raises the minimum
+    /// generation past its own. Then drops clean data of older content ids, and past `valid_bytes`.
+    /// `Ok(None)`: there is nothing to wait for, because the layout is old and durable, or changes
+    /// nothing here.
     pub fn apply_view(&mut self, view: &ViewUpdate) -> Result<Option<Ticket>, ControlError> {
         if view.cuts.len() > CUTS_MAX {
             return Err(ControlError::Malformed("more cuts than a view has"));
@@ -221,19 +226,20 @@ impl Store {
         Ok(Some(ticket))
     }
 
-    /// Removes the *bare* scopes, of which only floor, view and content are left. The caller must
-    /// refuse all grants that these would have refused (R96).
+    /// Removes the *empty* scopes, which have only a minimum generation, a layout version and a
+    /// content id left. The caller must refuse all grants that these scopes would have refused
+    /// (R96).
     pub fn forget_bare(&mut self) -> Result<Option<Ticket>, ControlError> {
         if self.index.counters.bare == 0 {
             return Ok(None);
         }
         self.control(Record::ForgetBare, true, |_| {}).map(Some)
     }
-    /// Whether the scope has no durable data, seal or mark.
+    /// Whether the scope has no durable data, seal or high-water mark.
     pub fn is_bare(&self, scope: Scope) -> bool {
         self.index.inodes.get(&scope).is_none_or(Inode::is_bare)
     }
-    /// Whether bare scopes take too much of the index, on the device or in RAM.
+    /// Whether empty scopes take too much of the index, on the device or in RAM.
     pub fn has_many_bare(&self) -> bool {
         let bare = self.index.counters.bare * BARE_SHARE;
         // On the device, half of the index is reserved for pins.
@@ -287,9 +293,11 @@ impl Store {
     }
     /// Drops a group that moved to other nodes as of `epoch` without this node's acknowledgement
     /// (R24). Its data here, even if dirty or pinned, is in S3, at other nodes, or was given up.
-    /// `was_in_sync`: it had everything until that epoch, so its clean data becomes remnants. The
-    /// clean data of an incomplete copy may have the wrong content ids. Refused only while its
-    /// writes are in flight.
+    /// Refused only while writes to the group are in flight.
+    ///
+    /// If `was_in_sync`, this copy was complete until that epoch, and its clean data goes to the
+    /// handover cache. An incomplete copy is not kept, because its clean data may have the wrong
+    /// content ids.
     pub fn discard_pg(
         &mut self,
         pg: PgId,

@@ -156,10 +156,10 @@ pub enum WriteError {
     /// Empty, or past the chunk's end, or more checksums or bytes than planned.
     #[error("malformed write: {0}")]
     Malformed(&'static str),
-    /// The generation is sealed or cut.
+    /// The generation is sealed or truncated.
     #[error("generation is below the floor {floor}")]
     StaleGeneration {
-        /// Least generation that may write.
+        /// The lowest generation that may write.
         floor: Generation,
     },
     /// The placement group is frozen.
@@ -170,16 +170,17 @@ pub enum WriteError {
         /// Epoch of the freeze.
         epoch: PgEpoch,
     },
-    /// This (session, sequence) is applied and durable. Answer it as done, under that tag (R19).
+    /// This (session, sequence) is applied and durable. Reply that it is done, under the given
+    /// generation (R19).
     #[error("already applied under generation {generation}")]
     Duplicate {
-        /// The tag it was taken under.
+        /// The generation under which the write was applied.
         generation: Generation,
     },
     /// The session said that it has the answer to this sequence: the write is refused.
     #[error("the session already has the answer to this write")]
     Answered,
-    /// The write has to wait, for this.
+    /// The write has to wait for the given event.
     #[error("must wait: {0:?}")]
     Wait(WaitFor),
     /// No space. If `evictable` > 0, call `evict` and retry when its ticket is durable. Else wait
@@ -217,7 +218,7 @@ pub enum WriteError {
 /// Why a control mutation was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
-    /// The mutation has to wait, for this.
+    /// The mutation has to wait for the given event.
     #[error("must wait: {0:?}")]
     Wait(WaitFor),
     /// A FlushDone for a generation that has dirty data here but was not sealed here.
@@ -255,7 +256,7 @@ pub enum ControlError {
     /// The index is too full to take over windows.
     #[error("no room in the index")]
     NoRoom,
-    /// The group number is past the store's count, or the view has too many cuts.
+    /// The group number is past the store's count, or the view has too many pending truncates.
     #[error("malformed request: {0}")]
     Malformed(&'static str),
     /// A device error happened earlier.

@@ -1,9 +1,9 @@
-//! Says which misses a larger cache would have answered.
+//! Estimates which misses a larger cache would have answered.
 //!
-//! The chunks that the cache evicted go on into a queue here, which has the blocks that the larger
-//! cache has more. A miss would have been a hit if its chunk is in this queue. This is exact for a
-//! cache that evicts what was not used for longest. For S3-FIFO the estimate is mostly within a
-//! tenth of the truth. It is a third of the truth or more while large scans run.
+//! Evicted chunks enter a queue here, whose size is the difference between the larger cache and the
+//! real one. A miss would have been a hit if its chunk is in this queue. This is exact for an LRU
+//! cache. For S3-FIFO the estimate is mostly within 10 % of the true value. While large scans run,
+//! it is at least a third of the true value.
 //!
 //! The queue has a sample: the chunks whose hash ends in some zero bits. Each of them stands for
 //! several (Waldspurger et al., "Efficient MRC construction with SHARDS", FAST 2015). The ghost in
@@ -20,13 +20,14 @@ const SAMPLE_MAX: usize = 4_096;
 pub(crate) struct Evicted {
     /// Hash of the chunk, and the eviction's number; oldest first.
     queue: VecDeque<(u64, u64)>,
-    /// By hash: the number of the chunk's last eviction, and its blocks; 0 blocks: it is back.
+    /// By hash: the number of the chunk's last eviction, and its blocks. 0 blocks: the chunk is
+    /// cached again.
     chunks: HashMap<u64, (u64, u64)>,
     /// The last eviction's number.
     last: u64,
     /// Blocks of `chunks`.
     blocks: u64,
-    /// Blocks that the larger cache has more.
+    /// By how many blocks the larger cache exceeds the real one.
     room: u64,
     /// Zero bits at the end of a sampled hash.
     zeros: u32,
@@ -62,7 +63,7 @@ impl Evicted {
         }
     }
 
-    /// Forgets evictions that later ones replaced, and if need be every second chunk.
+    /// Forgets evictions that later ones replaced. If that is not enough, halves the sampling rate.
     fn shorten(&mut self) {
         let chunks = &mut self.chunks;
         self.queue.retain(|(hash, number)| chunks.get(hash).is_some_and(|c| c.0 == *number));
@@ -74,8 +75,9 @@ impl Evicted {
         }
     }
 
-    /// How many missing chunks this one stands for, if a cache with `room` further blocks would
-    /// have it; else 0. The chunk comes back now. Further misses in it count as well.
+    /// Notes a miss, after which the chunk is cached again. If a cache with `room` further blocks
+    /// would have had the chunk, returns the number of misses that this sampled one represents;
+    /// else 0. Further misses in the same chunk count as well.
     pub(crate) fn missed(&mut self, hash: u64, room: u64) -> u64 {
         self.room = room;
         let Some((_, blocks)) = self.chunks.get_mut(&hash) else { return 0 };

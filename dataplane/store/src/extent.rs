@@ -28,7 +28,7 @@ impl Run {
 /// Where the bytes of an extent come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// In S3 under this content.
+    /// The bytes are in S3, in the object with this content id.
     Clean(ContentId),
     /// Written here under this generation, not in S3.
     Dirty(Generation),
@@ -190,8 +190,8 @@ impl ExtentList {
             keep
         });
     }
-    /// Cuts the extents that `which` selects at byte `at` of the chunk: removes the blocks past it,
-    /// and shortens the last valid block.
+    /// Truncates the extents that `which` selects at byte `at` of the chunk: removes the blocks
+    /// past it, and shortens the last valid block.
     pub(crate) fn cut(
         &mut self,
         at: u64,

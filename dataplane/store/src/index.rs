@@ -22,7 +22,8 @@ use std::ops::Range;
 
 pub(crate) type ChunkKey = (InodeId, ChunkIndex);
 
-/// Windows kept. Past it, the longest idle window is removed (its inodes' generations are fenced).
+/// Limit of deduplication windows. Beyond it, the window that was idle longest is removed (its
+/// inodes' generations are fenced).
 pub(crate) const SESSIONS_MAX: usize = 65_536;
 
 /// A sealed generation's extents in one chunk.
@@ -148,17 +149,17 @@ impl Summaries {
     }
 }
 
-/// The newest content of inodes that were looked up lately. Each read looks it up, and a large file
-/// has an entry in each group.
+/// Caches the newest content id of recently used inodes. Each read needs it, and computing it
+/// visits the inode's entry in every group.
 #[derive(Debug)]
 struct Contents {
-    /// How often any inode's content changed.
+    /// Counts the changes of any inode's content id. A change invalidates all cached entries.
     changes: u64,
     /// By the low bits of the inode number: inode, value of `changes` at that time, content.
     known: [Cell<(InodeId, u64, ContentId)>; CONTENTS],
 }
 
-/// Takes two KiB.
+/// Entries of the cache, which then takes 2 KiB.
 const CONTENTS: usize = 64;
 
 impl Default for Contents {
@@ -167,7 +168,7 @@ impl Default for Contents {
     }
 }
 
-/// Rare state of a scope.
+/// The part of a scope's state that most scopes don't have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct InodeExtra {
     /// Sealed generations and their high-water marks, ascending.
@@ -194,17 +195,18 @@ impl Inode {
     pub(crate) fn marks(&self) -> &[(Generation, u64)] {
         self.extra.as_ref().map_or(&[], |e| &e.marks)
     }
-    /// Content of its clean data. Only the index changes it, because it remembers the newest
-    /// content of an inode.
+    /// The content id of the scope's clean data. Only [`Index`] may change it, because the index
+    /// caches each inode's newest content id.
     pub(crate) fn content(&self) -> ContentId {
         self.content
     }
-    /// The highest tag of the writes taken and not flushed; a lower one is refused (R7). The tag of
-    /// a flushed write is below the floor, because its seal raised the floor past it.
+    /// The highest generation of the accepted writes that are not flushed. A write of a lower
+    /// generation is refused (R7). Flushed writes don't matter here: their seal has raised the
+    /// minimum generation past them.
     pub(crate) fn tag(&self) -> Generation {
         self.marks().last().map_or(Generation(0), |m| m.0)
     }
-    /// Whether only its floor, view and content are left.
+    /// Whether the scope has only its minimum generation, layout version and content id left.
     pub(crate) fn is_bare(&self) -> bool {
         self.chunks == 0 && self.extra.is_none()
     }
@@ -222,7 +224,8 @@ impl Inode {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pg {
     pub(crate) frozen: Option<PgEpoch>,
-    /// Epoch in which the group last came to this core with its windows.
+    /// The epoch in which the group last moved to this core together with its deduplication
+    /// windows.
     pub(crate) taken: PgEpoch,
     pub(crate) dirty_blocks: u64,
     /// Chunks with dirty extents, per inode.
@@ -244,7 +247,7 @@ pub(crate) struct Counters {
     pub(crate) heap: u64,
     /// Entries of all groups' tables of dirty and pinned inodes.
     pub(crate) tallies: u64,
-    /// Scopes without data, seals and marks.
+    /// Empty scopes: those without data, seals and high-water marks.
     pub(crate) bare: u64,
 }
 
@@ -307,7 +310,8 @@ impl Index {
             .map(|(k, _)| *k)
             .collect()
     }
-    /// Chunks of a scope. All chunks of a run are in one group, so one hash per run is enough.
+    /// Chunks of a scope. All chunks of a stripe are in one group, so one hash per stripe is
+    /// enough.
     pub(crate) fn chunk_keys(&self, scope: Scope) -> Vec<ChunkKey> {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
         let mut last = None;
@@ -344,7 +348,7 @@ impl Index {
         content
     }
 
-    /// Takes in the content that a view or a flush named.
+    /// Raises the scope's content id to the one from a layout or a flush result.
     pub(crate) fn newer_content(&mut self, id: Scope, content: ContentId) {
         let newest = self.inode_mut(id).content.max(content);
         self.set_content(id, newest);
@@ -429,7 +433,8 @@ impl Index {
             .or_insert_with(|| Window { captured: number, ..Window::default() });
         let (before, heap_before) = (w.applied.len() as u64, crate::memory::window_heap(w));
         f(w);
-        // Else each session keeps the RAM of its fullest window, and a token has thousands (R122).
+        // Without shrinking, each session would keep the RAM of its largest window, and one token
+        // can have thousands of sessions (R122).
         if w.applied.capacity() > 4 * w.applied.len().max(8) {
             w.applied.shrink_to(2 * w.applied.len());
         }

@@ -105,7 +105,7 @@ pub(crate) struct InFlight {
     crc: u32,
 }
 
-/// Where a replay would start that has to follow everything applied so far.
+/// A position in the journal, with what a replay needs to continue from there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) at: u64,
@@ -215,7 +215,7 @@ impl Journal {
         };
         self.projected_pages() + data_pages < limit
     }
-    /// Number of waiting records, and for how many of them a caller waits.
+    /// The number of waiting records, and the number of those that a caller waits for.
     pub(crate) fn waiting_counts(&self) -> (usize, usize) {
         (self.waiting.len(), self.urgent)
     }

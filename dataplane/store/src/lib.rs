@@ -2,12 +2,22 @@
 //! The store has no clock, randomness or threads, and does no I/O: it tells its caller what to
 //! write.
 //!
-//! # Life of a mutation
-//! `begin_write` → the caller's I/O → `commit_write` appends a record to the open batch →
-//! `take_batch` → (one fdatasync if asked) one `RWF_DSYNC` write → `batch_durable` applies the
-//! records in order and returns their tickets. Only then reads see the mutations, and only then the
-//! caller may acknowledge them (I1). Control mutations append their record at once. One batch is in
-//! flight at a time.
+//! # The path of a write
+//!
+//! 1. `write.rs` checks the write against the minimum generation (`control.rs`) and the session's
+//!    deduplication window (`window.rs`), and takes blocks from `alloc.rs` (`begin_write`). The
+//!    caller writes the data.
+//! 2. `commit_write` appends a record (`record.rs`) to the open batch of `journal.rs`. Up to 32 KiB
+//!    of data go into the journal with the record: this is *in-journal data*.
+//! 3. The caller gets the batch from `store.rs` (`take_batch`), syncs the data if asked, and writes
+//!    the batch with `RWF_DSYNC`. One batch is in flight at a time.
+//! 4. In `batch_durable`, `apply.rs` applies the records in order to `index.rs`, and their tickets
+//!    are returned. Only then does `read.rs` see the write, and only then may the caller
+//!    acknowledge it (I1).
+//! 5. Later `checkpoint.rs` moves in-journal data to data blocks, saves the index (`capture.rs`)
+//!    and updates `superblock.rs`. After a crash, `recovery.rs` replays the journal from there.
+//!
+//! Control mutations begin at step 2: they append their record at once.
 //!
 //! Refusals (floors, freezes, windows) take every *appended* record into account. Reads, replies to
 //! seals and reads for a flush see only what is *durable*.

@@ -1,6 +1,6 @@
 //! RAM of the index (I9): heap blocks are counted as they change, trees by their number of entries.
 //!
-//! `tests/memory.rs` compares the figure with what an allocator hands out. The code knows glibc's
+//! `tests/memory.rs` compares the result with what an allocator hands out. The code knows glibc's
 //! chunk sizes: a 64-byte list of checksums takes 80 bytes, and a million small files have a
 //! million of them. Plans of writes in flight and a checkpoint's buffer are not counted; they have
 //! their own limits.

@@ -60,8 +60,8 @@ impl Store {
         self.guarded(pieces)
     }
 
-    /// Plans a read of a sealed generation: its pins over the clean base. `None`: generation `g` is
-    /// not sealed here (answer `NotSealed`).
+    /// Plans a read of a sealed generation: its pinned blocks, and clean data where it has none.
+    /// `None`: generation `g` is not sealed here (answer `NotSealed`).
     pub fn plan_read_pinned(
         &mut self,
         inode: InodeId,
@@ -74,8 +74,8 @@ impl Store {
         known.seals().iter().find(|s| s.0 == generation)?;
         let empty = ExtentList::default();
         let pieces = match self.index.chunks.get(&(inode, chunk)) {
-            // Where newer dirty data replaced the base in the current list, the blocks are misses
-            // here.
+            // Where newer dirty data has replaced clean data in the current list, the blocks are
+            // misses here.
             Some(c) => {
                 let pin = c.pin(generation).unwrap_or(&empty);
                 lay(pin, Some(&c.extents), chunk, blocks, base)

@@ -33,7 +33,7 @@ pub(crate) struct WriteRecord {
     pub(crate) session: SessionId,
     pub(crate) sequence: Sequence,
     pub(crate) answered_below: Sequence,
-    /// The runs are inside the journal.
+    /// The data is stored inside the journal.
     pub(crate) inline: bool,
     pub(crate) runs: Vec<Run>,
     pub(crate) crcs: Box<[u32]>,
@@ -122,7 +122,7 @@ pub(crate) enum Record {
     Node {
         node: NodeId,
     },
-    /// Removes the scopes that have no data and no seal (R96).
+    /// Removes the empty scopes: those without data and seals (R96).
     ForgetBare,
     Windows {
         pg: PgId,
@@ -145,7 +145,7 @@ pub(crate) struct CopyList {
     pub(crate) chunk: ChunkIndex,
     pub(crate) pin: Option<Generation>,
     pub(crate) extents: Vec<Extent>,
-    /// Only with the last list of the chunk: the generations whose pins stay.
+    /// Only with the last list of the chunk: the generations whose pins are kept.
     pub(crate) pins_left: Option<Vec<Generation>>,
     /// Only with the last list: the writes that were applied to the chunk.
     pub(crate) windows: Option<Vec<WindowEntry>>,

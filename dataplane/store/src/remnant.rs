@@ -1,12 +1,13 @@
-//! Remnants: clean data of released groups, kept for the nodes that hold the groups now.
+//! The handover cache: clean data of released groups, kept for the nodes that hold the groups now.
 //!
 //! A release, or a discard of a complete copy, removes the group's clean data from the index and
 //! the journal. So a restart, a checkpoint or a return of the group doesn't see it. But its blocks
 //! on the device stay unchanged until the space is needed: they count as free, and are reused first
-//! (I11). Remnants are named by content (R34) and have checksums (I10), so they can't be stale. A
-//! remnant isn't changed by anything, neither a flush nor a view of the same inode in other groups.
+//! (I11). The entries are identified by content id (R34) and have checksums (I10), so they can't be
+//! stale. Nothing changes an entry, not even a flush or a new layout of the same inode in other
+//! groups.
 //!
-//! Chunks and blocks are limited (I9); the oldest remnants are dropped first.
+//! Chunks and blocks are limited (I9); the oldest entries are dropped first.
 
 use crate::extent::{Extent, ExtentList, Run, normalise, subtract};
 use crate::index::ChunkKey;
@@ -23,7 +24,7 @@ const CHUNKS_MAX: usize = 16_384;
 const EXTENTS_MAX: usize = 65_536;
 /// Blocks kept, at most (4 GiB). This limits the memory of their checksums.
 const BLOCKS_MAX: u64 = 1 << 20;
-/// Remnants take at most one in this many blocks of the device.
+/// The handover cache takes at most one in this many blocks of the device.
 const SHARE: u64 = 4;
 
 #[derive(Debug, Default)]
@@ -99,8 +100,8 @@ impl Store {
             .collect()
     }
 
-    /// Keeps the extents that [`Self::leaving`] returned, after the record was applied. Drops the
-    /// remnants of inodes that the record drops.
+    /// Adds the extents that [`Self::leaving`] returned to the handover cache, after the record was
+    /// applied. If the record drops or evicts inodes, removes their entries instead.
     pub(crate) fn keep_remnants(&mut self, left: Vec<(ChunkKey, ExtentList)>, record: &Record) {
         match record {
             Record::DropInode { scope } => {
@@ -125,7 +126,7 @@ impl Store {
             kept.extend(runs);
             self.remnants.keep(key, list);
         }
-        // The blocks of kept remnants must not be released.
+        // The blocks that went to the handover cache must not be released.
         normalise(&mut kept);
         normalise(&mut self.index.released);
         self.index.released = subtract(&self.index.released, &kept);
@@ -138,7 +139,8 @@ impl Store {
         }
     }
 
-    /// Frees remnants, oldest first, until `blocks` are free or about to be, or no remnant is left.
+    /// Evicts from the handover cache, oldest first, until `blocks` are free or about to be, or the
+    /// cache is empty.
     pub(crate) fn make_room(&mut self, blocks: u32) {
         while u64::from(self.available()) + self.deferred_blocks < u64::from(blocks) {
             let Some(oldest) = self.remnants.take_oldest() else { return };
@@ -156,23 +158,23 @@ impl Store {
         }
     }
 
-    /// Drops the remnants of a group whose time is over.
+    /// Drops a group from the handover cache, when its retention time is over.
     pub fn drop_remnants(&mut self, pg: PgId) {
         let count = self.index.pg_count;
         self.drop_remnants_where(|key| PgId::of_chunk(key.0, key.1, count) == pg);
         self.collect();
     }
 
-    /// Drops the remnant of a chunk because it is damaged.
+    /// Drops a damaged chunk from the handover cache.
     pub fn drop_remnant(&mut self, inode: InodeId, chunk: ChunkIndex) {
         let runs = self.remnants.take(&(inode, chunk));
         self.index.released.extend(runs);
         self.collect();
     }
 
-    /// Plans a read of a chunk's remnant under one content. If the group isn't released yet, reads
-    /// the clean data instead, because the new holder may ask before that. `None`: a part is
-    /// missing.
+    /// Plans a read from the handover cache, for one content id. If the group isn't released yet,
+    /// reads its clean data from the index instead, because the new primary may ask before the
+    /// release. `None`: a part of the range is missing.
     pub fn plan_remnant(
         &mut self,
         inode: InodeId,
@@ -192,7 +194,8 @@ impl Store {
         let whole = pieces.iter().all(|p| match &p.source {
             PieceSource::Zero => true,
             PieceSource::Miss => false,
-            // A shorter tail than the caller's view has means another state of the file.
+            // If the last block is shorter than the caller's layout says, it belongs to another
+            // state of the file.
             PieceSource::Device { tail_valid, .. } => {
                 let last = chunk.start() + u64::from(p.blocks.end - 1) * BLOCK as u64;
                 let counts = base.valid_bytes.saturating_sub(last).min(BLOCK as u64);

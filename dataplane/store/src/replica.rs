@@ -40,8 +40,8 @@ pub struct Staged {
 impl Store {
     // --- the source of a copy --------------------------------------------------------------------
 
-    /// Scopes of a group after `after`. Looks at `budget` scopes of all groups, and returns where
-    /// to continue; `None`: there are no more.
+    /// Returns scopes of a group after `after`. Scans at most `budget` scopes of all groups, and
+    /// also returns where to continue; `None`: there are no more.
     pub fn scopes_of_group(
         &self,
         pg: PgId,
@@ -144,7 +144,8 @@ impl Store {
             }
             copied(None, &c.extents.0);
         }
-        // Also for a chunk that was just flushed: the target may hold something else.
+        // A chunk that was just flushed gets an empty list, because the target may hold other data
+        // for it.
         match lists.last_mut() {
             Some(list) => list.last = true,
             None => {

@@ -27,7 +27,7 @@ const CAPTURE_BACKLOG_BYTES: usize = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct InFlightWrite {
     pub(crate) op: WriteOp,
-    /// The group's primary sent the write, and checked it.
+    /// The write came from the group's primary, which has already checked it.
     pub(crate) shipped: bool,
     pub(crate) scope: Scope,
     pub(crate) blocks: Range<u32>,
@@ -50,7 +50,8 @@ pub(crate) struct InFlightFill {
     pub(crate) index_bytes: u64,
 }
 
-/// Floor and view of a scope after its control records that are appended but not durable yet.
+/// A scope's minimum generation and layout version, including its control records that are appended
+/// but not durable yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Head {
     pub(crate) floor: Generation,
@@ -59,10 +60,10 @@ pub(crate) struct Head {
     pub(crate) last: Ticket,
 }
 
-/// Tags of a scope's appended writes that are not durable yet.
+/// The generations of a scope's writes that are appended but not durable yet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tags {
-    /// The highest tag taken while any write was pending.
+    /// The highest generation of a write since `pending` was last 0.
     pub(crate) highest: Generation,
     pending: u32,
 }
@@ -81,7 +82,7 @@ pub(crate) enum Deferred {
     JournalTo(u64),
 }
 
-/// One core's store. See the crate's documentation for the life of a mutation.
+/// One core's store. The crate's documentation describes the path of a write.
 #[derive(Debug)]
 pub struct Store {
     pub(crate) geometry: Geometry,
@@ -101,7 +102,7 @@ pub struct Store {
     pub(crate) committed: BTreeMap<Ticket, WriteId>,
     pub(crate) heads: BTreeMap<Scope, Head>,
     pub(crate) tags: BTreeMap<Scope, Tags>,
-    /// Freezes, with those whose record is appended but not durable.
+    /// The freeze of each group, including freezes that are appended but not durable.
     pub(crate) frozen: Vec<Option<PgEpoch>>,
     /// Freeze, thaw and release records that are not durable yet, per group.
     pub(crate) pg_pending: Vec<u32>,
@@ -124,7 +125,7 @@ pub struct Store {
     pub(crate) durable: Ticket,
     pub(crate) checkpoints: u64,
     pub(crate) failed: bool,
-    /// Remains of groups that other nodes hold now.
+    /// Clean data of groups that other nodes hold now.
     pub(crate) remnants: Remnants,
 }
 
@@ -176,7 +177,7 @@ impl Store {
     pub fn identity(&self) -> Identity {
         Identity { node: self.index.node, ..self.identity }
     }
-    /// The store's layout on the device.
+    /// The sizes of the store's areas on the device.
     pub fn geometry(&self) -> Geometry {
         self.geometry
     }
@@ -184,8 +185,9 @@ impl Store {
     pub fn set_memory_limit(&mut self, bytes: u64) {
         self.memory_bytes_max = bytes;
     }
-    /// Says that the device was never written from byte `hole` on, except where blocks are in use.
-    /// The caller may write zeros there, as the returned value directs; `None`: it needn't.
+    /// Declares that the device was never written from byte `hole` on, except where blocks are in
+    /// use. The returned value tells the caller which ranges to fill with zeros. `None`: there are
+    /// none.
     pub fn leave_unwritten(&mut self, hole: u64) -> Option<Arc<Unwritten>> {
         let start = self.geometry.data_start();
         let end = start + u64::from(self.geometry.data_blocks()) * BLOCK as u64;
@@ -315,7 +317,7 @@ impl Store {
     fn after_apply(&mut self, ticket: Ticket, record: &Record) {
         match record {
             Record::Write(w) => {
-                // From here on the index has this tag.
+                // From here on the index accounts for the write's generation.
                 let scope = self.index.scope_of((w.inode, w.chunk));
                 if let Some(tags) = self.tags.get_mut(&scope) {
                     tags.pending -= 1;

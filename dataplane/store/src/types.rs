@@ -22,8 +22,9 @@ pub const WINDOW_PAGE: usize = ebb_dataplane_protocol::control::WINDOW_PAGE;
 /// Generations of one scope that may be sealed at once.
 pub const SEALS_MAX: usize = 4;
 
-/// An inode in one placement group. Floors, tags, views, seals and pins are kept per scope, because
-/// groups move one by one, and a core may be primary of one group and backup of another.
+/// An inode in one placement group. Minimum generations, layouts, seals and pins are kept per
+/// scope, because groups move one by one, and a core may be primary of one group and backup of
+/// another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Scope {
     /// The inode.
@@ -62,21 +63,21 @@ pub struct BatchId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CheckpointToken(pub u64);
 
-/// What a session's window knows of a write.
+/// What a session's deduplication window knows of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen {
-    /// Nothing: it was not applied here.
+    /// The write was not applied here.
     New,
-    /// The write was applied, under this tag.
+    /// The write was applied, under this generation.
     Applied(Generation),
     /// The session said that it has the answer to this write, or gave it up: no caller waits.
     Answered,
 }
 
-/// Which part of the file is in S3, from the caller's view.
+/// Which part of the file is in S3, according to the caller's layout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BaseView {
-    /// Clean extents of any other content are ignored.
+    /// Clean extents with any other content id are ignored.
     pub content: ContentId,
     /// `Backing::valid_bytes()`, 0 without a backing. At or past it, blocks that are not dirty are
     /// holes (I4). Below it, blocks that the store lacks are misses.
@@ -198,7 +199,7 @@ pub struct FillOp {
     pub first_block: u32,
     /// Blocks.
     pub blocks: u32,
-    /// The content that the data belongs to.
+    /// The content id of the object that the data came from.
     pub content: ContentId,
     /// Bytes of the last block that are in the object (1..=4096).
     pub tail_valid: u32,
@@ -243,7 +244,7 @@ pub enum PieceSource {
     Miss,
 }
 
-/// Represents a read in progress. Return it to `release`.
+/// Keeps the blocks of a read in progress from being reused. Return it to `release`.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "return it to Store::release, or freed space is never reused"]
 pub struct ReadGuard(pub(crate) u64);
@@ -251,13 +252,13 @@ pub struct ReadGuard(pub(crate) u64);
 /// A newer view of an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ViewUpdate {
-    /// The scope that the view is of.
+    /// The scope that the layout applies to.
     pub scope: Scope,
     /// Version of the view.
     pub version: ViewVersion,
     /// Content and valid bytes of the view.
     pub base: BaseView,
-    /// Its cuts, at most `CUTS_MAX`.
+    /// The layout's pending truncates, at most `CUTS_MAX`.
     pub cuts: Vec<Cut>,
 }
 
@@ -266,8 +267,8 @@ pub struct ViewUpdate {
 pub struct Sealed {
     /// Pinned dirty ranges in bytes of the file, coalesced.
     pub extents: Vec<ByteRange>,
-    /// One past the last byte written under generations ≤ g and not cut before the seal; 0: no
-    /// byte.
+    /// One past the last byte that was written under generations ≤ g and not truncated before the
+    /// seal. 0 if there is no such byte.
     pub high_water: u64,
 }
 
@@ -348,7 +349,7 @@ pub struct StoreStats {
     pub capacity_bytes: u64,
     /// Bytes that a write could take now without an eviction.
     pub free_bytes: u64,
-    /// Part of `free_bytes`: remains of groups that other nodes hold now.
+    /// The part of `free_bytes` that the handover cache uses.
     pub remnant_bytes: u64,
     /// Dirty bytes, counted once per block that only this node holds (pins included).
     pub dirty_bytes: u64,
@@ -362,7 +363,7 @@ pub struct StoreStats {
     pub journal_bytes: u64,
     /// Bytes of it that are in use.
     pub journal_used_bytes: u64,
-    /// Inodes known (with data or only a floor).
+    /// Known inodes, including those that have only a minimum generation left.
     pub inodes: u64,
     /// Chunks known.
     pub chunks: u64,
@@ -387,9 +388,10 @@ pub struct StoreStats {
 }
 
 impl StoreStats {
-    /// How much of the room for dirty data is used, in thousandths. The larger of two counts:
-    /// blocks, and the index (on the device and in RAM), which many small files fill first. Clean
-    /// data doesn't count, because it is evicted when dirty data needs the space.
+    /// How much of the capacity for dirty data is used, in thousandths. This is the larger of two
+    /// shares: that of the blocks, and that of the index (on the device and in RAM), which many
+    /// small files fill first. Clean data doesn't count, because it is evicted when dirty data
+    /// needs the space.
     pub fn dirty_permille(&self) -> u16 {
         let of = |part: u64, whole: u64| part.saturating_mul(1000) / whole.max(1);
         // Writes leave the other half of the index to pins.

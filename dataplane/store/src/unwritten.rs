@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 const REGION_BYTES: u64 = CHUNK_BLOCKS as u64 * BLOCK as u64;
 
-/// Regions of 4 MiB, shared by the writer of zeros and the allocating store.
+/// Regions of 4 MiB, shared by the zero-filling thread and the store's allocator.
 #[derive(Debug)]
 pub struct Unwritten {
     /// Byte of the device where region 0 begins, and where the last one ends.
@@ -56,7 +56,7 @@ impl Unwritten {
     pub fn written(&self) {
         self.written.fetch_add(1, Ordering::Release);
     }
-    /// Batches that the store wrote since the last call. The zeros slow them down.
+    /// Batches that the store wrote since the last call. Zero-filling slows those writes down.
     pub fn batches(&self) -> u32 {
         self.batches.swap(0, Ordering::Relaxed)
     }

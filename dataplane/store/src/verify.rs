@@ -28,7 +28,7 @@ pub struct BadBlock {
 pub struct Report {
     /// Cluster, node and id of the store.
     pub identity: Identity,
-    /// The store's layout on the device.
+    /// The sizes of the store's areas on the device.
     pub geometry: Geometry,
     /// Superblock copies that agree with the chosen one, of 4.
     pub superblocks: usize,

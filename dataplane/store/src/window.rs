@@ -1,9 +1,10 @@
-//! Session windows: which writes were applied, under which tag and in which group (R19, R27, I7).
+//! The deduplication window of each session: which writes were applied, under which generation and
+//! in which group (R19, R27, I7).
 //!
-//! A window answers a repeated write with the tag under which it was applied, instead of applying
-//! it again. Entries are removed when the session has the answers, and move with their placement
-//! group. A window doesn't limit itself: writes are refused at `WINDOW_MAX` (`write.rs`). Entries
-//! that move here are always taken, because the sum over all cores stays the same.
+//! A window answers a repeated write with the generation under which it was applied, instead of
+//! applying it again. Entries are removed when the session has the answers, and move with their
+//! placement group. A window doesn't limit itself: writes are refused at `WINDOW_MAX` (`write.rs`).
+//! Entries that move here are always taken, because the sum over all cores stays the same.
 
 use crate::error::ControlError;
 use crate::index::{ChunkKey, Index};
@@ -17,7 +18,8 @@ use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgEpoch, PgId, Seq
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Applied {
     pub(crate) sequence: u64,
-    /// The write's tag. A client that repeats the write credits its end to this one (R15).
+    /// The write's generation. A client that repeats the write records the end of its bytes under
+    /// this generation (R15).
     pub(crate) generation: Generation,
     /// The placement group that the entry moves with.
     pub(crate) pg: PgId,
@@ -30,7 +32,7 @@ pub(crate) struct Applied {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Window {
     pub(crate) below: Sequence,
-    /// Ascending, all >= `below`.
+    /// Sorted by sequence; all are at or above `below`.
     pub(crate) applied: Vec<Applied>,
     pub(crate) captured: u64,
     /// Journal sequence of the last use.
@@ -141,8 +143,8 @@ impl Index {
 }
 
 impl Store {
-    /// Drops the windows of sessions that can send no more. The journal isn't told: after a restart
-    /// the caller says it again.
+    /// Drops the windows of sessions that have ended. This is not journaled: after a restart the
+    /// caller reports these sessions again.
     pub fn forget_sessions(&mut self, has_ended: impl Fn(SessionId) -> bool) {
         let ended: Vec<_> =
             self.index.sessions.keys().copied().filter(|id| has_ended(*id)).collect();

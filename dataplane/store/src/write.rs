@@ -21,14 +21,15 @@ struct Reserved {
     journal_pages: u32,
 }
 
-/// The window of a token's session while all windows together take much of the index.
+/// Limit of the window of a token's session, while all windows together take a large part of the
+/// index.
 const CROWDED_WINDOW_MAX: usize = 8;
 
 impl Store {
-    /// Plans a write. Floor, freeze, window, overlap and space are checked against everything
-    /// appended so far, durable or not. Edges come from durable state; the overlap rule makes sure
-    /// that this is also the newest. Overlapping writes are refused until the ticket is durable or
-    /// the plan aborted.
+    /// Plans a write. Minimum generation, freeze, window, overlap and space are checked against
+    /// everything appended so far, durable or not. Edges come from durable state; the overlap rule
+    /// makes sure that this is also the newest. Overlapping writes are refused until the ticket is
+    /// durable or the plan aborted.
     pub fn begin_write(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
         let blocks = block_range(op.offset, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
@@ -134,7 +135,7 @@ impl Store {
         Ok(Reserved { inline, runs, index_bytes, journal_pages })
     }
 
-    /// Checks that `n` blocks are free. Frees remains of groups that moved away if they are needed.
+    /// Checks that `n` blocks are free. Evicts from the handover cache if that is needed.
     pub(crate) fn block_room(&mut self, n: u32) -> Result<(), WriteError> {
         self.make_room(n);
         if self.available() < n { Err(self.no_space(n)) } else { Ok(()) }
@@ -159,12 +160,13 @@ impl Store {
         let from = (op.session, Sequence(0));
         let to = (op.session, Sequence(u64::MAX));
         let in_flight = self.sequences.range(from..=to).count();
-        // Tokens have many sessions, and may never say that they have the answers (R122).
+        // A token can open many sessions, and its client may never confirm any reply (R122).
         let bytes = self.index.counters.applied * crate::capture::APPLIED_BYTES as u64;
         let is_crowded = op.session.is_of_token()
             && bytes > self.index_bytes_max().min(self.memory_bytes_max) / 16;
         let most = if is_crowded { CROWDED_WINDOW_MAX } else { WINDOW_MAX };
-        // The oldest write without an answer is taken: the window empties only after it.
+        // The oldest unanswered write gets one extra entry, because the window can't shrink until
+        // that write is done.
         if applied + in_flight >= most + usize::from(op.sequence == op.answered_below) {
             Err(WriteError::WindowFull)
         } else {
@@ -312,7 +314,8 @@ impl Store {
         if inline.len() != if w.inline { w.blocks.len() * BLOCK } else { 0 } {
             return Err(WriteError::Malformed("inline bytes do not match the plan"));
         }
-        // A seal, cut, freeze or later tag that was appended after the plan refuses the write.
+        // The write is refused if a seal, a truncate, a freeze or a write of a later generation was
+        // appended after the plan.
         if !w.shipped {
             self.may_write(w.scope, w.op.generation)?;
         }

@@ -5,11 +5,10 @@
 //! state is read and sent, the inode is *held*: no new mutation of it starts, and those in progress
 //! become durable first. So the copy has exactly the mutations that precede it in the stream.
 //!
-//! Before a chunk is copied, the member may have more or less of it than the primary, as far as
-//! that was never acked. So a write to such a chunk is not sent: it comes with the chunk's copy,
-//! which is next. A flush's result says which of the *primary's* data is in S3. So it comes with
-//! the copy of its inode, or waits while that is under way. Other mutations go to all members
-//! immediately.
+//! Until a chunk is copied, the member and the primary may differ in its unacknowledged writes. So
+//! a write to such a chunk is not sent: the chunk is copied next, and includes the write. A flush's
+//! result says which of the *primary's* data is in S3. So it is included in the copy of its inode,
+//! or waits while that copy is under way. Other mutations go to all members immediately.
 
 use super::Replication;
 use super::lead::{Payload, What};
@@ -23,11 +22,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Entries of the inode table that one turn looks at.
+/// Entries of the inode table that one turn scans.
 const LOOK: usize = 4096;
 /// Unanswered requests of a copy at most; the next piece waits for them.
 const AHEAD_MAX: usize = 16;
-/// Copies in progress at most; one to a member that does not count starts only below the second
+/// Limit of copies in progress. A copy to a member that is not in sync starts only below the second
 /// limit.
 const COPIES_MAX: usize = 4;
 const SYNCING_COPIES_MAX: usize = 2;
@@ -43,7 +42,8 @@ pub(crate) struct Copying<B> {
     barrier: Option<Ticket>,
     at: At,
     walk: Walk,
-    /// Window entries of the group by chunk. `since` has those that came before `windows` was read.
+    /// The group's window entries by chunk. `since` collects the entries of writes that arrive
+    /// before `windows` is read.
     windows: Option<Windows>,
     since: Vec<WindowEntry>,
     /// The inode of which no new mutation starts now.
@@ -51,7 +51,7 @@ pub(crate) struct Copying<B> {
     chunk: Option<ChunkJob<B>>,
     /// Whether its stream ended. The copy then ends when its reads have completed.
     over: bool,
-    /// Inodes that are copied.
+    /// Inodes whose copy is complete.
     done: BTreeSet<Scope>,
     /// Inodes that a request waits for.
     wanted: BTreeSet<Scope>,
@@ -65,7 +65,7 @@ enum At {
     Windows,
     /// Between two scopes.
     Scopes,
-    /// An inode, and its chunks that are left, once they are known.
+    /// Copying this inode, with its remaining chunks once they are known.
     Scope(Scope, Option<VecDeque<ChunkIndex>>),
     End,
 }
@@ -77,11 +77,12 @@ struct Walk {
     more: bool,
 }
 
-/// A chunk that is being read, with one device read per run of blocks, as buffers are free.
+/// A chunk that is being read, with one device read per range of adjacent blocks, as buffers are
+/// free.
 struct ChunkJob<B> {
     chunk: ChunkIndex,
     copy: ChunkCopy,
-    /// Runs of blocks whose read has not started.
+    /// Ranges of blocks whose read has not started.
     todo: VecDeque<Range<usize>>,
     pieces: VecDeque<PieceRead<B>>,
     /// Number of the first piece in the list.
@@ -123,7 +124,7 @@ impl<B> Copying<B> {
         self.done.contains(&scope) || passed(&self.at)
     }
 
-    /// Whether some chunks of an inode were copied, and the rest comes next.
+    /// Whether the copy of this inode has begun and is not complete.
     pub(crate) fn is_amid(&self, scope: Scope) -> bool {
         !self.over && matches!(&self.at, At::Scope(now, Some(_)) if *now == scope)
     }
@@ -228,7 +229,7 @@ impl<B: Buffer> Primary<'_, B> {
                 }
             }
         }
-        // Members that count come first: requests may wait for them.
+        // In-sync members come first, because requests may wait for them.
         due.sort_unstable();
         for (syncing, pg, member, stream, barrier) in due {
             let most = if syncing { SYNCING_COPIES_MAX } else { COPIES_MAX };
@@ -380,7 +381,7 @@ impl<B: Buffer> Primary<'_, B> {
         }
     }
 
-    /// A run of blocks was read.
+    /// Handles a completed read of adjacent blocks.
     pub(crate) fn copy_read(&mut self, stream: u64, piece: usize, buf: B, ok: bool) {
         let Some(c) = self.replication.copies.iter_mut().find(|c| c.stream == stream) else {
             debug_assert!(false, "a copy ended before its reads");
@@ -402,7 +403,8 @@ impl<B: Buffer> Primary<'_, B> {
         }
     }
 
-    /// Reads and sends a chunk. `false`: something else must happen first, or others have a turn.
+    /// Reads and sends a chunk. Returns `false` if the copy must wait, or should let other work run
+    /// first.
     fn step_chunk(&mut self, c: &mut Copying<B>) -> bool {
         let Some(scope) = c.held else { return false };
         let Some(job) = c.chunk.as_mut() else { return false };
@@ -478,7 +480,7 @@ impl<B: Buffer> Primary<'_, B> {
     }
 }
 
-/// Runs of blocks that are adjacent on the device, none longer than a stage.
+/// Ranges of blocks that are adjacent on the device, none longer than [`STAGE_BLOCKS_MAX`].
 fn runs_of(blocks: &[(u64, u32)]) -> Vec<Range<usize>> {
     let mut runs: Vec<Range<usize>> = Vec::new();
     for (n, (offset, _)) in blocks.iter().enumerate() {

@@ -44,9 +44,10 @@ pub(crate) struct Follow<B> {
 /// The state of a copy from the primary.
 #[derive(Default)]
 struct Copied {
-    /// Inodes that were known here when the copy began. At its end, those it did not name go.
+    /// Inodes that were known here when the copy began. Those that the copy doesn't include are
+    /// dropped at its end.
     stale: BTreeSet<Scope>,
-    /// Those of them that the stream's mutations have changed.
+    /// The inodes that mutations in the stream have changed during the copy.
     touched: BTreeSet<Scope>,
     /// The chunks that the copy named for its current inode.
     named: BTreeSet<ChunkIndex>,
@@ -68,7 +69,7 @@ impl<B> Follow<B> {
             || self.queue.front().is_some_and(|i| i.outstanding == 0)
     }
 
-    /// Takes the oldest mutation, if it has lacked space for `kept_ms`.
+    /// Removes the oldest mutation, if it has lacked space for `kept_ms`.
     pub(super) fn take_out_of_space(&mut self, now_ms: u64, kept_ms: u64) -> Option<Owed> {
         let since_ms = self.no_space_since_ms?;
         let first = |i: &Item<B>| matches!(i.state, State::New);
@@ -138,8 +139,8 @@ impl<B: Buffer> Follower<'_, B> {
             return;
         }
         let follows = self.placement.followed(pg);
-        // The primary may have an older map, as long as no other primary took over since. Members
-        // that it does not know yet do not change its mutations.
+        // Accepts a primary with an older map, as long as no other primary has taken over since.
+        // Its mutations are the same even if it doesn't know all members yet.
         let serves = |(_, leader, since): &(PgEpoch, CoreRef, MapVersion)| {
             Some(*leader) == from && shipped.map_version >= *since
         };
@@ -215,7 +216,8 @@ impl<B: Buffer> Follower<'_, B> {
 
     /// The map changed: ends the streams of groups that have another primary now.
     pub(crate) fn regroup_follows(&mut self) {
-        // Sorted, as everywhere where a table decides an order: else a seed doesn't replay its run.
+        // Sorted, because the order of a hash table must decide nothing: otherwise a simulation
+        // could not be replayed from its seed.
         let mut groups: Vec<PgId> = self.replication.follows.keys().copied().collect();
         groups.sort_unstable();
         for pg in groups {
@@ -371,8 +373,8 @@ impl<B: Buffer> Follower<'_, B> {
         if let Some(scope) = touched(&item.ship).map(scope)
             && let Some(copy) = self.replication.follows.get_mut(&pg).and_then(|f| f.copy.as_mut())
         {
-            // The primary may have forgotten a floor that is still here (R96). Both then have the
-            // same data, though the copy doesn't name the inode.
+            // The primary may have forgotten an empty scope that is still here (R96). Both then
+            // have the same data, though the copy doesn't include the inode.
             if self.store.is_bare(scope) {
                 copy.stale.remove(&scope);
             }
@@ -495,7 +497,8 @@ impl<B: Buffer> Follower<'_, B> {
             _ => None,
         };
         let copy = self.copied(pg).ok_or(None)?;
-        // The primary has forgotten an inode that this stream changed: only a new copy settles it.
+        // If the primary has forgotten an inode that this stream changed, only a new copy can make
+        // both sides agree.
         if copy.stale.iter().any(|scope| copy.touched.contains(scope)) {
             return Err(None);
         }
@@ -558,9 +561,9 @@ impl<B: Buffer> Follower<'_, B> {
     }
 }
 
-/// Whether the store ignores this mutation if it does not know the inode. The store knows a copied
-/// chunk only once it is durable. Without this wait, a removal right behind an inode's first chunk
-/// did nothing, and the chunk stayed.
+/// Whether the store ignores this mutation for an unknown inode. Such a mutation must wait until
+/// the copied chunks before it are durable, because only then does the store know them. Otherwise a
+/// removal right behind an inode's first chunk would do nothing, and the chunk would stay.
 fn looks_at_what_is_known(ship: &Ship) -> bool {
     let of_flush = matches!(ship, Ship::Seal(..) | Ship::FlushDone(_) | Ship::FlushAborted(..));
     of_flush || matches!(ship, Ship::View { .. } | Ship::Drop(_))

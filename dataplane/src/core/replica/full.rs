@@ -4,11 +4,11 @@
 //! space. Then it answers `NoSpace`, and this stream ends. Streams of other groups on the same
 //! connection go on.
 //!
-//! From then until a stream to that member is whole again, the primary refuses new writes in the
-//! group with `NoSpace`, as if its own device were full (I9). If the state lasts and enough in-sync
-//! members remain, the primary asks for the member to be dropped, as for one that cannot be reached
-//! (R43). Otherwise the member stays. Then each further `NoSpace` of it refuses the journaled
-//! requests that wait for it, so that none waits for ever.
+//! From then until that member has a complete copy again, the primary refuses new writes in the
+//! group with `NoSpace`, as if its own device were full (I9). If this lasts and enough in-sync
+//! members remain, the primary asks for the member to be dropped, as if it were unreachable (R43).
+//! Otherwise the member stays. Then each further `NoSpace` from it fails the journaled requests
+//! that wait for it, so that no request waits for ever.
 //!
 //! Limit: a group that needs its full member must wait for space from elsewhere, because its own
 //! flushes wait for that member too.
@@ -23,12 +23,13 @@ use ebb_dataplane_protocol::{CoreRef, PgId, Status};
 /// How long a member keeps a mutation without space: well below the primary's timeout, which would
 /// end the connection with all its streams.
 const KEPT_MS: u64 = 1_000;
-/// The pause before a full member gets a new copy: for a member that counts, and for one that does
-/// not, for which no request waits.
+/// The pause before a full member gets a new copy. The first is for a required member, the second
+/// for a member that no request waits for.
 const AGAIN_MS: u64 = 1_000;
 const SYNCING_AGAIN_MS: u64 = 10_000;
-/// After this time the primary asks for a full member to be dropped. Clients wait longer for space
-/// (30 s), and a flush makes some sooner: a drop costs a new copy.
+/// After this time the primary asks for a full member to be dropped. The time is shorter than
+/// clients wait for space (30 s). It is long enough for a flush to free space, which is cheaper
+/// than the new copy that a drop causes.
 const FULL_MS: u64 = 5_000;
 
 impl<B: Buffer> Follower<'_, B> {

@@ -1,4 +1,7 @@
 //! The primary's side: orders mutations, sends them to members, and counts acks (R41–R43, R47).
+//!
+//! A *primary term* lasts while this core is a group's primary, and may span several epochs. A
+//! member is *required* if replies wait for its acks.
 
 use super::Replication;
 use super::ops::{Look, Ops, Touches};
@@ -19,12 +22,12 @@ use std::sync::Arc;
 const IN_FLIGHT_MAX: usize = 64;
 /// Unanswered requests to one core at most, of all streams: fewer than a connection allows.
 const PEER_IN_FLIGHT_MAX: usize = 192;
-/// Queued requests for a member that does not count yet. With more, its stream begins anew, because
-/// queued requests hold clients' buffers.
+/// Limit of queued requests for a member that is not required yet. Beyond it the stream restarts,
+/// because queued requests hold clients' buffers.
 const QUEUE_MAX: usize = 256;
 /// The timeout of a request, which ends the stream.
 const TIMEOUT_MS: u32 = 3_000;
-/// With so many skipped mutations in memory, those that are answered are removed.
+/// When a stream has this many skipped mutations, the answered ones are pruned.
 const SKIPPED_LOOK: usize = 1024;
 /// The pause between two attempts to open a stream.
 const AGAIN_MS: u64 = 100;
@@ -36,11 +39,11 @@ const UNREACHABLE_MS: u64 = 1_500;
 /// A payload: parts of buffers that others may read too.
 pub(crate) type Payload<B> = Vec<(Arc<B>, Range<usize>)>;
 
-/// A group with other members, of which this core is the primary.
+/// This core's term as primary of a group that has other members.
 pub(crate) struct Lead<B> {
-    /// The id of this lead: each lead numbers its mutations anew.
+    /// Identifies the term. Each term numbers its mutations from the start.
     id: u64,
-    /// The map version with which it began.
+    /// The map version with which the term began.
     since: MapVersion,
     pub(crate) epoch: PgEpoch,
     /// Mutations that are not answered yet.
@@ -51,7 +54,8 @@ pub(crate) struct Lead<B> {
 }
 
 pub(crate) struct Member<B> {
-    /// Whether answers wait for this member: it is in-sync by the map, or this core asked for that.
+    /// Whether replies wait for this member: it is in sync by the map, or this core has requested
+    /// that.
     pub(super) required: bool,
     /// Whether the map has it as in-sync.
     pub(crate) in_sync: bool,
@@ -61,11 +65,11 @@ pub(crate) struct Member<B> {
     wished: bool,
     pub(crate) stream: Option<Stream<B>>,
     again_ms: u64,
-    /// Since when no stream to it is whole.
+    /// Since when the member has had no stream with a complete copy.
     broken_since_ms: u64,
     /// The member has all mutations below this number, from a copy that ended.
     copied_to: u64,
-    /// When it first answered `NoSpace` since its last whole stream (R56).
+    /// When the member first answered `NoSpace` since its last complete copy (R56).
     pub(super) full_since_ms: Option<u64>,
 }
 
@@ -77,7 +81,8 @@ pub(crate) struct Stream<B> {
     pub(crate) begun: bool,
     /// The stream lacks mutations below this number: the copy brings them.
     from: u64,
-    /// The stream lacks these, too: their chunk, or all of their inode, had not been copied yet.
+    /// Mutations that were not sent in the stream, because their chunk or inode had not been copied
+    /// yet.
     skipped: BTreeSet<u64>,
     /// Copied chunks, and inodes whose chunks are all copied. The member has their mutations below
     /// these numbers.
@@ -93,7 +98,7 @@ pub(crate) struct Stream<B> {
     pub(crate) in_flight: usize,
 }
 
-/// A core that has accepted no stream since a link to it ended.
+/// An unreachable core: it has accepted no stream since a link to it ended.
 pub(crate) struct Silent {
     /// The newest link to it that ended.
     link: LinkId,
@@ -107,9 +112,10 @@ pub(crate) struct Silent {
 pub(crate) enum Barrier {
     /// All up to this number.
     All(u64),
-    /// All up to this number; from before the lead, only those of this inode.
+    /// All mutations of this term up to this number, and this inode's mutations from before the
+    /// term.
     Inode(u64, InodeId),
-    /// All up to this number in this lead.
+    /// All mutations of this term up to this number.
     Since(u64),
 }
 
@@ -134,9 +140,9 @@ pub(crate) enum What {
     Copy,
     /// The end of a chunk's copy, and the number of the next mutation at that time.
     Chunk(InodeId, ChunkIndex, u64),
-    /// The end of an inode's copy, and the same number.
+    /// The end of an inode's copy, and the number of the next mutation at that time.
     Scope(InodeId, u64),
-    /// The end of the whole copy, and the same number.
+    /// The end of the whole copy, and the number of the next mutation at that time.
     End(u64),
 }
 
@@ -185,7 +191,7 @@ impl<B> Replication<B> {
         members.filter(|m| m.stream.as_ref().is_none_or(|s| !s.whole)).count() as u64
     }
 
-    /// The changes of members that this core asks for.
+    /// The membership changes that this core requests.
     pub(crate) fn wishes(&self, placement: &Placement, now_ms: u64) -> Wishes {
         let mut wishes = Wishes::default();
         for (pg, lead) in &self.leads {
@@ -204,9 +210,10 @@ impl<B> Replication<B> {
                         m.is_full_for_long(now_ms) && placement.spares(*pg, m.in_sync)
                     }
                     None => long(m.broken_since_ms),
-                    // Beginning a stream may take longer than the pause between two attempts. And a
-                    // stream without traffic does not notice that its link ended, so other groups'
-                    // streams on that link count as lost too.
+                    // Uses the time since the link ended, because beginning a stream may take
+                    // longer than the pause between two attempts. A stream without traffic doesn't
+                    // notice that its link ended, so other groups' streams on that link count as
+                    // lost too.
                     Some(s) => silent.is_some_and(|ended| !s.begun || s.link <= Some(ended.link)),
                 };
                 if m.required && lost {
@@ -229,10 +236,10 @@ impl<B> Replication<B> {
         self.leads.get(&pg).map(|lead| lead.epoch)
     }
 
-    /// Whether a member has the data that a mutation builds upon. A write's blocks were merged with
-    /// older data, acked or not. A flush's result says which of the *primary's* data is in S3. If
-    /// the chunk, or for a flush the whole inode, is not copied yet, the mutation comes with the
-    /// copy.
+    /// Whether a member already has the data that a mutation builds upon. A write builds upon its
+    /// chunk, because its blocks were merged with older data, acked or not. A flush's result builds
+    /// upon the whole inode, because it says which of the *primary's* data is in S3. If that data
+    /// is not copied yet, the mutation is not sent, and the copy includes it.
     fn is_aligned(&self, pg: PgId, touches: Touches, member: CoreRef) -> bool {
         let (inode, chunk) = match touches {
             Touches::Nothing | Touches::Everything => return true,
@@ -265,9 +272,9 @@ impl<B> Replication<B> {
         }
     }
 
-    /// Whether a flush's result must wait until its inode is copied to the members that count.
-    /// These copies come next. It also waits for a copy of the inode that is under way to any
-    /// member: that one has dirty chunks already, and would keep them.
+    /// Whether a flush's result must wait until its inode is copied to the required members. If so,
+    /// that inode is copied next. The result also waits while the inode is being copied to any
+    /// member: that member already has some dirty chunks, and would keep them.
     pub(crate) fn awaits_copies(&mut self, scope: Scope) -> bool {
         let Some(lead) = self.leads.get(&scope.pg) else { return false };
         let whole = Touches::Scope(scope.inode);
@@ -311,8 +318,8 @@ impl<B> Replication<B> {
         self.leads.get(&pg).map_or(0, |l| l.ops.next())
     }
 
-    /// The newest write of a chunk that is durable here but not on all members that count. If it is
-    /// from before the lead, the chunk is copied next.
+    /// The newest write of a chunk that is durable here but not on all required members. If the
+    /// write is from before this term, the chunk is copied next.
     pub(crate) fn open_op_of(&mut self, pg: PgId, key: (InodeId, ChunkIndex)) -> Option<u64> {
         let lead = self.leads.get(&pg)?;
         if let Some(number) = lead.ops.newest_of(key.0, key.1) {
@@ -328,8 +335,8 @@ impl<B> Replication<B> {
         Some(0)
     }
 
-    /// The id of the group's lead and its newest mutation. A repeated request waits for all
-    /// mutations up to that one.
+    /// The id of the group's primary term, and the number of its newest mutation. A repeated
+    /// request waits for all mutations up to that one.
     pub(crate) fn op_newest(&self, pg: PgId) -> Option<(u64, u64)> {
         let lead = self.leads.get(&pg)?;
         Some((lead.id, lead.ops.next().checked_sub(1)?))
@@ -342,7 +349,7 @@ impl<B> Replication<B> {
         groups
     }
 
-    /// A mutation within `barrier` that a member still lacks. If it is from before the lead, its
+    /// A mutation within `barrier` that a member still lacks. If it is from before this term, its
     /// inode is copied next.
     pub(crate) fn open_op_within(&mut self, pg: PgId, barrier: Barrier) -> Option<u64> {
         let lead = self.leads.get(&pg)?;
@@ -384,7 +391,7 @@ impl<B: Buffer> Primary<'_, B> {
             let entry = self.placement.led(pg);
             let since = entry.map(|e| e.since_map_version);
             let now_ms = self.now_ms;
-            // Also ends a lead if another core was primary in between.
+            // The term also ends if another core was primary in between.
             if self.replication.leads.get(&pg).is_some_and(|lead| Some(lead.since) != since)
                 && let Some(lead) = self.replication.leads.remove(&pg)
             {
@@ -401,9 +408,9 @@ impl<B: Buffer> Primary<'_, B> {
             {
                 continue;
             }
-            // While this core was the only member, nothing was sent. What it appended then comes
-            // with the copies. They begin when all of it is durable: a new inode isn't found
-            // before.
+            // While this core was the only member, it sent nothing. The copies bring the records of
+            // that time. They begin when all of those records are durable, because a new inode
+            // isn't in the index before.
             let before = self.store.newest();
             let id = self.io.next_id();
             let lead = self.replication.leads.entry(pg).or_insert_with(|| Lead {
@@ -428,9 +435,9 @@ impl<B: Buffer> Primary<'_, B> {
             {
                 let m = lead.members.entry(member).or_insert_with(|| Member::new(counts, now_ms));
                 m.in_sync = counts;
-                // A member that this core asked to be in-sync counts until an epoch drops it or
-                // makes that void (R47). If its copy was sent to the end, the new epoch gets the
-                // same request.
+                // A member that this core has proposed as in sync stays required until an epoch
+                // drops it or voids the proposal (R47). If its copy was sent to the end, the core
+                // repeats the proposal in the new epoch.
                 if is_newer && !counts && m.stream.as_ref().is_none_or(|s| !s.copied) {
                     (m.asked, m.wished) = (false, false);
                 }
@@ -443,7 +450,7 @@ impl<B: Buffer> Primary<'_, B> {
         }
         let leads = &self.replication.leads;
         self.replication.silent.retain(|s, _| leads.values().any(|l| l.members.contains_key(s)));
-        // The lead is over: other members may lack these mutations, so they must not be acked.
+        // The term is over: other members may lack these mutations, so they must not be acked.
         self.wake(over, Outcome::LeadOver);
     }
 
@@ -452,8 +459,9 @@ impl<B: Buffer> Primary<'_, B> {
     /// Sends an appended mutation to the other members; its ticket then waits for them.
     pub(crate) fn ship(&mut self, pg: PgId, ticket: Ticket, ship: Ship, payload: Payload<B>) {
         let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
-        // A repeated request gets the first one's ticket, and appended nothing. With a new number
-        // it would take that ticket away, and the first one would wait for ever.
+        // A repeated request appends nothing, and has the ticket of the first attempt. Giving it a
+        // new number would replace the entry for that ticket, and the first attempt would wait for
+        // ever.
         if lead.last.is_some_and(|last| ticket <= last) {
             return;
         }
@@ -503,7 +511,8 @@ impl<B: Buffer> Primary<'_, B> {
         self.stream_push(pg, member);
     }
 
-    /// Continues streams that waited for others to the same core. Ends those too far behind.
+    /// Continues streams that waited behind other streams to the same core. Ends streams that are
+    /// too far behind.
     fn push_streams(&mut self) {
         let waits = |m: &Member<B>| m.stream.as_ref().is_some_and(|s| !s.queue.is_empty());
         let mut waiting: Vec<(PgId, CoreRef)> = Vec::new();
@@ -641,7 +650,8 @@ impl<B: Buffer> Primary<'_, B> {
                 m.full_since_ms = None;
                 m.copied_to = m.copied_to.max(next);
                 if !m.in_sync {
-                    // The metadata leader waits for the copy, mostly to move the group.
+                    // Reports the complete copy at once: the metadata leader waits for it, usually
+                    // to move the group.
                     self.io.out.push(Command::RefreshMap);
                 }
                 self.settle_ops(pg, &Look::All);
@@ -723,7 +733,7 @@ impl<B: Buffer> Primary<'_, B> {
         self.stats.replication_waits += u64::from(waits);
     }
 
-    /// More data from before the lead was copied: its waiters check again.
+    /// Wakes the waiters for mutations from before this term, because more of that data was copied.
     fn wake_early(&mut self, pg: PgId) {
         let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
         let parts =
@@ -732,7 +742,7 @@ impl<B: Buffer> Primary<'_, B> {
         self.wake(early, Outcome::Ready);
     }
 
-    /// Answers the mutations in `look` that all members that count have.
+    /// Answers those `candidates` that all required members have.
     fn settle_ops(&mut self, pg: PgId, look: &Look) {
         let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
         let members = &lead.members;

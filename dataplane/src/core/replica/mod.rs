@@ -1,11 +1,17 @@
 //! Replication of placement groups (PROTOCOL R41–R48): primary-backup, one stream per member.
 //!
-//! [`lead`] is the primary's side. It sends every mutation of a group to the other members, in
-//! order, and answers only when all members that count have it. [`copy`] brings a member that
-//! missed something up to date, in the same stream. [`follow`] is the member's side. [`full`] has
-//! both sides of a member without space.
+//! A write takes this path:
 //!
-//! The cluster map names the members, and says which of them count. This core only asks for
+//! 1. The primary appends it to its journal. [`lead`] gives it a number, and `ops.rs` tracks it
+//!    until it is answered.
+//! 2. [`lead`] sends it to each other member, in order, in that member's stream.
+//! 3. At the member, [`follow`] appends it in the same order, and replies when it is durable.
+//! 4. When all required members have replied, [`lead`] lets the primary answer the client.
+//!
+//! Each stream begins with a [`copy`], which brings the member up to date. [`full`] has both sides
+//! of the case that a member has no space.
+//!
+//! The cluster map names the members, and says which of them are in sync. This core only requests
 //! changes, in its report.
 
 pub(crate) mod copy;

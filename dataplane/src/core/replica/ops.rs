@@ -16,13 +16,13 @@ pub(super) enum Touches {
     Chunk(InodeId, ChunkIndex),
     /// A flush's result.
     Scope(InodeId),
-    /// All mutations from before this lead: the other members may lack any of them until they are
-    /// copied.
+    /// All mutations from before this primary term. The other members may lack any of them until
+    /// they are copied.
     Everything,
 }
 
 impl Touches {
-    /// The place to look at when something was copied.
+    /// The key under which a completed copy finds this mutation.
     fn place(self) -> Option<(InodeId, Option<ChunkIndex>)> {
         match self {
             Self::Nothing | Self::Everything => None,
@@ -48,7 +48,7 @@ pub(super) enum Look {
     Scope(InodeId),
 }
 
-/// The mutations of one lead.
+/// The mutations of one primary term.
 #[derive(Debug)]
 pub(super) struct Ops {
     next: u64,
@@ -60,7 +60,7 @@ pub(super) struct Ops {
 }
 
 impl Ops {
-    /// Number 0 stands for all mutations from before this lead.
+    /// Number 0 stands for all mutations from before this term.
     pub(super) fn new() -> Self {
         let before = Op { touches: Touches::Everything, waiters: Vec::new() };
         Self { next: 1, durable: 0, open: BTreeMap::from([(0, before)]), places: BTreeSet::new() }
@@ -117,7 +117,7 @@ impl Ops {
         self.open.get(&number).is_some_and(|op| !op.waiters.is_empty())
     }
 
-    /// Takes the matching waiters for the mutations from before this lead.
+    /// Takes the matching waiters for the mutations from before this term.
     pub(super) fn take_early(&mut self, takes: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
         let Some(op) = self.open.get_mut(&0) else { return Vec::new() };
         let (early, rest) = std::mem::take(&mut op.waiters).into_iter().partition(takes);
@@ -130,7 +130,7 @@ impl Ops {
         self.open.values_mut().flat_map(|op| std::mem::take(&mut op.waiters)).collect()
     }
 
-    /// Removes the mutations in `look` that are durable here and `everywhere`, and returns their
+    /// Removes those `candidates` that are durable here and `everywhere`, and returns their
     /// waiters, oldest first.
     pub(super) fn settle(
         &mut self,

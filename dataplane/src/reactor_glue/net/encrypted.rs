@@ -13,12 +13,12 @@ use std::ops::Range;
 
 /// The token of the sends and receives of records.
 pub(super) const RECORDS: Token = Token(u64::MAX - 1);
-/// The error of a receive whose bytes the peer did not send like this.
+/// The error of a receive whose TLS records were changed in transit.
 pub(in crate::reactor_glue) const ALTERED: NetError = NetError::Os(Errno::EBADMSG);
 /// Bytes of one receive between payloads. An idle connection keeps no more.
 const IDLE_BYTES: usize = 16 << 10;
 
-/// A receive of the caller.
+/// A receive of plain bytes that is in progress.
 #[derive(Debug)]
 struct Wanted {
     buf: Buf,

@@ -1,9 +1,17 @@
 //! The ring's connections with TLS (I12, R111). `send` and the two receives work as the ring's own
-//! do, and the rest of the glue sees only plain bytes. A connection that goes on in the clear
+//! do, and the rest of the glue sees only plain bytes. A connection that continues without TLS
 //! (R112) has no state here: its operations go straight to the ring.
 //!
 //! This module runs the handshakes, and reports their ends. It has no deadlines: the owner of a
 //! connection closes it if the handshake takes too long.
+//!
+//! A request on an encrypted connection takes this path:
+//!
+//! 1. [`Net::answer`] begins the handshake, and `share.rs` limits the CPU time of handshakes.
+//! 2. [`Net::next_event`] reports the hello, and [`Net::welcome`] accepts it.
+//! 3. `encrypted.rs` receives TLS records, and decrypts the request into the caller's buffer.
+//! 4. [`Net::send`] queues the reply. In the next [`Net::turn`], `encrypted.rs` encrypts and sends
+//!    it.
 
 mod encrypted;
 mod share;
@@ -56,7 +64,8 @@ pub(super) struct Net {
     ready: VecDeque<NetEvent>,
     /// Connections that may have a batch to encrypt.
     senders: Vec<ConnId>,
-    /// Bytes of callers' handshakes that wait for their share of the core: one receive of each.
+    /// Received handshake bytes that wait for CPU time (see `share.rs`): at most one receive per
+    /// connection.
     arrived: VecDeque<(ConnId, Buf, usize)>,
     share: Share,
 }
@@ -159,8 +168,8 @@ impl Net {
         }
     }
 
-    /// Goes on with callers' handshakes, oldest first, as far as their share allows. `is_busy`: the
-    /// core has requests to serve.
+    /// Continues callers' handshakes, oldest first, as far as their share of CPU time allows. The
+    /// share applies only if `is_busy`: the core has requests to serve.
     pub(super) fn answer_callers(&mut self, now_ms: u64, is_busy: bool) {
         let used = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
         if !is_busy {
@@ -174,7 +183,7 @@ impl Net {
         }
     }
 
-    /// Takes `n` received bytes of a handshake; none if the connection has ended.
+    /// Processes `n` received bytes of a handshake. `n` is 0 if the connection has ended.
     fn handshake(&mut self, conn: ConnId, buf: Buf, n: usize) {
         let (step, output) = match self.conns.get_mut(&conn) {
             Some(State::Answering(answering)) => {
@@ -231,7 +240,8 @@ impl Net {
     }
 
     fn say(&mut self, conn: ConnId, output: Vec<u8>) {
-        // The ring refuses it only if the connection has ended, which the next receive shows.
+        // The ring refuses the send only if the connection has ended, which the next receive
+        // reports.
         if !output.is_empty() {
             drop(self.ring.send(conn, HANDSHAKE, output));
         }

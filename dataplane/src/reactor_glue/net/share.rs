@@ -1,16 +1,17 @@
-//! The share of a busy core's time that handshakes get (R111). Anybody can ask for one, and each
-//! costs a signature and a key exchange: as much as dozens of small reads.
+//! Limits the share of a busy core's time that handshakes get (R111). Any unauthenticated peer can
+//! start a handshake, and each costs a signature and a key exchange: as much as dozens of small
+//! reads.
 
 use std::time::Duration;
 
-/// Handshakes get one part in so many.
+/// Handshakes get one part in this many of the time.
 const HANDSHAKE_SHARE: u64 = 10;
-/// The share of this much time can be saved up. So one turn spends 2 ms on handshakes at most.
+/// Unused share accumulates over at most this time. So one turn spends at most 2 ms on handshakes.
 const SAVED_US: u64 = 20_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Share {
-    /// The moment whose share is used up.
+    /// Handshakes have used up their share of the time until this moment.
     used_until_us: u64,
 }
 

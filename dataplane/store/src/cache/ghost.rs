@@ -8,7 +8,8 @@ use super::Tick;
 
 /// Slots of a set.
 const WAYS: usize = 8;
-/// Slots for each chunk in the cache. Epochs over more chunks than these look like a scan.
+/// Slots for each chunk in the cache. A cycle over more chunks than there are slots looks like a
+/// scan.
 const SLOTS_PER_CHUNK: usize = 4;
 /// Chunks remembered, at most.
 pub(super) const GHOST_MAX: usize = 524_288;
