@@ -59,9 +59,9 @@ id!(/// Position of a request in its session; (session, sequence) makes retries 
     Sequence(u64));
 id!(/// An open file description at the metadata plane.
     HandleId(u64));
-id!(/// A user of the roster.
+id!(/// A user in the user table.
     UserId(u32));
-id!(/// A volume: one of the roster, or a job. A job's has the top bit, its owner and its number.
+id!(/// A volume in the user table, or a job. A job's id has the top bit, its owner and number.
     VolumeId(u64));
 id!(/// Version of the cluster map.
     MapVersion(u64));
@@ -77,7 +77,7 @@ id!(/// How often this bucket's cluster was started; part of every inode id.
     Incarnation(u16));
 id!(/// Index of a 4 MiB chunk in its file.
     ChunkIndex(u32));
-id!(/// Index of a 16 MiB run in its file.
+id!(/// Index of a 16 MiB stripe in its file.
     RunIndex(u32));
 
 /// Identity of a cluster: 128 random bits made by `ebb up`.

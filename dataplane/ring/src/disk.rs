@@ -26,12 +26,12 @@ use crate::slab::Key;
 
 /// Most bytes in one operation; the kernel's own limit is a page below 2 GiB.
 const LEN_MAX: usize = 1 << 30;
-/// Reads of at least this size start before replies are sent (see `Reactor::turn`). Compared with
-/// such replies, an additional system call costs nothing.
+/// Reads of at least this size start before replies are sent (see `Reactor::turn`). The additional
+/// system call is cheap compared with such a read.
 const URGENT_READ_MIN: usize = 64 << 10;
 
-/// The device is full while so many operations or more are in flight: then each one waits for
-/// others. Fast devices need up to 16 at a time to reach their speed.
+/// The device counts as saturated while this many operations or more are in flight: then each one
+/// waits for others. Fast devices need up to 16 at a time to reach their speed.
 const FULL: u32 = 16;
 
 /// A device file of this reactor.

@@ -232,7 +232,7 @@ impl DeviceFile {
                 Err(e) => return Err(self.err("read", e)),
             }
             if !(done as u64).is_multiple_of(u64::from(self.align.offset)) {
-                break; // Only the end of the file is off the grid.
+                break; // Only the end of the file is unaligned.
             }
         }
         Ok(done)

@@ -60,7 +60,7 @@ pub enum Pool {
     Clients,
     /// Replication between nodes.
     Replication,
-    /// Flush, fold and misses: the node's own work.
+    /// The node's own work: flushes, checkpoints and cache fills.
     Background,
 }
 

@@ -22,6 +22,20 @@
 //! # }
 //! ```
 //!
+//! # The path of a device write
+//!
+//! 1. `setup.rs` has created the ring, and `file.rs` has opened the device file.
+//! 2. The caller fills a buffer from `arena.rs`, and passes it to `disk.rs` as a segment
+//!    (`segment.rs`).
+//! 3. The write becomes an operation (`op.rs`) in a slab (`slab.rs`), which owns the buffer from
+//!    now on.
+//! 4. The next turn of `reactor.rs` submits it and takes its completion, both through `ring.rs`.
+//! 5. `disk.rs` continues a short write. Then an event (`event.rs`) returns the buffer to the
+//!    caller.
+//!
+//! Sockets work the same way, in `accept.rs`, `connect.rs`, `conn.rs` and `send.rs`. Other threads
+//! wake the reactor through `wake.rs`.
+//!
 //! # Rules that hold for every operation
 //!
 //! * **Ownership.** An operation takes its buffers by value and its completion event returns

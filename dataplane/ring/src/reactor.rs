@@ -77,13 +77,13 @@ pub struct Reactor {
     cqes: Vec<Cqe>,
     pub(crate) table: FixedTable,
     pub(crate) disk_in_flight: u32,
-    /// The device is full since then.
+    /// Since when the device has been saturated.
     pub(crate) disk_full_since: Option<Instant>,
     /// An urgent device operation waits: it is submitted before sends.
     pub(crate) urgent: bool,
     /// An operation on a file in memory has completed since the last turn.
     pub(crate) has_done_inline: bool,
-    /// The last turn did not enter the kernel.
+    /// The last turn returned without entering the kernel.
     was_short: bool,
     pub(crate) stopping: bool,
     arena: Arena,
@@ -214,8 +214,9 @@ impl Reactor {
         events: &mut Vec<Event>,
     ) -> Result<(), TurnError> {
         self.stats.turns += 1;
-        // Replies that follow from a copy share a send with those that wait. At least every second
-        // turn enters the kernel, so that copies can't keep the connections waiting.
+        // After an operation on a file in memory, returns without entering the kernel, so that its
+        // reply shares a send with the waiting ones. At least every second turn enters the kernel,
+        // so that such operations can't keep the connections waiting.
         self.was_short = std::mem::take(&mut self.has_done_inline) && !self.was_short;
         if self.was_short {
             self.urgent = false;

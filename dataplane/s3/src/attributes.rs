@@ -30,8 +30,8 @@ pub const EBB_LINK: &str = "ebb-link";
 /// Metadata name of the extended attributes, all in one text (docs/SEMANTICS.md).
 pub const XATTRS: &str = "ebb-xattrs";
 
-/// Our user metadata, in the order in which it is left out if there is no room for all. The tag
-/// goes last: without it, a lost reply can end in a conflict with our own object.
+/// The names of our user metadata, in the order in which they are dropped if not all fit. The tag
+/// is dropped last: without it, a lost reply can end in a conflict with our own object.
 pub const OURS: [&str; 10] =
     [EBB_CRC, AGENT, ATIME, EBB_LINK, XATTRS, MTIME, GROUP, OWNER, PERMISSIONS, EBB];
 
@@ -185,7 +185,8 @@ impl Attributes {
     }
 }
 
-/// A user or a group. The largest number is none: Linux lets not even root remove a file with it.
+/// Parses a uid or gid. `u32::MAX` is refused, because Linux doesn't let even root remove a file
+/// with that id.
 fn parse_id(text: &str) -> Option<u32> {
     text.trim().parse().ok().filter(|id| *id != u32::MAX)
 }

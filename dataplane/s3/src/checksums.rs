@@ -4,8 +4,8 @@
 //! a single PUT has the checksum of each 256 KiB in `x-amz-meta-ebb-crc`, which comes with every
 //! reply to a GET: `1.MD5.CRCS`, both in base64. The MD5 is that of the whole object. If it equals
 //! the etag, as on most servers, the checksums certainly belong to these bytes. Otherwise another
-//! tool may have replaced the bytes and kept the metadata, as s3fs does. Then a mismatch is only a
-//! doubt, which two replies with the same bytes settle.
+//! tool may have replaced the bytes and kept the metadata, as s3fs does. Then a mismatch is
+//! inconclusive, and the bytes are accepted if a second reply has the same ones.
 
 use std::ops::Range;
 
@@ -15,7 +15,7 @@ use md5::{Digest as _, Md5};
 
 use crate::types::{Etag, METADATA_BYTES_MAX, Metadata, metadata_bytes};
 
-/// Bytes of a unit; an object's last unit may be shorter.
+/// Bytes of a *unit*, the range that one checksum covers. An object's last unit may be shorter.
 pub const UNIT_BYTES: u64 = 256 << 10;
 /// Metadata name of an object's checksums.
 pub const EBB_CRC: &str = "ebb-crc";
@@ -124,8 +124,8 @@ pub(crate) enum Verdict {
     /// The bytes are wrong.
     Wrong,
     /// The bytes do not match the recorded checksums, but these may belong to other bytes. The
-    /// number identifies the bytes: if two replies have the same number, S3 really holds these
-    /// bytes.
+    /// number is a fingerprint of the bytes: if two replies have the same one, S3 really holds
+    /// these bytes.
     Doubtful(u32),
 }
 
@@ -155,8 +155,8 @@ impl Comparison {
         Self::units(from_first.map(Some), are_of, range, size)
     }
 
-    /// For a range of an object of `size` bytes. `known`: the checksums of the units from the
-    /// first one that begins in the range. `are_of`: they certainly belong to these bytes.
+    /// For a range of an object of `size` bytes. `known`: the checksums of the units from the first
+    /// one that begins in the range. `is_certain`: they certainly belong to these bytes.
     pub(crate) fn units(
         known: impl Iterator<Item = Option<u32>>,
         are_of: bool,

@@ -56,19 +56,19 @@ pub struct BucketConfig {
     /// The storage class of new objects. Default: as the bucket says.
     #[serde(default)]
     pub storage_class: Option<String>,
-    /// The owner of objects that name none.
+    /// The uid of files whose objects have none.
     #[serde(default)]
     pub uid: u32,
-    /// The group of objects that name none.
+    /// The gid of files whose objects have none.
     #[serde(default)]
     pub gid: u32,
     /// The permission bits of files whose objects name none.
     #[serde(default = "file_mode_default")]
     pub file_mode: u32,
-    /// The same for directories.
+    /// The permission bits of directories whose objects name none.
     #[serde(default = "dir_mode_default")]
     pub dir_mode: u32,
-    /// Parts of one object at most. Some servers allow fewer than the 10,000 of AWS.
+    /// Limit of the parts of one object. Some servers allow fewer than the 10,000 of AWS.
     #[serde(default = "parts_max_default")]
     pub parts_max: u32,
     /// How `If-Match` is sent until a probe has found the server's form.

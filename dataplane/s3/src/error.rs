@@ -1,8 +1,8 @@
 //! The error of the S3 client: what went wrong, in which operation, on which key.
 //!
 //! The error's kind keeps I3: after a 5xx or a lost reply, a mutation is `Ambiguous`. The object
-//! may or may not have changed, so the caller must look. No code turns such an error into success.
-//! `client::classify` chooses the kind; callers match on `kind`, never on the text.
+//! may or may not have changed, so the caller must check it. No code turns such an error into
+//! success. `client::classify` chooses the kind; callers match on `kind`, never on the text.
 //! [`ErrorKind::advice`] is the one place that sorts the kinds into "try again" and "never".
 
 use crate::operation::Operation;
@@ -33,7 +33,7 @@ pub enum ErrorKind {
     Server,
     /// A read timed out.
     Timeout,
-    /// A brief request waited too long for its turn, so it was not sent.
+    /// A short-lived request waited until it was about to expire, so it was not sent.
     Late,
     /// There was no connection, so nothing was sent.
     Connect,
@@ -54,7 +54,7 @@ pub enum Advice {
     TryAgain,
     /// S3 will give the same answer until a person changes something.
     Never,
-    /// The failure is about the state of the object: look at the object.
+    /// The failure depends on the object's state: check the object before deciding.
     Look,
 }
 

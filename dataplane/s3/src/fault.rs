@@ -55,7 +55,7 @@ pub struct Fault {
     /// Only requests whose key contains this.
     #[serde(default)]
     pub key_contains: Option<String>,
-    /// So many matching requests pass before the fault occurs.
+    /// This many matching requests pass before the fault occurs.
     #[serde(default)]
     pub skip: u64,
     /// How often the fault occurs; `None`: until the switch is cleared.

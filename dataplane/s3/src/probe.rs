@@ -5,8 +5,8 @@
 //! leave the object unchanged. The test objects are under `.ebb/probe/<random>/` and are deleted
 //! afterwards. PROTOCOL §8 says what happens without a condition.
 //!
-//! The probe also finds the rights that a cluster can do without. If it may not delete, each server
-//! uses the same folder every time, so that its objects don't pile up.
+//! The probe also finds out which optional permissions are missing. Without the permission to
+//! delete, each server reuses one folder, so that its test objects don't pile up.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -26,7 +26,7 @@ use crate::{
 /// Folder of the test objects, relative to the bucket's prefix.
 pub const PROBE_PREFIX: &str = ".ebb/probe/";
 
-/// A part copy counts as unsupported after so many replies that have no result.
+/// A part copy counts as unsupported after this many ambiguous replies.
 const PART_COPY_ATTEMPTS: usize = 3;
 
 /// The conditions that a server supports. `false` also if it refuses the whole request.
@@ -266,7 +266,7 @@ impl Run<'_> {
         Ok(refused(reply)? && self.is_still(name, &etag).await?)
     }
 
-    /// Runs the tests side by side: each has keys of its own, except the source of copies.
+    /// Runs the tests concurrently. Each has its own keys, except for the source of copies.
     async fn all(&self) -> Result<Conditions, S3Error> {
         let source = &self.fresh("copy-source").await?;
         let tests: [BoxFuture<'_, Result<bool, S3Error>>; 14] = [
@@ -380,7 +380,8 @@ impl Run<'_> {
             Err(e) if e.kind == ErrorKind::Timeout || e.is_lasting() => true,
             Err(e) => return Err(e),
         };
-        // A new leader relies on the last one's finding, so one slow reply must not change it.
+        // Retries, because a new leader relies on the previous leader's result, and one slow reply
+        // must not change that.
         let mut works = copy(brief).await.is_ok();
         for _ in 0..2 {
             let Some(brief) = self.bucket.brief().filter(|_| !works) else { break };

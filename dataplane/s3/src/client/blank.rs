@@ -17,7 +17,7 @@ const MARK_IN_PATH: &str = "%F4%8E%AE%B0";
 
 /// The key in the form for the SDK.
 pub(super) fn mark(key: String) -> String {
-    // A name that looks marked gets a mark, too, so that it keeps its own.
+    // A name that already looks marked gets another mark, so that removing one restores the name.
     let (before, name) = key.split_at(key.rfind('/').map_or(0, |slash| slash + 1));
     if key.trim().is_empty() || is_marked(name) { format!("{before}{MARK}{name}") } else { key }
 }

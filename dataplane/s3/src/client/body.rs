@@ -48,7 +48,7 @@ impl UploadBody {
         Checksums::of(&self.pieces)
     }
 
-    /// The body for the SDK. Each frame that the connection takes is a step.
+    /// The body for the SDK. Each frame that the connection takes counts as a step of progress.
     pub(super) fn into_stream(self, steps: StepCounter) -> ByteStream {
         let left = self.len();
         let mut pieces = VecDeque::from(self.pieces);
@@ -163,8 +163,8 @@ impl GetBody {
         }
     }
 
-    /// After the last piece: set if the bytes do not match the recorded checksums, which may belong
-    /// to other bytes. Two replies with the same number have the same bytes.
+    /// Valid after the last piece. `Some` if the bytes do not match recorded checksums that may
+    /// belong to other bytes. The number is a fingerprint of the received bytes.
     pub(super) fn doubt(&self) -> Option<u32> {
         self.doubt
     }

@@ -1,9 +1,9 @@
 //! Requests that S3 accepts for only a few seconds (PROTOCOL R32).
 //!
 //! If the reply to a request is lost, other work on its key may have to wait until the request has
-//! expired: 15 minutes after the time in its signature (Signature Version 4). A *brief* request is
-//! signed with a time that is nearly 15 minutes ago, by the server's clock. The probe tests whether
-//! a server accepts that, and no older time.
+//! expired: 15 minutes after the time in its signature (Signature Version 4). A *short-lived*
+//! request is signed with a time that is nearly 15 minutes ago, by the server's clock. The probe
+//! tests that the server accepts such a time, and refuses an older one.
 
 use std::{
     sync::{
@@ -31,18 +31,18 @@ use super::Bucket;
 const SIGNATURE_LIFE: Duration = Duration::from_secs(15 * 60);
 /// How long S3 accepts the requests of [`Bucket::brief`].
 pub const BRIEF_LIFE: Duration = Duration::from_secs(15);
-/// A brief upload isn't begun with less time left.
+/// A short-lived upload isn't begun if it expires sooner than this.
 const UPLOAD_TIME_MIN: Duration = Duration::from_secs(25);
-/// An upload that has expired for longer is sent all the same: see [`Bucket::is_late`].
+/// An upload that expired longer ago than this is sent anyway: see [`Bucket::is_late`].
 const LONG_EXPIRED: Duration = Duration::from_secs(60);
 
-/// The `Date` of the server's last reply, and when it was read. That is never ahead of the server's
-/// clock, so a brief request expires early rather than late.
+/// The `Date` of the server's last reply, and when it was read. The time derived from these is
+/// never ahead of the server's clock, so a short-lived request expires early rather than late.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServerClock(Arc<Mutex<Option<(SystemTime, Instant)>>>);
 
 impl ServerClock {
-    /// The same client, whose replies set this clock.
+    /// Returns a copy of `client` whose replies set this clock.
     pub(super) fn set_by(&self, client: &Client) -> Client {
         Client::from_conf(client.config().to_builder().interceptor(self.clone()).build())
     }
@@ -73,8 +73,8 @@ impl Intercept for ServerClock {
     }
 }
 
-/// The clock of one request. Only the signer sees the earlier time: the cache of credentials needs
-/// the true one.
+/// The clock of one request. Only the signer sees the earlier time, because the cache of
+/// credentials needs the true time.
 #[derive(Clone, Debug)]
 struct Backdated {
     to: SystemTime,
@@ -104,32 +104,34 @@ impl Intercept for Backdated {
 }
 
 impl Bucket {
-    /// The time by the server's clock, in seconds since 1970. `None`: no reply has said it.
+    /// The time by the server's clock, in seconds since 1970. `None`: no reply has had a `Date`
+    /// yet.
     pub fn server_time_s(&self) -> Option<u64> {
         Some(self.inner.shared.clock.now()?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs())
     }
 
-    /// The same bucket, whose PUT, COPY and DELETE requests S3 accepts only until that time of its
-    /// clock, however late they are sent. `None`: for the usual 15 minutes.
+    /// Returns a handle whose PUT, COPY and DELETE requests expire at this time of S3's clock,
+    /// however late they are sent. With `None` they expire after the usual 15 minutes.
     pub fn until(&self, expires_s: Option<u64>) -> Self {
         let since_1970 = |s| Duration::from_secs(s).saturating_sub(SIGNATURE_LIFE);
         let signed_at = expires_s.and_then(|s| SystemTime::UNIX_EPOCH.checked_add(since_1970(s)));
         Self { signed_at, ..self.clone() }
     }
 
-    /// The same until [`BRIEF_LIFE`] from now. `None`: no reply has said the server's time.
+    /// Returns a handle whose requests expire [`BRIEF_LIFE`] from now. `None`: the server's time is
+    /// unknown.
     pub fn brief(&self) -> Option<Self> {
         Some(self.until(Some(self.server_time_s()? + BRIEF_LIFE.as_secs())))
     }
 
-    /// The same with requests that have just expired, for the probe.
+    /// Returns a handle whose requests have just expired, for the probe.
     pub(crate) fn expired(&self) -> Option<Self> {
         Some(self.until(Some(self.server_time_s()?.saturating_sub(2))))
     }
 
-    /// Whether an upload has waited so long that it might expire on its way. One that seems to have
-    /// expired long ago is sent: either S3 refuses it, or S3's clock was set back, and only a reply
-    /// says so.
+    /// Whether an upload has waited so long that it might expire on its way. An upload that seems
+    /// to have expired long ago doesn't count as late: S3's clock may have been set back, and only
+    /// sending a request shows that.
     pub(super) fn is_late(&self) -> bool {
         let times = self.signed_at.zip(self.inner.shared.clock.now());
         times.is_some_and(|(signed_at, now)| {
@@ -138,7 +140,7 @@ impl Bucket {
         })
     }
 
-    /// Gives a request the time with which this value signs.
+    /// Makes a request use this handle's signing time, if it has one.
     pub(super) fn signed<T, E, B>(
         &self,
         request: CustomizableOperation<T, E, B>,

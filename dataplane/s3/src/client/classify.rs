@@ -78,7 +78,7 @@ where
     S3Error::new(kind, op, key, message)
 }
 
-/// A request that got no reply in time.
+/// The error for a request that got no reply in time.
 pub(super) fn silent(op: Operation, key: &str) -> S3Error {
     S3Error::new(unknown(op, ErrorKind::Timeout), op, key, "no reply in time")
 }
@@ -129,7 +129,8 @@ fn of_reply(op: Operation, status: u16, code: &str) -> ErrorKind {
         "InvalidObjectState" => return ErrorKind::Archived,
         "NotImplemented" => return ErrorKind::Invalid,
         "KMS.ThrottlingException" | "RequestThrottled" => return ErrorKind::Throttled,
-        // The request was too long under way, or a clock is wrong. The reply corrects the next one.
+        // The request was under way too long, or a clock is wrong. The reply's date corrects the
+        // next request's time.
         "RequestTimeTooSkewed" => return ErrorKind::Timeout,
         // The server timed out while it waited for the request's body, so it did nothing.
         "RequestTimeout" => return ErrorKind::Timeout,

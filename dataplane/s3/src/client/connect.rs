@@ -125,9 +125,9 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
 /// Refuses requests that must not be sent.
 #[derive(Debug)]
 struct Gate {
-    /// Whatever a caller asks for, the bucket isn't changed (R105).
+    /// If set, every request that would change the bucket is refused (R105).
     read_only: bool,
-    /// Why no request can be sent.
+    /// If set, all requests are refused for this reason.
     unusable: Option<String>,
 }
 
@@ -151,8 +151,8 @@ impl Intercept for Gate {
     }
 }
 
-/// The certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`; else those of the machine.
-/// Also returns those of the bundle one by one.
+/// Loads the certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`, or else those of the
+/// machine. Also returns the bundle's certificates as a list.
 async fn trusted() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String> {
     let (setting, path) = match (variable("AWS_CA_BUNDLE"), profiles().await.get("ca_bundle")) {
         (Some(path), _) => ("AWS_CA_BUNDLE", path),

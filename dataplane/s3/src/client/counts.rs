@@ -28,7 +28,7 @@ impl Counts {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts an attempt when it begins: S3 also bills one whose caller has gone.
+    /// Counts an attempt when it begins, because S3 bills it even if the caller stops waiting.
     pub(super) fn sent(&self, op: Operation) {
         use Operation::*;
         let requests = &mut self.0.lock().unwrap_or_else(PoisonError::into_inner).requests;

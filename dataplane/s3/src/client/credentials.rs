@@ -3,9 +3,10 @@
 //! The SDK reads profile files once, and keeps credentials until they expire, whatever S3 says of
 //! them. So its cache is off, and [`Renewed`] asks a new chain of providers:
 //! * when a profile file has changed;
-//! * when half of the credentials' time is over, or five minutes before their end if that is later;
-//! * after S3 refused a request, at most once in [`LOAD_EVERY`]; after a refusal that concerns a
-//!   right, once in [`LOAD_AFTER_DENIAL`].
+//! * when half of the credentials' lifetime is over, or five minutes before their end if that is
+//! later;
+//! * after S3 refused a request, at most once in [`LOAD_EVERY`]; if the refusal was `AccessDenied`,
+//! at most once in [`LOAD_AFTER_DENIAL`].
 //!
 //! If the chain fails, the last credentials stay in use until they expire.
 
@@ -30,18 +31,20 @@ use aws_smithy_runtime_api::client::interceptors::context::{
 use super::connect::{Reach, variable};
 use super::web_identity::WebIdentity;
 
-/// Least time between two loads, unless a file has changed.
+/// Minimum time between two loads, unless a file has changed.
 const LOAD_EVERY: Duration = Duration::from_secs(1);
-/// The same after a denial. A revoked session is denied, but so is each forbidden object.
+/// Minimum time between two loads after `AccessDenied`. That may mean a revoked session, but each
+/// forbidden object gives the same error.
 const LOAD_AFTER_DENIAL: Duration = Duration::from_secs(60);
 /// Time limit of one load.
 const LOAD_PATIENCE: Duration = Duration::from_secs(20);
 /// Credentials are renewed at most this long before they expire.
 const RENEW_BEFORE: Duration = Duration::from_secs(300);
-/// Stands in for an access key if there is none. Requests with it are sent without a signature.
+/// A placeholder for the access key if there is none. Requests with it are sent without a
+/// signature.
 const ANONYMOUS: &str = "EBB-ANONYMOUS";
 
-/// The provider of credentials, and the interceptor that tells it of refusals.
+/// Provides credentials to the SDK, and renews them. As an interceptor it also sees S3's refusals.
 #[derive(Clone, Debug)]
 pub(super) struct Renewed(Arc<Inner>);
 
@@ -73,7 +76,7 @@ struct State {
 }
 
 impl State {
-    /// The credentials, if neither a newer file nor their age rules them out.
+    /// The credentials, unless they have expired or a profile file has changed.
     fn usable(&self, versions: &Versions) -> Option<Credentials> {
         let is_live = |c: &Credentials| c.expiry().is_none_or(|end| SystemTime::now() < end);
         self.credentials.clone().filter(|c| is_live(c) && self.versions == *versions)
@@ -150,7 +153,7 @@ impl Renewed {
         (state.is_refused, state.failure) = (false, None);
         let credentials = match (loaded, state.usable(&state.versions)) {
             (Ok(credentials), _) => credentials,
-            // For example, a tool is just writing the file.
+            // The load may have failed only because a tool is writing the file right now.
             (Err(error), Some(last)) => {
                 if last.access_key_id() != ANONYMOUS {
                     let error = DisplayErrorContext(&error);

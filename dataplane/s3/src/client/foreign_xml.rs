@@ -40,7 +40,8 @@ pub(super) const COMPLETE: RootName = RootName {
 };
 pub(super) const LIST_PARTS: RootName =
     RootName { wanted: "ListPartsResult", aliases: &["ListParts", "ListPartsResponse"] };
-/// These only limit the length: a server that does not know the request may return the object.
+/// These two rename nothing, and only limit the reply's length: a server that does not know the
+/// request may return the whole object.
 pub(super) const TAGGING: RootName = RootName { wanted: "Tagging", aliases: &[] };
 pub(super) const ACL: RootName = RootName { wanted: "AccessControlPolicy", aliases: &[] };
 

@@ -69,7 +69,7 @@ pub(super) fn send(
     }
 }
 
-/// The same for a copy, but without tags: a copy keeps those of its source.
+/// Like [`send`], for a copy. It omits the tags, because a copy keeps those of its source.
 pub(super) fn send_with_copy(
     metadata: &Metadata,
 ) -> impl Fn(&mut HttpRequest) + Send + Sync + 'static + use<> {
@@ -79,9 +79,10 @@ pub(super) fn send_with_copy(
 }
 
 impl Bucket {
-    /// After a refused request: the metadata without the headers that need extra permissions or may
-    /// be forbidden, if there are any. Nothing was stored yet, and the file matters more than its
-    /// tags. The object's KMS key limits who may read it, so only a configured one replaces it.
+    /// Returns the metadata for a retry after a refusal: without the headers that need extra
+    /// permissions or may be forbidden. `None` if there are no such headers. Nothing was stored
+    /// yet, and the file matters more than its tags. The object's KMS key limits who may read it,
+    /// so that header is dropped only if a configured encryption replaces it.
     pub(super) fn without_rights(&self, error: &S3Error, metadata: &Metadata) -> Option<Metadata> {
         let refused = matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid);
         let keeps_key = metadata.contains_key(SSE_KEY) && self.config().sse.is_none();
@@ -120,8 +121,9 @@ impl Bucket {
             metadata.insert(SSE.to_owned(), sse.clone());
             metadata.extend(config.sse_kms_key_id.clone().map(|id| (SSE_KEY.to_owned(), id)));
         }
-        // Our own objects are small or short-lived, and other classes bill a least size and time.
-        // The probe shows at the start whether the server knows the class.
+        // Our own objects keep the default class: they are small or short-lived, and other classes
+        // bill a minimum size and time. Only the probe's objects get the class, to test at the
+        // start that the server knows it.
         let is_file = !key.starts_with(".ebb/") || key.starts_with(PROBE_PREFIX);
         if let Some(class) = config.storage_class.as_ref().filter(|_| is_file) {
             metadata.entry(CLASS.to_owned()).or_insert_with(|| class.clone());
@@ -162,7 +164,7 @@ impl Bucket {
     }
 }
 
-/// Returns an error only if the server may answer later.
+/// Turns "not supported" into `None`. Returns an error only if a retry may succeed.
 fn if_supported<T>(reply: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
     match reply {
         Ok(reply) => Ok(Some(reply)),

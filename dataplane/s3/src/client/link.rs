@@ -4,7 +4,7 @@
 //! again. So a *window* limits the bytes in flight to what the link carries in 40 s, and the
 //! timeout of an upload grows with the bytes in flight. Each large upload measures the speed.
 //!
-//! A few small PUTs may be in flight beside a full window, so they wait for no large upload (R146).
+//! A few small PUTs may bypass a full window, so that they wait for no large upload (R146).
 
 use std::{
     sync::{
@@ -18,9 +18,10 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use crate::error::S3Error;
 
-/// The link needs this many seconds for a full window.
+/// The window holds as many bytes as the link carries in this many seconds.
 const WINDOW_S: f64 = 40.0;
-/// Bytes a second that are assumed at first: the window then has one part. And the least ones.
+/// The speed that is assumed at first, in bytes per second: the window then holds one part. The
+/// estimate never falls below [`SPEED_MIN`].
 const SPEED_FIRST: f64 = 420_000.0;
 const SPEED_MIN: f64 = 50_000.0;
 /// An upload may take this many times as long as expected.
@@ -29,10 +30,11 @@ const SLACK: f64 = 4.0;
 const SENDING_SLACK: f64 = 1.5;
 /// Smaller uploads don't wait for the window.
 const TINY_BYTES: u64 = 64 << 10;
-/// Most small PUTs beside the window. With more, a part's share of the link would fall below what
-/// [`SLACK`] allows.
+/// Limit of the small PUTs that bypass the window. With more, a part's share of the link would fall
+/// below what [`SLACK`] allows.
 const BESIDE_MAX: usize = 3;
-/// An upload measures the link, and not the latency, if it has so many bytes or takes so long.
+/// An upload is used to measure the speed only if it has this many bytes, or takes
+/// [`MEASURES_TIME`]. A shorter one would measure the latency.
 const MEASURES_BYTES: u64 = 1 << 20;
 const MEASURES_TIME: Duration = Duration::from_secs(2);
 
@@ -68,7 +70,7 @@ impl Default for State {
 }
 
 impl State {
-    /// Whether the link can't be expected to have carried the bytes in flight yet.
+    /// Whether the bytes in flight are probably still on their way, at the estimated speed.
     fn is_sending(&self, now: Instant) -> bool {
         let expected_s = self.in_flight_bytes as f64 / self.bytes_per_s;
         now.saturating_duration_since(self.admitted).as_secs_f64() < SENDING_SLACK * expected_s
@@ -87,14 +89,14 @@ impl StepCounter {
     }
 }
 
-/// The bytes of one upload in the window.
+/// One upload's reservation in the window. It is released when this is dropped.
 pub(super) struct Share<'a> {
     link: &'a Link,
     bytes: u64,
-    /// The bytes in flight when the upload began, with its own.
+    /// The bytes in flight when the upload began, including its own.
     among: u64,
     begun: Instant,
-    /// The permit of an upload beside the window. Such an upload has no bytes in the window.
+    /// The permit of an upload that bypasses the window. Such an upload reserves no bytes.
     beside: Option<SemaphorePermit<'a>>,
 }
 
@@ -107,8 +109,9 @@ impl Link {
         self.steps.clone()
     }
 
-    /// Socket buffers and proxies take many megabytes at once, and then the sender sees nothing
-    /// until the reply. So the time that the link needs for those bytes counts as progress, too.
+    /// Returns the counter of progress. Socket buffers and proxies accept many megabytes at once,
+    /// and then the sender sees nothing until the reply. So the time that the link needs for those
+    /// bytes counts as progress, too.
     pub(super) fn steps(&self) -> u64 {
         if self.state().is_sending(Instant::now()) {
             self.steps.step();
@@ -127,7 +130,7 @@ impl Link {
         }
     }
 
-    /// Waits until a small PUT has room in the window, or beside it.
+    /// Waits until a small PUT fits into the window, or may bypass it.
     pub(super) async fn admit_small(&self, bytes: u64) -> Share<'_> {
         tokio::select! {
             biased;
@@ -142,7 +145,8 @@ impl Link {
     fn try_admit(&self, bytes: u64) -> Option<Share<'_>> {
         let mut state = self.state();
         let among = state.in_flight_bytes + bytes;
-        // An upload that is larger than the window goes nearly alone.
+        // An upload that is larger than the window is admitted when almost nothing else is in
+        // flight.
         let fits = bytes < TINY_BYTES
             || state.in_flight_bytes < MEASURES_BYTES
             || among as f64 <= state.bytes_per_s * WINDOW_S;

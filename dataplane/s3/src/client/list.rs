@@ -18,7 +18,7 @@ use crate::{
     types::{Etag, ListPage, ListRequest, ListedObject},
 };
 
-/// A listing counts as endless after so many requests of one call.
+/// A listing counts as endless after this many requests in one call.
 pub(super) const PAGES_MAX: usize = 10_000;
 
 impl Bucket {
@@ -104,14 +104,16 @@ fn precedes(earlier: &str, later: &str) -> bool {
     earlier < later || earlier.split('/').lt(later.split('/'))
 }
 
-/// Markers don't count: a server with real folders may list one anywhere among its files.
+/// Whether a page's keys are sorted. Directory markers are ignored: a server with real folders may
+/// list a marker anywhere among its files.
 fn is_in_order(page: &ListPage) -> bool {
     let keys = page.objects.iter().map(|object| object.key.as_str());
     keys.filter(|key| !key.ends_with('/')).is_sorted_by(|a, b| a == b || precedes(a, b))
 }
 
-/// Some servers repeat the common prefix that `start_after` names. A shorter common prefix counts:
-/// it stands for keys after `start_after`.
+/// Whether the page has an entry after `start_after`. Some servers repeat the common prefix that
+/// `start_after` names, which doesn't count. A shorter common prefix does count, because it stands
+/// for keys after `start_after`.
 fn has_entry_after(page: &ListPage, start_after: Option<&str>) -> bool {
     let Some(start) = start_after else {
         return !page.objects.is_empty() || !page.prefixes.is_empty();

@@ -1,6 +1,18 @@
 //! [`Bucket`]: the S3 client of all planes. A value has one bucket and prefix, and is cheap to
 //! clone.
 //!
+//! A PUT takes this path:
+//!
+//! 1. `write.rs` builds the request, with a body from `body.rs`, headers from `headers.rs`, and a
+//!    signing time from `short_lived.rs`.
+//! 2. This file waits until the link has capacity (`link.rs`) and the rate limit allows a request
+//!    (`throttle.rs`).
+//! 3. The SDK's client (`connect.rs`) signs with keys from `credentials.rs`, and sends. `counts.rs`
+//!    counts the attempt.
+//! 4. `classify.rs` turns a failure into an error kind, which decides about a retry.
+//!
+//! `read.rs`, `list.rs` and `multipart.rs` build the other requests. These rules hold for all:
+//!
 //! * Retries: the SDK's own are off. Reads (GET up to its first byte, HEAD, LIST) are tried
 //!   `read_attempts` times, with a growing, random pause. A mutation that may have been done is
 //!   never sent again (I3, I7): only the owner of the key's state may retry, after it has looked at
@@ -62,9 +74,9 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Bucket {
     inner: Arc<Inner>,
-    /// The time with which this value signs a PUT, a COPY or a DELETE: see [`Bucket::until`].
+    /// The time with which this handle signs a PUT, a COPY or a DELETE: see [`Bucket::until`].
     signed_at: Option<SystemTime>,
-    /// The failures of this value's requests count as no errors: see [`Bucket::probing`].
+    /// Failed requests of this handle are not counted as errors: see [`Bucket::probing`].
     is_probing: bool,
     /// The form that a probe tries, in place of the one in [`Shared`].
     tried_form: Option<EtagForm>,
@@ -75,11 +87,12 @@ struct Inner {
     config: BucketConfig,
     prefix: String,
     permits: Arc<Semaphore>,
-    /// A large PUT, and each change of a multipart upload, takes one of these first.
+    /// A large PUT, and each change of a multipart upload, takes one of these permits before a
+    /// normal one.
     large_permits: Semaphore,
     sums: sums::Remembered,
     shared: Arc<Shared>,
-    /// The same bucket with permits of its own, for reads by callers that already hold one.
+    /// A handle with separate permits, for reads by callers that already hold a permit.
     beside: Option<Bucket>,
 }
 
@@ -94,7 +107,7 @@ struct Shared {
     etag_form: OnceLock<EtagForm>,
 }
 
-/// Requests in flight at most through `Inner::beside`.
+/// Limit of the requests in flight through `Inner::nested`.
 const BESIDE: usize = 8;
 
 impl std::fmt::Debug for Bucket {
@@ -131,7 +144,7 @@ impl Bucket {
         self.inner.shared.link.steps()
     }
 
-    /// The same bucket, for requests that are meant to be refused.
+    /// Returns a handle for the probe, whose requests are meant to be refused.
     pub(crate) fn probing(&self, form: EtagForm) -> Self {
         Self { is_probing: true, tried_form: Some(form), ..self.clone() }
     }
@@ -286,8 +299,8 @@ impl Bucket {
         result.map(|(reply, _)| reply)
     }
 
-    /// Sends a request, and repeats it as the head of this module says. Each attempt may take
-    /// `longer` than others.
+    /// Sends a request, with the retries that the head of this module describes. `longer` is added
+    /// to the timeout of each attempt.
     async fn send<T, E, F>(
         &self,
         op: Operation,
@@ -301,7 +314,7 @@ impl Bucket {
     {
         let (config, throttle) = (&self.inner.config, &self.inner.shared.throttle);
         use Operation::{AbortMultipart, CompleteMultipart, CreateMultipart, UploadPartCopy};
-        // Requests with a body have taken theirs before the link's window.
+        // Requests with a body have already taken their large permit, before the link's window.
         let _large = match op {
             CreateMultipart | UploadPartCopy | CompleteMultipart | AbortMultipart => {
                 self.large_permit().await
@@ -341,7 +354,7 @@ impl Bucket {
         }
     }
 
-    /// Adds what a person can do: the right that a refused request needs, and its resource.
+    /// Adds advice to an error's message, such as the permission that a refused request needs.
     fn explained(&self, mut error: S3Error) -> S3Error {
         if error.kind == ErrorKind::Denied {
             let (rights, bucket, prefix) = (error.op.rights(), self.name(), &self.inner.prefix);
@@ -376,7 +389,7 @@ fn percent_encode(text: &str, plain: &str) -> String {
 fn retry_pause(attempt: u32) -> Duration {
     let full = RETRY_PAUSE_MIN.saturating_mul(1 << attempt.min(10)).min(RETRY_PAUSE_MAX);
     let mut random = [0u8; 1];
-    // Without random bytes, the pause is only the same as that of other clients.
+    // If this fails, the pause only lacks its jitter.
     let _ = getrandom::fill(&mut random);
     full / 2 + full.mul_f64(f64::from(random[0]) / 510.0)
 }

@@ -23,7 +23,7 @@ use crate::{
 
 /// The slowest speed at which S3 may copy a part.
 const COPY_BYTES_PER_S: u64 = 4 << 20;
-/// S3 may need so long for each part when it completes an upload.
+/// The time that S3 may need for each part when it completes an upload.
 const COMPLETE_PER_PART: Duration = Duration::from_millis(100);
 
 impl Bucket {

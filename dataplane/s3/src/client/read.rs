@@ -200,7 +200,7 @@ impl Bucket {
         length: u64,
         take: &mut impl FnMut(usize, &[u8]),
     ) -> Result<(u64, Option<u32>), S3Error> {
-        // The checksums of objects of parts are in an object of their own.
+        // The checksums of a multipart object are in a separate object.
         let of_parts =
             etag.filter(|e| e.is_of_parts()).zip(size.filter(|n| *n > SUMMED_PART_BYTES));
         let start = range.as_ref().map_or(0, |r| r.start);
@@ -267,7 +267,7 @@ impl Bucket {
             Err(e) if (e.is_lasting() || e.is_transient()) && !e.message.contains("HTTP 416") => {
                 S3Error { op: refused.op, ..e }
             }
-            // The reason has passed, as with credentials that were renewed meanwhile.
+            // The cause is gone, for example because the credentials were renewed meanwhile.
             _ => S3Error { kind: ErrorKind::Server, ..refused },
         }
     }

@@ -28,7 +28,8 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-/// The connector. `None` if requests to the endpoint pass a proxy, which only the SDK's knows.
+/// Builds the connector. `None` if requests to the endpoint pass a proxy, which only the SDK's
+/// connector supports.
 pub(super) fn client(
     endpoint: &str,
     bundle: Vec<CertificateDer<'static>>,
@@ -91,7 +92,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self.usual.verify_server_cert(certificate, chain, name, ocsp, now) {
-            // The dates are checked before the mark of an authority, and have their own errors.
+            // An expired certificate doesn't get here: rustls checks the dates first, and has other
+            // errors for them.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.bundle.iter().any(|trusted| trusted[..] == certificate[..]) =>
             {

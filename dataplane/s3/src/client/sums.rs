@@ -1,4 +1,4 @@
-//! Checksums of objects that were uploaded in parts, in an object for each: `.ebb/sums/KEY` (I10).
+//! Checksums of multipart objects. Each such object has a companion object, `.ebb/sums/KEY` (I10).
 //!
 //! S3 takes an object's metadata when an upload begins, before all bytes are known. So the
 //! checksums of the parts are written after the upload is complete. They name the object's etag: if
@@ -153,7 +153,7 @@ impl Bucket {
         let read = async move || {
             let first = section * SECTION_BYTES;
             let range = first..first + SECTION_BYTES.min(1_000 + size / UNIT_BYTES * 6);
-            // Uses permits of its own: a caller that waits for this already holds one.
+            // Uses separate permits, because the caller that waits for this already holds one.
             let beside = self.inner.beside.as_ref().unwrap_or(self);
             let found = beside.get_bytes(&format!("{SUMS}{key}"), None, range).await;
             let text = match found {

@@ -11,9 +11,9 @@ use std::{
 /// The gap after the first SlowDown, and the longest one: five requests a second.
 const GAP_FIRST: Duration = Duration::from_millis(4);
 const GAP_MAX: Duration = Duration::from_millis(200);
-/// A shorter gap is no gap.
+/// A gap below this becomes zero, which ends the throttling.
 const GAP_MIN: Duration = Duration::from_millis(1);
-/// An answer that is no SlowDown shortens the gap to this share.
+/// Each reply other than SlowDown multiplies the gap by this.
 const SHORTER: f64 = 0.65;
 
 #[derive(Debug, Default)]
@@ -30,7 +30,8 @@ struct State {
     turn: Turn,
 }
 
-/// Says when a request began.
+/// Counts how often the gap has grown. Only a request that began in the current round can make it
+/// grow again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Turn(u64);
 

@@ -16,7 +16,7 @@ use s3s::{
     s3_error,
 };
 
-/// An extension of a request. It is called when the request has proved that it is signed.
+/// A callback in a request's extensions. It is called once the request's signature is verified.
 #[derive(Clone)]
 pub struct OnProof(pub Arc<dyn Fn() + Send + Sync>);
 

@@ -4,6 +4,7 @@
 //! <bucket>/objects/<0..f>/<sha-256 of the key>   one object each (format.rs)
 //! <bucket>/tmp/<n>                               bodies that are being received
 //! <bucket>/uploads/<id>/…                        multipart uploads (uploads.rs)
+//! ```
 //!
 //! With hashed names, 'a', 'a/' and 'a/b' can be three objects. A mutation takes its key's lock,
 //! checks its condition against the index, renames or unlinks the file, and syncs the folder. Only
@@ -227,7 +228,8 @@ impl BucketStore {
         if_none_match: Option<&ETagCondition>,
     ) -> S3Result<()> {
         if if_match.is_none() && if_none_match.is_none() {
-            // This is how a damaged object can be replaced or deleted.
+            // Without a condition nothing is checked, so that a damaged object can be replaced or
+            // deleted.
             return Ok(());
         }
         let current = self.current(key, place)?;

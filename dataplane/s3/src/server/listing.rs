@@ -114,7 +114,7 @@ pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) ->
             return found;
         }
         if found.entries.len() + found.groups.len() >= query.max {
-            // There are more keys. But a page of zero entries doesn't report that.
+            // There are more keys. A request for zero entries isn't told so.
             found.next = (query.max > 0).then_some(last);
             return found;
         }

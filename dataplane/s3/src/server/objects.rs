@@ -40,7 +40,7 @@ pub(super) fn strong(etag: &str) -> ETag {
     ETag::Strong(etag.to_owned())
 }
 
-/// The size as a signed number, as S3 uses it; no size is too large for that.
+/// Converts a size to the signed number that S3 uses. No real size is too large for it.
 pub(super) fn signed(size: u64) -> i64 {
     i64::try_from(size).unwrap_or(i64::MAX)
 }
@@ -75,7 +75,7 @@ pub(super) fn kept_headers(given: &HeaderMap) -> BTreeMap<String, String> {
     let kept = names.filter_map(|name| {
         let values = given.get_all(name).iter().filter_map(|value| value.to_str().ok());
         let parts = values.flat_map(|value| value.split(','));
-        // This is how the body was sent, not what it contains.
+        // `aws-chunked` says how the body was sent, not what it contains.
         let parts = parts.filter(|part| part.trim() != "aws-chunked");
         let value = parts.collect::<Vec<_>>().join(",");
         (!value.trim().is_empty()).then(|| (name.to_owned(), value.trim().to_owned()))
