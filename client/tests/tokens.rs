@@ -98,7 +98,8 @@ impl Team {
         match meta.call(&open, PATIENCE).await.expect("a reply") {
             Response::Session(Ok(SessionReply::Opened { session, pass, shards, .. })) => {
                 meta.set_shard_count(shards);
-                let pass = Credential::from(token).for_data(pass);
+                let (user, pass) = pass;
+                let pass = Credential::from(token).for_data(user, pass);
                 let renewed = Arc::new(Mutex::new(vec![session]));
                 tokio::spawn(renew(meta.clone(), Arc::downgrade(&renewed)));
                 Ok(Liar { meta, session, pass, renewed, sequence: AtomicU64::new(1) })

@@ -8,7 +8,7 @@ use ebb_store::OpenDevice;
 use std::io;
 
 /// Bytes to check at each end.
-const LOOKED_AT: u64 = 4 << 20;
+const CHECKED_BYTES: u64 = 4 << 20;
 const STEP: usize = 1 << 20;
 
 /// The first data that was found on a device that should be blank.
@@ -46,11 +46,11 @@ const SIGNATURES: &[(usize, &[u8], &str)] = &[
 ];
 
 /// The first byte that is not zero, in the first and last 4 MiB of a device of `bytes`.
-pub(crate) fn look(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<Option<NotBlank>> {
+pub(crate) fn find_data(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<Option<NotBlank>> {
     let block = ebb_store::BLOCK as u64;
     let end = bytes / block * block;
-    let head = LOOKED_AT.min(end);
-    let tail = end.saturating_sub(LOOKED_AT).max(head);
+    let head = CHECKED_BYTES.min(end);
+    let tail = end.saturating_sub(CHECKED_BYTES).max(head);
     let mut buf = vec![0u8; STEP];
     for (from, to) in [(0, head), (tail, end)] {
         let mut at = from;
@@ -70,7 +70,7 @@ pub(crate) fn look(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<Option
 /// Erases the store in the first `bytes` of a device, so that the device counts as blank. The store
 /// has written nothing beyond them.
 pub(crate) fn make(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<()> {
-    let zeros = vec![0u8; LOOKED_AT.min(bytes) as usize];
+    let zeros = vec![0u8; CHECKED_BYTES.min(bytes) as usize];
     device.write_at(bytes - zeros.len() as u64, &zeros)?;
     device.write_at(0, &zeros)?;
     device.sync()

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 /// Cores of a node at most.
 pub const CORES_MAX: u16 = 256;
-/// The least RAM for the indexes of a node.
+/// The minimum RAM for the indexes of a node.
 pub const INDEX_BYTES_MIN: u64 = 16 << 20;
-/// The least buffer memory of a core: one buffer per size and pool, and some to work with.
+/// The minimum buffer memory of a core: one buffer per size and pool, and some to work with.
 pub const ARENA_BYTES_MIN: u64 = 48 << 20;
 
 /// Memory for upload bodies, shared by all cores of a node.

@@ -23,9 +23,9 @@ use std::time::{Duration, Instant};
 /// How many bytes at once are copied through an aligned buffer.
 const COPY_BYTES: usize = 1 << 20;
 /// How long to wait for a device file that another process has locked.
-const LOCK_PATIENCE: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long [`check`] waits for that lock: enough for a process that has just ended.
-const LOOK_PATIENCE: Duration = Duration::from_secs(2);
+const CHECK_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 /// How many bytes of a new device file's data area have zeros before it serves.
 const READY_BYTES: u64 = 64 << 20;
@@ -137,7 +137,7 @@ impl DirectoryLock {
             match file.try_lock() {
                 Ok(()) => return Ok(Self { _dir: file }),
                 Err(TryLockError::Error(source)) => return Err(fail(source)),
-                Err(TryLockError::WouldBlock) if waited < LOCK_PATIENCE => {
+                Err(TryLockError::WouldBlock) if waited < LOCK_TIMEOUT => {
                     std::thread::sleep(LOCK_PAUSE);
                     waited += LOCK_PAUSE;
                 }
@@ -151,11 +151,11 @@ impl DirectoryLock {
 
 /// Opens a device file. The lock of a killed process lasts a little longer than the process,
 /// because the kernel closes its ring in the background.
-fn open_device(path: &Path, patience: Duration) -> Result<DeviceFile, FileError> {
+fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> {
     let mut waited = Duration::ZERO;
     loop {
         match DeviceFile::open(path, OpenMode::Existing) {
-            Err(FileError::Locked { .. } | FileError::Busy { .. }) if waited < patience => {
+            Err(FileError::Locked { .. } | FileError::Busy { .. }) if waited < timeout => {
                 if waited.is_zero() {
                     tracing::info!(path = %path.display(), "in use; waiting for the other process");
                 }
@@ -170,7 +170,7 @@ fn open_device(path: &Path, patience: Duration) -> Result<DeviceFile, FileError>
 /// Compares every block of an unused device file with its checksum, without changing anything.
 /// Returns the same errors as opening the device file.
 pub fn check(path: &Path) -> Result<ebb_store::Report, DeviceFileError> {
-    let file = open_device(path, LOOK_PATIENCE)?;
+    let file = open_device(path, CHECK_LOCK_TIMEOUT)?;
     ebb_store::verify(&mut BlockingDevice(&file))
         .map_err(|source| DeviceFileError::Open { path: path.to_owned(), source })
 }
@@ -325,7 +325,7 @@ impl Unopened {
             .try_exists()
             .map_err(|source| DeviceFileError::Directory { dir: dir.to_owned(), source })?;
         if there {
-            let file = open_device(&path, LOCK_PATIENCE)?;
+            let file = open_device(&path, LOCK_TIMEOUT)?;
             let found = identify(&mut BlockingDevice(&file))
                 .map_err(|source| DeviceFileError::Open { path, source })?;
             return Self::existing(file, found, core, cluster);
@@ -357,7 +357,7 @@ impl Unopened {
         core: u16,
         cluster: ClusterId,
     ) -> Result<Self, DeviceFileError> {
-        let file = open_device(path, LOCK_PATIENCE)?;
+        let file = open_device(path, LOCK_TIMEOUT)?;
         let path = path.to_owned();
         if !file.is_block() {
             return Err(DeviceFileError::NotABlockDevice { path });
@@ -373,7 +373,7 @@ impl Unopened {
         }
         let geometry = Geometry::for_device(bytes.min(DEVICE_BYTES_MAX))
             .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
-        match blank::look(&mut BlockingDevice(&file), bytes) {
+        match blank::find_data(&mut BlockingDevice(&file), bytes) {
             Ok(None) => Ok(Self::Blank(file, geometry)),
             Ok(Some(found)) => Err(DeviceFileError::NotBlank { path, found }),
             Err(source) => {
@@ -504,7 +504,7 @@ impl Unopened {
                     .and_then(|()| std::fs::File::open(&dir))
                     .and_then(|d| d.sync_all());
                 renamed.map_err(|source| DeviceFileError::Directory { dir, source })?;
-                recover(open_device(&path, LOCK_PATIENCE)?)?
+                recover(open_device(&path, LOCK_TIMEOUT)?)?
             }
         };
         // A new file, or one whose filling with zeros was interrupted.

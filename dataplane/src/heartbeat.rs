@@ -6,7 +6,7 @@
 
 use crate::clock;
 use crate::core::Report;
-use crate::mover::{Mailboxes, Trouble};
+use crate::mover::{LastS3Error, Mailboxes};
 use crate::reactor_glue::Mail;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::replica::{WISHES_MAX, Wishes};
@@ -23,15 +23,15 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// The time between two heartbeats.
-const BEAT: Duration = Duration::from_millis(500);
-/// The least pause between two heartbeats.
-const BEAT_MIN: Duration = Duration::from_millis(10);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum pause between two heartbeats.
+const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The timeout of a heartbeat; after it a new one is sent, with a new time.
-const PATIENCE: Duration = Duration::from_secs(1);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of one attempt to register.
-const REGISTER_PATIENCE: Duration = Duration::from_secs(5);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A leaving node stops when no leader has answered for so long: the cluster is stopping, too.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two requests of a leaving node to be removed.
 const LEAVE_PAUSE: Duration = Duration::from_millis(100);
 
@@ -91,16 +91,18 @@ pub(crate) async fn register(
         boot: who.boot,
     });
     loop {
-        match meta.call(&request, REGISTER_PATIENCE).await {
+        match meta.call(&request, REGISTER_TIMEOUT).await {
             Ok(Response::Node(Ok(NodeReply::Registered { node, map, bucket_config }))) => {
                 if map.pgs.is_empty() {
                     tracing::info!("the cluster has no placement groups yet; trying again");
-                    tokio::time::sleep(BEAT).await;
+                    tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                     continue;
                 }
                 return Ok(Registered { node, map, bucket_config });
             }
-            Ok(Response::Node(Err(FsError::Again { .. }))) => tokio::time::sleep(BEAT).await,
+            Ok(Response::Node(Err(FsError::Again { .. }))) => {
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await
+            }
             Ok(Response::Node(Err(FsError::NotPermitted(why)))) if who.known_as.is_some() => {
                 return Err(HeartbeatError::Removed { why, may_be_needed: true });
             }
@@ -115,7 +117,7 @@ pub(crate) async fn register(
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot register; trying again");
-                tokio::time::sleep(BEAT).await;
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             }
         }
     }
@@ -127,7 +129,7 @@ pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, 
     if seconds == 0 {
         return;
     }
-    let ask = async |call| match meta.call(&Request::Admin(call), LEAVE_PATIENCE).await {
+    let ask = async |call| match meta.call(&Request::Admin(call), LEAVE_TIMEOUT).await {
         Ok(Response::Admin(reply)) => Some(reply.ok()),
         _ => None,
     };
@@ -164,7 +166,7 @@ pub(crate) struct Heartbeat {
     /// The end of the last lease, for `/readyz`.
     pub(crate) lease_until_ms: Arc<AtomicU64>,
     pub(crate) refresh: Arc<Notify>,
-    pub(crate) trouble: Arc<Trouble>,
+    pub(crate) s3_error: Arc<LastS3Error>,
     pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_s3::Bucket>>,
 }
 
@@ -176,7 +178,7 @@ impl Heartbeat {
             let known = self.map.version;
             let sent_ms = clock::now_ms();
             let request = Request::Node(self.beat());
-            match self.meta.call(&request, PATIENCE).await {
+            match self.meta.call(&request, HEARTBEAT_TIMEOUT).await {
                 Ok(Response::Node(Ok(NodeReply::Lease { lease_ms, map, stop, sessions }))) => {
                     if stop {
                         return HeartbeatError::Superseded;
@@ -211,12 +213,16 @@ impl Heartbeat {
                 Err(error) => tracing::warn!(%error, "no answer to a heartbeat"),
             }
             // A core that saw a newer map asks for a heartbeat now; this pause limits their rate.
-            tokio::time::sleep(BEAT_MIN).await;
+            tokio::time::sleep(HEARTBEAT_INTERVAL_MIN).await;
             // The cluster waits until a leaving node has acked the map without it, so that node
             // does not pause. If all nodes did this, there would be too many heartbeats.
             let leaves = self.map.node(self.node).is_some_and(|n| n.state.drains());
             if !leaves || self.map.version == known {
-                let _ = tokio::time::timeout(BEAT - BEAT_MIN, self.refresh.notified()).await;
+                let _ = tokio::time::timeout(
+                    HEARTBEAT_INTERVAL - HEARTBEAT_INTERVAL_MIN,
+                    self.refresh.notified(),
+                )
+                .await;
             }
         }
     }
@@ -225,18 +231,18 @@ impl Heartbeat {
         let mut groups = BTreeSet::<PgId>::new();
         let mut stats = Vec::with_capacity(self.reports.len());
         let mut version: Option<MapVersion> = None;
-        let mut wishes = Wishes::default();
+        let mut membership_requests = Wishes::default();
         for report in &self.reports {
             let r = report.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             stats.push(r.stats);
             groups.extend(&r.dirty_groups);
-            wishes.in_sync.extend(&r.wishes.in_sync);
-            wishes.unreachable.extend(&r.wishes.unreachable);
-            wishes.new_leads.extend(&r.wishes.new_leads);
+            membership_requests.in_sync.extend(&r.requests.in_sync);
+            membership_requests.unreachable.extend(&r.requests.unreachable);
+            membership_requests.new_leads.extend(&r.requests.new_leads);
             version = Some(version.map_or(r.map_version, |v| v.min(r.map_version)));
         }
-        wishes.in_sync.truncate(WISHES_MAX);
-        wishes.unreachable.truncate(WISHES_MAX);
+        membership_requests.in_sync.truncate(WISHES_MAX);
+        membership_requests.unreachable.truncate(WISHES_MAX);
         let bucket = self.bucket.borrow();
         NodeCall::Heartbeat {
             node: self.node,
@@ -244,8 +250,8 @@ impl Heartbeat {
             map_version: version.unwrap_or_default(),
             stats,
             dirty_groups: groups.into_iter().collect(),
-            wishes,
-            s3_error: self.trouble.last(),
+            wishes: membership_requests,
+            s3_error: self.s3_error.last(),
             s3_requests: bucket.as_ref().map(ebb_s3::Bucket::requests).unwrap_or_default(),
             s3_failing: bucket.as_ref().is_some_and(ebb_s3::Bucket::is_failing),
             upload_steps: bucket.as_ref().map_or(0, ebb_s3::Bucket::upload_steps),

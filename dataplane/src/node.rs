@@ -13,7 +13,7 @@ use crate::heartbeat::{self, Heartbeat, HeartbeatError, Registration};
 use crate::mover;
 use crate::reactor_glue::{Caller, CoreError, CoreSetup, Glue, Mail};
 use crate::resolve;
-use crate::watched::WatchedNode;
+use crate::watched::NodeMetrics;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{CoreId, CoreRef, Medium, NodeId};
 use ebb_metrics::Monitor;
@@ -239,16 +239,16 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     }
     let senders = cores.iter().map(|c| c.mail.clone()).collect();
     let _ = mailboxes.set(senders);
-    let trouble = Arc::new(mover::Trouble::default());
+    let s3_error = Arc::new(mover::LastS3Error::default());
     let moving =
-        mover::run(job_queue, bucket_rx.clone(), Arc::clone(&mailboxes), Arc::clone(&trouble));
+        mover::run(job_queue, bucket_rx.clone(), Arc::clone(&mailboxes), Arc::clone(&s3_error));
     let mover = tokio::spawn(moving);
     let resolver = tokio::spawn(resolve::run(resolve_queue, Arc::clone(&mailboxes)));
     let bucket = Bucket::connect(bucket_config).await;
     let _ = bucket_tx.send(Some(bucket.clone()));
     let probe = tokio::spawn(mover::find_etag_form(bucket, node));
     let lease_until_ms = Arc::default();
-    monitor.watch(WatchedNode {
+    monitor.watch(NodeMetrics {
         node,
         leader: meta.shard(0),
         reports: reports.clone(),
@@ -265,7 +265,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         reports,
         mailboxes: Arc::clone(&mailboxes),
         refresh,
-        trouble,
+        s3_error,
         bucket: bucket_rx,
     };
     let beat = tokio::spawn(beat.run());

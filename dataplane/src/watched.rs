@@ -8,7 +8,7 @@ use ebb_rpc::LeaderClient;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-pub(crate) struct WatchedNode {
+pub(crate) struct NodeMetrics {
     pub(crate) node: NodeId,
     pub(crate) leader: LeaderClient,
     pub(crate) reports: Vec<Arc<Mutex<Report>>>,
@@ -16,19 +16,19 @@ pub(crate) struct WatchedNode {
     pub(crate) lease_until_ms: Arc<AtomicU64>,
 }
 
-impl WatchedNode {
+impl NodeMetrics {
     fn has_lease(&self) -> bool {
         clock::now_ms() < self.lease_until_ms.load(Ordering::Relaxed)
     }
 }
 
-impl Watched for WatchedNode {
-    fn write(&self, sheet: &mut Sheet) {
-        sheet
+impl Watched for NodeMetrics {
+    fn write(&self, metrics: &mut Sheet) {
+        metrics
             .gauge("ebb_lease_held", "1 while the node has a lease, which it needs to serve.")
             .by("node", [(self.node, self.has_lease())]);
         let reports = self.reports.iter().map(|r| r.lock().unwrap_or_else(PoisonError::into_inner));
-        ebb_metrics::cores(sheet, &reports.map(|report| report.stats).collect::<Vec<_>>());
+        ebb_metrics::cores(metrics, &reports.map(|report| report.stats).collect::<Vec<_>>());
     }
 
     /// Only the leader knows which groups the node should have, and how far their copies are.

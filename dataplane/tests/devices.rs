@@ -184,7 +184,7 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_bit_in_any_superblock_is_served_by_the_others_and_mended() {
+async fn a_flipped_bit_in_any_superblock_is_served_by_the_others_and_repaired() {
     let world = World::new(FILE_BYTES, 1).await;
     let path = world.config.dir.join("shard-0.ebb");
     world.start().await.shutdown().await;

@@ -1,4 +1,4 @@
-//! Seal, upload, commit, abort, cut: how generations reach S3 (PROTOCOL §3–4, §9). And damaged
+//! Seal, upload, commit, abort, truncate: how generations reach S3 (PROTOCOL §3–4, §9). And damaged
 //! blocks (I10).
 
 use crate::common::client::*;
@@ -112,7 +112,7 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
             ControlReply::Done
         );
     }
-    file.view = FileView {
+    file.layout = FileView {
         version: ViewVersion(2),
         content: ContentId(2),
         lineage: Lineage(0),
@@ -166,7 +166,7 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     let file = File::backed(1, "big", old.as_str(), size as u64);
     assert_eq!(client.present(&file).await, Status::Ok);
     let mut model = base;
-    // Dirty data in the second and in the last run.
+    // Dirty data in the second and in the last stripe.
     for (at, len) in [(RUN_BYTES as usize + 5_000_123, 100_000usize), (size - 50_000, 50_000)] {
         let data = pattern(at as u64, len);
         client.write(&file, (at / CHUNK) as u32, (at % CHUNK) as u32, &data).await;
@@ -174,7 +174,7 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     }
     seal(&meta, &file).await;
     let upload = world.bucket.create_multipart("big", &Default::default()).await.expect("create");
-    // The metadata leader has S3 copy clean runs.
+    // The metadata leader has S3 copy clean stripes.
     let first = Some(0..RUN_BYTES);
     let copy = world.bucket.upload_part_copy("big", &upload, 1, "big", Some(&old), first).await;
     let part = |run: u32, length: u32| {
@@ -233,7 +233,7 @@ async fn an_aborted_flush_keeps_the_dirt_and_a_lost_reply_is_ambiguous() {
     assert_eq!(
         client.write_status(&file, 0, 0, b"x").await,
         Status::StaleGeneration,
-        "the floor stays"
+        "the minimum generation stays"
     );
     file.generation = Generation(2);
     assert_eq!(client.present(&file).await, Status::Ok);
@@ -264,7 +264,7 @@ async fn an_aborted_flush_keeps_the_dirt_and_a_lost_reply_is_ambiguous() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cut_is_journaled_before_the_view_serves_and_survives() {
+async fn a_truncate_is_journaled_before_the_layout_serves_and_survives() {
     let world = World::new(128 * MIB, 1).await;
     let body = pattern(1, 100_000);
     let none = ebb_s3::Condition::None;
@@ -280,9 +280,9 @@ async fn a_cut_is_journaled_before_the_view_serves_and_survives() {
     // Truncates to 60,001 bytes and then writes far behind that, which leaves a hole.
     let old = file.clone();
     file.generation = Generation(2);
-    file.view.version = ViewVersion(2);
-    file.view.cuts = vec![Cut { generation: Generation(1), at: 60_001 }];
-    if let Some(b) = file.view.backing.as_mut() {
+    file.layout.version = ViewVersion(2);
+    file.layout.cuts = vec![Cut { generation: Generation(1), at: 60_001 }];
+    if let Some(b) = file.layout.backing.as_mut() {
         b.limit = 60_001;
     }
     let apply = Control::ApplyViews(vec![file.meta_grant()]);
@@ -302,7 +302,8 @@ async fn a_cut_is_journaled_before_the_view_serves_and_survives() {
     let node = world.start().await;
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 6).await;
-    // The journal has the cut's floor and view, so a delayed older grant is refused.
+    // The journal has the truncate's minimum generation and layout, so a delayed older grant is
+    // refused.
     assert_eq!(client.present(&old).await, Status::StaleView);
     assert_eq!(client.present(&file).await, Status::Ok);
     assert!(client.read(&file, 0, 0, 130_000).await == model);
@@ -497,7 +498,7 @@ async fn a_fence_waits_for_the_map_it_speaks_of() {
     let client = Client::new(&world, node.port(), 5).await;
     let meta = MetaPeer::new(&world, node.port()).await;
     let file = File::new(1);
-    // Before that, the group of the second run has no members.
+    // Before that, the group of the second stripe has no members.
     let far = PgId::of_chunk(file.inode, ChunkIndex(4), PGS);
     let near = PgId::of_chunk(file.inode, ChunkIndex(0), PGS);
     assert_ne!(near, far, "the inode number must be chosen so");
@@ -528,7 +529,7 @@ async fn a_fence_waits_for_the_map_it_speaks_of() {
     });
     world.change_map(|map| map.pgs[usize::from(far.0)].members.clone_from(&me)).await;
     assert!(matches!(sealing.await.expect("no panic"), ControlReply::Sealed(_)));
-    // The core leads another group now, so it knows no view any more.
+    // The core leads another group now, so it knows no layout any more.
     assert_eq!(client.write_status(&file, 4, 0, b"late").await, Status::NeedGrant);
     assert_eq!(client.present(&file).await, Status::Ok);
     assert_eq!(client.write_status(&file, 4, 0, b"late").await, Status::StaleGeneration);
@@ -562,14 +563,14 @@ async fn flushed_bytes_are_served_before_the_result_arrives_though_groups_come()
         let key = format!("f{inode}");
         let tag = world.bucket.put(&key, other.clone(), &Default::default(), &none).await;
         let mut after = File::backed(inode, &key, tag.expect("PUT").as_str(), 50_000);
-        after.view.version = ViewVersion(2);
-        after.view.content = ContentId(2);
-        after.view.clean_generation = Generation(1);
-        after.view.lineage = Lineage(u64::from(inode == outside));
+        after.layout.version = ViewVersion(2);
+        after.layout.content = ContentId(2);
+        after.layout.clean_generation = Generation(1);
+        after.layout.lineage = Lineage(u64::from(inode == outside));
         files.push(after);
     }
     // The first file's group does not change, but the core gets another group. The group of the
-    // last file is led anew.
+    // last file gets a new primary term.
     world
         .change_map(|map| {
             let since = map.version;
@@ -592,9 +593,10 @@ async fn flushed_bytes_are_served_before_the_result_arrives_though_groups_come()
     node.shutdown().await;
 }
 
-/// R96. A seal leaves a floor in each group that the file may reach, also if it has no data there.
+/// R96. A seal leaves a minimum generation in each group that the file may reach, also if it has no
+/// data there.
 #[tokio::test(flavor = "multi_thread")]
-async fn floors_of_files_without_data_are_forgotten_only_under_new_leads() {
+async fn empty_scopes_are_forgotten_only_in_new_primary_terms() {
     let world = World::new(64 * MIB, 1).await;
     let node = world.start().await;
     world.beats(2).await;
@@ -605,8 +607,8 @@ async fn floors_of_files_without_data_are_forgotten_only_under_new_leads() {
         assert_eq!(client.present(file).await, Status::Ok);
     }
     client.write(&dirty, 0, 0, b"not in S3").await;
-    let wishes = || world.meta().wishes[&NODE].new_leads.clone();
-    assert_eq!(wishes(), []);
+    let membership_requests = || world.meta().membership_requests[&NODE].new_leads.clone();
+    assert_eq!(membership_requests(), []);
     for first in (2..10_000 / u64::from(PGS)).step_by(100) {
         let inodes = (first..first + 100).map(InodeId);
         let (generation, alloc_limit) = (old.generation, old.alloc_limit);
@@ -616,7 +618,10 @@ async fn floors_of_files_without_data_are_forgotten_only_under_new_leads() {
         meta.control(Control::FlushAborted(MapVersion(1), aborts)).await;
     }
     let me = CoreRef { node: NODE, core: CoreId(0) };
-    eventually("the core asks for new leads", || wishes() == [(me, MapVersion(1))]).await;
+    eventually("the core asks for new primary terms", || {
+        membership_requests() == [(me, MapVersion(1))]
+    })
+    .await;
 
     // One group keeps its lead, so an old grant still passes there.
     let kept = usize::from(PgId::of(old.inode, RunIndex(0), PGS).0);
@@ -629,7 +634,7 @@ async fn floors_of_files_without_data_are_forgotten_only_under_new_leads() {
         }
     };
     world.change_map(|map| begin_leads(map, Some(kept))).await;
-    eventually("the core asks again", || wishes() == [(me, MapVersion(2))]).await;
+    eventually("the core asks again", || membership_requests() == [(me, MapVersion(2))]).await;
     (client.map_version, client.epoch) = (MapVersion(2), PgEpoch(2));
     assert_eq!(client.present(&old).await, Status::Ok);
     assert_eq!(client.write_status(&old, 0, 0, b"late").await, Status::StaleGeneration);
@@ -641,9 +646,9 @@ async fn floors_of_files_without_data_are_forgotten_only_under_new_leads() {
         assert_eq!(client.present(file).await, Status::Ok);
     }
     assert_eq!(client.write_status(&old, 0, 0, b"late").await, Status::StaleEpoch);
-    // Journaled after the record that forgets the floors.
+    // Journaled after the record that forgets the minimum generations.
     client.write(&dirty, 0, 9, b" yet").await;
     assert_eq!(client.read(&dirty, 0, 0, 13).await, b"not in S3 yet");
     world.beats(3).await;
-    assert_eq!(wishes(), []);
+    assert_eq!(membership_requests(), []);
 }

@@ -121,7 +121,11 @@ impl Writer {
 }
 
 /// Cuts the power so often. Returns the acked writes and the disk's counters, or the loss.
-async fn power_cuts(cuts: u32, seed: u64, lies: bool) -> Option<Result<(u64, Counts), String>> {
+async fn power_cuts(
+    power_losses: u32,
+    seed: u64,
+    lies: bool,
+) -> Option<Result<(u64, Counts), String>> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let world = World::new(FILE_BYTES, 1).await;
     // Makes the device file on the machine's disk, and then moves it.
@@ -134,7 +138,7 @@ async fn power_cuts(cuts: u32, seed: u64, lies: bool) -> Option<Result<(u64, Cou
 
     let mut writers: Vec<Writer> = (0..WRITERS).map(|n| Writer::new(n, seed)).collect();
     let acked = Arc::new(AtomicU64::new(0));
-    for _ in 0..cuts {
+    for _ in 0..power_losses {
         let node = world.spawn().await;
         let mut load = Vec::new();
         for mut writer in writers.drain(..) {
@@ -181,9 +185,9 @@ async fn power_cuts(cuts: u32, seed: u64, lies: bool) -> Option<Result<(u64, Cou
 async fn acked_writes_survive_power_cuts_of_a_real_node() {
     let seed =
         std::env::var("EBB_SEED").map_or_else(|_| rand::random(), |s| s.parse().expect("a seed"));
-    let cuts = std::env::var("EBB_POWER_CUTS").map_or(8, |n| n.parse().expect("a number"));
+    let power_losses = std::env::var("EBB_POWER_CUTS").map_or(8, |n| n.parse().expect("a number"));
     println!("EBB_SEED={seed}");
-    let Some(outcome) = power_cuts(cuts, seed, false).await else { return };
+    let Some(outcome) = power_cuts(power_losses, seed, false).await else { return };
     let (acked, counts) = outcome.unwrap_or_else(|lost| panic!("{lost}"));
     println!("{acked} acked writes, {counts:?}");
 }

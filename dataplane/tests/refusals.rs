@@ -48,16 +48,16 @@ async fn forged_and_stale_grants_are_refused_and_counted() {
     assert_eq!(client.write_status(&small, 0, 1, &[1; 4096]).await, Status::NeedGrant);
 
     // The context names another client's session.
-    let stranger = Client { session: SessionId(99), ..client.clone() };
-    assert_eq!(stranger.write_status(&small, 0, 0, b"x").await, Status::Forbidden);
+    let other_session = Client { session: SessionId(99), ..client.clone() };
+    assert_eq!(other_session.write_status(&small, 0, 0, b"x").await, Status::Forbidden);
 
-    // An older view, an older generation, and a generation that was not presented yet.
+    // An older layout, an older generation, and a generation that was not presented yet.
     let mut newer = File { inode: InodeId(3), ..file.clone() };
-    newer.view.version = ViewVersion(5);
+    newer.layout.version = ViewVersion(5);
     newer.generation = Generation(4);
     assert_eq!(client.present(&newer).await, Status::Ok);
     let mut older = newer.clone();
-    older.view.version = ViewVersion(4);
+    older.layout.version = ViewVersion(4);
     assert_eq!(client.present(&older).await, Status::StaleView);
     assert_eq!(client.read_status(&older, 0, 0, 10).await, Status::StaleView);
     let behind = File { generation: Generation(3), ..newer.clone() };
@@ -65,7 +65,7 @@ async fn forged_and_stale_grants_are_refused_and_counted() {
     let ahead = File { generation: Generation(5), ..newer.clone() };
     assert_eq!(client.write_status(&ahead, 0, 0, b"x").await, Status::NeedGrant);
     let mut content = newer.clone();
-    content.view.content = ContentId(77);
+    content.layout.content = ContentId(77);
     assert_eq!(client.read_status(&content, 0, 0, 10).await, Status::StaleView);
     // The generation is sealed.
     let seal = |generation| {
@@ -348,7 +348,7 @@ async fn a_group_that_comes_back_before_its_release_takes_writes() {
 
 /// R24: after a node returns, its data of groups that moved to others is in S3 or was given up.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_that_got_a_stand_in_is_dropped_dirty_or_not_but_never_where_it_is_held() {
+async fn a_replaced_group_is_dropped_dirty_or_not_but_never_where_it_is_held() {
     let world = World::new(64 * MIB, 1).await;
     let node = world.start().await;
     let meta = MetaPeer::new(&world, node.port()).await;

@@ -57,8 +57,9 @@ async fn an_acked_write_is_on_the_backups_device_after_both_are_killed() {
     members(&world, &[one], &[two], false).await;
     let groups = usize::from(PGS);
     eventually("the primary asks to make the member in-sync", || {
-        let wishes = world.meta().wishes.get(&one).cloned().unwrap_or_default();
-        wishes.in_sync.iter().filter(|w| w.member == core(two)).count() == groups
+        let membership_requests =
+            world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
+        membership_requests.in_sync.iter().filter(|w| w.member == core(two)).count() == groups
     })
     .await;
     members(&world, &[one, two], &[], false).await;
@@ -121,8 +122,9 @@ async fn without_its_backup_a_primary_acks_nothing_until_the_backup_is_dropped()
         tokio::spawn(async move { before.write_status(&file, 0, 8192, b"on one").await })
     };
     eventually("the primary asks to drop the member", || {
-        let wishes = world.meta().wishes.get(&one).cloned().unwrap_or_default();
-        wishes.unreachable.iter().any(|w| w.member == core(two))
+        let membership_requests =
+            world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
+        membership_requests.unreachable.iter().any(|w| w.member == core(two))
     })
     .await;
     assert!(!late.is_finished(), "nothing was answered meanwhile");
@@ -160,8 +162,9 @@ async fn a_silent_backup_is_given_up_and_not_waited_for_when_it_is_added_again()
         tokio::spawn(async move { before.write_status(&file, 0, 8192, b"on one").await })
     };
     let given_up = || {
-        let wishes = world.meta().wishes.get(&one).cloned().unwrap_or_default();
-        wishes.unreachable.iter().any(|w| w.member == core(two))
+        let membership_requests =
+            world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
+        membership_requests.unreachable.iter().any(|w| w.member == core(two))
     };
     eventually("the primary asks to drop the member", given_up).await;
     // The primary also asks this while it tries to connect, in every heartbeat.
@@ -192,8 +195,10 @@ async fn a_silent_backup_is_given_up_and_not_waited_for_when_it_is_added_again()
     world.meta().behind.remove(&two);
     second.signal(nix::sys::signal::Signal::SIGCONT);
     eventually("the member gets a copy and may become in-sync", || {
-        let wishes = world.meta().wishes.get(&one).cloned().unwrap_or_default();
-        wishes.in_sync.iter().filter(|w| w.member == core(two)).count() == usize::from(PGS)
+        let membership_requests =
+            world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
+        membership_requests.in_sync.iter().filter(|w| w.member == core(two)).count()
+            == usize::from(PGS)
     })
     .await;
     first.shutdown().await;
@@ -203,7 +208,7 @@ async fn a_silent_backup_is_given_up_and_not_waited_for_when_it_is_added_again()
 /// stops its writes. The yield stops its reads, which could show data that the new primary has
 /// overwritten.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_that_yielded_shows_nothing_that_its_successor_may_have_overwritten() {
+async fn a_primary_that_yielded_shows_nothing_that_the_next_may_have_overwritten() {
     let world = World::new(64 * MIB, 1).await;
     world.meta().many = true;
     let first = world.start().await;
@@ -255,11 +260,12 @@ async fn a_primary_that_yielded_shows_nothing_that_its_successor_may_have_overwr
     first.shutdown().await;
 }
 
-/// A cut is journaled in the groups that the core leads at that time. In a group that it takes over
-/// later, the cut must be journaled before anything is served. Otherwise the cut data is back.
-/// Found by the simulation (seed 11, with an earlier version of the journal's driver).
+/// A truncate is journaled in the groups that the core leads at that time. In a group that it takes
+/// over later, the truncate must be journaled before anything is served. Otherwise the truncated
+/// data is back. Found by the simulation (seed 11, with an earlier version of the journal's
+/// driver).
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cut_reaches_the_groups_that_are_taken_over_after_it_was_presented() {
+async fn a_truncate_reaches_the_groups_that_are_taken_over_after_it_was_presented() {
     let world = World::new(64 * MIB, 1).await;
     world.meta().many = true;
     let first = world.spawn().await;
@@ -292,8 +298,8 @@ async fn a_cut_reaches_the_groups_that_are_taken_over_after_it_was_presented() {
             }
         })
         .await;
-    file.view.version = ViewVersion(2);
-    file.view.cuts = vec![Cut { generation: Generation(1), at: 0 }];
+    file.layout.version = ViewVersion(2);
+    file.layout.cuts = vec![Cut { generation: Generation(1), at: 0 }];
     file.generation = Generation(2);
     file.least_map = world.meta().map.version;
     let after = client(&world, second.port(), 12).await;
@@ -303,7 +309,7 @@ async fn a_cut_reaches_the_groups_that_are_taken_over_after_it_was_presented() {
     let after = client(&world, second.port(), 12).await;
     file.least_map = after.map_version;
     assert_eq!(after.present(&file).await, Status::Ok);
-    assert!(after.read(&file, 0, 0, 8192).await == [0; 8192], "it was cut away");
+    assert!(after.read(&file, 0, 0, 8192).await == [0; 8192], "it was truncated");
 }
 
 /// A member gets the order to drop a group before it knows that it is not a member any more. It
@@ -365,8 +371,9 @@ async fn a_full_backup_is_asked_to_be_dropped_unless_it_is_needed() {
     };
     assert_eq!(refused, Status::NoSpace, "after {written} MiB");
     let given_up = || {
-        let wishes = world.meta().wishes.get(&one).cloned().unwrap_or_default();
-        wishes.unreachable.iter().any(|w| w.member == core(two))
+        let membership_requests =
+            world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
+        membership_requests.unreachable.iter().any(|w| w.member == core(two))
     };
     // The group takes no new writes, and refuses them immediately.
     let next = |n: u32| before.write_status(&file, written / 4, (n % 4) << 20, b"next");

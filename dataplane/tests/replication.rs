@@ -41,7 +41,7 @@ fn acked_writes_survive_the_loss_of_all_members_but_one() {
     assert!(!is_long_form() || all.everything_happened(), "some kind of fault never happened");
 }
 
-/// A failure that its seed doesn't replay can't be mended. The tables of a core have a fixed seed,
+/// A failure that its seed doesn't replay can't be fixed. The tables of a core have a fixed seed,
 /// so their order is the same in each process. In seed 297 a map ends two streams of one primary at
 /// once.
 #[test]
@@ -103,10 +103,10 @@ fn acked_writes_survive_where_two_copies_are_required() {
 }
 
 #[test]
-fn a_group_taken_over_while_a_cut_is_journaled_hears_of_the_cut() {
+fn a_group_taken_over_while_a_truncate_is_journaled_gets_the_truncate() {
     seeds(20).for_each(|seed| {
         println!("seed {seed}");
-        World::new(seed).a_group_is_taken_over_while_a_cut_is_journaled();
+        World::new(seed).a_group_is_taken_over_while_a_truncate_is_journaled();
     });
 }
 
@@ -119,15 +119,15 @@ fn a_member_that_joins_while_a_first_write_is_journaled_gets_its_data() {
 }
 
 #[test]
-fn a_write_that_outlasts_the_floor_of_its_file_is_not_journaled() {
+fn a_write_that_outlasts_the_min_generation_of_its_file_is_not_journaled() {
     seeds(10).for_each(|seed| {
         println!("seed {seed}");
-        World::new(seed).a_slow_write_outlasts_the_floor_of_its_file();
+        World::new(seed).a_slow_write_outlasts_the_min_generation_of_its_file();
     });
 }
 
 #[test]
-fn a_backup_accepts_the_copy_of_a_primary_that_forgot_floors() {
+fn a_backup_accepts_the_copy_of_a_primary_that_forgot_empty_scopes() {
     seeds(10).for_each(|seed| {
         println!("seed {seed}");
         World::new(seed).a_forgotten_file_is_sealed_while_its_group_is_copied();
@@ -159,7 +159,7 @@ fn a_full_member_that_is_needed_stays_and_no_request_waits_for_ever() {
 /// Each of these seeds once found a defect. The corrected code passes them. The simulation has
 /// changed since, so a seed may not produce the same interleaving any more.
 #[test]
-fn seeds_that_found_a_defect_stay_mended() {
+fn seeds_that_found_a_defect_still_pass() {
     let found = [
         // Half of an unacked write came with the merged block of another one, before the chunk was
         // copied.
@@ -169,10 +169,10 @@ fn seeds_that_found_a_defect_stay_mended() {
         349, 423,
         // A flush's result was applied to data left of a group that the core had left.
         1306, 1808,
-        // A view that was presented twice took the ticket from the first time, so everything that
+        // A layout that was presented twice took the ticket from the first time, so everything that
         // waited for earlier mutations waited for ever.
         13, 15, 17, 20,
-        // A view that was known here, but not on all members, was reported as applied.
+        // A layout that was known here, but not on all members, was reported as applied.
         50,
         // A control request waited for a ticket that became durable while a later step was parked
         // (1162, and probably the others).

@@ -101,7 +101,8 @@ impl Ours {
             }
         };
         let grant = opened.grant.peek().map_err(failed)?;
-        let (key, signed) = (key.for_data(pass), opened.grant);
+        let (user, pass) = pass;
+        let (key, signed) = (key.for_data(user, pass), opened.grant);
         Ok(Self { meta, key, map, address, session, ttl, signed, grant })
     }
 

@@ -21,62 +21,64 @@ pub struct ClusterFigures {
 }
 
 impl ClusterFigures {
-    pub(crate) fn write(&self, sheet: &mut Sheet) {
-        self.safety(sheet);
-        self.requests(sheet);
-        self.size(sheet);
-        self.metadata(sheet);
-        self.nodes(sheet);
+    pub(crate) fn write(&self, metrics: &mut Sheet) {
+        self.safety(metrics);
+        self.requests(metrics);
+        self.size(metrics);
+        self.metadata(metrics);
+        self.nodes(metrics);
     }
 
     fn counter(&self, name: &str) -> u64 {
         self.status.counters.iter().find(|(known, _)| known == name).map_or(0, |(_, n)| *n)
     }
 
-    fn safety(&self, sheet: &mut Sheet) {
+    fn safety(&self, metrics: &mut Sheet) {
         let s = &self.status;
-        sheet
+        metrics
             .gauge("ebb_dirty_bytes", "Bytes on the nodes that S3 doesn't have yet, with copies.")
             .is(self.counter("dirty_bytes"));
-        sheet.gauge("ebb_dirty_files", "Files with changes that S3 lacks.").is(s.dirty_inodes);
-        sheet
+        metrics.gauge("ebb_dirty_files", "Files with changes that S3 lacks.").is(s.dirty_inodes);
+        metrics
             .gauge("ebb_oldest_dirty_seconds", "Age of the oldest change that S3 lacks.")
             .is(Value::of_ms(s.dirty_oldest_ms));
-        sheet.gauge("ebb_pending_keys", "Deletes and moves that S3 lacks.").is(s.pending_keys);
-        sheet
+        metrics.gauge("ebb_pending_keys", "Deletes and moves that S3 lacks.").is(s.pending_keys);
+        metrics
             .gauge("ebb_flush_overdue", "1 while a change should be in S3, and isn't.")
             .is(!s.unstored.overdue.is_empty());
-        sheet.counter("ebb_flushed_files", "Files stored in S3.").is(self.counter("flushed"));
-        sheet.counter("ebb_flushed_bytes", "Bytes stored in S3.").is(self.counter("flushed_bytes"));
-        sheet
+        metrics.counter("ebb_flushed_files", "Files stored in S3.").is(self.counter("flushed"));
+        metrics
+            .counter("ebb_flushed_bytes", "Bytes stored in S3.")
+            .is(self.counter("flushed_bytes"));
+        metrics
             .counter("ebb_flush_failures", "Failed attempts to store a file.")
             .is(self.counter("flush_failures"));
-        sheet
+        metrics
             .gauge("ebb_conflicts", "Files that stepped aside for another program's object lately.")
             .is(s.unstored.conflicts.len());
-        sheet.gauge("ebb_lost_files", "Files that lost their data with a node.").is(s.lost_files);
-        sheet.gauge("ebb_warnings", "Warnings in `ebb status`.").is(s.warnings.len());
+        metrics.gauge("ebb_lost_files", "Files that lost their data with a node.").is(s.lost_files);
+        metrics.gauge("ebb_warnings", "Warnings in `ebb status`.").is(s.warnings.len());
     }
 
-    fn requests(&self, sheet: &mut Sheet) {
+    fn requests(&self, metrics: &mut Sheet) {
         let totals = &self.status.totals;
-        sheet
+        metrics
             .counter("ebb_requests", "Reads and writes that the nodes answered.")
             .by("op", [("read", totals.reads), ("write", totals.writes)]);
-        sheet
+        metrics
             .counter("ebb_io_bytes", "Bytes of the reads and writes.")
             .by("op", [("read", totals.read_bytes), ("write", totals.write_bytes)]);
-        sheet.counter("ebb_cache_hits", "Reads that the cache answered.").is(totals.hits);
-        sheet.counter("ebb_cache_misses", "Reads that waited for a fetch.").is(totals.misses);
-        sheet.gauge("ebb_s3_up", "0 while requests to S3 fail.").is(!self.status.s3_failing);
-        sheet.counter("ebb_s3_requests", "Requests to S3.").by("kind", totals.s3.by_kind());
-        sheet.counter("ebb_s3_errors", "Requests to S3 that failed.").is(totals.s3.errors);
-        sheet
+        metrics.counter("ebb_cache_hits", "Reads that the cache answered.").is(totals.hits);
+        metrics.counter("ebb_cache_misses", "Reads that waited for a fetch.").is(totals.misses);
+        metrics.gauge("ebb_s3_up", "0 while requests to S3 fail.").is(!self.status.s3_failing);
+        metrics.counter("ebb_s3_requests", "Requests to S3.").by("kind", totals.s3.by_kind());
+        metrics.counter("ebb_s3_errors", "Requests to S3 that failed.").is(totals.s3.errors);
+        metrics
             .counter("ebb_s3_wait_seconds", "Time until S3's reply, summed over requests.")
             .is(Value::of_ms(totals.s3.wait_ms));
     }
 
-    fn size(&self, sheet: &mut Sheet) {
+    fn size(&self, metrics: &mut Sheet) {
         let s = &self.status;
         let count = |state| s.map.nodes.iter().filter(|n| n.state == state).count();
         let states = [
@@ -84,9 +86,9 @@ impl ClusterFigures {
             ("active", count(NodeState::Active)),
             ("draining", count(NodeState::Draining) + count(NodeState::Leaving)),
         ];
-        sheet.gauge("ebb_nodes", "Data nodes.").by("state", states);
-        sheet.gauge("ebb_nodes_wanted", "Data nodes that are wanted.").is(s.desired_nodes);
-        sheet
+        metrics.gauge("ebb_nodes", "Data nodes.").by("state", states);
+        metrics.gauge("ebb_nodes_wanted", "Data nodes that are wanted.").is(s.desired_nodes);
+        metrics
             .gauge("ebb_sizing_automatic", "1 if the load decides the number of nodes.")
             .is(s.sizing.as_ref().is_some_and(|(sizing, _)| !sizing.dry_run));
         let g = &s.groups;
@@ -96,63 +98,65 @@ impl ClusterFigures {
             ("degraded", g.degraded),
             ("unheld", g.unheld),
         ];
-        sheet.gauge("ebb_groups", "Placement groups.").by("state", states);
-        sheet.gauge("ebb_groups_moving", "Groups that move to other nodes.").is(s.moves.len());
-        sheet.gauge("ebb_jobs", "Jobs that run.").is(s.jobs.jobs);
-        sheet.gauge("ebb_sessions", "Mounts and other clients.").is(s.sessions.len());
+        metrics.gauge("ebb_groups", "Placement groups.").by("state", states);
+        metrics.gauge("ebb_groups_moving", "Groups that move to other nodes.").is(s.moves.len());
+        metrics.gauge("ebb_jobs", "Jobs that run.").is(s.jobs.jobs);
+        metrics.gauge("ebb_sessions", "Mounts and other clients.").is(s.sessions.len());
     }
 
-    fn metadata(&self, sheet: &mut Sheet) {
-        sheet.gauge("ebb_inodes", "Files and directories that are known.").is(self.status.inodes);
+    fn metadata(&self, metrics: &mut Sheet) {
+        metrics.gauge("ebb_inodes", "Files and directories that are known.").is(self.status.inodes);
         let kinds = [("query", self.counter("queries")), ("change", self.counter("mutations"))];
-        sheet.counter("ebb_meta_requests", "Requests of clients to the leader.").by("kind", kinds);
-        sheet
+        metrics
+            .counter("ebb_meta_requests", "Requests of clients to the leader.")
+            .by("kind", kinds);
+        metrics
             .gauge("ebb_meta_recent_sync_seconds", "Time of a sync of the leader's log, lately.")
             .is(Value::of_ms(self.status.meta_sync_ms));
-        sheet
+        metrics
             .gauge("ebb_meta_disk_full", "1 while the leader's disk has no room for new files.")
             .is(self.counter("meta_disk_full"));
         let is_up = |v: &VoterStatus| v.heard_ms.is_some_and(|ms| ms < VOTER_SILENT_MS);
-        sheet
+        metrics
             .gauge("ebb_voter_up", "1 if the metadata server answers the leader.")
             .by("voter", self.voters.iter().map(|v| (v.id, is_up(v))));
-        sheet
+        metrics
             .gauge("ebb_voter_lag_entries", "Entries of the log that the metadata server lacks.")
             .by("voter", self.voters.iter().filter_map(|v| Some((v.id, v.lag?))));
     }
 
-    fn nodes(&self, sheet: &mut Sheet) {
+    fn nodes(&self, metrics: &mut Sheet) {
         let s = &self.status;
         let is_up = |n: &NodeStatus| s.cut_off.iter().all(|c| c.node != n.node);
-        sheet
+        metrics
             .gauge("ebb_node_up", "1 if the node sends heartbeats.")
             .by("node", s.nodes.iter().map(|n| (n.node, is_up(n))));
         let mut groups: BTreeMap<_, u64> = s.nodes.iter().map(|n| (n.node, 0)).collect();
         for member in s.map.groups().flat_map(|(_, entry)| &entry.members) {
             *groups.entry(member.node).or_default() += 1;
         }
-        sheet.gauge("ebb_node_groups", "Groups of which the node has a copy.").by("node", groups);
+        metrics.gauge("ebb_node_groups", "Groups of which the node has a copy.").by("node", groups);
         // A node that this leader has not heard from gets no series, because zeros would look like
         // a counter reset.
         let heard = || s.nodes.iter().filter(|n| !n.cores.is_empty());
-        sheet
+        metrics
             .gauge("ebb_node_clock_offset_seconds", "How far its clock is ahead of the leader's.")
             .by("node", heard().map(|n| (n.node, n.clock_ahead_ms as f64 / 1e3)));
         let parts: Vec<_> = heard().map(|n| (n.node.to_string(), &n.cores[..])).collect();
-        figures_of_cores(sheet, "node", &parts);
+        write_core_metrics(metrics, "node", &parts);
     }
 }
 
 /// Writes the metrics of the cores of one data node.
-pub fn cores(sheet: &mut Sheet, cores: &[CoreStats]) {
+pub fn cores(metrics: &mut Sheet, cores: &[CoreStats]) {
     let parts: Vec<_> = cores.chunks(1).enumerate().map(|(i, c)| (i.to_string(), c)).collect();
-    figures_of_cores(sheet, "core", &parts);
+    write_core_metrics(metrics, "core", &parts);
 }
 
 /// A metric's name after its prefix, its help, and its value in one core.
-type Figure = (&'static str, &'static str, fn(&CoreStats) -> u64);
+type CoreMetric = (&'static str, &'static str, fn(&CoreStats) -> u64);
 
-const SIZES: [Figure; 5] = [
+const SIZES: [CoreMetric; 5] = [
     ("capacity_bytes", "Room for data.", |c| c.capacity_bytes),
     ("dirty_bytes", "Bytes that S3 doesn't have yet.", |c| c.dirty_bytes),
     ("clean_bytes", "Bytes that are cached.", |c| c.clean_bytes),
@@ -160,7 +164,7 @@ const SIZES: [Figure; 5] = [
     ("damaged_blocks", "Damaged blocks that S3 doesn't have.", |c| c.damaged_blocks),
 ];
 
-const COUNTS: [Figure; 9] = [
+const COUNTS: [CoreMetric; 9] = [
     ("reads", "Reads answered.", |c| c.reads),
     ("writes", "Writes answered.", |c| c.writes),
     ("read_bytes", "Bytes read.", |c| c.read_bytes),
@@ -172,36 +176,38 @@ const COUNTS: [Figure; 9] = [
     ("syncs", "Syncs of the device.", |c| c.syncs),
 ];
 
-const TIMES_MS: [Figure; 2] = [
+const TIMES_MS: [CoreMetric; 2] = [
     ("sync_seconds", "Time of the syncs.", |c| c.sync_ms),
     ("busy_seconds", "Processor time of the cores.", |c| c.busy_ms),
 ];
 
 /// Gauges that report the maximum over the cores. The values are in thousandths.
-const WORST: [Figure; 2] = [
+const WORST: [CoreMetric; 2] = [
     ("recent_sync_seconds", "Time of a sync of the device, lately.", |c| c.recent_sync_ms),
     ("pressure_ratio", "Used share of the room for dirty data.", |c| c.pressure_permille.into()),
 ];
 
 /// Writes one series for each part, which is a node or a single core. `label` is the label of the
 /// parts, and also appears in the metrics' names.
-fn figures_of_cores(sheet: &mut Sheet, label: &'static str, parts: &[(String, &[CoreStats])]) {
+fn write_core_metrics(metrics: &mut Sheet, label: &'static str, parts: &[(String, &[CoreStats])]) {
     let each = |of: fn(&CoreStats) -> u64, with: fn(u64, u64) -> u64| {
         parts.iter().map(move |(part, cores)| (part, cores.iter().map(of).fold(0, with)))
     };
     let thousandths = |(part, n)| (part, n as f64 / 1e3);
     for (name, help, of) in SIZES {
-        sheet.gauge(format!("ebb_{label}_{name}"), help).by(label, each(of, u64::saturating_add));
+        metrics.gauge(format!("ebb_{label}_{name}"), help).by(label, each(of, u64::saturating_add));
     }
     for (name, help, of) in WORST {
         let series = each(of, u64::max).map(thousandths);
-        sheet.gauge(format!("ebb_{label}_{name}"), help).by(label, series);
+        metrics.gauge(format!("ebb_{label}_{name}"), help).by(label, series);
     }
     for (name, help, of) in COUNTS {
-        sheet.counter(format!("ebb_{label}_{name}"), help).by(label, each(of, u64::saturating_add));
+        metrics
+            .counter(format!("ebb_{label}_{name}"), help)
+            .by(label, each(of, u64::saturating_add));
     }
     for (name, help, of) in TIMES_MS {
         let series = each(of, u64::saturating_add).map(thousandths);
-        sheet.counter(format!("ebb_{label}_{name}"), help).by(label, series);
+        metrics.counter(format!("ebb_{label}_{name}"), help).by(label, series);
     }
 }

@@ -35,7 +35,7 @@ const CONNECTIONS_MAX: usize = 32;
 /// How long a reply of the leader is cached.
 const REUSED_FOR: Duration = Duration::from_millis(200);
 /// Timeout of a call to the leader.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -46,7 +46,7 @@ pub const NO_LEADER: &str = "no leader of the metadata servers answers";
 /// A running process, as the source of its metrics and its readiness.
 pub trait Watched: Send + Sync + 'static {
     /// Writes the metrics of this process.
-    fn write(&self, sheet: &mut Sheet);
+    fn write(&self, metrics: &mut Sheet);
 
     /// Whether the process is ready. The error says why not.
     fn ready(&self) -> BoxFuture<'_, Result<(), String>>;
@@ -64,10 +64,10 @@ pub trait Watched: Send + Sync + 'static {
 }
 
 async fn ask(leader: &LeaderClient, call: AdminCall) -> Option<AdminReply> {
-    match leader.call(&Request::Admin(call), PATIENCE).await {
+    match leader.call(&Request::Admin(call), LEADER_TIMEOUT).await {
         Ok(Response::Admin(Ok(reply))) => Some(reply),
         other => {
-            tracing::debug!(?other, "the leader gives no figures");
+            tracing::debug!(?other, "the leader gives no stats");
             None
         }
     }
@@ -101,9 +101,9 @@ pub struct ListenError {
 }
 
 /// A cached reply, with the time at which it was fetched.
-struct Reused<T>(Mutex<Option<(Instant, T)>>);
+struct Cached<T>(Mutex<Option<(Instant, T)>>);
 
-impl<T: Clone> Reused<T> {
+impl<T: Clone> Cached<T> {
     /// Returns the cached reply if it is fresh, and otherwise runs `ask`. Concurrent callers wait
     /// for that one call.
     async fn get(&self, ask: impl Future<Output = T>, at_timeout: T) -> T {
@@ -111,7 +111,7 @@ impl<T: Clone> Reused<T> {
         match &*last {
             Some((at, answer)) if at.elapsed() < REUSED_FOR => answer.clone(),
             _ => {
-                let answer = tokio::time::timeout(PATIENCE, ask).await.unwrap_or(at_timeout);
+                let answer = tokio::time::timeout(LEADER_TIMEOUT, ask).await.unwrap_or(at_timeout);
                 last.insert((Instant::now(), answer)).1.clone()
             }
         }
@@ -121,9 +121,9 @@ impl<T: Clone> Reused<T> {
 struct Shared {
     role: &'static str,
     started: SystemTime,
-    watched: OnceLock<Box<dyn Watched>>,
-    ready: Reused<Result<(), String>>,
-    cluster_text: Reused<Arc<str>>,
+    source: OnceLock<Box<dyn Watched>>,
+    ready: Cached<Result<(), String>>,
+    cluster_text: Cached<Arc<str>>,
 }
 
 /// The port of a process. It closes when this is dropped.
@@ -155,9 +155,9 @@ impl Monitor {
         let shared = Arc::new(Shared {
             role,
             started: SystemTime::now(),
-            watched: OnceLock::new(),
-            ready: Reused(Mutex::default()),
-            cluster_text: Reused(Mutex::default()),
+            source: OnceLock::new(),
+            ready: Cached(Mutex::default()),
+            cluster_text: Cached(Mutex::default()),
         });
         let answering = Arc::clone(&shared);
         let answer: port::Answer = Box::new(move |request| {
@@ -178,9 +178,9 @@ impl Monitor {
 
     /// From now on `source` provides the metrics and the readiness. Only the first call has an
     /// effect.
-    pub fn watch(&self, watched: impl Watched) {
+    pub fn watch(&self, source: impl Watched) {
         if let Some(open) = &self.0 {
-            let _ = open.shared.watched.set(Box::new(watched));
+            let _ = open.shared.source.set(Box::new(source));
         }
     }
 }
@@ -221,29 +221,29 @@ impl Shared {
     }
 
     async fn ready(&self) -> Result<(), String> {
-        let watched = self.watched.get().ok_or("the process is starting")?;
-        self.ready.get(watched.ready(), Err(NO_LEADER.into())).await
+        let source = self.source.get().ok_or("the process is starting")?;
+        self.ready.get(source.ready(), Err(NO_LEADER.into())).await
     }
 
     async fn cluster_text(&self) -> Arc<str> {
-        let Some(watched) = self.watched.get() else { return Arc::default() };
+        let Some(source) = self.source.get() else { return Arc::default() };
         let text = async {
-            let mut sheet = Sheet::default();
-            watched.cluster().await.inspect(|figures| figures.write(&mut sheet));
-            sheet.into_text().into()
+            let mut metrics = Sheet::default();
+            source.cluster().await.inspect(|stats| stats.write(&mut metrics));
+            metrics.into_text().into()
         };
         self.cluster_text.get(text, Arc::default()).await
     }
 
     fn metrics(&self, of_cluster: &str) -> HttpResponse {
-        let mut sheet = Sheet::default();
-        crate::process::write(&mut sheet, self.role, self.started);
-        self.watched.get().inspect(|watched| watched.write(&mut sheet));
-        reply(StatusCode::OK, OPEN_METRICS, sheet.into_text() + of_cluster + "# EOF\n")
+        let mut metrics = Sheet::default();
+        crate::process::write(&mut metrics, self.role, self.started);
+        self.source.get().inspect(|source| source.write(&mut metrics));
+        reply(StatusCode::OK, OPEN_METRICS, metrics.into_text() + of_cluster + "# EOF\n")
     }
 
     fn targets(&self, request: &Parts) -> Option<String> {
         let host = request.headers.get(HOST).and_then(|h| Authority::try_from(h.as_bytes()).ok());
-        self.watched.get()?.targets(host.as_ref().map(Authority::host))
+        self.source.get()?.targets(host.as_ref().map(Authority::host))
     }
 }

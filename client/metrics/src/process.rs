@@ -16,25 +16,25 @@ pub fn resident_bytes() -> (u64, u64) {
     (bytes("VmRSS:"), bytes("VmHWM:"))
 }
 
-pub(crate) fn write(sheet: &mut Sheet, role: &str, started: SystemTime) {
+pub(crate) fn write(metrics: &mut Sheet, role: &str, started: SystemTime) {
     let labels = [("role", role), ("version", env!("CARGO_PKG_VERSION"))];
-    sheet.gauge("ebb_build_info", "The role and the version of the process.").with(&labels, true);
+    metrics.gauge("ebb_build_info", "The role and the version of the process.").with(&labels, true);
     let used = clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map(Duration::from);
-    sheet
+    metrics
         .counter("process_cpu_seconds", "Processor time of the process.")
         .is(used.unwrap_or_default().as_secs_f64());
-    sheet.gauge("process_resident_memory_bytes", "Memory of the process.").is(resident_bytes().0);
-    sheet
+    metrics.gauge("process_resident_memory_bytes", "Memory of the process.").is(resident_bytes().0);
+    metrics
         .gauge("process_start_time_seconds", "When the process started, in Unix time.")
         .is(started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
 }
 
 /// Writes the metrics of a port for S3 clients.
-pub fn replies(sheet: &mut Sheet, replies: &Replies) {
-    sheet
+pub fn replies(metrics: &mut Sheet, replies: &Replies) {
+    metrics
         .counter("ebb_http_replies", "Replies to S3 clients, by the class of their status.")
         .by("code", replies.by_class());
-    sheet
+    metrics
         .counter("ebb_http_wait_seconds", "Time until the head of a reply, summed over replies.")
         .is(replies.waited().as_secs_f64());
 }

@@ -30,7 +30,7 @@ const LEAD: Duration = Duration::from_secs(1);
 /// it.
 const LAG_MAX: Duration = Duration::from_millis(500);
 const STEPS: usize = 5;
-/// So many late ticks in a row cause a warning. One stall causes one late tick.
+/// This many late ticks in a row cause a warning. One stall causes one late tick.
 const LATE_TICKS_WARNED: u64 = 3;
 /// While ticks are late, only one in this many advances the clock. That is enough time to hear from
 /// a live peer. The clock must not stop for good, because a dead peer must be noticed eventually:

@@ -1,6 +1,6 @@
 //! The handshake and TLS on a blocking socket, for benchmarks and tests that make frames by hand.
 
-use crate::handshake::{Calling, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
+use crate::handshake::{ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
 use crate::socket::lock;
 use crate::tls::Tls;
 use ebb_dataplane_protocol::auth::Hello;
@@ -34,11 +34,11 @@ impl Stream {
         let (Ok(local), Ok(server)) = (socket.local_addr(), socket.peer_addr()) else {
             return Err(HandshakeError::Closed);
         };
-        let mut calling = Calling::new(identity, local, server)?;
+        let mut handshake = ClientHandshake::new(identity, local, server)?;
         loop {
-            let input = exchange(&mut socket, &calling.output());
-            if let Some(welcome) = calling.receive(&input)? {
-                return Ok(Self::new(socket, calling.finish(&welcome)));
+            let input = exchange(&mut socket, &handshake.output());
+            if let Some(welcome) = handshake.receive(&input)? {
+                return Ok(Self::new(socket, handshake.finish(&welcome)));
             }
         }
     }
@@ -50,11 +50,11 @@ impl Stream {
         port: &Port,
         clear: bool,
     ) -> Result<(Self, Hello), HandshakeError> {
-        let mut answering = port.answer()?;
+        let mut handshake = port.answer()?;
         loop {
-            let input = exchange(&mut socket, &answering.output());
-            if let Some(hello) = answering.receive(&input)? {
-                let (reply, tls) = answering.welcome(clear && hello.ends.is_some())?;
+            let input = exchange(&mut socket, &handshake.output());
+            if let Some(hello) = handshake.receive(&input)? {
+                let (reply, tls) = handshake.welcome(clear && hello.ends.is_some())?;
                 socket.write_all(&reply).map_err(|_| HandshakeError::Closed)?;
                 return Ok((Self::new(socket, tls), hello));
             }

@@ -31,7 +31,7 @@ const IN_FLIGHT_MAX: usize = 256;
 const RENEWALS_RESERVED: usize = 16;
 
 /// With more calls in flight than this, several callers probably send at the same time.
-const CROWD_MIN: usize = 2;
+const CONCURRENT_CALLS_MIN: usize = 2;
 
 /// How often within its timeout a ping checks whether other bytes have arrived.
 const PING_CHECKS: u32 = 4;
@@ -90,8 +90,8 @@ impl Inner {
 }
 
 /// When dropped, removes a call from `pending`, because its caller no longer waits.
-struct Forget<'a>(&'a Inner, u64);
-impl Drop for Forget<'_> {
+struct RemoveOnDrop<'a>(&'a Inner, u64);
+impl Drop for RemoveOnDrop<'_> {
     fn drop(&mut self) {
         self.0.pending().remove(&self.1);
     }
@@ -107,9 +107,9 @@ impl std::fmt::Debug for Connection {
 /// reach another server if the first one accepts but can't serve.
 async fn connect_to_any(address: &str) -> std::io::Result<TcpStream> {
     use std::hash::{BuildHasher, RandomState};
-    let (mut all, dice) =
+    let (mut all, hasher) =
         (Vec::from_iter(tokio::net::lookup_host(address).await?), RandomState::new());
-    all.sort_by_key(|one| dice.hash_one(one));
+    all.sort_by_key(|one| hasher.hash_one(one));
     TcpStream::connect(&all[..]).await
 }
 
@@ -230,13 +230,13 @@ impl Connection {
         let _permits = permits.map_err(|_| inner.closed_error())?;
         let (calls, crowded) = {
             let mut pending = inner.pending();
-            let crowded = pending.len() >= CROWD_MIN;
+            let crowded = pending.len() >= CONCURRENT_CALLS_MIN;
             let calls = frames.each_mut().map(|frame| {
                 let id = inner.next_id.fetch_add(1, Ordering::Relaxed);
                 let (tx, rx) = oneshot::channel();
                 frame.header.request_id = id;
                 pending.insert(id, tx);
-                (rx, Forget(inner, id))
+                (rx, RemoveOnDrop(inner, id))
             });
             (calls, crowded)
         };

@@ -81,7 +81,7 @@ impl Credential {
 
     /// The credential for data nodes, in a session with this pass.
     #[must_use]
-    pub fn for_data(&self, (user, pass): (UserId, [u8; 32])) -> Self {
+    pub fn for_data(&self, user: UserId, pass: [u8; 32]) -> Self {
         match self.token() {
             Some(token) => Self::Pass { user, pass: ClusterKey::new(pass), server: token.server() },
             None => self.clone(),

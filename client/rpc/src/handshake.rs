@@ -171,14 +171,14 @@ impl Exchange {
 
 /// The caller's side of the handshake.
 #[derive(Debug)]
-pub struct Calling {
+pub struct ClientHandshake {
     exchange: Exchange,
     identity: Identity,
     ends: Option<Ends>,
     has_said_hello: bool,
 }
 
-impl Calling {
+impl ClientHandshake {
     /// Begins a handshake on a socket with these addresses.
     pub fn new(
         identity: &Identity,
@@ -281,16 +281,16 @@ impl Port {
     }
 
     /// Begins the handshake of an accepted connection.
-    pub fn answer(&self) -> Result<Answering, HandshakeError> {
+    pub fn answer(&self) -> Result<ServerHandshake, HandshakeError> {
         let exchange = Exchange::new(Tls::server(&self.config)?);
         let hello = Header::request(Opcode::Hello, 0);
-        Ok(Answering { exchange, port: self.clone(), hello, without_tls: Vec::new() })
+        Ok(ServerHandshake { exchange, port: self.clone(), hello, without_tls: Vec::new() })
     }
 }
 
 /// The server's side of the handshake.
 #[derive(Debug)]
-pub struct Answering {
+pub struct ServerHandshake {
     exchange: Exchange,
     port: Port,
     /// The header of the caller's hello.
@@ -299,7 +299,7 @@ pub struct Answering {
     without_tls: Vec<u8>,
 }
 
-impl Answering {
+impl ServerHandshake {
     /// Takes the bytes to send. After an error they tell an ebb program why it was refused. Other
     /// programs get nothing.
     pub fn output(&mut self) -> Vec<u8> {
@@ -407,24 +407,24 @@ mod tests {
         ClusterKey::new([byte; 32])
     }
 
-    fn pair(callers_key: u8) -> (Calling, Answering) {
+    fn pair(callers_key: u8) -> (ClientHandshake, ServerHandshake) {
         let at = SocketAddr::from(([127, 0, 0, 1], 1));
-        let calling = Calling::new(&Identity::new(key(callers_key), Role::Client), at, at);
-        let answering = Port::new(key(1), ClusterId(7)).answer();
-        (calling.expect("begun"), answering.expect("begun"))
+        let caller = ClientHandshake::new(&Identity::new(key(callers_key), Role::Client), at, at);
+        let server = Port::new(key(1), ClusterId(7)).answer();
+        (caller.expect("begun"), server.expect("begun"))
     }
 
     /// Both ends after TLS, and the caller's hello, which the server hasn't got.
-    fn before_hello() -> (Calling, Answering, Vec<u8>) {
-        let (mut calling, mut answering) = pair(1);
-        assert_eq!(answering.receive(&calling.output()).expect("TLS"), None);
-        calling.has_said_hello = true;
-        assert_eq!(calling.receive(&answering.output()).expect("TLS"), None);
-        assert_eq!(answering.receive(&calling.output()).expect("TLS"), None);
+    fn before_hello() -> (ClientHandshake, ServerHandshake, Vec<u8>) {
+        let (mut caller, mut server) = pair(1);
+        assert_eq!(server.receive(&caller.output()).expect("TLS"), None);
+        caller.has_said_hello = true;
+        assert_eq!(caller.receive(&server.output()).expect("TLS"), None);
+        assert_eq!(server.receive(&caller.output()).expect("TLS"), None);
         let hello = Hello {
             proof: Proof::Key(Proof::mac(
                 &key(1),
-                &calling.exchange.tls.binding().expect("after TLS"),
+                &caller.exchange.tls.binding().expect("after TLS"),
             )),
             cluster: ClusterId(7),
             role: Role::Meta,
@@ -434,7 +434,7 @@ mod tests {
             peer: None,
             ends: None,
         };
-        (calling, answering, codec::encode(&hello))
+        (caller, server, codec::encode(&hello))
     }
 
     fn header_of(hello: &[u8]) -> Header {
@@ -443,29 +443,29 @@ mod tests {
 
     #[test]
     fn a_handshake_does_not_depend_on_how_its_bytes_arrive() {
-        let (mut calling, mut answering) = pair(1);
+        let (mut caller, mut server) = pair(1);
         let mut hello = None;
         for _ in 0..2 {
-            for byte in calling.output() {
-                hello = answering.receive(&[byte]).expect("valid");
+            for byte in caller.output() {
+                hello = server.receive(&[byte]).expect("valid");
             }
-            for byte in answering.output() {
-                assert_eq!(calling.receive(&[byte]).expect("valid"), None);
+            for byte in server.output() {
+                assert_eq!(caller.receive(&[byte]).expect("valid"), None);
             }
         }
         assert_eq!(hello.expect("proved").role, Role::Client);
-        let (reply, _) = answering.welcome(false).expect("encrypted");
-        let welcome = reply.iter().map(|byte| calling.receive(&[*byte]).expect("valid")).last();
+        let (reply, _) = server.welcome(false).expect("encrypted");
+        let welcome = reply.iter().map(|byte| caller.receive(&[*byte]).expect("valid")).last();
         assert_eq!(welcome, Some(Some(Welcome { cluster: ClusterId(7), clear: false })));
     }
 
     #[test]
     fn both_ends_learn_of_a_wrong_key_before_any_hello() {
-        let (mut calling, mut answering) = pair(2);
-        answering.receive(&calling.output()).expect("TLS");
-        assert!(matches!(calling.receive(&answering.output()), Err(HandshakeError::WrongKey)));
-        assert!(!calling.has_said_hello);
-        assert!(matches!(answering.receive(&calling.output()), Err(HandshakeError::WrongKey)));
+        let (mut caller, mut server) = pair(2);
+        server.receive(&caller.output()).expect("TLS");
+        assert!(matches!(caller.receive(&server.output()), Err(HandshakeError::WrongKey)));
+        assert!(!caller.has_said_hello);
+        assert!(matches!(server.receive(&caller.output()), Err(HandshakeError::WrongKey)));
     }
 
     #[test]
@@ -476,59 +476,59 @@ mod tests {
         let mut port = Port::new(key(2), ClusterId(7));
         Arc::make_mut(&mut port.config).cert_resolver =
             Arc::new(AlwaysResolvesServerRawPublicKeys::new(forged));
-        let (mut calling, mut answering) = (pair(1).0, port.answer().expect("begun"));
-        answering.receive(&calling.output()).expect("TLS");
-        assert!(matches!(calling.receive(&answering.output()), Err(HandshakeError::Tls(_))));
-        assert!(!calling.has_said_hello);
+        let (mut caller, mut server) = (pair(1).0, port.answer().expect("begun"));
+        server.receive(&caller.output()).expect("TLS");
+        assert!(matches!(caller.receive(&server.output()), Err(HandshakeError::Tls(_))));
+        assert!(!caller.has_said_hello);
     }
 
     #[test]
     fn a_proof_is_worth_nothing_on_another_connection() {
-        let (mut calling, mut answering, hello) = before_hello();
-        let (mut other_calling, mut other_answering, _) = before_hello();
-        for calling in [&mut calling, &mut other_calling] {
-            calling.exchange.send(&header_of(&hello).encode(), &hello).expect("encrypted");
+        let (mut caller, mut server, hello) = before_hello();
+        let (mut other_caller, mut other_server, _) = before_hello();
+        for caller in [&mut caller, &mut other_caller] {
+            caller.exchange.send(&header_of(&hello).encode(), &hello).expect("encrypted");
         }
-        assert!(answering.receive(&calling.output()).expect("its own").is_some());
-        let replayed = other_answering.receive(&other_calling.output());
+        assert!(server.receive(&caller.output()).expect("its own").is_some());
+        let replayed = other_server.receive(&other_caller.output());
         assert!(matches!(replayed, Err(HandshakeError::WrongKey)), "{replayed:?}");
     }
 
     #[test]
     fn a_caller_stays_encrypted_unless_it_has_offered_otherwise() {
-        let (mut calling, answering, _) = before_hello();
-        let (reply, _) = answering.welcome(true).expect("encrypted");
-        assert!(matches!(calling.receive(&reply), Err(HandshakeError::Invalid(_))));
+        let (mut caller, server, _) = before_hello();
+        let (reply, _) = server.welcome(true).expect("encrypted");
+        assert!(matches!(caller.receive(&reply), Err(HandshakeError::Invalid(_))));
     }
 
     #[test]
     fn a_later_version_is_told_in_its_own_frames() {
-        let (mut calling, mut answering, hello) = before_hello();
+        let (mut caller, mut server, hello) = before_hello();
         let later = WIRE_VERSION + 1;
-        calling.exchange.send(&header_of(&hello).encode_as(later), &hello).expect("encrypted");
-        let refused = answering.receive(&calling.output());
+        caller.exchange.send(&header_of(&hello).encode_as(later), &hello).expect("encrypted");
+        let refused = server.receive(&caller.output());
         assert!(matches!(refused, Err(HandshakeError::Version(v)) if v == later), "{refused:?}");
-        let told = calling.receive(&answering.output());
+        let told = caller.receive(&server.output());
         assert!(matches!(told, Err(HandshakeError::Version(v)) if v == later), "{told:?}");
     }
 
     #[test]
     fn a_caller_learns_the_version_of_a_server_that_refuses_its_own() {
-        let (mut calling, mut answering, _) = before_hello();
+        let (mut caller, mut server, _) = before_hello();
         let later = WIRE_VERSION + 1;
         let (_, text) = version_refusal(WIRE_VERSION, 0);
-        answering.refuse(&text.replacen(&WIRE_VERSION.to_string(), &later.to_string(), 1));
-        let told = calling.receive(&answering.output());
+        server.refuse(&text.replacen(&WIRE_VERSION.to_string(), &later.to_string(), 1));
+        let told = caller.receive(&server.output());
         assert!(matches!(told, Err(HandshakeError::Version(v)) if v == later), "{told:?}");
     }
 
     #[test]
-    fn a_stranger_may_send_only_a_few_kibibytes() {
+    fn an_unauthenticated_peer_may_send_only_a_few_kibibytes() {
         // rustls would wait for the 60,000 bytes that this ClientHello announces.
         let mut endless = vec![22, 3, 1, 0x40, 0, 1, 0, 0xea, 0x60];
         endless.resize(HANDSHAKE_BYTES_MAX, 0);
-        let (_, mut answering) = pair(1);
-        assert_eq!(answering.receive(&endless).expect("it waits"), None);
-        assert!(matches!(answering.receive(&[0]), Err(HandshakeError::Invalid(_))));
+        let (_, mut server) = pair(1);
+        assert_eq!(server.receive(&endless).expect("it waits"), None);
+        assert!(matches!(server.receive(&[0]), Err(HandshakeError::Invalid(_))));
     }
 }

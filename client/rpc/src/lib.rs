@@ -12,8 +12,8 @@
 //!    `credential.rs`.
 //! 3. `writer.rs` sends the request as a frame (`frame.rs`). Its timeout runs on the clock of
 //!    [`awake`].
-//! 4. [`server`] reads the frame, and `receipts.rs` sends keepalives if that takes long. `users.rs`
-//!    limits each user's share, and the server's handler makes the reply.
+//! 4. [`server`] reads the frame, and `keepalive.rs` sends keepalives if that takes long.
+//!    `users.rs` limits each user's share, and the server's handler makes the reply.
 //! 5. `connection.rs` matches the reply to its call by the request id.
 //!
 //! What the calls mean, and how grants, maps and sessions are used, is in ebb-client.

@@ -178,11 +178,11 @@ impl LeaderClient {
         current.connection.as_ref().map(|c| c.address().to_owned())
     }
 
-    /// Returns the leader's reply. Tries for at most `patience`. A wrong key fails at once. So
+    /// Returns the leader's reply. Tries for at most `timeout`. A wrong key fails at once. So
     /// does another wire version, unless a server of this version can be reached.
     #[boxed]
-    pub async fn call(&self, request: &Request, patience: Duration) -> Result<Response, RpcError> {
-        self.call_in_doubt(request, patience).await.map(|(response, _)| response)
+    pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
+        self.call_in_doubt(request, timeout).await.map(|(response, _)| response)
     }
 
     /// Like [`Self::call`]. Also returns whether an earlier attempt may have been carried out: it
@@ -190,9 +190,9 @@ impl LeaderClient {
     pub async fn call_in_doubt(
         &self,
         request: &Request,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(Response, bool), RpcError> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut backoff = BACKOFF_MIN;
         let mut hints = 0;
         let (mut doubt, mut has_renewed) = (false, false);
@@ -221,7 +221,7 @@ impl LeaderClient {
             }
             // A hint is followed at once, but only [`HINTS_MAX`] times, because it may be wrong.
             if let RpcError::Status { status, message, .. } = &error
-                && is_elsewhere(*status)
+                && is_redirect(*status)
                 && !message.is_empty()
                 && hints < HINTS_MAX
                 && Instant::now() < deadline
@@ -233,7 +233,7 @@ impl LeaderClient {
             if Instant::now() + backoff >= deadline {
                 return Err(RpcError::NoLeader {
                     addresses: self.known_addresses().join(","),
-                    ms: patience.as_millis() as u64,
+                    ms: timeout.as_millis() as u64,
                     last: error.to_string(),
                 });
             }
@@ -273,7 +273,7 @@ impl LeaderClient {
         let refused = |e: &RpcError| matches!(e, RpcError::Status { status, .. } if *status != Status::Superseded);
         *doubt |= result.as_ref().is_err_and(|e| !refused(e));
         match &result {
-            Err(RpcError::Status { status, message, .. }) if is_elsewhere(*status) => {
+            Err(RpcError::Status { status, message, .. }) if is_redirect(*status) => {
                 let mut current = self.inner.current.lock().await;
                 current.connection = None;
                 current.hint = (!message.is_empty()).then(|| message.clone());
@@ -345,7 +345,7 @@ fn ask_another(inner: &Weak<Inner>) -> Pin<Box<dyn Future<Output = ()> + Send + 
 }
 
 /// Whether the status says that another server leads.
-fn is_elsewhere(status: Status) -> bool {
+fn is_redirect(status: Status) -> bool {
     matches!(status, Status::NotLeader | Status::Superseded)
 }
 

@@ -20,14 +20,14 @@ use std::time::{Duration, Instant};
 const EVERY: Duration = Duration::from_millis(250);
 
 /// Sends the keepalives of one connection.
-pub(crate) struct Receipts<'w> {
+pub(crate) struct Keepalives<'w> {
     received: Arc<AtomicU64>,
     writer: &'w FrameWriter,
     /// The time of the last keepalive, or of the first incomplete frame.
     since: Option<Instant>,
 }
 
-impl<'w> Receipts<'w> {
+impl<'w> Keepalives<'w> {
     pub(crate) fn new(read: &ReadHalf, writer: &'w FrameWriter) -> Self {
         Self { received: Arc::clone(&read.received), writer, since: None }
     }

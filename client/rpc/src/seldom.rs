@@ -8,12 +8,12 @@ const PAUSE: Duration = Duration::from_secs(10);
 
 /// The rate limit of one kind of log line.
 #[derive(Debug, Default)]
-pub struct Seldom(Mutex<State>);
+pub struct Seldom(Mutex<LimiterState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct LimiterState {
     last: Option<Instant>,
-    left_out: u64,
+    omitted: u64,
 }
 
 impl Seldom {
@@ -21,11 +21,11 @@ impl Seldom {
     pub fn due(&self) -> Option<u64> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if state.last.is_some_and(|last| last.elapsed() < PAUSE) {
-            state.left_out += 1;
+            state.omitted += 1;
             return None;
         }
         state.last = Some(Instant::now());
-        Some(std::mem::take(&mut state.left_out))
+        Some(std::mem::take(&mut state.omitted))
     }
 }
 

@@ -8,7 +8,7 @@
 
 use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USERS_FRAME_MAX};
 use crate::handshake::Port;
-use crate::receipts::Receipts;
+use crate::receipts::Keepalives;
 use crate::seldom::Seldom;
 use crate::socket::Socket;
 use crate::users::Users;
@@ -69,7 +69,7 @@ pub struct Counters {
 }
 
 /// The tasks of unauthenticated connections, by connection number. So the oldest comes first.
-type Strangers = Mutex<BTreeMap<u64, AbortHandle>>;
+type Unauthenticated = Mutex<BTreeMap<u64, AbortHandle>>;
 
 /// Handles requests.
 pub trait Handler: Send + Sync + 'static {
@@ -96,7 +96,7 @@ pub async fn serve<H: Handler>(
     let port = Port::new(key, cluster).with_tokens();
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
-    let strangers = Arc::new(Strangers::default());
+    let unauthenticated = Arc::new(Unauthenticated::default());
     let users = Arc::new(Users::default());
     let mut connection = 0u64;
     loop {
@@ -116,7 +116,7 @@ pub async fn serve<H: Handler>(
         counters.accepted.fetch_add(1, Ordering::Relaxed);
         if slots.available_permits() == 0 {
             counters.over_limit.fetch_add(1, Ordering::Relaxed);
-            let oldest = strangers.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
+            let oldest = unauthenticated.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
             let Some((_, oldest)) = oldest else { continue };
             oldest.abort();
         }
@@ -126,18 +126,24 @@ pub async fn serve<H: Handler>(
         let (port, handler, counters) = (port.clone(), Arc::clone(&handler), Arc::clone(&counters));
         let stop = shutdown.child_token();
         let (others, users, clients) =
-            (Arc::clone(&strangers), Arc::clone(&users), Arc::clone(&clients));
+            (Arc::clone(&unauthenticated), Arc::clone(&users), Arc::clone(&clients));
         let serving = async move {
             let _slot = slot;
-            let serving =
-                Serving { body_bytes_max, handler, counters, strangers: others, users, clients };
+            let serving = Serving {
+                body_bytes_max,
+                handler,
+                counters,
+                unauthenticated: others,
+                users,
+                clients,
+            };
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = serving.connection(stream, address, connection, &port) => {}
             }
         };
         // Under the lock, so that the task is in the table before its handshake can end.
-        let mut table = strangers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = unauthenticated.lock().unwrap_or_else(PoisonError::into_inner);
         table.insert(connection, tokio::spawn(serving).abort_handle());
     }
 }
@@ -146,7 +152,7 @@ struct Serving<H> {
     body_bytes_max: u32,
     handler: Arc<H>,
     counters: Arc<Counters>,
-    strangers: Arc<Strangers>,
+    unauthenticated: Arc<Unauthenticated>,
     users: Arc<Users>,
     clients: Arc<Semaphore>,
 }
@@ -169,8 +175,9 @@ impl<H: Handler> Serving<H> {
         let _ = stream.set_nodelay(true);
         let proving = Socket::accept(stream, port);
         let proved = crate::awake::timeout(HANDSHAKE_TIMEOUT, proving).await;
-        let strangers = || self.strangers.lock().unwrap_or_else(PoisonError::into_inner);
-        let stranger = strangers().remove(&connection);
+        let unauthenticated =
+            || self.unauthenticated.lock().unwrap_or_else(PoisonError::into_inner);
+        let own_task = unauthenticated().remove(&connection);
         let (socket, hello) = match proved {
             Ok(Ok(proved)) => proved,
             Ok(Err(reason)) => return self.refused(address, &reason.to_string()),
@@ -200,7 +207,7 @@ impl<H: Handler> Serving<H> {
             if user.is_none() {
                 return self.refused(address, "its user has too many connections");
             }
-            strangers().extend(stranger.filter(|_| !is_valid).map(|task| (connection, task)));
+            unauthenticated().extend(own_task.filter(|_| !is_valid).map(|task| (connection, task)));
         }
         let client = (is_valid && hello.role == Role::Client).then(|| self.clients.try_acquire());
         if matches!(client, Some(Err(_))) {
@@ -222,7 +229,7 @@ impl<H: Handler> Serving<H> {
             () = self.requests(socket, &peer, user) => {}
             () = until_dead => {}
         }
-        strangers().remove(&connection);
+        unauthenticated().remove(&connection);
     }
 
     async fn requests(&self, socket: Socket, peer: &Peer, user: Option<crate::users::User>) {
@@ -233,7 +240,7 @@ impl<H: Handler> Serving<H> {
         let _end = ended.clone().drop_guard();
         let writer = Arc::new(FrameWriter::new(write, ended.clone()));
         let permits = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
-        let mut receipts = Receipts::new(&read, &writer);
+        let mut receipts = Keepalives::new(&read, &writer);
         loop {
             let next = async {
                 match user {
@@ -278,14 +285,14 @@ impl<H: Handler> Serving<H> {
                     }
                 }
             });
-            let mut answering = std::future::poll_fn(move |cx| match &part {
+            let mut handling = std::future::poll_fn(move |cx| match &part {
                 Some(part) => part.work(|| work.as_mut().poll(cx)),
                 None => work.as_mut().poll(cx),
             });
             // A request that needs no waiting gets its reply here. The others continue as tasks,
             // which are never cancelled, so that each log entry is completed.
-            if (&mut answering).now_or_never().is_none() {
-                tokio::spawn(answering);
+            if (&mut handling).now_or_never().is_none() {
+                tokio::spawn(handling);
             }
         }
         // The peer may have closed only its sending side. Running requests still get replies.

@@ -81,10 +81,10 @@ impl MetaClient {
         clients.entry(shard).or_insert_with(make).clone()
     }
 
-    /// Returns the leader's reply. Tries for at most `patience`; a wrong key or wire version fails
+    /// Returns the leader's reply. Tries for at most `timeout`; a wrong key or wire version fails
     /// at once.
-    pub async fn call(&self, request: &Request, patience: Duration) -> Result<Response, RpcError> {
-        self.call_in_doubt(request, patience).await.map(|(response, _)| response)
+    pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
+        self.call_in_doubt(request, timeout).await.map(|(response, _)| response)
     }
 
     /// Like [`Self::call`]. Also returns whether an earlier attempt may have been carried out: it
@@ -98,20 +98,20 @@ impl MetaClient {
     pub async fn call_in_doubt(
         &self,
         request: &Request,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(Response, bool), RpcError> {
         let count = self.shards();
         if count > 1
             && let Request::Mutate { op, .. } = request
             && let Some(parts) = split(op, count)
         {
-            return Box::pin(self.call_each(request, parts, count, patience)).await;
+            return Box::pin(self.call_each(request, parts, count, timeout)).await;
         }
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let asked = of_request(request, count);
         let answer = match asked {
-            0 => self.first.call_in_doubt(request, patience).await?,
-            _ => self.shard(asked).call_in_doubt(request, patience).await?,
+            0 => self.first.call_in_doubt(request, timeout).await?,
+            _ => self.shard(asked).call_in_doubt(request, timeout).await?,
         };
         match elsewhere(&answer.0) {
             None => Ok(answer),
@@ -158,9 +158,9 @@ impl MetaClient {
         request: &Request,
         parts: Vec<Op>,
         count: u8,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(Response, bool), RpcError> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut all = (Response::Op(Ok(OpReply::Done)), false);
         for own in parts {
             let mut part = request.clone();

@@ -2,7 +2,7 @@
 //!
 //! The halves share the state of TLS. Neither holds its lock during a system call.
 
-use crate::handshake::{Calling, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
+use crate::handshake::{ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
 use crate::tls::{BATCH_BYTES, Tls};
 use bytes::{Buf, Bytes};
 use ebb_dataplane_protocol::ClusterId;
@@ -45,16 +45,16 @@ impl Socket {
         let (Ok(local), Ok(server)) = (stream.local_addr(), stream.peer_addr()) else {
             return Err(HandshakeError::Closed);
         };
-        let mut calling = Calling::new(identity, local, server)?;
+        let mut handshake = ClientHandshake::new(identity, local, server)?;
         loop {
-            let input = exchange(&mut stream, &calling.output()).await;
-            match calling.receive(&input) {
+            let input = exchange(&mut stream, &handshake.output()).await;
+            match handshake.receive(&input) {
                 Ok(None) => {}
                 Ok(Some(welcome)) => {
-                    return Ok((Self { stream, tls: calling.finish(&welcome) }, welcome.cluster));
+                    return Ok((Self { stream, tls: handshake.finish(&welcome) }, welcome.cluster));
                 }
                 Err(e) => {
-                    let _ = stream.write_all(&calling.output()).await;
+                    let _ = stream.write_all(&handshake.output()).await;
                     return Err(e);
                 }
             }
@@ -67,18 +67,18 @@ impl Socket {
         mut stream: TcpStream,
         port: &Port,
     ) -> Result<(Self, Hello), HandshakeError> {
-        let mut answering = port.answer()?;
+        let mut handshake = port.answer()?;
         loop {
-            let input = exchange(&mut stream, &answering.output()).await;
-            match answering.receive(&input) {
+            let input = exchange(&mut stream, &handshake.output()).await;
+            match handshake.receive(&input) {
                 Ok(None) => {}
                 Ok(Some(hello)) => {
-                    let (reply, tls) = answering.welcome(false)?;
+                    let (reply, tls) = handshake.welcome(false)?;
                     stream.write_all(&reply).await.map_err(|_| HandshakeError::Closed)?;
                     return Ok((Self { stream, tls }, hello));
                 }
                 Err(e) => {
-                    let _ = stream.write_all(&answering.output()).await;
+                    let _ = stream.write_all(&handshake.output()).await;
                     return Err(e);
                 }
             }

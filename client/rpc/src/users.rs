@@ -15,7 +15,7 @@ const SLICE_US: u64 = 2_000;
 
 /// One user's share of a port. Requests hold a reference too, because they can outlast their
 /// connections.
-pub(crate) struct Part {
+pub(crate) struct UserShare {
     room: Arc<Semaphore>,
     worked_us: AtomicU64,
     /// Locked while the user yields to other tasks.
@@ -24,10 +24,10 @@ pub(crate) struct Part {
 
 /// Each connection of a user holds a clone. So the outer reference count is the number of the
 /// user's connections.
-pub(crate) type User = Arc<Arc<Part>>;
+pub(crate) type User = Arc<Arc<UserShare>>;
 
 /// Weak references to a user's connections, and to the user's share.
-type Known = (Weak<Arc<Part>>, Weak<Part>);
+type Known = (Weak<Arc<UserShare>>, Weak<UserShare>);
 
 /// The users that have connections or requests, by name.
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl Users {
             return None;
         }
         connections.upgrade().or_else(|| {
-            let user = Arc::new(part.upgrade().unwrap_or_else(Part::new));
+            let user = Arc::new(part.upgrade().unwrap_or_else(UserShare::new));
             all.retain(|_, (_, part)| part.strong_count() > 0);
             all.insert(name.to_owned(), (Arc::downgrade(&user), Arc::downgrade(&*user)));
             Some(user)
@@ -51,7 +51,7 @@ impl Users {
     }
 }
 
-impl Part {
+impl UserShare {
     fn new() -> Arc<Self> {
         let room = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX));
         Arc::new(Self { room, worked_us: AtomicU64::new(0), pause: tokio::sync::Mutex::default() })

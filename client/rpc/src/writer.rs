@@ -31,18 +31,18 @@ pub(crate) struct FrameWriter {
 
 struct Shared {
     half: Arc<Lock<WriteHalf>>,
-    line: Mutex<Line>,
+    queue: Mutex<SendQueue>,
     /// Cancelled when the connection has ended, on either side.
     ended: CancellationToken,
 }
 
 /// Frames that wait for the next system call.
 #[derive(Default)]
-struct Line {
+struct SendQueue {
     pieces: VecDeque<Bytes>,
     bytes: usize,
     /// A caller or a task is writing the queue.
-    led: bool,
+    has_writer: bool,
 }
 
 type Half = OwnedMutexGuard<WriteHalf>;
@@ -52,36 +52,36 @@ fn gone() -> Error {
 }
 
 impl Shared {
-    fn line(&self) -> MutexGuard<'_, Line> {
-        self.line.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queue(&self) -> MutexGuard<'_, SendQueue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues a frame. Returns whether another caller is already writing the queue, or `None` if
     /// the queue is full.
-    fn stand_in_line(&self, bytes: usize, pieces: &mut VecDeque<Bytes>) -> Option<bool> {
-        let mut line = self.line();
-        if line.bytes + bytes > LINE_BYTES_MAX {
+    fn enqueue(&self, bytes: usize, pieces: &mut VecDeque<Bytes>) -> Option<bool> {
+        let mut queue = self.queue();
+        if queue.bytes + bytes > LINE_BYTES_MAX {
             return None;
         }
-        line.bytes += bytes;
-        line.pieces.append(pieces);
-        Some(std::mem::replace(&mut line.led, true))
+        queue.bytes += bytes;
+        queue.pieces.append(pieces);
+        Some(std::mem::replace(&mut queue.has_writer, true))
     }
 
     /// Takes the queued pieces.
     fn take(&self) -> VecDeque<Bytes> {
-        let mut line = self.line();
-        line.bytes = 0;
-        std::mem::take(&mut line.pieces)
+        let mut queue = self.queue();
+        queue.bytes = 0;
+        std::mem::take(&mut queue.pieces)
     }
 
     /// Like [`Self::take`], for the caller that writes the queue. `None`: the queue is empty, and
     /// the caller stops being its writer.
-    fn take_or_leave(&self) -> Option<VecDeque<Bytes>> {
-        let mut line = self.line();
-        line.led = !line.pieces.is_empty();
-        line.bytes = 0;
-        line.led.then(|| std::mem::take(&mut line.pieces))
+    fn take_or_resign(&self) -> Option<VecDeque<Bytes>> {
+        let mut queue = self.queue();
+        queue.has_writer = !queue.pieces.is_empty();
+        queue.bytes = 0;
+        queue.has_writer.then(|| std::mem::take(&mut queue.pieces))
     }
 
     fn failed(&self, e: Error) -> Error {
@@ -107,7 +107,7 @@ impl Shared {
     }
 
     /// Writes the queue until it is empty.
-    async fn write_line(self: Arc<Self>, half: Option<Half>, mut pieces: VecDeque<Bytes>) {
+    async fn write_queue(self: Arc<Self>, half: Option<Half>, mut pieces: VecDeque<Bytes>) {
         let mut half = match half {
             Some(half) => half,
             None => match self.lock().await {
@@ -119,7 +119,7 @@ impl Shared {
             if self.write(&mut half, &mut pieces).await.is_err() {
                 return;
             }
-            match self.take_or_leave() {
+            match self.take_or_resign() {
                 Some(more) => pieces = more,
                 None => return,
             }
@@ -128,18 +128,18 @@ impl Shared {
 }
 
 /// Held by the caller that must write the queue. If that caller is cancelled, a task takes over.
-struct Lead(Option<Arc<Shared>>);
+struct QueueWriter(Option<Arc<Shared>>);
 
-impl Lead {
-    fn write_line(mut self) -> Result<()> {
+impl QueueWriter {
+    fn write_queue(mut self) -> Result<()> {
         let Some(shared) = self.0.take() else { return Ok(()) };
         let Ok(mut half) = Arc::clone(&shared.half).try_lock_owned() else {
-            tokio::spawn(shared.write_line(None, VecDeque::new()));
+            tokio::spawn(shared.write_queue(None, VecDeque::new()));
             return Ok(());
         };
-        while let Some(mut pieces) = shared.take_or_leave() {
+        while let Some(mut pieces) = shared.take_or_resign() {
             if !half.try_write(&mut pieces).map_err(|e| shared.failed(e))? {
-                tokio::spawn(shared.write_line(Some(half), pieces));
+                tokio::spawn(shared.write_queue(Some(half), pieces));
                 return Ok(());
             }
         }
@@ -147,14 +147,14 @@ impl Lead {
     }
 }
 
-impl Drop for Lead {
+impl Drop for QueueWriter {
     fn drop(&mut self) {
         // The caller was cancelled, but other callers rely on the queue being written. If there is
         // no runtime, they have all ended.
         if let Some(shared) = self.0.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(shared.write_line(None, VecDeque::new()));
+            runtime.spawn(shared.write_queue(None, VecDeque::new()));
         }
     }
 }
@@ -162,7 +162,7 @@ impl Drop for Lead {
 impl FrameWriter {
     pub(crate) fn new(half: WriteHalf, ended: CancellationToken) -> Self {
         let half = Arc::new(Lock::new(half));
-        Self { shared: Arc::new(Shared { half, line: Mutex::default(), ended }) }
+        Self { shared: Arc::new(Shared { half, queue: Mutex::default(), ended }) }
     }
 
     /// Sends frames together. After an error the connection has ended. `crowded`: other callers
@@ -181,12 +181,12 @@ impl FrameWriter {
             if shared.ended.is_cancelled() {
                 return Err(gone());
             }
-            match shared.stand_in_line(bytes, &mut pieces) {
+            match shared.enqueue(bytes, &mut pieces) {
                 Some(true) => return Ok(()),
                 Some(false) => {
-                    let lead = Lead(Some(Arc::clone(shared)));
+                    let queue_writer = QueueWriter(Some(Arc::clone(shared)));
                     tokio::task::yield_now().await;
-                    return lead.write_line();
+                    return queue_writer.write_queue();
                 }
                 None => {}
             }

@@ -138,7 +138,7 @@ async fn garbage_closes_only_its_own_connection() {
         let mut rest = Vec::new();
         // A reset is as good as a normal close.
         let _ = bad.read_to_end(&mut rest).await;
-        assert!(rest.is_empty(), "a stranger gets no data");
+        assert!(rest.is_empty(), "an unauthenticated peer gets no data");
     }
     assert_eq!(echo(&good, b"hi", Bytes::new()).await.expect("unharmed").body, "hi");
 }
@@ -217,14 +217,14 @@ async fn a_call_to_a_server_of_another_wire_version_fails_at_its_first_attempt()
     tokio::spawn(async move {
         let (mut socket, _) = listener.accept().await.expect("a caller");
         let port = ebb_rpc::handshake::Port::new(ClusterKey::new([1; 32]), ClusterId(7));
-        let (mut answering, mut bytes) = (port.answer().expect("begun"), [0; 4096]);
+        let (mut handshake, mut bytes) = (port.answer().expect("begun"), [0; 4096]);
         loop {
             let length = socket.read(&mut bytes).await.expect("read");
-            if answering.receive(&bytes[..length]).expect("valid").is_some() {
-                answering.refuse("it speaks wire version 200, this program 1: install the same");
-                return socket.write_all(&answering.output()).await.expect("written");
+            if handshake.receive(&bytes[..length]).expect("valid").is_some() {
+                handshake.refuse("it speaks wire version 200, this program 1: install the same");
+                return socket.write_all(&handshake.output()).await.expect("written");
             }
-            socket.write_all(&answering.output()).await.expect("written");
+            socket.write_all(&handshake.output()).await.expect("written");
         }
     });
     let client = ebb_rpc::MetaClient::new(vec![address], me([1; 32]));

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 const KEY: [u8; 32] = [3; 32];
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The voters, with the number of their last change.
 type Voters = Arc<Mutex<(u64, Vec<String>)>>;
@@ -74,7 +74,7 @@ async fn server(voters: &Voters) -> Running {
 
 async fn call(client: &MetaClient) {
     let request = Request::Session(SessionCall::renewal(SessionId(1)));
-    client.call(&request, PATIENCE).await.expect("a leader replies");
+    client.call(&request, TIMEOUT).await.expect("a leader replies");
 }
 
 /// Waits until an idle client has learned this address.

@@ -318,12 +318,13 @@ impl Shared {
 
     /// The identity of a data connection. If `session` was just replaced, nodes refuse its pass.
     pub(crate) fn identity(&self, cluster: ClusterId, session: SessionId, lane: u32) -> Identity {
+        let (user, pass) = self.session.pass();
         Identity {
             cluster,
             session,
             lane,
             offers_clear: true,
-            ..Identity::new(self.credential.for_data(self.session.pass()), Role::Client)
+            ..Identity::new(self.credential.for_data(user, pass), Role::Client)
         }
     }
 }

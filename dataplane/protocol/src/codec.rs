@@ -20,14 +20,14 @@ pub struct Malformed {
 /// The highest alignment of any archived type.
 const ALIGNMENT: usize = 16;
 /// Extra capacity for names and similar fields, so that most records need no reallocation.
-const BESIDE: usize = 96;
+const EXTRA_CAPACITY: usize = 96;
 
 /// Serialises a value. This fails only if memory runs out.
 pub fn encode<T>(value: &T) -> Vec<u8>
 where
     T: for<'a> Serialize<HighSerializer<Vec<u8>, ArenaHandle<'a>, Rancor>>,
 {
-    let out = Vec::with_capacity(size_of::<T::Archived>() + BESIDE);
+    let out = Vec::with_capacity(size_of::<T::Archived>() + EXTRA_CAPACITY);
     to_bytes_in::<_, Rancor>(value, out).expect("serialising to memory cannot fail")
 }
 

@@ -19,7 +19,7 @@ pub const CONTEXT_BYTES: usize = 64;
 pub struct DataContext {
     /// Generation of the caller's grant. A write is stored under this generation.
     pub generation: Generation,
-    /// Version of the view that the caller uses.
+    /// Version of the layout that the caller uses.
     pub view_version: ViewVersion,
     /// Version of the caller's cluster map; never older than its grant's.
     pub map_version: MapVersion,
@@ -98,9 +98,9 @@ impl WriteReply {
 /// The body of a [`crate::Opcode::PeerRead`]. The header names the chunk and whole blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerRead {
-    /// The content in the caller's view.
+    /// The content id in the caller's layout.
     pub content: ContentId,
-    /// Valid bytes of the object in that view; the bytes past them are zeros.
+    /// Valid bytes of the object in that layout; the bytes past them are zeros.
     pub valid_bytes: u64,
 }
 

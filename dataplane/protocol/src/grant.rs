@@ -1,4 +1,4 @@
-//! Grants and file views (PROTOCOL §2, §4, §9): what a node needs to serve a file, signed by the
+//! Grants and file layouts (PROTOCOL §2, §4, §9): what a node needs to serve a file, signed by the
 //! metadata plane. A node never takes a key, length or permission from a client's request.
 
 use crate::auth::{ClusterKey, MAC_BYTES};
@@ -69,7 +69,7 @@ pub struct ByteRange {
 /// serve the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FileView {
-    /// Grows with every change of the view; requests name it.
+    /// Grows with every change of the layout; requests name it.
     pub version: ViewVersion,
     /// Identifies the clean content. A clean chunk with another content id is stale.
     pub content: ContentId,
@@ -124,7 +124,7 @@ pub struct Grant {
     pub generation: Generation,
     /// The session that the grant is for.
     pub session: SessionId,
-    /// The file's view when the grant was issued.
+    /// The file's layout when the grant was issued.
     pub view: FileView,
     /// The cluster map's version when the grant was issued. A node refuses the grant for a group
     /// with a newer `since_map_version`. So a generation that the old primary sealed stays sealed

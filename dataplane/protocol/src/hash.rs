@@ -4,8 +4,8 @@
 
 use foldhash::fast::{FixedState, RandomState};
 
-/// For keys of one or two words that this program makes. The hasher's seed is fixed, so a
-/// simulation's seed replays each loop over a table. std's hasher costs several times as much, but
+/// A hash map for short keys that this program makes. The hasher's seed is fixed, so a replayed
+/// simulation iterates each table in the same order. std's hasher costs several times as much, but
 /// resists attackers who choose colliding keys. These tables don't need that: clients first prove
 /// that they have the cluster's key.
 pub type HashMap<K, V> = std::collections::HashMap<K, V, FixedState>;

@@ -238,8 +238,8 @@ pub fn auth(bytes: &[u8]) {
 
 fn some_grant() -> Grant {
     let backing = Backing { key: "a/b".into(), etag: "\"e\"".into(), length: 9000, limit: 8000 };
-    let cut = Cut { generation: Generation(2), at: 4096 };
-    let view = FileView { backing: Some(backing), cuts: vec![cut], ..FileView::default() };
+    let truncate = Cut { generation: Generation(2), at: 4096 };
+    let view = FileView { backing: Some(backing), cuts: vec![truncate], ..FileView::default() };
     Grant {
         cluster: ClusterId(5),
         inode: InodeId(9),
@@ -328,7 +328,7 @@ fn controls() -> Vec<Vec<u8>> {
     let mut all: Vec<_> = calls.iter().map(codec::encode).collect();
     let ship = Ship::Stage { inode, chunk: ChunkIndex(1), crcs: vec![1, 2, 3] };
     let (pg, epoch, map_version) = (PgId(1), PgEpoch(2), MapVersion(3));
-    let shipped = Shipped { pg, epoch, map_version, stream: 4, place: 5, ship };
+    let shipped = Shipped { pg, epoch, map_version, stream: 4, position: 5, ship };
     all.extend([codec::encode(&stats), codec::encode(&map), codec::encode(&shipped)]);
     all
 }

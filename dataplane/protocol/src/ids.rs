@@ -47,7 +47,7 @@ id!(
 );
 id!(/// The generation of an inode: fences writes against flushes and truncates.
     Generation(u64));
-id!(/// Version of a [`crate::FileView`]; grows with every change of the view.
+id!(/// Version of a [`crate::FileView`]; grows with every change of the layout.
     ViewVersion(u64));
 id!(/// Names the content of a clean chunk; grows with each flush commit and adopted outside change.
     ContentId(u64));

@@ -25,7 +25,7 @@ pub enum NodeState {
     Joining,
     /// May hold placement groups.
     Active,
-    /// Its groups are being moved away.
+    /// The node's groups are being moved away.
     Draining,
     /// The node acknowledged an epoch without groups, and reported no dirty data and no pins. It
     /// never returns.

@@ -29,7 +29,7 @@ pub struct Shipped {
     /// Number of the stream, chosen by the primary; each begins with [`Ship::Begin`].
     pub stream: u64,
     /// Position in the stream, from 0.
-    pub place: u64,
+    pub position: u64,
     /// The mutation.
     pub ship: Ship,
 }
@@ -74,17 +74,17 @@ pub enum Ship {
     /// See `Control::FlushAborted`.
     FlushAborted(InodeId, Generation),
     /// A newer layout.
-    View {
+    Layout {
         /// The inode.
         inode: InodeId,
-        /// Version of the view.
+        /// Version of the layout.
         version: ViewVersion,
-        /// Content of the view.
+        /// Content of the layout.
         content: ContentId,
         /// Valid bytes of the object.
         valid_bytes: u64,
         /// The layout's pending truncates.
-        cuts: Vec<Cut>,
+        truncates: Vec<Cut>,
     },
     /// The inode was deleted.
     Drop(InodeId),
@@ -170,9 +170,9 @@ pub struct CopiedScope {
     /// The inode.
     pub inode: InodeId,
     /// The lowest generation that may write, as raised by seals, truncates and fences.
-    pub floor: Generation,
+    pub min_generation: Generation,
     /// Version of the newest layout.
-    pub view: ViewVersion,
+    pub layout: ViewVersion,
     /// The newest content id.
     pub content: ContentId,
     /// Sealed generations and their high-water marks.

@@ -13,7 +13,7 @@ pub enum Status {
     /// The core has no grant for (inode, session, generation) with this layout: present a grant,
     /// and retry.
     NeedGrant = 3,
-    /// The core knows a newer view of the inode: fetch a fresh grant from the metadata plane.
+    /// The core knows a newer layout of the inode: fetch a fresh grant from the metadata plane.
     StaleView = 4,
     /// The generation is sealed or truncated: fetch a fresh grant.
     StaleGeneration = 5,
@@ -29,7 +29,7 @@ pub enum Status {
     NoSpace = 10,
     /// A device error or a checksum that could not be repaired (I10).
     Io = 11,
-    /// The object in S3 is gone or was replaced (404, 412): fetch a fresh view, retry, else EIO.
+    /// The object in S3 is gone or was replaced (404, 412): fetch a fresh layout, retry, else EIO.
     BackingChanged = 12,
     /// S3 does not answer; retry later.
     S3Unavailable = 13,

@@ -65,7 +65,7 @@ pub enum SetupError {
         /// The step that failed.
         what: &'static str,
         /// The state of `kernel.io_uring_disabled`.
-        sysctl: SysctlSays,
+        sysctl: IoUringSysctl,
     },
     /// ENOSYS or EINVAL, even with the fewest ring flags.
     #[error(
@@ -103,7 +103,7 @@ pub enum SetupError {
 
 /// The state of `kernel.io_uring_disabled`, as a sentence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SysctlSays {
+pub enum IoUringSysctl {
     /// 0: the sysctl is not the reason.
     Allowed,
     /// 1: allowed only for members of `kernel.io_uring_group`.
@@ -114,18 +114,20 @@ pub enum SysctlSays {
     Unknown,
 }
 
-impl std::fmt::Display for SysctlSays {
+impl std::fmt::Display for IoUringSysctl {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            SysctlSays::Allowed => "The sysctl kernel.io_uring_disabled is 0: it isn't the cause",
-            SysctlSays::GroupOnly => {
+            IoUringSysctl::Allowed => {
+                "The sysctl kernel.io_uring_disabled is 0: it isn't the cause"
+            }
+            IoUringSysctl::GroupOnly => {
                 "The sysctl kernel.io_uring_disabled is 1: run `sysctl kernel.io_uring_disabled=0` \
                  or join the group in kernel.io_uring_group"
             }
-            SysctlSays::Disabled => {
+            IoUringSysctl::Disabled => {
                 "The sysctl kernel.io_uring_disabled is 2: run `sysctl kernel.io_uring_disabled=0`"
             }
-            SysctlSays::Unknown => "The sysctl kernel.io_uring_disabled cannot be read",
+            IoUringSysctl::Unknown => "The sysctl kernel.io_uring_disabled cannot be read",
         })
     }
 }

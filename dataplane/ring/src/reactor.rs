@@ -98,10 +98,10 @@ pub struct Reactor {
 impl Reactor {
     /// Creates a reactor on the calling thread, which must also be the one that uses it.
     pub fn new(cfg: Config) -> Result<Reactor, SetupError> {
-        Reactor::from_rung(cfg, 0)
+        Reactor::with_flag_set(cfg, 0)
     }
 
-    fn from_rung(cfg: Config, first: usize) -> Result<Reactor, SetupError> {
+    fn with_flag_set(cfg: Config, first: usize) -> Result<Reactor, SetupError> {
         let built = setup::build(&cfg, first)?;
         let waker = Waker::new().map_err(|errno| SetupError::Os {
             what: "making the wake-up eventfd",
@@ -522,12 +522,12 @@ mod tests {
 
     /// Older kernels have fewer flags; everything must work there, too.
     #[test]
-    fn every_rung_of_the_ladder_works() {
-        for rung in 0..3 {
+    fn every_set_of_ring_flags_works() {
+        for flag_set in 0..3 {
             let cfg = Config { arena_bytes: 40 << 20, conns_max: 8, ..Config::default() };
-            let mut reactor = Reactor::from_rung(cfg, rung).unwrap();
+            let mut reactor = Reactor::with_flag_set(cfg, flag_set).unwrap();
             let lost = |w: &SetupWarning| matches!(w, SetupWarning::FewerFlags { .. });
-            assert_eq!(reactor.warnings().iter().any(lost), rung > 0);
+            assert_eq!(reactor.warnings().iter().any(lost), flag_set > 0);
             let (_, addr) = reactor.listen("127.0.0.1:0".parse().unwrap()).unwrap();
             let waker = reactor.waker();
             let client = std::thread::spawn(move || {
@@ -544,7 +544,7 @@ mod tests {
             while !(sent && woken) {
                 let started = Instant::now();
                 reactor.turn(Some(Duration::from_secs(10)), &mut events).unwrap();
-                assert!(started.elapsed() < Duration::from_secs(10), "rung {rung} hangs");
+                assert!(started.elapsed() < Duration::from_secs(10), "rung {flag_set} hangs");
                 for event in events.drain(..) {
                     match event {
                         Event::Accepted { conn, .. } => {

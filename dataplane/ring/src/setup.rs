@@ -15,18 +15,18 @@ use crate::ring::Ring;
 use crate::sys;
 
 /// One set of ring flags: `lost` names what is missing compared with the best set.
-struct Rung {
+struct FlagSet {
     lost: &'static str,
     no_sqarray: bool,
     defer: bool,
 }
 
-const LADDER: [Rung; 3] = [
-    Rung { lost: "", no_sqarray: true, defer: true },
+const FLAG_SETS: [FlagSet; 3] = [
+    FlagSet { lost: "", no_sqarray: true, defer: true },
     // NO_SQARRAY came with Linux 6.6.
-    Rung { lost: "NO_SQARRAY (Linux 6.6)", no_sqarray: false, defer: true },
+    FlagSet { lost: "NO_SQARRAY (Linux 6.6)", no_sqarray: false, defer: true },
     // SINGLE_ISSUER and DEFER_TASKRUN came with 6.0 and 6.1.
-    Rung { lost: "DEFER_TASKRUN (Linux 6.1)", no_sqarray: false, defer: false },
+    FlagSet { lost: "DEFER_TASKRUN (Linux 6.1)", no_sqarray: false, defer: false },
 ];
 
 pub(crate) struct Built {
@@ -42,7 +42,7 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
         .map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
     let mut warnings = Vec::new();
 
-    let (uring, lost) = open_ring(cfg, &LADDER[first..])?;
+    let (uring, lost) = open_ring(cfg, &FLAG_SETS[first..])?;
     if !lost.is_empty() {
         warnings.push(SetupWarning::FewerFlags { lost });
     }
@@ -91,24 +91,24 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
 pub fn check_setup(cfg: &Config) -> Result<(), SetupError> {
     cfg.check().map_err(SetupError::Config)?;
     layout::plan(cfg).map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
-    register_files(&open_ring(cfg, &LADDER)?.0, cfg)
+    register_files(&open_ring(cfg, &FLAG_SETS)?.0, cfg)
 }
 
-fn open_ring(cfg: &Config, ladder: &[Rung]) -> Result<(IoUring, &'static str), SetupError> {
+fn open_ring(cfg: &Config, flag_sets: &[FlagSet]) -> Result<(IoUring, &'static str), SetupError> {
     let mut last = Errno::EINVAL;
-    for rung in ladder {
+    for flag_set in flag_sets {
         let mut builder = builder(cfg);
         builder.setup_taskrun_flag();
-        if rung.defer {
+        if flag_set.defer {
             builder.setup_single_issuer().setup_defer_taskrun();
         } else {
             builder.setup_coop_taskrun();
         }
-        if rung.no_sqarray {
+        if flag_set.no_sqarray {
             builder.setup_no_sqarray();
         }
         match finish(&builder, cfg) {
-            Ok(ring) => return Ok((ring, rung.lost)),
+            Ok(ring) => return Ok((ring, flag_set.lost)),
             Err(Errno::EINVAL) => last = Errno::EINVAL,
             Err(errno) => return Err(explain("setting up the ring", errno, cfg)),
         }

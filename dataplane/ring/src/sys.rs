@@ -8,7 +8,7 @@ use io_uring::types::SubmitArgs;
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use crate::error::{MemlockLimit, SysctlSays};
+use crate::error::{IoUringSysctl, MemlockLimit};
 
 /// Opcode of `io_uring_register` that registers the ring's own descriptor for this thread.
 const IORING_REGISTER_RING_FDS: libc::c_uint = 20;
@@ -96,12 +96,12 @@ pub(crate) fn kernel_release() -> String {
     if text.is_empty() { "release unknown".to_owned() } else { text.to_owned() }
 }
 
-pub(crate) fn io_uring_sysctl() -> SysctlSays {
+pub(crate) fn io_uring_sysctl() -> IoUringSysctl {
     match std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").as_deref().map(str::trim) {
-        Ok("0") => SysctlSays::Allowed,
-        Ok("1") => SysctlSays::GroupOnly,
-        Ok("2") => SysctlSays::Disabled,
-        _ => SysctlSays::Unknown,
+        Ok("0") => IoUringSysctl::Allowed,
+        Ok("1") => IoUringSysctl::GroupOnly,
+        Ok("2") => IoUringSysctl::Disabled,
+        _ => IoUringSysctl::Unknown,
     }
 }
 

@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_tags_are_a_strangers() {
+    fn damaged_tags_count_as_another_writers() {
         for bad in [
             "",
             "1",

@@ -143,23 +143,23 @@ pub(crate) enum Comparison {
         skip: u64,
         found: Units,
         known: Vec<Option<u32>>,
-        are_of: bool,
+        is_certain: bool,
     },
 }
 
 impl Comparison {
     /// For a range of an object of `size` bytes whose metadata has checksums.
     pub(crate) fn new(known: Checksums, etag: &Etag, range: &Range<u64>, size: u64) -> Self {
-        let are_of = known.etag() == *etag;
+        let is_certain = known.etag() == *etag;
         let from_first = known.crcs.into_iter().skip(range.start.div_ceil(UNIT_BYTES) as usize);
-        Self::units(from_first.map(Some), are_of, range, size)
+        Self::units(from_first.map(Some), is_certain, range, size)
     }
 
     /// For a range of an object of `size` bytes. `known`: the checksums of the units from the first
     /// one that begins in the range. `is_certain`: they certainly belong to these bytes.
     pub(crate) fn units(
         known: impl Iterator<Item = Option<u32>>,
-        are_of: bool,
+        is_certain: bool,
         range: &Range<u64>,
         size: u64,
     ) -> Self {
@@ -168,7 +168,7 @@ impl Comparison {
             if range.end == size { size.div_ceil(UNIT_BYTES) } else { range.end / UNIT_BYTES };
         let known = known.take(end.saturating_sub(first) as usize).collect();
         let skip = first * UNIT_BYTES - range.start;
-        Self::Units { skip, found: Units::default(), known, are_of }
+        Self::Units { skip, found: Units::default(), known, is_certain }
     }
 
     /// For a whole object of which only the etag is known. The etag is not an MD5 for objects of
@@ -205,7 +205,7 @@ impl Comparison {
                     false => Verdict::Doubtful(crc32c::crc32c(&found)),
                 }
             }
-            Self::Units { found, known, are_of, .. } => {
+            Self::Units { found, known, is_certain, .. } => {
                 let found = found.end();
                 if found
                     .iter()
@@ -213,7 +213,7 @@ impl Comparison {
                     .all(|(found, known)| known.is_none_or(|crc| crc == *found))
                 {
                     Verdict::Right
-                } else if are_of {
+                } else if is_certain {
                     Verdict::Wrong
                 } else {
                     let bytes: Vec<u8> = found.iter().flat_map(|crc| crc.to_be_bytes()).collect();

@@ -15,7 +15,7 @@ pub enum ErrorKind {
     NotFound,
     /// 412: the condition did not hold.
     PreconditionFailed,
-    /// 409: another conditional mutation was in progress; look at the object and retry.
+    /// 409: another conditional mutation was in progress; check the object and retry.
     Conflict,
     /// 401 or 403: the credentials lack a right. The message names it.
     Denied,
@@ -55,7 +55,7 @@ pub enum Advice {
     /// S3 will give the same answer until a person changes something.
     Never,
     /// The failure depends on the object's state: check the object before deciding.
-    Look,
+    CheckObject,
 }
 
 impl ErrorKind {
@@ -65,7 +65,7 @@ impl ErrorKind {
             Throttled | Server | Timeout | Late | Connect | Credentials => Advice::TryAgain,
             Denied | Archived | Tls | NoSuchBucket | Invalid => Advice::Never,
             NotFound | PreconditionFailed | Conflict | Ambiguous | Integrity | Corrupt => {
-                Advice::Look
+                Advice::CheckObject
             }
         }
     }

@@ -36,7 +36,7 @@ pub enum FaultKind {
     Delay { ms: u64 },
     /// Do the request, then wait before the reply.
     DelayReply { ms: u64 },
-    /// Send the reply's headers and so many bytes of its body, then close the connection.
+    /// Send the reply's headers and this many bytes of its body, then close the connection.
     Truncate { bytes: u64 },
     /// Change one bit in this byte of the reply's body.
     Flip { byte: u64 },
@@ -88,18 +88,18 @@ impl Fault {
 /// The switches of one server; clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct Faults {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FaultsState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct FaultsState {
     faults: Vec<Fault>,
     struck: u64,
 }
 
 impl Faults {
     /// A poisoned lock only means that a test panicked; the state is whole.
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, FaultsState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -123,7 +123,7 @@ async fn test(bucket: &Bucket, who: &str, form: EtagForm) -> Result<Conditions, 
     let folder = format!("{PROBE_PREFIX}{}/", hex::encode(random));
     let delete_denied = is_denied(bucket.delete(&format!("{folder}delete"), None).await)?;
     let folder = if delete_denied { format!("{PROBE_PREFIX}{who}/") } else { folder };
-    let run = Run { bucket, folder, delete_denied, abort_denied: AtomicBool::new(false) };
+    let run = Probe { bucket, folder, delete_denied, abort_denied: AtomicBool::new(false) };
     let found = run.all().await;
     let swept = run.sweep().await;
     let found = found?;
@@ -131,7 +131,7 @@ async fn test(bucket: &Bucket, who: &str, form: EtagForm) -> Result<Conditions, 
     Ok(found)
 }
 
-struct Run<'a> {
+struct Probe<'a> {
     bucket: &'a Bucket,
     folder: String,
     delete_denied: bool,
@@ -178,7 +178,7 @@ fn worked<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
     }
 }
 
-impl Run<'_> {
+impl Probe<'_> {
     fn key(&self, name: &str) -> String {
         format!("{}{name}", self.folder)
     }
@@ -372,7 +372,7 @@ impl Run<'_> {
         let (from, to) = (&self.key("copy-source"), &self.key("brief"));
         let copy =
             |by: Bucket| async move { by.copy(from, None, to, None, &Condition::None).await };
-        let Some((brief, expired)) = self.bucket.brief().zip(self.bucket.expired()) else {
+        let Some((short_lived, expired)) = self.bucket.brief().zip(self.bucket.expired()) else {
             return Ok(false);
         };
         let is_refused = match copy(expired).await {
@@ -382,10 +382,10 @@ impl Run<'_> {
         };
         // Retries, because a new leader relies on the previous leader's result, and one slow reply
         // must not change that.
-        let mut works = copy(brief).await.is_ok();
+        let mut works = copy(short_lived).await.is_ok();
         for _ in 0..2 {
-            let Some(brief) = self.bucket.brief().filter(|_| !works) else { break };
-            works = copy(brief).await.is_ok();
+            let Some(short_lived) = self.bucket.brief().filter(|_| !works) else { break };
+            works = copy(short_lived).await.is_ok();
         }
         Ok(is_refused && works)
     }

@@ -89,7 +89,7 @@ impl fmt::Display for UploadId {
 
 /// The least size in bytes of every part except the last.
 pub const PART_BYTES_MIN: u64 = 5 * 1024 * 1024;
-/// A PUT of up to so many bytes is small: it never waits for a part or a larger PUT (R146).
+/// A PUT of up to this many bytes is small: it never waits for a part or a larger PUT (R146).
 pub const SMALL_PUT_BYTES_MAX: u64 = 1 << 20;
 /// Highest part number, S3's own limit.
 pub const PART_NUMBER_MAX: u32 = 10_000;

@@ -91,7 +91,7 @@ async fn lost_reply_of_complete_is_ambiguous_and_the_nonce_resolves_it() {
 }
 
 #[tokio::test]
-async fn lost_reply_of_delete_is_ambiguous_and_a_look_resolves_it() {
+async fn lost_reply_of_delete_is_ambiguous_and_a_lookup_resolves_it() {
     let w = world().await;
     for (key, fault, gone) in [
         ("a", FaultKind::LostReply, true),
@@ -132,7 +132,7 @@ async fn slow_down_is_certain_and_waited_out_for_a_while() {
 }
 
 #[tokio::test]
-async fn a_brief_request_is_accepted_at_once() {
+async fn a_short_lived_request_is_accepted_at_once() {
     let w = world().await;
     w.bucket.put("k", b"data", &none(), &ALWAYS).await.expect("put");
     w.bucket.brief().expect("the server's time").delete("k", None).await.expect("deleted");
@@ -189,10 +189,10 @@ async fn a_truncated_body_is_an_integrity_error_never_short_data() {
 #[tokio::test]
 async fn a_flipped_bit_is_read_again_and_never_handed_out() {
     let w = world().await;
-    let stranger = client_with(&w.server, |c| c.content_md5 = false).await;
+    let other_client = client_with(&w.server, |c| c.content_md5 = false).await;
     let data = common::Random::new(5).bytes(1_500_000);
     let etag = w.bucket.put("ours", data.clone(), &none(), &ALWAYS).await.expect("put");
-    stranger.put("theirs", data.clone(), &none(), &ALWAYS).await.expect("put");
+    other_client.put("theirs", data.clone(), &none(), &ALWAYS).await.expect("put");
     let flip =
         |count, byte| Fault { count, ..Fault::every(Operation::Get, FaultKind::Flip { byte }) };
     let ranges = [(0, 1_500_000), (0, 262_144), (262_144, 524_288), (1_310_720, 1_500_000), (0, 5)];
@@ -213,7 +213,7 @@ async fn a_flipped_bit_is_read_again_and_never_handed_out() {
     let kept = w.bucket.head("ours").await.expect("there").metadata;
     assert!(kept.contains_key("ebb-crc"));
     let other = common::Random::new(6).bytes(1_500_000);
-    stranger.put("ours", other.clone(), &kept, &ALWAYS).await.expect("put");
+    other_client.put("ours", other.clone(), &kept, &ALWAYS).await.expect("put");
     let got = w.bucket.get_bytes("ours", None, 262_144..524_288).await.expect("new bytes");
     assert!(got[..] == other[262_144..524_288]);
 }
@@ -241,9 +241,10 @@ async fn a_refused_connection_is_certain_for_mutations_too() {
 #[tokio::test]
 async fn wrong_keys_and_wrong_buckets_have_their_own_words() {
     let w = world().await;
-    let stranger = client_with(&w.server, |c| *c = c.clone().with_credentials("no", "no")).await;
-    is(stranger.check().await, ErrorKind::Denied);
-    is(stranger.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::Denied);
+    let other_client =
+        client_with(&w.server, |c| *c = c.clone().with_credentials("no", "no")).await;
+    is(other_client.check().await, ErrorKind::Denied);
+    is(other_client.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::Denied);
     let forger = client_with(&w.server, |c| *c = c.clone().with_credentials("ebbkey", "no")).await;
     is(forger.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::Credentials);
     is(forger.list(&Default::default()).await, ErrorKind::Credentials);

@@ -1,7 +1,7 @@
 //! Decides which reads and writes the core may serve (PROTOCOL §2–6, §9).
 //!
-//! Placement is checked before grants (another node may know better), and grants before views (a
-//! view without a grant means nothing). The store also checks the minimum generation, the freeze
+//! Placement is checked before grants (another node may know better), and grants before layouts (a
+//! layout without a grant means nothing). The store also checks the minimum generation, the freeze
 //! and the deduplication window.
 
 use super::placement::{Claim, Refusal};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub(crate) struct Admitted {
     pub(crate) context: DataContext,
     pub(crate) claim: Claim,
-    pub(crate) view: Arc<FileView>,
+    pub(crate) layout: Arc<FileView>,
 }
 
 impl<B: Buffer> Core<B> {
@@ -59,21 +59,21 @@ impl<B: Buffer> Core<B> {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleEpoch));
         }
-        let Some(view) = self.grants.view(header.inode) else {
+        let Some(layout) = self.grants.layout(header.inode) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
-        if context.view_version < view.version || !self.is_current(header.inode, &view) {
+        if context.view_version < layout.version || !self.is_current(header.inode, &layout) {
             return Err(Refusal::of(Status::StaleView));
         }
-        if context.view_version > view.version {
+        if context.view_version > layout.version {
             return Err(Refusal::of(Status::NeedGrant));
         }
         if write {
             self.admit_write(&held, &context, end)?;
-        } else if context.content != view.content {
+        } else if context.content != layout.content {
             return Err(Refusal::of(Status::StaleView));
         }
-        Ok(Admitted { context, claim, view })
+        Ok(Admitted { context, claim, layout })
     }
 
     fn admit_write(

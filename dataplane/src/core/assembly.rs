@@ -40,11 +40,11 @@ pub(crate) struct Wanted {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
     pub(crate) blocks: Range<u32>,
-    pub(crate) view: Arc<FileView>,
+    pub(crate) layout: Arc<FileView>,
     /// A sealed generation; `None`: the current data.
     pub(crate) pinned: Option<Generation>,
     /// Read from the handover cache: the range is in a group that this core has released.
-    pub(crate) remnant: bool,
+    pub(crate) from_handover_cache: bool,
     pub(crate) purpose: Purpose,
     /// The client reads sequentially: fetch ahead.
     pub(crate) sequential: bool,
@@ -52,7 +52,7 @@ pub(crate) struct Wanted {
 
 /// The task that gets the result of an assembly.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum For {
+pub(crate) enum Consumer {
     Read(u64),
     Upload(super::upload::UploadId, usize),
     Peer(u64),
@@ -105,7 +105,7 @@ impl DevicePiece {
 #[derive(Debug)]
 pub(crate) struct Assembly<B> {
     wanted: Wanted,
-    then: For,
+    then: Consumer,
     guard: Option<ReadGuard>,
     has_target: bool,
     /// No target buffer was free when a fill's bytes arrived. The assembly must begin again.
@@ -126,7 +126,7 @@ pub(crate) struct Assembly<B> {
     failed: Option<Refusal>,
     /// `Some` if a block did not match its checksum. The value says whether any such block was
     /// dirty.
-    rot: Option<bool>,
+    mismatch: Option<bool>,
     attempts: u8,
 }
 
@@ -138,7 +138,7 @@ enum Source<B> {
 
 impl<B: Buffer> Core<B> {
     /// Starts to assemble a range. The result goes to the function for `then`.
-    pub(crate) fn assemble(&mut self, wanted: Wanted, then: For) {
+    pub(crate) fn assemble(&mut self, wanted: Wanted, then: Consumer) {
         assert!(wanted.blocks.start < wanted.blocks.end);
         let id = AsmId(self.io.next_id());
         let blocks = wanted.blocks.len();
@@ -158,7 +158,7 @@ impl<B: Buffer> Core<B> {
             fills: 0,
             missed: false,
             failed: None,
-            rot: None,
+            mismatch: None,
             attempts: 1,
         };
         self.assemblies.insert(id, assembly);
@@ -168,10 +168,10 @@ impl<B: Buffer> Core<B> {
     }
 
     fn plan(&mut self, wanted: &Wanted) -> Option<ReadPlan> {
-        let base = base_of(&wanted.view);
+        let base = base_of(&wanted.layout);
         let blocks = wanted.blocks.clone();
-        if wanted.remnant {
-            return self.store.plan_remnant(wanted.inode, wanted.chunk, blocks, base);
+        if wanted.from_handover_cache {
+            return self.store.plan_handover_read(wanted.inode, wanted.chunk, blocks, base);
         }
         match wanted.pinned {
             None => Some(self.store.plan_read(wanted.inode, wanted.chunk, blocks, base)),
@@ -183,8 +183,8 @@ impl<B: Buffer> Core<B> {
     pub(crate) fn start_assembly(&mut self, id: AsmId) -> bool {
         let Some(a) = self.assemblies.get(&id) else { return true };
         let (wanted, then) = (a.wanted.clone(), a.then);
-        let current = wanted.pinned.is_none() && !wanted.remnant;
-        if current && !self.is_current(wanted.inode, &wanted.view) {
+        let current = wanted.pinned.is_none() && !wanted.from_handover_cache;
+        if current && !self.is_current(wanted.inode, &wanted.layout) {
             self.fail_assembly(id, Refusal::of(Status::StaleView));
             return true;
         }
@@ -215,7 +215,7 @@ impl<B: Buffer> Core<B> {
             a.has_target = true;
         }
         a.guard = plan.guard;
-        a.rot = None;
+        a.mismatch = None;
         let mut misses = Vec::new();
         let mut at = wanted.blocks.start;
         for piece in plan.pieces {
@@ -259,10 +259,10 @@ impl<B: Buffer> Core<B> {
         // assembly.
         a.fills += 1;
         for blocks in misses {
-            let to = Target::Assembly(id, matches!(then, For::Read(_)));
+            let to = Target::Assembly(id, matches!(then, Consumer::Read(_)));
             let seq = wanted.sequential;
             self.with_filler(|filler| {
-                filler.want_fill(wanted.inode, wanted.chunk, &wanted.view, blocks, seq, to)
+                filler.want_fill(wanted.inode, wanted.chunk, &wanted.layout, blocks, seq, to)
             });
         }
         if let Some(a) = self.assemblies.get_mut(&id) {
@@ -415,7 +415,7 @@ impl<B: Buffer> Core<B> {
         let bytes = &mut buf.bytes_mut()[range];
         let dram = (a.wanted.purpose == Purpose::Reply).then_some(&mut self.dram);
         if !ok || !take_piece(&piece, bytes, crcs, dram, &mut *self.buffers) {
-            a.rot = Some(a.rot.unwrap_or(false) | piece.dirty);
+            a.mismatch = Some(a.mismatch.unwrap_or(false) | piece.dirty);
             self.stats.checksum_errors += 1;
         }
         a.buf = Some(buf);
@@ -430,7 +430,7 @@ impl<B: Buffer> Core<B> {
         let bytes = &mut buf.bytes_mut()[..len];
         let dram = (a.wanted.purpose == Purpose::Reply).then_some(&mut self.dram);
         if !ok || !take_piece(&piece, bytes, crcs, dram, &mut *self.buffers) {
-            a.rot = Some(a.rot.unwrap_or(false) | piece.dirty);
+            a.mismatch = Some(a.mismatch.unwrap_or(false) | piece.dirty);
             self.stats.checksum_errors += 1;
             a.temporaries -= 1;
         } else {
@@ -446,18 +446,18 @@ impl<B: Buffer> Core<B> {
             return self.replan(id);
         }
         if a.failed.is_none()
-            && let Some(dirty) = a.rot
+            && let Some(dirty) = a.mismatch
         {
             a.attempts += 1;
             let (attempts, inode, chunk) = (a.attempts, a.wanted.inode, a.wanted.chunk);
-            let remnant = a.wanted.remnant;
+            let from_handover_cache = a.wanted.from_handover_cache;
             // The guard keeps the blocks from being reused between plan and read. So a second read
             // tells a failed transfer from damaged data.
             if attempts == 2 {
                 return self.replan(id);
             }
-            if remnant {
-                self.store.drop_remnant(inode, chunk);
+            if from_handover_cache {
+                self.store.drop_handover_chunk(inode, chunk);
             } else if !dirty && attempts <= ATTEMPTS_MAX {
                 match self.store.evict_clean(&[inode]) {
                     Ok(Some(ticket)) => {
@@ -481,9 +481,9 @@ impl<B: Buffer> Core<B> {
             }
         };
         match a.then {
-            For::Read(read) => self.read_assembled(read, outcome),
-            For::Upload(upload, part) => self.part_assembled(upload, part, outcome),
-            For::Peer(id) => self.peer_assembled(id, outcome),
+            Consumer::Read(read) => self.read_assembled(read, outcome),
+            Consumer::Upload(upload, part) => self.part_assembled(upload, part, outcome),
+            Consumer::Peer(id) => self.peer_assembled(id, outcome),
         }
     }
 
@@ -505,8 +505,8 @@ impl<B: Buffer> Core<B> {
     /// leader's timeout is longer.
     pub(crate) fn give_up_assembly(&mut self, id: AsmId) -> bool {
         match self.assemblies.get(&id).map(|a| a.then) {
-            Some(For::Upload(..)) => false,
-            Some(For::Read(_) | For::Peer(_)) => {
+            Some(Consumer::Upload(..)) => false,
+            Some(Consumer::Read(_) | Consumer::Peer(_)) => {
                 self.fail_assembly(id, Refusal::after(Status::Busy, RETRY_BUSY_MS));
                 true
             }

@@ -9,7 +9,7 @@ use super::placement::Refusal;
 use super::replica::lead::Barrier;
 use super::upload::PutTask;
 use super::write::waits_for_batch;
-use super::{Buffer, Command, Core, Owed, PATIENCE_MS, PeerInfo, RETRY_BUSY_MS, Waiter};
+use super::{Buffer, Command, Core, PeerInfo, RETRY_BUSY_MS, ReplyTo, WAIT_TIMEOUT_MS, Waiter};
 use ebb_dataplane_protocol::control::{
     BATCH_MAX, Control, ControlReply, FlushDone, SealItem, SealedItem, WindowEntry,
 };
@@ -17,7 +17,7 @@ use ebb_dataplane_protocol::replica::Ship;
 use ebb_dataplane_protocol::{
     FileView, Generation, Grant, InodeId, MapVersion, PgEpoch, PgId, SignedGrant, Status, codec,
 };
-use ebb_store::{ControlError, Scope, Ticket, ViewUpdate};
+use ebb_store::{ControlError, LayoutUpdate, Scope, Ticket};
 use std::sync::Arc;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -29,10 +29,10 @@ pub(crate) enum Step {
     Seal(Scope, Generation),
     FlushDone(PgId, FlushDone),
     FlushAborted(Scope, Generation),
-    View(ViewUpdate),
+    Layout(LayoutUpdate),
     /// Starts to serve requests under the layout. Runs when all steps before it are durable.
     Install(InodeId, Arc<FileView>),
-    /// The inode is removed: none of its grants and views serves any more.
+    /// The inode is removed: none of its grants and layouts serves any more.
     Forget(InodeId),
     Drop(Scope),
     EvictClean(Vec<InodeId>),
@@ -48,7 +48,7 @@ impl Step {
         match self {
             Step::Seal(scope, _) | Step::FlushAborted(scope, _) | Step::Drop(scope) => Some(*scope),
             Step::FlushDone(pg, done) => Some(Scope { inode: done.inode, pg: *pg }),
-            Step::View(update) => Some(update.scope),
+            Step::Layout(update) => Some(update.scope),
             _ => None,
         }
     }
@@ -59,15 +59,15 @@ impl Step {
             Step::Seal(scope, g) => (scope.pg, Ship::Seal(scope.inode, *g)),
             Step::FlushDone(pg, done) => (*pg, Ship::FlushDone(*done)),
             Step::FlushAborted(scope, g) => (scope.pg, Ship::FlushAborted(scope.inode, *g)),
-            Step::View(u) => {
-                let view = Ship::View {
+            Step::Layout(u) => {
+                let layout = Ship::Layout {
                     inode: u.scope.inode,
                     version: u.version,
                     content: u.base.content,
                     valid_bytes: u.base.valid_bytes,
-                    cuts: u.cuts.clone(),
+                    truncates: u.truncates.clone(),
                 };
-                (u.scope.pg, view)
+                (u.scope.pg, layout)
             }
             Step::Drop(scope) => (scope.pg, Ship::Drop(scope.inode)),
             Step::TakeWindows(pg, _, entries) => (*pg, Ship::Windows(entries.clone())),
@@ -93,11 +93,11 @@ pub(crate) enum Finish {
 
 #[derive(Debug)]
 pub(crate) struct ControlTask {
-    owed: Owed,
+    reply_to: ReplyTo,
     steps: Vec<Step>,
     next: usize,
     /// The value of `Core::terms_begun` when the task began.
-    leads: u64,
+    terms_begun: u64,
     /// The map by which the metadata plane chose this core for the request.
     by_map: Option<MapVersion>,
     /// The newest ticket of the steps that ran.
@@ -113,7 +113,7 @@ pub(crate) struct ControlTask {
 #[derive(Clone, Copy, Debug)]
 struct Awaited {
     pg: PgId,
-    lead: u64,
+    term: u64,
     barrier: Barrier,
 }
 
@@ -121,7 +121,7 @@ struct Awaited {
 #[derive(Debug)]
 pub(crate) struct AwaitsMap {
     version: MapVersion,
-    owed: Owed,
+    reply_to: ReplyTo,
     /// The client that presents a grant; `None`: this is a control request.
     peer: Option<PeerInfo>,
     body: Vec<u8>,
@@ -129,14 +129,14 @@ pub(crate) struct AwaitsMap {
 }
 
 /// Whether a request only reads stats. Operators' tools may send such a request, too.
-pub(crate) fn is_harmless(body: &[u8]) -> bool {
+pub(crate) fn is_stats_request(body: &[u8]) -> bool {
     matches!(codec::decode(body), Ok(Control::Stats))
 }
 
 impl<B: Buffer> Core<B> {
-    pub(crate) fn control(&mut self, owed: Owed, body: &[u8]) {
+    pub(crate) fn control(&mut self, reply_to: ReplyTo, body: &[u8]) {
         let Ok(control) = codec::decode::<Control>(body) else {
-            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         };
         let count = match &control {
             Control::Seal(_, v) => v.len(),
@@ -148,7 +148,7 @@ impl<B: Buffer> Core<B> {
             _ => 1,
         };
         if count > BATCH_MAX {
-            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         }
         let by_map = match &control {
             Control::Seal(v, _)
@@ -159,22 +159,22 @@ impl<B: Buffer> Core<B> {
             _ => None,
         };
         if let Some(v) = by_map.filter(|v| self.placement.version() < *v) {
-            return self.await_map(v, owed, None, body);
+            return self.await_map(v, reply_to, None, body);
         }
         // After a restart, a core drops a group only when it has a map. The order may be older than
         // the epoch in which this core became a member again, even an in-sync one (R45).
         if let Control::ReleasePg(pg, epoch) | Control::DiscardPg(pg, epoch, _) = &control {
             let followed = self.placement.followed(*pg).map(|(known, ..)| known);
-            let known = followed.or_else(|| self.replication.lead_epoch(*pg));
+            let known = followed.or_else(|| self.replication.primary_epoch(*pg));
             if self.placement.map().is_none() {
-                return self.await_map(MapVersion(1), owed, None, body);
+                return self.await_map(MapVersion(1), reply_to, None, body);
             }
             // The request also waits if this core is a member by an older map. As a backup, it gets
             // a stream that still builds upon this data. As primary, it would copy its state to
             // members that know no newer map either, and they would drop the data too.
             if known.is_some_and(|known| known < *epoch) {
                 let next = MapVersion(self.placement.version().0 + 1);
-                return self.await_map(next, owed, None, body);
+                return self.await_map(next, reply_to, None, body);
             }
         }
         // A freeze lasts as long as its epoch. If the epochs differ, the move was given up, or this
@@ -183,15 +183,15 @@ impl<B: Buffer> Core<B> {
             let known = self.placement.epoch(*pg).unwrap_or_default();
             if known < *epoch {
                 let next = MapVersion(self.placement.version().0 + 1);
-                return self.await_map(next, owed, None, body);
+                return self.await_map(next, reply_to, None, body);
             }
             if known > *epoch {
                 let text = format!("group {pg} is already in epoch {known}");
-                return self.control_reply(owed, &ControlReply::Refused(text));
+                return self.control_reply(reply_to, &ControlReply::Refused(text));
             }
         }
-        if by_map.is_some_and(|v| self.placement.led_anew_since(v)) {
-            return self.refuse_old_map(owed);
+        if by_map.is_some_and(|v| self.placement.any_term_began_after(v)) {
+            return self.refuse_old_map(reply_to);
         }
         match control {
             Control::Seal(_, items) => {
@@ -200,17 +200,17 @@ impl<B: Buffer> Core<B> {
                     let scopes = self.scopes_below(item.inode, item.alloc_limit);
                     steps.extend(scopes.into_iter().map(|s| Step::Seal(s, item.generation)));
                 }
-                self.run_by_map(by_map, owed, steps, Finish::Sealed(items));
+                self.run_by_map(by_map, reply_to, steps, Finish::Sealed(items));
             }
-            Control::PutObjects(items) => self.put_objects(PutTask::new(owed, items)),
-            Control::UploadPart(part) => self.upload_part(owed, part),
+            Control::PutObjects(items) => self.put_objects(PutTask::new(reply_to, items)),
+            Control::UploadPart(part) => self.upload_part(reply_to, part),
             Control::FlushDone(_, items) => {
                 let steps = items.into_iter().flat_map(|done| {
                     let scopes = self.own_scopes(done.inode);
                     scopes.into_iter().map(move |s| Step::FlushDone(s.pg, done))
                 });
                 let steps = steps.collect();
-                self.run_by_map(by_map, owed, steps, Finish::Done);
+                self.run_by_map(by_map, reply_to, steps, Finish::Done);
             }
             Control::FlushAborted(_, items) => {
                 let steps = items.into_iter().flat_map(|(inode, g)| {
@@ -218,9 +218,9 @@ impl<B: Buffer> Core<B> {
                     scopes.into_iter().map(move |s| Step::FlushAborted(s, g))
                 });
                 let steps = steps.collect();
-                self.run_by_map(by_map, owed, steps, Finish::Done);
+                self.run_by_map(by_map, reply_to, steps, Finish::Done);
             }
-            Control::ApplyViews(grants) => self.apply_views(owed, &grants, body),
+            Control::ApplyViews(grants) => self.apply_layouts(reply_to, &grants, body),
             Control::DropInodes(_, inodes) => {
                 let again = inodes.iter().any(|inode| self.dropped.peek(inode).is_some());
                 let steps = inodes.into_iter().flat_map(|inode| {
@@ -230,142 +230,142 @@ impl<B: Buffer> Core<B> {
                     std::iter::once(Step::Forget(inode)).chain(scopes)
                 });
                 let steps = steps.collect();
-                let id = self.begin_control(by_map, owed, steps, Finish::Done);
+                let id = self.begin_control(by_map, reply_to, steps, Finish::Done);
                 // The inode may be gone here but not yet on all members. The core no longer knows
                 // its groups, so it waits in all groups.
-                self.await_what_leads_began_with(id);
+                self.await_earlier_terms(id);
                 if again {
                     self.await_all_since(id);
                 }
                 self.run_steps(id);
             }
             Control::EvictClean(inodes) => {
-                self.run_control(owed, vec![Step::EvictClean(inodes)], Finish::Done);
+                self.run_control(reply_to, vec![Step::EvictClean(inodes)], Finish::Done);
             }
             Control::Freeze(pg, epoch) => {
-                self.run_control(owed, vec![Step::Freeze(pg, epoch)], Finish::Done);
+                self.run_control(reply_to, vec![Step::Freeze(pg, epoch)], Finish::Done);
             }
             Control::Yield(pg, epoch) => {
                 self.placement.release(pg, PgEpoch(epoch.0.saturating_add(1)));
-                self.control_reply(owed, &ControlReply::Done);
+                self.control_reply(reply_to, &ControlReply::Done);
             }
             Control::ReleasePg(pg, epoch) => {
-                self.run_control(owed, vec![Step::ReleasePg(pg, epoch)], Finish::Done);
+                self.run_control(reply_to, vec![Step::ReleasePg(pg, epoch)], Finish::Done);
             }
             Control::DiscardPg(pg, epoch, _) if self.placement.holds_since(pg, epoch) => {
                 let text = format!("this core is a member of group {pg}, by its map");
-                self.control_reply(owed, &ControlReply::Refused(text));
+                self.control_reply(reply_to, &ControlReply::Refused(text));
             }
             Control::DiscardPg(pg, epoch, was_in_sync) => {
                 let step = Step::DiscardPg(pg, epoch, was_in_sync);
-                self.run_control(owed, vec![step], Finish::Done);
+                self.run_control(reply_to, vec![step], Finish::Done);
             }
             Control::Windows(pg, epoch, after) => {
                 let reply = match self.store.windows(pg, epoch, after) {
                     Ok(entries) => ControlReply::Windows(entries),
                     Err(e) => ControlReply::Refused(e.to_string()),
                 };
-                self.control_reply(owed, &reply);
+                self.control_reply(reply_to, &reply);
             }
             Control::TakeWindows(pg, epoch, entries) => {
                 let step = Step::TakeWindows(pg, epoch, entries);
-                self.run_control(owed, vec![step], Finish::Done);
+                self.run_control(reply_to, vec![step], Finish::Done);
             }
-            Control::AwaitMap(_) => self.control_reply(owed, &ControlReply::Done),
+            Control::AwaitMap(_) => self.control_reply(reply_to, &ControlReply::Done),
             Control::PgStatus(pg) => {
                 let held = self.store.pg_status(pg);
-                self.control_reply(owed, &ControlReply::Pg(held));
+                self.control_reply(reply_to, &ControlReply::Pg(held));
             }
             Control::Warm(grant, range) => {
                 let Some(grant) = self.open_meta_grant(&grant, None) else {
-                    return self.io.refuse(owed, Refusal::of(Status::Forbidden));
+                    return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
                 };
                 if self.placement.version() < grant.least_map_version {
-                    return self.await_map(grant.least_map_version, owed, None, body);
+                    return self.await_map(grant.least_map_version, reply_to, None, body);
                 }
-                match self.view_steps(&grant) {
-                    Err(refusal) => self.io.refuse(owed, refusal),
+                match self.layout_steps(&grant) {
+                    Err(refusal) => self.io.refuse(reply_to, refusal),
                     Ok(steps) => {
-                        self.run_control(owed, steps, Finish::Warm(Box::new(grant), range));
+                        self.run_control(reply_to, steps, Finish::Warm(Box::new(grant), range));
                     }
                 }
             }
             Control::Census(at) => {
-                let page = self.store.census(at);
-                self.control_reply(owed, &ControlReply::Census(page));
+                let page = self.store.usage_scan(at);
+                self.control_reply(reply_to, &ControlReply::Census(page));
             }
             Control::Held(inode, content, from) => {
                 let groups = &self.placement;
                 let leads = |at| groups.pg_of(inode, at).is_some_and(|pg| groups.led(pg).is_some());
-                let (file, next) = self.store.held((inode, content), from, leads);
-                self.control_reply(owed, &ControlReply::Held(file, next));
+                let (file, next) = self.store.file_usage(inode, content, from, leads);
+                self.control_reply(reply_to, &ControlReply::Held(file, next));
             }
             Control::Stats => {
                 let stats = self.counters();
-                self.control_reply(owed, &ControlReply::Stats(stats));
+                self.control_reply(reply_to, &ControlReply::Stats(stats));
             }
         }
     }
 
-    fn apply_views(&mut self, owed: Owed, grants: &[SignedGrant], body: &[u8]) {
+    fn apply_layouts(&mut self, reply_to: ReplyTo, grants: &[SignedGrant], body: &[u8]) {
         let mut steps = Vec::with_capacity(grants.len());
         for signed in grants {
             let Some(grant) = self.open_meta_grant(signed, None) else {
-                return self.io.refuse(owed, Refusal::of(Status::Forbidden));
+                return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
             };
             if self.placement.version() < grant.least_map_version {
-                return self.await_map(grant.least_map_version, owed, None, body);
+                return self.await_map(grant.least_map_version, reply_to, None, body);
             }
             // A layout that is not newer, or whose inode is gone, changes nothing. But the reply
             // must still wait: a client may have presented the same layout just now, and its effect
             // may not be durable or replicated yet.
-            match self.view_steps(&grant) {
+            match self.layout_steps(&grant) {
                 Ok(more) if !more.is_empty() => steps.extend(more),
                 Ok(_) | Err(_) => steps.extend(self.applied_steps(&grant)),
             }
         }
-        self.run_control(owed, steps, Finish::Done);
+        self.run_control(reply_to, steps, Finish::Done);
     }
 
-    pub(crate) fn control_reply(&mut self, owed: Owed, reply: &ControlReply) {
-        self.io.reply(owed, Status::Ok, codec::encode(reply));
+    pub(crate) fn control_reply(&mut self, reply_to: ReplyTo, reply: &ControlReply) {
+        self.io.reply(reply_to, Status::Ok, codec::encode(reply));
     }
 
     /// Refuses a request that was routed by an old map, because one of its groups may have another
     /// primary by now. The metadata plane sends it again, by a newer map.
-    fn refuse_old_map(&mut self, owed: Owed) {
+    fn refuse_old_map(&mut self, reply_to: ReplyTo) {
         let text = "a group has changed its primary since that map".to_owned();
-        self.control_reply(owed, &ControlReply::Refused(text));
+        self.control_reply(reply_to, &ControlReply::Refused(text));
     }
 
-    pub(crate) fn run_control(&mut self, owed: Owed, steps: Vec<Step>, finish: Finish) {
-        self.run_by_map(None, owed, steps, finish);
+    pub(crate) fn run_control(&mut self, reply_to: ReplyTo, steps: Vec<Step>, finish: Finish) {
+        self.run_by_map(None, reply_to, steps, finish);
     }
 
     fn run_by_map(
         &mut self,
         by_map: Option<MapVersion>,
-        owed: Owed,
+        reply_to: ReplyTo,
         steps: Vec<Step>,
         finish: Finish,
     ) {
-        let id = self.begin_control(by_map, owed, steps, finish);
+        let id = self.begin_control(by_map, reply_to, steps, finish);
         self.run_steps(id);
     }
 
     fn begin_control(
         &mut self,
         by_map: Option<MapVersion>,
-        owed: Owed,
+        reply_to: ReplyTo,
         steps: Vec<Step>,
         finish: Finish,
     ) -> ControlId {
         let id = ControlId(self.io.next_id());
         let task = ControlTask {
-            owed,
+            reply_to,
             steps,
             next: 0,
-            leads: self.leads,
+            terms_begun: self.terms_begun,
             by_map,
             ticket: None,
             finish,
@@ -379,12 +379,12 @@ impl<B: Buffer> Core<B> {
     /// Makes the reply wait until all members have the mutations from before this core's primary
     /// terms. The core may have carried out the request before a restart or in an earlier term, and
     /// not remember it.
-    fn await_what_leads_began_with(&mut self, id: ControlId) {
+    fn await_earlier_terms(&mut self, id: ControlId) {
         let all = self.replication.led_groups().into_iter().filter_map(|pg| {
             let barrier = Barrier::All(0);
             self.replication.open_op_within(pg, barrier)?;
-            let (lead, _) = self.replication.op_newest(pg)?;
-            Some(Awaited { pg, lead, barrier })
+            let (term, _) = self.replication.op_newest(pg)?;
+            Some(Awaited { pg, term, barrier })
         });
         let all: Vec<Awaited> = all.collect();
         if let Some(task) = self.controls.get_mut(&id) {
@@ -396,8 +396,8 @@ impl<B: Buffer> Core<B> {
     /// leads.
     fn await_all_since(&mut self, id: ControlId) {
         let all = self.replication.led_groups().into_iter().filter_map(|pg| {
-            let (lead, newest) = self.replication.op_newest(pg)?;
-            Some(Awaited { pg, lead, barrier: Barrier::Since(newest) })
+            let (term, newest) = self.replication.op_newest(pg)?;
+            Some(Awaited { pg, term, barrier: Barrier::Since(newest) })
         });
         let all: Vec<Awaited> = all.collect();
         if let Some(task) = self.controls.get_mut(&id) {
@@ -408,25 +408,27 @@ impl<B: Buffer> Core<B> {
     fn run_steps(&mut self, id: ControlId) {
         // The map may have changed while a step waited.
         let by_map = self.controls.get(&id).and_then(|task| task.by_map);
-        if by_map.is_some_and(|v| self.placement.led_anew_since(v)) {
+        if by_map.is_some_and(|v| self.placement.any_term_began_after(v)) {
             let Some(task) = self.controls.remove(&id) else { return };
-            return self.refuse_old_map(task.owed);
+            return self.refuse_old_map(task.reply_to);
         }
         loop {
             let Some(task) = self.controls.get(&id) else { return };
             let Some(step) = task.steps.get(task.next).cloned() else { break };
-            if let Step::Install(inode, view) = step {
+            if let Step::Install(inode, layout) = step {
                 if !task.durable {
                     // The task continues here when the ticket is durable.
                     return self.await_ticket(id);
                 }
-                if task.leads != self.leads {
+                if task.terms_begun != self.terms_begun {
                     // The steps were journaled only in the groups that this core led when the task
                     // began.
                     let Some(task) = self.controls.remove(&id) else { return };
-                    return self.io.refuse(task.owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
+                    return self
+                        .io
+                        .refuse(task.reply_to, Refusal::after(Status::Busy, RETRY_BUSY_MS));
                 }
-                self.grants.install_view(inode, view, self.placement.version());
+                self.grants.install_layout(inode, layout, self.placement.version());
                 self.step_taken(id, None);
                 continue;
             }
@@ -454,16 +456,16 @@ impl<B: Buffer> Core<B> {
                     let Some(task) = self.controls.remove(&id) else { return };
                     return match e {
                         ControlError::Failed => {
-                            self.io.refuse(task.owed, Refusal::of(Status::Io));
+                            self.io.refuse(task.reply_to, Refusal::of(Status::Io));
                         }
                         e => match task.finish {
                             Finish::Present(_) => {
-                                tracing::warn!(error = %e, "a view was refused");
-                                self.io.refuse(task.owed, Refusal::of(Status::Internal));
+                                tracing::warn!(error = %e, "a layout was refused");
+                                self.io.refuse(task.reply_to, Refusal::of(Status::Internal));
                             }
                             _ => {
                                 let text = e.to_string();
-                                self.control_reply(task.owed, &ControlReply::Refused(text));
+                                self.control_reply(task.reply_to, &ControlReply::Refused(text));
                             }
                         },
                     };
@@ -510,7 +512,7 @@ impl<B: Buffer> Core<B> {
             Step::Seal(scope, g) => self.store.seal(*scope, *g),
             Step::FlushDone(pg, done) => self.store.flush_done(*pg, done),
             Step::FlushAborted(scope, g) => self.store.flush_aborted(*scope, *g),
-            Step::View(update) => self.store.apply_view(update),
+            Step::Layout(update) => self.store.apply_layout(update),
             Step::Install(..) => Ok(None),
             Step::Forget(inode) => {
                 self.dropped.insert(*inode, ());
@@ -552,31 +554,31 @@ impl<B: Buffer> Core<B> {
         }
         // The reply waits even if the step changed nothing: the members may still lack the mutation
         // from an earlier attempt.
-        let Some((lead, newest)) = self.replication.op_newest(pg) else { return };
+        let Some((term, newest)) = self.replication.op_newest(pg) else { return };
         let barrier = match step {
             // A layout waits only for itself, and for its own inode's mutations from before this
             // primary term. So an open of a file does not wait until the whole group is copied.
-            Step::View(update) => Barrier::Inode(newest, update.scope.inode),
+            Step::Layout(update) => Barrier::Inode(newest, update.scope.inode),
             _ => Barrier::All(newest),
         };
         if let Some(task) = self.controls.get_mut(&id) {
             task.barriers.retain(|b| b.pg != pg || !b.barrier.is_within(barrier));
-            task.barriers.push(Awaited { pg, lead, barrier });
+            task.barriers.push(Awaited { pg, term, barrier });
         }
     }
 
     /// Ends a task with a refusal.
     pub(crate) fn refuse_control(&mut self, id: ControlId, refusal: Refusal) {
         if let Some(task) = self.controls.remove(&id) {
-            self.io.refuse(task.owed, refusal);
+            self.io.refuse(task.reply_to, refusal);
         }
     }
 
     fn finish_control(&mut self, id: ControlId) {
         if let Some(task) = self.controls.get(&id) {
             let mut barriers = task.barriers.clone();
-            while let Some(Awaited { pg, lead, barrier }) = barriers.last().copied() {
-                if self.replication.op_newest(pg).is_none_or(|(now, _)| now != lead) {
+            while let Some(Awaited { pg, term, barrier }) = barriers.last().copied() {
+                if self.replication.op_newest(pg).is_none_or(|(now, _)| now != term) {
                     // The group has or had another primary, so it is unknown whether all members
                     // have the steps.
                     let stale = Refusal { refresh: true, ..Refusal::of(Status::StaleEpoch) };
@@ -595,16 +597,16 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.controls.remove(&id) else { return };
         debug_assert!(task.next == task.steps.len());
         match task.finish {
-            Finish::Done => self.control_reply(task.owed, &ControlReply::Done),
+            Finish::Done => self.control_reply(task.reply_to, &ControlReply::Done),
             Finish::Sealed(items) => {
                 let sealed = items.iter().map(|item| self.sealed_item(item)).collect();
-                self.control_reply(task.owed, &ControlReply::Sealed(sealed));
+                self.control_reply(task.reply_to, &ControlReply::Sealed(sealed));
             }
             Finish::Present(grant) => {
                 self.grants.install(&grant);
-                self.io.reply(task.owed, Status::Ok, Vec::new());
+                self.io.reply(task.reply_to, Status::Ok, Vec::new());
             }
-            Finish::Warm(grant, range) => self.warm(task.owed, *grant, range),
+            Finish::Warm(grant, range) => self.warm(task.reply_to, *grant, range),
         }
     }
 
@@ -634,36 +636,36 @@ impl<B: Buffer> Core<B> {
     pub(crate) fn await_map(
         &mut self,
         version: MapVersion,
-        owed: Owed,
+        reply_to: ReplyTo,
         peer: Option<PeerInfo>,
         body: &[u8],
     ) {
         self.io.out.push(Command::RefreshMap);
         let (since_ms, body) = (self.now_ms, body.to_vec());
-        self.await_map.push_back(AwaitsMap { version, owed, peer, body, since_ms });
+        self.await_map.push_back(AwaitsMap { version, reply_to, peer, body, since_ms });
     }
 
     /// Continues the requests that waited for this map.
-    pub(crate) fn map_came(&mut self) {
+    pub(crate) fn resume_map_waiters(&mut self) {
         for waiting in std::mem::take(&mut self.await_map) {
             if self.placement.version() < waiting.version {
                 self.await_map.push_back(waiting);
                 continue;
             }
             match waiting.peer {
-                Some(peer) => self.present(waiting.owed, peer, &waiting.body),
-                None => self.control(waiting.owed, &waiting.body),
+                Some(peer) => self.present(waiting.reply_to, peer, &waiting.body),
+                None => self.control(waiting.reply_to, &waiting.body),
             }
         }
     }
 
     pub(crate) fn expire_map_waiters(&mut self) {
         while let Some(first) = self.await_map.front()
-            && self.now_ms >= first.since_ms.saturating_add(PATIENCE_MS)
+            && self.now_ms >= first.since_ms.saturating_add(WAIT_TIMEOUT_MS)
         {
-            let owed = first.owed;
+            let reply_to = first.reply_to;
             self.await_map.pop_front();
-            self.io.refuse(owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
+            self.io.refuse(reply_to, Refusal::after(Status::Busy, RETRY_BUSY_MS));
         }
     }
 
@@ -694,7 +696,7 @@ impl<B: Buffer> Core<B> {
         ids.sort_unstable();
         for id in ids {
             if let Some(task) = self.controls.remove(&id) {
-                self.io.refuse(task.owed, Refusal::after(Status::Io, RETRY_BUSY_MS));
+                self.io.refuse(task.reply_to, Refusal::after(Status::Io, RETRY_BUSY_MS));
             }
         }
     }

@@ -8,8 +8,9 @@
 //! The fill keeps them in memory until that record is durable, because the index does not show them
 //! before.
 //!
-//! The GET carries If-Match with the etag of the signed view. It never reads past the view's valid
-//! bytes; the rest of the last block is zero. If the bytes cannot be cached, they are only served.
+//! The GET carries If-Match with the etag of the signed layout. It never reads past the layout's
+//! valid bytes; the rest of the last block is zero. If the bytes cannot be cached, they are only
+//! served.
 
 use super::assembly::AsmId;
 use super::parts::Filler;
@@ -61,7 +62,7 @@ pub(crate) enum Target {
 }
 
 #[derive(Debug)]
-enum State<B> {
+enum FillState<B> {
     /// The fill waits for a buffer, or for its GET.
     Coming,
     /// The bytes are here and are being cached.
@@ -75,13 +76,13 @@ enum State<B> {
 #[derive(Debug)]
 pub(crate) struct FillTask<B> {
     pub(crate) key: FillKey,
-    pub(crate) view: Arc<FileView>,
+    pub(crate) layout: Arc<FileView>,
     /// The fill's blocks in the chunk.
     pub(crate) blocks: Range<u32>,
     /// How many bytes of these blocks the object has.
     valid: u32,
     waiters: Vec<(Target, Range<u32>)>,
-    state: State<B>,
+    state: FillState<B>,
     plan: Option<FillId>,
     writes: usize,
     ahead: bool,
@@ -107,11 +108,11 @@ impl<B> FillTask<B> {
     /// The answer for some of the fill's blocks. `None`: they are not here yet.
     fn serve(&self, blocks: Range<u32>) -> Option<Progress<B>> {
         let (buf, crcs) = match &self.state {
-            State::Coming => return None,
-            State::Written => {
+            FillState::Coming => return None,
+            FillState::Written => {
                 return Some(Progress::Failed(Refusal::after(Status::Busy, super::RETRY_BUSY_MS)));
             }
-            State::Here { buf, crcs } => (buf, crcs),
+            FillState::Here { buf, crcs } => (buf, crcs),
         };
         let at = (blocks.start - self.blocks.start) as usize;
         let crcs = crcs[at..at + blocks.len()].to_vec();
@@ -163,8 +164,8 @@ impl ReadAhead {
 }
 
 /// How many bytes of a chunk the object has.
-fn valid_in_chunk(view: &FileView, chunk: ChunkIndex) -> u32 {
-    view.valid_bytes().saturating_sub(chunk.start()).min(u64::from(CHUNK_BYTES)) as u32
+fn valid_in_chunk(layout: &FileView, chunk: ChunkIndex) -> u32 {
+    layout.valid_bytes().saturating_sub(chunk.start()).min(u64::from(CHUNK_BYTES)) as u32
 }
 
 impl<B: Buffer> Filler<'_, B> {
@@ -173,18 +174,21 @@ impl<B: Buffer> Filler<'_, B> {
         &mut self,
         inode: InodeId,
         chunk: ChunkIndex,
-        view: &Arc<FileView>,
+        layout: &Arc<FileView>,
         blocks: Range<u32>,
         sequential: bool,
         to: Target,
     ) {
-        let key = (inode, chunk, view.content);
+        let key = (inode, chunk, layout.content);
         let mut at = blocks.start;
         while at < blocks.end {
             let granule = at / GRANULE_BLOCKS;
             let mut covering = self.fills.granules.get(&key).and_then(|g| g[granule as usize]);
             let is_written = |no: &mut FillNo| {
-                self.fills.tasks.get(no).is_some_and(|fill| matches!(fill.state, State::Written))
+                self.fills
+                    .tasks
+                    .get(no)
+                    .is_some_and(|fill| matches!(fill.state, FillState::Written))
             };
             if !matches!(to, Target::Assembly(_, true))
                 && let Some(no) = covering.take_if(is_written)
@@ -200,7 +204,7 @@ impl<B: Buffer> Filler<'_, B> {
                     } else {
                         (granule + 1) * GRANULE_BLOCKS
                     };
-                    match self.new_fill(key, view, granule, to_block, false) {
+                    match self.new_fill(key, layout, granule, to_block, false) {
                         Ok(no) => no,
                         Err(refusal) => {
                             // The rest of the range fails with this one.
@@ -215,7 +219,8 @@ impl<B: Buffer> Filler<'_, B> {
                 return;
             };
             if end <= at {
-                // The fill has a newer view with fewer valid bytes, so the caller's view is stale.
+                // The fill has a newer layout with fewer valid bytes, so the caller's layout is
+                // stale.
                 return self.attach_failed(to, Refusal::of(Status::StaleView));
             }
             self.attach(no, to, at..end);
@@ -223,31 +228,31 @@ impl<B: Buffer> Filler<'_, B> {
         }
         if sequential {
             let end = chunk.start() + u64::from(blocks.end) * BLOCK as u64;
-            self.fetch_ahead(inode, view, end);
+            self.fetch_ahead(inode, layout, end);
         }
     }
 
     /// Starts the fills that a sequential reader needs next, within its stripe.
-    fn fetch_ahead(&mut self, inode: InodeId, view: &Arc<FileView>, from: u64) {
-        let run_end =
+    fn fetch_ahead(&mut self, inode: InodeId, layout: &Arc<FileView>, from: u64) {
+        let stripe_end =
             (ChunkIndex::of_offset(from.saturating_sub(1)).0 / RUN_CHUNKS + 1) * RUN_CHUNKS;
         let mut at = from;
         while at < from + AHEAD_BYTES && self.fills.read_ahead.alive < AHEAD_MAX {
             let chunk = ChunkIndex::of_offset(at);
             let block = ((at - chunk.start()) / BLOCK as u64) as u32;
             let granule = block / GRANULE_BLOCKS;
-            if chunk.0 >= run_end
-                || valid_in_chunk(view, chunk) <= granule * GRANULE_BLOCKS * BLOCK as u32
+            if chunk.0 >= stripe_end
+                || valid_in_chunk(layout, chunk) <= granule * GRANULE_BLOCKS * BLOCK as u32
             {
                 return;
             }
             let to_block = (granule / FILL_GRANULES_MAX + 1) * FILL_GRANULES_MAX * GRANULE_BLOCKS;
             at = chunk.start() + u64::from(to_block) * BLOCK as u64;
-            let key = (inode, chunk, view.content);
+            let key = (inode, chunk, layout.content);
             if self.fills.granules.get(&key).is_some_and(|g| g[granule as usize].is_some()) {
                 continue;
             }
-            let base = super::grants::base_of(view);
+            let base = super::grants::base_of(layout);
             let first = granule * GRANULE_BLOCKS;
             let plan = self.store.plan_read(inode, chunk, first..first + 1, base);
             let missing = plan.pieces.iter().any(|p| p.source == ebb_store::PieceSource::Miss);
@@ -257,7 +262,7 @@ impl<B: Buffer> Filler<'_, B> {
             if !missing {
                 continue;
             }
-            if self.new_fill(key, view, granule, to_block, true).is_err() {
+            if self.new_fill(key, layout, granule, to_block, true).is_err() {
                 return;
             }
         }
@@ -266,7 +271,7 @@ impl<B: Buffer> Filler<'_, B> {
     fn new_fill(
         &mut self,
         key: FillKey,
-        view: &Arc<FileView>,
+        layout: &Arc<FileView>,
         granule: u32,
         to_block: u32,
         ahead: bool,
@@ -274,7 +279,7 @@ impl<B: Buffer> Filler<'_, B> {
         if self.fills.tasks.len() >= FILLS_MAX {
             return Err(Refusal::after(Status::Busy, super::RETRY_BUSY_MS));
         }
-        let valid = valid_in_chunk(view, key.1);
+        let valid = valid_in_chunk(layout, key.1);
         let first = granule * GRANULE_BLOCKS;
         let no = FillNo(self.io.next_id());
         let table = self.fills.granules.entry(key).or_insert([None; GRANULES]);
@@ -287,18 +292,18 @@ impl<B: Buffer> Filler<'_, B> {
         let end = end.min(valid.div_ceil(BLOCK as u32));
         let start_byte = first * BLOCK as u32;
         if start_byte >= valid {
-            // The miss lies past the valid bytes: the index and the view contradict each other.
+            // The miss lies past the valid bytes: the index and the layout contradict each other.
             self.forget_granules(key, no);
             debug_assert!(false, "a miss past the valid bytes");
             return Err(Refusal::of(Status::Internal));
         }
         let fill = FillTask {
             key,
-            view: Arc::clone(view),
+            layout: Arc::clone(layout),
             blocks: first..end,
             valid: (end * BLOCK as u32).min(valid) - start_byte,
             waiters: Vec::new(),
-            state: State::Coming,
+            state: FillState::Coming,
             plan: None,
             writes: 0,
             ahead,
@@ -317,8 +322,8 @@ impl<B: Buffer> Filler<'_, B> {
     /// Starts a fill. `false`: no buffer is free.
     pub(crate) fn start_fill(&mut self, no: FillNo) -> bool {
         let Some(fill) = self.fills.tasks.get(&no) else { return true };
-        let view = Arc::clone(&fill.view);
-        if view.backing.is_none() && view.body.0.is_empty() {
+        let layout = Arc::clone(&fill.layout);
+        if layout.backing.is_none() && layout.body.0.is_empty() {
             self.fill_failed(no, Refusal::of(Status::Internal));
             return true;
         }
@@ -331,7 +336,7 @@ impl<B: Buffer> Filler<'_, B> {
                     return false;
                 };
                 if let Some(oldest) = self.fills.tasks.get_mut(&oldest) {
-                    oldest.state = State::Written;
+                    oldest.state = FillState::Written;
                 }
                 match self.buffers.take(bytes, Purpose::Fill) {
                     Some(buf) => buf,
@@ -339,12 +344,12 @@ impl<B: Buffer> Filler<'_, B> {
                 }
             }
         };
-        if view.backing.is_none() {
+        if layout.backing.is_none() {
             // Inline data is smaller than a granule, so this fill covers all of it.
-            buf.bytes_mut()[..view.body.0.len()].copy_from_slice(&view.body.0);
+            buf.bytes_mut()[..layout.body.0.len()].copy_from_slice(&layout.body.0);
             self.fetched(no, buf, Ok(()));
             self.arrived.push(no);
-        } else if let Some(buf) = self.ask_holder(no, buf) {
+        } else if let Some(buf) = self.ask_former_primary(no, buf) {
             self.fetch(no, buf);
         }
         true
@@ -353,7 +358,7 @@ impl<B: Buffer> Filler<'_, B> {
     /// Fetches a fill's bytes from S3.
     pub(crate) fn fetch(&mut self, no: FillNo, buf: B) {
         let Some(fill) = self.fills.tasks.get(&no) else { return };
-        let Some(backing) = fill.view.backing.as_ref() else { return };
+        let Some(backing) = fill.layout.backing.as_ref() else { return };
         let start = fill.key.1.start() + u64::from(fill.blocks.start) * BLOCK as u64;
         let work = Work::Fetch {
             key: backing.key.clone(),
@@ -399,7 +404,7 @@ impl<B: Buffer> Filler<'_, B> {
         let bytes = fill.blocks.len() * BLOCK;
         buf.bytes_mut()[fill.valid as usize..bytes].fill(0);
         let crcs: Vec<u32> = buf.bytes()[..bytes].chunks(BLOCK).map(crc32c).collect();
-        fill.state = State::Here { buf: Arc::new(buf), crcs };
+        fill.state = FillState::Here { buf: Arc::new(buf), crcs };
         for (to, blocks) in std::mem::take(&mut fill.waiters) {
             self.progress.extend(fill.serve(blocks).map(|served| (to, served)));
         }
@@ -408,11 +413,11 @@ impl<B: Buffer> Filler<'_, B> {
     /// Writes the bytes of a fill to the device, if they have just arrived.
     pub(super) fn cache_fill(&mut self, no: FillNo) {
         let Some(fill) = self.fills.tasks.get(&no) else { return };
-        let State::Here { buf, .. } = &fill.state else { return };
+        let FillState::Here { buf, .. } = &fill.state else { return };
         let buf = Arc::clone(buf);
         let (inode, chunk, content) = fill.key;
         // If the file has a newer content id by now, the bytes are served but not cached.
-        let current = self.grants.view(inode).is_none_or(|v| v.content == content)
+        let current = self.grants.layout(inode).is_none_or(|v| v.content == content)
             && self.store.content(inode) <= content;
         if !current || self.dropped.peek(&inode).is_some() {
             return self.end_fill(no);
@@ -467,7 +472,7 @@ impl<B: Buffer> Filler<'_, B> {
 
     fn commit_fill(&mut self, no: FillNo) {
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
-        let (Some(plan), State::Here { crcs, .. }) = (fill.plan.take(), &fill.state) else {
+        let (Some(plan), FillState::Here { crcs, .. }) = (fill.plan.take(), &fill.state) else {
             return;
         };
         match self.store.commit_fill(plan, crcs) {

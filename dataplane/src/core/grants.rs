@@ -1,7 +1,7 @@
-//! The grants and views that a core remembers (PROTOCOL §2, §4, §9).
+//! The grants and layouts that a core remembers (PROTOCOL §2, §4, §9).
 //!
 //! A grant's MAC is checked once, when the client presents it. Later requests name the grant by
-//! (inode, session). Only the newest view of an inode is kept. A request under an older view is
+//! (inode, session). Only the newest layout of an inode is kept. A request under an older layout is
 //! refused; a request under a newer one must present it first. Both tables are bounded and forget
 //! the entries unused for longest (I9). That costs a `NeedGrant`, never correctness: minimum
 //! generations and truncates are in the store. `admit` decides whether a request may pass.
@@ -16,18 +16,18 @@ use std::sync::Arc;
 
 /// Grants that a core remembers.
 pub(crate) const GRANTS_MAX: usize = 65_536;
-/// Views that a core remembers. A view holds a key of up to 1 KiB.
-pub(crate) const VIEWS_MAX: usize = 32_768;
+/// Layouts that a core remembers. A layout holds a key of up to 1 KiB.
+pub(crate) const LAYOUTS_MAX: usize = 32_768;
 
 /// Limit of the remembered layouts that carry inline data, which takes up to 128 KiB each.
-const BODIES_MAX: usize = 512;
+const INLINE_LAYOUTS_MAX: usize = 512;
 
-/// How a presented view relates to the known one.
+/// How a presented layout relates to the known one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Freshness {
-    /// The core knows a newer view.
+    /// The core knows a newer layout.
     Stale,
-    /// The core has this view.
+    /// The core has this layout.
     Same,
     /// The layout must be installed. `lineage` is the lineage of the layout that it replaces, if
     /// any, with the map version at which that layout was installed. The lineage says nothing about
@@ -35,14 +35,14 @@ pub(crate) enum Freshness {
     Newer { lineage: Option<(Lineage, MapVersion)> },
 }
 
-/// The part of a view that the store needs.
-pub(crate) fn base_of(view: &FileView) -> BaseView {
-    BaseView { content: view.content, valid_bytes: view.valid_bytes() }
+/// The part of a layout that the store needs.
+pub(crate) fn base_of(layout: &FileView) -> BaseView {
+    BaseView { content: layout.content, valid_bytes: layout.valid_bytes() }
 }
 
-/// A view, and the map version at which it was installed.
+/// A layout, and the map version at which it was installed.
 struct Known {
-    view: Arc<FileView>,
+    layout: Arc<FileView>,
     at: MapVersion,
 }
 
@@ -50,45 +50,51 @@ pub(crate) struct Grants {
     held: Lru<(InodeId, SessionId), GrantTag>,
     /// The keys of `held` in order, to find all grants of an inode.
     by_inode: BTreeSet<(InodeId, SessionId)>,
-    views: Lru<InodeId, Known>,
+    layouts: Lru<InodeId, Known>,
     /// The inodes whose layouts carry inline data, to limit their number.
-    bodies: Lru<InodeId, ()>,
-    /// Views installed before this map version must be presented again before they serve.
+    with_inline_data: Lru<InodeId, ()>,
+    /// Layouts installed before this map version must be presented again before they serve.
     served_from: MapVersion,
 }
 
 impl Grants {
-    pub(crate) fn new(grants_max: usize, views_max: usize) -> Self {
-        let (held, views) = (Lru::new(grants_max), Lru::new(views_max));
-        let bodies = Lru::new(BODIES_MAX);
-        Self { held, by_inode: BTreeSet::new(), views, bodies, served_from: MapVersion(0) }
+    pub(crate) fn new(grants_max: usize, layouts_max: usize) -> Self {
+        let (held, layouts) = (Lru::new(grants_max), Lru::new(layouts_max));
+        let with_inline_data = Lru::new(INLINE_LAYOUTS_MAX);
+        Self {
+            held,
+            by_inode: BTreeSet::new(),
+            layouts,
+            with_inline_data,
+            served_from: MapVersion(0),
+        }
     }
 
-    pub(crate) fn view(&mut self, inode: InodeId) -> Option<Arc<FileView>> {
+    pub(crate) fn layout(&mut self, inode: InodeId) -> Option<Arc<FileView>> {
         let served_from = self.served_from;
-        self.views.get(&inode).filter(|v| v.at >= served_from).map(|v| Arc::clone(&v.view))
+        self.layouts.get(&inode).filter(|v| v.at >= served_from).map(|v| Arc::clone(&v.layout))
     }
 
     pub(crate) fn freshness(&self, inode: InodeId, version: ViewVersion) -> Freshness {
-        match self.views.peek(&inode) {
-            Some(known) if known.view.version > version => Freshness::Stale,
-            Some(known) if known.view.version == version && known.at >= self.served_from => {
+        match self.layouts.peek(&inode) {
+            Some(known) if known.layout.version > version => Freshness::Stale,
+            Some(known) if known.layout.version == version && known.at >= self.served_from => {
                 Freshness::Same
             }
-            Some(known) => Freshness::Newer { lineage: Some((known.view.lineage, known.at)) },
+            Some(known) => Freshness::Newer { lineage: Some((known.layout.lineage, known.at)) },
             None => Freshness::Newer { lineage: None },
         }
     }
 
-    /// Installs a view at map version `at`, unless a newer view is there.
-    pub(crate) fn install_view(&mut self, inode: InodeId, view: Arc<FileView>, at: MapVersion) {
-        if self.views.peek(&inode).is_none_or(|known| known.view.version <= view.version) {
-            if view.body_bytes == 0 {
-                self.bodies.remove(&inode);
-            } else if let Some(oldest) = self.bodies.insert(inode, ()) {
-                self.views.remove(&oldest);
+    /// Installs a layout at map version `at`, unless a newer layout is there.
+    pub(crate) fn install_layout(&mut self, inode: InodeId, layout: Arc<FileView>, at: MapVersion) {
+        if self.layouts.peek(&inode).is_none_or(|known| known.layout.version <= layout.version) {
+            if layout.body_bytes == 0 {
+                self.with_inline_data.remove(&inode);
+            } else if let Some(oldest) = self.with_inline_data.insert(inode, ()) {
+                self.layouts.remove(&oldest);
             }
-            self.views.insert(inode, Known { view, at });
+            self.layouts.insert(inode, Known { layout, at });
         }
     }
 
@@ -119,10 +125,10 @@ impl Grants {
             self.by_inode.remove(&key);
             self.held.remove(&key);
         }
-        self.views.remove(&inode);
+        self.layouts.remove(&inode);
     }
 
-    /// Every view installed before map version `at` must be presented again. Its lineage stays
+    /// Every layout installed before map version `at` must be presented again. Its lineage stays
     /// known.
     pub(crate) fn present_again(&mut self, at: MapVersion) {
         self.served_from = at;
@@ -134,14 +140,14 @@ mod tests {
     use super::*;
     use ebb_dataplane_protocol::{ClusterId, ContentId, Generation, GrantMode};
 
-    fn grant(inode: u64, session: u64, view: u64, generation: u64) -> Grant {
+    fn grant(inode: u64, session: u64, layout: u64, generation: u64) -> Grant {
         Grant {
             cluster: ClusterId(1),
             inode: InodeId(inode),
             mode: GrantMode::Write,
             generation: Generation(generation),
             session: SessionId(session),
-            view: FileView { version: ViewVersion(view), ..FileView::default() },
+            view: FileView { version: ViewVersion(layout), ..FileView::default() },
             least_map_version: MapVersion(1),
             alloc_limit: 100,
         }
@@ -192,22 +198,22 @@ mod tests {
     }
 
     #[test]
-    fn few_views_with_a_body_stay_and_they_push_no_others_out() {
-        let mut g = Grants::new(8, VIEWS_MAX);
-        let inodes = (0..4 * BODIES_MAX as u64).map(InodeId);
+    fn few_layouts_with_inline_data_stay_and_they_push_no_others_out() {
+        let mut g = Grants::new(8, LAYOUTS_MAX);
+        let inodes = (0..4 * INLINE_LAYOUTS_MAX as u64).map(InodeId);
         for inode in inodes.clone() {
-            let view = FileView { body_bytes: inode.0 as u32 % 2, ..FileView::default() };
-            g.install_view(inode, Arc::new(view), MapVersion(1));
+            let layout = FileView { body_bytes: inode.0 as u32 % 2, ..FileView::default() };
+            g.install_layout(inode, Arc::new(layout), MapVersion(1));
         }
         let kept =
-            |odd| inodes.clone().filter(|i| i.0 % 2 == odd && g.views.peek(i).is_some()).count();
-        assert_eq!([0, 1].map(kept), [2 * BODIES_MAX, BODIES_MAX]);
+            |odd| inodes.clone().filter(|i| i.0 % 2 == odd && g.layouts.peek(i).is_some()).count();
+        assert_eq!([0, 1].map(kept), [2 * INLINE_LAYOUTS_MAX, INLINE_LAYOUTS_MAX]);
     }
 
     #[test]
-    fn only_the_newest_view_stays() {
+    fn only_the_newest_layout_stays() {
         let mut g = Grants::new(8, 8);
-        let view = |v, c| {
+        let layout = |v, c| {
             Arc::new(FileView {
                 version: ViewVersion(v),
                 content: ContentId(c),
@@ -215,33 +221,33 @@ mod tests {
             })
         };
         assert_eq!(g.freshness(InodeId(1), ViewVersion(3)), Freshness::Newer { lineage: None });
-        g.install_view(InodeId(1), view(3, 30), MapVersion(1));
-        g.install_view(InodeId(1), view(2, 20), MapVersion(1));
-        assert_eq!(g.view(InodeId(1)).map(|v| v.content), Some(ContentId(30)));
+        g.install_layout(InodeId(1), layout(3, 30), MapVersion(1));
+        g.install_layout(InodeId(1), layout(2, 20), MapVersion(1));
+        assert_eq!(g.layout(InodeId(1)).map(|v| v.content), Some(ContentId(30)));
         assert_eq!(g.freshness(InodeId(1), ViewVersion(2)), Freshness::Stale);
         assert_eq!(g.freshness(InodeId(1), ViewVersion(3)), Freshness::Same);
         assert!(matches!(g.freshness(InodeId(1), ViewVersion(4)), Freshness::Newer { .. }));
     }
 
     #[test]
-    fn a_view_to_be_presented_again_is_not_served_and_its_lineage_is_known() {
+    fn a_layout_to_be_presented_again_is_not_served_and_its_lineage_is_known() {
         let mut g = Grants::new(8, 8);
-        let view = |v, l| {
+        let layout = |v, l| {
             Arc::new(FileView {
                 version: ViewVersion(v),
                 lineage: Lineage(l),
                 ..FileView::default()
             })
         };
-        g.install_view(InodeId(1), view(3, 9), MapVersion(4));
+        g.install_layout(InodeId(1), layout(3, 9), MapVersion(4));
         g.present_again(MapVersion(5));
-        assert!(g.view(InodeId(1)).is_none());
+        assert!(g.layout(InodeId(1)).is_none());
         let newer = Freshness::Newer { lineage: Some((Lineage(9), MapVersion(4))) };
         assert_eq!(g.freshness(InodeId(1), ViewVersion(3)), newer, "also the same version");
         assert_eq!(g.freshness(InodeId(1), ViewVersion(4)), newer);
         assert_eq!(g.freshness(InodeId(1), ViewVersion(2)), Freshness::Stale);
-        g.install_view(InodeId(1), view(3, 9), MapVersion(5));
-        assert!(g.view(InodeId(1)).is_some());
+        g.install_layout(InodeId(1), layout(3, 9), MapVersion(5));
+        assert!(g.layout(InodeId(1)).is_some());
         assert_eq!(g.freshness(InodeId(1), ViewVersion(3)), Freshness::Same);
     }
 }

@@ -2,7 +2,7 @@
 //! waits for, and requests without a reply. Every part of the core may use it.
 
 use super::placement::Refusal;
-use super::{Buffer, Command, Owed, Pending, Piece, Reply, Token, Waiter};
+use super::{Buffer, Command, Pending, Piece, Reply, ReplyTo, Token, Waiter};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{RequestId, Status};
 use ebb_store::Ticket;
@@ -42,12 +42,12 @@ impl<B: Buffer> Io<B> {
     }
 
     /// Answers with a status and a body.
-    pub(super) fn reply(&mut self, owed: Owed, status: Status, body: Vec<u8>) {
-        let header = owed.header.reply(status).with_body(&body);
-        self.send(Reply { conn: owed.conn, header, body, payload: Vec::new() });
+    pub(super) fn reply(&mut self, reply_to: ReplyTo, status: Status, body: Vec<u8>) {
+        let header = reply_to.header.reply(status).with_body(&body);
+        self.send(Reply { conn: reply_to.conn, header, body, payload: Vec::new() });
     }
 
-    pub(super) fn refuse(&mut self, owed: Owed, refusal: Refusal) {
+    pub(super) fn refuse(&mut self, reply_to: ReplyTo, refusal: Refusal) {
         if refusal.refresh {
             self.out.push(Command::RefreshMap);
         }
@@ -56,22 +56,27 @@ impl<B: Buffer> Io<B> {
             Status::Ok => debug_assert!(false, "a refusal with status Ok"),
             _ => {}
         }
-        let mut header = owed.header.reply(refusal.status).with_body(&[]);
+        let mut header = reply_to.header.reply(refusal.status).with_body(&[]);
         header.retry_after_ms = refusal.retry_after_ms;
-        self.send(Reply { conn: owed.conn, header, body: Vec::new(), payload: Vec::new() });
+        self.send(Reply { conn: reply_to.conn, header, body: Vec::new(), payload: Vec::new() });
     }
 
     /// Refuses a client's read or write. A failure is a warning, so that the id in a user's error
     /// is found in the log.
-    pub(super) fn refuse_client(&mut self, owed: Owed, request: RequestId, refusal: Refusal) {
-        let (inode, status) = (owed.header.inode, refusal.status);
+    pub(super) fn refuse_client(
+        &mut self,
+        reply_to: ReplyTo,
+        request: RequestId,
+        refusal: Refusal,
+    ) {
+        let (inode, status) = (reply_to.header.inode, refusal.status);
         let by_s3 = matches!(status, Status::S3Unavailable | Status::S3Refused | Status::Archived);
         if by_s3 || matches!(status, Status::Io | Status::Corrupt | Status::Internal) {
             tracing::warn!(target: RequestId::LOG, %request, %inode, ?status, "failed");
         } else {
             tracing::debug!(target: RequestId::LOG, %request, %inode, ?status, "refused");
         }
-        self.refuse(owed, refusal);
+        self.refuse(reply_to, refusal);
     }
 
     pub(super) fn send(&mut self, reply: Reply<B>) {

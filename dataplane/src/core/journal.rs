@@ -4,8 +4,8 @@
 //! one journal write (group commit). The order for a batch: one fdatasync if data went to the
 //! device, the journal write with RWF_DSYNC, then the tickets in order (I1).
 
+use super::cache::BatchCache;
 use super::io::Io;
-use super::kept::Kept;
 use super::{Buffer, Buffers, Command, Pending, Purpose, Token};
 use ebb_store::{
     AlignedBuf, BatchId, CheckpointStep, CheckpointToken, JournalBatch, RelocationMove, Store,
@@ -29,7 +29,7 @@ pub(crate) enum Step {
     /// The data of a move was read.
     MoveRead(MoveTo),
     /// A merged write of moves is done.
-    RunWritten,
+    MergedWriteDone,
     /// All moves of the step are durable.
     MovesSynced(CheckpointToken),
 }
@@ -39,13 +39,13 @@ pub(crate) enum Step {
 pub(crate) struct MoveTo {
     from: u64,
     bytes: u32,
-    run: usize,
+    merged: usize,
     at: usize,
 }
 
 /// Moves with adjacent targets: they are read one by one and written together.
 #[derive(Debug)]
-struct Run {
+struct MergedWrite {
     to: u64,
     bytes: AlignedBuf,
     /// Moves not read yet.
@@ -60,13 +60,13 @@ pub(crate) struct Driver {
     /// The batch that is durable, but whose mutations have not taken effect yet.
     written: Option<BatchId>,
     /// The batch in flight, to be kept in memory once it is durable.
-    to_keep: Option<(u64, Arc<AlignedBuf>)>,
-    kept: Kept,
-    /// Inline data is being moved.
+    to_cache: Option<(u64, Arc<AlignedBuf>)>,
+    cache: BatchCache,
+    /// In-journal data is being moved.
     relocating: bool,
     step: Option<CheckpointToken>,
     /// The merged writes of the step that have not started yet.
-    runs: Vec<Option<Run>>,
+    merged_writes: Vec<Option<MergedWrite>>,
     unwritten: usize,
     /// Moves whose read has not started.
     unread: Vec<MoveTo>,
@@ -74,7 +74,7 @@ pub(crate) struct Driver {
 }
 
 /// Merges the moves with adjacent targets into one write each.
-fn in_runs(mut moves: Vec<RelocationMove>) -> (Vec<Option<Run>>, Vec<MoveTo>) {
+fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec<MoveTo>) {
     moves.sort_unstable_by_key(|m| m.to);
     let mut lengths: Vec<(u64, usize, usize)> = Vec::new();
     let mut parts = Vec::with_capacity(moves.len());
@@ -83,23 +83,28 @@ fn in_runs(mut moves: Vec<RelocationMove>) -> (Vec<Option<Run>>, Vec<MoveTo>) {
         if new {
             lengths.push((m.to, 0, 0));
         }
-        let run = lengths.len() - 1;
-        let (_, len, count) = &mut lengths[run];
-        parts.push(MoveTo { from: m.from, bytes: m.bytes, run, at: *len });
+        let merged = lengths.len() - 1;
+        let (_, len, count) = &mut lengths[merged];
+        parts.push(MoveTo { from: m.from, bytes: m.bytes, merged, at: *len });
         *len += m.bytes as usize;
         *count += 1;
     }
-    let run = |(to, len, unread)| Some(Run { to, bytes: AlignedBuf::zeroed(len), unread });
-    (lengths.into_iter().map(run).collect(), parts)
+    let merged =
+        |(to, len, unread)| Some(MergedWrite { to, bytes: AlignedBuf::zeroed(len), unread });
+    (lengths.into_iter().map(merged).collect(), parts)
 }
 
 /// Copies a move's bytes into its merged write, and returns that write when it is complete.
-fn place(runs: &mut [Option<Run>], m: MoveTo, bytes: &[u8]) -> Option<Run> {
-    let slot = runs.get_mut(m.run)?;
-    let run = slot.as_mut()?;
-    run.bytes[m.at..m.at + bytes.len()].copy_from_slice(bytes);
-    run.unread -= 1;
-    if run.unread == 0 { slot.take() } else { None }
+fn place(
+    merged_writes: &mut [Option<MergedWrite>],
+    m: MoveTo,
+    bytes: &[u8],
+) -> Option<MergedWrite> {
+    let slot = merged_writes.get_mut(m.merged)?;
+    let merged = slot.as_mut()?;
+    merged.bytes[m.at..m.at + bytes.len()].copy_from_slice(bytes);
+    merged.unread -= 1;
+    if merged.unread == 0 { slot.take() } else { None }
 }
 
 /// The error says why the store must stop.
@@ -143,8 +148,8 @@ impl<B: Buffer> Journal<'_, B> {
         self.store.batch_written(id).map_err(out_of_order)?;
         self.driver.in_flight = false;
         self.driver.written = Some(id);
-        if let Some((offset, bytes)) = self.driver.to_keep.take() {
-            self.driver.kept.keep(offset, bytes);
+        if let Some((offset, bytes)) = self.driver.to_cache.take() {
+            self.driver.cache.keep(offset, bytes);
         }
         self.begin_batch();
         Ok(())
@@ -176,9 +181,9 @@ impl<B: Buffer> Journal<'_, B> {
     }
 
     fn write_batch(&mut self, batch: JournalBatch) {
-        let JournalBatch { id, offset, inline, .. } = batch;
+        let JournalBatch { id, offset, in_journal, .. } = batch;
         let bytes = Arc::new(batch.bytes);
-        self.driver.to_keep = inline.then(|| (offset, Arc::clone(&bytes)));
+        self.driver.to_cache = in_journal.then(|| (offset, Arc::clone(&bytes)));
         let token = self.expect(Step::Batch(id));
         self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
     }
@@ -186,12 +191,12 @@ impl<B: Buffer> Journal<'_, B> {
     fn drive_checkpoint(&mut self) -> Result<()> {
         if self.store.checkpoint_due() {
             self.store.begin_checkpoint();
-        } else if self.driver.kept.wants_moving() {
+        } else if self.driver.cache.needs_relocation() {
             self.store.begin_relocation();
         }
         if self.store.is_relocating() && !self.driver.relocating {
             self.driver.relocating = true;
-            self.driver.kept.pass_began();
+            self.driver.cache.relocation_began();
         }
         self.read_moves();
         if self.driver.step.is_some() {
@@ -200,14 +205,14 @@ impl<B: Buffer> Journal<'_, B> {
         let step = self.store.checkpoint_step();
         if self.driver.relocating && !self.store.is_relocating() {
             self.driver.relocating = false;
-            self.driver.kept.pass_ended();
+            self.driver.cache.relocation_ended();
         }
         match step {
             CheckpointStep::Idle | CheckpointStep::Wait => {}
             CheckpointStep::Relocate { token, moves } => {
                 self.driver.step = Some(token);
-                (self.driver.runs, self.driver.unread) = in_runs(moves);
-                self.driver.unwritten = self.driver.runs.len();
+                (self.driver.merged_writes, self.driver.unread) = merge_moves(moves);
+                self.driver.unwritten = self.driver.merged_writes.len();
                 if self.driver.unwritten == 0 {
                     self.checkpoint_step_done(token)?;
                 } else {
@@ -239,10 +244,10 @@ impl<B: Buffer> Journal<'_, B> {
         while self.driver.reading < MOVES_READ_MAX
             && let Some(m) = self.driver.unread.pop()
         {
-            let Driver { kept, runs, .. } = &mut *self.driver;
-            if let Some(bytes) = kept.get(m.from, m.bytes as usize) {
-                if let Some(run) = place(runs, m, bytes) {
-                    self.write_run(run);
+            let Driver { cache, merged_writes, .. } = &mut *self.driver;
+            if let Some(bytes) = cache.get(m.from, m.bytes as usize) {
+                if let Some(merged) = place(merged_writes, m, bytes) {
+                    self.write_merged(merged);
                 }
                 continue;
             }
@@ -257,10 +262,10 @@ impl<B: Buffer> Journal<'_, B> {
         }
     }
 
-    fn write_run(&mut self, run: Run) {
-        let token = self.expect(Step::RunWritten);
-        let bytes = Arc::new(run.bytes);
-        self.io.out.push(Command::WriteMeta { token, offset: run.to, bytes, durable: false });
+    fn write_merged(&mut self, merged: MergedWrite) {
+        let token = self.expect(Step::MergedWriteDone);
+        let bytes = Arc::new(merged.bytes);
+        self.io.out.push(Command::WriteMeta { token, offset: merged.to, bytes, durable: false });
     }
 
     /// The data of a move was read. Its checksum moves with it, so readers will find damaged data.
@@ -274,8 +279,10 @@ impl<B: Buffer> Journal<'_, B> {
         if !ok {
             return Err("a device read failed during a checkpoint");
         }
-        if let Some(run) = place(&mut self.driver.runs, m, &buf.bytes()[..m.bytes as usize]) {
-            self.write_run(run);
+        if let Some(merged) =
+            place(&mut self.driver.merged_writes, m, &buf.bytes()[..m.bytes as usize])
+        {
+            self.write_merged(merged);
         }
         drop(buf);
         self.read_moves();
@@ -303,7 +310,7 @@ impl<B: Buffer> Journal<'_, B> {
                 return self.store.batch_durable(id).map_err(out_of_order);
             }
             Step::Checkpoint(token) => self.checkpoint_step_done(token)?,
-            Step::RunWritten => {
+            Step::MergedWriteDone => {
                 self.driver.unwritten -= 1;
                 if self.driver.unwritten == 0
                     && let Some(step) = self.driver.step

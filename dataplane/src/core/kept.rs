@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Limit of the cached batches of a core.
-const KEPT_BYTES_MAX: usize = 32 << 20;
+const BATCH_CACHE_BYTES_MAX: usize = 32 << 20;
 /// A relocation should start when the cache has this many bytes.
-const MOVE_AT_BYTES: usize = KEPT_BYTES_MAX / 2;
+const MOVE_AT_BYTES: usize = BATCH_CACHE_BYTES_MAX / 2;
 
 /// Batches by their device offset.
 #[derive(Debug, Default)]
-pub(crate) struct Kept {
+pub(crate) struct BatchCache {
     /// Batches that are not being relocated yet.
     fresh: BTreeMap<u64, Arc<AlignedBuf>>,
     /// Batches that the running relocation covers.
@@ -25,7 +25,7 @@ pub(crate) struct Kept {
     bytes: usize,
 }
 
-impl Kept {
+impl BatchCache {
     /// Keeps a durable batch, if there is room.
     pub(crate) fn keep(&mut self, offset: u64, bytes: Arc<AlignedBuf>) {
         // The journal is a ring: this batch overwrites older ones on the device.
@@ -39,24 +39,24 @@ impl Kept {
                 self.bytes -= old.map_or(0, |b| b.len());
             }
         }
-        if self.bytes + bytes.len() <= KEPT_BYTES_MAX {
+        if self.bytes + bytes.len() <= BATCH_CACHE_BYTES_MAX {
             self.bytes += bytes.len();
             self.fresh.insert(offset, bytes);
         }
     }
 
     /// Whether the cache is full enough to start a relocation.
-    pub(crate) fn wants_moving(&self) -> bool {
+    pub(crate) fn needs_relocation(&self) -> bool {
         self.moving.is_empty() && self.bytes >= MOVE_AT_BYTES
     }
 
     /// Notes that a relocation begins. It covers all batches that are durable now.
-    pub(crate) fn pass_began(&mut self) {
+    pub(crate) fn relocation_began(&mut self) {
         self.moving.append(&mut self.fresh);
     }
 
     /// Drops the batches of the relocation that has ended.
-    pub(crate) fn pass_ended(&mut self) {
+    pub(crate) fn relocation_ended(&mut self) {
         let gone: usize = self.moving.values().map(|b| b.len()).sum();
         self.moving.clear();
         self.bytes -= gone;
@@ -84,11 +84,11 @@ mod tests {
 
     #[test]
     fn overwritten_batches_are_not_given_out() {
-        let mut kept = Kept::default();
+        let mut kept = BatchCache::default();
         for i in 0..10u64 {
             kept.keep(i * 8192, batch(i as u8, 2));
         }
-        kept.pass_began();
+        kept.relocation_began();
         kept.keep(80 * 1024, batch(77, 1));
         assert_eq!(kept.get(3 * 8192 + 4096, 4096).map(|b| b[0]), Some(3));
         assert_eq!(kept.get(3 * 8192 + 4096, 8192), None, "the batch is shorter");
@@ -98,7 +98,7 @@ mod tests {
         assert_eq!(kept.get(8192, 8192).map(|b| b[0]), Some(99));
         assert_eq!(kept.get(16384 + 4096, 4096), None);
         assert_eq!(kept.get(3 * 8192, 4096).map(|b| b[0]), Some(3));
-        kept.pass_ended();
+        kept.relocation_ended();
         assert_eq!(kept.get(3 * 8192, 4096), None, "the pass moved it");
         assert_eq!(kept.get(80 * 1024, 4096).map(|b| b[0]), Some(77), "it came later");
         assert_eq!(kept.bytes, 5 * 4096);
@@ -106,17 +106,17 @@ mod tests {
 
     #[test]
     fn the_oldest_are_kept_up_to_the_limit() {
-        let mut kept = Kept::default();
+        let mut kept = BatchCache::default();
         let size = 1 << 20;
         for i in 0..64u64 {
             kept.keep(i * size, batch(i as u8, size as usize / 4096));
-            assert!(kept.bytes <= KEPT_BYTES_MAX);
-            assert_eq!(kept.wants_moving(), kept.bytes >= MOVE_AT_BYTES);
+            assert!(kept.bytes <= BATCH_CACHE_BYTES_MAX);
+            assert_eq!(kept.needs_relocation(), kept.bytes >= MOVE_AT_BYTES);
         }
         assert!(kept.get(0, 4096).is_some() && kept.get(63 * size, 4096).is_none());
-        kept.pass_began();
-        assert!(!kept.wants_moving(), "a pass runs");
-        kept.pass_ended();
+        kept.relocation_began();
+        assert!(!kept.needs_relocation(), "a pass runs");
+        kept.relocation_ended();
         assert_eq!(kept.bytes, 0);
     }
 }

@@ -4,12 +4,12 @@
 //! randomness, no socket and no file. `ebb-store` is responsible for the order of writes on the
 //! device and for recovery. This module follows the protocol:
 //! * It serves a request only with a live lease, equal epochs, a presented grant and the newest
-//!   view (I5, I12, PROTOCOL §2, §4, §6), checked when it comes *and* before the reply.
+//!   layout (I5, I12, PROTOCOL §2, §4, §6), checked when it comes *and* before the reply.
 //! * It answers a write when the store reports that the write's record is durable, in journal order
 //!   (I1), and applies it once per (session, sequence) (I7).
 //! * It answers a read with blocks whose checksum it verified (I10), with known zeros (I4), or with
-//!   bytes that were fetched under If-Match from the object in the signed view (PROTOCOL §9).
-//! * Every table is bounded (I9): requests, grants, views, fills, uploads. Buffers come from the
+//!   bytes that were fetched under If-Match from the object in the signed layout (PROTOCOL §9).
+//! * Every table is bounded (I9): requests, grants, layouts, fills, uploads. Buffers come from the
 //! caller, and a request that waits too long for one is answered `Busy`.
 //!
 //! # The path of a write
@@ -79,7 +79,7 @@ use write::{WriteKey, WriteTask};
 /// Requests in progress in a core at most; further ones are answered `Busy`.
 pub(crate) const REQUESTS_MAX: usize = 8192;
 /// How long a request waits for a buffer or for another request before it is answered `Busy`.
-const PATIENCE_MS: u64 = 1000;
+const WAIT_TIMEOUT_MS: u64 = 1000;
 /// How many dropped inodes are remembered, so that a delayed write does not bring one back.
 const DROPPED_MAX: usize = 65_536;
 /// The default of [`CoreLimits::uploads`].
@@ -97,8 +97,8 @@ pub struct CoreLimits {
     pub uploads: usize,
     /// Grants in memory at most.
     pub grants: usize,
-    /// Views in memory at most.
-    pub views: usize,
+    /// Layouts in memory at most.
+    pub layouts: usize,
     /// Bytes for copies of blocks in memory; 0: no copies.
     pub dram_bytes: u64,
     /// How many bytes per second the background scrub compares with their checksums; 0: no scrub.
@@ -113,7 +113,7 @@ impl Default for CoreLimits {
             flush_bytes: 64 << 20,
             uploads: UPLOADS_MAX,
             grants: grants::GRANTS_MAX,
-            views: grants::VIEWS_MAX,
+            layouts: grants::LAYOUTS_MAX,
             dram_bytes: 0,
             scrub_bytes_per_s: crate::config::SCRUB_BYTES_PER_S,
             scrub_rest_ms: crate::config::SCRUB_REST_S * 1000,
@@ -131,12 +131,12 @@ pub struct Report {
     /// Groups with dirty data or pins.
     pub dirty_groups: Vec<PgId>,
     /// The membership changes that the core requests from the metadata plane.
-    pub wishes: Wishes,
+    pub requests: Wishes,
 }
 
 /// A request that has no reply yet: what is needed to send the reply.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Owed {
+pub(crate) struct ReplyTo {
     conn: ConnRef,
     header: Header,
 }
@@ -163,9 +163,9 @@ enum Pending {
     /// A step of the journal or of a checkpoint.
     Journal(journal::Step),
     /// A message in the stream to a member.
-    Ship(PgId, ebb_dataplane_protocol::CoreRef, u64, replica::lead::What),
+    Ship(PgId, ebb_dataplane_protocol::CoreRef, u64, replica::lead::RequestKind),
     /// The device write of a mutation that another core sent.
-    ShippedData(Owed),
+    ShippedData(ReplyTo),
     /// A read of blocks that are copied to another core.
     CopyRead(u64, usize),
     /// A read of blocks that the scrub checks.
@@ -185,7 +185,7 @@ pub(crate) enum Waiter {
     /// A write that found a damaged clean block at its edge, which is now dropped.
     RepairWrite(WriteKey),
     /// The reply to a mutation that the primary sent.
-    Shipped(Owed),
+    Shipped(ReplyTo),
     /// A read of data that not all members have yet.
     Read(u64),
 }
@@ -210,7 +210,7 @@ pub struct Core<B> {
     dropped: Lru<InodeId, ()>,
     placement: Placement,
     /// Counts the maps in which this core began a new primary term of some group.
-    leads: u64,
+    terms_begun: u64,
     /// Counters; the glue adds those of connections and frames.
     pub stats: CoreStats,
     now_ms: u64,
@@ -257,11 +257,11 @@ impl<B: Buffer> Core<B> {
             cluster,
             buffers,
             dram: dram::Dram::new(limits.dram_bytes),
-            grants: Grants::new(limits.grants, limits.views),
+            grants: Grants::new(limits.grants, limits.layouts),
             limits,
             dropped: Lru::new(DROPPED_MAX),
             placement: Placement::default(),
-            leads: 0,
+            terms_begun: 0,
             stats,
             now_ms: 0,
             io: io::Io::new(),
@@ -301,20 +301,20 @@ impl<B: Buffer> Core<B> {
             Event::Placement { me, map, lease_until_ms } => {
                 let before = self.placement.map();
                 self.placement.update(me, map, lease_until_ms);
-                if self.placement.leads_anew(before.as_deref()) {
+                if self.placement.began_term_since(before.as_deref()) {
                     // A remembered layout was journaled in the groups that this core led before,
                     // but not in the new group. So clients must present every layout again,
                     // including those being presented now.
                     self.grants.present_again(self.placement.version());
-                    self.leads += 1;
+                    self.terms_begun += 1;
                 }
-                self.forget_bare(before.as_deref());
+                self.forget_empty_scopes(before.as_deref());
                 self.note_moves(before);
                 self.thaw_returned();
-                self.follower().regroup_follows();
-                self.with_primary(|primary| primary.regroup_leads());
-                self.follower().early_go_on();
-                self.map_came();
+                self.follower().update_follows();
+                self.with_primary(|primary| primary.update_terms());
+                self.follower().resume_early();
+                self.resume_map_waiters();
             }
         }
     }
@@ -343,7 +343,7 @@ impl<B: Buffer> Core<B> {
         self.start_uploads();
         self.keep_space();
         self.keep_scrubbing();
-        self.forget_remnants();
+        self.expire_handover_cache();
         self.with_journal(|journal| journal.drive());
         self.expire();
     }
@@ -443,9 +443,9 @@ impl<B: Buffer> Core<B> {
             stats: self.counters(),
             map_version: self.placement.version(),
             dirty_groups,
-            wishes: Wishes {
-                new_leads: self.wish_for_new_leads().into_iter().collect(),
-                ..self.replication.wishes(&self.placement, self.now_ms)
+            requests: Wishes {
+                new_leads: self.request_new_terms().into_iter().collect(),
+                ..self.replication.membership_requests(&self.placement, self.now_ms)
             },
         }
     }
@@ -479,13 +479,13 @@ impl<B: Buffer> Core<B> {
     // --- requests -------------------------------------------------------------------------------
 
     fn request(&mut self, r: Request<B>) {
-        let owed = Owed { conn: r.conn, header: r.header };
+        let reply_to = ReplyTo { conn: r.conn, header: r.header };
         self.io.requests += 1;
         if r.header.is_reply() {
-            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         }
         if self.io.requests > REQUESTS_MAX {
-            return self.io.refuse(owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
+            return self.io.refuse(reply_to, Refusal::after(Status::Busy, RETRY_BUSY_MS));
         }
         let allowed = match r.header.opcode {
             Opcode::Ping => true,
@@ -493,27 +493,27 @@ impl<B: Buffer> Core<B> {
             // Operators' tools may read counters.
             Opcode::Control => match r.peer.role {
                 Role::Meta => true,
-                Role::Controller => control::is_harmless(&r.body),
+                Role::Controller => control::is_stats_request(&r.body),
                 _ => false,
             },
             Opcode::PeerRead => r.peer.role == Role::Node,
             Opcode::Replicate => r.peer.role == Role::Node,
             Opcode::Hello | Opcode::Meta | Opcode::Raft => {
-                return self.io.refuse(owed, Refusal::of(Status::BadRequest));
+                return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
             }
         };
         if !allowed {
             self.stats.refused_frames += 1;
-            return self.io.refuse(owed, Refusal::of(Status::Forbidden));
+            return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
         }
         match r.header.opcode {
-            Opcode::Present => self.present(owed, r.peer, &r.body),
-            Opcode::Read => self.read(owed, r.peer, &r.body),
-            Opcode::Write => self.write(owed, r.peer, &r.body, r.payload),
-            Opcode::Control => self.control(owed, &r.body),
-            Opcode::PeerRead => self.peer_read(owed, &r.body),
-            Opcode::Replicate => self.follower().replicate(owed, r.peer, &r.body, r.payload),
-            _ => self.io.reply(owed, Status::Ok, Vec::new()),
+            Opcode::Present => self.present(reply_to, r.peer, &r.body),
+            Opcode::Read => self.read(reply_to, r.peer, &r.body),
+            Opcode::Write => self.write(reply_to, r.peer, &r.body, r.payload),
+            Opcode::Control => self.control(reply_to, &r.body),
+            Opcode::PeerRead => self.peer_read(reply_to, &r.body),
+            Opcode::Replicate => self.follower().replicate(reply_to, r.peer, &r.body, r.payload),
+            _ => self.io.reply(reply_to, Status::Ok, Vec::new()),
         }
     }
 
@@ -541,7 +541,7 @@ impl<B: Buffer> Core<B> {
         match what {
             Some(Pending::WriteData(key)) => self.data_written(key),
             Some(Pending::FillData(no)) => self.with_filler(|filler| filler.fill_written(no)),
-            Some(Pending::ShippedData(owed)) => self.follower().shipped_written(owed),
+            Some(Pending::ShippedData(reply_to)) => self.follower().shipped_written(reply_to),
             Some(Pending::Journal(step)) => {
                 let tickets = self.with_journal(|journal| journal.step_done(step));
                 debug_assert!(tickets.is_sorted());
@@ -569,7 +569,7 @@ impl<B: Buffer> Core<B> {
     fn answered(&mut self, answer: Answer<B>) {
         match self.io.pending.remove(&answer.token) {
             Some(Pending::Asked(no, pg)) => {
-                self.fill_answered(no, |filler| filler.holder_answered(no, pg, answer))
+                self.fill_answered(no, |filler| filler.former_primary_answered(no, pg, answer))
             }
             Some(Pending::Ship(pg, member, stream, what)) => {
                 self.with_primary(|primary| {
@@ -589,7 +589,7 @@ impl<B: Buffer> Core<B> {
             Waiter::Repair(id) => self.replan(id),
             Waiter::RepairWrite(key) => self.restart_write(key),
             Waiter::Read(id) => self.read_again(id),
-            Waiter::Shipped(owed) => self.io.reply(owed, Status::Ok, Vec::new()),
+            Waiter::Shipped(reply_to) => self.io.reply(reply_to, Status::Ok, Vec::new()),
         }
     }
 
@@ -628,7 +628,7 @@ impl<B: Buffer> Core<B> {
     /// request belongs to them.
     fn expire(&mut self) {
         let now = self.now_ms;
-        let late = |since: u64| now >= since.saturating_add(PATIENCE_MS);
+        let late = |since: u64| now >= since.saturating_add(WAIT_TIMEOUT_MS);
         let mut i = 0;
         while i < self.starved.len() {
             let (who, since) = self.starved[i];

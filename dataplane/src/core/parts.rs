@@ -58,7 +58,7 @@ pub(super) enum Outcome {
     /// The required members have the awaited mutations, or a further part of them.
     Ready,
     /// This core is not the primary any more, and members may lack the mutation.
-    LeadOver,
+    TermEnded,
     /// A required member has no space (R56).
     MemberFull,
 }
@@ -179,8 +179,8 @@ impl<B: Buffer> Core<B> {
         let stale = Refusal { refresh: true, ..Refusal::of(Status::StaleEpoch) };
         let busy = Refusal::after(Status::Busy, RETRY_BUSY_MS);
         match (waiter, outcome) {
-            (Waiter::Write(key), Outcome::LeadOver) => self.end_write(key, Err(stale)),
-            (Waiter::Control(id), Outcome::LeadOver) => self.refuse_control(id, stale),
+            (Waiter::Write(key), Outcome::TermEnded) => self.end_write(key, Err(stale)),
+            (Waiter::Control(id), Outcome::TermEnded) => self.refuse_control(id, stale),
             // The write is in the journal and its sequence in the window. So a retry waits again,
             // and the write is not applied twice.
             (Waiter::Write(key), Outcome::MemberFull) => {
@@ -196,7 +196,9 @@ impl<B: Buffer> Core<B> {
     pub(super) fn ticket_durable(&mut self, ticket: Ticket) {
         let waiters = self.io.tickets.remove(&ticket).unwrap_or_default();
         match self.replication.shipped.remove(&ticket) {
-            Some(mutation) => self.with_primary(|primary| primary.durable_here(mutation, waiters)),
+            Some((pg, term, number)) => {
+                self.with_primary(|primary| primary.durable_here(pg, term, number, waiters))
+            }
             None => waiters.into_iter().for_each(|waiter| self.run_waiter(waiter)),
         }
     }

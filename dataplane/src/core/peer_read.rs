@@ -14,12 +14,12 @@
 //!
 //! Checksums travel with the blocks, from the sender's index to the comparison here (I10).
 
-use super::assembly::{Assembled, For, Wanted};
+use super::assembly::{Assembled, Consumer, Wanted};
 use super::fill::FillNo;
 use super::parts::Filler;
 use super::placement::Refusal;
 use super::{
-    Answer, Buffer, Call, Channel, Command, Core, Owed, PeerError, Pending, Purpose, Reply, Want,
+    Answer, Buffer, Call, Channel, Command, Core, PeerError, Pending, Purpose, Reply, ReplyTo, Want,
 };
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::data::{PeerRead, decode_checksums, encode_checksums};
@@ -33,26 +33,26 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// How long a former primary is asked, and how long it keeps the data.
-const KEPT_MS: u64 = 600_000;
+const RETENTION_MS: u64 = 600_000;
 /// Peer reads in flight at most; further fills go to S3 immediately.
-const ASKED_MAX: usize = 64;
+const PEER_READS_MAX: usize = 64;
 /// The timeout, which breaks the link: much longer than a device read takes.
-const ASK_MS: u32 = 5000;
+const PEER_READ_TIMEOUT_MS: u32 = 5000;
 /// A former primary is forgotten after this many answers in a row without data.
-const NOTHING_MAX: u32 = 32;
+const EMPTY_ANSWERS_MAX: u32 = 32;
 
 #[derive(Debug)]
-struct Holder {
+struct FormerPrimary {
     core: CoreRef,
     until_ms: u64,
     /// Answers without bytes, in a row.
-    nothing: u32,
+    empty_answers: u32,
 }
 
 /// Former primaries of this core's groups, and groups that this core released.
 #[derive(Debug, Default)]
 pub(crate) struct Moved {
-    holders: HashMap<PgId, Holder>,
+    former_primaries: HashMap<PgId, FormerPrimary>,
     asked: usize,
     /// Released groups, with the time until which their data is kept, earliest first.
     released: VecDeque<(u64, PgId)>,
@@ -61,28 +61,28 @@ pub(crate) struct Moved {
 /// A peer read between its request and its reply.
 #[derive(Debug)]
 pub(crate) struct PeerServe {
-    owed: Owed,
+    reply_to: ReplyTo,
     blocks: Range<u32>,
 }
 
 impl<B: Buffer> Filler<'_, B> {
     /// Asks the former primary of a fill's group. Returns the buffer if there is none.
-    pub(crate) fn ask_holder(&mut self, no: FillNo, buf: B) -> Option<B> {
+    pub(crate) fn ask_former_primary(&mut self, no: FillNo, buf: B) -> Option<B> {
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return Some(buf) };
         let (inode, chunk, content) = fill.key;
-        if fill.asked || self.moved.asked >= ASKED_MAX {
+        if fill.asked || self.moved.asked >= PEER_READS_MAX {
             return Some(buf);
         }
         let Some(pg) = self.placement.pg_of(inode, chunk) else { return Some(buf) };
-        let Some(holder) = self.moved.holders.get(&pg) else { return Some(buf) };
-        if self.now_ms >= holder.until_ms {
-            self.moved.holders.remove(&pg);
+        let Some(former) = self.moved.former_primaries.get(&pg) else { return Some(buf) };
+        if self.now_ms >= former.until_ms {
+            self.moved.former_primaries.remove(&pg);
             return Some(buf);
         }
         fill.asked = true;
-        let peer = holder.core;
+        let peer = former.core;
         let bytes = fill.blocks.len() * BLOCK;
-        let valid_bytes = fill.view.backing.as_ref().map_or(0, Backing::valid_bytes);
+        let valid_bytes = fill.layout.backing.as_ref().map_or(0, Backing::valid_bytes);
         let header = Header {
             pg,
             inode,
@@ -103,13 +103,13 @@ impl<B: Buffer> Filler<'_, B> {
             body,
             payload: Vec::new(),
             want: Some(Want { buf, range: 0..bytes }),
-            timeout_ms: ASK_MS,
+            timeout_ms: PEER_READ_TIMEOUT_MS,
         }));
         None
     }
 
     /// The former primary answered, or the call failed.
-    pub(crate) fn holder_answered(&mut self, no: FillNo, pg: PgId, answer: Answer<B>) {
+    pub(crate) fn former_primary_answered(&mut self, no: FillNo, pg: PgId, answer: Answer<B>) {
         self.moved.asked -= 1;
         let Some(buf) = answer.buf else {
             debug_assert!(false, "an answer without the call's buffer");
@@ -130,10 +130,10 @@ impl<B: Buffer> Filler<'_, B> {
             Err(_) => true,
             Ok(_) => false,
         };
-        if let Some(holder) = self.moved.holders.get_mut(&pg) {
-            holder.nothing = if good { 0 } else { holder.nothing + 1 };
-            if gone || holder.nothing >= NOTHING_MAX {
-                self.moved.holders.remove(&pg);
+        if let Some(former) = self.moved.former_primaries.get_mut(&pg) {
+            former.empty_answers = if good { 0 } else { former.empty_answers + 1 };
+            if gone || former.empty_answers >= EMPTY_ANSWERS_MAX {
+                self.moved.former_primaries.remove(&pg);
             }
         }
         if good {
@@ -152,12 +152,14 @@ impl<B: Buffer> Core<B> {
         for (n, old) in before.pgs.iter().enumerate() {
             let pg = PgId(n as u16);
             if self.placement.own_epoch(pg).is_none() {
-                self.moved.holders.remove(&pg);
+                self.moved.former_primaries.remove(&pg);
                 continue;
             }
             if let Some(core) = old.primary().filter(|s| !self.placement.is_me(*s)) {
-                let until_ms = self.now_ms + KEPT_MS;
-                self.moved.holders.insert(pg, Holder { core, until_ms, nothing: 0 });
+                let until_ms = self.now_ms + RETENTION_MS;
+                self.moved
+                    .former_primaries
+                    .insert(pg, FormerPrimary { core, until_ms, empty_answers: 0 });
             }
         }
     }
@@ -166,29 +168,29 @@ impl<B: Buffer> Core<B> {
     /// while.
     pub(crate) fn note_released(&mut self, pg: PgId) {
         self.moved.released.retain(|(_, other)| *other != pg);
-        self.moved.released.push_back((self.now_ms + KEPT_MS, pg));
+        self.moved.released.push_back((self.now_ms + RETENTION_MS, pg));
     }
 
     /// Drops the data of groups that were released long enough ago.
-    pub(crate) fn forget_remnants(&mut self) {
+    pub(crate) fn expire_handover_cache(&mut self) {
         while let Some(&(until_ms, pg)) = self.moved.released.front() {
             if self.now_ms < until_ms {
                 return;
             }
             self.moved.released.pop_front();
-            self.store.drop_remnants(pg);
+            self.store.drop_handover_group(pg);
         }
     }
 
     /// Serves another core's read of a group that this core led before.
-    pub(crate) fn peer_read(&mut self, owed: Owed, body: &[u8]) {
-        let h = owed.header;
+    pub(crate) fn peer_read(&mut self, reply_to: ReplyTo, body: &[u8]) {
+        let h = reply_to.header;
         let block = BLOCK as u32;
         let aligned =
             h.length > 0 && h.offset.is_multiple_of(block) && h.length.is_multiple_of(block);
         let inside = u64::from(h.offset) + u64::from(h.length) <= u64::from(CHUNK_BYTES);
         let Some(ask) = PeerRead::decode(body).filter(|_| aligned && inside) else {
-            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         };
         let blocks = h.offset / block..(h.offset + h.length) / block;
         let backing = Backing {
@@ -197,34 +199,37 @@ impl<B: Buffer> Core<B> {
             length: ask.valid_bytes,
             limit: ask.valid_bytes,
         };
-        let view = FileView { content: ask.content, backing: Some(backing), ..FileView::default() };
+        let layout =
+            FileView { content: ask.content, backing: Some(backing), ..FileView::default() };
         let id = self.io.next_id();
-        self.peer_serves.insert(id, PeerServe { owed, blocks: blocks.clone() });
+        self.peer_serves.insert(id, PeerServe { reply_to, blocks: blocks.clone() });
         let wanted = Wanted {
             inode: h.inode,
             chunk: h.chunk,
             blocks,
-            view: Arc::new(view),
+            layout: Arc::new(layout),
             pinned: None,
-            remnant: true,
+            from_handover_cache: true,
             purpose: Purpose::Fill,
             sequential: false,
         };
-        self.assemble(wanted, For::Peer(id));
+        self.assemble(wanted, Consumer::Peer(id));
     }
 
     pub(crate) fn peer_assembled(&mut self, id: u64, outcome: Result<Assembled<B>, Refusal>) {
-        let Some(PeerServe { owed, blocks }) = self.peer_serves.remove(&id) else { return };
+        let Some(PeerServe { reply_to, blocks }) = self.peer_serves.remove(&id) else { return };
         let done = match outcome {
             Ok(done) => done,
-            Err(refusal) if refusal.status == Status::Busy => return self.io.refuse(owed, refusal),
-            Err(_) => return self.io.refuse(owed, Refusal::of(Status::NotHere)),
+            Err(refusal) if refusal.status == Status::Busy => {
+                return self.io.refuse(reply_to, refusal);
+            }
+            Err(_) => return self.io.refuse(reply_to, Refusal::of(Status::NotHere)),
         };
         let bytes = blocks.len() * BLOCK;
         let body = encode_checksums(&done.crcs);
         let payload = done.into_pieces(bytes);
-        let header = owed.header.reply(Status::Ok).with_body(&body).with_payload(bytes as u32);
-        self.io.send(Reply { conn: owed.conn, header, body, payload });
+        let header = reply_to.header.reply(Status::Ok).with_body(&body).with_payload(bytes as u32);
+        self.io.send(Reply { conn: reply_to.conn, header, body, payload });
     }
 }
 

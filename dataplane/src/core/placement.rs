@@ -111,7 +111,7 @@ impl Placement {
 
     /// Whether a group that this core leads still has enough in-sync members if one member is
     /// removed. `in_sync`: whether that member is in sync (R56, R48).
-    pub(crate) fn spares(&self, pg: PgId, in_sync: bool) -> bool {
+    pub(crate) fn can_spare_member(&self, pg: PgId, in_sync: bool) -> bool {
         let enough = |e: &PgEntry| {
             let left = e.members.len() - usize::from(in_sync);
             left >= usize::from(e.min_in_sync.max(1))
@@ -120,7 +120,7 @@ impl Placement {
     }
 
     /// Whether this core has begun a primary term of any group since the map `before`.
-    pub(crate) fn leads_anew(&self, before: Option<&ClusterMap>) -> bool {
+    pub(crate) fn began_term_since(&self, before: Option<&ClusterMap>) -> bool {
         let Some(map) = &self.map else { return false };
         map.pgs.iter().enumerate().any(|(n, entry)| {
             let known = before.and_then(|b| b.pgs.get(n));
@@ -132,12 +132,12 @@ impl Placement {
     }
 
     /// Whether this core's primary terms of all its groups began after this map version.
-    pub(crate) fn leads_all_since(&self, version: MapVersion) -> bool {
+    pub(crate) fn all_terms_began_after(&self, version: MapVersion) -> bool {
         self.groups().filter_map(|pg| self.led(pg)).all(|e| e.since_map_version > version)
     }
 
     /// Whether any group, on any core, began a new primary term after this map version.
-    pub(crate) fn led_anew_since(&self, version: MapVersion) -> bool {
+    pub(crate) fn any_term_began_after(&self, version: MapVersion) -> bool {
         let groups = self.map.iter().flat_map(|m| &m.pgs);
         groups.into_iter().any(|pg| pg.since_map_version > version)
     }
@@ -160,14 +160,14 @@ impl Placement {
     pub(crate) fn groups_below(&self, inode: InodeId, limit: u64) -> Vec<PgId> {
         let Some(map) = &self.map else { return Vec::new() };
         let own = |pg: &PgId| self.own_epoch(*pg).is_some();
-        let runs = RunIndex::count_for(limit);
+        let stripes = RunIndex::count_for(limit);
         let many = map.pgs.len() * 4;
         // With this many stripes the file is in nearly every group. Returning all groups is correct
         // too.
-        if runs as usize > many {
+        if stripes as usize > many {
             return self.groups().filter(own).collect();
         }
-        let groups = (0..runs).map(|run| PgId::of(inode, RunIndex(run), map.pg_count()));
+        let groups = (0..stripes).map(|stripe| PgId::of(inode, RunIndex(stripe), map.pg_count()));
         let mut held: Vec<PgId> = groups.filter(own).collect();
         held.sort_unstable();
         held.dedup();

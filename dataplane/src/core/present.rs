@@ -8,34 +8,34 @@
 use super::control::{Finish, Step};
 use super::grants::{Freshness, base_of};
 use super::placement::Refusal;
-use super::{Buffer, Core, Owed, PeerInfo};
+use super::{Buffer, Core, PeerInfo, ReplyTo};
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::grant::CUTS_MAX;
 use ebb_dataplane_protocol::{
     Body, ContentId, FileView, Grant, GrantMode, InodeId, Lineage, MapVersion, SignedGrant, Status,
     codec,
 };
-use ebb_store::{Scope, ViewUpdate};
+use ebb_store::{LayoutUpdate, Scope};
 use std::sync::Arc;
 
 impl<B: Buffer> Core<B> {
-    pub(crate) fn present(&mut self, owed: Owed, peer: PeerInfo, body: &[u8]) {
+    pub(crate) fn present(&mut self, reply_to: ReplyTo, peer: PeerInfo, body: &[u8]) {
         let Ok(signed) = codec::decode::<SignedGrant>(body) else {
-            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         };
         let grant = match self.open_grant(&signed) {
             Some(grant) if grant.session == peer.session => grant,
             _ => {
                 self.stats.refused_grants += 1;
-                return self.io.refuse(owed, Refusal::of(Status::Forbidden));
+                return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
             }
         };
         if self.placement.version() < grant.least_map_version {
-            return self.await_map(grant.least_map_version, owed, Some(peer), body);
+            return self.await_map(grant.least_map_version, reply_to, Some(peer), body);
         }
-        match self.view_steps(&grant) {
-            Err(refusal) => self.io.refuse(owed, refusal),
-            Ok(steps) => self.run_control(owed, steps, Finish::Present(Box::new(grant))),
+        match self.layout_steps(&grant) {
+            Err(refusal) => self.io.refuse(reply_to, refusal),
+            Ok(steps) => self.run_control(reply_to, steps, Finish::Present(Box::new(grant))),
         }
     }
 
@@ -64,56 +64,61 @@ impl<B: Buffer> Core<B> {
     /// Whether the layout has the newest content id that the store knows. Under an older layout,
     /// flushed data would look like a hole (I4). Every step that uses a remembered layout must
     /// check this again.
-    pub(crate) fn is_current(&self, inode: InodeId, view: &FileView) -> bool {
-        self.store.content(inode) <= view.content
+    pub(crate) fn is_current(&self, inode: InodeId, layout: &FileView) -> bool {
+        self.store.content(inode) <= layout.content
     }
 
-    /// The steps to journal before a grant's view serves, in every group that this core leads.
-    pub(crate) fn view_steps(&self, grant: &Grant) -> Result<Vec<Step>, Refusal> {
-        let (inode, view) = (grant.inode, &grant.view);
-        if self.dropped.peek(&inode).is_some() || view.lacks_body() {
+    /// The steps to journal before a grant's layout serves, in every group that this core leads.
+    pub(crate) fn layout_steps(&self, grant: &Grant) -> Result<Vec<Step>, Refusal> {
+        let (inode, layout) = (grant.inode, &grant.view);
+        if self.dropped.peek(&inode).is_some() || layout.lacks_body() {
             return Err(Refusal::of(Status::StaleView));
         }
         let known = self.own_scopes(inode);
         let stored = known.iter().map(|s| self.store.view_version(*s).0).max().unwrap_or_default();
-        let lineage = match self.grants.freshness(inode, view.version) {
+        let lineage = match self.grants.freshness(inode, layout.version) {
             Freshness::Stale => return Err(Refusal::of(Status::StaleView)),
             Freshness::Same => return Ok(Vec::new()),
             Freshness::Newer { lineage } => lineage,
         };
-        if stored > view.version || !self.is_current(inode, view) {
+        if stored > layout.version || !self.is_current(inode, layout) {
             return Err(Refusal::of(Status::StaleView));
         }
         let mut steps = Vec::new();
-        steps.extend(known.iter().filter_map(|s| self.superseded_dirt(*s, view, lineage)));
+        steps.extend(
+            known.iter().filter_map(|s| self.drop_superseded_dirty_data(*s, layout, lineage)),
+        );
         // A truncate also fences groups in which the inode is still unknown: a write may be on its
         // way there.
-        let all =
-            if view.cuts.is_empty() { known } else { self.scopes_below(inode, grant.alloc_limit) };
+        let all = if layout.cuts.is_empty() {
+            known
+        } else {
+            self.scopes_below(inode, grant.alloc_limit)
+        };
         for scope in all {
             let (stored, durable) = self.store.view_version(scope);
-            if !view.cuts.is_empty() || stored.0 > 0 || !durable {
-                steps.push(Step::View(ViewUpdate {
+            if !layout.cuts.is_empty() || stored.0 > 0 || !durable {
+                steps.push(Step::Layout(LayoutUpdate {
                     scope,
-                    version: view.version,
-                    base: base_of(view),
-                    cuts: view.cuts.clone(),
+                    version: layout.version,
+                    base: base_of(layout),
+                    truncates: layout.cuts.clone(),
                 }));
             }
         }
-        steps.push(Step::Install(inode, Arc::new(view.clone())));
+        steps.push(Step::Install(inode, Arc::new(layout.clone())));
         Ok(steps)
     }
 
-    /// The steps for a view that is already known here. They append nothing, but the caller's reply
-    /// waits until the view is durable, and where needed on all members (R14, R42).
+    /// The steps for a layout that is already known here. They append nothing, but the caller's
+    /// reply waits until the layout is durable, and where needed on all members (R14, R42).
     pub(crate) fn applied_steps(&self, grant: &Grant) -> Vec<Step> {
-        let (inode, view) = (grant.inode, &grant.view);
+        let (inode, layout) = (grant.inode, &grant.view);
         let mut scopes = self.scopes_below(inode, grant.alloc_limit);
-        scopes.retain(|scope| self.store.view_version(*scope).0 >= view.version);
+        scopes.retain(|scope| self.store.view_version(*scope).0 >= layout.version);
         let again = |scope| {
-            let (version, base, cuts) = (view.version, base_of(view), view.cuts.clone());
-            Step::View(ViewUpdate { scope, version, base, cuts })
+            let (version, base, truncates) = (layout.version, base_of(layout), layout.cuts.clone());
+            Step::Layout(LayoutUpdate { scope, version, base, truncates })
         };
         scopes.into_iter().map(again).collect()
     }
@@ -122,23 +127,23 @@ impl<B: Buffer> Core<B> {
     /// flush stored the data and only its `FlushDone` was lost, the data is still correct and
     /// stays. It is dropped if another writer has replaced the object (the lineage differs). It is
     /// also dropped if its lineage is unknown, as after a restart or a takeover of the group.
-    fn superseded_dirt(
+    fn drop_superseded_dirty_data(
         &self,
         scope: Scope,
-        view: &FileView,
+        layout: &FileView,
         known: Option<(Lineage, MapVersion)>,
     ) -> Option<Step> {
-        let g = view.clean_generation;
+        let g = layout.clean_generation;
         let led_since = self.placement.led(scope.pg)?.since_map_version;
-        let same = known.is_some_and(|(lineage, at)| lineage == view.lineage && at >= led_since);
+        let same = known.is_some_and(|(lineage, at)| lineage == layout.lineage && at >= led_since);
         if same || self.store.sealed(scope, g).is_none() {
             return None;
         }
         let done = FlushDone {
             inode: scope.inode,
             generation: g,
-            content: view.content,
-            // No content has this id, so no clean data is carried over, and the dirty data is
+            content: layout.content,
+            // No data has this content id, so no clean data is carried over, and the dirty data is
             // clipped at 0.
             old_content: ContentId(u64::MAX),
             valid_bytes: 0,

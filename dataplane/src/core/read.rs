@@ -1,8 +1,8 @@
 //! Clients' reads: checked, assembled, checked again, and answered in whole blocks.
 
-use super::assembly::{Assembled, For, Wanted};
+use super::assembly::{Assembled, Consumer, Wanted};
 use super::placement::{Claim, Refusal};
-use super::{Buffer, Core, Owed, PeerInfo, Purpose, Reply, Waiter};
+use super::{Buffer, Core, PeerInfo, Purpose, Reply, ReplyTo, Waiter};
 use ebb_dataplane_protocol::data::{DataContext, encode_checksums};
 use ebb_dataplane_protocol::header::{FLAG_MISSED, FLAG_PREFETCH, FLAG_RANDOM, FLAG_SEQUENTIAL};
 use ebb_dataplane_protocol::{ByteRange, RequestId, Status};
@@ -12,23 +12,23 @@ use std::ops::Range;
 /// A read between its first check and its reply.
 #[derive(Debug)]
 pub(crate) struct ReadTask {
-    owed: Owed,
+    reply_to: ReplyTo,
     request: RequestId,
     claim: Claim,
     blocks: Range<u32>,
 }
 
 impl<B: Buffer> Core<B> {
-    pub(crate) fn read(&mut self, owed: Owed, peer: PeerInfo, body: &[u8]) {
-        let header = owed.header;
+    pub(crate) fn read(&mut self, reply_to: ReplyTo, peer: PeerInfo, body: &[u8]) {
+        let header = reply_to.header;
         let context = match DataContext::decode(body) {
             Some((context, [])) if header.payload_bytes == 0 => context,
-            _ => return self.io.refuse(owed, Refusal::of(Status::BadRequest)),
+            _ => return self.io.refuse(reply_to, Refusal::of(Status::BadRequest)),
         };
         let request = RequestId::of_read(context.session);
         let admitted = match self.admit(&header, peer, context, false) {
             Ok(admitted) => admitted,
-            Err(refusal) => return self.io.refuse_client(owed, request, refusal),
+            Err(refusal) => return self.io.refuse_client(reply_to, request, refusal),
         };
         let start = header.offset / BLOCK as u32;
         let end = (header.offset + header.length).div_ceil(BLOCK as u32);
@@ -36,7 +36,7 @@ impl<B: Buffer> Core<B> {
         let to = at + u64::from(header.length);
         if header.has(FLAG_PREFETCH) {
             let range = ByteRange { start: at, end: to };
-            return self.prefetch(owed, header.inode, admitted.view, range);
+            return self.prefetch(reply_to, header.inode, admitted.layout, range);
         }
         let sequential = if header.has(FLAG_SEQUENTIAL | FLAG_RANDOM) {
             header.has(FLAG_SEQUENTIAL)
@@ -44,19 +44,19 @@ impl<B: Buffer> Core<B> {
             self.fills.read_ahead.is_sequential(header.inode, admitted.context.session, at, to)
         };
         let id = self.io.next_id();
-        let task = ReadTask { owed, request, claim: admitted.claim, blocks: start..end };
+        let task = ReadTask { reply_to, request, claim: admitted.claim, blocks: start..end };
         self.reads.insert(id, task);
         let wanted = Wanted {
             inode: header.inode,
             chunk: header.chunk,
             blocks: start..end,
-            view: admitted.view,
+            layout: admitted.layout,
             pinned: None,
-            remnant: false,
+            from_handover_cache: false,
             purpose: Purpose::Reply,
             sequential,
         };
-        self.assemble(wanted, For::Read(id));
+        self.assemble(wanted, Consumer::Read(id));
     }
 
     /// Continues a parked read, now that the members have the writes that it waited for.
@@ -69,7 +69,7 @@ impl<B: Buffer> Core<B> {
     /// Refuses a read that waits.
     pub(crate) fn refuse_read(&mut self, id: u64, refusal: Refusal) {
         if let Some((task, _)) = self.parked_reads.remove(&id) {
-            self.io.refuse_client(task.owed, task.request, refusal);
+            self.io.refuse_client(task.reply_to, task.request, refusal);
         }
     }
 
@@ -79,7 +79,7 @@ impl<B: Buffer> Core<B> {
         let held = self.placement.still_holds(&task.claim, self.now_ms);
         let done = match held.and(outcome) {
             Ok(done) => done,
-            Err(refusal) => return self.io.refuse_client(task.owed, task.request, refusal),
+            Err(refusal) => return self.io.refuse_client(task.reply_to, task.request, refusal),
         };
         // No client may see data that a takeover could undo (R42).
         let (pg, key) = (task.claim.pg, (task.claim.inode, task.claim.chunk));
@@ -106,10 +106,10 @@ impl<B: Buffer> Core<B> {
         let missed = if done.missed { FLAG_MISSED } else { 0 };
         let payload = done.into_pieces(bytes);
         let mut header =
-            task.owed.header.reply(Status::Ok).with_body(&body).with_payload(bytes as u32);
+            task.reply_to.header.reply(Status::Ok).with_body(&body).with_payload(bytes as u32);
         header.flags |= missed;
         header.offset = task.blocks.start * BLOCK as u32;
         header.length = bytes as u32;
-        self.io.send(Reply { conn: task.owed.conn, header, body, payload });
+        self.io.send(Reply { conn: task.reply_to.conn, header, body, payload });
     }
 }

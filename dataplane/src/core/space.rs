@@ -15,7 +15,7 @@ const FREE_SHARE: u64 = 32;
 /// The upper limit of that free part.
 const FREE_BYTES_MAX: u64 = 256 << 20;
 /// The time between two checks of the free space, in ms.
-const LOOK_MS: u64 = 20;
+const SPACE_CHECK_MS: u64 = 20;
 /// How long a refused write counts as pressure, in ms: a few heartbeats.
 const REFUSED_MS: u64 = 2_000;
 
@@ -24,7 +24,7 @@ pub(crate) struct Space {
     /// An eviction is in the journal.
     evicting: bool,
     /// When to check the free space again. The check is too expensive for every turn.
-    look_at_ms: u64,
+    check_at_ms: u64,
     /// Until this time a refused write counts as pressure.
     refused_until_ms: u64,
     /// The last record that forgets empty scopes.
@@ -79,22 +79,22 @@ impl<B: Buffer> Core<B> {
     /// Each file that was written here leaves its minimum generation in the index, even after its
     /// data is evicted. If these entries fill the index, the core requests new primary terms for
     /// its groups. Then it can forget the entries.
-    pub(crate) fn wish_for_new_leads(&self) -> Option<(CoreRef, MapVersion)> {
+    pub(crate) fn request_new_terms(&self) -> Option<(CoreRef, MapVersion)> {
         let settled = self.space.forgetting.is_none_or(|ticket| self.store.is_durable(ticket));
-        let me = self.placement.me().filter(|_| settled && self.store.has_many_bare())?;
+        let me = self.placement.me().filter(|_| settled && self.store.has_many_empty_scopes())?;
         Some((me, self.placement.version()))
     }
 
     /// Forgets the empty scopes if all primary terms are new. Called with each map, before any
     /// request is served under it. This is safe: each grant that such a scope would refuse was made
     /// under the map `before` or an older one, and a newer term refuses that grant anyway (R26).
-    pub(crate) fn forget_bare(&mut self, before: Option<&ClusterMap>) {
+    pub(crate) fn forget_empty_scopes(&mut self, before: Option<&ClusterMap>) {
         let Some(before) = before.filter(|map| map.version < self.placement.version()) else {
             return;
         };
         // If the journal is busy, the core requests new terms again.
-        if self.placement.leads_all_since(before.version)
-            && let Ok(Some(ticket)) = self.store.forget_bare()
+        if self.placement.all_terms_began_after(before.version)
+            && let Ok(Some(ticket)) = self.store.forget_empty_scopes()
         {
             self.space.forgetting = Some(ticket);
         }
@@ -107,10 +107,10 @@ impl<B: Buffer> Core<B> {
 
     /// Evicts before the space is needed.
     pub(crate) fn keep_space(&mut self) {
-        if self.space.evicting || self.store.failed() || self.now_ms < self.space.look_at_ms {
+        if self.space.evicting || self.store.failed() || self.now_ms < self.space.check_at_ms {
             return;
         }
-        self.space.look_at_ms = self.now_ms + LOOK_MS;
+        self.space.check_at_ms = self.now_ms + SPACE_CHECK_MS;
         let s = self.store.stats();
         let wanted = (s.capacity_bytes / FREE_SHARE).min(FREE_BYTES_MAX);
         // Also counts freed bytes that still wait for readers or for the journal.

@@ -7,9 +7,9 @@
 //!
 //! Small PUTs have their own concurrency limit and memory, so they wait for no large upload (R146).
 
-use super::assembly::{Assembled, For, Wanted};
+use super::assembly::{Assembled, Consumer, Wanted};
 use super::placement::Refusal;
-use super::{Buffer, Command, Core, CoreLimits, Job, Owed, Pending, Piece, Purpose, Work};
+use super::{Buffer, Command, Core, CoreLimits, Job, Pending, Piece, Purpose, ReplyTo, Work};
 use ebb_dataplane_protocol::control::{
     ControlReply, PutCondition, PutObject, StoreOutcome, UploadPart,
 };
@@ -29,23 +29,23 @@ pub(crate) struct UploadId(u64);
 /// A `PutObjects` batch.
 #[derive(Debug)]
 pub(crate) struct PutTask {
-    owed: Owed,
+    reply_to: ReplyTo,
     items: Vec<PutObject>,
     results: Vec<Option<StoreOutcome>>,
 }
 
 impl PutTask {
-    pub(crate) fn new(owed: Owed, items: Vec<PutObject>) -> Self {
+    pub(crate) fn new(reply_to: ReplyTo, items: Vec<PutObject>) -> Self {
         let results = items.iter().map(|_| None).collect();
-        Self { owed, items, results }
+        Self { reply_to, items, results }
     }
 }
 
 /// The request that an upload belongs to.
 #[derive(Clone, Copy, Debug)]
-enum Asker {
+enum Requester {
     Put(u64, usize),
-    Part(Owed),
+    Part(ReplyTo),
 }
 
 /// The S3 call that sends the body.
@@ -66,7 +66,7 @@ enum Kind {
 
 #[derive(Debug)]
 pub(crate) struct Upload<B> {
-    asker: Asker,
+    requester: Requester,
     kind: Kind,
     inode: InodeId,
     generation: Generation,
@@ -165,13 +165,16 @@ impl<B: Buffer> Core<B> {
         }
         for (i, item) in items.into_iter().enumerate() {
             if item.size > RUN_BYTES {
-                self.settle(Asker::Put(id, i), StoreOutcome::Failed("larger than a run".into()));
+                self.settle(
+                    Requester::Put(id, i),
+                    StoreOutcome::Failed("larger than a stripe".into()),
+                );
                 continue;
             }
             let PutObject { key, metadata, condition, expires_s, .. } = item;
             let kind = Kind::Put { key, metadata, condition, expires_s };
             self.queue_upload(Upload {
-                asker: Asker::Put(id, i),
+                requester: Requester::Put(id, i),
                 kind,
                 inode: item.inode,
                 generation: item.generation,
@@ -186,14 +189,14 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    pub(crate) fn upload_part(&mut self, owed: Owed, part: UploadPart) {
+    pub(crate) fn upload_part(&mut self, reply_to: ReplyTo, part: UploadPart) {
         if u64::from(part.length) > RUN_BYTES || part.length == 0 {
-            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         }
         let kind =
             Kind::Part { key: part.key, upload_id: part.upload_id, part_number: part.part_number };
         self.queue_upload(Upload {
-            asker: Asker::Part(owed),
+            requester: Requester::Part(reply_to),
             kind,
             inode: part.inode,
             generation: part.generation,
@@ -240,7 +243,7 @@ impl<B: Buffer> Core<B> {
         if self.store.sealed(scope, generation).is_none() {
             return self.end_upload(id, StoreOutcome::NotSealed);
         }
-        let view = std::sync::Arc::new(grant.view);
+        let layout = std::sync::Arc::new(grant.view);
         let chunks: Vec<(ChunkIndex, u32)> = (0..bytes.div_ceil(u64::from(CHUNK_BYTES)))
             .map(|i| {
                 let at = i * u64::from(CHUNK_BYTES);
@@ -258,13 +261,13 @@ impl<B: Buffer> Core<B> {
                 inode,
                 chunk,
                 blocks: 0..len.div_ceil(BLOCK as u32),
-                view: std::sync::Arc::clone(&view),
+                layout: std::sync::Arc::clone(&layout),
                 pinned: Some(generation),
-                remnant: false,
+                from_handover_cache: false,
                 purpose: Purpose::Flush,
                 sequential: true,
             };
-            self.assemble(wanted, For::Upload(id, part));
+            self.assemble(wanted, Consumer::Upload(id, part));
         }
         self.part_settled(id);
     }
@@ -340,13 +343,13 @@ impl<B: Buffer> Core<B> {
         let load = self.upload_queue.load_of(&upload);
         load.count -= 1;
         load.bytes -= upload.bytes;
-        self.settle(upload.asker, outcome);
+        self.settle(upload.requester, outcome);
     }
 
-    fn settle(&mut self, asker: Asker, outcome: StoreOutcome) {
-        match asker {
-            Asker::Part(owed) => self.control_reply(owed, &ControlReply::Part(outcome)),
-            Asker::Put(id, item) => {
+    fn settle(&mut self, requester: Requester, outcome: StoreOutcome) {
+        match requester {
+            Requester::Part(reply_to) => self.control_reply(reply_to, &ControlReply::Part(outcome)),
+            Requester::Put(id, item) => {
                 if let Some(task) = self.puts.get_mut(&id) {
                     task.results[item] = Some(outcome);
                 }
@@ -361,6 +364,6 @@ impl<B: Buffer> Core<B> {
         }
         let Some(task) = self.puts.remove(&id) else { return };
         let results = task.results.into_iter().flatten().collect();
-        self.control_reply(task.owed, &ControlReply::Stored(results));
+        self.control_reply(task.reply_to, &ControlReply::Stored(results));
     }
 }

@@ -7,7 +7,7 @@
 use super::fill::Target;
 use super::grants::base_of;
 use super::placement::Refusal;
-use super::{Buffer, Core, Owed, RETRY_BUSY_MS};
+use super::{Buffer, Core, RETRY_BUSY_MS, ReplyTo};
 use ebb_dataplane_protocol::control::ControlReply;
 use ebb_dataplane_protocol::{
     ByteRange, CHUNK_BYTES, ChunkIndex, FileView, Grant, InodeId, Opcode, Status,
@@ -19,7 +19,7 @@ use std::sync::Arc;
 const STEP_BYTES: u64 = 1 << 20;
 /// Fills of one task in flight.
 const FILLS_IN_FLIGHT: usize = 4;
-/// With so many tasks in progress, clients' prefetches are answered `Busy`.
+/// With this many tasks in progress, clients' prefetches are answered `Busy`.
 const PREFETCHES_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -27,9 +27,9 @@ pub(crate) struct WarmId(u64);
 
 #[derive(Debug)]
 pub(crate) struct WarmTask {
-    owed: Owed,
+    reply_to: ReplyTo,
     inode: InodeId,
-    view: Arc<FileView>,
+    layout: Arc<FileView>,
     at: u64,
     end: u64,
     in_flight: usize,
@@ -38,29 +38,35 @@ pub(crate) struct WarmTask {
 }
 
 impl<B: Buffer> Core<B> {
-    pub(crate) fn warm(&mut self, owed: Owed, grant: Grant, range: ByteRange) {
-        self.begin_warm(owed, grant.inode, Arc::new(grant.view), range);
+    pub(crate) fn warm(&mut self, reply_to: ReplyTo, grant: Grant, range: ByteRange) {
+        self.begin_warm(reply_to, grant.inode, Arc::new(grant.view), range);
     }
 
     /// Warms a range at the request of a client that has a grant for it.
     pub(crate) fn prefetch(
         &mut self,
-        owed: Owed,
+        reply_to: ReplyTo,
         inode: InodeId,
-        view: Arc<FileView>,
+        layout: Arc<FileView>,
         range: ByteRange,
     ) {
         if self.warms.len() >= PREFETCHES_MAX {
-            return self.io.refuse(owed, Refusal::after(Status::Busy, RETRY_BUSY_MS));
+            return self.io.refuse(reply_to, Refusal::after(Status::Busy, RETRY_BUSY_MS));
         }
-        self.begin_warm(owed, inode, view, range);
+        self.begin_warm(reply_to, inode, layout, range);
     }
 
-    fn begin_warm(&mut self, owed: Owed, inode: InodeId, view: Arc<FileView>, range: ByteRange) {
-        let end = range.end.min(base_of(&view).valid_bytes);
+    fn begin_warm(
+        &mut self,
+        reply_to: ReplyTo,
+        inode: InodeId,
+        layout: Arc<FileView>,
+        range: ByteRange,
+    ) {
+        let end = range.end.min(base_of(&layout).valid_bytes);
         let at = range.start / BLOCK as u64 * BLOCK as u64;
         let id = WarmId(self.io.next_id());
-        let task = WarmTask { owed, inode, view, at, end, in_flight: 0, stepping: false };
+        let task = WarmTask { reply_to, inode, layout, at, end, in_flight: 0, stepping: false };
         self.warms.insert(id, task);
         self.step_warm(id);
     }
@@ -90,24 +96,24 @@ impl<B: Buffer> Core<B> {
                 break;
             }
             let (inode, at, end) = (task.inode, task.at, task.end);
-            let view = Arc::clone(&task.view);
+            let layout = Arc::clone(&task.layout);
             let to = end.min((at / STEP_BYTES + 1) * STEP_BYTES);
             task.at = to;
-            self.warm_step(id, inode, &view, at, to);
+            self.warm_step(id, inode, &layout, at, to);
         }
         let Some(task) = self.warms.get_mut(&id) else { return };
         task.stepping = false;
         if task.at >= task.end && task.in_flight == 0 {
-            let owed = task.owed;
+            let reply_to = task.reply_to;
             self.warms.remove(&id);
-            match owed.header.opcode {
-                Opcode::Read => self.io.reply(owed, Status::Ok, Vec::new()),
-                _ => self.control_reply(owed, &ControlReply::Done),
+            match reply_to.header.opcode {
+                Opcode::Read => self.io.reply(reply_to, Status::Ok, Vec::new()),
+                _ => self.control_reply(reply_to, &ControlReply::Done),
             }
         }
     }
 
-    fn warm_step(&mut self, id: WarmId, inode: InodeId, view: &Arc<FileView>, at: u64, end: u64) {
+    fn warm_step(&mut self, id: WarmId, inode: InodeId, layout: &Arc<FileView>, at: u64, end: u64) {
         let chunk = ChunkIndex::of_offset(at);
         let group = self.placement.pg_of(inode, chunk);
         if group.and_then(|pg| self.placement.own_epoch(pg)).is_none() {
@@ -116,14 +122,14 @@ impl<B: Buffer> Core<B> {
         debug_assert!(u64::from(CHUNK_BYTES).is_multiple_of(STEP_BYTES));
         let first = ((at - chunk.start()) / BLOCK as u64) as u32;
         let last = (end - chunk.start()).div_ceil(BLOCK as u64) as u32;
-        let plan = self.store.plan_read(inode, chunk, first..last, base_of(view));
+        let plan = self.store.plan_read(inode, chunk, first..last, base_of(layout));
         if let Some(guard) = plan.guard {
             self.store.release(guard);
         }
         for piece in plan.pieces {
             if piece.source == PieceSource::Miss {
                 self.with_filler(|filler| {
-                    filler.want_fill(inode, chunk, view, piece.blocks, false, Target::Warm(id))
+                    filler.want_fill(inode, chunk, layout, piece.blocks, false, Target::Warm(id))
                 });
             }
         }

@@ -13,7 +13,7 @@
 
 use super::placement::{Claim, Refusal};
 use super::{
-    Buffer, Command, Core, Owed, PeerInfo, Pending, Purpose, RETRY_BUSY_MS, Starved, Waiter,
+    Buffer, Command, Core, PeerInfo, Pending, Purpose, RETRY_BUSY_MS, ReplyTo, Starved, Waiter,
 };
 use ebb_dataplane_protocol::checksum::{block_pieces, crc32c};
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums};
@@ -32,7 +32,7 @@ const RETRY_FROZEN_MS: u32 = 50;
 pub(crate) struct WriteKey(u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum WriteState {
     /// In its chunk's queue: for another write, for space, or for a repair.
     Waiting,
     /// The old data of its edges is being read.
@@ -45,16 +45,16 @@ enum State {
 
 #[derive(Debug)]
 pub(crate) struct WriteTask<B> {
-    owed: Owed,
+    reply_to: ReplyTo,
     op: WriteOp,
     claim: Claim,
     pg: PgId,
-    pub(crate) view: Arc<FileView>,
+    pub(crate) layout: Arc<FileView>,
     /// One checksum per block, as the client sent them.
     crcs: Vec<u32>,
     buf: Option<B>,
     plan: Option<WritePlan>,
-    state: State,
+    state: WriteState,
     /// Reads of edges, or data writes, that are not done yet.
     outstanding: usize,
     /// The refusal to send once nothing is outstanding.
@@ -69,12 +69,18 @@ pub(crate) struct WriteTask<B> {
 }
 
 impl<B: Buffer> Core<B> {
-    pub(crate) fn write(&mut self, owed: Owed, peer: PeerInfo, body: &[u8], payload: Option<B>) {
-        let header = owed.header;
+    pub(crate) fn write(
+        &mut self,
+        reply_to: ReplyTo,
+        peer: PeerInfo,
+        body: &[u8],
+        payload: Option<B>,
+    ) {
+        let header = reply_to.header;
         let parsed =
             DataContext::decode(body).and_then(|(c, rest)| Some((c, decode_checksums(rest)?)));
         let (Some((context, crcs)), Some(buf)) = (parsed, payload) else {
-            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         };
         let head = header.offset as usize % BLOCK;
         let len = header.length as usize;
@@ -82,12 +88,12 @@ impl<B: Buffer> Core<B> {
             || buf.bytes().len() < (head + len).next_multiple_of(BLOCK)
             || crcs.len() != block_pieces(u64::from(header.offset), len).count()
         {
-            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         }
         let request = RequestId(context.session, context.sequence);
         let admitted = match self.admit(&header, peer, context, true) {
             Ok(admitted) => admitted,
-            Err(refusal) => return self.io.refuse_client(owed, request, refusal),
+            Err(refusal) => return self.io.refuse_client(reply_to, request, refusal),
         };
         let payload = &buf.bytes()[head..head + len];
         let sound = block_pieces(u64::from(header.offset), len)
@@ -95,7 +101,7 @@ impl<B: Buffer> Core<B> {
             .all(|(piece, crc)| crc32c(&payload[piece]) == *crc);
         if !sound {
             self.stats.checksum_errors += 1;
-            return self.io.refuse_client(owed, request, Refusal::of(Status::Corrupt));
+            return self.io.refuse_client(reply_to, request, Refusal::of(Status::Corrupt));
         }
         let op = WriteOp {
             inode: header.inode,
@@ -106,19 +112,19 @@ impl<B: Buffer> Core<B> {
             session: context.session,
             sequence: context.sequence,
             answered_below: context.answered_below,
-            base: super::grants::base_of(&admitted.view),
+            base: super::grants::base_of(&admitted.layout),
         };
         let key = WriteKey(self.io.next_id());
         let task = WriteTask {
-            owed,
+            reply_to,
             op,
             claim: admitted.claim,
             pg: header.pg,
-            view: admitted.view,
+            layout: admitted.layout,
             crcs,
             buf: Some(buf),
             plan: None,
-            state: State::Waiting,
+            state: WriteState::Waiting,
             outstanding: 0,
             failed: None,
             duplicate: false,
@@ -129,13 +135,13 @@ impl<B: Buffer> Core<B> {
         self.writes.insert(key, task);
         // A write does not overtake one that waits on the same chunk.
         if self.waiting.contains_key(&(op.inode, op.chunk)) || !self.try_write(key) {
-            self.wait_in_line(key, false);
+            self.enqueue_write(key, false);
         }
     }
 
-    fn wait_in_line(&mut self, key: WriteKey, front: bool) {
+    fn enqueue_write(&mut self, key: WriteKey, front: bool) {
         let Some(task) = self.writes.get_mut(&key) else { return };
-        task.state = State::Waiting;
+        task.state = WriteState::Waiting;
         let line = self.waiting.entry((task.op.inode, task.op.chunk)).or_default();
         if front {
             line.push_front(key);
@@ -148,10 +154,10 @@ impl<B: Buffer> Core<B> {
     fn try_write(&mut self, key: WriteKey) -> bool {
         let Some(task) = self.writes.get_mut(&key) else { return true };
         debug_assert!(task.plan.is_none());
-        let (inode, view) = (task.op.inode, Arc::clone(&task.view));
-        let is_job = task.owed.header.flags & FLAG_JOB != 0;
-        // A flush may have replaced the view's content since the first check.
-        if self.store.content(inode) > view.content {
+        let (inode, layout) = (task.op.inode, Arc::clone(&task.layout));
+        let is_job = task.reply_to.header.flags & FLAG_JOB != 0;
+        // A flush may have replaced the layout's content since the first check.
+        if self.store.content(inode) > layout.content {
             self.finish_write(key, Err(Refusal::of(Status::StaleView)));
             return true;
         }
@@ -165,7 +171,7 @@ impl<B: Buffer> Core<B> {
             Err(WriteError::Duplicate { generation }) => {
                 // The write is durable here, but other members may not have it yet.
                 task.op.generation = generation;
-                task.state = State::Journal;
+                task.state = WriteState::Journal;
                 task.duplicate = true;
                 self.write_durable(key);
                 true
@@ -178,7 +184,7 @@ impl<B: Buffer> Core<B> {
             Ok(plan) => {
                 assert_eq!(plan.blocks as usize, task.crcs.len(), "one checksum per block");
                 task.outstanding = plan.edges.len();
-                task.state = State::Edges;
+                task.state = WriteState::Edges;
                 let pg = task.pg;
                 let edges = plan.edges.len();
                 task.plan = Some(plan);
@@ -272,10 +278,10 @@ impl<B: Buffer> Core<B> {
             }
             EdgeSource::Miss { .. } => {
                 let (op, block) = (task.op, source.block);
-                let view = Arc::clone(&task.view);
+                let layout = Arc::clone(&task.layout);
                 let to = super::fill::Target::Edge(key, edge);
                 self.with_filler(|filler| {
-                    filler.want_fill(op.inode, op.chunk, &view, block..block + 1, false, to)
+                    filler.want_fill(op.inode, op.chunk, &layout, block..block + 1, false, to)
                 });
                 true
             }
@@ -320,7 +326,7 @@ impl<B: Buffer> Core<B> {
 
     pub(crate) fn edge_done(&mut self, key: WriteKey) {
         let Some(task) = self.writes.get_mut(&key) else { return };
-        debug_assert_eq!(task.state, State::Edges);
+        debug_assert_eq!(task.state, WriteState::Edges);
         task.outstanding -= 1;
         if task.outstanding == 0 {
             self.edges_done(key);
@@ -345,7 +351,7 @@ impl<B: Buffer> Core<B> {
         if plan.writes.is_empty() {
             return self.commit(key);
         }
-        task.state = State::Data;
+        task.state = WriteState::Data;
         task.outstanding = plan.writes.len();
         let writes = plan.writes.clone();
         let Some(buf) = task.buf.take() else { return };
@@ -367,7 +373,7 @@ impl<B: Buffer> Core<B> {
         self.retry_waiting = true;
         task.failed = None;
         if task.edge_retries <= 1 {
-            self.wait_in_line(key, true);
+            self.enqueue_write(key, true);
             return true;
         }
         let (op, tries) = (task.op, task.edge_retries);
@@ -396,7 +402,7 @@ impl<B: Buffer> Core<B> {
                 true
             }
             Ok(None) => {
-                self.wait_in_line(key, true);
+                self.enqueue_write(key, true);
                 true
             }
             Err(_) => false,
@@ -404,7 +410,7 @@ impl<B: Buffer> Core<B> {
     }
 
     pub(crate) fn restart_write(&mut self, key: WriteKey) {
-        self.wait_in_line(key, true);
+        self.enqueue_write(key, true);
         self.retry_waiting = true;
     }
 
@@ -426,17 +432,17 @@ impl<B: Buffer> Core<B> {
             return self.finish_write(key, Err(Refusal::of(Status::StaleEpoch)));
         }
         let Some(plan) = task.plan.take() else { return };
-        let inline = match (&task.buf, plan.inline) {
+        let in_journal = match (&task.buf, plan.in_journal) {
             (Some(buf), true) => &buf.bytes()[..plan.blocks as usize * BLOCK],
             _ => &[][..],
         };
-        let committed = self.store.commit_write(plan.id, &task.crcs, inline);
+        let committed = self.store.commit_write(plan.id, &task.crcs, in_journal);
         let data = task.buf.take().map(Arc::new).or_else(|| task.shared.take());
         task.shared = None;
         self.retry_waiting = true;
         match committed {
             Ok(ticket) => {
-                task.state = State::Journal;
+                task.state = WriteState::Journal;
                 let (op, crcs) = (task.op, std::mem::take(&mut task.crcs));
                 self.io.wait_ticket(ticket, Waiter::Write(key));
                 self.ship_write(op, ticket, crcs, data);
@@ -496,14 +502,14 @@ impl<B: Buffer> Core<B> {
     pub(crate) fn fail_write(&mut self, key: WriteKey, refusal: Refusal) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         match task.state {
-            State::Waiting => self.finish_write(key, Err(refusal)),
-            State::Edges if task.outstanding > 1 => {
+            WriteState::Waiting => self.finish_write(key, Err(refusal)),
+            WriteState::Edges if task.outstanding > 1 => {
                 // Another edge is still being read: the reply follows when it is done.
                 task.failed = Some(refusal);
                 task.outstanding -= 1;
             }
-            State::Edges => self.finish_write(key, Err(refusal)),
-            State::Data | State::Journal => {}
+            WriteState::Edges => self.finish_write(key, Err(refusal)),
+            WriteState::Data | WriteState::Journal => {}
         }
     }
 
@@ -524,9 +530,9 @@ impl<B: Buffer> Core<B> {
                 debug_assert_eq!(task.pg, task.claim.pg);
                 self.stats.writes += 1;
                 self.stats.write_bytes += u64::from(task.op.len);
-                self.io.reply(task.owed, Status::Ok, WriteReply { generation }.encode());
+                self.io.reply(task.reply_to, Status::Ok, WriteReply { generation }.encode());
             }
-            Err(refusal) => self.io.refuse_client(task.owed, request, refusal),
+            Err(refusal) => self.io.refuse_client(task.reply_to, request, refusal),
         }
     }
 
@@ -567,9 +573,9 @@ impl<B: Buffer> Core<B> {
             .values()
             .flatten()
             .filter(|key| {
-                self.writes
-                    .get(key)
-                    .is_some_and(|t| self.now_ms >= t.since_ms.saturating_add(super::PATIENCE_MS))
+                self.writes.get(key).is_some_and(|t| {
+                    self.now_ms >= t.since_ms.saturating_add(super::WAIT_TIMEOUT_MS)
+                })
             })
             .copied()
             .collect();
@@ -591,8 +597,8 @@ impl<B: Buffer> Core<B> {
             let Some(task) = self.writes.get(&key) else { continue };
             match task.state {
                 // Their completions come, and find that the store failed.
-                State::Data | State::Edges => {}
-                State::Waiting | State::Journal => self.finish_write(key, Err(io)),
+                WriteState::Data | WriteState::Edges => {}
+                WriteState::Waiting | WriteState::Journal => self.finish_write(key, Err(io)),
             }
         }
         self.waiting.clear();

@@ -41,12 +41,12 @@ pub(crate) type Mailboxes = Arc<OnceLock<Vec<MailSender<Mail>>>>;
 /// The last request that S3 refused or did not answer. Heartbeats carry it to `ebb status`, which
 /// shows operators why files are not in S3.
 #[derive(Debug, Default)]
-pub(crate) struct Trouble {
+pub(crate) struct LastS3Error {
     last: Mutex<Option<(String, u64)>>,
     lines: Seldom,
 }
 
-impl Trouble {
+impl LastS3Error {
     fn note(&self, error: String) {
         if let Some(left_out) = self.lines.due() {
             tracing::warn!(error, left_out, "an S3 request failed");
@@ -101,7 +101,7 @@ pub(crate) async fn run(
     mut jobs: JobQueue,
     bucket: watch::Receiver<Option<Bucket>>,
     mailboxes: Mailboxes,
-    trouble: Arc<Trouble>,
+    s3_error: Arc<LastS3Error>,
 ) {
     let slots = Arc::new(Semaphore::new(FETCHES_MAX));
     while let Some((core, job)) = jobs.recv().await {
@@ -110,28 +110,28 @@ pub(crate) async fn run(
             Work::Put { .. } | Work::UploadPart { .. } => None,
         };
         let bucket = bucket.borrow().clone();
-        let (mailboxes, trouble) = (Arc::clone(&mailboxes), Arc::clone(&trouble));
+        let (mailboxes, s3_error) = (Arc::clone(&mailboxes), Arc::clone(&s3_error));
         tokio::spawn(async move {
-            let done = execute(bucket, job, &trouble).await;
+            let done = execute(bucket, job, &s3_error).await;
             drop(slot);
             deliver(&mailboxes, core, done).await;
         });
     }
 }
 
-async fn execute(bucket: Option<Bucket>, job: Job<Buf>, trouble: &Trouble) -> JobDone<Buf> {
+async fn execute(bucket: Option<Bucket>, job: Job<Buf>, s3_error: &LastS3Error) -> JobDone<Buf> {
     let Job { token, work } = job;
     match (bucket, work) {
         (Some(bucket), Work::Fetch { key, etag, size, range, mut buf, at }) => {
-            let object = (key.as_str(), etag.as_str(), size);
-            let result = work::fetch(&bucket, object, range, &mut buf, at, trouble).await;
+            let object = work::Object { key: &key, etag: &etag, size };
+            let result = work::fetch(&bucket, object, range, &mut buf, at, s3_error).await;
             JobDone::Fetched { token, buf, result }
         }
         (None, Work::Fetch { buf, .. }) => {
             JobDone::Fetched { token, buf, result: Err(FetchError::Unavailable) }
         }
         (Some(bucket), work) => {
-            let outcome = work::store(&bucket, work, trouble).await;
+            let outcome = work::store(&bucket, work, s3_error).await;
             JobDone::Stored { token, outcome }
         }
         (None, _) => {

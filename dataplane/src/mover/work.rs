@@ -1,6 +1,6 @@
 //! The S3 calls of the jobs, and the meaning of their errors.
 
-use super::Trouble;
+use super::LastS3Error;
 use crate::core::{FetchError, Piece, Work};
 use bytes::Bytes;
 use ebb_dataplane_protocol::control::StoreOutcome;
@@ -43,15 +43,23 @@ fn body_of(pieces: Vec<Piece<Buf>>) -> UploadBody {
     body.into()
 }
 
-/// Fetches a range of the object with this etag and `size` bytes.
+/// The object that a fetch expects to find in S3.
+pub(super) struct Object<'a> {
+    pub(super) key: &'a str,
+    pub(super) etag: &'a str,
+    pub(super) size: u64,
+}
+
+/// Fetches a range of an object into `buf[at..]`.
 pub(crate) async fn fetch(
     bucket: &Bucket,
-    (key, etag, size): (&str, &str, u64),
+    object: Object<'_>,
     range: Range<u64>,
     buf: &mut Buf,
     at: usize,
-    trouble: &Trouble,
+    s3_error: &LastS3Error,
 ) -> Result<(), FetchError> {
+    let Object { key, etag, size } = object;
     let etag = Etag::new(etag);
     let wanted = range.end - range.start;
     let fetching = bucket.fetch(key, Some(&etag), range.clone(), Some(size), |from, piece| {
@@ -59,11 +67,11 @@ pub(crate) async fn fetch(
     });
     let mut error = match tokio::time::timeout(FETCH_TIMEOUT, fetching).await {
         Ok(Ok(bytes)) if bytes == wanted => return Ok(()),
-        // The object is shorter than its view says.
+        // The object is shorter than its layout says.
         Ok(Ok(_)) => return Err(FetchError::Changed),
         Ok(Err(e)) => e,
         Err(_) => {
-            trouble.note(format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
+            s3_error.note(format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
             return Err(FetchError::Unavailable);
         }
     };
@@ -82,7 +90,7 @@ pub(crate) async fn fetch(
             _ => {}
         }
     }
-    trouble.note(error.to_string());
+    s3_error.note(error.to_string());
     Err(match error.kind {
         ErrorKind::Corrupt => FetchError::Damaged,
         ErrorKind::Archived => FetchError::Archived,
@@ -92,7 +100,11 @@ pub(crate) async fn fetch(
 }
 
 /// Runs a mutation once, and returns exactly what is known about its result (I3).
-pub(crate) async fn store(bucket: &Bucket, work: Work<Buf>, trouble: &Trouble) -> StoreOutcome {
+pub(crate) async fn store(
+    bucket: &Bucket,
+    work: Work<Buf>,
+    s3_error: &LastS3Error,
+) -> StoreOutcome {
     let result = match work {
         Work::Put { key, body, metadata, condition, expires_s } => {
             let bucket = bucket.until(expires_s);
@@ -115,7 +127,7 @@ pub(crate) async fn store(bucket: &Bucket, work: Work<Buf>, trouble: &Trouble) -
         Err(e) => {
             let outcome = e.outcome();
             if outcome != StoreOutcome::ConditionFailed && e.kind != ErrorKind::Late {
-                trouble.note(e.to_string());
+                s3_error.note(e.to_string());
             }
             outcome
         }

@@ -1,4 +1,4 @@
-//! Runs the core's commands. Those for which the ring or the mover has no room wait, in order.
+//! Runs the core's commands. If the ring or the mover is full, commands wait, in order.
 
 use super::Glue;
 use crate::core::{Command, Piece, Reply, Token};

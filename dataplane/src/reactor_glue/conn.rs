@@ -14,7 +14,7 @@ pub(super) const IN_FLIGHT_MAX: usize = 256;
 /// If fewer than this many connections are free, the oldest unauthenticated one is closed (R83). Up
 /// to half this many unauthenticated connections are spared, so that peers can finish their
 /// handshakes.
-const ROOM_MIN: usize = 64;
+const FREE_CONNS_MIN: usize = 64;
 /// A peer that has not authenticated itself by then is disconnected.
 const HANDSHAKE_MS: u64 = 5000;
 /// A frame must be complete by then, because it holds a buffer; otherwise its connection is closed.
@@ -145,20 +145,20 @@ impl Glue {
         };
         self.conns.insert(Self::conn_ref(id), conn);
         self.net.answer(id, &self.port);
-        if self.net.ring.room_for_conns() < ROOM_MIN {
-            self.close_oldest_stranger();
+        if self.net.ring.room_for_conns() < FREE_CONNS_MIN {
+            self.close_oldest_unauthenticated();
         }
     }
 
-    fn close_oldest_stranger(&mut self) {
-        let strangers =
+    fn close_oldest_unauthenticated(&mut self) {
+        let unauthenticated =
             self.conns.iter().filter(|(_, c)| !c.closing && !matches!(c.stage, Stage::Ready(_)));
-        let (count, oldest) = strangers.fold((0, None), |(n, oldest), (key, c)| {
+        let (count, oldest) = unauthenticated.fold((0, None), |(n, oldest), (key, c)| {
             let this = (c.opened_ms, key.0);
             (n + 1, Some(oldest.map_or(this, |o: (u64, u64)| o.min(this))))
         });
         if let Some((_, key)) = oldest
-            && count > ROOM_MIN / 2
+            && count > FREE_CONNS_MIN / 2
         {
             self.core.stats.refused_handshakes += 1;
             self.hang_up(ConnRef(key));
@@ -254,7 +254,7 @@ impl Glue {
                 let ready = matches!(c.stage, Stage::Ready(_));
                 let silent = !ready && now >= c.opened_ms + HANDSHAKE_MS;
                 let stuck = ready && c.partial.is_some() && now >= c.partial_ms + FRAME_MS;
-                let is_short = is_short || self.is_crowded(c.user);
+                let is_short = is_short || self.is_at_limit(c.user);
                 (silent || stuck || is_short && c.is_stalled(now)).then_some((*key, ready))
             })
             .collect();

@@ -17,7 +17,7 @@ use ebb_store::BLOCK;
 use std::ops::Range;
 
 /// How long a payload waits for a slot before it is answered `Busy`.
-const SLOT_PATIENCE_MS: u64 = 1000;
+const SLOT_TIMEOUT_MS: u64 = 1000;
 /// The retry hint of that `Busy`, in ms.
 const RETRY_SLOT_MS: u32 = 50;
 
@@ -212,7 +212,7 @@ impl Glue {
     /// Retries connections that wait for a slot, oldest first. A client that waited too long gets
     /// `Busy`. A replication stream keeps waiting instead, with all frames behind it, because
     /// `Busy` would end the stream.
-    pub(super) fn feed_slotless(&mut self) {
+    pub(super) fn retry_slotless(&mut self) {
         // Pools without a free slot: later connections need not try them, but may try other pools.
         let mut empty: Vec<Pool> = Vec::new();
         for _ in 0..self.slotless.len() {
@@ -225,7 +225,7 @@ impl Glue {
                 self.slotless.push_back(key);
                 continue;
             }
-            if pool == Pool::Clients && self.now_ms >= since_ms + SLOT_PATIENCE_MS {
+            if pool == Pool::Clients && self.now_ms >= since_ms + SLOT_TIMEOUT_MS {
                 *payload = Payload::Discarding { left: header.payload_bytes as usize };
                 self.parse(key);
                 continue;

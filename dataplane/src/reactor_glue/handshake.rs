@@ -55,7 +55,7 @@ impl Glue {
     }
 
     /// Closes the connections of tokens whose sessions have ended, and so ends their grants (R118).
-    pub(super) fn shut_out_ended(&mut self, sessions: Arc<LiveSessions>) {
+    pub(super) fn disconnect_ended_sessions(&mut self, sessions: Arc<LiveSessions>) {
         if Arc::ptr_eq(&sessions, &self.sessions) {
             return;
         }

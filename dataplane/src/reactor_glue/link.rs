@@ -223,7 +223,7 @@ pub(crate) struct Caller {
 
 impl Caller {
     /// The identity that this core sends in its hello to another core.
-    pub(super) fn identity(&self, (to, channel): (CoreRef, Channel), to_store: u128) -> Identity {
+    pub(super) fn identity(&self, to: CoreRef, channel: Channel, to_store: u128) -> Identity {
         let peer = PeerHello { from: self.me, store: self.store, boot: self.boot, to, to_store };
         Identity {
             cluster: self.cluster,

@@ -6,7 +6,7 @@
 //! next turn.
 
 /// A core counts as saturated if it is idle for less than one part in this many.
-const REST_SHARE: u64 = 10;
+const IDLE_SHARE: u64 = 10;
 
 /// Stats of a core's thread, all since its start.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,7 +34,7 @@ impl Load {
         let rest = span.saturating_sub(self.awake_ms.saturating_sub(past.awake_ms));
         let turns = self.turns.saturating_sub(past.turns).max(1);
         let requests = self.requests.saturating_sub(past.requests);
-        if rest * REST_SHARE > span { 0 } else { span * requests / turns }
+        if rest * IDLE_SHARE > span { 0 } else { span * requests / turns }
     }
 }
 

@@ -286,7 +286,7 @@ impl Glue {
             self.take_events();
             self.net.answer_callers(self.now_ms, self.now_ms < self.request_ms + BUSY_MS);
             self.take_events();
-            self.feed_slotless();
+            self.retry_slotless();
             self.resume_users();
             self.peers.expire(&mut self.net, self.now_ms);
             self.deliver_answers();
@@ -436,7 +436,7 @@ impl Glue {
                 }
                 Mail::Placement { me, map, sessions, lease_until_ms } => {
                     if let Some(sessions) = sessions {
-                        self.shut_out_ended(sessions);
+                        self.disconnect_ended_sessions(sessions);
                     }
                     self.peers.set_map(&mut self.net, Arc::clone(&map), self.now_ms);
                     let lease_until_ms = lease_until_ms.saturating_sub(self.stalled_ms);

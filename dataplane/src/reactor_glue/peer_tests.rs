@@ -495,8 +495,8 @@ fn a_name_is_looked_up_elsewhere_and_a_new_address_ends_the_link() {
     let (port, first) = server(1, answer);
     let mut core = TestCore::new("node-two.example", port);
     core.call(b"x", |_| {});
-    let (asker, name) = core.names.try_recv().expect("asked");
-    assert_eq!((asker, name.as_str()), (0, "node-two.example"));
+    let (requester, name) = core.names.try_recv().expect("asked");
+    assert_eq!((requester, name.as_str()), (0, "node-two.example"));
     core.turn();
     assert!(core.answers.is_empty(), "it waits for the address");
     let here = Some("127.0.0.1".parse().expect("an address"));

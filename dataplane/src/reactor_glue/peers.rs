@@ -35,7 +35,7 @@ const UNSENT_MAX: usize = 128;
 /// The timeout to connect a socket.
 const CONNECT_MS: u64 = 2000;
 /// The timeout from the look-up of the address to the end of the handshake.
-const GREETING_MS: u64 = 5000;
+const LINK_SETUP_TIMEOUT_MS: u64 = 5000;
 /// The pause after the first failure. It doubles with each further one, up to the maximum.
 const PAUSE_MS: u64 = 20;
 const PAUSE_MAX_MS: u64 = 2000;
@@ -54,7 +54,7 @@ struct Peer {
     /// The id of the link for new calls, which may not be open yet.
     link: LinkId,
     address: Address,
-    state: State,
+    state: PeerState,
     /// Calls of `link` that are not sent yet.
     waiting: VecDeque<Waiting>,
     failures: u32,
@@ -76,7 +76,7 @@ struct Address {
 }
 
 #[derive(Debug)]
-enum State {
+enum PeerState {
     Down,
     Resolving {
         since_ms: u64,
@@ -102,7 +102,7 @@ pub(super) struct Peers {
     last_link: u64,
     last_request: u64,
     /// When to check the deadlines again. No deadline is earlier than this.
-    look_at_ms: u64,
+    check_at_ms: u64,
 }
 
 impl Peers {
@@ -116,7 +116,7 @@ impl Peers {
             answers: Vec::new(),
             last_link: 0,
             last_request: 0,
-            look_at_ms: u64::MAX,
+            check_at_ms: u64::MAX,
         }
     }
 
@@ -136,7 +136,7 @@ impl Peers {
 
     /// When `expire` has something to do again.
     pub(super) fn wake_at_ms(&self) -> u64 {
-        self.look_at_ms
+        self.check_at_ms
     }
 
     /// Takes a newer map, and ends links whose address has changed.
@@ -176,7 +176,7 @@ impl Peers {
     /// Removes cores without link, calls or pause. The next call adds them again.
     fn forget_idle(&mut self, now_ms: u64) {
         self.peers.retain(|_, p| {
-            !matches!(p.state, State::Down) || !p.waiting.is_empty() || now_ms < p.retry_at_ms
+            !matches!(p.state, PeerState::Down) || !p.waiting.is_empty() || now_ms < p.retry_at_ms
         });
     }
 
@@ -203,7 +203,7 @@ impl Peers {
             let peer = Peer {
                 link,
                 address,
-                state: State::Down,
+                state: PeerState::Down,
                 waiting: VecDeque::new(),
                 failures: 0,
                 retry_at_ms: 0,
@@ -216,7 +216,7 @@ impl Peers {
             return self.refuse(call, link, PeerError::Broken);
         }
         let sent = match &peer.state {
-            State::Up(l) => l.sent.len(),
+            PeerState::Up(l) => l.sent.len(),
             _ => 0,
         };
         if peer.waiting.len() + sent >= CALLS_MAX {
@@ -225,17 +225,19 @@ impl Peers {
         let payload: usize = call.payload.iter().map(|(_, r)| r.len()).sum();
         let slot = call.want.as_ref().is_none_or(|w| w.buf.get(w.range.clone()).is_some());
         debug_assert!(slot && payload <= PAYLOAD_BYTES_MAX as usize, "an invalid call");
-        if matches!(peer.state, State::Down | State::Closing { .. }) && now_ms < peer.retry_at_ms {
+        if matches!(peer.state, PeerState::Down | PeerState::Closing { .. })
+            && now_ms < peer.retry_at_ms
+        {
             let retry_after_ms = (peer.retry_at_ms - now_ms) as u32;
             return self.refuse(call, link, PeerError::Unreachable { retry_after_ms });
         }
         let deadline_ms = now_ms + u64::from(call.timeout_ms);
         peer.waiting.push_back(Waiting { call, deadline_ms });
-        self.look_at_ms = self.look_at_ms.min(deadline_ms);
+        self.check_at_ms = self.check_at_ms.min(deadline_ms);
         match peer.state {
-            State::Down => self.begin(net, key, now_ms),
-            State::Up(_) => self.flush(net, key, now_ms),
-            State::Resolving { .. } | State::Closing { .. } => {}
+            PeerState::Down => self.begin(net, key, now_ms),
+            PeerState::Up(_) => self.flush(net, key, now_ms),
+            PeerState::Resolving { .. } | PeerState::Closing { .. } => {}
         }
     }
 
@@ -248,7 +250,7 @@ impl Peers {
     fn flush(&mut self, net: &mut Net, key: Key, now_ms: u64) {
         loop {
             let Some(peer) = self.peers.get_mut(&key) else { return };
-            let State::Up(link) = &mut peer.state else { return };
+            let PeerState::Up(link) = &mut peer.state else { return };
             if !matches!(link.stage, Stage::Ready) || link.unsent >= UNSENT_MAX {
                 return;
             }
@@ -287,8 +289,8 @@ impl Peers {
         match peer.address.host.parse::<IpAddr>() {
             Ok(ip) => self.connect(net, key, ip, now_ms),
             Err(_) if self.resolver.try_send(&peer.address.host) => {
-                peer.state = State::Resolving { since_ms: now_ms };
-                self.look_at_ms = self.look_at_ms.min(now_ms + GREETING_MS);
+                peer.state = PeerState::Resolving { since_ms: now_ms };
+                self.check_at_ms = self.check_at_ms.min(now_ms + LINK_SETUP_TIMEOUT_MS);
             }
             Err(_) => self.failed(key, "too many names are being looked up", now_ms),
         }
@@ -299,7 +301,9 @@ impl Peers {
         let waiting: Vec<Key> = self
             .peers
             .iter()
-            .filter(|(_, p)| matches!(p.state, State::Resolving { .. }) && p.address.host == host)
+            .filter(|(_, p)| {
+                matches!(p.state, PeerState::Resolving { .. }) && p.address.host == host
+            })
             .map(|(key, _)| *key)
             .collect();
         for key in waiting {
@@ -315,9 +319,9 @@ impl Peers {
         let to = SocketAddr::new(ip, peer.address.port);
         match net.ring.connect(to, Token(0), Duration::from_millis(CONNECT_MS)) {
             Ok(conn) => {
-                peer.state = State::Up(Box::new(Link::new(peer.link, conn, now_ms)));
+                peer.state = PeerState::Up(Box::new(Link::new(peer.link, conn, now_ms)));
                 self.conns.insert(conn, key);
-                self.look_at_ms = self.look_at_ms.min(now_ms + GREETING_MS);
+                self.check_at_ms = self.check_at_ms.min(now_ms + LINK_SETUP_TIMEOUT_MS);
             }
             Err(why) => {
                 tracing::warn!(peer = ?key, %why, "the ring refused a connection");
@@ -339,15 +343,18 @@ impl Peers {
             return self.end(net, key, "it cannot be connected", None, now_ms);
         }
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        if matches!(peer.state, State::Up(_)) {
-            net.call(conn, &self.caller.identity(key, peer.address.store));
+        if matches!(peer.state, PeerState::Up(_)) {
+            let (to, channel) = key;
+            net.call(conn, &self.caller.identity(to, channel, peer.address.store));
         }
     }
 
     /// The handshake has succeeded: sends the waiting calls.
     pub(super) fn welcomed(&mut self, net: &mut Net, conn: ConnId, now_ms: u64) {
         let Some(&key) = self.conns.get(&conn) else { return };
-        let Some(Peer { state: State::Up(link), .. }) = self.peers.get_mut(&key) else { return };
+        let Some(Peer { state: PeerState::Up(link), .. }) = self.peers.get_mut(&key) else {
+            return;
+        };
         link.stage = Stage::Ready;
         self.flush(net, key, now_ms);
         self.read(net, key, now_ms);
@@ -361,7 +368,7 @@ impl Peers {
         now_ms: u64,
     ) {
         let Some(&key) = self.conns.get(&conn) else { return };
-        if matches!(self.peers.get(&key), Some(Peer { state: State::Up(_), .. })) {
+        if matches!(self.peers.get(&key), Some(Peer { state: PeerState::Up(_), .. })) {
             tracing::warn!(peer = ?key, %why, "the handshake with another core failed");
             self.end(net, key, "the handshake failed", None, now_ms);
         }
@@ -381,16 +388,16 @@ impl Peers {
         let Some(&key) = self.conns.get(&conn) else { return };
         let Some(peer) = self.peers.get_mut(&key) else { return };
         let n = match (&mut peer.state, result) {
-            (State::Up(_), Ok(n)) => n,
-            (State::Up(link), Err(_)) => {
+            (PeerState::Up(_), Ok(n)) => n,
+            (PeerState::Up(link), Err(_)) => {
                 link.give_back(buf);
                 return self.end(net, key, "the other side ended it", None, now_ms);
             }
             // The link has ended already: the data is dropped.
-            (State::Closing { link, .. }, _) => return link.give_back(buf),
+            (PeerState::Closing { link, .. }, _) => return link.give_back(buf),
             _ => return,
         };
-        let State::Up(link) = &mut peer.state else { return };
+        let PeerState::Up(link) = &mut peer.state else { return };
         if let Some(Step::Reply(sent, header, body)) = link.arrived(buf, &range, n) {
             self.replied(key, sent, header, body, now_ms);
         }
@@ -401,7 +408,7 @@ impl Peers {
     fn read(&mut self, net: &mut Net, key: Key, now_ms: u64) {
         loop {
             let Some(peer) = self.peers.get_mut(&key) else { return };
-            let State::Up(link) = &mut peer.state else { return };
+            let PeerState::Up(link) = &mut peer.state else { return };
             let conn = link.conn;
             let posted = match link.step() {
                 Step::Wait => return,
@@ -423,7 +430,7 @@ impl Peers {
 
     fn replied(&mut self, key: Key, sent: Sent, header: Header, body: Vec<u8>, now_ms: u64) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        let State::Up(link) = &mut peer.state else { return };
+        let PeerState::Up(link) = &mut peer.state else { return };
         if !std::mem::replace(&mut link.proved_useful, true) {
             peer.failures = 0;
         }
@@ -453,7 +460,7 @@ impl Peers {
     ) {
         let Some(&key) = self.conns.get(&conn) else { return };
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        let State::Up(link) = &mut peer.state else { return };
+        let PeerState::Up(link) = &mut peer.state else { return };
         link.unsent -= 1;
         match result {
             Ok(()) => self.flush(net, key, now_ms),
@@ -466,8 +473,8 @@ impl Peers {
         let Some(key) = self.conns.remove(&conn) else { return };
         // If the socket ended by itself, an earlier event has already ended the link.
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        match std::mem::replace(&mut peer.state, State::Down) {
-            State::Closing { link, late } => {
+        match std::mem::replace(&mut peer.state, PeerState::Down) {
+            PeerState::Closing { link, late } => {
                 let name = link.name;
                 for (id, sent) in link.sent {
                     let why =
@@ -500,17 +507,17 @@ impl Peers {
     /// `late`: the call that timed out.
     fn end(&mut self, net: &mut Net, key: Key, why: &'static str, late: Option<u64>, now_ms: u64) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        match std::mem::replace(&mut peer.state, State::Down) {
-            State::Up(link) => {
+        match std::mem::replace(&mut peer.state, PeerState::Down) {
+            PeerState::Up(link) => {
                 tracing::debug!(peer = ?key, why, calls = link.sent.len(), "link ended");
                 net.ring.close(link.conn);
-                peer.state = State::Closing { link, late };
+                peer.state = PeerState::Closing { link, late };
             }
-            State::Closing { link, late } => {
-                peer.state = State::Closing { link, late };
+            PeerState::Closing { link, late } => {
+                peer.state = PeerState::Closing { link, late };
                 return;
             }
-            State::Down | State::Resolving { .. } => {}
+            PeerState::Down | PeerState::Resolving { .. } => {}
         }
         self.failed(key, why, now_ms);
     }
@@ -519,8 +526,8 @@ impl Peers {
     fn failed(&mut self, key: Key, why: &'static str, now_ms: u64) {
         let next = self.new_link();
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        if matches!(peer.state, State::Resolving { .. }) {
-            peer.state = State::Down;
+        if matches!(peer.state, PeerState::Resolving { .. }) {
+            peer.state = PeerState::Down;
         }
         let pause = (PAUSE_MS << peer.failures.min(10)).min(PAUSE_MAX_MS);
         peer.failures = peer.failures.saturating_add(1);
@@ -541,23 +548,23 @@ impl Peers {
 
     /// Ends links whose handshake or calls take too long.
     pub(super) fn expire(&mut self, net: &mut Net, now_ms: u64) {
-        if now_ms < self.look_at_ms {
+        if now_ms < self.check_at_ms {
             return;
         }
         let mut next = u64::MAX;
         let mut late = Vec::new();
         for (key, peer) in &self.peers {
             let (greeting, sent) = match &peer.state {
-                State::Resolving { since_ms } => (since_ms + GREETING_MS, None),
-                State::Up(link) => {
+                PeerState::Resolving { since_ms } => (since_ms + LINK_SETUP_TIMEOUT_MS, None),
+                PeerState::Up(link) => {
                     let greeting = match link.stage {
                         Stage::Ready => u64::MAX,
-                        _ => link.opened_ms + GREETING_MS,
+                        _ => link.opened_ms + LINK_SETUP_TIMEOUT_MS,
                     };
                     let first = link.sent.iter().min_by_key(|(_, s)| s.deadline_ms);
                     (greeting, first.map(|(id, s)| (*id, s.deadline_ms)))
                 }
-                State::Down | State::Closing { .. } => (u64::MAX, None),
+                PeerState::Down | PeerState::Closing { .. } => (u64::MAX, None),
             };
             let waiting = peer.waiting.iter().map(|w| w.deadline_ms).min().unwrap_or(u64::MAX);
             let at = greeting.min(sent.map_or(u64::MAX, |s| s.1)).min(waiting);
@@ -568,7 +575,7 @@ impl Peers {
                 late.push((*key, greeting <= now_ms || call.is_some(), call));
             }
         }
-        self.look_at_ms = next;
+        self.check_at_ms = next;
         for (key, link_is_late, call) in late {
             if link_is_late {
                 self.end(net, key, "it did not answer in time", call, now_ms);
@@ -585,11 +592,11 @@ impl Peers {
         let next = self.new_link();
         let Some(peer) = self.peers.get_mut(&key) else { return };
         match &mut peer.state {
-            State::Up(link) if matches!(link.stage, Stage::Ready) => {
+            PeerState::Up(link) if matches!(link.stage, Stage::Ready) => {
                 return self.end(net, key, "it did not take a call in time", None, now_ms);
             }
-            State::Up(link) => link.name = next,
-            State::Down | State::Resolving { .. } | State::Closing { .. } => {}
+            PeerState::Up(link) => link.name = next,
+            PeerState::Down | PeerState::Resolving { .. } | PeerState::Closing { .. } => {}
         }
         let over = std::mem::replace(&mut peer.link, next);
         let retry_after_ms = PAUSE_MS as u32;

@@ -102,7 +102,7 @@ impl Glue {
     }
 
     /// Whether a request of this user waits because the user is at a limit.
-    pub(super) fn is_crowded(&self, id: Option<UserId>) -> bool {
+    pub(super) fn is_at_limit(&self, id: Option<UserId>) -> bool {
         id.and_then(|id| self.users.get(&id)).is_some_and(|user| !user.waiting.is_empty())
     }
 }

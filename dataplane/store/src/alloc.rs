@@ -4,7 +4,7 @@
 //! Large requests get contiguous blocks in unused 4 MiB regions; small ones fill partly used
 //! regions. The store decides when a block may be freed.
 
-use crate::extent::{Run, total};
+use crate::extent::{BlockRun, total};
 use crate::types::CHUNK_BLOCKS;
 use crate::unwritten::Unwritten;
 use std::ops::Range;
@@ -79,12 +79,12 @@ impl Allocator {
         }
     }
 
-    fn is_left_alone(&self, r: usize) -> bool {
+    fn is_reserved(&self, r: usize) -> bool {
         self.unwritten.as_ref().is_some_and(|(regions, _)| regions.contains(&r))
     }
 
     /// Free blocks in the reserved regions.
-    fn left_alone(&self) -> u32 {
+    fn reserved_blocks(&self) -> u32 {
         let regions = self.unwritten.as_ref().map_or(0..0, |(regions, _)| regions.clone());
         self.region_free[regions].iter().map(|&free| u32::from(free)).sum()
     }
@@ -107,7 +107,7 @@ impl Allocator {
         true
     }
 
-    pub(crate) fn contains(&self, run: Run) -> bool {
+    pub(crate) fn contains(&self, run: BlockRun) -> bool {
         run.start >= self.base && run.end() <= self.base + self.blocks && run.blocks > 0
     }
 
@@ -130,7 +130,7 @@ impl Allocator {
 
     /// Marks blocks as used. `false` if one of them was used already: a block with two owners means
     /// corruption.
-    pub(crate) fn mark(&mut self, run: Run) -> bool {
+    pub(crate) fn mark(&mut self, run: BlockRun) -> bool {
         assert!(self.contains(run), "only data blocks are allocated");
         let at = run.start - self.base;
         if (at..at + run.blocks).any(|b| self.is_set(b)) {
@@ -145,7 +145,7 @@ impl Allocator {
     /// # Panics
     ///
     /// If one of the blocks is free already: another extent may own it by now.
-    pub(crate) fn release(&mut self, run: Run) {
+    pub(crate) fn release(&mut self, run: BlockRun) {
         assert!(self.contains(run), "only data blocks are freed");
         let at = run.start - self.base;
         for b in at..at + run.blocks {
@@ -160,7 +160,7 @@ impl Allocator {
     }
 
     /// Allocates blocks, contiguous if possible, else in pieces. `None` if fewer than `n` are free.
-    pub(crate) fn alloc(&mut self, n: u32) -> Option<Vec<Run>> {
+    pub(crate) fn alloc(&mut self, n: u32) -> Option<Vec<BlockRun>> {
         assert!(n > 0 && n <= REGION, "one chunk at most");
         if self.free < n {
             return None;
@@ -176,7 +176,7 @@ impl Allocator {
         let pick = |a: &Self| {
             let fresh = |r: &usize| u32::from(a.region_free[*r]) == REGION;
             let order =
-                || (1..=regions).map(|i| (open + i) % regions).filter(|r| !a.is_left_alone(*r));
+                || (1..=regions).map(|i| (open + i) % regions).filter(|r| !a.is_reserved(*r));
             if class == 1 {
                 return order().find(fresh);
             }
@@ -194,24 +194,24 @@ impl Allocator {
             self.open[class] = r;
             return Some(vec![run]);
         }
-        while self.free - self.left_alone() < n {
+        while self.free - self.reserved_blocks() < n {
             if !self.use_more() {
                 // The last reserved region is being written at this moment.
                 return None;
             }
         }
         // Fragmented: take the free runs of region after region.
-        let mut out: Vec<Run> = Vec::new();
+        let mut out: Vec<BlockRun> = Vec::new();
         let mut left = n;
         for r in (0..regions).map(|i| (open + i) % regions).collect::<Vec<_>>() {
-            if self.is_left_alone(r) {
+            if self.is_reserved(r) {
                 continue;
             }
             while left > 0 && self.region_free[r] > 0 {
                 let Some((at, len)) = self.longest(r) else { break };
                 let take = len.min(left);
                 (at..at + take).for_each(|b| self.set(b, true));
-                out.push(Run { start: self.base + at, blocks: take });
+                out.push(BlockRun { start: self.base + at, blocks: take });
                 left -= take;
             }
             if left == 0 {
@@ -224,13 +224,13 @@ impl Allocator {
     }
 
     /// Takes the first free run of `n` blocks in region `r`.
-    fn fit(&mut self, r: usize, n: u32) -> Option<Run> {
-        if u32::from(*self.region_free.get(r)?) < n || self.is_left_alone(r) {
+    fn fit(&mut self, r: usize, n: u32) -> Option<BlockRun> {
+        if u32::from(*self.region_free.get(r)?) < n || self.is_reserved(r) {
             return None;
         }
         let (at, _) = self.free_runs(r).find(|(_, len)| *len >= n)?;
         (at..at + n).for_each(|b| self.set(b, true));
-        Some(Run { start: self.base + at, blocks: n })
+        Some(BlockRun { start: self.base + at, blocks: n })
     }
     fn longest(&self, r: usize) -> Option<(u32, u32)> {
         self.free_runs(r).max_by_key(|(_, len)| *len)
@@ -269,7 +269,7 @@ mod tests {
     #[test]
     fn allocated_blocks_never_overlap_and_come_back() {
         let mut a = Allocator::new(1000, 3000);
-        let mut held: Vec<Run> = Vec::new();
+        let mut held: Vec<BlockRun> = Vec::new();
         let mut x = 7u64;
         for _ in 0..20_000 {
             x = x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -309,7 +309,7 @@ mod tests {
             let new = |r: Range<usize>| Unwritten::new(bytes.clone(), r);
             let (mut given, mut first) = (0, 0);
             if random(2) == 0 {
-                assert!(a.mark(Run { start: 3 * REGION + 7, blocks: 2 }));
+                assert!(a.mark(BlockRun { start: 3 * REGION + 7, blocks: 2 }));
                 (given, first) = (2, 5 * REGION + 9);
                 let up_to_the_first_in_use = a.leave_unwritten(REGION + 1, new).expect("two");
                 assert_eq!(up_to_the_first_in_use.left(), 2 * u64::from(REGION) * 4096);
@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn a_fragmented_region_is_no_reason_to_take_all_that_is_being_written() {
         let mut a = Allocator::new(0, 8 * REGION);
-        (0..REGION / 2).for_each(|i| assert!(a.mark(Run { start: 2 * i, blocks: 1 })));
+        (0..REGION / 2).for_each(|i| assert!(a.mark(BlockRun { start: 2 * i, blocks: 1 })));
         let bytes = 0..8 * u64::from(REGION) * 4096;
         let shared = a.leave_unwritten(REGION, |r| Unwritten::new(bytes, r)).expect("free");
         let left = shared.left();

@@ -1,7 +1,7 @@
 //! Applies records to the index. No other code changes it. Normal operation (once a batch is
 //! durable) and recovery both use this code, so that they end in the same state.
 
-use crate::extent::{Extent, ExtentList, Origin, Run};
+use crate::extent::{BlockRun, Extent, ExtentList, Origin};
 use crate::index::{Chunk, Index, Inode, Pin};
 use crate::record::{CopyList, FillRecord, Move, Record, WriteRecord};
 use crate::types::{BLOCK, SEALS_MAX, Scope};
@@ -21,10 +21,12 @@ impl Index {
             Record::Seal { scope, generation } => self.apply_seal(*scope, *generation),
             Record::FlushDone { pg, done } => self.apply_flush_done(*pg, done),
             Record::FlushAborted { scope, generation } => self.unpin(*scope, *generation),
-            Record::View { scope, version, content, valid_bytes, cuts } => {
-                self.apply_view(*scope, *version, *content, *valid_bytes, cuts);
+            Record::Layout { scope, version, content, valid_bytes, truncates } => {
+                self.apply_layout(*scope, *version, *content, *valid_bytes, truncates);
             }
-            Record::Floor { scope, floor } => self.raise_floor(*scope, *floor),
+            Record::MinGeneration { scope, min_generation } => {
+                self.raise_min_generation(*scope, *min_generation)
+            }
             Record::DropInode { scope } => self.apply_drop(*scope),
             Record::EvictChunk { inode, chunk } => self.drop_clean((*inode, *chunk)),
             Record::EvictInode { inode } => {
@@ -51,7 +53,7 @@ impl Index {
             }
             Record::Relocate { inode, chunk, moves } => self.apply_relocate(*inode, *chunk, moves),
             Record::Node { node } => self.node = *node,
-            Record::ForgetBare => self.forget_bare(),
+            Record::ForgetEmptyScopes => self.forget_empty_scopes(),
             Record::Windows { pg, epoch, entries } => {
                 self.take_windows(*pg, *epoch, entries, sequence);
             }
@@ -65,10 +67,10 @@ impl Index {
             unreachable!("checked when the record was made or decoded")
         };
         let key = (w.inode, w.chunk);
-        if w.inline {
+        if w.in_journal {
             for run in &w.runs {
                 for b in run.start..run.end() {
-                    self.inline.insert(b, key);
+                    self.in_journal.insert(b, key);
                 }
             }
         }
@@ -141,13 +143,13 @@ impl Index {
         });
     }
 
-    pub(crate) fn raise_floor(&mut self, scope: Scope, floor: Generation) {
+    pub(crate) fn raise_min_generation(&mut self, scope: Scope, min_generation: Generation) {
         let i = self.inode_mut(scope);
-        i.floor = i.floor.max(floor);
+        i.min_generation = i.min_generation.max(min_generation);
     }
 
     fn apply_seal(&mut self, scope: Scope, g: Generation) {
-        self.raise_floor(scope, g.next());
+        self.raise_min_generation(scope, g.next());
         // Only a forged journal has more seals than this; a checkpoint could not hold them.
         let done = |i: &Inode| i.seals().len() > SEALS_MAX || i.seals().iter().any(|s| s.0 == g);
         if self.inodes.get(&scope).is_some_and(done) {
@@ -194,8 +196,9 @@ impl Index {
         let Some(inode) = self.inodes.get(&scope) else { return };
         // The object has only the data that was sealed here. Data at or above the minimum
         // generation was not sealed.
-        let flushed = |e: Generation, floor: Generation| e <= d.generation && e < floor;
-        let floor = inode.floor;
+        let flushed =
+            |e: Generation, min_generation: Generation| e <= d.generation && e < min_generation;
+        let min_generation = inode.min_generation;
         for key in self.chunk_keys(scope) {
             let start = key.1.start();
             self.mutate(key, |chunk, dropped| {
@@ -204,11 +207,11 @@ impl Index {
                 // inside a block.
                 let old = |e: &Extent| e.origin == Origin::Clean(d.old_content);
                 if d.old_content != d.content {
-                    chunk.extents.cut(d.old_valid_bytes.saturating_sub(start), dropped, old);
+                    chunk.extents.truncate(d.old_valid_bytes.saturating_sub(start), dropped, old);
                 }
                 chunk.extents.retain(dropped, |e| match e.origin {
                     Origin::Dirty(g) => {
-                        if flushed(g, floor) {
+                        if flushed(g, min_generation) {
                             e.origin = Origin::Clean(d.content);
                         }
                         true
@@ -220,54 +223,54 @@ impl Index {
                     Origin::Clean(c) => c >= d.content,
                 });
                 let new = |e: &Extent| e.origin == Origin::Clean(d.content);
-                chunk.extents.cut(d.valid_bytes.saturating_sub(start), dropped, new);
+                chunk.extents.truncate(d.valid_bytes.saturating_sub(start), dropped, new);
                 chunk.extents.coalesce();
             });
         }
         self.newer_content(scope, d.content);
         self.with_extra(scope, |x| {
             x.seals.retain(|s| s.0 > d.generation);
-            x.marks.retain(|m| !flushed(m.0, floor));
+            x.marks.retain(|m| !flushed(m.0, min_generation));
         });
     }
 
-    fn apply_view(
+    fn apply_layout(
         &mut self,
         scope: Scope,
         version: ViewVersion,
         content: ContentId,
         valid_bytes: u64,
-        cuts: &[Cut],
+        truncates: &[Cut],
     ) {
         let inode = self.inode_mut(scope);
-        if version <= inode.view {
+        if version <= inode.layout {
             return;
         }
-        inode.view = version;
-        for cut in cuts {
-            inode.floor = inode.floor.max(cut.generation.next());
+        inode.layout = version;
+        for truncate in truncates {
+            inode.min_generation = inode.min_generation.max(truncate.generation.next());
         }
         self.newer_content(scope, content);
         self.with_extra(scope, |x| {
             for m in &mut x.marks {
-                for cut in cuts.iter().filter(|c| m.0 <= c.generation) {
-                    m.1 = m.1.min(cut.at);
+                for truncate in truncates.iter().filter(|c| m.0 <= c.generation) {
+                    m.1 = m.1.min(truncate.at);
                 }
             }
         });
         for key in self.chunk_keys(scope) {
             let start = key.1.start();
             self.mutate(key, |chunk, dropped| {
-                for cut in cuts {
-                    chunk.extents.cut(cut.at.saturating_sub(start), dropped, |e| {
-                        e.origin.dirty_up_to(cut.generation)
+                for truncate in truncates {
+                    chunk.extents.truncate(truncate.at.saturating_sub(start), dropped, |e| {
+                        e.origin.dirty_up_to(truncate.generation)
                     });
                 }
                 chunk.extents.retain(dropped, |e| match e.origin {
                     Origin::Dirty(_) => true,
                     Origin::Clean(c) => c >= content,
                 });
-                chunk.extents.cut(valid_bytes.saturating_sub(start), dropped, |e| {
+                chunk.extents.truncate(valid_bytes.saturating_sub(start), dropped, |e| {
                     e.origin == Origin::Clean(content)
                 });
             });
@@ -306,14 +309,15 @@ impl Index {
     fn apply_copy_scope(&mut self, pg: PgId, state: &CopiedScope) {
         let scope = Scope { inode: state.inode, pg };
         let inode = self.inode_mut(scope);
-        (inode.floor, inode.view) = (state.floor, state.view);
+        (inode.min_generation, inode.layout) = (state.min_generation, state.layout);
         self.set_content(scope, state.content);
         self.with_extra(scope, |x| {
             x.seals.clone_from(&state.seals);
             x.marks.clone_from(&state.marks);
         });
-        // Drop clean data that is left from an earlier time in the group. A repeated FlushDone
-        // would relabel it with a content whose dirty part only other members held.
+        // Drop clean data that is left from this core's earlier membership in the group. A repeated
+        // `FlushDone` would give it the new content id, although it lacks the dirty data that only
+        // other members held.
         for key in self.chunk_keys(scope) {
             self.mutate(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| match e.origin {
@@ -339,7 +343,7 @@ impl Index {
             self.mutate(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| e.origin.is_dirty());
             });
-            self.tidy_inode(self.scope_of(key));
+            self.remove_if_unused(self.scope_of(key));
         }
     }
     fn drop_clean_where(&mut self, which: impl Fn(&(InodeId, ChunkIndex)) -> bool) {
@@ -364,7 +368,7 @@ impl Index {
                 extra.seals.clear();
                 extra.marks.clear();
             });
-            self.tidy_inode(scope);
+            self.remove_if_unused(scope);
         }
     }
 
@@ -382,7 +386,7 @@ impl Index {
         let key = (inode, chunk);
         let mut moves = moves.to_vec();
         moves.sort_unstable_by_key(|m| m.from);
-        let targets = moves.iter().map(|m| Run { start: m.to, blocks: m.blocks });
+        let targets = moves.iter().map(|m| BlockRun { start: m.to, blocks: m.blocks });
         if !self.chunks.contains_key(&key) {
             targets.for_each(|r| self.released.push(r));
             return;
@@ -398,14 +402,14 @@ impl Index {
         });
     }
 
-    fn forget_bare(&mut self) {
-        let bare = self.inodes.iter().filter(|(_, i)| i.is_bare());
-        let bare: Vec<Scope> = bare.map(|(scope, _)| *scope).collect();
-        bare.into_iter().for_each(|scope| self.remove_inode(scope));
+    fn forget_empty_scopes(&mut self) {
+        let empty_scopes = self.inodes.iter().filter(|(_, i)| i.is_empty_scope());
+        let empty_scopes: Vec<Scope> = empty_scopes.map(|(scope, _)| *scope).collect();
+        empty_scopes.into_iter().for_each(|scope| self.remove_inode(scope));
     }
 }
 
-fn unpin_where(chunk: &mut Chunk, goes: impl Fn(Generation) -> bool, dropped: &mut Vec<Run>) {
+fn unpin_where(chunk: &mut Chunk, goes: impl Fn(Generation) -> bool, dropped: &mut Vec<BlockRun>) {
     chunk.pins.retain(|p| {
         let gone = goes(p.generation);
         if gone {
@@ -415,7 +419,7 @@ fn unpin_where(chunk: &mut Chunk, goes: impl Fn(Generation) -> bool, dropped: &m
     });
 }
 
-fn unpin_chunk(chunk: &mut Chunk, g: Generation, dropped: &mut Vec<Run>) {
+fn unpin_chunk(chunk: &mut Chunk, g: Generation, dropped: &mut Vec<BlockRun>) {
     chunk.pins.retain(|p| {
         if p.generation <= g {
             dropped.extend(p.extents.0.iter().map(Extent::run));
@@ -425,21 +429,21 @@ fn unpin_chunk(chunk: &mut Chunk, g: Generation, dropped: &mut Vec<Run>) {
 }
 
 /// `moves` are sorted by `from`.
-fn relocate_list(list: &mut ExtentList, moves: &[Move], dropped: &mut Vec<Run>) {
+fn relocate_list(list: &mut ExtentList, moves: &[Move], dropped: &mut Vec<BlockRun>) {
     // Split every extent that a move covers only in part.
-    let mut cuts = Vec::new();
+    let mut splits = Vec::new();
     for e in &list.0 {
         let (start, end) = (e.location, e.run().end());
         let first = moves.partition_point(|m| m.from + m.blocks <= start);
         for m in moves[first..].iter().take_while(|m| m.from < end) {
             for at in [m.from, m.from + m.blocks] {
                 if at > start && at < end {
-                    cuts.push(e.first() + (at - start));
+                    splits.push(e.first() + (at - start));
                 }
             }
         }
     }
-    cuts.into_iter().for_each(|c| list.split_at(c));
+    splits.into_iter().for_each(|c| list.split_at(c));
     for e in &mut list.0 {
         let i = moves.partition_point(|m| m.from + m.blocks <= e.location);
         let here = |m: &&Move| (m.from..m.from + m.blocks).contains(&e.location);
@@ -464,6 +468,6 @@ mod tests {
             index.apply(&Record::Seal { scope, generation: Generation(g) }, g);
         }
         assert_eq!(index.inodes[&scope].seals().len(), SEALS_MAX + 1);
-        assert_eq!(index.inodes[&scope].floor, Generation(300));
+        assert_eq!(index.inodes[&scope].min_generation, Generation(300));
     }
 }

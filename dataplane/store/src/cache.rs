@@ -10,10 +10,10 @@
 //! The cache remembers evicted chunks ([`ghost`]). S3-FIFO admits those that return soon to the
 //! main queue. That is right for a skewed load. But in training epochs over a data set that is
 //! larger than the cache, all chunks return, and each would displace one that is needed sooner. So
-//! unless the reads show a skewed load ([`End`]), returning chunks enter a third queue, `back`. At
-//! its end a chunk is compared with the chunk that S3-FIFO would evict ([`Cache::displaces`]), and
-//! the less valuable one is evicted. In training epochs the cache then keeps the same chunks, which
-//! gives the best possible hit rate.
+//! unless the reads show a skewed load ([`LoadClassifier`]), returning chunks enter a third queue,
+//! `back`. At its end a chunk is compared with the chunk that S3-FIFO would evict
+//! ([`Cache::displaces`]), and the less valuable one is evicted. In training epochs the cache then
+//! keeps the same chunks, which gives the best possible hit rate.
 //!
 //! This module decides only the order, and none of its state is journaled. The eviction itself is a
 //! record. After a restart every chunk begins in the main queue.
@@ -34,19 +34,20 @@ const SMALL_SHARE: u64 = 10;
 /// to finish a chunk.
 const BACK_SHARE: u64 = 25;
 /// Limit of the extra passes through the main queue that reads can earn a chunk.
-const TURNS_MAX: u8 = 3;
+const PASSES_MAX: u8 = 3;
 /// Further reads in the small queue that move a chunk to the main one.
 const PROMOTED_AT: u8 = 1;
 /// Limit of the extra passes that one search for a victim grants. Beyond it the next chunk is
 /// evicted even if it was read again. Otherwise the first search after many reads could walk all
 /// chunks three times.
-const TURNS_PER_SEARCH: u32 = 4096;
+const PASSES_PER_SEARCH: u32 = 4096;
 /// A read of a returning chunk counts as the same use if it follows within this many ticks.
-const ECHO_TICKS: u32 = 16;
-/// The limit of [`End::skew`]. The cache notices a change of the load after about this many reads.
+const SAME_USE_TICKS: u32 = 16;
+/// The limit of [`LoadClassifier::skew`]. The cache notices a change of the load after about this
+/// many reads.
 const SKEW_MAX: i8 = 16;
 /// Stale queue entries up to this number never cause a sweep.
-const SLACK: usize = 4096;
+const STALE_ENTRIES_SLACK: usize = 4096;
 
 /// The cache's clock counts uses of chunks. It wraps, so only differences have a meaning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,7 +63,7 @@ impl std::ops::Sub for Tick {
 
 /// The queue that a chunk is in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Queue {
     /// In no queue: the chunk has no clean data, or is being evicted.
     #[default]
     Out,
@@ -74,8 +75,8 @@ pub(crate) enum Place {
 /// The cache's state of a chunk, stored in the chunk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Residency {
-    pub(crate) place: Place,
-    turns: u8,
+    pub(crate) place: Queue,
+    passes: u8,
     /// Block after the last one that was read.
     read_to: u16,
     /// The last use.
@@ -90,7 +91,7 @@ pub(crate) trait Chunks {
 
 /// Classifies the load as skewed or cyclic, from the age of the chunks that are read in one queue.
 #[derive(Debug, Default)]
-struct End {
+struct LoadClassifier {
     /// The last use of the chunk that was last found at the queue's end.
     oldest: Tick,
     /// The last read of an *old* chunk: one that was unused at least half as long as the oldest.
@@ -103,7 +104,7 @@ struct End {
     skew: i8,
 }
 
-impl End {
+impl LoadClassifier {
     fn read(&mut self, used: Tick, now: Tick) {
         let (unused, longest) = (now - used, now - self.oldest);
         if unused >= longest / 2 {
@@ -127,8 +128,8 @@ pub(crate) struct Cache {
     now: Tick,
     /// When a chunk last entered the small queue.
     new_at: Tick,
-    small_end: End,
-    main_end: End,
+    small_end: LoadClassifier,
+    main_end: LoadClassifier,
     ghost: Ghost,
     evicted: Evicted,
     hasher: BuildHasherDefault<DefaultHasher>,
@@ -140,11 +141,11 @@ impl Cache {
         self.now
     }
 
-    fn end(&mut self, place: Place) -> Option<&mut End> {
+    fn end(&mut self, place: Queue) -> Option<&mut LoadClassifier> {
         match place {
-            Place::Small => Some(&mut self.small_end),
-            Place::Main => Some(&mut self.main_end),
-            Place::Out | Place::Back => None,
+            Queue::Small => Some(&mut self.small_end),
+            Queue::Main => Some(&mut self.main_end),
+            Queue::Out | Queue::Back => None,
         }
     }
 
@@ -154,8 +155,10 @@ impl Cache {
         if first < u32::from(r.read_to) {
             let now = self.tick();
             // Reads that come out of order look like a further use, too.
-            if r.place != Place::Back || now - r.used > ECHO_TICKS.min(self.back.len() as u32 + 1) {
-                r.turns = (r.turns + 1).min(TURNS_MAX);
+            if r.place != Queue::Back
+                || now - r.used > SAME_USE_TICKS.min(self.back.len() as u32 + 1)
+            {
+                r.passes = (r.passes + 1).min(PASSES_MAX);
             }
             if let Some(end) = self.end(r.place) {
                 end.read(r.used, now);
@@ -167,17 +170,17 @@ impl Cache {
 
     /// The clean blocks of a chunk changed from `before` to `after`.
     pub(crate) fn changed(&mut self, key: ChunkKey, r: &mut Residency, before: u32, after: u32) {
-        if r.place != Place::Out || after == 0 {
+        if r.place != Queue::Out || after == 0 {
             return self.count(r.place, before, after);
         }
         let used = self.tick();
         let uses = self.ghost.take(self.hasher.hash_one(key));
-        let place = uses.map_or(Place::Small, |uses| self.place_after(uses));
+        let place = uses.map_or(Queue::Small, |uses| self.place_after(uses));
         match place {
-            Place::Back => self.back.push_back((key, uses.unwrap_or_default())),
+            Queue::Back => self.back.push_back((key, uses.unwrap_or_default())),
             _ => self.queue(place).push_back(key),
         }
-        if place == Place::Small {
+        if place == Queue::Small {
             self.new_at = used;
         }
         // A read or write of its beginning brought the chunk here. Another read of the beginning is
@@ -187,28 +190,28 @@ impl Cache {
     }
 
     /// The queue for a chunk that comes back after these uses.
-    fn place_after(&self, uses: Uses) -> Place {
+    fn place_after(&self, uses: Uses) -> Queue {
         let (away, main) = (self.now - uses.last, &self.main_end);
         if main.skew <= 0 || self.now - main.young_read_at > away {
-            return Place::Back;
+            return Queue::Back;
         }
         // The load is skewed, so S3-FIFO's rule applies. The age limit imitates S3-FIFO's ghost
         // queue, which forgets sooner than ours.
-        if away < (self.now - main.oldest) / 4 * 3 { Place::Main } else { Place::Small }
+        if away < (self.now - main.oldest) / 4 * 3 { Queue::Main } else { Queue::Small }
     }
 
-    fn count(&mut self, place: Place, before: u32, after: u32) {
+    fn count(&mut self, place: Queue, before: u32, after: u32) {
         let blocks = match place {
-            Place::Small => &mut self.small_blocks,
-            Place::Back => &mut self.back_blocks,
-            Place::Out | Place::Main => return,
+            Queue::Small => &mut self.small_blocks,
+            Queue::Back => &mut self.back_blocks,
+            Queue::Out | Queue::Main => return,
         };
         *blocks = *blocks + u64::from(after) - u64::from(before);
     }
 
     /// Adds a chunk at startup, when its past use is unknown.
     pub(crate) fn found(&mut self, key: ChunkKey, r: &mut Residency) {
-        *r = Residency { place: Place::Main, ..Residency::default() };
+        *r = Residency { place: Queue::Main, ..Residency::default() };
         self.main.push_back(key);
     }
 
@@ -216,18 +219,18 @@ impl Cache {
         self.small.len() + self.main.len() + self.back.len()
     }
 
-    /// Whether so many entries are stale that a [`Self::sweep`] pays.
+    /// Whether enough entries are stale that a [`Self::sweep`] is worth its cost.
     pub(crate) fn is_stale(&self, chunks: usize) -> bool {
-        self.queued() > 2 * chunks + SLACK
+        self.queued() > 2 * chunks + STALE_ENTRIES_SLACK
     }
 
     /// Removes entries of chunks that were not evicted by [`Self::next`] (amortised, I9).
-    pub(crate) fn sweep(&mut self, place: impl Fn(&ChunkKey) -> Place) {
+    pub(crate) fn sweep(&mut self, place: impl Fn(&ChunkKey) -> Queue) {
         let mut seen = std::collections::BTreeSet::new();
         let mut stays = |key: &ChunkKey, here| place(key) == here && seen.insert(*key);
-        self.small.retain(|key| stays(key, Place::Small));
-        self.main.retain(|key| stays(key, Place::Main));
-        self.back.retain(|(key, _)| stays(key, Place::Back));
+        self.small.retain(|key| stays(key, Queue::Small));
+        self.main.retain(|key| stays(key, Queue::Main));
+        self.back.retain(|(key, _)| stays(key, Queue::Back));
     }
 
     /// Removes the next chunk to evict from its queue; returns it, its clean blocks and its former
@@ -236,29 +239,29 @@ impl Cache {
         &mut self,
         clean_blocks: u64,
         chunks: &mut impl Chunks,
-    ) -> Option<(ChunkKey, u32, Place)> {
+    ) -> Option<(ChunkKey, u32, Queue)> {
         let mut given = 0;
         loop {
-            let rival = self.rival(clean_blocks, chunks, &mut given);
+            let victim = self.victim(clean_blocks, chunks, &mut given);
             let is_long = self.back_blocks * BACK_SHARE >= clean_blocks;
-            if (is_long || rival.is_none())
+            if (is_long || victim.is_none())
                 && let Some((key, uses)) = self.back.pop_front()
             {
                 let Some((r, clean)) = chunks.entry(&key) else { continue };
-                if r.place != Place::Back {
+                if r.place != Queue::Back {
                     continue;
                 }
                 if clean == 0 {
-                    r.place = Place::Out;
+                    r.place = Queue::Out;
                     continue;
                 }
-                if !rival.is_some_and(|(_, rival)| self.displaces(uses, r, rival)) {
+                if !victim.is_some_and(|(_, victim)| self.displaces(uses, r, victim)) {
                     return Some(self.evict(key, r, clean, uses.last));
                 }
                 self.promote(key, r, clean);
                 continue;
             }
-            let (key, Residency { place, used, .. }) = rival?;
+            let (key, Residency { place, used, .. }) = victim?;
             self.queue(place).pop_front();
             let (r, clean) = chunks.entry(&key)?;
             return Some(self.evict(key, r, clean, used));
@@ -266,12 +269,12 @@ impl Cache {
     }
 
     /// The small queue, or else the main one.
-    fn queue(&mut self, place: Place) -> &mut VecDeque<ChunkKey> {
-        if place == Place::Small { &mut self.small } else { &mut self.main }
+    fn queue(&mut self, place: Queue) -> &mut VecDeque<ChunkKey> {
+        if place == Queue::Small { &mut self.small } else { &mut self.main }
     }
 
     /// The chunk that S3-FIFO evicts next. It stays at the end of its queue.
-    fn rival(
+    fn victim(
         &mut self,
         clean_blocks: u64,
         chunks: &mut impl Chunks,
@@ -280,16 +283,16 @@ impl Cache {
         loop {
             let from_small = !self.small.is_empty()
                 && (self.small_blocks * SMALL_SHARE >= clean_blocks || self.main.is_empty());
-            let here = if from_small { Place::Small } else { Place::Main };
+            let here = if from_small { Queue::Small } else { Queue::Main };
             let key = *self.queue(here).front()?;
             match chunks.entry(&key).filter(|(r, _)| r.place == here) {
                 None => {}
-                Some((r, 0)) => r.place = Place::Out,
-                Some((r, clean)) if from_small && r.turns >= PROMOTED_AT => {
+                Some((r, 0)) => r.place = Queue::Out,
+                Some((r, clean)) if from_small && r.passes >= PROMOTED_AT => {
                     self.promote(key, r, clean);
                 }
-                Some((r, _)) if r.turns > 0 && *given < TURNS_PER_SEARCH => {
-                    r.turns -= 1;
+                Some((r, _)) if r.passes > 0 && *given < PASSES_PER_SEARCH => {
+                    r.passes -= 1;
                     *given += 1;
                     self.main.push_back(key);
                 }
@@ -302,27 +305,28 @@ impl Cache {
         }
     }
 
-    /// Whether a returning chunk with these earlier uses is worth more than `rival`, the chunk that
-    /// S3-FIFO would evict.
-    fn displaces(&self, uses: Uses, r: &Residency, rival: Residency) -> bool {
+    /// Whether a returning chunk with these earlier uses is worth more than `victim`, the chunk
+    /// that S3-FIFO would evict.
+    fn displaces(&self, uses: Uses, r: &Residency, victim: Residency) -> bool {
         let age = |at: Tick| self.now - at;
         // In a cyclic load, no other chunk is used three times between two uses of a chunk.
-        if r.turns >= PROMOTED_AT || uses.before != uses.last && age(rival.used) > age(uses.before)
+        if r.passes >= PROMOTED_AT
+            || uses.before != uses.last && age(victim.used) > age(uses.before)
         {
             return true;
         }
-        match rival.place {
-            // New chunks will soon push the rival out anyway. If no new chunks arrive, the rival
+        match victim.place {
+            // New chunks will soon push the victim out anyway. If no new chunks arrive, the victim
             // may still be read.
-            Place::Small => age(self.new_at) < age(self.small_end.old_read_at),
-            // Since the chunk's last use nobody has read the rival, or any chunk of its age.
-            _ => age(rival.used).min(age(self.main_end.old_read_at)) > age(uses.last),
+            Queue::Small => age(self.new_at) < age(self.small_end.old_read_at),
+            // Since the chunk's last use nobody has read the victim, or any chunk of its age.
+            _ => age(victim.used).min(age(self.main_end.old_read_at)) > age(uses.last),
         }
     }
 
     fn promote(&mut self, key: ChunkKey, r: &mut Residency, clean: u32) {
         self.count(r.place, clean, 0);
-        *r = Residency { place: Place::Main, turns: 0, ..*r };
+        *r = Residency { place: Queue::Main, passes: 0, ..*r };
         self.main.push_back(key);
     }
 
@@ -333,7 +337,7 @@ impl Cache {
         r: &mut Residency,
         clean: u32,
         before: Tick,
-    ) -> (ChunkKey, u32, Place) {
+    ) -> (ChunkKey, u32, Queue) {
         let (hash, place) = (self.hasher.hash_one(key), std::mem::take(&mut r.place));
         self.count(place, clean, 0);
         self.ghost.add(hash, Uses { last: r.used, before }, self.now, self.queued());
@@ -342,14 +346,14 @@ impl Cache {
     }
 
     /// Returns a chunk whose eviction failed to its queue.
-    pub(crate) fn put_back(&mut self, key: ChunkKey, place: Place, r: &mut Residency, clean: u32) {
+    pub(crate) fn put_back(&mut self, key: ChunkKey, place: Queue, r: &mut Residency, clean: u32) {
         r.place = place;
         self.count(place, 0, clean);
         let uses = self.ghost.take(self.hasher.hash_one(key)).unwrap_or_default();
         match place {
-            Place::Out => {}
-            Place::Small | Place::Main => self.queue(place).push_front(key),
-            Place::Back => self.back.push_front((key, Uses { last: uses.before, ..uses })),
+            Queue::Out => {}
+            Queue::Small | Queue::Main => self.queue(place).push_front(key),
+            Queue::Back => self.back.push_front((key, Uses { last: uses.before, ..uses })),
         }
     }
 

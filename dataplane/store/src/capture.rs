@@ -81,8 +81,8 @@ impl Capture {
         o.u8(0);
         o.u32(u32::from(id.pg.0));
         o.u64(id.inode.0);
-        o.u64(i.floor.0);
-        o.u64(i.view.0);
+        o.u64(i.min_generation.0);
+        o.u64(i.layout.0);
         o.u64(i.content().0);
         for (g, v) in i.seals().iter().chain(i.marks()) {
             o.u64(g.0);
@@ -282,7 +282,7 @@ impl Index {
                 let pg = PgId(u16::try_from(r.u32()?).ok()?);
                 (usize::from(pg.0) < self.pgs.len()).then_some(())?;
                 let id = Scope { inode: InodeId(r.u64()?), pg };
-                let (floor, view, content) =
+                let (min_generation, layout, content) =
                     (Generation(r.u64()?), ViewVersion(r.u64()?), ContentId(r.u64()?));
                 let mut list = |n: u8| -> Option<Vec<(Generation, u64)>> {
                     (0..n).map(|_| Some((Generation(r.u64()?), r.u64()?))).collect()
@@ -290,7 +290,7 @@ impl Index {
                 let extra = InodeExtra { seals: list(seals)?, marks: list(marks)? };
                 self.with_extra(id, |x| *x = extra);
                 let inode = self.inode_mut(id);
-                (inode.floor, inode.view) = (floor, view);
+                (inode.min_generation, inode.layout) = (min_generation, layout);
                 self.newer_content(id, content);
             }
             2 => {

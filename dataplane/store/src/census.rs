@@ -27,7 +27,7 @@ fn sample(file: Held, unit: u64, phase: &mut u64) -> Option<Held> {
 
 impl Store {
     /// Returns a page of the usage scan.
-    pub fn census(&self, CensusAt { from, mut phase }: CensusAt) -> Census {
+    pub fn usage_scan(&self, CensusAt { from, mut phase }: CensusAt) -> Census {
         let index = &self.index;
         let bytes = (index.counters.dirty_blocks + index.counters.clean_blocks) * BLOCK as u64;
         let unit = if index.inodes.len() <= CENSUS_FILES { 0 } else { bytes / CENSUS_FILES as u64 };
@@ -55,9 +55,10 @@ impl Store {
 
     /// Sums the blocks of one file over a page of its chunks, for the chunks that `counts` selects.
     /// Also returns where the next page begins.
-    pub fn held(
+    pub fn file_usage(
         &self,
-        (inode, content): (InodeId, ContentId),
+        inode: InodeId,
+        content: ContentId,
         from: ChunkIndex,
         counts: impl Fn(ChunkIndex) -> bool,
     ) -> (Held, Option<ChunkIndex>) {

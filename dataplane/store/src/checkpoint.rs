@@ -1,9 +1,9 @@
-//! The checkpoint, step by step (docs/FORMAT.md §6): move live inline data to slots, save the index
-//! to the inactive area, sync, rewrite the four superblocks one after another, and only then free
-//! the journal space. The store continues to work between the steps.
+//! The checkpoint, step by step (docs/FORMAT.md §6): move live in-journal data to data blocks, save
+//! the index to the inactive area, sync, rewrite the four superblocks one after another, and only
+//! then free the journal space. The store continues to work between the steps.
 
 use crate::error::CompletionError;
-use crate::extent::{Run, normalise, subtract};
+use crate::extent::{BlockRun, normalise, subtract};
 use crate::index::ChunkKey;
 use crate::journal::{Position, Share};
 use crate::record::{MOVES_MAX, Move, Record};
@@ -19,7 +19,7 @@ const RELOCATE_BLOCKS: u32 = 256;
 #[derive(Debug)]
 pub(crate) enum Checkpoint {
     Idle,
-    /// Live inline data below `until` is being moved to slots.
+    /// Live in-journal data below `until` is being moved to data blocks.
     Relocating {
         until: u64,
         step: Relocation,
@@ -78,9 +78,9 @@ impl Store {
         }
     }
 
-    /// Moves the live inline data of the journal to slots, like the first part of a checkpoint, but
-    /// doesn't save the index. Uses the same steps. Does nothing while a checkpoint or another
-    /// relocation runs.
+    /// Moves the live in-journal data of the journal to data blocks, like the first part of a
+    /// checkpoint, but doesn't save the index. Uses the same steps. Does nothing while a checkpoint
+    /// or another relocation runs.
     pub fn begin_relocation(&mut self) {
         if matches!(self.checkpoint, Checkpoint::Idle) && !self.failed {
             let until = self.journal.applied.at;
@@ -89,7 +89,7 @@ impl Store {
         }
     }
 
-    /// Whether inline data is being moved.
+    /// Whether in-journal data is being moved.
     pub fn is_relocating(&self) -> bool {
         matches!(self.checkpoint, Checkpoint::Relocating { .. })
     }
@@ -176,15 +176,17 @@ impl Store {
     /// Moves for the next step; `None`: no block below `until` is live.
     fn plan_moves(&mut self, until: u64) -> Option<BTreeMap<ChunkKey, Vec<Move>>> {
         let ranges = self.journal.blocks_between(self.journal.tail, until);
-        let live = ranges.iter().flat_map(|r| self.index.inline.range(r.clone()));
+        let live = ranges.iter().flat_map(|r| self.index.in_journal.range(r.clone()));
         let keys: BTreeSet<ChunkKey> =
             live.take(RELOCATE_BLOCKS as usize).map(|(_, key)| *key).collect();
         if keys.is_empty() {
             return None;
         }
-        let window: Vec<Run> = {
-            let mut w: Vec<Run> =
-                ranges.iter().map(|r| Run { start: r.start, blocks: r.end - r.start }).collect();
+        let window: Vec<BlockRun> = {
+            let mut w: Vec<BlockRun> = ranges
+                .iter()
+                .map(|r| BlockRun { start: r.start, blocks: r.end - r.start })
+                .collect();
             normalise(&mut w);
             w
         };
@@ -195,8 +197,8 @@ impl Store {
                 break;
             }
             // Move blocks in the chunk's order, so that neighbours become one extent.
-            let mut sources: Vec<Run> = Vec::new();
-            let mut known: Vec<Run> = Vec::new();
+            let mut sources: Vec<BlockRun> = Vec::new();
+            let mut known: Vec<BlockRun> = Vec::new();
             let chunk = self.index.chunks.get(&key)?;
             let current = chunk.extents.0.len();
             for (i, e) in chunk.all_extents().enumerate() {
@@ -218,8 +220,8 @@ impl Store {
                 continue;
             }
             let Some(targets) = self.alloc.alloc(n) else {
-                // A slot is reserved for each live inline block (`available`): this is a bug, not a
-                // full disk.
+                // A data block is reserved for each live in-journal block (`available`): this is a
+                // bug, not a full disk.
                 debug_assert!(false, "relocation found no space");
                 break;
             };
@@ -326,7 +328,7 @@ impl Store {
 }
 
 /// Pairs sources and targets, in order, and splits them into moves.
-fn pair_up(sources: &[Run], targets: &[Run]) -> Vec<Move> {
+fn pair_up(sources: &[BlockRun], targets: &[BlockRun]) -> Vec<Move> {
     let mut out = Vec::new();
     let mut sources = sources.iter().copied();
     let mut source = sources.next();

@@ -15,7 +15,7 @@ use ebb_dataplane_protocol::grant::CUTS_MAX;
 use ebb_dataplane_protocol::*;
 
 /// Empty scopes may take one part in this many of the index space that is available to writes.
-const BARE_SHARE: u64 = 4;
+const EMPTY_SCOPES_SHARE: u64 = 4;
 
 impl Store {
     /// Persists the node id that the metadata plane assigned.
@@ -29,27 +29,28 @@ impl Store {
     /// The lowest generation that may write, by all appended records, durable or not. It is above
     /// every sealed or truncated generation, and not below the generation of any accepted write
     /// (R7).
-    pub fn floor(&self, scope: Scope) -> Generation {
-        let durable = self.index.inodes.get(&scope).map_or(Generation(0), Inode::tag);
-        let appended = self.tags.get(&scope).map_or(Generation(0), |t| t.highest);
+    pub fn min_generation(&self, scope: Scope) -> Generation {
+        let durable =
+            self.index.inodes.get(&scope).map_or(Generation(0), Inode::highest_generation);
+        let appended = self.pending_writes.get(&scope).map_or(Generation(0), |t| t.highest);
         self.fenced_below(scope).max(durable).max(appended)
     }
     /// The minimum generation as raised by seals, truncates and fences alone. Dirty data below it
     /// was sealed.
     fn fenced_below(&self, scope: Scope) -> Generation {
-        let durable = self.index.inodes.get(&scope).map_or(Generation(0), |i| i.floor);
-        self.heads.get(&scope).map_or(durable, |h| h.floor)
+        let durable = self.index.inodes.get(&scope).map_or(Generation(0), |i| i.min_generation);
+        self.pending_controls.get(&scope).map_or(durable, |h| h.min_generation)
     }
     /// Groups in which the store has an entry, an appended record or a plan of the inode,
     /// ascending.
     pub fn scopes(&self, inode: InodeId) -> Vec<Scope> {
         let all = Scope { inode, pg: PgId(0) }..=Scope { inode, pg: PgId(u16::MAX) };
-        let heads = self.heads.range(all).map(|(scope, _)| *scope);
+        let pending_controls = self.pending_controls.range(all).map(|(scope, _)| *scope);
         let plans = self.writes.values().map(|w| w.scope);
         let fills = self.fills.values().map(|f| f.scope);
         let in_flight = plans.chain(fills).filter(|scope| scope.inode == inode);
         let mut known: Vec<Scope> =
-            self.index.scopes(inode).chain(heads).chain(in_flight).collect();
+            self.index.scopes(inode).chain(pending_controls).chain(in_flight).collect();
         known.sort_unstable();
         known.dedup();
         known
@@ -64,26 +65,26 @@ impl Store {
     pub fn content(&self, inode: InodeId) -> ContentId {
         self.index.content(inode)
     }
-    /// Version of the newest view appended (durable or not), and whether it is durable.
+    /// Version of the newest layout appended (durable or not), and whether it is durable.
     pub fn view_version(&self, scope: Scope) -> (ViewVersion, bool) {
-        let durable = self.index.inodes.get(&scope).map_or(ViewVersion(0), |i| i.view);
-        match self.heads.get(&scope) {
-            Some(h) => (h.view, h.view <= durable),
+        let durable = self.index.inodes.get(&scope).map_or(ViewVersion(0), |i| i.layout);
+        match self.pending_controls.get(&scope) {
+            Some(h) => (h.layout, h.layout <= durable),
             None => (durable, true),
         }
     }
 
-    /// Seals generation `g`: raises the floor to g+1 and pins Dirty(<= g). When that is durable,
-    /// [`Store::sealed`] returns the result.
+    /// Seals generation `g`: raises the minimum generation to g+1 and pins Dirty(<= g). When that
+    /// is durable, [`Store::sealed`] returns the result.
     ///
-    /// The pending truncates of the newest layout must have been appended before (`apply_view`). A
-    /// truncate after the seal shortens the current data but not the pins, and `flush_done` would
+    /// The pending truncates of the newest layout must have been appended before (`apply_layout`).
+    /// A truncate after the seal shortens the current data but not the pins, and `flush_done` would
     /// then treat both as equal.
     pub fn seal(&mut self, scope: Scope, g: Generation) -> Result<Option<Ticket>, ControlError> {
         self.check_pg(scope.pg)?;
         let seals = self.index.inodes.get(&scope).map_or(&[][..], |i| i.seals());
         let known = seals.iter().any(|s| s.0 == g);
-        let pending = self.heads.get(&scope).map(|h| (h.pending, h.last));
+        let pending = self.pending_controls.get(&scope).map(|h| (h.pending, h.last));
         match (known, pending) {
             (true, None) => return Ok(None),
             (false, _) if seals.len() + pending.map_or(0, |p| p.0 as usize) >= SEALS_MAX => {
@@ -96,7 +97,7 @@ impl Store {
             _ => {}
         }
         self.control(Record::Seal { scope, generation: g }, true, |h| {
-            h.floor = h.floor.max(g.next());
+            h.min_generation = h.min_generation.max(g.next());
         })
         .map(Some)
     }
@@ -127,7 +128,7 @@ impl Store {
         done: &FlushDone,
     ) -> Result<Option<Ticket>, ControlError> {
         let scope = Scope { inode: done.inode, pg };
-        if !self.index.inodes.contains_key(&scope) && !self.heads.contains_key(&scope) {
+        if !self.index.inodes.contains_key(&scope) && !self.pending_controls.contains_key(&scope) {
             return Ok(None);
         }
         if self.fenced_below(scope) <= done.generation
@@ -154,7 +155,7 @@ impl Store {
     ) -> Result<Option<Ticket>, ControlError> {
         let sealed =
             self.index.inodes.get(&scope).is_some_and(|i| i.seals().iter().any(|s| s.0 <= g));
-        if !sealed && !self.heads.contains_key(&scope) {
+        if !sealed && !self.pending_controls.contains_key(&scope) {
             return Ok(None);
         }
         self.control(Record::FlushAborted { scope, generation: g }, true, |_| {}).map(Some)
@@ -164,33 +165,34 @@ impl Store {
     /// generation past its own. Then drops clean data of older content ids, and past `valid_bytes`.
     /// `Ok(None)`: there is nothing to wait for, because the layout is old and durable, or changes
     /// nothing here.
-    pub fn apply_view(&mut self, view: &ViewUpdate) -> Result<Option<Ticket>, ControlError> {
-        if view.cuts.len() > CUTS_MAX {
-            return Err(ControlError::Malformed("more cuts than a view has"));
+    pub fn apply_layout(&mut self, layout: &LayoutUpdate) -> Result<Option<Ticket>, ControlError> {
+        if layout.truncates.len() > CUTS_MAX {
+            return Err(ControlError::Malformed("more truncates than a layout has"));
         }
-        let scope = view.scope;
+        let scope = layout.scope;
         self.check_pg(scope.pg)?;
         let known = self.index.inodes.contains_key(&scope);
-        if let Some(head) = self.heads.get(&scope) {
-            if view.version <= head.view {
+        if let Some(head) = self.pending_controls.get(&scope) {
+            if layout.version <= head.layout {
                 return Ok(Some(head.last));
             }
-        } else if view.version <= self.view_version(scope).0
-            || (!known && view.cuts.is_empty() && !self.writes_of(scope))
+        } else if layout.version <= self.view_version(scope).0
+            || (!known && layout.truncates.is_empty() && !self.writes_of(scope))
         {
             return Ok(None);
         }
-        let floor = view.cuts.iter().map(|c| c.generation.next()).max().unwrap_or_default();
-        let record = Record::View {
+        let min_generation =
+            layout.truncates.iter().map(|c| c.generation.next()).max().unwrap_or_default();
+        let record = Record::Layout {
             scope,
-            version: view.version,
-            content: view.base.content,
-            valid_bytes: view.base.valid_bytes,
-            cuts: view.cuts.clone(),
+            version: layout.version,
+            content: layout.base.content,
+            valid_bytes: layout.base.valid_bytes,
+            truncates: layout.truncates.clone(),
         };
         self.control(record, true, |h| {
-            h.view = view.version;
-            h.floor = h.floor.max(floor);
+            h.layout = layout.version;
+            h.min_generation = h.min_generation.max(min_generation);
         })
         .map(Some)
     }
@@ -199,25 +201,30 @@ impl Store {
         self.writes.values().any(|w| w.scope == scope)
     }
 
-    /// Raises the floor of a scope (for fences).
-    pub fn set_floor(
+    /// Raises the minimum generation of a scope (for fences).
+    pub fn set_min_generation(
         &mut self,
         scope: Scope,
-        floor: Generation,
+        min_generation: Generation,
     ) -> Result<Option<Ticket>, ControlError> {
         self.check_pg(scope.pg)?;
-        if self.fenced_below(scope) >= floor {
-            return Ok(self.heads.get(&scope).map(|h| h.last));
+        if self.fenced_below(scope) >= min_generation {
+            return Ok(self.pending_controls.get(&scope).map(|h| h.last));
         }
-        self.control(Record::Floor { scope, floor }, true, |h| h.floor = h.floor.max(floor))
-            .map(Some)
+        self.control(Record::MinGeneration { scope, min_generation }, true, |h| {
+            h.min_generation = h.min_generation.max(min_generation)
+        })
+        .map(Some)
     }
 
     /// Drops everything of the scope after the inode was deleted. Its writes and fills in flight
     /// are refused at commit.
     pub fn drop_inode(&mut self, scope: Scope) -> Result<Option<Ticket>, ControlError> {
         let busy = self.writes_of(scope) || self.fills.values().any(|f| f.scope == scope);
-        if !busy && !self.index.inodes.contains_key(&scope) && !self.heads.contains_key(&scope) {
+        if !busy
+            && !self.index.inodes.contains_key(&scope)
+            && !self.pending_controls.contains_key(&scope)
+        {
             return Ok(None);
         }
         let ticket = self.control(Record::DropInode { scope }, true, |_| {})?;
@@ -229,22 +236,22 @@ impl Store {
     /// Removes the *empty* scopes, which have only a minimum generation, a layout version and a
     /// content id left. The caller must refuse all grants that these scopes would have refused
     /// (R96).
-    pub fn forget_bare(&mut self) -> Result<Option<Ticket>, ControlError> {
-        if self.index.counters.bare == 0 {
+    pub fn forget_empty_scopes(&mut self) -> Result<Option<Ticket>, ControlError> {
+        if self.index.counters.empty_scopes == 0 {
             return Ok(None);
         }
-        self.control(Record::ForgetBare, true, |_| {}).map(Some)
+        self.control(Record::ForgetEmptyScopes, true, |_| {}).map(Some)
     }
     /// Whether the scope has no durable data, seal or high-water mark.
-    pub fn is_bare(&self, scope: Scope) -> bool {
-        self.index.inodes.get(&scope).is_none_or(Inode::is_bare)
+    pub fn is_empty_scope(&self, scope: Scope) -> bool {
+        self.index.inodes.get(&scope).is_none_or(Inode::is_empty_scope)
     }
     /// Whether empty scopes take too much of the index, on the device or in RAM.
-    pub fn has_many_bare(&self) -> bool {
-        let bare = self.index.counters.bare * BARE_SHARE;
+    pub fn has_many_empty_scopes(&self) -> bool {
+        let empty_scopes = self.index.counters.empty_scopes * EMPTY_SCOPES_SHARE;
         // On the device, half of the index is reserved for pins.
-        bare * crate::capture::INODE_BYTES as u64 > self.index_bytes_max() / 2
-            || bare * crate::memory::INODE > self.memory_bytes_max
+        empty_scopes * crate::capture::INODE_BYTES as u64 > self.index_bytes_max() / 2
+            || empty_scopes * crate::memory::INODE > self.memory_bytes_max
     }
 
     // --- placement groups ------------------------------------------------------------------------
@@ -289,7 +296,7 @@ impl Store {
         if dirty_bytes > 0 || pins > 0 {
             return Err(ControlError::StillDirty { pg, dirty_bytes, pins });
         }
-        self.give_group_away(pg, epoch, Record::Release { pg, epoch })
+        self.append_group_removal(pg, epoch, Record::Release { pg, epoch })
     }
     /// Drops a group that moved to other nodes as of `epoch` without this node's acknowledgement
     /// (R24). Its data here, even if dirty or pinned, is in S3, at other nodes, or was given up.
@@ -305,13 +312,13 @@ impl Store {
         was_in_sync: bool,
     ) -> Result<Option<Ticket>, ControlError> {
         self.check_pg(pg)?;
-        let ticket = self.give_group_away(pg, epoch, Record::Discard { pg, epoch })?;
+        let ticket = self.append_group_removal(pg, epoch, Record::Discard { pg, epoch })?;
         if was_in_sync {
-            self.remnants.expect(pg);
+            self.handover_cache.expect(pg);
         }
         Ok(ticket)
     }
-    fn give_group_away(
+    fn append_group_removal(
         &mut self,
         pg: PgId,
         epoch: PgEpoch,

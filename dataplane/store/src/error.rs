@@ -157,10 +157,10 @@ pub enum WriteError {
     #[error("malformed write: {0}")]
     Malformed(&'static str),
     /// The generation is sealed or truncated.
-    #[error("generation is below the floor {floor}")]
+    #[error("generation is below the minimum generation {min_generation}")]
     StaleGeneration {
         /// The lowest generation that may write.
-        floor: Generation,
+        min_generation: Generation,
     },
     /// The placement group is frozen.
     #[error("placement group {pg} is frozen in epoch {epoch}")]
@@ -198,7 +198,7 @@ pub enum WriteError {
     /// The inode was dropped while the write was in flight.
     #[error("the inode was dropped")]
     Dropped,
-    /// Inline bytes do not match their checksum.
+    /// In-journal bytes do not match their checksum.
     #[error("block {block} of the payload does not match its checksum")]
     Corrupt {
         /// Block of the chunk.
@@ -256,7 +256,7 @@ pub enum ControlError {
     /// The index is too full to take over windows.
     #[error("no room in the index")]
     NoRoom,
-    /// The group number is past the store's count, or the view has too many pending truncates.
+    /// The group number is past the store's count, or the layout has too many pending truncates.
     #[error("malformed request: {0}")]
     Malformed(&'static str),
     /// A device error happened earlier.

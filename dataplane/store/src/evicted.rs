@@ -28,7 +28,7 @@ pub(crate) struct Evicted {
     /// Blocks of `chunks`.
     blocks: u64,
     /// By how many blocks the larger cache exceeds the real one.
-    room: u64,
+    extra_blocks: u64,
     /// Zero bits at the end of a sampled hash.
     zeros: u32,
 }
@@ -46,7 +46,7 @@ impl Evicted {
             self.blocks -= before;
         }
         let mut is_full = false;
-        while self.blocks > self.room >> self.zeros
+        while self.blocks > self.extra_blocks >> self.zeros
             && let Some((hash, number)) = self.queue.pop_front()
         {
             is_full = true;
@@ -75,11 +75,11 @@ impl Evicted {
         }
     }
 
-    /// Notes a miss, after which the chunk is cached again. If a cache with `room` further blocks
-    /// would have had the chunk, returns the number of misses that this sampled one represents;
-    /// else 0. Further misses in the same chunk count as well.
-    pub(crate) fn missed(&mut self, hash: u64, room: u64) -> u64 {
-        self.room = room;
+    /// Notes a miss, after which the chunk is cached again. If a cache with `extra_blocks` further
+    /// blocks would have had the chunk, returns the number of misses that this sampled one
+    /// represents; else 0. Further misses in the same chunk count as well.
+    pub(crate) fn missed(&mut self, hash: u64, extra_blocks: u64) -> u64 {
+        self.extra_blocks = extra_blocks;
         let Some((_, blocks)) = self.chunks.get_mut(&hash) else { return 0 };
         self.blocks -= std::mem::take(blocks);
         1 << self.zeros

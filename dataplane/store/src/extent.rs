@@ -11,12 +11,12 @@ use std::ops::Range;
 
 /// Contiguous device blocks, by absolute block number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Run {
+pub(crate) struct BlockRun {
     pub(crate) start: u32,
     pub(crate) blocks: u32,
 }
 
-impl Run {
+impl BlockRun {
     pub(crate) const fn end(self) -> u32 {
         self.start + self.blocks
     }
@@ -70,8 +70,8 @@ impl Extent {
     pub(crate) fn end(&self) -> u32 {
         self.first() + self.blocks()
     }
-    pub(crate) fn run(&self) -> Run {
-        Run { start: self.location, blocks: self.blocks() }
+    pub(crate) fn run(&self) -> BlockRun {
+        BlockRun { start: self.location, blocks: self.blocks() }
     }
     pub(crate) fn encoded_len(&self) -> usize {
         EXTENT_BYTES + 4 * self.crcs.len()
@@ -159,7 +159,7 @@ impl ExtentList {
         }
     }
     /// Removes every block of the range; their runs go to `released`.
-    pub(crate) fn carve(&mut self, range: Range<u32>, released: &mut Vec<Run>) {
+    pub(crate) fn carve(&mut self, range: Range<u32>, released: &mut Vec<BlockRun>) {
         self.split_at(range.start);
         self.split_at(range.end);
         let (a, b) = (self.position(range.start), self.position(range.end.max(1) - 1));
@@ -179,7 +179,7 @@ impl ExtentList {
     /// Keeps the extents for which `f` returns true; the runs of the others go to `released`.
     pub(crate) fn retain(
         &mut self,
-        released: &mut Vec<Run>,
+        released: &mut Vec<BlockRun>,
         mut f: impl FnMut(&mut Extent) -> bool,
     ) {
         self.0.retain_mut(|e| {
@@ -192,10 +192,10 @@ impl ExtentList {
     }
     /// Truncates the extents that `which` selects at byte `at` of the chunk: removes the blocks
     /// past it, and shortens the last valid block.
-    pub(crate) fn cut(
+    pub(crate) fn truncate(
         &mut self,
         at: u64,
-        released: &mut Vec<Run>,
+        released: &mut Vec<BlockRun>,
         which: impl Fn(&Extent) -> bool,
     ) {
         if at >= u64::from(CHUNK_BLOCKS) * BLOCK as u64 {
@@ -287,9 +287,9 @@ fn flush_joined(out: &mut [Extent], joined: &mut Vec<u32>) {
 }
 
 /// Sorts and joins runs. Overlapping blocks count once.
-pub(crate) fn normalise(runs: &mut Vec<Run>) {
+pub(crate) fn normalise(runs: &mut Vec<BlockRun>) {
     runs.sort_unstable();
-    let mut out: Vec<Run> = Vec::with_capacity(runs.len());
+    let mut out: Vec<BlockRun> = Vec::with_capacity(runs.len());
     for r in runs.drain(..) {
         match out.last_mut() {
             Some(l) if l.end() >= r.start => l.blocks = l.end().max(r.end()) - l.start,
@@ -300,26 +300,26 @@ pub(crate) fn normalise(runs: &mut Vec<Run>) {
 }
 
 /// Blocks of `from` that are not in `holes`; both must be normalised.
-pub(crate) fn subtract(from: &[Run], holes: &[Run]) -> Vec<Run> {
+pub(crate) fn subtract(from: &[BlockRun], holes: &[BlockRun]) -> Vec<BlockRun> {
     let mut out = Vec::with_capacity(from.len());
     for r in from {
         let mut at = r.start;
         let i = holes.partition_point(|h| h.end() <= r.start);
         for h in holes[i..].iter().take_while(|h| h.start < r.end()) {
             if h.start > at {
-                out.push(Run { start: at, blocks: h.start - at });
+                out.push(BlockRun { start: at, blocks: h.start - at });
             }
             at = at.max(h.end());
         }
         if at < r.end() {
-            out.push(Run { start: at, blocks: r.end() - at });
+            out.push(BlockRun { start: at, blocks: r.end() - at });
         }
     }
     out
 }
 
 /// Blocks in runs.
-pub(crate) fn total(runs: &[Run]) -> u32 {
+pub(crate) fn total(runs: &[BlockRun]) -> u32 {
     runs.iter().map(|r| r.blocks).sum()
 }
 
@@ -352,7 +352,10 @@ mod tests {
         let mut list = ExtentList(vec![ext(0, 10, 100, 1), ext(20, 10, 200, 1)]);
         let mut released = Vec::new();
         list.carve(5..25, &mut released);
-        assert_eq!(released, vec![Run { start: 105, blocks: 5 }, Run { start: 200, blocks: 5 }]);
+        assert_eq!(
+            released,
+            vec![BlockRun { start: 105, blocks: 5 }, BlockRun { start: 200, blocks: 5 }]
+        );
         assert_eq!(list.0.len(), 2);
         assert_eq!((list.0[1].first, list.0[1].location, list.0[1].crcs[0]), (25, 205, 25));
         released.clear();
@@ -375,10 +378,10 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_inside_a_block_shortens_it_and_drops_the_rest() {
+    fn a_truncate_inside_a_block_shortens_it_and_drops_the_rest() {
         let mut list = ExtentList(vec![ext(0, 8, 10, 1)]);
         let mut released = Vec::new();
-        list.cut(4096 * 3 + 7, &mut released, |e| e.origin.dirty_up_to(Generation(1)));
+        list.truncate(4096 * 3 + 7, &mut released, |e| e.origin.dirty_up_to(Generation(1)));
         assert_eq!((list.0[0].blocks(), list.0[0].tail), (4, 7));
         assert_eq!(total(&released), 4);
     }
@@ -394,14 +397,14 @@ mod tests {
 
     #[test]
     fn subtracting_runs() {
-        let from = [Run { start: 0, blocks: 10 }, Run { start: 20, blocks: 5 }];
-        let holes = [Run { start: 2, blocks: 3 }, Run { start: 8, blocks: 13 }];
+        let from = [BlockRun { start: 0, blocks: 10 }, BlockRun { start: 20, blocks: 5 }];
+        let holes = [BlockRun { start: 2, blocks: 3 }, BlockRun { start: 8, blocks: 13 }];
         assert_eq!(
             subtract(&from, &holes),
             vec![
-                Run { start: 0, blocks: 2 },
-                Run { start: 5, blocks: 3 },
-                Run { start: 21, blocks: 4 }
+                BlockRun { start: 0, blocks: 2 },
+                BlockRun { start: 5, blocks: 3 },
+                BlockRun { start: 21, blocks: 4 }
             ]
         );
     }

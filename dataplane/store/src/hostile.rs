@@ -128,7 +128,7 @@ pub fn record(bytes: &[u8]) {
     }
 }
 
-/// Attacks a batch: header, records, inline blocks.
+/// Attacks a batch: header, records, in-journal blocks.
 pub fn batch(bytes: &[u8]) {
     const STORE: u128 = 99;
     let mut pages = bytes.to_vec();
@@ -190,7 +190,7 @@ pub fn open(bytes: &[u8]) {
         if let Some(guard) = plan.guard {
             store.release(guard);
         }
-        let _ = store.floor(store.scope_of(inode, ChunkIndex(chunk)));
+        let _ = store.min_generation(store.scope_of(inode, ChunkIndex(chunk)));
     }
     let _ = store.windows(PgId(5), PgEpoch(4), None);
     let _ = store.stats();

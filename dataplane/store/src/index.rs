@@ -6,9 +6,9 @@
 //! entry that the running checkpoint hasn't written yet, so that a checkpoint is the exact state at
 //! one point of the journal.
 
-use crate::cache::{Cache, Chunks, Place, Residency};
+use crate::cache::{Cache, Chunks, Queue, Residency};
 use crate::capture::Capture;
-use crate::extent::{Extent, ExtentList, Origin, Run, normalise, subtract, total};
+use crate::extent::{BlockRun, Extent, ExtentList, Origin, normalise, subtract, total};
 use crate::types::{BLOCK, Scope};
 use crate::window::Window;
 use ebb_dataplane_protocol::hash::HashMap;
@@ -51,8 +51,8 @@ impl Chunk {
     pub(crate) fn all_extents(&self) -> impl Iterator<Item = &Extent> {
         self.extents.0.iter().chain(self.pins.iter().flat_map(|p| p.extents.0.iter()))
     }
-    pub(crate) fn runs(&self) -> Vec<Run> {
-        let mut runs: Vec<Run> = self.all_extents().map(Extent::run).collect();
+    pub(crate) fn runs(&self) -> Vec<BlockRun> {
+        let mut runs: Vec<BlockRun> = self.all_extents().map(Extent::run).collect();
         normalise(&mut runs);
         runs
     }
@@ -77,7 +77,7 @@ impl Chunk {
         s.has_dirty = s.dirty > 0;
         s.pinned = !self.pins.is_empty();
         if s.pinned {
-            let mut runs: Vec<Run> = self
+            let mut runs: Vec<BlockRun> = self
                 .extents
                 .0
                 .iter()
@@ -152,17 +152,18 @@ impl Summaries {
 /// Caches the newest content id of recently used inodes. Each read needs it, and computing it
 /// visits the inode's entry in every group.
 #[derive(Debug)]
-struct Contents {
+struct ContentCache {
     /// Counts the changes of any inode's content id. A change invalidates all cached entries.
     changes: u64,
-    /// By the low bits of the inode number: inode, value of `changes` at that time, content.
-    known: [Cell<(InodeId, u64, ContentId)>; CONTENTS],
+    /// Indexed by the low bits of the inode number: the inode, `changes` at that time, and the
+    /// content id.
+    known: [Cell<(InodeId, u64, ContentId)>; CONTENT_CACHE_ENTRIES],
 }
 
 /// Entries of the cache, which then takes 2 KiB.
-const CONTENTS: usize = 64;
+const CONTENT_CACHE_ENTRIES: usize = 64;
 
-impl Default for Contents {
+impl Default for ContentCache {
     fn default() -> Self {
         Self { changes: 1, known: std::array::from_fn(|_| Cell::default()) }
     }
@@ -180,8 +181,8 @@ pub(crate) struct InodeExtra {
 /// An inode in one group: the state that stays when its chunks are gone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inode {
-    pub(crate) floor: Generation,
-    pub(crate) view: ViewVersion,
+    pub(crate) min_generation: Generation,
+    pub(crate) layout: ViewVersion,
     content: ContentId,
     pub(crate) chunks: u32,
     pub(crate) captured: u64,
@@ -203,11 +204,11 @@ impl Inode {
     /// The highest generation of the accepted writes that are not flushed. A write of a lower
     /// generation is refused (R7). Flushed writes don't matter here: their seal has raised the
     /// minimum generation past them.
-    pub(crate) fn tag(&self) -> Generation {
+    pub(crate) fn highest_generation(&self) -> Generation {
         self.marks().last().map_or(Generation(0), |m| m.0)
     }
     /// Whether the scope has only its minimum generation, layout version and content id left.
-    pub(crate) fn is_bare(&self) -> bool {
+    pub(crate) fn is_empty_scope(&self) -> bool {
         self.chunks == 0 && self.extra.is_none()
     }
     pub(crate) fn extra_mut(&mut self) -> &mut InodeExtra {
@@ -248,7 +249,7 @@ pub(crate) struct Counters {
     /// Entries of all groups' tables of dirty and pinned inodes.
     pub(crate) tallies: u64,
     /// Empty scopes: those without data, seals and high-water marks.
-    pub(crate) bare: u64,
+    pub(crate) empty_scopes: u64,
 }
 
 #[derive(Debug)]
@@ -262,14 +263,14 @@ pub(crate) struct Index {
     pub(crate) pg_count: PgCount,
     pub(crate) pgs: Vec<Pg>,
     /// Live journal blocks and the chunk that holds each.
-    pub(crate) inline: BTreeMap<u32, ChunkKey>,
+    pub(crate) in_journal: BTreeMap<u32, ChunkKey>,
     /// Decides which clean data is evicted first.
     pub(crate) cache: Cache,
     pub(crate) counters: Counters,
     summaries: Summaries,
-    contents: Contents,
+    contents: ContentCache,
     /// Data blocks that no extent refers to any more.
-    pub(crate) released: Vec<Run>,
+    pub(crate) released: Vec<BlockRun>,
     pub(crate) capture: Option<Capture>,
     pub(crate) pages_per_write: usize,
 }
@@ -284,11 +285,11 @@ impl Index {
             sessions: BTreeMap::new(),
             pg_count,
             pgs: vec![Pg::default(); usize::from(pg_count.total())],
-            inline: BTreeMap::new(),
+            in_journal: BTreeMap::new(),
             cache: Cache::default(),
             counters: Counters::default(),
             summaries: Summaries::default(),
-            contents: Contents::default(),
+            contents: ContentCache::default(),
             released: Vec::new(),
             capture: None,
             pages_per_write: crate::capture::PAGES_PER_WRITE,
@@ -316,7 +317,7 @@ impl Index {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
         let mut last = None;
         let mut inside = |key: &ChunkKey| match last {
-            Some((run, inside)) if run == key.1.run() => inside,
+            Some((stripe, inside)) if stripe == key.1.run() => inside,
             _ => {
                 let inside = self.pg_of(*key) == scope.pg;
                 last = Some((key.1.run(), inside));
@@ -331,13 +332,13 @@ impl Index {
         self.inodes.range(all).map(|(scope, _)| *scope)
     }
 
-    /// The newest content in the inode's entries of all groups.
+    /// The newest content id in the inode's entries of all groups.
     pub(crate) fn content(&self, inode: InodeId) -> ContentId {
         let newest = || {
             let all = self.scopes(inode).filter_map(|scope| self.inodes.get(&scope));
             all.map(|i| i.content).max().unwrap_or_default()
         };
-        let known = &self.contents.known[inode.0 as usize % CONTENTS];
+        let known = &self.contents.known[inode.0 as usize % CONTENT_CACHE_ENTRIES];
         let (whose, change, content) = known.get();
         if (whose, change) == (inode, self.contents.changes) {
             debug_assert_eq!(content, newest(), "each change of a content raises `changes`");
@@ -354,7 +355,7 @@ impl Index {
         self.set_content(id, newest);
     }
 
-    /// Sets the content of a scope, even to an older one.
+    /// Sets the content id of a scope, even to an older one.
     pub(crate) fn set_content(&mut self, id: Scope, content: ContentId) {
         let before = std::mem::replace(&mut self.inode_mut(id).content, content);
         self.contents.changes += u64::from(before != content);
@@ -372,7 +373,7 @@ impl Index {
             }
         } else {
             self.counters.encoded += crate::capture::INODE_BYTES as u64;
-            self.counters.bare += 1;
+            self.counters.empty_scopes += 1;
         }
         self.inodes.entry(id).or_insert_with(|| Inode { captured: number, ..Inode::default() })
     }
@@ -387,7 +388,7 @@ impl Index {
     fn change_inode(&mut self, id: Scope, f: impl FnOnce(&mut Inode)) {
         let measure = |i: &Inode| {
             let encoded = 16 * (i.seals().len() + i.marks().len()) as u64;
-            (encoded, crate::memory::inode_heap(i), u64::from(i.is_bare()))
+            (encoded, crate::memory::inode_heap(i), u64::from(i.is_empty_scope()))
         };
         let inode = self.inode_mut(id);
         let before = measure(inode);
@@ -395,7 +396,7 @@ impl Index {
         let (after, c) = (measure(inode), &mut self.counters);
         c.encoded = c.encoded + after.0 - before.0;
         c.heap = c.heap + after.1 - before.1;
-        c.bare = c.bare + after.2 - before.2;
+        c.empty_scopes = c.empty_scopes + after.2 - before.2;
     }
     pub(crate) fn remove_inode(&mut self, id: Scope) {
         if self.inodes.contains_key(&id) {
@@ -404,7 +405,7 @@ impl Index {
             assert!(inode.is_some_and(|i| i.chunks == 0), "chunks go before their inode");
             self.contents.changes += 1;
             self.counters.encoded -= crate::capture::INODE_BYTES as u64;
-            self.counters.bare -= 1;
+            self.counters.empty_scopes -= 1;
         }
     }
 
@@ -454,7 +455,7 @@ impl Index {
 
     /// Changes a chunk. Creates it if it is missing and removes it when it is empty. `f` pushes the
     /// runs that it drops; runs that no list of the chunk refers to any more are released.
-    pub(crate) fn mutate(&mut self, key: ChunkKey, f: impl FnOnce(&mut Chunk, &mut Vec<Run>)) {
+    pub(crate) fn mutate(&mut self, key: ChunkKey, f: impl FnOnce(&mut Chunk, &mut Vec<BlockRun>)) {
         let number = self.captured();
         let fresh = !self.chunks.contains_key(&key);
         let chunk = self.chunks.entry(key).or_default();
@@ -480,7 +481,7 @@ impl Index {
         self.cache.changed(key, &mut chunk.residency, before.clean, after.clean);
         if self.cache.is_stale(self.chunks.len()) {
             let chunks = &self.chunks;
-            self.cache.sweep(|k| chunks.get(k).map_or(Place::Out, |c| c.residency.place));
+            self.cache.sweep(|k| chunks.get(k).map_or(Queue::Out, |c| c.residency.place));
         }
         let gone = self.chunks.get(&key).is_none_or(Chunk::is_empty);
         if gone {
@@ -498,7 +499,7 @@ impl Index {
     }
 
     /// Whether a run is partly in the journal and partly not. No store writes such a run.
-    pub(crate) fn straddles(&self, run: Run) -> bool {
+    pub(crate) fn straddles(&self, run: BlockRun) -> bool {
         let inside = self.ring.contains(&run.start);
         inside != self.ring.contains(&run.end().saturating_sub(1))
             || (!inside && run.start < self.ring.start && run.end() > self.ring.start)
@@ -518,7 +519,7 @@ impl Index {
         for run in chunk.runs() {
             for b in run.start..run.end() {
                 if self.ring.contains(&b) {
-                    self.inline.insert(b, key);
+                    self.in_journal.insert(b, key);
                 }
             }
         }
@@ -528,9 +529,9 @@ impl Index {
         true
     }
 
-    /// Removes the entry of an inode that has no data, no floor and no seal.
-    pub(crate) fn tidy_inode(&mut self, id: Scope) {
-        let idle = |i: &Inode| i.is_bare() && i.floor == Generation(0);
+    /// Removes the entry of an inode that has no data, no minimum generation and no seal.
+    pub(crate) fn remove_if_unused(&mut self, id: Scope) {
+        let idle = |i: &Inode| i.is_empty_scope() && i.min_generation == Generation(0);
         if self.inodes.get(&id).is_some_and(idle) {
             self.remove_inode(id);
         }
@@ -555,11 +556,11 @@ impl Index {
 
     /// Frees a run that no extent refers to: data blocks go to `released`, journal blocks stop
     /// being live.
-    pub(crate) fn forget(&mut self, run: Run) {
+    pub(crate) fn forget(&mut self, run: BlockRun) {
         if self.ring.contains(&run.start) {
             assert!(run.end() <= self.ring.end, "a run is in the journal or not");
             for b in run.start..run.end() {
-                self.inline.remove(&b);
+                self.in_journal.remove(&b);
             }
         } else {
             self.released.push(run);
@@ -569,7 +570,7 @@ impl Index {
     /// Builds the extents of blocks written to `runs`, in block order.
     pub(crate) fn extents_of(
         first: u32,
-        runs: &[Run],
+        runs: &[BlockRun],
         crcs: &[u32],
         origin: Origin,
         tail: u16,
@@ -618,7 +619,7 @@ mod tests {
     #[test]
     fn a_run_partly_in_the_journal_is_noticed_wherever_it_lies() {
         let index = Index::new(256..512, NodeId(0), 8.into());
-        let run = |start, blocks| index.straddles(Run { start, blocks });
+        let run = |start, blocks| index.straddles(BlockRun { start, blocks });
         assert!(run(511, 2) && run(250, 10) && run(250, 300) && run(400, 200));
         assert!(!run(256, 256) && !run(300, 1) && !run(512, 9) && !run(0, 256) && !run(0, 0));
         let extent = Extent {

@@ -7,7 +7,7 @@
 
 use crate::codec::{Put, Reader};
 use crate::device::AlignedBuf;
-use crate::extent::Run;
+use crate::extent::BlockRun;
 use crate::geometry::{FORMAT_VERSION, Geometry};
 use crate::record::Record;
 use crate::types::{BLOCK, BatchId, JournalBatch, Ticket};
@@ -90,7 +90,7 @@ impl BatchHeader {
 pub(crate) struct Entry {
     pub(crate) ticket: Ticket,
     pub(crate) record: Record,
-    pub(crate) inline: Vec<u8>,
+    pub(crate) in_journal: Vec<u8>,
     pub(crate) encoded: usize,
     pub(crate) urgent: bool,
     pub(crate) needs_sync: bool,
@@ -249,7 +249,7 @@ impl Journal {
     pub(crate) fn append(
         &mut self,
         record: Record,
-        inline: Vec<u8>,
+        in_journal: Vec<u8>,
         urgent: bool,
         needs_sync: bool,
     ) -> Ticket {
@@ -257,14 +257,15 @@ impl Journal {
         record.encode(&mut scratch);
         let encoded = scratch.len();
         assert!(
-            encoded + BATCH_HEADER_BYTES + inline.len() <= self.batch_pages_max as usize * BLOCK
+            encoded + BATCH_HEADER_BYTES + in_journal.len()
+                <= self.batch_pages_max as usize * BLOCK
         );
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
         self.waiting_record_bytes += encoded;
         self.urgent += usize::from(urgent);
-        self.waiting_data_pages += (inline.len() / BLOCK) as u32;
-        self.waiting.push_back(Entry { ticket, record, inline, encoded, urgent, needs_sync });
+        self.waiting_data_pages += (in_journal.len() / BLOCK) as u32;
+        self.waiting.push_back(Entry { ticket, record, in_journal, encoded, urgent, needs_sync });
         ticket
     }
 
@@ -276,7 +277,7 @@ impl Journal {
         let (mut count, mut record_bytes, mut data_pages) = (0usize, 0usize, 0u32);
         for e in &self.waiting {
             let bytes = record_bytes + e.encoded;
-            let data = data_pages + (e.inline.len() / BLOCK) as u32;
+            let data = data_pages + (e.in_journal.len() / BLOCK) as u32;
             let pages = (BATCH_HEADER_BYTES + bytes).div_ceil(BLOCK) as u32 + data;
             if pages > self.batch_pages_max {
                 break;
@@ -296,14 +297,15 @@ impl Journal {
         let mut entries = Vec::with_capacity(count);
         for mut e in self.waiting.drain(..count) {
             if let Record::Write(w) = &mut e.record
-                && w.inline
+                && w.in_journal
             {
-                let blocks = (e.inline.len() / BLOCK) as u32;
-                w.runs = vec![Run {
+                let blocks = (e.in_journal.len() / BLOCK) as u32;
+                w.runs = vec![BlockRun {
                     start: self.first_block + (start % u64::from(self.pages)) as u32 + data_at,
                     blocks,
                 }];
-                bytes[data_at as usize * BLOCK..][..e.inline.len()].copy_from_slice(&e.inline);
+                bytes[data_at as usize * BLOCK..][..e.in_journal.len()]
+                    .copy_from_slice(&e.in_journal);
                 data_at += blocks;
             }
             sync |= e.needs_sync;
@@ -338,7 +340,7 @@ impl Journal {
             offset: u64::from(self.block_of(start)) * BLOCK as u64,
             bytes,
             sync_data_first: sync,
-            inline: data_pages > 0,
+            in_journal: data_pages > 0,
         })
     }
 
@@ -378,10 +380,10 @@ pub(crate) fn decode_batch(header: &BatchHeader, bytes: &[u8], block: u32) -> Op
     let mut data_at = header.record_pages();
     for record in &out {
         let Record::Write(w) = record else { continue };
-        if !w.inline {
+        if !w.in_journal {
             continue;
         }
-        // The checksums in the records cover the inline data.
+        // The checksums in the records cover the in-journal data.
         let [run] = w.runs.as_slice() else { return None };
         if run.start != block + data_at {
             return None;

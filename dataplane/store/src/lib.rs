@@ -19,8 +19,8 @@
 //!
 //! Control mutations begin at step 2: they append their record at once.
 //!
-//! Refusals (floors, freezes, windows) take every *appended* record into account. Reads, replies to
-//! seals and reads for a flush see only what is *durable*.
+//! Refusals (minimum generations, freezes, windows) take every *appended* record into account.
+//! Reads, replies to seals and reads for a flush see only what is *durable*.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

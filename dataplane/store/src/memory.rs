@@ -35,7 +35,7 @@ pub(crate) const INODE: u64 = tree(size_of::<(Scope, Inode)>());
 const SESSION: u64 = tree(size_of::<(SessionId, Window)>());
 const TALLY: u64 = tree(size_of::<InodeId>() + size_of::<u32>());
 // Live journal blocks are added and removed in runs: nodes are emptier than in a growing tree.
-const INLINE: u64 = tree(size_of::<u32>() + size_of::<ChunkKey>()) * 5 / 4;
+const IN_JOURNAL: u64 = tree(size_of::<u32>() + size_of::<ChunkKey>()) * 5 / 4;
 
 /// Heap of an extent's checksums.
 pub(crate) fn extent_heap(e: &Extent) -> u64 {
@@ -79,7 +79,7 @@ impl Index {
             + self.inodes.len() as u64 * INODE
             + self.sessions.len() as u64 * SESSION
             + self.counters.tallies * TALLY
-            + self.inline.len() as u64 * INLINE
+            + self.in_journal.len() as u64 * IN_JOURNAL
             + self.cache.memory_bytes()
     }
 }

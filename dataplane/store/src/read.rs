@@ -47,7 +47,7 @@ impl Store {
     ) -> ReadPlan {
         let pieces = match self.index.chunks.get_mut(&(inode, chunk)) {
             Some(c) => {
-                let pieces = lay(&c.extents, None, chunk, blocks, base);
+                let pieces = list_pieces(&c.extents, None, chunk, blocks, base);
                 let found = |p: &&ReadPiece| matches!(p.source, PieceSource::Device { .. });
                 if let (Some(a), Some(b)) = (pieces.iter().find(found), pieces.iter().rfind(found))
                 {
@@ -55,7 +55,7 @@ impl Store {
                 }
                 pieces
             }
-            None => lay(&ExtentList::default(), None, chunk, blocks, base),
+            None => list_pieces(&ExtentList::default(), None, chunk, blocks, base),
         };
         self.guarded(pieces)
     }
@@ -78,9 +78,9 @@ impl Store {
             // misses here.
             Some(c) => {
                 let pin = c.pin(generation).unwrap_or(&empty);
-                lay(pin, Some(&c.extents), chunk, blocks, base)
+                list_pieces(pin, Some(&c.extents), chunk, blocks, base)
             }
-            None => lay(&empty, None, chunk, blocks, base),
+            None => list_pieces(&empty, None, chunk, blocks, base),
         };
         Some(self.guarded(pieces))
     }
@@ -115,7 +115,7 @@ impl Store {
 }
 
 /// Lists the pieces of a range: extents of `top`, clean extents of `under`, then holes and misses.
-pub(crate) fn lay(
+pub(crate) fn list_pieces(
     top: &ExtentList,
     under: Option<&ExtentList>,
     chunk: ChunkIndex,

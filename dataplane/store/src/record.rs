@@ -4,7 +4,7 @@
 //! Layout in docs/FORMAT.md §4.3: `u8 type, u8 0, u16 0, u32 body bytes, body`, padded to 8 bytes.
 
 use crate::codec::{Put, Reader};
-use crate::extent::{Extent, ExtentList, Run};
+use crate::extent::{BlockRun, Extent, ExtentList};
 use crate::types::{CHUNK_BLOCKS, SEALS_MAX, Scope, WINDOW_PAGE};
 use ebb_dataplane_protocol::control::{FlushDone, WindowEntry};
 use ebb_dataplane_protocol::grant::CUTS_MAX;
@@ -34,8 +34,8 @@ pub(crate) struct WriteRecord {
     pub(crate) sequence: Sequence,
     pub(crate) answered_below: Sequence,
     /// The data is stored inside the journal.
-    pub(crate) inline: bool,
-    pub(crate) runs: Vec<Run>,
+    pub(crate) in_journal: bool,
+    pub(crate) runs: Vec<BlockRun>,
     pub(crate) crcs: Box<[u32]>,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct FillRecord {
     pub(crate) first_block: u32,
     pub(crate) content: ContentId,
     pub(crate) tail: u16,
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Vec<BlockRun>,
     pub(crate) crcs: Box<[u32]>,
 }
 
@@ -75,16 +75,16 @@ pub(crate) enum Record {
         scope: Scope,
         generation: Generation,
     },
-    View {
+    Layout {
         scope: Scope,
         version: ViewVersion,
         content: ContentId,
         valid_bytes: u64,
-        cuts: Vec<Cut>,
+        truncates: Vec<Cut>,
     },
-    Floor {
+    MinGeneration {
         scope: Scope,
-        floor: Generation,
+        min_generation: Generation,
     },
     DropInode {
         scope: Scope,
@@ -123,7 +123,7 @@ pub(crate) enum Record {
         node: NodeId,
     },
     /// Removes the empty scopes: those without data and seals (R96).
-    ForgetBare,
+    ForgetEmptyScopes,
     Windows {
         pg: PgId,
         epoch: PgEpoch,
@@ -151,7 +151,7 @@ pub(crate) struct CopyList {
     pub(crate) windows: Option<Vec<WindowEntry>>,
 }
 
-fn put_runs(out: &mut Vec<u8>, runs: &[Run], crcs: &[u32]) {
+fn put_runs(out: &mut Vec<u8>, runs: &[BlockRun], crcs: &[u32]) {
     out.u16(runs.len() as u16);
     out.u16(crcs.len() as u16);
     for r in runs {
@@ -188,14 +188,14 @@ fn get_entry(r: &mut Reader<'_>) -> Option<WindowEntry> {
     (r.u32()? == 0).then_some(WindowEntry { session, below, sequence, generation, inode, chunk })
 }
 
-fn get_runs(r: &mut Reader<'_>) -> Option<(Vec<Run>, Box<[u32]>)> {
+fn get_runs(r: &mut Reader<'_>) -> Option<(Vec<BlockRun>, Box<[u32]>)> {
     let (n, blocks) = (r.u16()?, r.u16()?);
     if u32::from(blocks) > CHUNK_BLOCKS || blocks == 0 || n == 0 || n > blocks {
         return None;
     }
     let mut runs = Vec::with_capacity(usize::from(n));
     for _ in 0..n {
-        let run = Run { start: r.u32()?, blocks: r.u32()? };
+        let run = BlockRun { start: r.u32()?, blocks: r.u32()? };
         if run.blocks == 0 || run.blocks > u32::from(blocks) {
             return None;
         }
@@ -214,8 +214,8 @@ impl Record {
             Record::Seal { .. } => 3,
             Record::FlushDone { .. } => 4,
             Record::FlushAborted { .. } => 5,
-            Record::View { .. } => 6,
-            Record::Floor { .. } => 7,
+            Record::Layout { .. } => 6,
+            Record::MinGeneration { .. } => 7,
             Record::DropInode { .. } => 8,
             Record::EvictChunk { .. } => 9,
             Record::EvictInode { .. } => 10,
@@ -225,7 +225,7 @@ impl Record {
             Record::Release { .. } => 14,
             Record::Relocate { .. } => 15,
             Record::Node { .. } => 18,
-            Record::ForgetBare => 19,
+            Record::ForgetEmptyScopes => 19,
             Record::Windows { .. } => 20,
             Record::Discard { .. } => 21,
             Record::CopyList(_) => 22,
@@ -234,20 +234,20 @@ impl Record {
     }
 
     /// Device blocks that the record refers to.
-    pub(crate) fn runs(&self) -> Vec<Run> {
+    pub(crate) fn runs(&self) -> Vec<BlockRun> {
         match self {
             Record::Write(w) => w.runs.clone(),
             Record::Fill(f) => f.runs.clone(),
             Record::Relocate { moves, .. } => moves
                 .iter()
-                .flat_map(|m| [m.from, m.to].map(|start| Run { start, blocks: m.blocks }))
+                .flat_map(|m| [m.from, m.to].map(|start| BlockRun { start, blocks: m.blocks }))
                 .collect(),
             Record::CopyList(c) => c.extents.iter().map(Extent::run).collect(),
             _ => Vec::new(),
         }
     }
 
-    /// Appends the encoded record. Its length doesn't depend on where inline data is stored.
+    /// Appends the encoded record. Its length doesn't depend on where in-journal data is stored.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.u8(self.kind());
@@ -267,7 +267,7 @@ impl Record {
                 out.u32(w.chunk.0);
                 out.u32(w.offset);
                 out.u32(w.len);
-                out.u32(u32::from(w.inline));
+                out.u32(u32::from(w.in_journal));
                 out.u64(w.generation.0);
                 out.u64(w.session.0);
                 out.u64(w.sequence.0);
@@ -286,9 +286,9 @@ impl Record {
                 put_scope(out, *scope);
                 out.u64(generation.0);
             }
-            Record::Floor { scope, floor } => {
+            Record::MinGeneration { scope, min_generation } => {
                 put_scope(out, *scope);
-                out.u64(floor.0);
+                out.u64(min_generation.0);
             }
             Record::FlushDone { pg, done: d } => {
                 put_scope(out, Scope { inode: d.inode, pg: *pg });
@@ -301,13 +301,13 @@ impl Record {
                 ];
                 fields.iter().for_each(|v| out.u64(*v));
             }
-            Record::View { scope, version, content, valid_bytes, cuts } => {
+            Record::Layout { scope, version, content, valid_bytes, truncates } => {
                 put_scope(out, *scope);
                 out.u64(version.0);
                 out.u64(content.0);
                 out.u64(*valid_bytes);
-                out.u64(cuts.len() as u64);
-                for c in cuts {
+                out.u64(truncates.len() as u64);
+                for c in truncates {
                     out.u64(c.generation.0);
                     out.u64(c.at);
                 }
@@ -337,7 +337,7 @@ impl Record {
                 }
             }
             Record::Node { node } => out.u32(node.0),
-            Record::ForgetBare => out.u64(0),
+            Record::ForgetEmptyScopes => out.u64(0),
             Record::Windows { pg, epoch, entries } => {
                 out.u64(epoch.0);
                 out.u32(u32::from(pg.0));
@@ -359,7 +359,9 @@ impl Record {
             }
             Record::CopyScope { pg, state } => {
                 put_scope(out, Scope { inode: state.inode, pg: *pg });
-                [state.floor.0, state.view.0, state.content.0].iter().for_each(|v| out.u64(*v));
+                [state.min_generation.0, state.layout.0, state.content.0]
+                    .iter()
+                    .for_each(|v| out.u64(*v));
                 out.u32(state.seals.len() as u32);
                 out.u32(state.marks.len() as u32);
                 for (g, v) in state.seals.iter().chain(&state.marks) {
@@ -390,7 +392,7 @@ impl Record {
             1 => {
                 let (inode, chunk, offset, len) =
                     (inode(r)?, ChunkIndex(r.u32()?), r.u32()?, r.u32()?);
-                let inline = match r.u32()? {
+                let in_journal = match r.u32()? {
                     0 => false,
                     1 => true,
                     _ => return None,
@@ -408,7 +410,7 @@ impl Record {
                     session,
                     sequence,
                     answered_below,
-                    inline,
+                    in_journal,
                     runs,
                     crcs,
                 };
@@ -449,13 +451,13 @@ impl Record {
                 if n > CUTS_MAX as u64 {
                     return None;
                 }
-                let mut cuts = Vec::with_capacity(n as usize);
+                let mut truncates = Vec::with_capacity(n as usize);
                 for _ in 0..n {
-                    cuts.push(Cut { generation: generation(r)?, at: r.u64()? });
+                    truncates.push(Cut { generation: generation(r)?, at: r.u64()? });
                 }
-                Record::View { scope, version, content, valid_bytes, cuts }
+                Record::Layout { scope, version, content, valid_bytes, truncates }
             }
-            7 => Record::Floor { scope: get_scope(r)?, floor: generation(r)? },
+            7 => Record::MinGeneration { scope: get_scope(r)?, min_generation: generation(r)? },
             8 => Record::DropInode { scope: get_scope(r)? },
             9 => Record::EvictChunk { inode: inode(r)?, chunk: ChunkIndex(r.u32()?) },
             10 => Record::EvictInode { inode: inode(r)? },
@@ -485,7 +487,7 @@ impl Record {
                 Record::Relocate { inode, chunk, moves }
             }
             18 => Record::Node { node: NodeId(r.u32()?) },
-            19 => r.u64().map(|_unused| Record::ForgetBare)?,
+            19 => r.u64().map(|_unused| Record::ForgetEmptyScopes)?,
             20 => {
                 let epoch = PgEpoch(r.u64()?);
                 let (pg, n) = (PgId(u16::try_from(r.u32()?).ok()?), r.u32()? as usize);
@@ -522,7 +524,7 @@ impl Record {
             }
             23 => {
                 let Scope { inode, pg } = get_scope(r)?;
-                let (floor, view, content) =
+                let (min_generation, layout, content) =
                     (generation(r)?, ViewVersion(r.u64()?), ContentId(r.u64()?));
                 let (seals, marks) = (r.u32()?, r.u32()?);
                 if seals as usize > SEALS_MAX + 1 || marks > 16 {
@@ -532,7 +534,7 @@ impl Record {
                     (0..n).map(|_| Some((generation(r)?, r.u64()?))).collect()
                 };
                 let (seals, marks) = (list(seals)?, list(marks)?);
-                let state = CopiedScope { inode, floor, view, content, seals, marks };
+                let state = CopiedScope { inode, min_generation, layout, content, seals, marks };
                 Record::CopyScope { pg, state }
             }
             _ => return None,
@@ -559,7 +561,7 @@ mod tests {
     fn every_record_round_trips_and_no_truncation_decodes() {
         let (inode, chunk, generation) = (InodeId(7), ChunkIndex(3), Generation(5));
         let (pg, scope) = (PgId(6), Scope { inode, pg: PgId(6) });
-        let runs = vec![Run { start: 9, blocks: 2 }, Run { start: 90, blocks: 1 }];
+        let runs = vec![BlockRun { start: 9, blocks: 2 }, BlockRun { start: 90, blocks: 1 }];
         let crcs: Box<[u32]> = [1, 2, 3].into();
         let all = vec![
             Record::Write(WriteRecord {
@@ -571,7 +573,7 @@ mod tests {
                 session: SessionId(8),
                 sequence: Sequence(9),
                 answered_below: Sequence(2),
-                inline: true,
+                in_journal: true,
                 runs: runs.clone(),
                 crcs: crcs.clone(),
             }),
@@ -597,14 +599,14 @@ mod tests {
                 },
             },
             Record::FlushAborted { scope, generation },
-            Record::View {
+            Record::Layout {
                 scope,
                 version: ViewVersion(1),
                 content: ContentId(2),
                 valid_bytes: 3,
-                cuts: vec![Cut { generation, at: 5 }],
+                truncates: vec![Cut { generation, at: 5 }],
             },
-            Record::Floor { scope, floor: generation },
+            Record::MinGeneration { scope, min_generation: generation },
             Record::DropInode { scope },
             Record::EvictChunk { inode, chunk },
             Record::EvictInode { inode },
@@ -614,7 +616,7 @@ mod tests {
             Record::Release { pg: PgId(1), epoch: PgEpoch(2) },
             Record::Relocate { inode, chunk, moves: vec![Move { from: 1, to: 2, blocks: 3 }] },
             Record::Node { node: NodeId(3) },
-            Record::ForgetBare,
+            Record::ForgetEmptyScopes,
             Record::Windows {
                 pg: PgId(1),
                 epoch: PgEpoch(2),
@@ -646,8 +648,8 @@ mod tests {
                 pg,
                 state: CopiedScope {
                     inode,
-                    floor: generation,
-                    view: ViewVersion(1),
+                    min_generation: generation,
+                    layout: ViewVersion(1),
                     content: ContentId(2),
                     seals: vec![(generation, 3)],
                     marks: vec![(generation, 4)],
@@ -662,8 +664,8 @@ mod tests {
             let mut r = Reader::new(&bytes);
             assert_eq!(Record::decode(&mut r).as_ref(), Some(record));
             assert!(r.is_empty());
-            for cut in 0..bytes.len() {
-                assert!(Record::decode(&mut Reader::new(&bytes[..cut])).is_none());
+            for len in 0..bytes.len() {
+                assert!(Record::decode(&mut Reader::new(&bytes[..len])).is_none());
             }
         }
     }

@@ -269,7 +269,7 @@ fn replay(
         position = next;
         batches += 1;
     }
-    look_behind(&mut reader, superblock, position)?;
+    check_no_later_batch(&mut reader, superblock, position)?;
     Ok((tail, position, batches))
 }
 
@@ -312,7 +312,7 @@ fn read_batch(
 /// Checks that no batch follows the last complete one. Only a torn batch n+1 may follow batch n,
 /// because it is written only after batch n is durable. A header of a later batch, or one at a
 /// wrong place, means that acknowledged batches are damaged.
-fn look_behind(
+fn check_no_later_batch(
     reader: &mut JournalReader<'_>,
     superblock: &Superblock,
     end: Position,

@@ -9,7 +9,7 @@
 //!
 //! Chunks and blocks are limited (I9); the oldest entries are dropped first.
 
-use crate::extent::{Extent, ExtentList, Run, normalise, subtract};
+use crate::extent::{BlockRun, Extent, ExtentList, normalise, subtract};
 use crate::index::ChunkKey;
 use crate::record::Record;
 use crate::store::Store;
@@ -28,7 +28,7 @@ const BLOCKS_MAX: u64 = 1 << 20;
 const SHARE: u64 = 4;
 
 #[derive(Debug, Default)]
-pub(crate) struct Remnants {
+pub(crate) struct HandoverCache {
     chunks: BTreeMap<ChunkKey, (u64, ExtentList)>,
     /// Oldest first. An entry whose number differs from its chunk's is obsolete.
     order: VecDeque<(u64, ChunkKey)>,
@@ -39,7 +39,7 @@ pub(crate) struct Remnants {
     extents: usize,
 }
 
-impl Remnants {
+impl HandoverCache {
     pub(crate) fn blocks(&self) -> u64 {
         self.blocks
     }
@@ -48,15 +48,15 @@ impl Remnants {
         self.expected.insert(pg);
     }
 
-    fn take(&mut self, key: &ChunkKey) -> Vec<Run> {
+    fn take(&mut self, key: &ChunkKey) -> Vec<BlockRun> {
         let Some((_, list)) = self.chunks.remove(key) else { return Vec::new() };
-        let runs: Vec<Run> = list.0.iter().map(Extent::run).collect();
+        let runs: Vec<BlockRun> = list.0.iter().map(Extent::run).collect();
         self.extents -= runs.len();
         self.blocks -= runs.iter().map(|r| u64::from(r.blocks)).sum::<u64>();
         runs
     }
 
-    fn take_oldest(&mut self) -> Option<Vec<Run>> {
+    fn take_oldest(&mut self) -> Option<Vec<BlockRun>> {
         while let Some((number, key)) = self.order.pop_front() {
             if self.chunks.get(&key).is_some_and(|c| c.0 == number) {
                 return Some(self.take(&key));
@@ -81,10 +81,10 @@ impl Remnants {
 impl Store {
     /// The clean extents of a group that this record drops from the index. Extents in the journal
     /// ring are left out, because the ring overwrites their blocks.
-    pub(crate) fn leaving(&mut self, record: &Record) -> Vec<(ChunkKey, ExtentList)> {
+    pub(crate) fn extents_for_handover(&mut self, record: &Record) -> Vec<(ChunkKey, ExtentList)> {
         let pg = match record {
             Record::Release { pg, .. } => pg,
-            Record::Discard { pg, .. } if self.remnants.expected.remove(pg) => pg,
+            Record::Discard { pg, .. } if self.handover_cache.expected.remove(pg) => pg,
             _ => return Vec::new(),
         };
         let ring = &self.index.ring;
@@ -100,15 +100,19 @@ impl Store {
             .collect()
     }
 
-    /// Adds the extents that [`Self::leaving`] returned to the handover cache, after the record was
-    /// applied. If the record drops or evicts inodes, removes their entries instead.
-    pub(crate) fn keep_remnants(&mut self, left: Vec<(ChunkKey, ExtentList)>, record: &Record) {
+    /// Adds the extents that [`Self::extents_for_handover`] returned to the handover cache, after
+    /// the record was applied. If the record drops or evicts inodes, removes their entries instead.
+    pub(crate) fn update_handover_cache(
+        &mut self,
+        left: Vec<(ChunkKey, ExtentList)>,
+        record: &Record,
+    ) {
         match record {
             Record::DropInode { scope } => {
-                self.drop_remnants_where(|key| key.0 == scope.inode);
+                self.drop_handover_where(|key| key.0 == scope.inode);
             }
-            Record::EvictInode { inode } => self.drop_remnants_where(|key| key.0 == *inode),
-            Record::EvictAll => self.drop_remnants_where(|_| true),
+            Record::EvictInode { inode } => self.drop_handover_where(|key| key.0 == *inode),
+            Record::EvictAll => self.drop_handover_where(|_| true),
             _ => {}
         }
         if left.is_empty() {
@@ -117,24 +121,24 @@ impl Store {
         let blocks_max = BLOCKS_MAX.min(u64::from(self.alloc.capacity()) / SHARE);
         let mut kept = Vec::new();
         for (key, list) in left {
-            let old = self.remnants.take(&key);
+            let old = self.handover_cache.take(&key);
             self.index.released.extend(old);
             let runs = list.0.iter().map(Extent::run);
             if runs.clone().map(|r| u64::from(r.blocks)).sum::<u64>() > blocks_max {
                 continue;
             }
             kept.extend(runs);
-            self.remnants.keep(key, list);
+            self.handover_cache.keep(key, list);
         }
         // The blocks that went to the handover cache must not be released.
         normalise(&mut kept);
         normalise(&mut self.index.released);
         self.index.released = subtract(&self.index.released, &kept);
-        let over = |r: &Remnants| {
+        let over = |r: &HandoverCache| {
             r.blocks > blocks_max || r.chunks.len() > CHUNKS_MAX || r.extents > EXTENTS_MAX
         };
-        while over(&self.remnants) {
-            let Some(oldest) = self.remnants.take_oldest() else { break };
+        while over(&self.handover_cache) {
+            let Some(oldest) = self.handover_cache.take_oldest() else { break };
             self.index.released.extend(oldest);
         }
     }
@@ -143,31 +147,31 @@ impl Store {
     /// cache is empty.
     pub(crate) fn make_room(&mut self, blocks: u32) {
         while u64::from(self.available()) + self.deferred_blocks < u64::from(blocks) {
-            let Some(oldest) = self.remnants.take_oldest() else { return };
+            let Some(oldest) = self.handover_cache.take_oldest() else { return };
             self.index.released.extend(oldest);
             self.collect();
         }
     }
 
-    fn drop_remnants_where(&mut self, which: impl Fn(&ChunkKey) -> bool) {
+    fn drop_handover_where(&mut self, which: impl Fn(&ChunkKey) -> bool) {
         let keys: Vec<ChunkKey> =
-            self.remnants.chunks.keys().filter(|k| which(k)).copied().collect();
+            self.handover_cache.chunks.keys().filter(|k| which(k)).copied().collect();
         for key in keys {
-            let runs = self.remnants.take(&key);
+            let runs = self.handover_cache.take(&key);
             self.index.released.extend(runs);
         }
     }
 
     /// Drops a group from the handover cache, when its retention time is over.
-    pub fn drop_remnants(&mut self, pg: PgId) {
+    pub fn drop_handover_group(&mut self, pg: PgId) {
         let count = self.index.pg_count;
-        self.drop_remnants_where(|key| PgId::of_chunk(key.0, key.1, count) == pg);
+        self.drop_handover_where(|key| PgId::of_chunk(key.0, key.1, count) == pg);
         self.collect();
     }
 
     /// Drops a damaged chunk from the handover cache.
-    pub fn drop_remnant(&mut self, inode: InodeId, chunk: ChunkIndex) {
-        let runs = self.remnants.take(&(inode, chunk));
+    pub fn drop_handover_chunk(&mut self, inode: InodeId, chunk: ChunkIndex) {
+        let runs = self.handover_cache.take(&(inode, chunk));
         self.index.released.extend(runs);
         self.collect();
     }
@@ -175,7 +179,7 @@ impl Store {
     /// Plans a read from the handover cache, for one content id. If the group isn't released yet,
     /// reads its clean data from the index instead, because the new primary may ask before the
     /// release. `None`: a part of the range is missing.
-    pub fn plan_remnant(
+    pub fn plan_handover_read(
         &mut self,
         inode: InodeId,
         chunk: ChunkIndex,
@@ -183,12 +187,12 @@ impl Store {
         base: BaseView,
     ) -> Option<ReadPlan> {
         let key = (inode, chunk);
-        let pieces = match self.remnants.chunks.get(&key) {
-            Some((_, list)) => crate::read::lay(list, None, chunk, blocks, base),
+        let pieces = match self.handover_cache.chunks.get(&key) {
+            Some((_, list)) => crate::read::list_pieces(list, None, chunk, blocks, base),
             None => {
                 let extents = &self.index.chunks.get(&key)?.extents.0;
                 let clean = extents.iter().filter(|e| !e.origin.is_dirty()).cloned().collect();
-                crate::read::lay(&ExtentList(clean), None, chunk, blocks, base)
+                crate::read::list_pieces(&ExtentList(clean), None, chunk, blocks, base)
             }
         };
         let whole = pieces.iter().all(|p| match &p.source {

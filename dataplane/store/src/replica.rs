@@ -7,7 +7,7 @@
 //! new.
 
 use crate::error::{ControlError, WaitFor, WriteError};
-use crate::extent::{Extent, Origin, Run};
+use crate::extent::{BlockRun, Extent, Origin};
 use crate::record::{CopyList, ENTRIES_MAX, Record};
 use crate::store::Store;
 use crate::types::*;
@@ -31,7 +31,7 @@ pub struct ChunkCopy {
 /// Blocks that were allocated for a copy and belong to no list yet.
 #[derive(Debug)]
 pub struct Staged {
-    runs: Vec<Run>,
+    runs: Vec<BlockRun>,
     /// Device writes that fill them.
     pub writes: Vec<PlannedWrite>,
     index_bytes: u64,
@@ -66,8 +66,8 @@ impl Store {
 
     /// Whether everything appended for a scope is durable, and no write to it is in flight.
     pub fn is_quiet(&self, scope: Scope) -> bool {
-        !self.heads.contains_key(&scope)
-            && !self.tags.contains_key(&scope)
+        !self.pending_controls.contains_key(&scope)
+            && !self.pending_writes.contains_key(&scope)
             && !self.writes.values().any(|w| w.scope == scope)
     }
 
@@ -78,8 +78,8 @@ impl Store {
         };
         CopiedScope {
             inode: scope.inode,
-            floor: i.floor,
-            view: i.view,
+            min_generation: i.min_generation,
+            layout: i.layout,
             content: i.content(),
             seals: i.seals().to_vec(),
             marks: i.marks().to_vec(),
@@ -190,7 +190,7 @@ impl Store {
             self.reserved_index -= s.index_bytes;
             for start in s.runs.iter().flat_map(|r| r.start..r.end()) {
                 if !used.contains(&number) {
-                    self.alloc.release(Run { start, blocks: 1 });
+                    self.alloc.release(BlockRun { start, blocks: 1 });
                 }
                 number += 1;
             }
@@ -295,10 +295,10 @@ impl Store {
         if state.seals.len() > SEALS_MAX || state.marks.len() > 16 {
             return Err(ControlError::Malformed("more seals or marks than a scope has"));
         }
-        let (floor, view) = (state.floor, state.view);
+        let (min_generation, layout) = (state.min_generation, state.layout);
         self.control(Record::CopyScope { pg, state: state.clone() }, true, |h| {
-            h.floor = floor;
-            h.view = view;
+            h.min_generation = min_generation;
+            h.layout = layout;
         })
     }
 }

@@ -5,12 +5,12 @@ use crate::alloc::Allocator;
 use crate::checkpoint::Checkpoint;
 use crate::device::OpenDevice;
 use crate::error::{CompletionError, ControlError, OpenError, WaitFor, WriteError};
-use crate::extent::Run;
+use crate::extent::BlockRun;
 use crate::geometry::{Geometry, Identity};
 use crate::index::{ChunkKey, Index};
 use crate::journal::{InFlight, Journal, Share};
 use crate::record::Record;
-use crate::remnant::Remnants;
+use crate::remnant::HandoverCache;
 use crate::types::*;
 use crate::unwritten::Unwritten;
 use ebb_dataplane_protocol::*;
@@ -31,8 +31,8 @@ pub(crate) struct InFlightWrite {
     pub(crate) shipped: bool,
     pub(crate) scope: Scope,
     pub(crate) blocks: Range<u32>,
-    pub(crate) runs: Vec<Run>,
-    pub(crate) inline: bool,
+    pub(crate) runs: Vec<BlockRun>,
+    pub(crate) in_journal: bool,
     pub(crate) guard: Option<ReadGuard>,
     pub(crate) dropped: bool,
     pub(crate) index_bytes: u64,
@@ -45,7 +45,7 @@ pub(crate) struct InFlightWrite {
 pub(crate) struct InFlightFill {
     pub(crate) op: FillOp,
     pub(crate) scope: Scope,
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Vec<BlockRun>,
     pub(crate) dropped: bool,
     pub(crate) index_bytes: u64,
 }
@@ -53,22 +53,22 @@ pub(crate) struct InFlightFill {
 /// A scope's minimum generation and layout version, including its control records that are appended
 /// but not durable yet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Head {
-    pub(crate) floor: Generation,
-    pub(crate) view: ViewVersion,
+pub(crate) struct PendingControl {
+    pub(crate) min_generation: Generation,
+    pub(crate) layout: ViewVersion,
     pub(crate) pending: u32,
     pub(crate) last: Ticket,
 }
 
 /// The generations of a scope's writes that are appended but not durable yet.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Tags {
+pub(crate) struct PendingWrites {
     /// The highest generation of a write since `pending` was last 0.
     pub(crate) highest: Generation,
     pending: u32,
 }
 
-impl Tags {
+impl PendingWrites {
     pub(crate) fn take(&mut self, generation: Generation) {
         self.highest = self.highest.max(generation);
         self.pending += 1;
@@ -78,7 +78,7 @@ impl Tags {
 /// A resource that is freed when every read that began before it was released has ended.
 #[derive(Debug)]
 pub(crate) enum Deferred {
-    Blocks(Run),
+    Blocks(BlockRun),
     JournalTo(u64),
 }
 
@@ -100,14 +100,14 @@ pub struct Store {
     pub(crate) sequences: BTreeSet<(SessionId, Sequence)>,
     /// Committed writes by ticket.
     pub(crate) committed: BTreeMap<Ticket, WriteId>,
-    pub(crate) heads: BTreeMap<Scope, Head>,
-    pub(crate) tags: BTreeMap<Scope, Tags>,
+    pub(crate) pending_controls: BTreeMap<Scope, PendingControl>,
+    pub(crate) pending_writes: BTreeMap<Scope, PendingWrites>,
     /// The freeze of each group, including freezes that are appended but not durable.
     pub(crate) frozen: Vec<Option<PgEpoch>>,
     /// Freeze, thaw and release records that are not durable yet, per group.
     pub(crate) pg_pending: Vec<u32>,
-    /// Blocks that inline writes in flight will need when they are relocated.
-    pub(crate) reserved_inline: u32,
+    /// Blocks that in-journal writes in flight will need when they are relocated.
+    pub(crate) reserved_for_relocation: u32,
     /// Index bytes that writes and fills in flight may add.
     pub(crate) reserved_index: u64,
     pub(crate) memory_bytes_max: u64,
@@ -126,7 +126,7 @@ pub struct Store {
     pub(crate) checkpoints: u64,
     pub(crate) failed: bool,
     /// Clean data of groups that other nodes hold now.
-    pub(crate) remnants: Remnants,
+    pub(crate) handover_cache: HandoverCache,
 }
 
 impl Store {
@@ -151,11 +151,11 @@ impl Store {
             locks: BTreeMap::new(),
             sequences: BTreeSet::new(),
             committed: BTreeMap::new(),
-            heads: BTreeMap::new(),
-            tags: BTreeMap::new(),
+            pending_controls: BTreeMap::new(),
+            pending_writes: BTreeMap::new(),
             frozen,
             pg_pending,
-            reserved_inline: 0,
+            reserved_for_relocation: 0,
             reserved_index: 0,
             memory_bytes_max: MEMORY_BYTES_DEFAULT,
             evicting: BTreeMap::new(),
@@ -169,7 +169,7 @@ impl Store {
             durable: Ticket(0),
             checkpoints: 0,
             failed: false,
-            remnants: Remnants::default(),
+            handover_cache: HandoverCache::default(),
         })
     }
 
@@ -223,12 +223,12 @@ impl Store {
         const B: u64 = BLOCK as u64;
         StoreStats {
             capacity_bytes: u64::from(self.alloc.capacity()) * B,
-            free_bytes: (u64::from(self.available()) + self.remnants.blocks()) * B,
-            remnant_bytes: self.remnants.blocks() * B,
+            free_bytes: (u64::from(self.available()) + self.handover_cache.blocks()) * B,
+            handover_bytes: self.handover_cache.blocks() * B,
             dirty_bytes: self.index.counters.dirty_blocks * B,
             clean_bytes: self.index.counters.clean_blocks * B,
             pinned_inodes: 0,
-            inline_bytes: self.index.inline.len() as u64 * B,
+            in_journal_bytes: self.index.in_journal.len() as u64 * B,
             journal_bytes: self.geometry.journal_bytes,
             journal_used_bytes: u64::from(self.journal.used_pages()) * B,
             inodes: self.index.inodes.len() as u64,
@@ -247,13 +247,13 @@ impl Store {
     pub(crate) fn index_bytes_max(&self) -> u64 {
         crate::capture::capacity(self.geometry.checkpoint_bytes, self.index.pgs.len())
     }
-    /// Free blocks that aren't reserved. Each live inline block needs a slot when the journal
-    /// wraps, or a full device could never complete a checkpoint.
+    /// Free blocks that aren't reserved. Each live in-journal block needs a data block when the
+    /// journal wraps, or a full device could never complete a checkpoint.
     pub(crate) fn available(&self) -> u32 {
         self.alloc
             .free_blocks()
-            .saturating_sub(self.index.inline.len() as u32)
-            .saturating_sub(self.reserved_inline)
+            .saturating_sub(self.index.in_journal.len() as u32)
+            .saturating_sub(self.reserved_for_relocation)
     }
 
     // --- the journal ----------------------------------------------------------------------------
@@ -302,9 +302,9 @@ impl Store {
         let Some(batch) = self.written.take() else { return Err(CompletionError::Batch(id)) };
         let mut tickets = Vec::with_capacity(batch.entries.len());
         for (ticket, record) in batch.entries {
-            let left = self.leaving(&record);
+            let left = self.extents_for_handover(&record);
             self.index.apply(&record, batch.sequence);
-            self.keep_remnants(left, &record);
+            self.update_handover_cache(left, &record);
             self.after_apply(ticket, &record);
             assert!(ticket > self.durable, "tickets become durable in order");
             self.durable = ticket;
@@ -319,10 +319,10 @@ impl Store {
             Record::Write(w) => {
                 // From here on the index accounts for the write's generation.
                 let scope = self.index.scope_of((w.inode, w.chunk));
-                if let Some(tags) = self.tags.get_mut(&scope) {
-                    tags.pending -= 1;
-                    if tags.pending == 0 {
-                        self.tags.remove(&scope);
+                if let Some(pending_writes) = self.pending_writes.get_mut(&scope) {
+                    pending_writes.pending -= 1;
+                    if pending_writes.pending == 0 {
+                        self.pending_writes.remove(&scope);
                     }
                 }
                 if let Some(id) = self.committed.remove(&ticket) {
@@ -344,12 +344,12 @@ impl Store {
             }
             _ => {}
         }
-        if let Some(scope) = head_scope(record)
-            && let Some(head) = self.heads.get_mut(&scope)
+        if let Some(scope) = control_scope(record)
+            && let Some(head) = self.pending_controls.get_mut(&scope)
         {
             head.pending -= 1;
             if head.pending == 0 {
-                self.heads.remove(&scope);
+                self.pending_controls.remove(&scope);
             }
         }
     }
@@ -371,8 +371,8 @@ impl Store {
         if !w.committed {
             self.reserved_pages -= w.journal_pages;
         }
-        if w.inline {
-            self.reserved_inline -= w.blocks.len() as u32;
+        if w.in_journal {
+            self.reserved_for_relocation -= w.blocks.len() as u32;
         }
         Some(w)
     }
@@ -414,12 +414,13 @@ impl Store {
 
     // --- appending -------------------------------------------------------------------------------
 
-    /// Appends a control record. `head` updates the floor or view that later refusals use.
+    /// Appends a control record. `head` updates the minimum generation or layout that later
+    /// refusals use.
     pub(crate) fn control(
         &mut self,
         record: Record,
         urgent: bool,
-        head: impl FnOnce(&mut Head),
+        head: impl FnOnce(&mut PendingControl),
     ) -> Result<Ticket, ControlError> {
         if self.failed {
             return Err(ControlError::Failed);
@@ -430,16 +431,20 @@ impl Store {
         if self.journal.backlogged() {
             return Err(ControlError::Wait(WaitFor::Backlog));
         }
-        let scope = head_scope(&record);
+        let scope = control_scope(&record);
         let ticket = self.journal.append(record, Vec::new(), urgent, false);
         if let Some(scope) = scope {
-            let (floor, view) = self
+            let (min_generation, layout) = self
                 .index
                 .inodes
                 .get(&scope)
-                .map_or((Generation(0), ViewVersion(0)), |i| (i.floor, i.view));
-            let entry =
-                self.heads.entry(scope).or_insert(Head { floor, view, pending: 0, last: ticket });
+                .map_or((Generation(0), ViewVersion(0)), |i| (i.min_generation, i.layout));
+            let entry = self.pending_controls.entry(scope).or_insert(PendingControl {
+                min_generation,
+                layout,
+                pending: 0,
+                last: ticket,
+            });
             entry.pending += 1;
             entry.last = ticket;
             head(entry);
@@ -461,13 +466,13 @@ impl Store {
     }
 }
 
-/// The scope whose `Head` counts this record until it is durable.
-fn head_scope(record: &Record) -> Option<Scope> {
+/// The scope whose `PendingControl` counts this record until it is durable.
+fn control_scope(record: &Record) -> Option<Scope> {
     match record {
         Record::Seal { scope, .. }
         | Record::FlushAborted { scope, .. }
-        | Record::View { scope, .. }
-        | Record::Floor { scope, .. }
+        | Record::Layout { scope, .. }
+        | Record::MinGeneration { scope, .. }
         | Record::DropInode { scope } => Some(*scope),
         Record::CopyScope { pg, state } => Some(Scope { inode: state.inode, pg: *pg }),
         Record::FlushDone { pg, done } => Some(Scope { inode: done.inode, pg: *pg }),

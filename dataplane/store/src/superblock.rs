@@ -28,7 +28,7 @@ pub(crate) struct Superblock {
     pub(crate) checkpoint_bytes: u64,
     /// Ring page of the first batch after the checkpoint.
     pub(crate) replay_page: u32,
-    /// Ring pages before `replay_page` that may hold live inline data.
+    /// Ring pages before `replay_page` that may hold live in-journal data.
     pub(crate) live_pages: u32,
     /// Sequence of the first batch after the checkpoint.
     pub(crate) replay_sequence: u64,

@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::{
 use std::ops::Range;
 
 /// Payloads up to this size are stored inside the journal: one I/O instead of two and a flush.
-pub const INLINE_BYTES_MAX: u32 = 32 << 10;
+pub const IN_JOURNAL_BYTES_MAX: u32 = 32 << 10;
 /// Blocks of a chunk.
 pub const CHUNK_BLOCKS: u32 =
     ebb_dataplane_protocol::CHUNK_BYTES / ebb_dataplane_protocol::BLOCK_BYTES;
@@ -111,8 +111,9 @@ pub struct WriteOp {
 /// 1. lays the payload at byte `head` of an aligned buffer of `blocks * 4096` bytes,
 /// 2. fills each edge from its source,
 /// 3. computes one CRC-32C per block,
-/// 4. if not `inline`: writes every `writes` entry and waits for all of them (no sync needed),
-/// 5. calls `commit_write(id, crcs, buffer if inline)`, or `abort_write(id)` after its I/O ended.
+/// 4. if not `in_journal`: writes every `writes` entry and waits for all of them (no sync needed),
+/// 5. calls `commit_write(id, crcs, buffer if in_journal)`, or `abort_write(id)` after its I/O
+///    ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WritePlan {
     /// For commit or abort.
@@ -124,7 +125,7 @@ pub struct WritePlan {
     /// Where the payload starts in the buffer (`offset % 4096`).
     pub head: usize,
     /// The buffer goes into the journal record; `writes` is empty.
-    pub inline: bool,
+    pub in_journal: bool,
     /// Device writes, in any order.
     pub writes: Vec<PlannedWrite>,
     /// At most two blocks that are written in part.
@@ -175,7 +176,7 @@ pub enum EdgeSource {
     },
 }
 
-/// A fill's plan: like a [`WritePlan`], block-aligned, never inline.
+/// A fill's plan: like a [`WritePlan`], block-aligned, never in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FillPlan {
     /// For commit or abort.
@@ -240,7 +241,7 @@ pub enum PieceSource {
     },
     /// A known hole: zeros; each block's checksum is [`crate::zero_block_crc`].
     Zero,
-    /// Must be fetched from S3 (bytes past the view's `valid_bytes` are zeros).
+    /// Must be fetched from S3 (bytes past the layout's `valid_bytes` are zeros).
     Miss,
 }
 
@@ -249,17 +250,17 @@ pub enum PieceSource {
 #[must_use = "return it to Store::release, or freed space is never reused"]
 pub struct ReadGuard(pub(crate) u64);
 
-/// A newer view of an inode.
+/// A newer layout of an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ViewUpdate {
+pub struct LayoutUpdate {
     /// The scope that the layout applies to.
     pub scope: Scope,
-    /// Version of the view.
+    /// Version of the layout.
     pub version: ViewVersion,
-    /// Content and valid bytes of the view.
+    /// Content and valid bytes of the layout.
     pub base: BaseView,
     /// The layout's pending truncates, at most `CUTS_MAX`.
-    pub cuts: Vec<Cut>,
+    pub truncates: Vec<Cut>,
 }
 
 /// The result of a seal.
@@ -284,12 +285,12 @@ pub struct JournalBatch {
     pub bytes: AlignedBuf,
     /// Data writes named by these records must be made durable first.
     pub sync_data_first: bool,
-    /// The batch has inline data, which later moves to slots. A caller that keeps `bytes` until
-    /// then doesn't have to read them back.
-    pub inline: bool,
+    /// The batch has in-journal data, which later moves to data blocks. A caller that keeps `bytes`
+    /// until then doesn't have to read them back.
+    pub in_journal: bool,
 }
 
-/// One move of live inline data from the journal to a slot.
+/// One move of live in-journal data from the journal to a data block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelocationMove {
     /// Device offset to read.
@@ -350,7 +351,7 @@ pub struct StoreStats {
     /// Bytes that a write could take now without an eviction.
     pub free_bytes: u64,
     /// The part of `free_bytes` that the handover cache uses.
-    pub remnant_bytes: u64,
+    pub handover_bytes: u64,
     /// Dirty bytes, counted once per block that only this node holds (pins included).
     pub dirty_bytes: u64,
     /// Clean bytes.
@@ -358,7 +359,7 @@ pub struct StoreStats {
     /// Inodes with pins.
     pub pinned_inodes: u64,
     /// Live bytes inside the journal.
-    pub inline_bytes: u64,
+    pub in_journal_bytes: u64,
     /// Bytes of the journal ring.
     pub journal_bytes: u64,
     /// Bytes of it that are in use.

@@ -151,8 +151,8 @@ impl Store {
         ended.into_iter().for_each(|id| self.index.remove_session(id));
     }
 
-    /// The durable state of a write. Check it before floors and views: an applied write is answered
-    /// as done, whatever happened after it (R19).
+    /// The durable state of a write. Check it before minimum generations and layouts: an applied
+    /// write is answered as done, whatever happened after it (R19).
     pub fn seen(&self, session: SessionId, sequence: Sequence) -> Seen {
         self.index.sessions.get(&session).map_or(Seen::New, |w| w.seen(sequence))
     }

@@ -4,19 +4,19 @@
 //! change meanwhile, and overlapping writes take effect in the order in which they began.
 
 use crate::error::{WaitFor, WriteError};
-use crate::extent::{Origin, Run, total};
+use crate::extent::{BlockRun, Origin, total};
 use crate::record::{FillRecord, Record, WriteRecord};
 use crate::store::{InFlightFill, InFlightWrite, Store};
 use crate::types::*;
 use ebb_dataplane_protocol::{Generation, Sequence, crc32c};
 
-/// Journal pages that a record without inline data takes at most (1024 checksums and runs).
+/// Journal pages that a record without in-journal data takes at most (1024 checksums and runs).
 pub(crate) const RECORD_PAGES: u32 = 4;
 
 /// Resources that a planned write holds until it is committed or aborted.
 struct Reserved {
-    inline: bool,
-    runs: Vec<Run>,
+    in_journal: bool,
+    runs: Vec<BlockRun>,
     index_bytes: u64,
     journal_pages: u32,
 }
@@ -46,14 +46,14 @@ impl Store {
         }
         self.may_write(scope, op.generation)?;
         self.window_has_room(op)?;
-        if self.heads.contains_key(&scope) {
+        if self.pending_controls.contains_key(&scope) {
             return Err(WriteError::Wait(WaitFor::Control));
         }
         let overlaps = |r: &std::ops::Range<u32>| r.start < blocks.end && blocks.start < r.end;
         if self.locks.get(&key).is_some_and(|l| l.iter().any(|(r, _)| overlaps(r))) {
             return Err(WriteError::Wait(WaitFor::Overlap));
         }
-        let Reserved { inline, runs, index_bytes, journal_pages } = self.reserve(op.len, n)?;
+        let Reserved { in_journal, runs, index_bytes, journal_pages } = self.reserve(op.len, n)?;
 
         // From here on nothing can fail.
         let edges = self.edges(op, &blocks);
@@ -73,7 +73,7 @@ impl Store {
                 scope,
                 blocks,
                 runs,
-                inline,
+                in_journal,
                 guard,
                 dropped: false,
                 index_bytes,
@@ -82,7 +82,7 @@ impl Store {
             },
         );
         let head = op.offset as usize % BLOCK;
-        Ok(WritePlan { id, first_block, blocks: n, head, inline, writes, edges })
+        Ok(WritePlan { id, first_block, blocks: n, head, in_journal, writes, edges })
     }
 
     /// Plans a write of whole blocks that the group's primary has checked, ordered and sent.
@@ -91,7 +91,7 @@ impl Store {
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
         let n = blocks.len() as u32;
         let scope = self.index.scope_of((op.inode, op.chunk));
-        let Reserved { inline, runs, index_bytes, journal_pages } = self.reserve(op.len, n)?;
+        let Reserved { in_journal, runs, index_bytes, journal_pages } = self.reserve(op.len, n)?;
         let id = WriteId(self.next_id);
         self.next_id += 1;
         let (first_block, writes) = (blocks.start, planned(&runs));
@@ -103,7 +103,7 @@ impl Store {
                 scope,
                 blocks,
                 runs,
-                inline,
+                in_journal,
                 guard: None,
                 dropped: false,
                 index_bytes,
@@ -112,19 +112,19 @@ impl Store {
             },
         );
         let head = op.offset as usize % BLOCK;
-        Ok(WritePlan { id, first_block, blocks: n, head, inline, writes, edges: Vec::new() })
+        Ok(WritePlan { id, first_block, blocks: n, head, in_journal, writes, edges: Vec::new() })
     }
 
     /// Reserves everything that a write of `n` blocks needs, or nothing.
     fn reserve(&mut self, len: u32, n: u32) -> Result<Reserved, WriteError> {
-        let inline = len <= INLINE_BYTES_MAX;
-        let journal_pages = if inline { n + 1 } else { RECORD_PAGES };
+        let in_journal = len <= IN_JOURNAL_BYTES_MAX;
+        let journal_pages = if in_journal { n + 1 } else { RECORD_PAGES };
         self.data_room(journal_pages)?;
         let index_bytes = 160 + u64::from(n) * 4 + 20 * 2;
         self.index_room(index_bytes, 2, n)?;
         self.block_room(n)?;
-        let runs = if inline {
-            self.reserved_inline += n;
+        let runs = if in_journal {
+            self.reserved_for_relocation += n;
             Vec::new()
         } else {
             self.alloc.alloc(n).ok_or_else(|| self.no_space(n))?
@@ -132,7 +132,7 @@ impl Store {
         let index_bytes = index_bytes + 20 * runs.len() as u64;
         self.reserved_index += index_bytes;
         self.reserved_pages += journal_pages;
-        Ok(Reserved { inline, runs, index_bytes, journal_pages })
+        Ok(Reserved { in_journal, runs, index_bytes, journal_pages })
     }
 
     /// Checks that `n` blocks are free. Evicts from the handover cache if that is needed.
@@ -146,9 +146,9 @@ impl Store {
         if let Some(epoch) = self.frozen[usize::from(pg.0)] {
             return Err(WriteError::Frozen { pg, epoch });
         }
-        let floor = self.floor(scope);
-        if g < floor {
-            return Err(WriteError::StaleGeneration { floor });
+        let min_generation = self.min_generation(scope);
+        if g < min_generation {
+            return Err(WriteError::StaleGeneration { min_generation });
         }
         Ok(())
     }
@@ -255,15 +255,15 @@ impl Store {
     }
 
     /// Appends the record of a write whose device writes have all completed. `crcs`: one CRC-32C
-    /// per whole block of the buffer. `inline`: the buffer if the plan is inline, else empty. An
-    /// error aborts the plan.
+    /// per whole block of the buffer. `in_journal`: the buffer if the plan has `in_journal` set,
+    /// else empty. An error aborts the plan.
     pub fn commit_write(
         &mut self,
         id: WriteId,
         crcs: &[u32],
-        inline: &[u8],
+        in_journal: &[u8],
     ) -> Result<Ticket, WriteError> {
-        if let Err(e) = self.check_commit(id, crcs, inline) {
+        if let Err(e) = self.check_commit(id, crcs, in_journal) {
             self.abort_write(id);
             return Err(e);
         }
@@ -280,26 +280,27 @@ impl Store {
             session: w.op.session,
             sequence: w.op.sequence,
             answered_below: w.op.answered_below,
-            inline: w.inline,
-            // The place of inline data is known when its batch is closed; the length is the same.
-            runs: if w.inline {
-                vec![Run { start: 0, blocks: w.blocks.len() as u32 }]
+            in_journal: w.in_journal,
+            // The place of in-journal data is known when its batch is closed; the length is the
+            // same.
+            runs: if w.in_journal {
+                vec![BlockRun { start: 0, blocks: w.blocks.len() as u32 }]
             } else {
                 w.runs.clone()
             },
             crcs: crcs.into(),
         });
-        let (needs_sync, guard) = (!w.inline, w.guard.take());
+        let (needs_sync, guard) = (!w.in_journal, w.guard.take());
         if let Some(guard) = guard {
             self.release(guard);
         }
-        let ticket = self.journal.append(record, inline.to_vec(), true, needs_sync);
-        self.tags.entry(scope).or_default().take(generation);
+        let ticket = self.journal.append(record, in_journal.to_vec(), true, needs_sync);
+        self.pending_writes.entry(scope).or_default().take(generation);
         self.committed.insert(ticket, id);
         Ok(ticket)
     }
 
-    fn check_commit(&self, id: WriteId, crcs: &[u32], inline: &[u8]) -> Result<(), WriteError> {
+    fn check_commit(&self, id: WriteId, crcs: &[u32], in_journal: &[u8]) -> Result<(), WriteError> {
         let w =
             self.writes.get(&id).filter(|w| !w.committed).ok_or(WriteError::UnknownWrite(id))?;
         if self.failed {
@@ -311,15 +312,15 @@ impl Store {
         if crcs.len() != w.blocks.len() {
             return Err(WriteError::Malformed("one checksum per block"));
         }
-        if inline.len() != if w.inline { w.blocks.len() * BLOCK } else { 0 } {
-            return Err(WriteError::Malformed("inline bytes do not match the plan"));
+        if in_journal.len() != if w.in_journal { w.blocks.len() * BLOCK } else { 0 } {
+            return Err(WriteError::Malformed("in-journal bytes do not match the plan"));
         }
         // The write is refused if a seal, a truncate, a freeze or a write of a later generation was
         // appended after the plan.
         if !w.shipped {
             self.may_write(w.scope, w.op.generation)?;
         }
-        for (i, block) in inline.chunks(BLOCK).enumerate() {
+        for (i, block) in in_journal.chunks(BLOCK).enumerate() {
             if crc32c(block) != crcs[i] {
                 return Err(WriteError::Corrupt { block: w.blocks.start + i as u32 });
             }
@@ -342,8 +343,8 @@ impl Store {
         }
     }
 
-    /// Plans a clean fill (never inline). On `NoSpace`, serve the read without caching, and evict.
-    /// The last 1/64 of the device is reserved for writes.
+    /// Plans a clean fill (never in the journal). On `NoSpace`, serve the read without caching, and
+    /// evict. The last 1/64 of the device is reserved for writes.
     pub fn begin_fill(&mut self, op: &FillOp) -> Result<FillPlan, WriteError> {
         let end = op.first_block.checked_add(op.blocks).filter(|e| *e <= CHUNK_BLOCKS);
         if op.blocks == 0 || end.is_none() || !(1..=BLOCK as u32).contains(&op.tail_valid) {
@@ -418,7 +419,7 @@ impl Store {
     }
 }
 
-pub(crate) fn planned(runs: &[Run]) -> Vec<PlannedWrite> {
+pub(crate) fn planned(runs: &[BlockRun]) -> Vec<PlannedWrite> {
     let mut at = 0;
     runs.iter()
         .map(|r| {

@@ -64,7 +64,7 @@ fn acked_writes_survive_any_crash_and_nothing_wrong_is_read() {
             sum.reads,
             sum.flushes,
             sum.aborts,
-            sum.cuts,
+            sum.truncates,
             sum.fills,
             sum.evictions,
             sum.drops,
@@ -127,7 +127,7 @@ fn crediting_a_repeated_write_to_its_repetition_is_caught() {
     is_needed(Break::CreditRetry);
 }
 #[test]
-fn tags_that_go_back_are_caught() {
+fn generations_that_go_back_are_caught() {
     is_needed(Break::TagsGoBack);
 }
 

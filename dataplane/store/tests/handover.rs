@@ -1,5 +1,5 @@
 //! Windows move with their group (R27, I7). Across moves, lost replies, repeated hand-overs and
-//! restarts, no write is applied twice, and every repetition is answered with its first tag.
+//! restarts, no write is applied twice, and every repetition is answered with its first generation.
 //!
 //! `EBB_SEED=n` replays one seed, `EBB_SEEDS=n` runs that many.
 
@@ -33,7 +33,7 @@ enum Break {
 struct Sent {
     op: WriteOp,
     pg: PgId,
-    /// The tag under which it was applied, if it was.
+    /// The generation under which it was applied, if it was.
     applied: Option<Generation>,
 }
 
@@ -102,7 +102,8 @@ impl World {
         }
     }
 
-    /// The client repeats a write under the newest tag, at the core that holds the group now.
+    /// The client repeats a write under the newest generation, at the core that holds the group
+    /// now.
     fn ask_again(&mut self) -> Result<(), String> {
         if self.open.is_empty() {
             return Ok(());

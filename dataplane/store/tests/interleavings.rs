@@ -44,18 +44,18 @@ fn a_write_during_a_flush_survives_its_flush_done() {
 }
 
 #[test]
-fn a_cut_during_a_flush_leaves_the_pins_whole() {
+fn a_truncate_during_a_flush_leaves_the_pins_whole() {
     let mut r = rig();
     r.write(0, 10_000, 1, b'a', NONE);
     let t = r.store.seal(SCOPE, Generation(1));
     r.done(t);
-    let cut = ViewUpdate {
+    let truncate = LayoutUpdate {
         scope: SCOPE,
         version: ViewVersion(2),
         base: NONE,
-        cuts: vec![Cut { generation: Generation(2), at: 5000 }],
+        truncates: vec![Cut { generation: Generation(2), at: 5000 }],
     };
-    let t = r.store.apply_view(&cut);
+    let t = r.store.apply_layout(&truncate);
     r.done(t);
     assert_eq!(r.read_pinned(1, 0..3, NONE)[..10_000], vec![b'a'; 10_000]);
     let now = r.read(0..3, NONE);
@@ -63,9 +63,10 @@ fn a_cut_during_a_flush_leaves_the_pins_whole() {
     let op = r.op(0, 10, 2, NONE);
     assert!(
         matches!(r.write_op(&op, 1), Err(WriteError::StaleGeneration { .. })),
-        "cut is a fence"
+        "a truncate is a fence"
     );
-    // The flush commits with the new limit: bytes past the cut stay gone, even after an extension.
+    // The flush commits with the new limit: bytes past the truncate stay gone, even after an
+    // extension.
     let t = r.store.flush_done(SCOPE.pg, &flushed(1, 1, 0, 5000, 0));
     r.done(t);
     r.write(9000, 10, 3, b'c', base(1, 5000));
@@ -116,7 +117,7 @@ fn a_second_seal_merges_the_unflushed_extents_of_the_first() {
 }
 
 #[test]
-fn a_seal_answers_the_same_when_repeated_and_refuses_older_tags() {
+fn a_seal_answers_the_same_when_repeated_and_refuses_older_generations() {
     let mut r = rig();
     r.write(100, 50, 1, b'a', NONE);
     let begun = r.op(8192, 4, 1, NONE);
@@ -125,7 +126,7 @@ fn a_seal_answers_the_same_when_repeated_and_refuses_older_tags() {
     assert!(
         matches!(
             r.store.commit_write(plan.id, &[crc32c(&[0; 4096])], &[0; 4096]),
-            Err(WriteError::StaleGeneration { floor: Generation(2) })
+            Err(WriteError::StaleGeneration { min_generation: Generation(2) })
         ),
         "the write began before the seal and commits after it"
     );
@@ -223,19 +224,19 @@ fn a_discarded_group_leaves_nothing_dirty_or_pinned_and_no_other_group_is_touche
 }
 
 #[test]
-fn a_repeated_write_is_answered_under_its_first_tag_after_other_changes() {
+fn a_repeated_write_is_answered_under_its_first_generation_after_other_changes() {
     let mut r = rig();
     let first = WriteOp { answered_below: Sequence(0), ..r.op(0, 9000, 1, NONE) };
     r.write_op(&first, b'a').expect("accepted");
     r.settle();
     // The reply is lost. Then another client truncates, and another writes.
-    let cut = ViewUpdate {
+    let truncate = LayoutUpdate {
         scope: SCOPE,
         version: ViewVersion(2),
         base: NONE,
-        cuts: vec![Cut { generation: Generation(1), at: 100 }],
+        truncates: vec![Cut { generation: Generation(1), at: 100 }],
     };
-    let t = r.store.apply_view(&cut);
+    let t = r.store.apply_layout(&truncate);
     r.done(t);
     let other = WriteOp { session: SessionId(2), ..r.op(0, 10, 3, NONE) };
     r.write_op(&other, b'b').expect("accepted");
@@ -254,26 +255,27 @@ fn a_repeated_write_is_answered_under_its_first_tag_after_other_changes() {
     let mut want = vec![0; 4096];
     want[..100].fill(b'a');
     want[..10].fill(b'b');
-    assert_eq!(r.read(0..1, NONE), want, "applied once, then cut");
+    assert_eq!(r.read(0..1, NONE), want, "applied once, then truncated");
 }
 
 #[test]
-fn a_tag_below_one_that_was_taken_is_refused() {
+fn a_generation_below_an_accepted_one_is_refused() {
     let mut r = rig();
     // Two plans exist when the flush of generation 1 is aborted; the newer one is committed first.
     let old = r.op(0, 4096, 1, NONE);
     let plan = r.store.begin_write(&old).expect("nothing newer was taken yet");
     let new = WriteOp { answered_below: Sequence(0), ..r.op(8192, 4096, 2, NONE) };
     r.write_op(&new, b'b').expect("accepted");
-    let stale = Err(WriteError::StaleGeneration { floor: Generation(2) });
+    let stale = Err(WriteError::StaleGeneration { min_generation: Generation(2) });
     let zeros = vec![0u8; 4096];
     assert_eq!(r.store.commit_write(plan.id, &[crc32c(&zeros)], &zeros), stale);
     assert_eq!(r.store.begin_write(&old).map(|_| ()), stale.map(|_| ()), "not durable yet");
     r.settle();
     for _ in 0..3 {
-        let stale = Err(WriteError::StaleGeneration { floor: Generation(2) });
+        let stale = Err(WriteError::StaleGeneration { min_generation: Generation(2) });
         assert_eq!(r.store.begin_write(&old).map(|_| ()), stale);
-        // Data that was never sealed here belongs to no flush: taken tags don't count as seals.
+        // Data that was never sealed here belongs to no flush: taken generations don't count as
+        // seals.
         let done = r.store.flush_done(SCOPE.pg, &flushed(2, 1, 0, 0, 0));
         assert!(matches!(done, Err(ControlError::NotSealed { .. })), "{done:?}");
         r.checkpoint();
@@ -328,7 +330,7 @@ fn a_full_device_evicts_checkpoints_and_takes_writes_again() {
     r.fill(0, 600, 1, b'c', 4096);
     let mut g = 1;
     let mut offset = 0;
-    // Inline writes until the device is full of dirty data.
+    // In-journal writes until the device is full of dirty data.
     loop {
         let op = WriteOp { chunk: ChunkIndex(4), ..r.op(offset, 32 << 10, g, NONE) };
         match r.write_op(&op, b'd') {
@@ -347,9 +349,9 @@ fn a_full_device_evicts_checkpoints_and_takes_writes_again() {
     }
     assert!(offset >= 3 << 20, "clean data went before a writer saw a full device");
     assert!(r.store.stats().checkpoints > 0);
-    // The device is full of dirty data, but a checkpoint still finds slots for inline data.
+    // The device is full of dirty data, but a checkpoint still finds slots for in-journal data.
     r.checkpoint();
-    assert_eq!(r.store.stats().inline_bytes, 0);
+    assert_eq!(r.store.stats().in_journal_bytes, 0);
     for scope in r.store.scopes(INODE) {
         let t = r.store.seal(scope, Generation(g));
         r.done(t);
@@ -365,15 +367,15 @@ fn a_full_device_evicts_checkpoints_and_takes_writes_again() {
 }
 
 #[test]
-fn inline_neighbours_become_one_extent() {
+fn in_journal_neighbours_become_one_extent() {
     let mut r = rig();
     for i in 0..64 {
         r.write(i * 4096, 4096, 1, b'a', NONE);
     }
-    assert_eq!(r.store.stats().inline_bytes, 64 * 4096);
+    assert_eq!(r.store.stats().in_journal_bytes, 64 * 4096);
     r.checkpoint();
     let stats = r.store.stats();
-    assert_eq!((stats.inline_bytes, stats.extents), (0, 1));
+    assert_eq!((stats.in_journal_bytes, stats.extents), (0, 1));
     r.reopen();
     assert_eq!(r.read(0..64, NONE), vec![b'a'; 64 * 4096]);
 }
@@ -405,12 +407,12 @@ fn a_seal_in_one_group_does_not_affect_another() {
     let late = r.op(0, 10, 1, NONE);
     assert!(matches!(r.write_op(&late, b'x'), Err(WriteError::StaleGeneration { .. })));
     let op = WriteOp { chunk: far, ..r.op(0, 4096, 1, NONE) };
-    r.write_op(&op, b'b').expect("another group's floor is its own");
+    r.write_op(&op, b'b').expect("another group's minimum generation is its own");
     r.settle();
     for _ in 0..2 {
         assert_eq!(r.store.scopes(INODE).len(), 2);
-        assert_eq!(r.store.floor(SCOPE), Generation(2));
-        assert_eq!(r.store.floor(other), Generation(1));
+        assert_eq!(r.store.min_generation(SCOPE), Generation(2));
+        assert_eq!(r.store.min_generation(other), Generation(1));
         assert!(r.store.sealed(other, Generation(1)).is_none(), "this group was not sealed");
         let sealed = r.store.sealed(SCOPE, Generation(1)).expect("sealed");
         assert_eq!(sealed.extents, vec![ByteRange { start: 0, end: 4096 }]);

@@ -1,4 +1,4 @@
-//! The store's own figure for its RAM must match the growth of the process: for large extents and
+//! The store's own estimate for its RAM must match the growth of the process: for large extents and
 //! small files, clean and dirty, in any order. It also must stay small. Each workload has its own
 //! process, because memory that one freed would hide the growth of the next.
 
@@ -74,7 +74,7 @@ fn fill(store: &mut Store, inode: u64, chunk: u32, first_block: u32, blocks: u32
     store.commit_fill(plan.id, &vec![7; blocks as usize]).expect("commits");
 }
 
-/// What a workload adds, by the store's figure and by the kernel's.
+/// What a workload adds, by the store's estimate and by the kernel's.
 fn compare(what: &str, device: u64, work: impl FnOnce(&mut Rig)) -> (u64, u64) {
     let mut r = Rig::new(device);
     r.store.set_memory_limit(1 << 30);
@@ -179,7 +179,7 @@ fn small_files_in_any_order_take_the_estimated_memory() {
 
 fn write(store: &mut Store, op: &WriteOp) {
     let plan = store.begin_write(op).expect("within the limit");
-    let buffer = vec![0u8; if plan.inline { plan.blocks as usize * BLOCK } else { 0 }];
+    let buffer = vec![0u8; if plan.in_journal { plan.blocks as usize * BLOCK } else { 0 }];
     let zero = zero_block_crc();
     store.commit_write(plan.id, &vec![zero; plan.blocks as usize], &buffer).expect("commits");
 }

@@ -1,5 +1,5 @@
-//! Remnants of a released group: readable under their content until the space is needed, never in
-//! the way of other data, and forgotten by a restart.
+//! The handover cache of a released group: readable under its content id until the space is needed,
+//! never in the way of other data, and forgotten by a restart.
 
 use crate::support::*;
 use ebb_dataplane_protocol::control::FlushDone;
@@ -20,31 +20,32 @@ fn released() -> Rig {
     let t = r.store.release_pg(SCOPE.pg, PgEpoch(2));
     r.done(t);
     let s = r.store.stats();
-    assert_eq!((s.clean_bytes, s.remnant_bytes), (0, 64 * 4096));
-    assert_eq!(s.free_bytes, before.free_bytes + 64 * 4096, "remnants count as free");
+    assert_eq!((s.clean_bytes, s.handover_bytes), (0, 64 * 4096));
+    assert_eq!(s.free_bytes, before.free_bytes + 64 * 4096, "the handover cache counts as free");
     r
 }
 
 fn left(r: &mut Rig, blocks: std::ops::Range<u32>, base: BaseView) -> Option<Vec<u8>> {
-    let plan = r.store.plan_remnant(INODE, CHUNK, blocks, base)?;
+    let plan = r.store.plan_handover_read(INODE, CHUNK, blocks, base)?;
     Some(r.bytes(plan))
 }
 
 #[test]
-fn a_remnant_is_read_by_content_and_only_whole() {
+fn handover_cache_is_read_by_content_and_only_whole() {
     let mut r = released();
     let mut want = vec![b'a'; 64 * 4096];
     want[VALID as usize..].fill(0);
     assert_eq!(left(&mut r, 0..64, base(7, VALID)), Some(want.clone()));
     assert_eq!(left(&mut r, 10..20, base(7, VALID)), Some(want[10 * 4096..20 * 4096].to_vec()));
-    // The caller's view has fewer valid bytes: the rest is zeros.
+    // The caller's layout has fewer valid bytes: the rest is zeros.
     let mut cut = want[..4096].to_vec();
     cut[50..].fill(0);
     assert_eq!(left(&mut r, 0..1, base(7, 50)), Some(cut));
     for none in [
         left(&mut r, 0..64, base(8, VALID)),
         left(&mut r, 0..64, base(6, VALID)),
-        // The caller's view has more valid bytes than the remnant: another state of the file.
+        // The caller's layout has more valid bytes than the cached chunk: another state of the
+        // file.
         left(&mut r, 63..64, base(7, VALID + 1)),
         left(&mut r, 60..70, base(7, 1 << 20)),
     ] {
@@ -70,7 +71,7 @@ fn an_unreleased_group_is_read_by_content_too() {
 #[test]
 fn a_restart_a_flush_and_a_return_know_nothing_of_it() {
     let mut r = released();
-    // The group comes back, and the file is written and flushed: the remnant doesn't change.
+    // The group comes back, and the file is written and flushed: the cached chunk doesn't change.
     r.write(0, 4096, 1, b'b', base(7, VALID));
     let t = r.store.seal(SCOPE, Generation(1));
     r.done(t);
@@ -88,20 +89,20 @@ fn a_restart_a_flush_and_a_return_know_nothing_of_it() {
     assert_eq!(left(&mut r, 0..1, base(7, VALID)), Some(vec![b'a'; 4096]));
     assert_eq!(r.read(0..1, base(8, VALID)), vec![b'b'; 4096]);
     assert_eq!(r.read(1..2, base(8, VALID)), vec![b'S'; 4096]);
-    // The group is released again with a newer content, which replaces the remnant.
+    // The group is released again with a newer content, which replaces the cached chunk.
     r.checkpoint();
     let t = r.store.release_pg(SCOPE.pg, PgEpoch(4));
     r.done(t);
     assert_eq!(left(&mut r, 0..1, base(7, VALID)), None);
     r.reopen();
-    assert_eq!((r.store.stats().remnant_bytes, left(&mut r, 0..1, base(8, VALID))), (0, None));
+    assert_eq!((r.store.stats().handover_bytes, left(&mut r, 0..1, base(8, VALID))), (0, None));
 }
 
 #[test]
-fn a_remnant_is_freed_before_a_write_is_refused_but_not_under_a_reader() {
+fn handover_cache_is_freed_before_a_write_is_refused_but_not_under_a_reader() {
     let mut r = released();
-    let reader = r.store.plan_remnant(INODE, CHUNK, 0..64, base(7, VALID)).expect("left");
-    // Other chunks take all free space, including the remnant's.
+    let reader = r.store.plan_handover_read(INODE, CHUNK, 0..64, base(7, VALID)).expect("left");
+    // Other chunks take all free space, including the handover cache's.
     let capacity = r.store.stats().capacity_bytes;
     let mut written = 0u64;
     let fits = |r: &mut Rig, n: u64| {
@@ -129,9 +130,10 @@ fn a_remnant_is_freed_before_a_write_is_refused_but_not_under_a_reader() {
         assert!(written * 65_536 <= capacity, "the device never fills");
     }
     batches(&mut r);
-    assert_eq!(r.store.stats().remnant_bytes, 0, "remnants are freed first");
+    assert_eq!(r.store.stats().handover_bytes, 0, "the handover cache is freed first");
     assert!(left(&mut r, 0..1, base(7, VALID)).is_none());
-    // The remnant's blocks can't be reused until the read is released; then a write gets them.
+    // The handover cache's blocks can't be reused until the read is released; then a write gets
+    // them.
     assert_eq!(r.store.stats().waiting_bytes, 64 * 4096);
     let mut want = vec![b'a'; 64 * 4096];
     want[VALID as usize..].fill(0);
@@ -139,9 +141,9 @@ fn a_remnant_is_freed_before_a_write_is_refused_but_not_under_a_reader() {
     assert!(fits(&mut r, written).is_ok());
 }
 
-/// A backup that receives writes or copies also gets the space of remnants.
+/// A backup that receives writes or copies also gets the space of the handover cache.
 #[test]
-fn a_remnant_is_freed_for_a_primarys_data_too() {
+fn handover_cache_is_freed_for_a_primarys_data_too() {
     for copied in [false, true] {
         let mut r = released();
         let mut n = 0u32;
@@ -150,22 +152,22 @@ fn a_remnant_is_freed_for_a_primarys_data_too() {
             let chunk = ChunkIndex(1 + n / 64);
             WriteOp { chunk, ..r.op(n % 64 * 65_536, 65_536, 1, base(0, 0)) }
         };
-        // The only free space is the remnant's, and less than one write.
-        while r.store.stats().free_bytes >= r.store.stats().remnant_bytes + 65_536 {
+        // The only free space is the handover cache's, and less than one write.
+        while r.store.stats().free_bytes >= r.store.stats().handover_bytes + 65_536 {
             let write = op(&mut r);
             r.write_op(&write, b'w').expect("there is room");
             r.settle();
         }
-        assert!(r.store.stats().remnant_bytes > 65_536);
+        assert!(r.store.stats().handover_bytes > 65_536);
         if copied {
-            let staged = r.store.stage(16).expect("remnants are freed");
+            let staged = r.store.stage(16).expect("the handover cache is freed");
             r.store.unstage(vec![staged], &Default::default());
         } else {
             let write = op(&mut r);
-            let plan = r.store.begin_shipped(&write).expect("remnants are freed");
+            let plan = r.store.begin_shipped(&write).expect("the handover cache is freed");
             r.store.abort_write(plan.id);
         }
-        assert_eq!(r.store.stats().remnant_bytes, 0);
+        assert_eq!(r.store.stats().handover_bytes, 0);
     }
 }
 
@@ -176,12 +178,12 @@ fn an_eviction_of_everything_takes_it_too() {
         let t = match all {
             true => r.store.evict_clean(&[]),
             false => {
-                r.store.drop_remnants(SCOPE.pg);
+                r.store.drop_handover_group(SCOPE.pg);
                 Ok(None)
             }
         };
         r.done(t);
         let s = r.store.stats();
-        assert_eq!((s.remnant_bytes, s.free_bytes + s.waiting_bytes), (0, s.capacity_bytes));
+        assert_eq!((s.handover_bytes, s.free_bytes + s.waiting_bytes), (0, s.capacity_bytes));
     }
 }

@@ -73,7 +73,7 @@ fn make() -> Rig {
     r.write(0, 100_000, 1, b'a', BASE); // To data blocks.
     r.write(200_001, 10, 1, b'b', BASE); // Inside the journal, with two edges from S3 ('S').
     r.fill(300, 10, 5, b'f', 77); // Clean, with a short last block.
-    let t = r.store.set_floor(scope(OTHER), Generation(9));
+    let t = r.store.set_min_generation(scope(OTHER), Generation(9));
     r.done(t);
     let t = r.store.seal(SCOPE, Generation(1));
     r.done(t);
@@ -94,15 +94,15 @@ fn make() -> Rig {
     let op = WriteOp { answered_below: Sequence(3), ..r.op(400 * 4096, 40_000, 2, BASE) };
     r.write_op(&op, b'd').expect("accepted");
     r.settle();
-    let view = ViewUpdate {
+    let layout = LayoutUpdate {
         scope: scope(OTHER),
         version: ViewVersion(4),
         base: BaseView { content: ContentId(11), valid_bytes: 100 },
-        cuts: vec![Cut { generation: Generation(9), at: 50 }],
+        truncates: vec![Cut { generation: Generation(9), at: 50 }],
     };
-    let t = r.store.apply_view(&view);
+    let t = r.store.apply_layout(&layout);
     r.done(t);
-    let t = r.store.set_floor(scope(GONE), Generation(3));
+    let t = r.store.set_min_generation(scope(GONE), Generation(3));
     r.done(t);
     let t = r.store.drop_inode(scope(GONE));
     r.done(t);
@@ -119,7 +119,7 @@ fn blocks(of: &[(u8, usize)]) -> Vec<u8> {
     of.iter().flat_map(|(byte, count)| std::iter::repeat_n(*byte, *count)).collect()
 }
 
-/// Checks every byte, floor, window and mark that [`make`] wrote.
+/// Checks every byte, minimum generation, window and mark that [`make`] wrote.
 fn check(r: &mut Rig) {
     const PAGE: usize = 4096;
     assert_eq!(r.store.identity(), Identity { node: NodeId(5), ..identity() });
@@ -144,9 +144,10 @@ fn check(r: &mut Rig) {
     let pinned = [(b'a', 100_000), (b'S', 48 * PAGE - 100_000)];
     assert!(r.read_pinned(1, 0..48, BASE) == blocks(&pinned), "the data of the flush");
     assert!(r.store.sealed(SCOPE, Generation(1)).is_some(), "the seal");
-    // Floors: raised by a seal; set to 9, then raised by a cut; dropped with the inode.
-    let floors = [INODE, OTHER, GONE].map(|i| r.store.floor(scope(i)).0);
-    assert_eq!(floors, [2, 10, 0], "floors");
+    // Minimum generations: raised by a seal; set to 9, then raised by a truncate; dropped with the
+    // inode.
+    let min_generations = [INODE, OTHER, GONE].map(|i| r.store.min_generation(scope(i)).0);
+    assert_eq!(min_generations, [2, 10, 0], "minimum generations");
     let stale = r.op(0, 1, 1, BASE);
     let refused = r.store.begin_write(&stale);
     assert!(matches!(refused, Err(WriteError::StaleGeneration { .. })), "{refused:?}");
@@ -181,7 +182,7 @@ fn stored(version: u32) -> Memory {
 }
 
 #[test]
-fn an_image_of_this_version_opens_with_every_byte_floor_and_window() {
+fn an_image_of_this_version_opens_with_every_byte_generation_and_window() {
     let mut made = make();
     check(&mut made);
     if std::env::var_os("EBB_MAKE_IMAGE").is_some() {

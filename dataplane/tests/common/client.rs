@@ -7,12 +7,12 @@ use ebb_dataplane_protocol::data::{DataContext, decode_checksums, encode_checksu
 
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A file from the view of its writer.
+/// A file from the layout of its writer.
 #[derive(Clone, Debug)]
 pub struct File {
     pub inode: InodeId,
     pub generation: Generation,
-    pub view: FileView,
+    pub layout: FileView,
     pub mode: GrantMode,
     pub least_map: MapVersion,
     pub alloc_limit: u64,
@@ -23,7 +23,7 @@ impl File {
         Self {
             inode: InodeId(inode),
             generation: Generation(1),
-            view: FileView {
+            layout: FileView {
                 version: ViewVersion(1),
                 content: ContentId(1),
                 ..FileView::default()
@@ -36,7 +36,7 @@ impl File {
     /// A file with an object in the bucket.
     pub fn backed(inode: u64, key: &str, etag: &str, length: u64) -> Self {
         let mut f = Self::new(inode);
-        f.view.backing =
+        f.layout.backing =
             Some(Backing { key: key.into(), etag: etag.into(), length, limit: length });
         f
     }
@@ -47,7 +47,7 @@ impl File {
             mode: self.mode,
             generation: self.generation,
             session,
-            view: self.view.clone(),
+            view: self.layout.clone(),
             least_map_version: self.least_map,
             alloc_limit: self.alloc_limit,
         }
@@ -117,10 +117,10 @@ impl Client {
     pub fn context(&self, file: &File, sequence: Sequence) -> DataContext {
         DataContext {
             generation: file.generation,
-            view_version: file.view.version,
+            view_version: file.layout.version,
             map_version: self.map_version,
             pg_epoch: self.epoch,
-            content: file.view.content,
+            content: file.layout.content,
             session: self.session,
             sequence,
             answered_below: Sequence(sequence.0.saturating_sub(self.unanswered_max)),

@@ -43,7 +43,7 @@ enum Power {
     Failing,
 }
 
-struct State {
+struct DiskState {
     device: Device,
     rng: SmallRng,
     power: Power,
@@ -56,7 +56,7 @@ struct State {
 
 /// The file and its file system; unmounted when dropped.
 pub struct ForgetfulDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<DiskState>>,
     pub path: PathBuf,
     _mount: BackgroundSession,
 }
@@ -68,7 +68,7 @@ impl ForgetfulDisk {
         std::fs::create_dir_all(dir).expect("directory");
         let mut device = Device::new(content.len() as u64);
         device.write(0, content, true);
-        let state = Arc::new(Mutex::new(State {
+        let state = Arc::new(Mutex::new(DiskState {
             device,
             rng: SmallRng::seed_from_u64(seed),
             power: Power::On,
@@ -88,14 +88,14 @@ impl ForgetfulDisk {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, DiskState> {
         self.state.lock().expect("lock")
     }
 
     /// Cuts the power: from now on operations do nothing and get no reply.
     pub fn cut_power(&self) {
         let mut state = self.state();
-        let State { device, rng, counts, .. } = &mut *state;
+        let DiskState { device, rng, counts, .. } = &mut *state;
         counts.power_cuts += 1;
         counts.lost_blocks += device.crash(rng) as u64;
         state.power = Power::Cut;
@@ -133,7 +133,7 @@ impl Drop for ForgetfulDisk {
 }
 
 struct Shim {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<DiskState>>,
     bytes: u64,
 }
 
@@ -143,7 +143,7 @@ impl Shim {
         &self,
         reply: R,
         fail: fn(R, Errno),
-    ) -> Option<(MutexGuard<'_, State>, R)> {
+    ) -> Option<(MutexGuard<'_, DiskState>, R)> {
         let mut state = self.state.lock().expect("lock");
         match state.power {
             Power::On => return Some((state, reply)),
@@ -237,7 +237,7 @@ impl Filesystem for Shim {
         } else {
             let mut state = self.state.lock().expect("lock");
             if state.power == Power::Cut {
-                let State { device, rng, counts, .. } = &mut *state;
+                let DiskState { device, rng, counts, .. } = &mut *state;
                 device.tear(offset, data, rng);
                 counts.torn_writes += 1;
             }

@@ -1,4 +1,4 @@
-//! A data node under test, with real sockets, ring, store and embedded S3. A stand-in answers the
+//! A data node under test, with real sockets, ring, store and embedded S3. A fake answers the
 //! node's two calls to the metadata plane (Register, Heartbeat). Also a small client.
 #![allow(dead_code, unreachable_pub)]
 
@@ -32,7 +32,7 @@ pub fn key() -> ClusterKey {
     ClusterKey::new([0x5a; 32])
 }
 
-/// The state of the stand-in for the metadata plane.
+/// The state of the fake metadata plane.
 pub struct MetaState {
     pub map: ClusterMap,
     pub lease_ms: u64,
@@ -47,7 +47,8 @@ pub struct MetaState {
     /// The map version that each node acked last.
     pub acks: std::collections::BTreeMap<NodeId, MapVersion>,
     /// The changes of members that each node asked for.
-    pub wishes: std::collections::BTreeMap<NodeId, ebb_dataplane_protocol::replica::Wishes>,
+    pub membership_requests:
+        std::collections::BTreeMap<NodeId, ebb_dataplane_protocol::replica::Wishes>,
     /// Whether each registered store is a node of its own, with ids from [`NODE`] on. Otherwise
     /// only the last one exists.
     pub many: bool,
@@ -101,11 +102,11 @@ impl Handler for MetaStandIn {
                     node,
                     map_version,
                     dirty_groups,
-                    wishes,
+                    wishes: membership_requests,
                     ..
                 }) => {
                     s.beats += 1;
-                    s.wishes.insert(node, wishes);
+                    s.membership_requests.insert(node, membership_requests);
                     s.acked_map = map_version;
                     s.acks.insert(node, map_version);
                     s.dirty_groups = dirty_groups;
@@ -121,7 +122,7 @@ impl Handler for MetaStandIn {
                         s.silent,
                     )
                 }
-                other => panic!("the stand-in does not support {other:?}"),
+                other => panic!("the fake metadata plane does not support {other:?}"),
             }
         };
         if silent {
@@ -196,7 +197,7 @@ impl World {
             acked_map: MapVersion(0),
             dirty_groups: Vec::new(),
             acks: Default::default(),
-            wishes: Default::default(),
+            membership_requests: Default::default(),
             many: false,
             behind: Default::default(),
         }));

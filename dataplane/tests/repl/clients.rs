@@ -25,7 +25,7 @@ const READER: usize = SESSIONS;
 /// Unanswered writes of a cell at most.
 const WRITERS: usize = 2;
 /// Chunk, first byte and length of each cell. Some small cells share blocks, and one is too large
-/// for the journal. They are in two runs, which often are in two groups.
+/// for the journal. They are in two stripes, which often are in two groups.
 const CELLS: [(u32, u64, usize); 8] = [
     (0, 13, 5000),
     (0, 5013, 3000),
@@ -37,7 +37,7 @@ const CELLS: [(u32, u64, usize); 8] = [
     (5, 77, 70_000),
 ];
 const RUNS: usize = 2;
-/// The length of each run.
+/// The length of each stripe.
 const LENGTHS: [u64; RUNS] = [RUN_BYTES, CHUNK_BYTES as u64 + 70_077];
 /// The size and number of the writes that fill a device.
 const PIECE_BYTES: u64 = 1 << 19;
@@ -54,17 +54,17 @@ pub enum Request {
         value: u64,
         session: usize,
     },
-    /// Has the time of the request, and how often the cell had been cut by then.
+    /// Has the time of the request, and how often the cell had been truncated by then.
     Read {
         file: usize,
         cell: usize,
         asked: u64,
-        cuts: u64,
+        truncates: u64,
     },
     Seal(usize, Generation, usize),
     Part(usize, Generation, usize),
     Notice(usize, usize),
-    /// A cut, and the version of the view that has it.
+    /// A truncate, and the version of the layout that has it.
     Cut(usize, usize, ViewVersion),
     /// The removal of an inode.
     Drop(InodeId, usize),
@@ -117,7 +117,7 @@ struct Session {
 #[derive(Clone, Debug, PartialEq)]
 enum Flush {
     None,
-    /// With the runs whose primaries have sealed it.
+    /// With the stripes whose primaries have sealed it.
     Sealing(Generation, [bool; RUNS]),
     Sealed(Generation),
     /// With the etags of the stored parts.
@@ -135,10 +135,10 @@ enum Told {
 struct File {
     inode: InodeId,
     generation: Generation,
-    view: FileView,
+    layout: FileView,
     /// The newest generation of which a client sent a write.
     written: Generation,
-    /// The map version of the last change to generation or view: their grants name no older one.
+    /// The map version of the last change to generation or layout: their grants name no older one.
     since: MapVersion,
     cells: Vec<Cell>,
     flush: Flush,
@@ -146,8 +146,8 @@ struct File {
     asked: [bool; RUNS],
     /// The end of a flush, sent until all primaries have answered, and those that have.
     notice: Option<(Told, [bool; RUNS])>,
-    /// The runs whose primaries have the cuts of the newest view.
-    heard_cuts: [bool; RUNS],
+    /// The stripes whose primaries have the truncates of the newest layout.
+    heard_truncates: [bool; RUNS],
 }
 
 pub struct Files {
@@ -158,7 +158,8 @@ pub struct Files {
     /// Writes without an answer, with the time of their next attempt.
     again: Vec<(u64, usize, usize, u64)>,
     etags: u64,
-    /// Removed inodes, with the runs whose primaries know it, and those with a request in flight.
+    /// Removed inodes, with the stripes whose primaries know it, and those with a request in
+    /// flight.
     gone: BTreeMap<InodeId, ([bool; RUNS], [bool; RUNS])>,
     last_inode: InodeId,
     /// By node: the file that fills its device, its next piece, and whether to remove it.
@@ -173,14 +174,14 @@ impl Files {
         let all = (1..=FILES).map(|_| File {
             inode: next_inode(&mut last_inode, 0..SHARED),
             generation: Generation(1),
-            view: first_view(),
+            layout: first_layout(),
             written: Generation(0),
             since: MapVersion(1),
             cells: vec![Cell::default(); CELLS.len()],
             flush: Flush::None,
             asked: [false; RUNS],
             notice: None,
-            heard_cuts: [false; RUNS],
+            heard_truncates: [false; RUNS],
         });
         let all = all.collect();
         let session = |_| Session { next: 1, open: Vec::new(), map: map.clone() };
@@ -204,7 +205,7 @@ impl Files {
             && self.all.iter().all(|f| {
                 f.flush == Flush::None
                     && f.notice.is_none()
-                    && f.view.cuts.is_empty()
+                    && f.layout.cuts.is_empty()
                     && f.asked == [false; RUNS]
                     && f.cells.iter().all(|c| c.pending.is_empty())
             })
@@ -239,7 +240,7 @@ fn next_inode(last: &mut InodeId, groups: std::ops::Range<u16>) -> InodeId {
     }
 }
 
-fn first_view() -> FileView {
+fn first_layout() -> FileView {
     FileView { version: ViewVersion(1), content: ContentId(1), ..FileView::default() }
 }
 
@@ -277,23 +278,23 @@ impl World {
             mode,
             generation: f.generation,
             session,
-            view: f.view.clone(),
+            view: f.layout.clone(),
             least_map_version: least,
             alloc_limit: 2 * RUN_BYTES,
         };
         SignedGrant::sign(&grant, &key())
     }
 
-    fn context(&self, (file, cell): (usize, usize), s: usize, sequence: u64) -> DataContext {
+    fn context(&self, file: usize, cell: usize, s: usize, sequence: u64) -> DataContext {
         let f = &self.files.all[file];
         let session = &self.files.sessions[s];
         let below = session.open.iter().copied().min().unwrap_or(sequence);
         DataContext {
             generation: f.generation,
-            view_version: f.view.version,
+            view_version: f.layout.version,
             map_version: session.map.version,
             pg_epoch: session.map.pgs[usize::from(self.pg_of(file, cell).0)].epoch,
-            content: f.view.content,
+            content: f.layout.content,
             session: SessionId(s as u64 + 1),
             sequence: Sequence(sequence),
             answered_below: Sequence(below),
@@ -397,7 +398,7 @@ impl World {
         let (value, (_, at, len)) = (p.value, CELLS[cell]);
         let data = bytes_of(value, len);
         let header = self.header(Opcode::Write, file, cell);
-        let mut body = self.context((file, cell), p.session, p.sequence).encode().to_vec();
+        let mut body = self.context(file, cell, p.session, p.sequence).encode().to_vec();
         let crcs: Vec<u32> = block_pieces(at, len).map(|p| crc32c(&data[p])).collect();
         body.extend(encode_checksums(&crcs));
         let head = at as usize % 4096;
@@ -431,10 +432,10 @@ impl World {
         let session = SessionId(READER as u64 + 1);
         self.present(n, file, session, self.files.sessions[READER].map.version);
         let header = self.header(Opcode::Read, file, cell);
-        let body = self.context((file, cell), READER, 0).encode().to_vec();
+        let body = self.context(file, cell, READER, 0).encode().to_vec();
         let asked = self.tick();
-        let cuts = self.files.all[file].cells[cell].history.cuts();
-        let asked = Request::Read { file, cell, asked, cuts };
+        let truncates = self.files.all[file].cells[cell].history.truncates();
+        let asked = Request::Read { file, cell, asked, truncates };
         self.ask(n, Role::Client, session, (header, body, None), asked);
     }
 
@@ -486,7 +487,7 @@ impl World {
             mode: GrantMode::Write,
             generation: Generation(1),
             session,
-            view: first_view(),
+            view: first_layout(),
             least_map_version: self.map.version,
             alloc_limit: RUN_BYTES,
         };
@@ -543,11 +544,11 @@ impl World {
                 self.tally.acked += 1;
                 self.trace(|| format!("acked file {file} cell {cell} value {value}"));
             }
-            Request::Read { file, cell, asked, cuts } => {
+            Request::Read { file, cell, asked, truncates } => {
                 if status != Status::Ok {
                     self.refused(READER);
-                } else if self.files.all[file].cells[cell].history.cuts() == cuts {
-                    // If the cell was cut during the read, both results are right.
+                } else if self.files.all[file].cells[cell].history.truncates() == truncates {
+                    // If the cell was truncated during the read, both results are right.
                     self.check_read(file, cell, asked, &reply);
                 }
             }
@@ -617,11 +618,11 @@ impl World {
                 let f = &mut self.files.all[file];
                 f.asked[run] = false;
                 let done = is_done(&reply);
-                if f.view.version == version && status == Status::Ok && done {
-                    f.heard_cuts[run] = true;
-                    // All primaries have the cuts, so they leave the view.
-                    if f.heard_cuts == [true; RUNS] {
-                        f.view.cuts.clear();
+                if f.layout.version == version && status == Status::Ok && done {
+                    f.heard_truncates[run] = true;
+                    // All primaries have the truncates, so they leave the layout.
+                    if f.heard_truncates == [true; RUNS] {
+                        f.layout.cuts.clear();
                     }
                 }
             }
@@ -646,7 +647,7 @@ impl World {
                 // No flush would store this data, and no node could give the group away.
                 let is_clean = |f: &&File| {
                     let is_told = f.flush == Flush::None && f.notice.is_none();
-                    is_told && f.written <= f.view.clean_generation
+                    is_told && f.written <= f.layout.clean_generation
                 };
                 let mut clean = self.files.all.iter().filter(is_clean);
                 let left = clean.find(|f| holding.dirty_inodes.contains(&f.inode));
@@ -669,17 +670,17 @@ impl World {
         let version = self.map.version;
         let f = &mut self.files.all[file];
         f.since = version;
-        let old_valid_bytes = f.view.backing.as_ref().map_or(0, Backing::valid_bytes);
-        let old_content = f.view.content;
-        f.view.content = ContentId(old_content.0 + 1);
-        f.view.version = ViewVersion(f.view.version.0 + 1);
-        f.view.clean_generation = g;
-        f.view.backing = Some(Backing { key, etag, length: FILE_BYTES, limit: FILE_BYTES });
+        let old_valid_bytes = f.layout.backing.as_ref().map_or(0, Backing::valid_bytes);
+        let old_content = f.layout.content;
+        f.layout.content = ContentId(old_content.0 + 1);
+        f.layout.version = ViewVersion(f.layout.version.0 + 1);
+        f.layout.clean_generation = g;
+        f.layout.backing = Some(Backing { key, etag, length: FILE_BYTES, limit: FILE_BYTES });
         f.flush = Flush::None;
         let done = FlushDone {
             inode: f.inode,
             generation: g,
-            content: f.view.content,
+            content: f.layout.content,
             old_content,
             valid_bytes: FILE_BYTES,
             old_valid_bytes,

@@ -17,15 +17,15 @@ struct Value {
 /// Times are numbers of events; each event has another one.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// Value 0 stands for the zeros before the first write and after a cut.
+    /// Value 0 stands for the zeros before the first write and after a truncate.
     values: BTreeMap<u64, Value>,
-    cuts: u64,
+    truncates: u64,
 }
 
 impl Default for History {
     fn default() -> Self {
         let zeros = Value { asked: 0, known: Some(0), gone: None };
-        Self { values: BTreeMap::from([(0, zeros)]), cuts: 0 }
+        Self { values: BTreeMap::from([(0, zeros)]), truncates: 0 }
     }
 }
 
@@ -37,13 +37,13 @@ impl History {
         value
     }
 
-    pub fn cuts(&self) -> u64 {
-        self.cuts
+    pub fn truncates(&self) -> u64 {
+        self.truncates
     }
 
-    /// The cell is cut, so it is zero from now on. No write may be pending.
-    pub fn cut(&mut self, now: u64) {
-        self.cuts += 1;
+    /// The cell is truncated, so it is zero from now on. No write may be pending.
+    pub fn truncate(&mut self, now: u64) {
+        self.truncates += 1;
         self.values.values_mut().for_each(|v| v.gone = v.gone.or(Some(now)));
         self.values.insert(0, Value { asked: now, known: Some(now), gone: None });
     }

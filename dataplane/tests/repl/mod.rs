@@ -68,8 +68,8 @@ pub struct Tally {
     pub planned_drops: u64,
     pub adds: u64,
     pub joins: u64,
-    pub void_wishes: u64,
-    pub cuts: u64,
+    pub void_requests: u64,
+    pub truncates: u64,
     pub removed: u64,
     pub hand_overs: u64,
     pub stays: u64,
@@ -105,8 +105,8 @@ impl Tally {
             self.planned_drops,
             self.adds,
             self.joins,
-            self.void_wishes,
-            self.cuts,
+            self.void_requests,
+            self.truncates,
             self.removed,
             self.hand_overs,
             self.stays,
@@ -140,8 +140,8 @@ impl Tally {
         self.planned_drops += o.planned_drops;
         self.adds += o.adds;
         self.joins += o.joins;
-        self.void_wishes += o.void_wishes;
-        self.cuts += o.cuts;
+        self.void_requests += o.void_requests;
+        self.truncates += o.truncates;
         self.removed += o.removed;
         self.hand_overs += o.hand_overs;
         self.stays += o.stays;
@@ -209,7 +209,7 @@ pub struct World {
     /// Completions and messages per turn at most.
     pace: usize,
     /// Requested changes of members, and when they are handled. `true`: to make in-sync.
-    wishes: Vec<(u64, bool, Wish)>,
+    membership_requests: Vec<(u64, bool, Wish)>,
     /// Hand-overs in progress, by group.
     hand_overs: BTreeMap<usize, troubles::HandOver>,
     /// Faults that follow others, and their times.
@@ -307,7 +307,7 @@ impl World {
             nodes: nodes.collect(),
             links: BTreeMap::new(),
             late: BTreeMap::new(),
-            wishes: Vec::new(),
+            membership_requests: Vec::new(),
             hand_overs: BTreeMap::new(),
             soon: Vec::new(),
             discards: Vec::new(),
@@ -563,7 +563,7 @@ impl World {
         self.trace(|| match codec::decode::<Shipped>(&call.body) {
             Ok(s) => format!(
                 "{} to {}: group {} stream {}.{} {:?}",
-                pair.0, pair.1, s.pg.0, s.stream, s.place, s.ship
+                pair.0, pair.1, s.pg.0, s.stream, s.position, s.ship
             ),
             Err(e) => format!("{e}"),
         });
@@ -786,7 +786,7 @@ impl World {
         }
         for (n, node) in &self.nodes {
             if let Some(core) = &node.core {
-                println!("node {n}: {} {:?}", core.in_progress(), core.report().wishes);
+                println!("node {n}: {} {:?}", core.in_progress(), core.report().requests);
             }
         }
         panic!(

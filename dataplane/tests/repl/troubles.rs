@@ -61,7 +61,7 @@ impl World {
             }
             16 | 17 => self.cut_off(n),
             18 => self.fill_device(n),
-            19 => self.lead_anew(n),
+            19 => self.begin_new_terms(n),
             4..6 => {
                 let m = self.rng.random_range(1..=NODES);
                 if m != n {
@@ -263,17 +263,19 @@ impl World {
         let until = self.now + LEASE_MS;
         let node = self.nodes.get_mut(&n).expect("known");
         let Some(running) = node.core.as_ref().filter(|_| !node.cut_off) else { return };
-        let wishes = running.report().wishes;
+        let membership_requests = running.report().requests;
         (node.refresh, node.lease_until) = (false, until);
         let most = if self.rng.random_bool(0.2) { 1500 } else { 300 };
         let late = if self.calm { 0 } else { self.rng.random_range(0..most) };
-        if !wishes.in_sync.is_empty() && !self.calm && self.rng.random_bool(0.1) {
+        if !membership_requests.in_sync.is_empty() && !self.calm && self.rng.random_bool(0.1) {
             // The request may be granted to a restarted process that does not know of it.
             self.after(50, Soon::Restart(n));
         }
         let due = self.now + late;
-        self.wishes.extend(wishes.in_sync.into_iter().map(|w| (due, true, w)));
-        self.wishes.extend(wishes.unreachable.into_iter().map(|w| (due, false, w)));
+        self.membership_requests
+            .extend(membership_requests.in_sync.into_iter().map(|w| (due, true, w)));
+        self.membership_requests
+            .extend(membership_requests.unreachable.into_iter().map(|w| (due, false, w)));
         let map = Arc::new(self.map.clone());
         self.handle(n, Event::Placement { me: core(n), map, lease_until_ms: until });
     }
@@ -289,8 +291,8 @@ impl World {
         !e.members.contains(&gone) || e.members.iter().any(|m| *m != gone && self.in_contact(m))
     }
 
-    /// A core leads all its groups anew, and so forgets floors (R96).
-    pub(super) fn lead_anew(&mut self, n: u32) {
+    /// A core begins new primary terms in all its groups, and so forgets minimum generations (R96).
+    pub(super) fn begin_new_terms(&mut self, n: u32) {
         self.map.version = MapVersion(self.map.version.0 + 1);
         for at in 0..self.map.pgs.len() {
             if self.map.pgs[at].primary() == Some(core(n)) {
@@ -343,14 +345,15 @@ impl World {
     /// The work of a leader: requested changes of members, takeovers, new members.
     pub(super) fn meta_step(&mut self) {
         let now = self.now;
-        let (due, later) = std::mem::take(&mut self.wishes).into_iter().partition(|w| w.0 <= now);
-        self.wishes = later;
+        let (due, later) =
+            std::mem::take(&mut self.membership_requests).into_iter().partition(|w| w.0 <= now);
+        self.membership_requests = later;
         let due: Vec<(u64, bool, Wish)> = due;
         for (_, in_sync, Wish { pg, epoch, member }) in due {
             let at = usize::from(pg.0);
             let entry = &self.map.pgs[at];
             if entry.epoch != epoch {
-                self.tally.void_wishes += 1;
+                self.tally.void_requests += 1;
             } else if in_sync && entry.syncing.contains(&member) {
                 self.tally.joins += 1;
                 let primary = entry.primary();

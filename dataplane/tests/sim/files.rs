@@ -7,7 +7,7 @@ use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums, en
 use ebb_dataplane_protocol::header::{FLAG_RANDOM, FLAG_SEQUENTIAL};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
-/// The largest size of a file: two chunks and a bit, in one run.
+/// The largest size of a file: two chunks and a bit, in one stripe.
 const FILE_MAX: u64 = 2 * CHUNK + 100_000;
 const SESSIONS: u64 = 3;
 
@@ -42,7 +42,7 @@ pub enum What {
         at: u64,
         expected: Vec<u8>,
     },
-    /// A read under the previous view: the reply must be right or a refusal.
+    /// A read under the previous layout: the reply must be right or a refusal.
     OldRead {
         file: usize,
         at: u64,
@@ -54,7 +54,7 @@ pub enum What {
     },
     FlushDone(usize),
     Abort(usize),
-    /// A cut, and the version of the view that has it.
+    /// A truncate, and the version of the layout that has it.
     Cut(usize, ViewVersion),
     Evict,
     /// The test itself looks at the reply.
@@ -111,7 +111,7 @@ pub struct File {
     pub model: Vec<u8>,
     pub size: u64,
     pub generation: Generation,
-    pub view: FileView,
+    pub layout: FileView,
     /// The generation that is being flushed.
     pub sealed: Generation,
     pub flush: Flush,
@@ -121,13 +121,13 @@ pub struct File {
     unsealed: Option<Generation>,
     /// The highest generation of an acked write.
     highest: Generation,
-    /// Set while a cut or a seal waits for writes in flight: no new ones start.
+    /// Set while a truncate or a seal waits for writes in flight: no new ones start.
     quiet: bool,
     acked: Vec<Write>,
     /// Writes of the sealed generation without an answer at the time of the seal. A crash may have
     /// lost the answer, so the sealed data may or may not have them.
     maybe: Vec<Write>,
-    /// The view and generation before the last commit, which some clients still have.
+    /// The layout and generation before the last commit, which some clients still have.
     previous: Option<(FileView, Generation)>,
 }
 
@@ -142,7 +142,7 @@ impl Files {
         let all = (0..4u64)
             .map(|i| {
                 let mut model = vec![0u8; FILE_MAX as usize];
-                let mut view = FileView {
+                let mut layout = FileView {
                     version: ViewVersion(1),
                     content: ContentId(10 * i + 1),
                     ..FileView::default()
@@ -152,7 +152,7 @@ impl Files {
                     // The file has an object in S3.
                     size = rng.random_range(1..FILE_MAX);
                     rng.fill(&mut model[..size as usize]);
-                    view.backing = Some(Backing {
+                    layout.backing = Some(Backing {
                         key: format!("f{i}"),
                         etag: "e0".into(),
                         length: size,
@@ -164,7 +164,7 @@ impl Files {
                     model,
                     size,
                     generation: Generation(1),
-                    view,
+                    layout,
                     sealed: Generation(0),
                     flush: Flush::None,
                     busy: Vec::new(),
@@ -216,7 +216,7 @@ impl File {
             mode: GrantMode::Write,
             generation: self.generation,
             session,
-            view: self.view.clone(),
+            view: self.layout.clone(),
             least_map_version: MapVersion(1),
             alloc_limit: FILE_MAX,
         };
@@ -229,7 +229,7 @@ impl File {
             mode: GrantMode::Read,
             generation: self.generation,
             session: SessionId(0),
-            view: self.view.clone(),
+            view: self.layout.clone(),
             least_map_version: MapVersion(1),
             alloc_limit: FILE_MAX,
         };
@@ -242,7 +242,7 @@ fn seal_item(inode: InodeId, generation: Generation) -> SealItem {
 }
 
 /// The generation in a write's answer.
-fn tag_of(reply: &Reply<Slot>) -> Generation {
+fn generation_of(reply: &Reply<Slot>) -> Generation {
     WriteReply::decode(&reply.body).expect("a write's answer").generation
 }
 
@@ -268,10 +268,10 @@ impl Sim {
         let f = &self.files.all[file];
         DataContext {
             generation: f.generation,
-            view_version: f.view.version,
+            view_version: f.layout.version,
             map_version: MapVersion(1),
             pg_epoch: PgEpoch(1),
-            content: f.view.content,
+            content: f.layout.content,
             session,
             sequence,
             answered_below: Sequence(0),
@@ -391,23 +391,23 @@ impl Sim {
         self.send(Role::Client, header, body, None, o);
     }
 
-    /// A read by a client that does not know the last commit. Not while a cut is unacked.
+    /// A read by a client that does not know the last commit. Not while a truncate is unacked.
     fn send_old_read(&mut self, file: usize, at: u64, len: usize) {
         let f = &self.files.all[file];
-        let Some((view, generation)) = f.previous.clone() else { return };
-        if !f.view.cuts.is_empty() {
+        let Some((layout, generation)) = f.previous.clone() else { return };
+        if !f.layout.cuts.is_empty() {
             return;
         }
         let session = SessionId(9);
-        let old = File { view, generation, ..f.clone() };
+        let old = File { layout, generation, ..f.clone() };
         let expected = f.model[at as usize..at as usize + len].to_vec();
         let body = codec::encode(&old.grant(session));
         let o = Outstanding { session, what: What::Present };
         self.send(Role::Client, Header::request(Opcode::Present, 0), body, None, o);
         let header = self.header(Opcode::Read, file, at, len);
         let mut context = self.context(file, session, Sequence(0));
-        context.view_version = old.view.version;
-        context.content = old.view.content;
+        context.view_version = old.layout.version;
+        context.content = old.layout.content;
         self.files.all[file].busy.push(at..at + len as u64);
         let what = What::OldRead { file, at, expected };
         let body = context.encode().to_vec();
@@ -418,7 +418,8 @@ impl Sim {
     pub fn retry(&mut self) {
         for w in std::mem::take(&mut self.retries) {
             let f = &self.files.all[w.file];
-            // The file was cut meanwhile. The write may come after the cut, but not under it.
+            // The file was truncated meanwhile. The write may come after the truncate, but not
+            // under it.
             if f.free(&write_range(&w)) && !f.quiet {
                 // The core's small tables forget grants soon, so present it immediately before.
                 self.present(w.file, w.session);
@@ -436,11 +437,11 @@ impl Sim {
         let given_up = self.rng.random_bool(0.3);
         let f = &mut self.files.all[file];
         match f.flush.clone() {
-            Flush::None if f.size > 0 && f.view.cuts.is_empty() && given_up => {
+            Flush::None if f.size > 0 && f.layout.cuts.is_empty() && given_up => {
                 f.unsealed = Some(f.generation);
                 f.generation = f.generation.next();
             }
-            Flush::None if f.size > 0 && f.view.cuts.is_empty() => {
+            Flush::None if f.size > 0 && f.layout.cuts.is_empty() => {
                 f.unsealed = None;
                 // After the seal's answer, no write of g may be acked, so the model is fixed then.
                 f.flush = Flush::Sealing;
@@ -470,15 +471,15 @@ impl Sim {
                 self.control(&Control::PutObjects(vec![item]), What::Put { file });
             }
             Flush::Stored(bytes, etag) => {
-                // FlushCommit: a new view, then FlushDone to the core.
-                let old = f.view.clone();
+                // FlushCommit: a new layout, then FlushDone to the core.
+                let old = f.layout.clone();
                 f.previous = Some((old.clone(), f.generation));
                 let length = bytes.len() as u64;
-                f.view.version = ViewVersion(old.version.0 + 1);
-                f.view.content = ContentId(old.content.0 + 1000);
-                f.view.clean_generation = f.sealed;
-                f.view.cuts.clear();
-                f.view.backing = Some(Backing {
+                f.layout.version = ViewVersion(old.version.0 + 1);
+                f.layout.content = ContentId(old.content.0 + 1000);
+                f.layout.clean_generation = f.sealed;
+                f.layout.cuts.clear();
+                f.layout.backing = Some(Backing {
                     key: format!("f{file}-{}", f.sealed),
                     etag,
                     length,
@@ -488,7 +489,7 @@ impl Sim {
                 let done = FlushDone {
                     inode: f.inode,
                     generation: f.sealed,
-                    content: f.view.content,
+                    content: f.layout.content,
                     old_content: old.content,
                     valid_bytes: length,
                     old_valid_bytes: old.backing.map_or(0, |b| b.valid_bytes()),
@@ -499,30 +500,30 @@ impl Sim {
         }
     }
 
-    /// Truncates a random file. The core learns the new view from a client or from ApplyViews,
+    /// Truncates a random file. The core learns the new layout from a client or from ApplyViews,
     /// whichever comes first.
-    pub fn cut_step(&mut self) {
+    pub fn truncate_step(&mut self) {
         let file = self.rng.random_range(0..self.files.all.len());
         let f = &self.files.all[file];
         // The model must not change during a request.
-        if !f.busy.is_empty() || f.quiet || f.flush != Flush::None || f.view.cuts.len() >= 8 {
+        if !f.busy.is_empty() || f.quiet || f.flush != Flush::None || f.layout.cuts.len() >= 8 {
             return;
         }
         let at = self.rng.random_range(0..=f.size);
         let f = &mut self.files.all[file];
-        f.view.cuts.push(Cut { generation: f.generation, at });
-        f.view.version = ViewVersion(f.view.version.0 + 1);
+        f.layout.cuts.push(Cut { generation: f.generation, at });
+        f.layout.version = ViewVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.unsealed = None;
         f.size = at;
         f.model[at as usize..].fill(0);
         f.acked.clear();
-        if let Some(b) = f.view.backing.as_mut() {
+        if let Some(b) = f.layout.backing.as_mut() {
             b.limit = b.limit.min(at);
         }
-        self.tally.cuts += 1;
+        self.tally.truncates += 1;
         let grant = self.files.all[file].meta_grant();
-        let version = self.files.all[file].view.version;
+        let version = self.files.all[file].layout.version;
         self.control(&Control::ApplyViews(vec![grant]), What::Cut(file, version));
     }
 
@@ -548,11 +549,11 @@ impl Sim {
             What::FlushDone(file) => {
                 // Without the old content, the core must fetch the bytes again; that is allowed.
                 let f = &self.files.all[file];
-                let length = f.view.backing.as_ref().map_or(0, |b| b.length);
+                let length = f.layout.backing.as_ref().map_or(0, |b| b.length);
                 let done = FlushDone {
                     inode: f.inode,
                     generation: f.sealed,
-                    content: f.view.content,
+                    content: f.layout.content,
                     old_content: ContentId(u64::MAX),
                     valid_bytes: length,
                     old_valid_bytes: 0,
@@ -566,7 +567,7 @@ impl Sim {
             }
             What::Cut(file, _) => {
                 let grant = self.files.all[file].meta_grant();
-                let version = self.files.all[file].view.version;
+                let version = self.files.all[file].layout.version;
                 self.control(&Control::ApplyViews(vec![grant]), What::Cut(file, version));
             }
         }
@@ -586,7 +587,7 @@ impl Sim {
                 self.files.all[w.file].unlock(write_range(&w));
                 match status {
                     Status::Ok => {
-                        assert_eq!(tag_of(&reply), w.generation, "not the first generation");
+                        assert_eq!(generation_of(&reply), w.generation, "not the first generation");
                         self.tally.duplicates += 1;
                     }
                     Status::NeedGrant => self.present(w.file, w.session),
@@ -630,7 +631,7 @@ impl Sim {
                 let f = &mut self.files.all[w.file];
                 f.model[range.start as usize..range.end as usize].copy_from_slice(&w.data);
                 f.size = f.size.max(range.end);
-                w.generation = tag_of(reply);
+                w.generation = generation_of(reply);
                 // After a crash, a retry may have been applied before, under an older generation.
                 if !w.asked_again {
                     assert!(w.generation >= w.least, "{} after {}", w.generation, w.least);
@@ -676,12 +677,12 @@ impl Sim {
             let i = got.iter().zip(expected).position(|(a, b)| a != b).unwrap_or(0);
             let f = &self.files.all[file];
             panic!(
-                "file {file} at {at}+{i} (of {}): {} instead of {}; size {} view {:?}",
+                "file {file} at {at}+{i} (of {}): {} instead of {}; size {} layout {:?}",
                 expected.len(),
                 got[i],
                 expected[i],
                 f.size,
-                f.view
+                f.layout
             );
         }
         // A repeated read comes from memory.
@@ -721,11 +722,12 @@ impl Sim {
                 self.files.all[file].flush = Flush::None;
                 self.tally.aborted += 1;
             }
-            // All primaries have acked the cut, so it leaves the view. A seal waits for that.
+            // All primaries have acked the truncate, so it leaves the layout. A seal waits for
+            // that.
             (What::Cut(file, version), ControlReply::Done) => {
                 let f = &mut self.files.all[file];
-                if f.view.version == version {
-                    f.view.cuts.clear();
+                if f.layout.version == version {
+                    f.layout.cuts.clear();
                 }
             }
             (What::Evict, ControlReply::Done) => {}
@@ -757,7 +759,7 @@ impl Sim {
         f.flush = Flush::Sealed(f.model[..f.size as usize].to_vec());
         f.generation = f.generation.next();
         f.acked.clear();
-        f.view.version = ViewVersion(f.view.version.0);
+        f.layout.version = ViewVersion(f.layout.version.0);
     }
 
     /// Presents the grant and reads a whole file, with retries.

@@ -21,7 +21,7 @@ impl Sim {
     fn call(&mut self, opcode: Opcode, flags: u16, files: &[InodeId]) -> Vec<(Header, Vec<u8>)> {
         let asked = Outstanding { session: SESSION, what: What::Collected };
         let (generation, map_version) = (Generation(1), MapVersion(1));
-        let view =
+        let layout =
             FileView { version: ViewVersion(1), content: ContentId(1), ..Default::default() };
         for &inode in files {
             let grant = Grant {
@@ -30,7 +30,7 @@ impl Sim {
                 mode: GrantMode::Write,
                 generation,
                 session: SESSION,
-                view: view.clone(),
+                view: layout.clone(),
                 least_map_version: map_version,
                 alloc_limit: CHUNK_BYTES.into(),
             };
@@ -45,10 +45,10 @@ impl Sim {
             let mut header = Header { inode, pg, length, flags, ..Header::request(opcode, 0) };
             let context = DataContext {
                 generation,
-                view_version: view.version,
+                view_version: layout.version,
                 map_version,
                 pg_epoch: PgEpoch(1),
-                content: view.content,
+                content: layout.content,
                 session: SESSION,
                 sequence: Sequence(self.next_request),
                 answered_below: Sequence(0),

@@ -114,7 +114,7 @@ pub struct Tally {
     pub old_reads: u64,
     pub flushed: u64,
     pub aborted: u64,
-    pub cuts: u64,
+    pub truncates: u64,
     pub crashes: u64,
     pub peer_reads: u64,
     pub dram_hits: u64,
@@ -191,7 +191,7 @@ impl Sim {
         };
         sim.files = Files::new(&mut sim.rng);
         for f in &sim.files.all {
-            if let Some(b) = &f.view.backing {
+            if let Some(b) = &f.layout.backing {
                 let body = f.model[..b.length as usize].to_vec();
                 sim.s3.insert(b.key.clone(), Object { etag: b.etag.clone(), body });
             }
@@ -225,7 +225,7 @@ impl Sim {
             match self.rng.random_range(0..100) {
                 0..45 => self.client_step(),
                 45..52 => self.flush_step(),
-                52..54 => self.cut_step(),
+                52..54 => self.truncate_step(),
                 54..56 => self.evict_step(),
                 56 if self.rng.random_bool(0.4) => self.crash(),
                 _ => self.turn(),
@@ -370,7 +370,7 @@ impl Sim {
         let ask = PeerRead::decode(&call.body).expect("a question");
         let h = call.header;
         let body = self.files.all.iter().find(|f| f.inode == h.inode).and_then(|f| {
-            let backing = f.view.backing.as_ref().filter(|_| f.view.content == ask.content)?;
+            let backing = f.layout.backing.as_ref().filter(|_| f.layout.content == ask.content)?;
             self.s3.get(&backing.key).filter(|o| o.etag == backing.etag)
         });
         let mut want = call.want.take().expect("room for the answer");
@@ -488,7 +488,7 @@ fn open(device: &mut Device, memory: &Memory) -> Core<Slot> {
         flush_bytes: 8 << 20,
         uploads: 4,
         grants: 6,
-        views: 3,
+        layouts: 3,
         dram_bytes: 1 << 20,
         scrub_bytes_per_s: 64 << 20,
         scrub_rest_ms: 10,

@@ -240,7 +240,7 @@ mod tests {
             (403, "InvalidObjectState", Never),
             (400, "KMS.DisabledException", Never),
             (400, "EntityTooLarge", Never),
-            (412, "PreconditionFailed", Look),
+            (412, "PreconditionFailed", CheckObject),
         ] {
             for op in [Operation::Get, Operation::Put] {
                 assert_eq!(of_reply(op, status, code).advice(), advice, "{op} {code}");

@@ -30,14 +30,14 @@ use aws_smithy_runtime_api::client::{
 use aws_smithy_types::{retry::RetryConfig, timeout::TimeoutConfig};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::{blank::BlankKeys, credentials::Renewed, self_signed};
+use super::{blank::BlankKeys, credentials::RenewingProvider, self_signed};
 use crate::config::BucketConfig;
 
 const REGION_DEFAULT: &str = "us-east-1";
 
 /// How this process reaches S3 and the services that give credentials.
 #[derive(Clone, Debug)]
-pub(super) struct Reach {
+pub(super) struct Connectors {
     pub(super) region: Region,
     pub(super) http: SharedHttpClient,
     /// The S3 server, unless it is AWS's usual one.
@@ -115,7 +115,10 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
             "ebb-configuration",
         )),
         None => {
-            let renewed = Renewed::new(Reach { region, http, endpoint, s3_http }, config.read_only);
+            let renewed = RenewingProvider::new(
+                Connectors { region, http, endpoint, s3_http },
+                config.read_only,
+            );
             sdk.credentials_provider(renewed.clone()).interceptor(renewed)
         }
     };

@@ -13,10 +13,10 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Counts(Mutex<State>);
+pub(super) struct Counts(Mutex<RequestStats>);
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct State {
+pub(super) struct RequestStats {
     pub(super) requests: S3Requests,
     /// The last request failed.
     pub(super) is_failing: bool,
@@ -24,7 +24,7 @@ pub(super) struct State {
 }
 
 impl Counts {
-    pub(super) fn state(&self) -> State {
+    pub(super) fn state(&self) -> RequestStats {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,7 +1,7 @@
 //! The credentials of one process, which may be renewed at any time (docs/BUCKETS.md).
 //!
 //! The SDK reads profile files once, and keeps credentials until they expire, whatever S3 says of
-//! them. So its cache is off, and [`Renewed`] asks a new chain of providers:
+//! them. So its cache is off, and [`RenewingProvider`] asks a new chain of providers:
 //! * when a profile file has changed;
 //! * when half of the credentials' lifetime is over, or five minutes before their end if that is
 //! later;
@@ -28,7 +28,7 @@ use aws_smithy_runtime_api::client::interceptors::context::{
     AfterDeserializationInterceptorContextRef, BeforeTransmitInterceptorContextMut,
 };
 
-use super::connect::{Reach, variable};
+use super::connect::{Connectors, variable};
 use super::web_identity::WebIdentity;
 
 /// Minimum time between two loads, unless a file has changed.
@@ -46,15 +46,15 @@ const ANONYMOUS: &str = "EBB-ANONYMOUS";
 
 /// Provides credentials to the SDK, and renews them. As an interceptor it also sees S3's refusals.
 #[derive(Clone, Debug)]
-pub(super) struct Renewed(Arc<Inner>);
+pub(super) struct RenewingProvider(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    reach: Reach,
+    connectors: Connectors,
     /// Without credentials, requests are sent unsigned: the bucket may be public.
     may_be_anonymous: bool,
     files: Vec<PathBuf>,
-    state: Mutex<State>,
+    state: Mutex<CredentialsState>,
     /// Held during a load.
     loading: tokio::sync::Mutex<()>,
 }
@@ -63,7 +63,7 @@ struct Inner {
 type Versions = Vec<Option<(u64, u64, i64, i64)>>;
 
 #[derive(Debug, Default)]
-struct State {
+struct CredentialsState {
     credentials: Option<Credentials>,
     renew_at: Option<SystemTime>,
     /// The files as they were before the last load.
@@ -75,7 +75,7 @@ struct State {
     failure: Option<String>,
 }
 
-impl State {
+impl CredentialsState {
     /// The credentials, unless they have expired or a profile file has changed.
     fn usable(&self, versions: &Versions) -> Option<Credentials> {
         let is_live = |c: &Credentials| c.expiry().is_none_or(|end| SystemTime::now() < end);
@@ -98,8 +98,8 @@ impl State {
     }
 }
 
-impl Renewed {
-    pub(super) fn new(reach: Reach, may_be_anonymous: bool) -> Self {
+impl RenewingProvider {
+    pub(super) fn new(connectors: Connectors, may_be_anonymous: bool) -> Self {
         let home = std::env::home_dir().unwrap_or_default();
         let file = |(name, default): (&str, &str)| {
             let path = variable(name).unwrap_or_else(|| default.to_owned());
@@ -111,10 +111,10 @@ impl Renewed {
         ];
         let (files, state, loading) =
             (files.map(file).into(), Mutex::default(), Default::default());
-        Self(Arc::new(Inner { reach, may_be_anonymous, files, state, loading }))
+        Self(Arc::new(Inner { connectors, may_be_anonymous, files, state, loading }))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, CredentialsState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -178,13 +178,13 @@ impl Renewed {
 
     /// Asks the providers, in the SDK's order.
     async fn load(&self) -> provider::Result {
-        let reach = &self.0.reach;
+        let connectors = &self.0.connectors;
         if let Some(identity) = WebIdentity::find().await {
-            return identity.credentials(reach).await;
+            return identity.credentials(connectors).await;
         }
-        let config = ProviderConfig::without_region().with_http_client(reach.http.clone());
+        let config = ProviderConfig::without_region().with_http_client(connectors.http.clone());
         let chain = DefaultCredentialsChain::builder().configure(config);
-        chain.region(reach.region.clone()).build().await.provide_credentials().await
+        chain.region(connectors.region.clone()).build().await.provide_credentials().await
     }
 }
 
@@ -193,7 +193,7 @@ fn renew_at(now: SystemTime, end: SystemTime) -> SystemTime {
     end - (end.duration_since(now).unwrap_or_default() / 2).min(RENEW_BEFORE)
 }
 
-impl ProvideCredentials for Renewed {
+impl ProvideCredentials for RenewingProvider {
     fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
     where
         Self: 'a,
@@ -202,7 +202,7 @@ impl ProvideCredentials for Renewed {
     }
 }
 
-impl Intercept for Renewed {
+impl Intercept for RenewingProvider {
     fn name(&self) -> &'static str {
         "ebb-credentials"
     }

@@ -83,7 +83,11 @@ impl Bucket {
     /// permissions or may be forbidden. `None` if there are no such headers. Nothing was stored
     /// yet, and the file matters more than its tags. The object's KMS key limits who may read it,
     /// so that header is dropped only if a configured encryption replaces it.
-    pub(super) fn without_rights(&self, error: &S3Error, metadata: &Metadata) -> Option<Metadata> {
+    pub(super) fn without_privileged_headers(
+        &self,
+        error: &S3Error,
+        metadata: &Metadata,
+    ) -> Option<Metadata> {
         let refused = matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid);
         let keeps_key = metadata.contains_key(SSE_KEY) && self.config().sse.is_none();
         let may_go =
@@ -113,8 +117,9 @@ impl Bucket {
     }
 
     /// The metadata with the configured encryption and storage class. An object that replaces
-    /// another one keeps that one's class and KMS key. This comes after `without_rights`, so a
-    /// refusal never leads to an object that isn't encrypted as configured.
+    /// another one keeps that one's class and KMS key. This comes after
+    /// `without_privileged_headers`, so a refusal never leads to an object that isn't encrypted as
+    /// configured.
     pub(super) fn as_configured(&self, key: &str, metadata: &Metadata) -> Metadata {
         let (config, mut metadata) = (self.config(), metadata.clone());
         if let Some(sse) = config.sse.as_ref().filter(|_| !metadata.contains_key(SSE_KEY)) {

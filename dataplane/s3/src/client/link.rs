@@ -22,7 +22,7 @@ use crate::error::S3Error;
 const WINDOW_S: f64 = 40.0;
 /// The speed that is assumed at first, in bytes per second: the window then holds one part. The
 /// estimate never falls below [`SPEED_MIN`].
-const SPEED_FIRST: f64 = 420_000.0;
+const SPEED_INITIAL: f64 = 420_000.0;
 const SPEED_MIN: f64 = 50_000.0;
 /// An upload may take this many times as long as expected.
 const SLACK: f64 = 4.0;
@@ -32,7 +32,7 @@ const SENDING_SLACK: f64 = 1.5;
 const TINY_BYTES: u64 = 64 << 10;
 /// Limit of the small PUTs that bypass the window. With more, a part's share of the link would fall
 /// below what [`SLACK`] allows.
-const BESIDE_MAX: usize = 3;
+const BYPASS_MAX: usize = 3;
 /// An upload is used to measure the speed only if it has this many bytes, or takes
 /// [`MEASURES_TIME`]. A shorter one would measure the latency.
 const MEASURES_BYTES: u64 = 1 << 20;
@@ -40,36 +40,36 @@ const MEASURES_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Link {
-    state: Mutex<State>,
+    state: Mutex<LinkState>,
     /// Uploads wait here, in order.
     queue: tokio::sync::Mutex<()>,
     freed: Notify,
-    beside: Semaphore,
+    bypass: Semaphore,
     steps: StepCounter,
 }
 
 impl Default for Link {
     fn default() -> Self {
         let (state, queue, freed, steps) = Default::default();
-        Self { state, queue, freed, beside: Semaphore::new(BESIDE_MAX), steps }
+        Self { state, queue, freed, bypass: Semaphore::new(BYPASS_MAX), steps }
     }
 }
 
 #[derive(Debug)]
-struct State {
+struct LinkState {
     in_flight_bytes: u64,
     bytes_per_s: f64,
     /// When the last large upload began.
     admitted: Instant,
 }
 
-impl Default for State {
+impl Default for LinkState {
     fn default() -> Self {
-        Self { in_flight_bytes: 0, bytes_per_s: SPEED_FIRST, admitted: Instant::now() }
+        Self { in_flight_bytes: 0, bytes_per_s: SPEED_INITIAL, admitted: Instant::now() }
     }
 }
 
-impl State {
+impl LinkState {
     /// Whether the bytes in flight are probably still on their way, at the estimated speed.
     fn is_sending(&self, now: Instant) -> bool {
         let expected_s = self.in_flight_bytes as f64 / self.bytes_per_s;
@@ -90,18 +90,18 @@ impl StepCounter {
 }
 
 /// One upload's reservation in the window. It is released when this is dropped.
-pub(super) struct Share<'a> {
+pub(super) struct Reservation<'a> {
     link: &'a Link,
     bytes: u64,
     /// The bytes in flight when the upload began, including its own.
-    among: u64,
+    in_flight_at_start: u64,
     begun: Instant,
     /// The permit of an upload that bypasses the window. Such an upload reserves no bytes.
-    beside: Option<SemaphorePermit<'a>>,
+    bypass: Option<SemaphorePermit<'a>>,
 }
 
 impl Link {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LinkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -120,7 +120,7 @@ impl Link {
     }
 
     /// Waits until the window has room for an upload.
-    pub(super) async fn admit(&self, bytes: u64) -> Share<'_> {
+    pub(super) async fn admit(&self, bytes: u64) -> Reservation<'_> {
         let _first = if bytes < TINY_BYTES { None } else { Some(self.queue.lock().await) };
         loop {
             if let Some(share) = self.try_admit(bytes) {
@@ -131,47 +131,49 @@ impl Link {
     }
 
     /// Waits until a small PUT fits into the window, or may bypass it.
-    pub(super) async fn admit_small(&self, bytes: u64) -> Share<'_> {
+    pub(super) async fn admit_small(&self, bytes: u64) -> Reservation<'_> {
         tokio::select! {
             biased;
             share = self.admit(bytes) => share,
-            Ok(permit) = self.beside.acquire() => {
-                let among = self.state().in_flight_bytes + bytes;
-                Share { link: self, bytes: 0, among, begun: Instant::now(), beside: Some(permit) }
+            Ok(permit) = self.bypass.acquire() => {
+                let in_flight_at_start = self.state().in_flight_bytes + bytes;
+                Reservation { link: self, bytes: 0, in_flight_at_start, begun: Instant::now(), bypass: Some(permit) }
             }
         }
     }
 
-    fn try_admit(&self, bytes: u64) -> Option<Share<'_>> {
+    fn try_admit(&self, bytes: u64) -> Option<Reservation<'_>> {
         let mut state = self.state();
-        let among = state.in_flight_bytes + bytes;
+        let in_flight_at_start = state.in_flight_bytes + bytes;
         // An upload that is larger than the window is admitted when almost nothing else is in
         // flight.
         let fits = bytes < TINY_BYTES
             || state.in_flight_bytes < MEASURES_BYTES
-            || among as f64 <= state.bytes_per_s * WINDOW_S;
+            || in_flight_at_start as f64 <= state.bytes_per_s * WINDOW_S;
         fits.then(|| {
             let begun = Instant::now();
-            state.in_flight_bytes = among;
+            state.in_flight_bytes = in_flight_at_start;
             if bytes >= TINY_BYTES {
                 state.admitted = begun;
             }
-            Share { link: self, bytes, among, begun, beside: None }
+            Reservation { link: self, bytes, in_flight_at_start, begun, bypass: None }
         })
     }
 }
 
-impl Share<'_> {
+impl Reservation<'_> {
     /// How much longer than another request the upload may take.
     pub(super) fn allowance(&self) -> Duration {
-        Duration::from_secs_f64(SLACK * self.among as f64 / self.link.state().bytes_per_s)
+        Duration::from_secs_f64(
+            SLACK * self.in_flight_at_start as f64 / self.link.state().bytes_per_s,
+        )
     }
 
     /// Records how the upload ended.
     pub(super) fn end(self, error: Option<&S3Error>) {
         self.link.steps.0.1.store(error.is_some(), Ordering::Relaxed);
         self.link.steps.step();
-        if self.beside.is_none() {
+        if self.bypass.is_none() {
             self.measure(self.begun.elapsed(), error.is_none());
         }
     }
@@ -181,19 +183,20 @@ impl Share<'_> {
         let is_slow = took >= MEASURES_TIME;
         let speed = if arrived && (is_slow || self.bytes >= MEASURES_BYTES) {
             // These bytes shared the link for all of the time.
-            self.among.min(state.in_flight_bytes) as f64 / took.as_secs_f64().max(0.001)
+            self.in_flight_at_start.min(state.in_flight_bytes) as f64
+                / took.as_secs_f64().max(0.001)
         } else if is_slow {
-            state.bytes_per_s.min(SPEED_FIRST)
+            state.bytes_per_s.min(SPEED_INITIAL)
         } else {
             return;
         };
         // A tiny upload that was slow says little: S3 may have paused.
-        let least = if self.bytes < TINY_BYTES { SPEED_FIRST } else { SPEED_MIN };
+        let least = if self.bytes < TINY_BYTES { SPEED_INITIAL } else { SPEED_MIN };
         state.bytes_per_s = speed.max(least.min(state.bytes_per_s));
     }
 }
 
-impl Drop for Share<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.link.state().in_flight_bytes -= self.bytes;
         self.link.freed.notify_one();
@@ -237,7 +240,7 @@ mod tests {
         assert!(queued.as_mut().now_or_never().is_none());
         let small = || link.admit_small(1 << 20).now_or_never();
         let passed: Vec<_> = std::iter::from_fn(small).take(100).collect();
-        assert_eq!(passed.len(), BESIDE_MAX);
+        assert_eq!(passed.len(), BYPASS_MAX);
         drop(part);
         assert!(queued.now_or_never().is_some(), "small PUTs keep a part out of the window");
     }

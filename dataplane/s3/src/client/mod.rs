@@ -90,10 +90,10 @@ struct Inner {
     /// A large PUT, and each change of a multipart upload, takes one of these permits before a
     /// normal one.
     large_permits: Semaphore,
-    sums: sums::Remembered,
+    sums: sums::SumsCache,
     shared: Arc<Shared>,
     /// A handle with separate permits, for reads by callers that already hold a permit.
-    beside: Option<Bucket>,
+    nested: Option<Bucket>,
 }
 
 /// What all requests of a process have found out about the server.
@@ -108,7 +108,7 @@ struct Shared {
 }
 
 /// Limit of the requests in flight through `Inner::nested`.
-const BESIDE: usize = 8;
+const NESTED_REQUESTS_MAX: usize = 8;
 
 impl std::fmt::Debug for Bucket {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -123,20 +123,20 @@ impl Bucket {
     pub async fn connect(config: BucketConfig) -> Self {
         let shared = Arc::new(Shared::default());
         let client = shared.clock.set_by(&connect::client(&config).await);
-        let over = |most: usize, beside| {
+        let over = |most: usize, nested| {
             let inner = Inner {
                 client: client.clone(),
                 config: config.clone(),
                 prefix: config.key_prefix(),
                 permits: Arc::new(Semaphore::new(most)),
                 large_permits: Semaphore::new(most - most / 4),
-                sums: sums::Remembered::default(),
+                sums: sums::SumsCache::default(),
                 shared: Arc::clone(&shared),
-                beside,
+                nested,
             };
             Self { inner: Arc::new(inner), signed_at: None, is_probing: false, tried_form: None }
         };
-        over(config.concurrency.clamp(1, 4096), Some(over(BESIDE, None)))
+        over(config.concurrency.clamp(1, 4096), Some(over(NESTED_REQUESTS_MAX, None)))
     }
 
     /// A number that grows while uploads send bytes, unless the last upload has failed.
@@ -278,7 +278,8 @@ impl Bucket {
     /// Sends a request with a body, when the link has room for it.
     async fn upload<T, E, F>(
         &self,
-        (op, key): (Operation, &str),
+        op: Operation,
+        key: &str,
         body: &UploadBody,
         mut call: impl FnMut(ByteStream) -> F,
     ) -> Result<T, S3Error>

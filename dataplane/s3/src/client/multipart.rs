@@ -12,7 +12,7 @@ use super::{
     Bucket, UploadBody, foreign_xml, headers,
     list::PAGES_MAX,
     read::{decode, system_time},
-    write::{is_sealed, length, made, sdk_metadata},
+    write::{is_kms_encrypted, length, made, sdk_metadata},
 };
 use crate::{
     checksums::Checksums,
@@ -34,7 +34,7 @@ impl Bucket {
         metadata: &Metadata,
     ) -> Result<UploadId, S3Error> {
         let created = self.create_multipart_once(key, metadata).await;
-        match created.as_ref().err().and_then(|e| self.without_rights(e, metadata)) {
+        match created.as_ref().err().and_then(|e| self.without_privileged_headers(e, metadata)) {
             Some(less) => self.create_multipart_once(key, &less).await,
             None => created,
         }
@@ -101,7 +101,7 @@ impl Bucket {
                 .disable_payload_signing()
                 .send()
         };
-        let reply = self.upload((op, key), &body, send).await?;
+        let reply = self.upload(op, key, &body, send).await?;
         let crcs = checksums.map(Checksums::crcs).unwrap_or_default();
         Ok(Part { number, etag: made(op, key, reply.e_tag())?, crcs })
     }
@@ -173,8 +173,9 @@ impl Bucket {
         let complete = || request.clone().customize().interceptor(foreign_xml::COMPLETE).send();
         let longer = COMPLETE_PER_PART * parts.len() as u32;
         let (reply, _) = self.send(op, key, longer, complete).await?;
-        let expected = Etag::of_parts(parts).filter(|_| !is_sealed(reply.server_side_encryption()));
-        self.confirmed((op, key), made(op, key, reply.e_tag())?, expected).await
+        let expected =
+            Etag::of_parts(parts).filter(|_| !is_kms_encrypted(reply.server_side_encryption()));
+        self.confirmed(op, key, made(op, key, reply.e_tag())?, expected).await
     }
 
     /// Ends an upload. Success also if the upload does not exist any more.

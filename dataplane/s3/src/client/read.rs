@@ -11,7 +11,7 @@ use aws_sdk_s3::{
 };
 use bytes::Bytes;
 
-use super::{Bucket, GetBody, classify, headers, sums::SUMMED_PART_BYTES, write::is_sealed};
+use super::{Bucket, GetBody, classify, headers, sums::SUMMED_PART_BYTES, write::is_kms_encrypted};
 use crate::{
     checksums::{Checksums, Comparison, UNIT_BYTES},
     error::{ErrorKind, S3Error},
@@ -166,7 +166,7 @@ impl Bucket {
         let (mut attempt, mut doubt) = (1, None);
         loop {
             let error =
-                match self.fetch_once((key, etag, size), asked.clone(), length, &mut take).await {
+                match self.fetch_once(key, etag, size, asked.clone(), length, &mut take).await {
                     Ok((taken, None)) => return Ok(taken),
                     // The same bytes twice: the recorded checksums belong to other bytes.
                     Ok((taken, found)) if found == doubt => return Ok(taken),
@@ -195,7 +195,9 @@ impl Bucket {
     /// Returns how many bytes `take` got, and the result of [`GetBody::doubt`].
     async fn fetch_once(
         &self,
-        (key, etag, size): (&str, Option<&Etag>, Option<u64>),
+        key: &str,
+        etag: Option<&Etag>,
+        size: Option<u64>,
         range: Option<Range<u64>>,
         length: u64,
         take: &mut impl FnMut(usize, &[u8]),
@@ -284,7 +286,7 @@ fn etag_may_be_md5(reply: &GetObjectOutput) -> bool {
     ];
     // A checksum with a `-` is of parts, and the SDK does not compare it.
     let compared = sums.iter().flatten().any(|sum| !sum.contains('-'));
-    let by_kms = is_sealed(reply.server_side_encryption());
+    let by_kms = is_kms_encrypted(reply.server_side_encryption());
     let by_customer = reply.sse_customer_algorithm().is_some();
     !(compared || by_kms || by_customer)
 }

@@ -66,9 +66,9 @@ struct Entry {
 
 /// The checksums in memory, newest first.
 #[derive(Debug, Default)]
-pub(super) struct Remembered(Mutex<VecDeque<Entry>>);
+pub(super) struct SumsCache(Mutex<VecDeque<Entry>>);
 
-impl Remembered {
+impl SumsCache {
     fn cell(&self, key: &str, etag: &Etag, section: u64) -> Arc<OnceCell<Arc<Sums>>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let of = (key.to_owned(), etag.clone(), section);
@@ -86,9 +86,9 @@ impl Remembered {
     }
 }
 
-fn encode(etag: &Etag, size: u64, runs: &[Vec<u32>]) -> String {
+fn encode(etag: &Etag, size: u64, parts: &[Vec<u32>]) -> String {
     let mut text = String::new();
-    for (section, lines) in runs.chunks(SECTION_LINES).enumerate() {
+    for (section, lines) in parts.chunks(SECTION_LINES).enumerate() {
         text += &" ".repeat((section * SECTION_BYTES as usize).saturating_sub(text.len()));
         text += &format!("1 {etag} {size}\n");
         for crcs in lines {
@@ -154,8 +154,8 @@ impl Bucket {
             let first = section * SECTION_BYTES;
             let range = first..first + SECTION_BYTES.min(1_000 + size / UNIT_BYTES * 6);
             // Uses separate permits, because the caller that waits for this already holds one.
-            let beside = self.inner.beside.as_ref().unwrap_or(self);
-            let found = beside.get_bytes(&format!("{SUMS}{key}"), None, range).await;
+            let nested = self.inner.nested.as_ref().unwrap_or(self);
+            let found = nested.get_bytes(&format!("{SUMS}{key}"), None, range).await;
             let text = match found {
                 Ok(bytes) => String::from_utf8(bytes.into()).ok(),
                 Err(e) if e.is_not_found() || e.is_lasting() => None,
@@ -195,10 +195,10 @@ mod tests {
 
     #[test]
     fn each_section_of_a_large_object_is_read_alone() {
-        let (etag, runs) = (Etag::new("abc-6667"), 2 * SECTION_LINES as u32 + 1);
+        let (etag, parts) = (Etag::new("abc-6667"), 2 * SECTION_LINES as u32 + 1);
         let crcs: Vec<Vec<u32>> =
-            (0..runs).map(|run| (run * 64..run * 64 + 64).collect()).collect();
-        let size = u64::from(runs) * SUMMED_PART_BYTES;
+            (0..parts).map(|run| (run * 64..run * 64 + 64).collect()).collect();
+        let size = u64::from(parts) * SUMMED_PART_BYTES;
         let text = encode(&etag, size, &crcs);
         for (section, text) in text.as_bytes().chunks(SECTION_BYTES as usize).enumerate() {
             let text = std::str::from_utf8(text).expect("ASCII");

@@ -18,30 +18,30 @@ const SHORTER: f64 = 0.65;
 
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
-    state: Mutex<State>,
+    state: Mutex<ThrottleState>,
     /// Requests wait here, in order.
     queue: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ThrottleState {
     gap: Duration,
     /// How often the gap has grown.
-    turn: Turn,
+    turn: Round,
 }
 
 /// Counts how often the gap has grown. Only a request that began in the current round can make it
 /// grow again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Turn(u64);
+pub(super) struct Round(u64);
 
 impl Throttle {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ThrottleState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until a request may begin.
-    pub(super) async fn turn(&self) -> Turn {
+    pub(super) async fn turn(&self) -> Round {
         if !self.state().gap.is_zero() {
             let _first = self.queue.lock().await;
             let gap = self.state().gap;
@@ -51,7 +51,7 @@ impl Throttle {
     }
 
     /// Records the end of a request.
-    pub(super) fn answered(&self, begun: Turn, throttled: bool) {
+    pub(super) fn answered(&self, begun: Round, throttled: bool) {
         let mut state = self.state();
         if !throttled {
             let shorter = state.gap.mul_f64(SHORTER);
@@ -70,11 +70,11 @@ mod tests {
     #[test]
     fn the_gap_grows_once_for_a_burst_and_ends_with_good_answers() {
         let throttle = Throttle::default();
-        (0..64).for_each(|_| throttle.answered(Turn(0), true));
+        (0..64).for_each(|_| throttle.answered(Round(0), true));
         assert_eq!(throttle.state().gap, GAP_FIRST);
-        (1..20).for_each(|turn| throttle.answered(Turn(turn), true));
+        (1..20).for_each(|turn| throttle.answered(Round(turn), true));
         assert_eq!(throttle.state().gap, GAP_MAX);
-        (0..13).for_each(|_| throttle.answered(Turn(20), false));
+        (0..13).for_each(|_| throttle.answered(Round(20), false));
         assert_eq!(throttle.state().gap, Duration::ZERO);
     }
 }

@@ -9,7 +9,7 @@ use aws_config::BehaviorVersion;
 use aws_credential_types::provider::{self, error::CredentialsError};
 use aws_sdk_s3::config::Credentials;
 
-use super::connect::{Reach, profiles, variable};
+use super::connect::{Connectors, profiles, variable};
 
 /// The settings of the environment or the profile.
 pub(super) struct WebIdentity {
@@ -42,13 +42,13 @@ impl WebIdentity {
         })
     }
 
-    pub(super) async fn credentials(self, reach: &Reach) -> provider::Result {
+    pub(super) async fn credentials(self, connectors: &Connectors) -> provider::Result {
         let token = tokio::fs::read_to_string(&self.token_file).await.map_err(|e| {
             CredentialsError::provider_error(format!("the token file {}: {e}", self.token_file))
         })?;
         let shared = aws_config::defaults(BehaviorVersion::latest())
-            .http_client(reach.http.clone())
-            .region(reach.region.clone())
+            .http_client(connectors.http.clone())
+            .region(connectors.region.clone())
             .no_credentials()
             .load()
             .await;
@@ -56,8 +56,8 @@ impl WebIdentity {
         // A token for a role at AWS is never sent to another company's S3 server.
         let is_at_s3 = !self.role.as_deref().is_some_and(is_of_aws)
             && variable("AWS_ENDPOINT_URL_STS").is_none();
-        if let Some(endpoint) = reach.endpoint.as_ref().filter(|_| is_at_s3) {
-            config = config.endpoint_url(endpoint).http_client(reach.s3_http.clone());
+        if let Some(endpoint) = connectors.endpoint.as_ref().filter(|_| is_at_s3) {
+            config = config.endpoint_url(endpoint).http_client(connectors.s3_http.clone());
         }
         let reply = aws_sdk_sts::Client::from_conf(config.build())
             .assume_role_with_web_identity()

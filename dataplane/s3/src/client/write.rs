@@ -39,7 +39,8 @@ impl Bucket {
     /// Returns the etag of a mutation. If it differs from `expected`, the usual etag, looks it up.
     pub(super) async fn confirmed(
         &self,
-        (op, key): (Operation, &str),
+        op: Operation,
+        key: &str,
         made: Etag,
         expected: Option<Etag>,
     ) -> Result<Etag, S3Error> {
@@ -67,7 +68,7 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let body = body.into();
         let put = self.put_once(key, body.clone(), metadata, condition).await;
-        match put.as_ref().err().and_then(|e| self.without_rights(e, metadata)) {
+        match put.as_ref().err().and_then(|e| self.without_privileged_headers(e, metadata)) {
             Some(less) => self.put_once(key, body, &less, condition).await,
             None => put,
         }
@@ -110,9 +111,9 @@ impl Bucket {
                 .disable_payload_signing();
             self.signed(request).send()
         };
-        let reply = self.upload((op, key), &body, put).await?;
-        let expected = expected.filter(|_| !is_sealed(reply.server_side_encryption()));
-        self.confirmed((op, key), made(op, key, reply.e_tag())?, expected).await
+        let reply = self.upload(op, key, &body, put).await?;
+        let expected = expected.filter(|_| !is_kms_encrypted(reply.server_side_encryption()));
+        self.confirmed(op, key, made(op, key, reply.e_tag())?, expected).await
     }
 
     /// COPY within the bucket. `source_etag` is a condition on the source, `condition` one on the
@@ -129,7 +130,7 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let copied = self.copy_once(source, source_etag, key, metadata, condition).await;
         let refused = copied.as_ref().err().zip(metadata);
-        match refused.and_then(|(e, metadata)| self.without_rights(e, metadata)) {
+        match refused.and_then(|(e, metadata)| self.without_privileged_headers(e, metadata)) {
             Some(less) => self.copy_once(source, source_etag, key, Some(&less), condition).await,
             None => copied,
         }
@@ -169,9 +170,9 @@ impl Bucket {
         };
         let (reply, _) = self.send(op, key, Duration::ZERO, copy).await?;
         let made = made(op, key, reply.copy_object_result().and_then(|r| r.e_tag()))?;
-        let sealed = is_sealed(reply.server_side_encryption());
+        let sealed = is_kms_encrypted(reply.server_side_encryption());
         let same = source_etag.filter(|etag| !sealed && !etag.is_of_parts()).cloned();
-        self.confirmed((op, key), made, same).await
+        self.confirmed(op, key, made, same).await
     }
 
     /// DELETE. Success also if the key does not exist, even with a condition.
@@ -195,7 +196,7 @@ impl Bucket {
 }
 
 /// Whether S3 encrypts with its key service: then no etag is an MD5.
-pub(super) fn is_sealed(by: Option<&ServerSideEncryption>) -> bool {
+pub(super) fn is_kms_encrypted(by: Option<&ServerSideEncryption>) -> bool {
     matches!(by, Some(ServerSideEncryption::AwsKms | ServerSideEncryption::AwsKmsDsse))
 }
 

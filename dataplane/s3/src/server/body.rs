@@ -24,12 +24,12 @@ use tokio::task::JoinHandle;
 const PIECE_BYTES: u64 = 512 * 1024;
 
 pub(super) struct FileBody {
-    state: State,
+    state: ReadState,
     at: u64,
     end: u64,
 }
 
-enum State {
+enum ReadState {
     Idle(File),
     Reading(JoinHandle<(File, io::Result<Bytes>)>),
     Done,
@@ -38,7 +38,7 @@ enum State {
 impl FileBody {
     /// The bytes `at..end` of the file.
     pub(super) fn new(file: File, at: u64, end: u64) -> Self {
-        Self { state: State::Idle(file), at, end }
+        Self { state: ReadState::Idle(file), at, end }
     }
 }
 
@@ -53,24 +53,24 @@ impl Stream for FileBody {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            match std::mem::replace(&mut self.state, State::Done) {
-                State::Done => return Poll::Ready(None),
-                State::Idle(_) if self.at >= self.end => return Poll::Ready(None),
-                State::Idle(file) => {
+            match std::mem::replace(&mut self.state, ReadState::Done) {
+                ReadState::Done => return Poll::Ready(None),
+                ReadState::Idle(_) if self.at >= self.end => return Poll::Ready(None),
+                ReadState::Idle(file) => {
                     let (at, length) = (self.at, PIECE_BYTES.min(self.end - self.at));
-                    self.state = State::Reading(tokio::task::spawn_blocking(move || {
+                    self.state = ReadState::Reading(tokio::task::spawn_blocking(move || {
                         let piece = read_piece(&file, at, length);
                         (file, piece)
                     }));
                 }
-                State::Reading(mut reading) => match Pin::new(&mut reading).poll(cx) {
+                ReadState::Reading(mut reading) => match Pin::new(&mut reading).poll(cx) {
                     Poll::Pending => {
-                        self.state = State::Reading(reading);
+                        self.state = ReadState::Reading(reading);
                         return Poll::Pending;
                     }
                     Poll::Ready(Ok((file, Ok(piece)))) => {
                         self.at += piece.len() as u64;
-                        self.state = State::Idle(file);
+                        self.state = ReadState::Idle(file);
                         return Poll::Ready(Some(Ok(piece)));
                     }
                     Poll::Ready(Ok((_, Err(e)))) => {

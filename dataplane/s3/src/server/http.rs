@@ -161,16 +161,14 @@ fn truncated(body: Body, bytes: u64) -> Body {
             Err(e) => Some((Err(e), (body, left, false))),
         }
     });
-    Body::http_body_unsync(http_body_util::StreamBody::new(
-        pieces.map(|piece: Result<_, s3s::StdError>| {
-            piece.map(hyper::body::Frame::data).map_err(Cut)
-        }),
-    ))
+    Body::http_body_unsync(http_body_util::StreamBody::new(pieces.map(
+        |piece: Result<_, s3s::StdError>| piece.map(hyper::body::Frame::data).map_err(BodyError),
+    )))
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Cut(s3s::StdError);
+struct BodyError(s3s::StdError);
 
 /// The operation of a request, for the fault switches.
 fn operation_of(

@@ -27,7 +27,7 @@ use super::{
 
 const FORMAT: &str = "ebb-s3 1\n";
 /// How long a start waits for another server in the same directory that is just ending.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Store {
     dir: PathBuf,
@@ -47,7 +47,7 @@ fn lock(dir: &Path) -> Result<File, ServerError> {
         match file.try_lock() {
             Ok(()) => return Ok(file),
             Err(TryLockError::Error(e)) => return Err(failed(e)),
-            Err(TryLockError::WouldBlock) if begun.elapsed() > LOCK_PATIENCE => {
+            Err(TryLockError::WouldBlock) if begun.elapsed() > LOCK_TIMEOUT => {
                 return Err(ServerError::InUse { dir: dir.to_owned() });
             }
             Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(20)),

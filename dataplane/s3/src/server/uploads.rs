@@ -50,10 +50,10 @@ pub(super) struct Upload {
     pub(super) head: Head,
     dir: PathBuf,
     sync: SharedSync,
-    state: tokio::sync::Mutex<State>,
+    state: tokio::sync::Mutex<UploadState>,
 }
 
-struct State {
+struct UploadState {
     /// False once completed or aborted.
     open: bool,
     parts: BTreeMap<u32, Entry>,
@@ -135,7 +135,13 @@ impl Upload {
 
     fn new(dir: PathBuf, id: String, head: Head, parts: BTreeMap<u32, Entry>) -> Self {
         let sync = SharedSync::new(dir.clone());
-        Self { id, head, dir, sync, state: tokio::sync::Mutex::new(State { open: true, parts }) }
+        Self {
+            id,
+            head,
+            dir,
+            sync,
+            state: tokio::sync::Mutex::new(UploadState { open: true, parts }),
+        }
     }
 
     /// The parts so far, ascending.
@@ -167,7 +173,7 @@ impl Upload {
     }
 
     /// The parts that a Complete names, with their order, etags and minimum sizes checked.
-    fn chosen(state: &State, named: &[(u32, Option<String>)]) -> S3Result<Vec<(u32, Entry)>> {
+    fn chosen(state: &UploadState, named: &[(u32, Option<String>)]) -> S3Result<Vec<(u32, Entry)>> {
         if named.is_empty() {
             return Err(s3_error!(MalformedXML, "a Complete must name at least one part"));
         }

@@ -11,7 +11,7 @@
 //! or waits while that copy is under way. Other mutations go to all members immediately.
 
 use super::Replication;
-use super::lead::{Payload, What};
+use super::lead::{Payload, RequestKind};
 use crate::core::parts::Primary;
 use crate::core::{Buffer, Command, Pending, Purpose};
 use ebb_dataplane_protocol::control::WindowEntry;
@@ -23,7 +23,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Entries of the inode table that one turn scans.
-const LOOK: usize = 4096;
+const SCAN_SCOPES_MAX: usize = 4096;
 /// Unanswered requests of a copy at most; the next piece waits for them.
 const AHEAD_MAX: usize = 16;
 /// Limit of copies in progress. A copy to a member that is not in sync starts only below the second
@@ -125,7 +125,7 @@ impl<B> Copying<B> {
     }
 
     /// Whether the copy of this inode has begun and is not complete.
-    pub(crate) fn is_amid(&self, scope: Scope) -> bool {
+    pub(crate) fn is_copying(&self, scope: Scope) -> bool {
         !self.over && matches!(&self.at, At::Scope(now, Some(_)) if *now == scope)
     }
 
@@ -207,7 +207,7 @@ impl<B: Buffer> Primary<'_, B> {
 
     fn stream_lives(&self, c: &Copying<B>) -> bool {
         self.replication
-            .leads
+            .terms
             .get(&c.pg)
             .and_then(|l| l.members.get(&c.member))
             .and_then(|m| m.stream.as_ref())
@@ -219,13 +219,13 @@ impl<B: Buffer> Primary<'_, B> {
             return;
         }
         let mut due: Vec<(bool, PgId, CoreRef, u64, Option<Ticket>)> = Vec::new();
-        for (pg, lead) in &self.replication.leads {
-            for (member, m) in &lead.members {
+        for (pg, term) in &self.replication.terms {
+            for (member, m) in &term.members {
                 let runs = |s: &super::lead::Stream<B>| {
                     self.replication.copies.iter().any(|c| c.stream == s.id)
                 };
                 if let Some(s) = m.stream.as_ref().filter(|s| s.begun && !s.copied && !runs(s)) {
-                    due.push((!m.in_sync, *pg, *member, s.id, lead.last));
+                    due.push((!m.in_sync, *pg, *member, s.id, term.last));
                 }
             }
         }
@@ -255,7 +255,7 @@ impl<B: Buffer> Primary<'_, B> {
         }
     }
 
-    fn copy_send(&mut self, c: &Copying<B>, what: What, ship: Ship, payload: Payload<B>) {
+    fn copy_send(&mut self, c: &Copying<B>, what: RequestKind, ship: Ship, payload: Payload<B>) {
         self.stream_send(c.pg, c.member, what, ship, payload);
     }
 
@@ -298,7 +298,8 @@ impl<B: Buffer> Primary<'_, B> {
                         c.at = At::End;
                         continue;
                     }
-                    let (scopes, next) = self.store.scopes_of_group(c.pg, c.walk.from, LOOK);
+                    let (scopes, next) =
+                        self.store.scopes_of_group(c.pg, c.walk.from, SCAN_SCOPES_MAX);
                     c.walk = Walk { from: next, found: scopes.into(), more: next.is_some() };
                     if c.walk.found.is_empty() && c.walk.more {
                         return false;
@@ -320,7 +321,7 @@ impl<B: Buffer> Primary<'_, B> {
                         .collect();
                     self.send_entries(c, &rest);
                     let next = self.replication.next_op(c.pg);
-                    self.copy_send(c, What::End(next), Ship::End, Vec::new());
+                    self.copy_send(c, RequestKind::End(next), Ship::End, Vec::new());
                     self.replication.stream_copied(c.pg, c.member);
                     return true;
                 }
@@ -347,11 +348,11 @@ impl<B: Buffer> Primary<'_, B> {
             let mut parts = holding.chunks(CHUNKS_NAMED_MAX).peekable();
             if parts.peek().is_none() {
                 let none = Ship::Inode(scope.inode, Vec::new(), false);
-                self.copy_send(c, What::Copy, none, Vec::new());
+                self.copy_send(c, RequestKind::Copy, none, Vec::new());
             }
             while let Some(part) = parts.next() {
                 let part = Ship::Inode(scope.inode, part.to_vec(), parts.peek().is_some());
-                self.copy_send(c, What::Copy, part, Vec::new());
+                self.copy_send(c, RequestKind::Copy, part, Vec::new());
             }
             return true;
         };
@@ -363,12 +364,12 @@ impl<B: Buffer> Primary<'_, B> {
             c.held = None;
             *self.retry_waiting = true;
             c.first.retain(|key| key.0 != scope.inode);
-            let what = What::Scope(scope.inode, self.replication.next_op(c.pg));
+            let what = RequestKind::Scope(scope.inode, self.replication.next_op(c.pg));
             self.copy_send(c, what, Ship::Scope(state), Vec::new());
             return true;
         };
         let copy = self.store.plan_copy(scope.inode, chunk);
-        let todo = runs_of(&copy.blocks).into();
+        let todo = adjacent_ranges(&copy.blocks).into();
         let pieces = VecDeque::new();
         c.chunk = Some(ChunkJob { chunk, copy, todo, pieces, first: 0, outstanding: 0 });
         self.step_chunk(c)
@@ -377,7 +378,7 @@ impl<B: Buffer> Primary<'_, B> {
     /// Sends window entries, which must precede the data that belongs to them.
     fn send_entries(&mut self, c: &Copying<B>, entries: &[WindowEntry]) {
         for page in entries.chunks(WINDOW_PAGE) {
-            self.copy_send(c, What::Copy, Ship::Windows(page.to_vec()), Vec::new());
+            self.copy_send(c, RequestKind::Copy, Ship::Windows(page.to_vec()), Vec::new());
         }
     }
 
@@ -440,8 +441,8 @@ impl<B: Buffer> Primary<'_, B> {
             part.1.push((buf, 0..bytes));
         }
         let all = job.todo.is_empty();
-        for part in parts {
-            self.send_stage(c, scope, chunk, part);
+        for (crcs, payload) in parts {
+            self.send_stage(c, scope, chunk, crcs, payload);
         }
         if !all {
             return false;
@@ -449,9 +450,9 @@ impl<B: Buffer> Primary<'_, B> {
         let Some(job) = c.chunk.take() else { return false };
         self.store.release(job.copy.guard);
         for list in job.copy.lists {
-            let mut what = What::Copy;
+            let mut what = RequestKind::Copy;
             if list.last {
-                what = What::Chunk(list.inode, list.chunk, self.replication.next_op(c.pg));
+                what = RequestKind::Chunk(list.inode, list.chunk, self.replication.next_op(c.pg));
                 let key = (list.inode, list.chunk);
                 let entries = c.windows.as_mut().and_then(|w| w.remove(&key));
                 self.send_entries(c, &entries.unwrap_or_default());
@@ -469,19 +470,20 @@ impl<B: Buffer> Primary<'_, B> {
         c: &Copying<B>,
         scope: Scope,
         chunk: ChunkIndex,
-        (crcs, payload): (Vec<u32>, Payload<B>),
+        crcs: Vec<u32>,
+        payload: Payload<B>,
     ) {
         if crcs.is_empty() {
             return;
         }
         self.stats.copied_bytes += (crcs.len() * BLOCK) as u64;
         let stage = Ship::Stage { inode: scope.inode, chunk, crcs };
-        self.copy_send(c, What::Copy, stage, payload);
+        self.copy_send(c, RequestKind::Copy, stage, payload);
     }
 }
 
 /// Ranges of blocks that are adjacent on the device, none longer than [`STAGE_BLOCKS_MAX`].
-fn runs_of(blocks: &[(u64, u32)]) -> Vec<Range<usize>> {
+fn adjacent_ranges(blocks: &[(u64, u32)]) -> Vec<Range<usize>> {
     let mut runs: Vec<Range<usize>> = Vec::new();
     for (n, (offset, _)) in blocks.iter().enumerate() {
         match runs.last_mut() {

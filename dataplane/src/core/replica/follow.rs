@@ -5,7 +5,7 @@
 
 use crate::core::parts::Follower;
 use crate::core::placement::Refusal;
-use crate::core::{Buffer, Command, ConnRef, Owed, PATIENCE_MS, PeerInfo, Pending, Waiter};
+use crate::core::{Buffer, Command, ConnRef, PeerInfo, Pending, ReplyTo, WAIT_TIMEOUT_MS, Waiter};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::replica::{
     CopiedExtent, STAGE_BLOCKS_MAX, Ship, Shipped, ShippedWrite,
@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::{
     ChunkIndex, CoreRef, Generation, InodeId, MapVersion, PgEpoch, PgId, Status, codec, crc32c,
 };
 use ebb_store::{
-    BLOCK, BaseView, ControlError, Scope, Staged, Ticket, ViewUpdate, WINDOW_PAGE, WriteError,
+    BLOCK, BaseView, ControlError, LayoutUpdate, Scope, Staged, Ticket, WINDOW_PAGE, WriteError,
     WriteOp, WritePlan,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -65,24 +65,24 @@ struct Copied {
 impl<B> Follow<B> {
     /// Whether a mutation waits for the store.
     pub(crate) fn waits(&self) -> bool {
-        self.queue.iter().any(|i| matches!(i.state, State::New))
+        self.queue.iter().any(|i| matches!(i.state, MutationState::New))
             || self.queue.front().is_some_and(|i| i.outstanding == 0)
     }
 
     /// Removes the oldest mutation, if it has lacked space for `kept_ms`.
-    pub(super) fn take_out_of_space(&mut self, now_ms: u64, kept_ms: u64) -> Option<Owed> {
+    pub(super) fn take_out_of_space(&mut self, now_ms: u64, kept_ms: u64) -> Option<ReplyTo> {
         let since_ms = self.no_space_since_ms?;
-        let first = |i: &Item<B>| matches!(i.state, State::New);
+        let first = |i: &Item<B>| matches!(i.state, MutationState::New);
         if now_ms < since_ms.saturating_add(kept_ms) || !self.queue.front().is_some_and(first) {
             return None;
         }
-        self.queue.pop_front().map(|item| item.owed)
+        self.queue.pop_front().map(|item| item.reply_to)
     }
 }
 
 /// A request that names a newer map than this core has.
 pub(crate) struct Early<B> {
-    owed: Owed,
+    reply_to: ReplyTo,
     peer: PeerInfo,
     body: Vec<u8>,
     payload: Option<B>,
@@ -93,17 +93,17 @@ pub(crate) struct Early<B> {
 /// A mutation between its arrival and its record.
 #[derive(Debug)]
 pub(crate) struct Item<B> {
-    place: u64,
-    owed: Owed,
+    position: u64,
+    reply_to: ReplyTo,
     ship: Ship,
     buf: Option<Arc<B>>,
-    state: State,
+    state: MutationState,
     /// Device writes in flight.
     outstanding: usize,
 }
 
 #[derive(Debug)]
-enum State {
+enum MutationState {
     /// The store made the mutation wait, or was not asked yet.
     New,
     /// The mutation has a plan; its data is being written or is written.
@@ -116,13 +116,13 @@ impl<B: Buffer> Follower<'_, B> {
     /// Handles a request of a group's primary.
     pub(crate) fn replicate(
         &mut self,
-        owed: Owed,
+        reply_to: ReplyTo,
         peer: PeerInfo,
         body: &[u8],
         payload: Option<B>,
     ) {
         let Ok(shipped) = codec::decode::<Shipped>(body) else {
-            return self.io.refuse(owed, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         };
         let pg = shipped.pg;
         let from = peer.node.map(|n| n.from);
@@ -134,7 +134,7 @@ impl<B: Buffer> Follower<'_, B> {
             self.io.out.push(Command::RefreshMap);
             let (body, since_ms) = (body.to_vec(), self.now_ms);
             let version = shipped.map_version;
-            let early = Early { owed, peer, body, payload, version, since_ms };
+            let early = Early { reply_to, peer, body, payload, version, since_ms };
             self.replication.early.push_back(early);
             return;
         }
@@ -145,14 +145,14 @@ impl<B: Buffer> Follower<'_, B> {
             Some(*leader) == from && shipped.map_version >= *since
         };
         let Some((epoch, leader, _)) = follows.filter(serves) else {
-            return self.io.refuse(owed, Refusal::of(Status::StaleEpoch));
+            return self.io.refuse(reply_to, Refusal::of(Status::StaleEpoch));
         };
         if shipped.ship == Ship::Begin {
             self.end_follow(pg);
             let follow = Follow {
                 epoch,
                 leader,
-                conn: owed.conn,
+                conn: reply_to.conn,
                 stream: shipped.stream,
                 next: 0,
                 queue: VecDeque::new(),
@@ -164,58 +164,58 @@ impl<B: Buffer> Follower<'_, B> {
         }
         let sound = payload_is_sound(&shipped.ship, payload.as_ref());
         let Some(follow) = self.replication.follows.get_mut(&pg) else {
-            return self.io.refuse(owed, stale);
+            return self.io.refuse(reply_to, stale);
         };
-        if follow.conn != owed.conn
+        if follow.conn != reply_to.conn
             || follow.stream != shipped.stream
-            || follow.next != shipped.place
+            || follow.next != shipped.position
             || follow.leader != leader
             || follow.queue.len() >= QUEUE_MAX
         {
-            return self.io.refuse(owed, stale);
+            return self.io.refuse(reply_to, stale);
         }
         if !sound {
             self.stats.checksum_errors += 1;
             self.end_follow(pg);
-            return self.io.refuse(owed, Refusal::of(Status::Corrupt));
+            return self.io.refuse(reply_to, Refusal::of(Status::Corrupt));
         }
         follow.epoch = epoch;
         follow.next += 1;
         follow.queue.push_back(Item {
-            place: shipped.place,
-            owed,
+            position: shipped.position,
+            reply_to,
             ship: shipped.ship,
             buf: payload.map(Arc::new),
-            state: State::New,
+            state: MutationState::New,
             outstanding: 0,
         });
         self.pump(pg);
     }
 
     /// A map came: continues the requests that waited for it, in order.
-    pub(crate) fn early_go_on(&mut self) {
+    pub(crate) fn resume_early(&mut self) {
         for early in std::mem::take(&mut self.replication.early) {
             let known = self.placement.version() >= early.version;
             if !known || !self.replication.early.is_empty() {
                 self.replication.early.push_back(early);
             } else {
-                self.replicate(early.owed, early.peer, &early.body, early.payload);
+                self.replicate(early.reply_to, early.peer, &early.body, early.payload);
             }
         }
     }
 
     /// No map came in time: refuses the requests, so that their streams begin again.
     pub(crate) fn expire_early(&mut self) {
-        let late = |e: &Early<B>| self.now_ms >= e.since_ms.saturating_add(PATIENCE_MS);
+        let late = |e: &Early<B>| self.now_ms >= e.since_ms.saturating_add(WAIT_TIMEOUT_MS);
         if self.replication.early.front().is_some_and(late) {
             for early in std::mem::take(&mut self.replication.early) {
-                self.io.refuse(early.owed, Refusal::of(Status::StaleEpoch));
+                self.io.refuse(early.reply_to, Refusal::of(Status::StaleEpoch));
             }
         }
     }
 
     /// The map changed: ends the streams of groups that have another primary now.
-    pub(crate) fn regroup_follows(&mut self) {
+    pub(crate) fn update_follows(&mut self) {
         // Sorted, because the order of a hash table must decide nothing: otherwise a simulation
         // could not be replayed from its seed.
         let mut groups: Vec<PgId> = self.replication.follows.keys().copied().collect();
@@ -241,7 +241,7 @@ impl<B: Buffer> Follower<'_, B> {
             self.store.unstage(copy.staged, &copy.used);
         }
         for item in follow.queue {
-            self.io.refuse(item.owed, Refusal::of(Status::StaleEpoch));
+            self.io.refuse(item.reply_to, Refusal::of(Status::StaleEpoch));
             if item.outstanding > 0 {
                 self.replication.orphans.push(item);
             } else {
@@ -252,16 +252,17 @@ impl<B: Buffer> Follower<'_, B> {
 
     fn give_back(&mut self, item: Item<B>) {
         match item.state {
-            State::Write(plan) => self.store.abort_write(plan.id),
-            State::Staged(staged) => self.store.unstage(vec![staged], &BTreeSet::new()),
-            State::New | State::Plain => {}
+            MutationState::Write(plan) => self.store.abort_write(plan.id),
+            MutationState::Staged(staged) => self.store.unstage(vec![staged], &BTreeSet::new()),
+            MutationState::New | MutationState::Plain => {}
         }
     }
 
     /// A device write of a mutation ended.
-    pub(crate) fn shipped_written(&mut self, owed: Owed) {
+    pub(crate) fn shipped_written(&mut self, reply_to: ReplyTo) {
         let same = |i: &Item<B>| {
-            i.owed.conn == owed.conn && i.owed.header.request_id == owed.header.request_id
+            i.reply_to.conn == reply_to.conn
+                && i.reply_to.header.request_id == reply_to.header.request_id
         };
         if let Some(at) = self.replication.orphans.iter().position(same) {
             self.replication.orphans[at].outstanding -= 1;
@@ -271,7 +272,7 @@ impl<B: Buffer> Follower<'_, B> {
             }
             return;
         }
-        let pg = owed.header.pg;
+        let pg = reply_to.header.pg;
         if let Some(follow) = self.replication.follows.get_mut(&pg)
             && let Some(item) = follow.queue.iter_mut().find(|i| same(i))
         {
@@ -296,7 +297,7 @@ impl<B: Buffer> Follower<'_, B> {
         }
         loop {
             let Some(follow) = self.replication.follows.get_mut(&pg) else { return };
-            let ready = |i: &Item<B>| i.outstanding == 0 && !matches!(i.state, State::New);
+            let ready = |i: &Item<B>| i.outstanding == 0 && !matches!(i.state, MutationState::New);
             if !follow.queue.front().is_some_and(ready) {
                 return;
             }
@@ -304,7 +305,7 @@ impl<B: Buffer> Follower<'_, B> {
             match self.append(pg, &mut item) {
                 Ok(ticket) => {
                     self.stats.followed += 1;
-                    self.reply_when_durable(pg, item.owed, ticket);
+                    self.reply_when_durable(pg, item.reply_to, ticket);
                 }
                 Err(Some(())) => {
                     // The store made it wait: the next turn tries again.
@@ -315,11 +316,11 @@ impl<B: Buffer> Follower<'_, B> {
                 }
                 Err(None) => {
                     // This member's data differs from the primary's: the primary must copy it.
-                    let (place, owed) = (item.place, item.owed);
-                    tracing::warn!(%pg, place, ship = ?item.ship, "a shipped mutation was refused");
+                    let (position, reply_to) = (item.position, item.reply_to);
+                    tracing::warn!(%pg, position, ship = ?item.ship, "a shipped mutation was refused");
                     self.give_back(item);
                     self.end_follow(pg);
-                    return self.io.refuse(owed, Refusal::of(Status::Internal));
+                    return self.io.refuse(reply_to, Refusal::of(Status::Internal));
                 }
             }
         }
@@ -329,11 +330,13 @@ impl<B: Buffer> Follower<'_, B> {
     fn start_items(&mut self, pg: PgId) {
         let Some(mut follow) = self.replication.follows.remove(&pg) else { return };
         let mut no_space = false;
-        for item in follow.queue.iter_mut().filter(|i| matches!(i.state, State::New)) {
+        for item in follow.queue.iter_mut().filter(|i| matches!(i.state, MutationState::New)) {
             let begun = match &item.ship {
-                Ship::Write(w) => self.store.begin_shipped(&write_op(w)).map(State::Write),
-                Ship::Stage { crcs, .. } => self.store.stage(crcs.len() as u32).map(State::Staged),
-                _ => Ok(State::Plain),
+                Ship::Write(w) => self.store.begin_shipped(&write_op(w)).map(MutationState::Write),
+                Ship::Stage { crcs, .. } => {
+                    self.store.stage(crcs.len() as u32).map(MutationState::Staged)
+                }
+                _ => Ok(MutationState::Plain),
             };
             match begun {
                 Ok(state) => item.state = state,
@@ -345,14 +348,14 @@ impl<B: Buffer> Follower<'_, B> {
                 Err(_) => break,
             }
             let writes = match &item.state {
-                State::Write(plan) => &plan.writes[..],
-                State::Staged(staged) => &staged.writes[..],
+                MutationState::Write(plan) => &plan.writes[..],
+                MutationState::Staged(staged) => &staged.writes[..],
                 _ => &[],
             };
             let Some(buf) = &item.buf else { continue };
             item.outstanding = writes.len();
             for w in writes {
-                let token = self.io.expect(Pending::ShippedData(item.owed));
+                let token = self.io.expect(Pending::ShippedData(item.reply_to));
                 let (buf, range) = (Arc::clone(buf), w.range.clone());
                 self.io.out.push(Command::Write { token, offset: w.offset, buf, range });
             }
@@ -375,12 +378,12 @@ impl<B: Buffer> Follower<'_, B> {
         {
             // The primary may have forgotten an empty scope that is still here (R96). Both then
             // have the same data, though the copy doesn't include the inode.
-            if self.store.is_bare(scope) {
+            if self.store.is_empty_scope(scope) {
                 copy.stale.remove(&scope);
             }
             copy.touched.insert(scope);
         }
-        if looks_at_what_is_known(&item.ship)
+        if needs_known_inode(&item.ship)
             && let Some(chunk) = self.copied(pg).and_then(|copy| copy.last_chunk)
             && !self.store.is_durable(chunk)
         {
@@ -388,12 +391,13 @@ impl<B: Buffer> Follower<'_, B> {
         }
         match &item.ship {
             Ship::Write(w) => {
-                let State::Write(plan) = &item.state else { return Err(None) };
-                let inline = match (&item.buf, plan.inline) {
+                let MutationState::Write(plan) = &item.state else { return Err(None) };
+                let in_journal = match (&item.buf, plan.in_journal) {
                     (Some(buf), true) => &buf.bytes()[..plan.blocks as usize * BLOCK],
                     _ => &[][..],
                 };
-                let ticket = self.store.commit_write(plan.id, &w.crcs, inline).map_err(|_| None)?;
+                let ticket =
+                    self.store.commit_write(plan.id, &w.crcs, in_journal).map_err(|_| None)?;
                 Ok(Some(ticket))
             }
             Ship::Begin => {
@@ -430,7 +434,9 @@ impl<B: Buffer> Follower<'_, B> {
             }
             Ship::Windows(entries) => self.store.take_windows(pg, epoch, entries).map_err(wait),
             Ship::Stage { crcs, .. } => {
-                let State::Staged(staged) = std::mem::replace(&mut item.state, State::Plain) else {
+                let MutationState::Staged(staged) =
+                    std::mem::replace(&mut item.state, MutationState::Plain)
+                else {
                     return Err(None);
                 };
                 let copy = self.copied(pg).ok_or(None)?;
@@ -475,11 +481,11 @@ impl<B: Buffer> Follower<'_, B> {
             Ship::FlushAborted(inode, g) => {
                 self.store.flush_aborted(scope(*inode), *g).map_err(wait)
             }
-            Ship::View { inode, version, content, valid_bytes, cuts } => {
+            Ship::Layout { inode, version, content, valid_bytes, truncates } => {
                 let base = BaseView { content: *content, valid_bytes: *valid_bytes };
-                let (version, cuts) = (*version, cuts.clone());
-                let view = ViewUpdate { scope: scope(*inode), version, base, cuts };
-                self.store.apply_view(&view).map_err(wait)
+                let (version, truncates) = (*version, truncates.clone());
+                let layout = LayoutUpdate { scope: scope(*inode), version, base, truncates };
+                self.store.apply_layout(&layout).map_err(wait)
             }
             Ship::Drop(inode) => self.store.drop_inode(scope(*inode)).map_err(wait),
             Ship::Freeze(epoch) => self.store.freeze(pg, *epoch).map_err(wait),
@@ -547,16 +553,16 @@ impl<B: Buffer> Follower<'_, B> {
     }
 
     /// The mutation is appended: answers the primary when it, and all before it, are durable.
-    fn reply_when_durable(&mut self, pg: PgId, owed: Owed, ticket: Option<Ticket>) {
+    fn reply_when_durable(&mut self, pg: PgId, reply_to: ReplyTo, ticket: Option<Ticket>) {
         let Some(follow) = self.replication.follows.get_mut(&pg) else {
-            return self.io.refuse(owed, Refusal::of(Status::StaleEpoch));
+            return self.io.refuse(reply_to, Refusal::of(Status::StaleEpoch));
         };
         follow.last = follow.last.max(ticket);
         match follow.last {
             Some(last) if !self.store.is_durable(last) => {
-                self.io.wait_ticket(last, Waiter::Shipped(owed));
+                self.io.wait_ticket(last, Waiter::Shipped(reply_to));
             }
-            _ => self.io.reply(owed, Status::Ok, Vec::new()),
+            _ => self.io.reply(reply_to, Status::Ok, Vec::new()),
         }
     }
 }
@@ -564,16 +570,16 @@ impl<B: Buffer> Follower<'_, B> {
 /// Whether the store ignores this mutation for an unknown inode. Such a mutation must wait until
 /// the copied chunks before it are durable, because only then does the store know them. Otherwise a
 /// removal right behind an inode's first chunk would do nothing, and the chunk would stay.
-fn looks_at_what_is_known(ship: &Ship) -> bool {
+fn needs_known_inode(ship: &Ship) -> bool {
     let of_flush = matches!(ship, Ship::Seal(..) | Ship::FlushDone(_) | Ship::FlushAborted(..));
-    of_flush || matches!(ship, Ship::View { .. } | Ship::Drop(_))
+    of_flush || matches!(ship, Ship::Layout { .. } | Ship::Drop(_))
 }
 
 /// The inode that a mutation changes, except in copies.
 fn touched(ship: &Ship) -> Option<InodeId> {
     match ship {
         Ship::Write(w) => Some(w.inode),
-        Ship::Seal(inode, _) | Ship::FlushAborted(inode, _) | Ship::View { inode, .. } => {
+        Ship::Seal(inode, _) | Ship::FlushAborted(inode, _) | Ship::Layout { inode, .. } => {
             Some(*inode)
         }
         Ship::FlushDone(done) => Some(done.inode),

@@ -22,7 +22,7 @@ use ebb_dataplane_protocol::{CoreRef, PgId, Status};
 
 /// How long a member keeps a mutation without space: well below the primary's timeout, which would
 /// end the connection with all its streams.
-const KEPT_MS: u64 = 1_000;
+const RETENTION_MS: u64 = 1_000;
 /// The pause before a full member gets a new copy. The first is for a required member, the second
 /// for a member that no request waits for.
 const AGAIN_MS: u64 = 1_000;
@@ -37,7 +37,7 @@ impl<B: Buffer> Follower<'_, B> {
     pub(super) fn refuse_for_space(&mut self, pg: PgId) -> bool {
         let now_ms = self.now_ms;
         let follow = self.replication.follows.get_mut(&pg);
-        let Some(item) = follow.and_then(|f| f.take_out_of_space(now_ms, KEPT_MS)) else {
+        let Some(item) = follow.and_then(|f| f.take_out_of_space(now_ms, RETENTION_MS)) else {
             return false;
         };
         tracing::warn!(%pg, "no space for the data from a group's primary");
@@ -54,21 +54,21 @@ impl<B: Buffer> Primary<'_, B> {
     /// A member answered `NoSpace`: its stream is over.
     pub(super) fn member_is_full(&mut self, pg: PgId, member: CoreRef) {
         let now_ms = self.now_ms;
-        let lead = self.replication.leads.get_mut(&pg);
-        let Some(m) = lead.and_then(|lead| lead.members.get_mut(&member)) else { return };
+        let term = self.replication.terms.get_mut(&pg);
+        let Some(m) = term.and_then(|term| term.members.get_mut(&member)) else { return };
         if m.full_since_ms.is_none() {
             tracing::info!(%pg, ?member, "a member of a group is full");
         }
         m.full_since_ms.get_or_insert(now_ms);
         let again_ms = if m.required { AGAIN_MS } else { SYNCING_AGAIN_MS };
         self.stream_broke(pg, member, again_ms);
-        let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
-        let Some(m) = lead.members.get(&member).filter(|m| m.required) else { return };
-        let waits = if self.placement.spares(pg, m.in_sync) {
+        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
+        let Some(m) = term.members.get(&member).filter(|m| m.required) else { return };
+        let waits = if self.placement.can_spare_member(pg, m.in_sync) {
             // The member will soon be dropped, and then these requests continue.
             Vec::new()
         } else {
-            lead.ops.take_waiters()
+            term.ops.take_waiters()
         };
         self.space.refused(self.now_ms);
         self.wake(waits, Outcome::MemberFull);
@@ -78,8 +78,8 @@ impl<B: Buffer> Primary<'_, B> {
 impl<B> Replication<B> {
     /// Whether new writes to a group would wait for a member without space.
     pub(crate) fn has_full_member(&self, pg: PgId) -> bool {
-        let lead = self.leads.get(&pg);
-        lead.is_some_and(|l| l.members.values().any(|m| m.required && m.full_since_ms.is_some()))
+        let term = self.terms.get(&pg);
+        term.is_some_and(|l| l.members.values().any(|m| m.required && m.full_since_ms.is_some()))
     }
 }
 

@@ -4,7 +4,7 @@
 //! member is *required* if replies wait for its acks.
 
 use super::Replication;
-use super::ops::{Look, Ops, Touches};
+use super::ops::{Candidates, Ops, Touches};
 use crate::core::call::{Answer, Call, Channel, LinkId, PeerError};
 use crate::core::parts::{Outcome, Primary};
 use crate::core::placement::Placement;
@@ -28,7 +28,7 @@ const QUEUE_MAX: usize = 256;
 /// The timeout of a request, which ends the stream.
 const TIMEOUT_MS: u32 = 3_000;
 /// When a stream has this many skipped mutations, the answered ones are pruned.
-const SKIPPED_LOOK: usize = 1024;
+const SKIPPED_PRUNE_AT: usize = 1024;
 /// The pause between two attempts to open a stream.
 const AGAIN_MS: u64 = 100;
 /// The pause before a member that was too slow gets a new copy.
@@ -40,7 +40,7 @@ const UNREACHABLE_MS: u64 = 1_500;
 pub(crate) type Payload<B> = Vec<(Arc<B>, Range<usize>)>;
 
 /// This core's term as primary of a group that has other members.
-pub(crate) struct Lead<B> {
+pub(crate) struct PrimaryTerm<B> {
     /// Identifies the term. Each term numbers its mutations from the start.
     id: u64,
     /// The map version with which the term began.
@@ -62,7 +62,7 @@ pub(crate) struct Member<B> {
     /// Whether the end mark of its copy was sent.
     asked: bool,
     /// Whether the end mark was acked. From then on the report may ask to make it in-sync.
-    wished: bool,
+    copy_acked: bool,
     pub(crate) stream: Option<Stream<B>>,
     again_ms: u64,
     /// Since when the member has had no stream with a complete copy.
@@ -76,7 +76,7 @@ pub(crate) struct Member<B> {
 pub(crate) struct Stream<B> {
     pub(crate) id: u64,
     link: Option<LinkId>,
-    place: u64,
+    position: u64,
     /// Whether the member accepted the stream's beginning; later mutations are sent in it.
     pub(crate) begun: bool,
     /// The stream lacks mutations below this number: the copy brings them.
@@ -94,12 +94,12 @@ pub(crate) struct Stream<B> {
     pub(crate) copied: bool,
     /// Whether the member acked all of the copy.
     pub(crate) whole: bool,
-    queue: VecDeque<(What, Ship, Payload<B>)>,
+    queue: VecDeque<(RequestKind, Ship, Payload<B>)>,
     pub(crate) in_flight: usize,
 }
 
 /// An unreachable core: it has accepted no stream since a link to it ended.
-pub(crate) struct Silent {
+pub(crate) struct UnreachablePeer {
     /// The newest link to it that ended.
     link: LinkId,
     since_ms: u64,
@@ -134,7 +134,7 @@ impl Barrier {
 
 /// The kind of a stream's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum RequestKind {
     Begin,
     Op(u64),
     Copy,
@@ -152,7 +152,7 @@ impl<B> Member<B> {
             required: in_sync,
             in_sync,
             asked: false,
-            wished: false,
+            copy_acked: false,
             stream: None,
             again_ms: 0,
             broken_since_ms: now_ms,
@@ -187,19 +187,19 @@ impl<B> Stream<B> {
 impl<B> Replication<B> {
     /// Number of members without a complete copy.
     pub(crate) fn members_syncing(&self) -> u64 {
-        let members = self.leads.values().flat_map(|l| l.members.values());
+        let members = self.terms.values().flat_map(|l| l.members.values());
         members.filter(|m| m.stream.as_ref().is_none_or(|s| !s.whole)).count() as u64
     }
 
     /// The membership changes that this core requests.
-    pub(crate) fn wishes(&self, placement: &Placement, now_ms: u64) -> Wishes {
-        let mut wishes = Wishes::default();
-        for (pg, lead) in &self.leads {
-            for (member, m) in &lead.members {
-                let wish = Wish { pg: *pg, epoch: lead.epoch, member: *member };
+    pub(crate) fn membership_requests(&self, placement: &Placement, now_ms: u64) -> Wishes {
+        let mut membership_requests = Wishes::default();
+        for (pg, term) in &self.terms {
+            for (member, m) in &term.members {
+                let request = Wish { pg: *pg, epoch: term.epoch, member: *member };
                 let whole = m.stream.as_ref().is_some_and(|s| s.whole);
                 if m.asked && !m.in_sync && whole {
-                    wishes.in_sync.push(wish);
+                    membership_requests.in_sync.push(request);
                 }
                 let long = |since_ms: u64| now_ms >= since_ms.saturating_add(UNREACHABLE_MS);
                 let silent = self.silent.get(member);
@@ -207,7 +207,7 @@ impl<B> Replication<B> {
                 let lost = match &m.stream {
                     // The member answers, but is full: enough members must remain if it is dropped.
                     _ if m.full_since_ms.is_some() => {
-                        m.is_full_for_long(now_ms) && placement.spares(*pg, m.in_sync)
+                        m.is_full_for_long(now_ms) && placement.can_spare_member(*pg, m.in_sync)
                     }
                     None => long(m.broken_since_ms),
                     // Uses the time since the link ended, because beginning a stream may take
@@ -217,23 +217,23 @@ impl<B> Replication<B> {
                     Some(s) => silent.is_some_and(|ended| !s.begun || s.link <= Some(ended.link)),
                 };
                 if m.required && lost {
-                    wishes.unreachable.push(wish);
+                    membership_requests.unreachable.push(request);
                 }
             }
         }
-        wishes.in_sync.sort_unstable();
-        wishes.unreachable.sort_unstable();
-        wishes
+        membership_requests.in_sync.sort_unstable();
+        membership_requests.unreachable.sort_unstable();
+        membership_requests
     }
 
     /// Whether the group's mutations must be sent to other members.
     pub(crate) fn leads(&self, pg: PgId) -> bool {
-        self.leads.contains_key(&pg)
+        self.terms.contains_key(&pg)
     }
 
     /// The epoch in which this core leads other members of the group, by its map.
-    pub(crate) fn lead_epoch(&self, pg: PgId) -> Option<PgEpoch> {
-        self.leads.get(&pg).map(|lead| lead.epoch)
+    pub(crate) fn primary_epoch(&self, pg: PgId) -> Option<PgEpoch> {
+        self.terms.get(&pg).map(|term| term.epoch)
     }
 
     /// Whether a member already has the data that a mutation builds upon. A write builds upon its
@@ -246,19 +246,19 @@ impl<B> Replication<B> {
             Touches::Chunk(inode, chunk) => (inode, Some(chunk)),
             Touches::Scope(inode) => (inode, None),
         };
-        let lead = self.leads.get(&pg);
-        let Some(m) = lead.and_then(|l| l.members.get(&member)) else { return true };
+        let term = self.terms.get(&pg);
+        let Some(m) = term.and_then(|l| l.members.get(&member)) else { return true };
         let Some(stream) = &m.stream else { return false };
         let scope = Scope { inode, pg };
         stream.copied || self.copies.iter().any(|c| c.is_past(stream.id, scope, chunk))
     }
 
     fn skip(&mut self, pg: PgId, member: CoreRef, number: u64, touches: Touches) {
-        let Some(lead) = self.leads.get_mut(&pg) else { return };
-        let Some(m) = lead.members.get_mut(&member) else { return };
+        let Some(term) = self.terms.get_mut(&pg) else { return };
+        let Some(m) = term.members.get_mut(&member) else { return };
         let Some(stream) = m.stream.as_mut().filter(|s| s.begun) else { return };
-        if stream.skipped.len() >= SKIPPED_LOOK {
-            stream.skipped.retain(|n| lead.ops.is_open(*n));
+        if stream.skipped.len() >= SKIPPED_PRUNE_AT {
+            stream.skipped.retain(|n| term.ops.is_open(*n));
         }
         stream.skipped.insert(number);
         let id = stream.id;
@@ -276,9 +276,9 @@ impl<B> Replication<B> {
     /// that inode is copied next. The result also waits while the inode is being copied to any
     /// member: that member already has some dirty chunks, and would keep them.
     pub(crate) fn awaits_copies(&mut self, scope: Scope) -> bool {
-        let Some(lead) = self.leads.get(&scope.pg) else { return false };
+        let Some(term) = self.terms.get(&scope.pg) else { return false };
         let whole = Touches::Scope(scope.inode);
-        let late: Vec<CoreRef> = lead
+        let late: Vec<CoreRef> = term
             .members
             .iter()
             .filter(|(member, m)| m.required && !self.is_aligned(scope.pg, whole, **member))
@@ -289,13 +289,13 @@ impl<B> Replication<B> {
                 c.want(scope.inode, None);
             }
         }
-        !late.is_empty() || self.copies.iter().any(|c| c.is_amid(scope))
+        !late.is_empty() || self.copies.iter().any(|c| c.is_copying(scope))
     }
 
     /// Number of requests in a member's stream that are queued or unanswered.
     pub(crate) fn stream_backlog(&self, pg: PgId, member: CoreRef) -> usize {
-        let lead = self.leads.get(&pg);
-        let stream = lead.and_then(|l| l.members.get(&member)).and_then(|m| m.stream.as_ref());
+        let term = self.terms.get(&pg);
+        let stream = term.and_then(|l| l.members.get(&member)).and_then(|m| m.stream.as_ref());
         stream.map_or(0, |s| s.in_flight + s.queue.len())
     }
 
@@ -303,8 +303,8 @@ impl<B> Replication<B> {
     /// Once the mark is acked, the member may become in-sync, and then it must have everything that
     /// was answered in between (R47).
     pub(crate) fn stream_copied(&mut self, pg: PgId, member: CoreRef) {
-        let lead = self.leads.get_mut(&pg);
-        if let Some(m) = lead.and_then(|l| l.members.get_mut(&member))
+        let term = self.terms.get_mut(&pg);
+        if let Some(m) = term.and_then(|l| l.members.get_mut(&member))
             && let Some(stream) = &mut m.stream
         {
             stream.copied = true;
@@ -315,18 +315,18 @@ impl<B> Replication<B> {
 
     /// Number of the group's next mutation.
     pub(crate) fn next_op(&self, pg: PgId) -> u64 {
-        self.leads.get(&pg).map_or(0, |l| l.ops.next())
+        self.terms.get(&pg).map_or(0, |l| l.ops.next())
     }
 
     /// The newest write of a chunk that is durable here but not on all required members. If the
     /// write is from before this term, the chunk is copied next.
     pub(crate) fn open_op_of(&mut self, pg: PgId, key: (InodeId, ChunkIndex)) -> Option<u64> {
-        let lead = self.leads.get(&pg)?;
-        if let Some(number) = lead.ops.newest_of(key.0, key.1) {
+        let term = self.terms.get(&pg)?;
+        if let Some(number) = term.ops.newest_of(key.0, key.1) {
             return Some(number);
         }
         let touches = Touches::Chunk(key.0, key.1);
-        if !lead.ops.is_open(0) || lead.members.values().all(|m| !m.required || m.has(0, touches)) {
+        if !term.ops.is_open(0) || term.members.values().all(|m| !m.required || m.has(0, touches)) {
             return None;
         }
         for c in self.copies.iter_mut().filter(|c| c.pg == pg) {
@@ -338,13 +338,13 @@ impl<B> Replication<B> {
     /// The id of the group's primary term, and the number of its newest mutation. A repeated
     /// request waits for all mutations up to that one.
     pub(crate) fn op_newest(&self, pg: PgId) -> Option<(u64, u64)> {
-        let lead = self.leads.get(&pg)?;
-        Some((lead.id, lead.ops.next().checked_sub(1)?))
+        let term = self.terms.get(&pg)?;
+        Some((term.id, term.ops.next().checked_sub(1)?))
     }
 
     /// The groups that this core leads together with other members.
     pub(crate) fn led_groups(&self) -> Vec<PgId> {
-        let mut groups: Vec<PgId> = self.leads.keys().copied().collect();
+        let mut groups: Vec<PgId> = self.terms.keys().copied().collect();
         groups.sort_unstable();
         groups
     }
@@ -352,15 +352,15 @@ impl<B> Replication<B> {
     /// A mutation within `barrier` that a member still lacks. If it is from before this term, its
     /// inode is copied next.
     pub(crate) fn open_op_within(&mut self, pg: PgId, barrier: Barrier) -> Option<u64> {
-        let lead = self.leads.get(&pg)?;
+        let term = self.terms.get(&pg)?;
         let (newest, inode) = match barrier {
-            Barrier::All(newest) => return lead.ops.open_below(newest),
-            Barrier::Since(newest) => return lead.ops.open_below(newest).filter(|n| *n > 0),
+            Barrier::All(newest) => return term.ops.open_below(newest),
+            Barrier::Since(newest) => return term.ops.open_below(newest).filter(|n| *n > 0),
             Barrier::Inode(newest, inode) => (newest, inode),
         };
         let touches = Touches::Scope(inode);
-        let begun_with = || lead.members.values().any(|m| m.required && !m.has(0, touches));
-        match lead.ops.open_below(newest)? {
+        let begun_with = || term.members.values().any(|m| m.required && !m.has(0, touches));
+        match term.ops.open_below(newest)? {
             0 if begun_with() => {
                 for c in self.copies.iter_mut().filter(|c| c.pg == pg) {
                     c.want(inode, None);
@@ -374,8 +374,8 @@ impl<B> Replication<B> {
 
     /// Lets requests wait for a mutation. Returns them if all members have it already.
     pub(crate) fn wait_op(&mut self, pg: PgId, number: u64, waiters: Vec<Waiter>) -> Vec<Waiter> {
-        match self.leads.get_mut(&pg) {
-            Some(lead) => lead.ops.wait(number, waiters).err().unwrap_or_default(),
+        match self.terms.get_mut(&pg) {
+            Some(term) => term.ops.wait(number, waiters).err().unwrap_or_default(),
             None => waiters,
         }
     }
@@ -385,26 +385,26 @@ impl<B: Buffer> Primary<'_, B> {
     // --- the map ---------------------------------------------------------------------------------
 
     /// The map or the lease changed: updates the groups that this core leads, and their members.
-    pub(crate) fn regroup_leads(&mut self) {
+    pub(crate) fn update_terms(&mut self) {
         let mut over = Vec::new();
         for pg in self.placement.groups() {
             let entry = self.placement.led(pg);
             let since = entry.map(|e| e.since_map_version);
             let now_ms = self.now_ms;
             // The term also ends if another core was primary in between.
-            if self.replication.leads.get(&pg).is_some_and(|lead| Some(lead.since) != since)
-                && let Some(lead) = self.replication.leads.remove(&pg)
+            if self.replication.terms.get(&pg).is_some_and(|term| Some(term.since) != since)
+                && let Some(term) = self.replication.terms.remove(&pg)
             {
-                if let Some(last) = lead.last {
+                if let Some(last) = term.last {
                     self.replication.last.insert(pg, last);
                 }
-                over.extend(lead.ops.into_waiters());
+                over.extend(term.ops.into_waiters());
                 self.abandon_copy(pg, None);
             }
             let (Some(entry), Some(since)) = (self.placement.led(pg), since) else { continue };
             let (epoch, in_sync, syncing) =
                 (entry.epoch, entry.members[1..].to_vec(), entry.syncing.clone());
-            if in_sync.is_empty() && syncing.is_empty() && !self.replication.leads.contains_key(&pg)
+            if in_sync.is_empty() && syncing.is_empty() && !self.replication.terms.contains_key(&pg)
             {
                 continue;
             }
@@ -413,7 +413,7 @@ impl<B: Buffer> Primary<'_, B> {
             // isn't in the index before.
             let before = self.store.newest();
             let id = self.io.next_id();
-            let lead = self.replication.leads.entry(pg).or_insert_with(|| Lead {
+            let term = self.replication.terms.entry(pg).or_insert_with(|| PrimaryTerm {
                 id,
                 since,
                 epoch,
@@ -421,61 +421,62 @@ impl<B: Buffer> Primary<'_, B> {
                 members: BTreeMap::new(),
                 last: Some(before),
             });
-            let (is_newer, unseen) = (epoch > lead.epoch, epoch.0 > lead.epoch.0 + 1);
-            lead.epoch = epoch;
+            let (is_newer, unseen) = (epoch > term.epoch, epoch.0 > term.epoch.0 + 1);
+            term.epoch = epoch;
             let stays = |s: &CoreRef| in_sync.contains(s) || syncing.contains(s);
             // A member that left and came back in epochs that this core did not see counts as new.
             // The member may have dropped its data, and earlier requests for it are void (R47).
-            let anew = |s: &CoreRef, m: &Member<B>| syncing.contains(s) && (m.in_sync || unseen);
-            let left = lead.members.iter().filter(|(s, m)| !stays(s) || anew(s, m));
+            let has_rejoined =
+                |s: &CoreRef, m: &Member<B>| syncing.contains(s) && (m.in_sync || unseen);
+            let left = term.members.iter().filter(|(s, m)| !stays(s) || has_rejoined(s, m));
             let gone: Vec<CoreRef> = left.map(|(s, _)| *s).collect();
-            gone.iter().for_each(|s| drop(lead.members.remove(s)));
+            gone.iter().for_each(|s| drop(term.members.remove(s)));
             for (member, counts) in
                 in_sync.iter().map(|s| (*s, true)).chain(syncing.iter().map(|s| (*s, false)))
             {
-                let m = lead.members.entry(member).or_insert_with(|| Member::new(counts, now_ms));
+                let m = term.members.entry(member).or_insert_with(|| Member::new(counts, now_ms));
                 m.in_sync = counts;
                 // A member that this core has proposed as in sync stays required until an epoch
                 // drops it or voids the proposal (R47). If its copy was sent to the end, the core
                 // repeats the proposal in the new epoch.
                 if is_newer && !counts && m.stream.as_ref().is_none_or(|s| !s.copied) {
-                    (m.asked, m.wished) = (false, false);
+                    (m.asked, m.copy_acked) = (false, false);
                 }
                 m.required = counts || m.asked;
             }
             for member in gone {
                 self.abandon_copy(pg, Some(member));
             }
-            self.settle_ops(pg, &Look::All);
+            self.settle_ops(pg, &Candidates::All);
         }
-        let leads = &self.replication.leads;
-        self.replication.silent.retain(|s, _| leads.values().any(|l| l.members.contains_key(s)));
+        let terms = &self.replication.terms;
+        self.replication.silent.retain(|s, _| terms.values().any(|l| l.members.contains_key(s)));
         // The term is over: other members may lack these mutations, so they must not be acked.
-        self.wake(over, Outcome::LeadOver);
+        self.wake(over, Outcome::TermEnded);
     }
 
     // --- shipping --------------------------------------------------------------------------------
 
     /// Sends an appended mutation to the other members; its ticket then waits for them.
     pub(crate) fn ship(&mut self, pg: PgId, ticket: Ticket, ship: Ship, payload: Payload<B>) {
-        let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
+        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
         // A repeated request appends nothing, and has the ticket of the first attempt. Giving it a
         // new number would replace the entry for that ticket, and the first attempt would wait for
         // ever.
-        if lead.last.is_some_and(|last| ticket <= last) {
+        if term.last.is_some_and(|last| ticket <= last) {
             return;
         }
-        lead.last = Some(ticket);
+        term.last = Some(ticket);
         let touches = match &ship {
             Ship::Write(w) => Touches::Chunk(w.inode, w.chunk),
             Ship::FlushDone(done) => Touches::Scope(done.inode),
             _ => Touches::Nothing,
         };
-        let number = lead.ops.push(touches);
-        let id = lead.id;
+        let number = term.ops.push(touches);
+        let id = term.id;
         let before = self.replication.shipped.insert(ticket, (pg, id, number));
         debug_assert!(before.is_none(), "two mutations with one ticket");
-        let members: Vec<CoreRef> = lead.members.keys().copied().collect();
+        let members: Vec<CoreRef> = term.members.keys().copied().collect();
         if let Ship::Write(w) = &ship {
             for c in self.replication.copies.iter_mut().filter(|c| c.pg == pg) {
                 c.applied(w.entry());
@@ -484,7 +485,13 @@ impl<B: Buffer> Primary<'_, B> {
         for member in members {
             if self.replication.is_aligned(pg, touches, member) {
                 self.stats.replicated += 1;
-                self.stream_send(pg, member, What::Op(number), ship.clone(), payload.clone());
+                self.stream_send(
+                    pg,
+                    member,
+                    RequestKind::Op(number),
+                    ship.clone(),
+                    payload.clone(),
+                );
             } else {
                 self.replication.skip(pg, member, number, touches);
             }
@@ -496,17 +503,17 @@ impl<B: Buffer> Primary<'_, B> {
         &mut self,
         pg: PgId,
         member: CoreRef,
-        what: What,
+        what: RequestKind,
         ship: Ship,
         payload: Payload<B>,
     ) {
         let stream = self
             .replication
-            .leads
+            .terms
             .get_mut(&pg)
-            .and_then(|lead| lead.members.get_mut(&member))
+            .and_then(|term| term.members.get_mut(&member))
             .and_then(|m| m.stream.as_mut());
-        let Some(stream) = stream.filter(|s| s.begun || what == What::Begin) else { return };
+        let Some(stream) = stream.filter(|s| s.begun || what == RequestKind::Begin) else { return };
         stream.queue.push_back((what, ship, payload));
         self.stream_push(pg, member);
     }
@@ -516,13 +523,13 @@ impl<B: Buffer> Primary<'_, B> {
     fn push_streams(&mut self) {
         let waits = |m: &Member<B>| m.stream.as_ref().is_some_and(|s| !s.queue.is_empty());
         let mut waiting: Vec<(PgId, CoreRef)> = Vec::new();
-        for (pg, lead) in &self.replication.leads {
-            waiting.extend(lead.members.iter().filter(|(_, m)| waits(m)).map(|(s, _)| (*pg, *s)));
+        for (pg, term) in &self.replication.terms {
+            waiting.extend(term.members.iter().filter(|(_, m)| waits(m)).map(|(s, _)| (*pg, *s)));
         }
         waiting.sort_unstable();
         for (pg, member) in waiting {
             self.stream_push(pg, member);
-            let m = self.replication.leads.get(&pg).and_then(|l| l.members.get(&member));
+            let m = self.replication.terms.get(&pg).and_then(|l| l.members.get(&member));
             let long = |m: &Member<B>| m.stream.as_ref().is_some_and(|s| s.queue.len() > QUEUE_MAX);
             if m.is_some_and(|m| !m.required && long(m)) {
                 tracing::debug!(%pg, ?member, "a member that is being copied to is too slow");
@@ -536,22 +543,28 @@ impl<B: Buffer> Primary<'_, B> {
         loop {
             let map_version = self.placement.version();
             let to_peer = self.replication.in_flight.get(&member).copied().unwrap_or(0);
-            let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
-            let epoch = lead.epoch;
-            let Some(stream) = lead.members.get_mut(&member).and_then(|m| m.stream.as_mut()) else {
+            let Some(term) = self.replication.terms.get_mut(&pg) else { return };
+            let epoch = term.epoch;
+            let Some(stream) = term.members.get_mut(&member).and_then(|m| m.stream.as_mut()) else {
                 return;
             };
             // Only the first request is in flight until its answer names the link.
             let room = stream.in_flight < IN_FLIGHT_MAX
                 && to_peer < PEER_IN_FLIGHT_MAX
-                && (stream.link.is_some() || stream.place == 0);
+                && (stream.link.is_some() || stream.position == 0);
             if !room {
                 return;
             }
             let Some((what, ship, payload)) = stream.queue.pop_front() else { return };
-            let shipped =
-                Shipped { pg, epoch, map_version, stream: stream.id, place: stream.place, ship };
-            stream.place += 1;
+            let shipped = Shipped {
+                pg,
+                epoch,
+                map_version,
+                stream: stream.id,
+                position: stream.position,
+                ship,
+            };
+            stream.position += 1;
             stream.in_flight += 1;
             *self.replication.in_flight.entry(member).or_default() += 1;
             let (id, link) = (stream.id, stream.link);
@@ -580,7 +593,7 @@ impl<B: Buffer> Primary<'_, B> {
         pg: PgId,
         member: CoreRef,
         id: u64,
-        what: What,
+        what: RequestKind,
         answer: &Answer<B>,
     ) {
         if let Some(n) = self.replication.in_flight.get_mut(&member) {
@@ -589,9 +602,9 @@ impl<B: Buffer> Primary<'_, B> {
                 self.replication.in_flight.remove(&member);
             }
         }
-        let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
-        let next = lead.ops.next();
-        let Some(m) = lead.members.get_mut(&member) else { return };
+        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
+        let next = term.ops.next();
+        let Some(m) = term.members.get_mut(&member) else { return };
         let Some(stream) = m.stream.as_mut().filter(|s| s.id == id) else { return };
         stream.in_flight -= 1;
         let status = match &answer.outcome {
@@ -600,7 +613,7 @@ impl<B: Buffer> Primary<'_, B> {
                 let soon = matches!(e, PeerError::Full);
                 if !soon {
                     let since_ms = self.now_ms;
-                    let new = Silent { link: LinkId(0), since_ms, failed: false };
+                    let new = UnreachablePeer { link: LinkId(0), since_ms, failed: false };
                     let silent = self.replication.silent.entry(member).or_insert(new);
                     silent.link = silent.link.max(stream.link.unwrap_or(LinkId(0)));
                     silent.failed |= !stream.begun;
@@ -621,32 +634,32 @@ impl<B: Buffer> Primary<'_, B> {
         }
         stream.link.get_or_insert(answer.link);
         match what {
-            What::Begin => {
+            RequestKind::Begin => {
                 (stream.begun, stream.from) = (true, next);
                 self.replication.silent.remove(&member);
             }
-            What::Copy => {}
-            What::Chunk(inode, chunk, next) => {
+            RequestKind::Copy => {}
+            RequestKind::Chunk(inode, chunk, next) => {
                 stream.chunks.insert((inode, chunk), next);
-                self.settle_ops(pg, &Look::Chunk(inode, chunk));
+                self.settle_ops(pg, &Candidates::Chunk(inode, chunk));
                 self.wake_early(pg);
             }
-            What::Scope(inode, next) => {
+            RequestKind::Scope(inode, next) => {
                 stream.scopes.insert(inode, next);
-                self.settle_ops(pg, &Look::Scope(inode));
+                self.settle_ops(pg, &Candidates::Scope(inode));
                 self.wake_early(pg);
             }
-            What::Op(number) => {
+            RequestKind::Op(number) => {
                 let first = stream.acked.map_or(stream.from, |acked| acked + 1);
                 stream.acked = stream.acked.max(Some(number));
-                self.settle_ops(pg, &Look::Numbers(first..=number));
+                self.settle_ops(pg, &Candidates::Numbers(first..=number));
             }
-            What::End(next) => {
+            RequestKind::End(next) => {
                 stream.whole = true;
                 stream.skipped.clear();
                 stream.chunks.clear();
                 stream.scopes.clear();
-                m.wished = true;
+                m.copy_acked = true;
                 m.full_since_ms = None;
                 m.copied_to = m.copied_to.max(next);
                 if !m.in_sync {
@@ -654,7 +667,7 @@ impl<B: Buffer> Primary<'_, B> {
                     // to move the group.
                     self.io.out.push(Command::RefreshMap);
                 }
-                self.settle_ops(pg, &Look::All);
+                self.settle_ops(pg, &Candidates::All);
             }
         }
         self.stream_push(pg, member);
@@ -663,26 +676,26 @@ impl<B: Buffer> Primary<'_, B> {
     /// Ends a stream. The next one begins with a copy.
     pub(crate) fn stream_broke(&mut self, pg: PgId, member: CoreRef, again_ms: u64) {
         let now_ms = self.now_ms;
-        let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
-        let Some(m) = lead.members.get_mut(&member) else { return };
+        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
+        let Some(m) = term.members.get_mut(&member) else { return };
         if m.stream.take().is_some_and(|s| s.whole) {
             m.broken_since_ms = now_ms;
         } else {
             // The end mark was not acked, so the metadata plane was not asked.
-            m.asked &= m.wished;
+            m.asked &= m.copy_acked;
             m.required = m.in_sync || m.asked;
         }
         m.again_ms = now_ms + again_ms;
         self.abandon_copy(pg, Some(member));
-        self.settle_ops(pg, &Look::All);
+        self.settle_ops(pg, &Candidates::All);
     }
 
     /// Opens the streams that are due.
     pub(crate) fn open_streams(&mut self) {
         self.push_streams();
         let mut due = Vec::new();
-        for (pg, lead) in &self.replication.leads {
-            for (member, m) in &lead.members {
+        for (pg, term) in &self.replication.terms {
+            for (member, m) in &term.members {
                 if m.stream.is_none() && self.now_ms >= m.again_ms {
                     due.push((*pg, *member));
                 }
@@ -691,12 +704,12 @@ impl<B: Buffer> Primary<'_, B> {
         due.sort_unstable();
         for (pg, member) in due {
             let id = self.io.next_id();
-            let Some(lead) = self.replication.leads.get_mut(&pg) else { continue };
-            let Some(m) = lead.members.get_mut(&member) else { continue };
+            let Some(term) = self.replication.terms.get_mut(&pg) else { continue };
+            let Some(m) = term.members.get_mut(&member) else { continue };
             m.stream = Some(Stream {
                 id,
                 link: None,
-                place: 0,
+                position: 0,
                 begun: false,
                 from: u64::MAX,
                 skipped: BTreeSet::new(),
@@ -708,48 +721,44 @@ impl<B: Buffer> Primary<'_, B> {
                 queue: VecDeque::new(),
                 in_flight: 0,
             });
-            self.stream_send(pg, member, What::Begin, Ship::Begin, Vec::new());
+            self.stream_send(pg, member, RequestKind::Begin, Ship::Begin, Vec::new());
         }
     }
 
     // --- counting --------------------------------------------------------------------------------
 
     /// A mutation is durable here: its waiters continue, or wait for other members too.
-    pub(crate) fn durable_here(
-        &mut self,
-        (pg, id, number): (PgId, u64, u64),
-        waiters: Vec<Waiter>,
-    ) {
-        let lead = self.replication.leads.get_mut(&pg).filter(|lead| lead.id == id);
-        let Some(lead) = lead.filter(|lead| lead.ops.is_open(number)) else {
+    pub(crate) fn durable_here(&mut self, pg: PgId, id: u64, number: u64, waiters: Vec<Waiter>) {
+        let term = self.replication.terms.get_mut(&pg).filter(|term| term.id == id);
+        let Some(term) = term.filter(|term| term.ops.is_open(number)) else {
             // The group has or had another primary, so it is unknown whether all members have this.
-            return self.wake(waiters, Outcome::LeadOver);
+            return self.wake(waiters, Outcome::TermEnded);
         };
-        lead.ops.durable(number);
-        drop(lead.ops.wait(number, waiters));
-        self.settle_ops(pg, &Look::Numbers(number..=number));
-        let lead = self.replication.leads.get(&pg);
-        let waits = lead.is_some_and(|l| l.ops.is_waited_for(number));
+        term.ops.durable(number);
+        drop(term.ops.wait(number, waiters));
+        self.settle_ops(pg, &Candidates::Numbers(number..=number));
+        let term = self.replication.terms.get(&pg);
+        let waits = term.is_some_and(|l| l.ops.is_waited_for(number));
         self.stats.replication_waits += u64::from(waits);
     }
 
     /// Wakes the waiters for mutations from before this term, because more of that data was copied.
     fn wake_early(&mut self, pg: PgId) {
-        let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
+        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
         let parts =
             |w: &Waiter| matches!(w, Waiter::Read(_) | Waiter::Write(_) | Waiter::Control(_));
-        let early = lead.ops.take_early(parts);
+        let early = term.ops.take_early(parts);
         self.wake(early, Outcome::Ready);
     }
 
     /// Answers those `candidates` that all required members have.
-    fn settle_ops(&mut self, pg: PgId, look: &Look) {
-        let Some(lead) = self.replication.leads.get_mut(&pg) else { return };
-        let members = &lead.members;
+    fn settle_ops(&mut self, pg: PgId, candidates: &Candidates) {
+        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
+        let members = &term.members;
         let everywhere = |number: u64, touches: Touches| {
             members.values().filter(|m| m.required).all(|m| m.has(number, touches))
         };
-        let settled = lead.ops.settle(look, everywhere);
+        let settled = term.ops.settle(candidates, everywhere);
         self.wake(settled, Outcome::Ready);
     }
 

@@ -26,7 +26,7 @@ use std::collections::VecDeque;
 
 /// The state of both sides.
 pub(crate) struct Replication<B> {
-    pub(crate) leads: HashMap<PgId, lead::Lead<B>>,
+    pub(crate) terms: HashMap<PgId, lead::PrimaryTerm<B>>,
     pub(crate) follows: HashMap<PgId, follow::Follow<B>>,
     /// Requests that name a newer map than this core has, and all requests after them.
     pub(crate) early: VecDeque<follow::Early<B>>,
@@ -37,18 +37,18 @@ pub(crate) struct Replication<B> {
     /// Unanswered requests of streams, by core.
     pub(crate) in_flight: HashMap<CoreRef, usize>,
     /// Cores that cannot be reached.
-    pub(crate) silent: HashMap<CoreRef, lead::Silent>,
+    pub(crate) silent: HashMap<CoreRef, lead::UnreachablePeer>,
     /// The newest record of each group that this core appended in a role that it no longer has.
     pub(crate) last: HashMap<PgId, ebb_store::Ticket>,
-    /// Tickets of mutations that other members must have too: the group, the lead's id, and the
-    /// mutation's number.
+    /// Tickets of mutations that other members must have too: the group, the primary term's id, and
+    /// the mutation's number.
     pub(crate) shipped: HashMap<ebb_store::Ticket, (PgId, u64, u64)>,
 }
 
 impl<B> Default for Replication<B> {
     fn default() -> Self {
         Self {
-            leads: HashMap::default(),
+            terms: HashMap::default(),
             follows: HashMap::default(),
             early: VecDeque::new(),
             orphans: Vec::new(),
@@ -64,10 +64,10 @@ impl<B> Default for Replication<B> {
 impl<B> Replication<B> {
     /// Whether there is work that no completion will start.
     pub(crate) fn has_work(&self) -> bool {
-        let broken = |l: &lead::Lead<B>| l.members.values().any(|m| m.stream.is_none());
+        let broken = |l: &lead::PrimaryTerm<B>| l.members.values().any(|m| m.stream.is_none());
         !self.copies.is_empty()
             || !self.early.is_empty()
             || self.follows.values().any(follow::Follow::waits)
-            || self.leads.values().any(broken)
+            || self.terms.values().any(broken)
     }
 }

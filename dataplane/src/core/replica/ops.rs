@@ -40,7 +40,7 @@ struct Op {
 
 /// The mutations that an event may have settled.
 #[derive(Clone, Debug)]
-pub(super) enum Look {
+pub(super) enum Candidates {
     All,
     Numbers(RangeInclusive<u64>),
     Chunk(InodeId, ChunkIndex),
@@ -134,19 +134,19 @@ impl Ops {
     /// waiters, oldest first.
     pub(super) fn settle(
         &mut self,
-        look: &Look,
+        candidates: &Candidates,
         everywhere: impl Fn(u64, Touches) -> bool,
     ) -> Vec<Waiter> {
         let durable = self.durable;
         let of = |from, to| self.places.range(from..=to).map(|at: &(_, _, u64)| at.2);
-        let mut may: Vec<u64> = match look {
-            Look::All => self.open.range(..=durable).map(|op| *op.0).collect(),
-            Look::Numbers(r) if r.is_empty() => Vec::new(),
-            Look::Numbers(r) => self.open.range(r.clone()).map(|op| *op.0).collect(),
-            Look::Chunk(inode, chunk) => {
+        let mut may: Vec<u64> = match candidates {
+            Candidates::All => self.open.range(..=durable).map(|op| *op.0).collect(),
+            Candidates::Numbers(r) if r.is_empty() => Vec::new(),
+            Candidates::Numbers(r) => self.open.range(r.clone()).map(|op| *op.0).collect(),
+            Candidates::Chunk(inode, chunk) => {
                 of((*inode, Some(*chunk), 0), (*inode, Some(*chunk), durable)).collect()
             }
-            Look::Scope(inode) => {
+            Candidates::Scope(inode) => {
                 let last = ChunkIndex(u32::MAX);
                 of((*inode, None, 0), (*inode, Some(last), u64::MAX)).collect()
             }
@@ -197,13 +197,13 @@ mod tests {
         let mut ops = Ops::new();
         let (a, b) = (ops.push(Touches::Chunk(A, CHUNK)), ops.push(Touches::Nothing));
         assert!(ops.wait(a, read(1)).is_ok() && ops.wait(b, read(2)).is_ok());
-        assert!(ops.settle(&Look::Numbers(a..=b), all).is_empty());
+        assert!(ops.settle(&Candidates::Numbers(a..=b), all).is_empty());
         assert_eq!(ops.newest_of(A, CHUNK), None, "readers see only durable writes");
         ops.durable(a);
         assert_eq!(ops.newest_of(A, CHUNK), Some(a));
-        assert_eq!(ids(&ops.settle(&Look::Numbers(a..=b), all)), [1]);
+        assert_eq!(ids(&ops.settle(&Candidates::Numbers(a..=b), all)), [1]);
         ops.durable(b);
-        assert_eq!(ids(&ops.settle(&Look::All, all)), [2]);
+        assert_eq!(ids(&ops.settle(&Candidates::All, all)), [2]);
         assert_eq!((ops.open_below(b), ops.newest_of(A, CHUNK)), (None, None));
         assert!(ops.wait(a, read(3)).is_err(), "it was settled before");
     }
@@ -225,9 +225,9 @@ mod tests {
         }
         // A copy of the chunk that was made before its second write.
         let held = |n: u64, _: Touches| n < numbers[4];
-        assert_eq!(ids(&ops.settle(&Look::Chunk(A, CHUNK), held)), [numbers[0]]);
+        assert_eq!(ids(&ops.settle(&Candidates::Chunk(A, CHUNK), held)), [numbers[0]]);
         assert_eq!(ops.newest_of(A, CHUNK), Some(numbers[4]));
-        let settled = ops.settle(&Look::Scope(A), all);
+        let settled = ops.settle(&Candidates::Scope(A), all);
         assert_eq!(ids(&settled), [numbers[1], numbers[3], numbers[4]]);
         assert_eq!(ops.open_below(u64::MAX), Some(numbers[2]), "another inode's");
         assert!(ops.is_open(0), "the copy settles nothing from before the lead");

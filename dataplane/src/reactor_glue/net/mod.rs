@@ -20,7 +20,9 @@ use ebb_dataplane_protocol::auth::{Ends, Hello};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_ring::{Buf, ConnId, Event, Reactor, Refusal, Rejected, Segments, Token};
 use ebb_rpc::Identity;
-use ebb_rpc::handshake::{self, Answering, Calling, HANDSHAKE_BYTES_MAX, HandshakeError, Port};
+use ebb_rpc::handshake::{
+    self, ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, Port, ServerHandshake,
+};
 use ebb_rpc::tls::Tls;
 pub(super) use encrypted::ALTERED;
 use encrypted::Encrypted;
@@ -47,9 +49,9 @@ pub(super) enum NetEvent {
 }
 
 #[derive(Debug)]
-enum State {
-    Calling(Box<Calling>),
-    Answering(Box<Answering>),
+enum TlsState {
+    ClientHandshake(Box<ClientHandshake>),
+    ServerHandshake(Box<ServerHandshake>),
     Encrypted(Box<Encrypted>),
 }
 
@@ -57,7 +59,7 @@ enum State {
 pub(super) struct Net {
     /// For everything but the sends, receives and graceful closes of connections.
     pub(super) ring: Reactor,
-    conns: HashMap<ConnId, State>,
+    conns: HashMap<ConnId, TlsState>,
     /// The ring's events of this turn, the last one first.
     from_ring: Vec<Event>,
     /// Events of this module. They go before the ring's, so `Closed` stays a connection's last.
@@ -88,7 +90,7 @@ impl Net {
     pub(super) fn turn(&mut self, mut timeout: Duration) -> Result<(), ebb_ring::TurnError> {
         debug_assert!(self.from_ring.is_empty());
         for conn in self.senders.drain(..) {
-            if let Some(State::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
+            if let Some(TlsState::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
                 encrypted.send_batch(&mut self.ring);
             }
         }
@@ -111,28 +113,32 @@ impl Net {
                 Event::Sent { token: HANDSHAKE, .. } => {}
                 Event::Received { conn, token: HANDSHAKE, buf, result, .. } => {
                     match (result, self.conns.get(&conn)) {
-                        (Ok(n), Some(State::Answering(_))) => {
+                        (Ok(n), Some(TlsState::ServerHandshake(_))) => {
                             self.arrived.push_back((conn, buf, n))
                         }
                         (n, _) => self.handshake(conn, buf, n.unwrap_or(0)),
                     }
                 }
                 Event::Sent { conn, token: encrypted::RECORDS, result, .. } => {
-                    if let Some(State::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
+                    if let Some(TlsState::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
                         encrypted.batch_sent(&mut self.ring, result, &mut self.ready);
                         self.senders.push(conn);
                     }
                 }
                 Event::Received { conn, token: encrypted::RECORDS, buf, result, .. } => {
-                    if let Some(State::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
+                    if let Some(TlsState::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
                         self.ready.extend(encrypted.received(&mut self.ring, buf, result));
                     }
                 }
                 event @ Event::Closed { conn, .. } => {
                     match self.conns.remove(&conn) {
-                        Some(State::Encrypted(encrypted)) => self.ready.extend(encrypted.unsent()),
-                        Some(State::Answering(_)) => self.arrived.retain(|(of, ..)| *of != conn),
-                        Some(State::Calling(_)) | None => {}
+                        Some(TlsState::Encrypted(encrypted)) => {
+                            self.ready.extend(encrypted.unsent())
+                        }
+                        Some(TlsState::ServerHandshake(_)) => {
+                            self.arrived.retain(|(of, ..)| *of != conn)
+                        }
+                        Some(TlsState::ClientHandshake(_)) | None => {}
                     }
                     self.ready.push_back(NetEvent::Ring(event));
                 }
@@ -147,10 +153,10 @@ impl Net {
     pub(super) fn call(&mut self, conn: ConnId, identity: &Identity) {
         let addresses = self.ring.local(conn).zip(self.ring.peer(conn));
         let addresses = addresses.ok_or(HandshakeError::Closed);
-        match addresses.and_then(|(local, server)| Calling::new(identity, local, server)) {
-            Ok(mut calling) => {
-                self.say(conn, calling.output());
-                self.conns.insert(conn, State::Calling(Box::new(calling)));
+        match addresses.and_then(|(local, server)| ClientHandshake::new(identity, local, server)) {
+            Ok(mut handshake) => {
+                self.say(conn, handshake.output());
+                self.conns.insert(conn, TlsState::ClientHandshake(Box::new(handshake)));
                 self.listen(conn, Buf::unpooled(HANDSHAKE_BYTES_MAX));
             }
             Err(why) => self.fail(conn, why),
@@ -160,8 +166,8 @@ impl Net {
     /// Begins the handshake of an accepted connection.
     pub(super) fn answer(&mut self, conn: ConnId, port: &Port) {
         match port.answer() {
-            Ok(answering) => {
-                self.conns.insert(conn, State::Answering(Box::new(answering)));
+            Ok(handshake) => {
+                self.conns.insert(conn, TlsState::ServerHandshake(Box::new(handshake)));
                 self.listen(conn, Buf::unpooled(HANDSHAKE_BYTES_MAX));
             }
             Err(why) => self.fail(conn, why),
@@ -186,20 +192,20 @@ impl Net {
     /// Processes `n` received bytes of a handshake. `n` is 0 if the connection has ended.
     fn handshake(&mut self, conn: ConnId, buf: Buf, n: usize) {
         let (step, output) = match self.conns.get_mut(&conn) {
-            Some(State::Answering(answering)) => {
-                let hello = answering.receive(&buf[..n]);
-                (hello.map(|h| h.map(|h| NetEvent::Hello(conn, Box::new(h)))), answering.output())
+            Some(TlsState::ServerHandshake(handshake)) => {
+                let hello = handshake.receive(&buf[..n]);
+                (hello.map(|h| h.map(|h| NetEvent::Hello(conn, Box::new(h)))), handshake.output())
             }
-            Some(State::Calling(calling)) => {
-                let (welcome, output) = (calling.receive(&buf[..n]), calling.output());
+            Some(TlsState::ClientHandshake(handshake)) => {
+                let (welcome, output) = (handshake.receive(&buf[..n]), handshake.output());
                 if let Ok(Some(welcome)) = &welcome
-                    && let Some(State::Calling(calling)) = self.conns.remove(&conn)
+                    && let Some(TlsState::ClientHandshake(handshake)) = self.conns.remove(&conn)
                 {
-                    self.go_on(conn, calling.finish(welcome));
+                    self.go_on(conn, handshake.finish(welcome));
                 }
                 (welcome.map(|w| w.map(|_| NetEvent::Welcomed(conn))), output)
             }
-            Some(State::Encrypted(_)) | None => return,
+            Some(TlsState::Encrypted(_)) | None => return,
         };
         self.say(conn, output);
         match step {
@@ -216,8 +222,10 @@ impl Net {
 
     /// Accepts a hello. Returns whether the connection can be used now.
     pub(super) fn welcome(&mut self, conn: ConnId, clear: bool) -> bool {
-        let Some(State::Answering(answering)) = self.conns.remove(&conn) else { return false };
-        let Ok((output, tls)) = answering.welcome(clear) else { return false };
+        let Some(TlsState::ServerHandshake(handshake)) = self.conns.remove(&conn) else {
+            return false;
+        };
+        let Ok((output, tls)) = handshake.welcome(clear) else { return false };
         self.say(conn, output);
         self.go_on(conn, tls);
         true
@@ -225,9 +233,9 @@ impl Net {
 
     /// Refuses a hello, and closes the connection.
     pub(super) fn refuse(&mut self, conn: ConnId, why: &str) {
-        if let Some(State::Answering(answering)) = self.conns.get_mut(&conn) {
-            answering.refuse(why);
-            let output = answering.output();
+        if let Some(TlsState::ServerHandshake(handshake)) = self.conns.get_mut(&conn) {
+            handshake.refuse(why);
+            let output = handshake.output();
             self.say(conn, output);
         }
         self.ring.close_when_sent(conn);
@@ -235,7 +243,7 @@ impl Net {
 
     fn go_on(&mut self, conn: ConnId, tls: Option<Tls>) {
         if let Some(tls) = tls {
-            self.conns.insert(conn, State::Encrypted(Box::new(Encrypted::new(conn, tls))));
+            self.conns.insert(conn, TlsState::Encrypted(Box::new(Encrypted::new(conn, tls))));
         }
     }
 
@@ -264,7 +272,7 @@ impl Net {
     pub(super) fn send(&mut self, conn: ConnId, segments: Segments) -> Result<(), Refusal> {
         match self.conns.get_mut(&conn) {
             None => self.ring.send(conn, Token(0), segments).map_err(|r| r.why),
-            Some(State::Encrypted(encrypted)) => {
+            Some(TlsState::Encrypted(encrypted)) => {
                 self.senders.push(conn);
                 encrypted.send(segments)
             }
@@ -302,7 +310,7 @@ impl Net {
         match self.conns.get_mut(&conn) {
             None if exact => self.ring.recv_exact(conn, Token(0), buf, range),
             None => self.ring.recv_some(conn, Token(0), buf, range),
-            Some(State::Encrypted(encrypted)) => {
+            Some(TlsState::Encrypted(encrypted)) => {
                 self.ready.extend(encrypted.recv(&mut self.ring, buf, range, exact)?);
                 Ok(())
             }
@@ -313,7 +321,7 @@ impl Net {
     /// As [`Reactor::close_when_sent`].
     pub(super) fn close_when_sent(&mut self, conn: ConnId) {
         match self.conns.get_mut(&conn) {
-            Some(State::Encrypted(encrypted)) => encrypted.close_when_sent(&mut self.ring),
+            Some(TlsState::Encrypted(encrypted)) => encrypted.close_when_sent(&mut self.ring),
             _ => self.ring.close_when_sent(conn),
         }
     }

@@ -89,7 +89,7 @@ fn hits(trace: &[Request], capacity: u64, more: u64) -> (u64, u64) {
         cache.changed(key, &mut r, 0, blocks);
         all.insert(key, (r, blocks));
         used += u64::from(blocks);
-        let small = all.values().filter(|(r, _)| r.place == Place::Small);
+        let small = all.values().filter(|(r, _)| r.place == Queue::Small);
         debug_assert!(
             object % 997 != 0 || cache.small_blocks == small.map(|e| u64::from(e.1)).sum::<u64>()
         );
@@ -175,13 +175,13 @@ fn the_first_hit_after_a_miss_is_the_second_use_and_going_on_is_the_same_one() {
     cache.changed(key(1), &mut r, 0, 1024);
     cache.read(&mut r, 256, 512);
     cache.read(&mut r, 512, 1024);
-    assert_eq!(r.turns, 0, "the reader that missed continues");
+    assert_eq!(r.passes, 0, "the reader that missed continues");
     cache.read(&mut r, 0, 256);
-    assert_eq!(r.turns, 1, "a read starts again at the beginning");
+    assert_eq!(r.passes, 1, "a read starts again at the beginning");
     let mut small = Residency::default();
     cache.changed(key(2), &mut small, 0, 2);
     cache.read(&mut small, 0, 2);
-    assert_eq!(small.turns, 1);
+    assert_eq!(small.passes, 1);
 }
 
 #[test]
@@ -190,13 +190,13 @@ fn one_pass_over_a_chunk_is_one_use() {
     for at in 0..16 {
         cache.read(&mut r, at * 64, (at + 1) * 64);
     }
-    assert_eq!(r.turns, 0);
+    assert_eq!(r.passes, 0);
     cache.read(&mut r, 0, 64);
-    assert_eq!(r.turns, 1);
+    assert_eq!(r.passes, 1);
     for at in [900, 3, 2, 1] {
         cache.read(&mut r, at, at + 1);
     }
-    assert_eq!(r.turns, TURNS_MAX);
+    assert_eq!(r.passes, PASSES_MAX);
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn a_chunk_that_was_not_evicted_is_next_again_and_gone_ones_are_skipped() {
         all.insert(key(object), (r, 10));
     }
     let (first, n, place) = cache.next(200, &mut all).expect("clean");
-    assert_eq!((first, n, place), (key(0), 10, Place::Small));
+    assert_eq!((first, n, place), (key(0), 10, Queue::Small));
     let r = &mut all.get_mut(&first).expect("there").0;
     cache.put_back(first, place, r, n);
     assert_eq!(cache.small_blocks, 200);
@@ -229,7 +229,7 @@ fn a_chunk_that_was_not_evicted_is_next_again_and_gone_ones_are_skipped() {
     // The cache knows a chunk that comes back.
     let mut r = Residency::default();
     cache.changed(key(19), &mut r, 0, 10);
-    assert_eq!(r.place, Place::Back);
+    assert_eq!(r.place, Queue::Back);
 }
 
 #[test]
@@ -240,11 +240,11 @@ fn queues_and_ghost_stay_bounded_when_chunks_go_without_eviction() {
         let mut r = Residency::default();
         cache.changed(key(object), &mut r, 0, 1);
         if cache.is_stale(all.len() + 1) {
-            cache.sweep(|k| all.get(k).map_or(Place::Out, |e| e.0.place));
+            cache.sweep(|k| all.get(k).map_or(Queue::Out, |e| e.0.place));
         }
         // The file is deleted.
         cache.changed(key(object), &mut r, 1, 0);
-        assert!(cache.small.len() + cache.main.len() <= 2 + SLACK + 1);
+        assert!(cache.small.len() + cache.main.len() <= 2 + STALE_ENTRIES_SLACK + 1);
     }
     for object in 0..200_000u64 {
         let mut r = Residency::default();
@@ -262,11 +262,11 @@ fn queues_and_ghost_stay_bounded_when_chunks_go_without_eviction() {
 /// requests miss.
 fn s3_fifo(trace: &[Request], capacity: u64) -> Vec<bool> {
     let (mut small, mut main) = (VecDeque::<Request>::new(), VecDeque::<Request>::new());
-    let (mut turns, mut ghost) = (BTreeMap::<u64, u8>::new(), BTreeMap::<u64, usize>::new());
+    let (mut passes, mut ghost) = (BTreeMap::<u64, u8>::new(), BTreeMap::<u64, usize>::new());
     let (mut used, mut in_small, mut ghosts, mut forgotten) = (0, 0, 0, 0);
     let request = |&(object, blocks): &Request| {
-        if let Some(turns) = turns.get_mut(&object) {
-            *turns = (*turns + 1).min(TURNS_MAX);
+        if let Some(passes) = passes.get_mut(&object) {
+            *passes = (*passes + 1).min(PASSES_MAX);
             return false;
         }
         while used + u64::from(blocks) > capacity {
@@ -274,10 +274,10 @@ fn s3_fifo(trace: &[Request], capacity: u64) -> Vec<bool> {
             let queue = if from_small { &mut small } else { &mut main };
             let (last, n) = queue.pop_front().expect("something");
             in_small -= if from_small { u64::from(n) } else { 0 };
-            match turns.remove(&last).expect("it is cached") {
+            match passes.remove(&last).expect("it is cached") {
                 0 => used -= u64::from(n),
                 left => {
-                    turns.insert(last, if from_small { 0 } else { left - 1 });
+                    passes.insert(last, if from_small { 0 } else { left - 1 });
                     main.push_back((last, n));
                     continue;
                 }
@@ -285,7 +285,7 @@ fn s3_fifo(trace: &[Request], capacity: u64) -> Vec<bool> {
             if from_small {
                 ghosts += 1;
                 ghost.insert(last, ghosts);
-                forgotten = forgotten.max(ghosts.saturating_sub(turns.len()));
+                forgotten = forgotten.max(ghosts.saturating_sub(passes.len()));
             }
         }
         if ghost.get(&object).is_some_and(|number| *number > forgotten) {
@@ -294,7 +294,7 @@ fn s3_fifo(trace: &[Request], capacity: u64) -> Vec<bool> {
             small.push_back((object, blocks));
             in_small += u64::from(blocks);
         }
-        turns.insert(object, 0);
+        passes.insert(object, 0);
         used += u64::from(blocks);
         true
     };

@@ -2,7 +2,7 @@
 //! and reopenings.
 
 use super::disk::{Disk, Faults};
-use super::model::{Block, Op, State};
+use super::model::{Block, ModelState, Op};
 use super::oracle::{Check, Object, compare, ensure};
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::*;
@@ -33,9 +33,9 @@ pub enum Break {
     SkipRelocationSync,
     /// Writes all superblocks at once, instead of each durable before the next.
     SuperblocksUnordered,
-    /// Credits a repeated write to the tag of the repetition (breaks R19).
+    /// Credits a repeated write to the generation of the repetition (breaks R19).
     CreditRetry,
-    /// Assumes that only seals, cuts and fences raise the floor (breaks R7).
+    /// Assumes that only seals, truncates and fences raise the minimum generation (breaks R7).
     TagsGoBack,
 }
 
@@ -47,7 +47,7 @@ pub struct Counts {
     pub seals: u64,
     pub flushes: u64,
     pub aborts: u64,
-    pub cuts: u64,
+    pub truncates: u64,
     pub fills: u64,
     pub evictions: u64,
     pub drops: u64,
@@ -70,7 +70,7 @@ impl std::ops::AddAssign for Counts {
         self.seals += o.seals;
         self.flushes += o.flushes;
         self.aborts += o.aborts;
-        self.cuts += o.cuts;
+        self.truncates += o.truncates;
         self.fills += o.fills;
         self.evictions += o.evictions;
         self.drops += o.drops;
@@ -101,7 +101,7 @@ pub struct File {
     pub contents: u64,
     pub valid: u64,
     pub version: ViewVersion,
-    pub cuts: Vec<Cut>,
+    pub truncates: Vec<Cut>,
     pub flush: Option<(Generation, Phase)>,
 }
 
@@ -154,8 +154,8 @@ pub struct World {
     pub disk: Disk,
     pub store: Store,
     pub rule: Break,
-    pub durable: State,
-    pub head: State,
+    pub durable: ModelState,
+    pub head: ModelState,
     pub log: VecDeque<(Ticket, Op)>,
     pub durable_ticket: Ticket,
     pub batch: Option<(JournalBatch, Ticket, BatchState)>,
@@ -205,8 +205,8 @@ impl World {
             disk,
             store,
             rule,
-            durable: State::default(),
-            head: State::default(),
+            durable: ModelState::default(),
+            head: ModelState::default(),
             log: VecDeque::new(),
             durable_ticket: Ticket(0),
             batch: None,
@@ -247,7 +247,7 @@ impl World {
             contents: 1,
             valid,
             version: ViewVersion(1),
-            cuts: Vec::new(),
+            truncates: Vec::new(),
             flush: None,
         });
     }
@@ -412,12 +412,13 @@ impl World {
                 // Many inodes without data make the inode table larger than one write.
                 for _ in 0..3 {
                     let inode = InodeId::new(9, Incarnation(1), self.rng.random_range(0..300));
-                    let floor = Generation(self.rng.random_range(1..1000));
+                    let min_generation = Generation(self.rng.random_range(1..1000));
                     let scope = Scope::of(inode, ChunkIndex(0), PGS);
-                    let known = self.head.inodes.get(&scope).map_or(Generation(0), |i| i.floor);
-                    let r = self.store.set_floor(scope, floor);
-                    if known < floor {
-                        self.control(r, Op::Floor(scope, floor))?;
+                    let known =
+                        self.head.inodes.get(&scope).map_or(Generation(0), |i| i.min_generation);
+                    let r = self.store.set_min_generation(scope, min_generation);
+                    if known < min_generation {
+                        self.control(r, Op::MinGeneration(scope, min_generation))?;
                     }
                 }
                 self.step = Some((token, None));
@@ -498,7 +499,7 @@ impl World {
         self.reopen(with_batch)
     }
 
-    pub fn reopen(&mut self, with_batch: Option<State>) -> Check {
+    pub fn reopen(&mut self, with_batch: Option<ModelState>) -> Check {
         let report = verify(&mut self.disk).map_err(|e| format!("verify: {e}"))?;
         ensure(report.bad.is_empty(), || format!("bad blocks: {:?}", report.bad))?;
         ensure(report.used_blocks == report.reachable_blocks, || {
@@ -562,7 +563,7 @@ impl World {
             ("clean", stats.clean_bytes, now.clean_bytes),
             ("index", stats.index_bytes, now.index_bytes),
             ("extents", stats.extents, now.extents),
-            ("inline", stats.inline_bytes, now.inline_bytes),
+            ("in-journal", stats.in_journal_bytes, now.in_journal_bytes),
         ] {
             ensure(a == b, || format!("{what}: {a} before the restart, {b} after it"))?;
         }

@@ -2,7 +2,7 @@
 
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::*;
-use ebb_store::{Scope, Seen, ViewUpdate};
+use ebb_store::{LayoutUpdate, Scope, Seen};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -25,8 +25,8 @@ pub enum Op {
     Seal(Scope, Generation),
     FlushDone(PgId, FlushDone),
     Aborted(Scope, Generation),
-    View(ViewUpdate),
-    Floor(Scope, Generation),
+    Layout(LayoutUpdate),
+    MinGeneration(Scope, Generation),
     Drop(Scope),
     Frozen(u16, PgEpoch),
     Released(u16),
@@ -36,21 +36,22 @@ pub enum Op {
 
 #[derive(Clone, Debug, Default)]
 pub struct Inode {
-    pub floor: Generation,
-    pub view: ViewVersion,
+    pub min_generation: Generation,
+    pub layout: ViewVersion,
     pub dirty: BTreeMap<BlockKey, (Generation, Block)>,
     pub seals: BTreeMap<Generation, (BTreeMap<BlockKey, Block>, u64)>,
     pub marks: BTreeMap<Generation, u64>,
 }
 
 impl Inode {
-    /// Lowest tag that may write: above every fence, and not below a tag that was taken (R7).
+    /// Lowest generation that may write: above every fence, and not below a generation that was
+    /// taken (R7).
     pub fn least(&self) -> Generation {
-        self.floor.max(self.marks.keys().next_back().copied().unwrap_or_default())
+        self.min_generation.max(self.marks.keys().next_back().copied().unwrap_or_default())
     }
 }
 
-/// The group and the tag of an applied write.
+/// The group and the generation of an applied write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Applied {
     pub generation: Generation,
@@ -58,14 +59,14 @@ pub struct Applied {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct State {
+pub struct ModelState {
     pub inodes: BTreeMap<Scope, Inode>,
     pub windows: BTreeMap<SessionId, (u64, BTreeMap<u64, Applied>)>,
     pub frozen: BTreeMap<u16, PgEpoch>,
     pub node: NodeId,
 }
 
-impl State {
+impl ModelState {
     pub fn apply(&mut self, op: &Op) {
         match op {
             Op::Write {
@@ -102,7 +103,7 @@ impl State {
             }
             Op::Seal(scope, g) => {
                 let i = self.inodes.entry(*scope).or_default();
-                i.floor = i.floor.max(g.next());
+                i.min_generation = i.min_generation.max(g.next());
                 if !i.seals.contains_key(g) {
                     let snapshot = i
                         .dirty
@@ -117,9 +118,9 @@ impl State {
             Op::FlushDone(pg, d) => {
                 let scope = Scope { inode: d.inode, pg: *pg };
                 if let Some(i) = self.inodes.get_mut(&scope) {
-                    let floor = i.floor;
-                    i.dirty.retain(|_, (g, _)| !(*g <= d.generation && *g < floor));
-                    i.marks.retain(|g, _| !(*g <= d.generation && *g < floor));
+                    let min_generation = i.min_generation;
+                    i.dirty.retain(|_, (g, _)| !(*g <= d.generation && *g < min_generation));
+                    i.marks.retain(|g, _| !(*g <= d.generation && *g < min_generation));
                     i.seals.retain(|g, _| *g > d.generation);
                 }
             }
@@ -128,19 +129,19 @@ impl State {
                     i.seals.retain(|s, _| s > g);
                 }
             }
-            Op::View(v) => {
+            Op::Layout(v) => {
                 let i = self.inodes.entry(v.scope).or_default();
-                if v.version > i.view {
-                    i.view = v.version;
-                    for c in &v.cuts {
-                        i.floor = i.floor.max(c.generation.next());
-                        cut(i, c);
+                if v.version > i.layout {
+                    i.layout = v.version;
+                    for c in &v.truncates {
+                        i.min_generation = i.min_generation.max(c.generation.next());
+                        truncate(i, c);
                     }
                 }
             }
-            Op::Floor(scope, floor) => {
+            Op::MinGeneration(scope, min_generation) => {
                 let i = self.inodes.entry(*scope).or_default();
-                i.floor = i.floor.max(*floor);
+                i.min_generation = i.min_generation.max(*min_generation);
             }
             Op::Drop(scope) => {
                 self.inodes.remove(scope);
@@ -170,7 +171,7 @@ impl State {
     }
 }
 
-fn cut(i: &mut Inode, c: &Cut) {
+fn truncate(i: &mut Inode, c: &Cut) {
     let keys: Vec<BlockKey> = i.dirty.keys().copied().collect();
     for k in keys {
         let start = block_start(k);

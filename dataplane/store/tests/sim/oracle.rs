@@ -1,14 +1,14 @@
 //! Compares a store with the model, using reads that verify every checksum.
 
 use super::disk::Disk;
-use super::model::{BlockKey, State, block_start};
+use super::model::{BlockKey, ModelState, block_start};
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 use std::collections::BTreeMap;
 
 pub type Check = Result<(), String>;
 
-/// Chunks that the workload uses: two of one run, one of another.
+/// Chunks that the workload uses: two of one stripe, one of another.
 pub const CHUNKS: [u32; 3] = [0, 1, 4];
 
 /// The scopes of an inode that the workload uses.
@@ -68,7 +68,7 @@ fn chunks_of(scope: Scope) -> impl Iterator<Item = u32> {
 pub fn compare(
     store: &mut Store,
     disk: &Disk,
-    state: &State,
+    state: &ModelState,
     inodes: &[InodeId],
     pgs: u16,
 ) -> Check {
@@ -76,13 +76,19 @@ pub fn compare(
         let id = &scope.inode;
         let empty = super::model::Inode::default();
         let m = state.inodes.get(&scope).unwrap_or(&empty);
-        ensure(store.floor(scope) == m.least(), || {
-            format!("{scope}: floor {} instead of {}", store.floor(scope), m.least())
+        ensure(store.min_generation(scope) == m.least(), || {
+            format!(
+                "{scope}: minimum generation {} instead of {}",
+                store.min_generation(scope),
+                m.least()
+            )
         })?;
-        // The view of an inode without data and floor may be forgotten with the last clean chunk.
-        let view = store.view_version(scope).0;
-        let forgotten = view == ViewVersion(0) && m.floor == Generation(0) && m.dirty.is_empty();
-        ensure(view == m.view || forgotten, || format!("{scope}: view"))?;
+        // The layout of an inode without data and minimum generation may be forgotten with the last
+        // clean chunk.
+        let layout = store.view_version(scope).0;
+        let forgotten =
+            layout == ViewVersion(0) && m.min_generation == Generation(0) && m.dirty.is_empty();
+        ensure(layout == m.layout || forgotten, || format!("{scope}: layout"))?;
         for chunk in chunks_of(scope) {
             let nothing = BaseView { content: ContentId(u64::MAX), valid_bytes: 0 };
             let plan = store.plan_read(*id, ChunkIndex(chunk), 0..CHUNK_BLOCKS, nothing);
@@ -94,12 +100,14 @@ pub fn compare(
             }
             result.map_err(|e| format!("{scope} chunk {chunk}: {e}"))?;
         }
-        for g in (0..=m.floor.0 + 1).map(Generation) {
+        for g in (0..=m.min_generation.0 + 1).map(Generation) {
             compare_seal(store, disk, scope, g, m)?;
         }
     }
     for (scope, m) in &state.inodes {
-        ensure(store.floor(*scope) == m.least(), || format!("{scope}: floor"))?;
+        ensure(store.min_generation(*scope) == m.least(), || {
+            format!("{scope}: minimum generation")
+        })?;
     }
     for (session, w) in &state.windows {
         for s in 0..w.1.keys().next_back().copied().unwrap_or(0).max(w.0) + 3 {

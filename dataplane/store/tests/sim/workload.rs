@@ -11,9 +11,9 @@ use rand::Rng;
 use std::collections::BTreeMap;
 
 impl World {
-    // --- views -----------------------------------------------------------------------------------
+    // --- layouts ---------------------------------------------------------------------------------
 
-    /// Installs the file's view. True: it is durable, or the store doesn't know the inode.
+    /// Installs the file's layout. True: it is durable, or the store doesn't know the inode.
     pub fn present(&mut self, f: usize) -> Result<bool, String> {
         let mut all = true;
         for scope in scopes(self.files[f].inode) {
@@ -29,20 +29,20 @@ impl World {
         if known >= version {
             return Ok(durable);
         }
-        let view = ViewUpdate {
+        let layout = LayoutUpdate {
             scope,
             version,
             base: BaseView { content: file.content, valid_bytes: file.valid },
-            cuts: file.cuts.clone(),
+            truncates: file.truncates.clone(),
         };
-        match self.store.apply_view(&view) {
+        match self.store.apply_layout(&layout) {
             Ok(Some(t)) => {
-                self.logged(t, Op::View(view));
+                self.logged(t, Op::Layout(layout));
                 Ok(false)
             }
             Ok(None) => Ok(true),
             Err(ControlError::Wait(_)) => Ok(false),
-            Err(e) => Err(format!("apply_view: {e}")),
+            Err(e) => Err(format!("apply_layout: {e}")),
         }
     }
 
@@ -66,15 +66,15 @@ impl World {
         }
     }
 
-    /// The oldest view version among the scopes of the inode.
-    fn least_view(&self, inode: InodeId) -> ViewVersion {
+    /// The oldest layout version among the scopes of the inode.
+    fn min_layout(&self, inode: InodeId) -> ViewVersion {
         scopes(inode).into_iter().map(|s| self.store.view_version(s).0).min().unwrap_or_default()
     }
 
-    /// Lowest tag that may write to a scope, according to the model.
+    /// Lowest generation that may write to a scope, according to the model.
     fn least(&self, scope: Scope) -> Generation {
         let Some(i) = self.head.inodes.get(&scope) else { return Generation(0) };
-        if self.rule == Break::TagsGoBack { i.floor } else { i.least() }
+        if self.rule == Break::TagsGoBack { i.min_generation } else { i.least() }
     }
 
     // --- writes ----------------------------------------------------------------------------------
@@ -82,8 +82,8 @@ impl World {
     pub fn begin_write(&mut self) -> Check {
         let f = self.rng.random_range(0..self.files.len());
         self.present(f)?;
-        let version = self.least_view(self.files[f].inode);
-        if version < self.files[f].version && !self.files[f].cuts.is_empty() {
+        let version = self.min_layout(self.files[f].inode);
+        if version < self.files[f].version && !self.files[f].truncates.is_empty() {
             return Ok(());
         }
         let file = &self.files[f];
@@ -93,7 +93,7 @@ impl World {
         let generation = if stale { Generation(current.0 - 1) } else { current };
         let chunk = CHUNKS[self.rng.random_range(0..CHUNKS.len())];
         let kinds = match self.rule {
-            // Inline writes only: otherwise the data sync would hide the fault.
+            // In-journal writes only: otherwise the data sync would hide the fault.
             Break::SuperblocksUnordered => 4..8,
             _ if self.heavy => 3..13,
             _ => 0..10,
@@ -101,8 +101,8 @@ impl World {
         let len = match self.rng.random_range(kinds) {
             0..4 => self.rng.random_range(1..5000),
             4..6 => 4096 * self.rng.random_range(1..9),
-            6..8 => self.rng.random_range(1..=INLINE_BYTES_MAX),
-            8 => self.rng.random_range(INLINE_BYTES_MAX..200_000),
+            6..8 => self.rng.random_range(1..=IN_JOURNAL_BYTES_MAX),
+            8 => self.rng.random_range(IN_JOURNAL_BYTES_MAX..200_000),
             _ => 4096 * self.rng.random_range(9..200),
         };
         let reach = [40_000, 400_000, CHUNK_BYTES][self.rng.random_range(0..3)];
@@ -130,7 +130,7 @@ impl World {
             answered_below: Sequence(below.min(sequence)),
             base,
         };
-        let floor = self.least(Scope::of(inode, ChunkIndex(chunk), PGS));
+        let min_generation = self.least(Scope::of(inode, ChunkIndex(chunk), PGS));
         let pg = PgId::of_chunk(inode, op.chunk, PGS).0;
         let plan = match self.store.begin_write(&op) {
             Ok(plan) => plan,
@@ -154,8 +154,10 @@ impl World {
                         self.clients[c].retry.retain(|s| *s != sequence);
                         self.clients[c].open.remove(&sequence);
                     }
-                    WriteError::StaleGeneration { floor: said } => {
-                        ensure(said == floor && generation < floor, || "wrong floor".into())?;
+                    WriteError::StaleGeneration { min_generation: said } => {
+                        ensure(said == min_generation && generation < min_generation, || {
+                            "wrong minimum generation".into()
+                        })?;
                     }
                     WriteError::Frozen { .. } => {
                         ensure(self.head.frozen.contains_key(&pg), || "not frozen".into())?;
@@ -172,7 +174,9 @@ impl World {
                 return Ok(());
             }
         };
-        ensure(generation >= floor, || "a write below the floor was accepted".into())?;
+        ensure(generation >= min_generation, || {
+            "a write below the minimum generation was accepted".into()
+        })?;
         ensure(!self.head.frozen.contains_key(&pg), || "a write to a frozen group".into())?;
         ensure(self.durable.seen(session, sequence) == Seen::New, || {
             "a duplicate was accepted".into()
@@ -238,12 +242,14 @@ impl World {
         }
         let buffer = p.buffer.expect("resolved above");
         let crcs: Vec<u32> = buffer.chunks(4096).map(crc32c).collect();
-        let inline = if p.plan.inline { &buffer[..] } else { &[] };
-        match self.store.commit_write(id, &crcs, inline) {
+        let in_journal = if p.plan.in_journal { &buffer[..] } else { &[] };
+        match self.store.commit_write(id, &crcs, in_journal) {
             Ok(ticket) => {
                 self.counts.writes += 1;
-                let floor = self.least(Scope::of(p.op.inode, p.op.chunk, PGS));
-                ensure(p.op.generation >= floor, || "a commit below the floor".into())?;
+                let min_generation = self.least(Scope::of(p.op.inode, p.op.chunk, PGS));
+                ensure(p.op.generation >= min_generation, || {
+                    "a commit below the minimum generation".into()
+                })?;
                 let end = p.op.chunk.start() + u64::from(p.op.offset) + u64::from(p.op.len);
                 let op = Op::Write {
                     inode: p.op.inode,
@@ -301,7 +307,7 @@ impl World {
         Ok(buffer)
     }
 
-    // --- flush, cut ------------------------------------------------------------------------------
+    // --- flush, truncate -------------------------------------------------------------------------
 
     pub fn flush(&mut self) -> Check {
         // Mostly continue a flush that is sealing: writers wait for it.
@@ -314,8 +320,8 @@ impl World {
             let holds = |s: Scope| self.head.inodes.get(&s).is_some_and(|i| !i.dirty.is_empty());
             let dirty = scopes(inode).into_iter().any(holds);
             if dirty && self.rng.random_bool(0.2) {
-                // The flush was aborted before the seal: the next tag is granted, and the old grant
-                // still exists.
+                // The flush was aborted before the seal: the next generation is granted, and the
+                // old grant still exists.
                 self.files[f].generation = self.files[f].generation.next();
             } else if dirty || self.rng.random_bool(0.1) {
                 self.files[f].flush = Some((self.files[f].generation, Phase::Sealing));
@@ -323,7 +329,7 @@ impl World {
             return Ok(());
         };
         let next = match phase {
-            Phase::Sealing if !self.cuts_sent(f)? => Some(Phase::Sealing),
+            Phase::Sealing if !self.truncates_sent(f)? => Some(Phase::Sealing),
             Phase::Sealing => {
                 let mut sealed = true;
                 for scope in scopes(inode) {
@@ -412,11 +418,11 @@ impl World {
         Ok(())
     }
 
-    /// Whether every cut was appended (a seal must not pin data that a truncate removed).
-    pub fn cuts_sent(&mut self, f: usize) -> Result<bool, String> {
+    /// Whether every truncate was appended (a seal must not pin data that a truncate removed).
+    pub fn truncates_sent(&mut self, f: usize) -> Result<bool, String> {
         self.present(f)?;
         let file = &self.files[f];
-        Ok(file.cuts.is_empty() || self.least_view(file.inode) >= file.version)
+        Ok(file.truncates.is_empty() || self.min_layout(file.inode) >= file.version)
     }
 
     /// After a durable seal: builds the object from the pins, and compares them with the model.
@@ -437,11 +443,11 @@ impl World {
         }
         let old = &self.objects[&(inode, base)];
         let mut object = Object { len: old_valid.max(high), blocks: BTreeMap::new() };
-        let view = BaseView { content: base, valid_bytes: old_valid };
+        let layout = BaseView { content: base, valid_bytes: old_valid };
         for chunk in CHUNKS {
             let plan = self
                 .store
-                .plan_read_pinned(inode, g, ChunkIndex(chunk), 0..CHUNK_BLOCKS, view)
+                .plan_read_pinned(inode, g, ChunkIndex(chunk), 0..CHUNK_BLOCKS, layout)
                 .ok_or("sealed and not readable")?;
             for p in &plan.pieces {
                 let bytes = match p.source {
@@ -489,27 +495,27 @@ impl World {
             }
         };
         let inode = self.files[f].inode;
-        let view = |s: &Scope| self.durable.inodes.get(s).map_or(ViewVersion(0), |i| i.view);
-        let acked = scopes(inode).iter().map(view).min().unwrap_or_default();
+        let layout = |s: &Scope| self.durable.inodes.get(s).map_or(ViewVersion(0), |i| i.layout);
+        let acked = scopes(inode).iter().map(layout).min().unwrap_or_default();
         let file = &mut self.files[f];
         if matches!(file.flush, Some((_, Phase::Sealing))) {
             return;
         }
-        // Cuts are removed once the primary acked them; sometimes later.
+        // Truncates are removed once the primary acked them; sometimes later.
         if acked >= file.version && self.rng.random_bool(0.5) {
-            file.cuts.clear();
+            file.truncates.clear();
         }
-        if file.cuts.len() == 8 {
+        if file.truncates.len() == 8 {
             return;
         }
-        file.cuts.push(Cut { generation: file.generation, at });
+        file.truncates.push(Cut { generation: file.generation, at });
         file.generation.0 += 1;
         file.valid = file.valid.min(at);
         file.version.0 += 1;
         if let Some((_, Phase::Sealed { limit, .. })) = &mut file.flush {
             *limit = (*limit).min(at);
         }
-        self.counts.cuts += 1;
+        self.counts.truncates += 1;
     }
 
     // --- reads, fills, space ---------------------------------------------------------------------
@@ -699,12 +705,18 @@ impl World {
                 let file = &self.files[f];
                 if file.flush.is_none() {
                     // A fence, as after the expiry of the writer's session.
-                    let (inode, floor) = (file.inode, file.generation.next());
+                    let (inode, min_generation) = (file.inode, file.generation.next());
                     for scope in scopes(inode) {
-                        let fresh = self.head.inodes.get(&scope).is_none_or(|i| i.floor < floor);
-                        let r = self.store.set_floor(scope, floor);
-                        if fresh && self.control(r, Op::Floor(scope, floor))?.is_some() {
-                            self.files[f].generation = floor;
+                        let fresh = self
+                            .head
+                            .inodes
+                            .get(&scope)
+                            .is_none_or(|i| i.min_generation < min_generation);
+                        let r = self.store.set_min_generation(scope, min_generation);
+                        if fresh
+                            && self.control(r, Op::MinGeneration(scope, min_generation))?.is_some()
+                        {
+                            self.files[f].generation = min_generation;
                         }
                     }
                 }

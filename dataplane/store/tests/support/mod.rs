@@ -103,7 +103,7 @@ impl Rig {
         for w in &plan.writes {
             self.disk.write_at(w.offset, &buffer[w.range.clone()]).expect("memory");
         }
-        self.store.commit_write(plan.id, &crcs, if plan.inline { &buffer } else { &[] })
+        self.store.commit_write(plan.id, &crcs, if plan.in_journal { &buffer } else { &[] })
     }
     pub fn write(&mut self, offset: u32, len: u32, g: u64, byte: u8, base: BaseView) {
         let op = self.op(offset, len, g, base);

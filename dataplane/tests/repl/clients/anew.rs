@@ -1,6 +1,6 @@
-//! A core's groups change while it journals something: a view, when it takes over another group of
-//! the same file; a file's first writes, when its group gets a second member; or a write, when it
-//! leads its groups anew.
+//! A core's groups change while it journals something: a layout, when it takes over another group
+//! of the same file; a file's first writes, when its group gets a second member; or a write, when
+//! it begins new primary terms in its groups.
 
 use super::*;
 use crate::repl::{DRIFT_MS, LEASE_MS, core};
@@ -11,16 +11,16 @@ const GROUPS: [u16; RUNS] = [0, 1];
 const NODE: u32 = 2;
 
 impl World {
-    /// Cuts a whole file. The command is committed, but no node knows of it yet.
-    fn cut_all_of(&mut self, file: usize) {
+    /// Truncates a whole file. The command is committed, but no node knows of it yet.
+    fn truncate_to_zero(&mut self, file: usize) {
         let (now, version) = (self.tick(), self.map.version);
         let f = &mut self.files.all[file];
-        f.cells.iter_mut().for_each(|c| c.history.cut(now));
+        f.cells.iter_mut().for_each(|c| c.history.truncate(now));
         f.since = version;
-        f.view.cuts.push(Cut { generation: f.generation, at: 0 });
-        f.view.version = ViewVersion(f.view.version.0 + 1);
+        f.layout.cuts.push(Cut { generation: f.generation, at: 0 });
+        f.layout.version = ViewVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
-        f.heard_cuts = [false; RUNS];
+        f.heard_truncates = [false; RUNS];
     }
 
     /// The writes aren't sent, because there was no other member. The copy must find the new file
@@ -48,15 +48,16 @@ impl World {
         self.heal_and_check();
     }
 
-    /// R96: the floor that refuses the write is forgotten while its data goes to the device.
-    pub fn a_slow_write_outlasts_the_floor_of_its_file(&mut self) {
+    /// R96: the minimum generation that refuses the write is forgotten while its data goes to the
+    /// device.
+    pub fn a_slow_write_outlasts_the_min_generation_of_its_file(&mut self) {
         const LARGE: usize = 5;
         self.calm = true;
         let inode = next_inode(&mut self.files.last_inode, 0..1);
         self.files.all[FILE].inode = inode;
         self.new_write(FILE, 2);
         self.retry_until_quiet();
-        self.cut_all_of(FILE);
+        self.truncate_to_zero(FILE);
         self.retry_until_quiet();
         self.new_write(FILE, LARGE);
         let is_data = |c: &Command<AlignedBuf>| matches!(c, Command::Write { .. });
@@ -84,7 +85,7 @@ impl World {
             self.meta_ask(1, &control, Request::Discard);
             (0..200).for_each(|_| self.turn());
         }
-        self.lead_anew(1);
+        self.begin_new_terms(1);
         self.heartbeats();
         (0..200).for_each(|_| self.turn());
         self.nodes.get_mut(&1).expect("known").in_flight.extend(slow);
@@ -98,7 +99,8 @@ impl World {
         assert_eq!(report.stats.dirty_bytes, 0, "data of a flushed generation was journaled");
     }
 
-    /// R96: the backup still has the floor. A refused copy could cost the group this member.
+    /// R96: the backup still has the minimum generation. A refused copy could cost the group this
+    /// member.
     pub fn a_forgotten_file_is_sealed_while_its_group_is_copied(&mut self) {
         self.calm = true;
         let inode = next_inode(&mut self.files.last_inode, 0..1);
@@ -115,7 +117,7 @@ impl World {
         self.meta_ask(1, &abort, Request::Discard);
         (0..2000).for_each(|_| self.turn());
         let before = report(self);
-        self.lead_anew(1);
+        self.begin_new_terms(1);
         self.heartbeats();
         while report(self).copied_bytes == before.copied_bytes {
             self.turn();
@@ -126,10 +128,10 @@ impl World {
         assert!(copied <= before.dirty_bytes, "{copied} bytes of {}: twice", before.dirty_bytes);
     }
 
-    /// The cut is journaled only in the group that the core led when it came. After the takeover,
-    /// the view must be presented again and journaled in the new group too. Otherwise the cut data
-    /// is back there.
-    pub fn a_group_is_taken_over_while_a_cut_is_journaled(&mut self) {
+    /// The truncate is journaled only in the group that the core led when it came. After the
+    /// takeover, the layout must be presented again and journaled in the new group too. Otherwise
+    /// the truncated data is back there.
+    pub fn a_group_is_taken_over_while_a_truncate_is_journaled(&mut self) {
         self.calm = true;
         let last = &mut self.files.last_inode;
         self.files.all[FILE].inode = loop {
@@ -148,7 +150,7 @@ impl World {
         self.now += LEASE_MS + DRIFT_MS;
         self.heartbeats();
 
-        self.cut_all_of(FILE);
+        self.truncate_to_zero(FILE);
         self.present(NODE, FILE, SessionId(1), self.map.version);
         // Its record is being written to the device.
         self.end_turn(NODE);
@@ -159,6 +161,6 @@ impl World {
         while !self.asked.is_empty() {
             self.turn();
         }
-        self.check_all("after a cut");
+        self.check_all("after a truncate");
     }
 }

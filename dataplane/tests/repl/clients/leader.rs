@@ -15,28 +15,28 @@ impl World {
     }
 
     /// Truncates a file: the command commits, then clients and the leader inform the primaries. Not
-    /// if a cell to cut is being written, because its content must be known.
+    /// if a cell to truncate is being written, because its content must be known.
     pub fn truncate(&mut self, file: usize) {
         let at = start_of(self.rng.random_range(0..CELLS.len()));
         let (now, version) = (self.tick(), self.map.version);
         let f = &mut self.files.all[file];
         let after = |cell: &usize| start_of(*cell) >= at;
         let busy = (0..CELLS.len()).filter(after).any(|c| !f.cells[c].pending.is_empty());
-        if busy || f.flush != Flush::None || f.notice.is_some() || f.view.cuts.len() >= 8 {
+        if busy || f.flush != Flush::None || f.notice.is_some() || f.layout.cuts.len() >= 8 {
             return;
         }
-        (0..CELLS.len()).filter(after).for_each(|cell| f.cells[cell].history.cut(now));
+        (0..CELLS.len()).filter(after).for_each(|cell| f.cells[cell].history.truncate(now));
         f.since = version;
-        f.view.cuts.push(Cut { generation: f.generation, at });
-        f.view.version = ViewVersion(f.view.version.0 + 1);
+        f.layout.cuts.push(Cut { generation: f.generation, at });
+        f.layout.version = ViewVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
-        f.heard_cuts = [false; RUNS];
-        if let Some(b) = f.view.backing.as_mut() {
+        f.heard_truncates = [false; RUNS];
+        if let Some(b) = f.layout.backing.as_mut() {
             b.limit = b.limit.min(at);
         }
-        self.tally.cuts += 1;
-        self.trace(|| format!("file {file} is cut at {at}"));
-        // Several clients may present the new view at once.
+        self.tally.truncates += 1;
+        self.trace(|| format!("file {file} is truncated at {at}"));
+        // Several clients may present the new layout at once.
         for session in 1..=self.rng.random_range(0..=SESSIONS as u64) {
             for run in 0..RUNS {
                 if let Some(n) = self.primary(self.pg(file, run)) {
@@ -57,8 +57,8 @@ impl World {
         let inode = next_inode(&mut self.files.last_inode, 0..SHARED);
         self.files.gone.insert(f.inode, ([false; RUNS], [false; RUNS]));
         (f.inode, f.generation, f.since) = (inode, Generation(1), version);
-        (f.view, f.written, f.heard_cuts) = (first_view(), Generation(0), [false; RUNS]);
-        f.cells.iter_mut().for_each(|c| c.history.cut(now));
+        (f.layout, f.written, f.heard_truncates) = (first_layout(), Generation(0), [false; RUNS]);
+        f.cells.iter_mut().for_each(|c| c.history.truncate(now));
         self.tally.removed += 1;
         self.trace(|| format!("file {file} is gone"));
     }
@@ -92,16 +92,16 @@ impl World {
             }
             return;
         }
-        if !f.view.cuts.is_empty() {
-            if !f.heard_cuts[run] {
-                let asked = Request::Cut(file, run, f.view.version);
-                let views = Control::ApplyViews(vec![self.grant(
+        if !f.layout.cuts.is_empty() {
+            if !f.heard_truncates[run] {
+                let asked = Request::Cut(file, run, f.layout.version);
+                let layouts = Control::ApplyViews(vec![self.grant(
                     file,
                     GrantMode::Read,
                     SessionId(0),
                     version,
                 )]);
-                self.control(n, file, run, &views, asked);
+                self.control(n, file, run, &layouts, asked);
             }
             return;
         }
