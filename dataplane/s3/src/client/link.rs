@@ -137,7 +137,8 @@ impl Link {
             share = self.admit(bytes) => share,
             Ok(permit) = self.bypass.acquire() => {
                 let in_flight_at_start = self.state().in_flight_bytes + bytes;
-                Reservation { link: self, bytes: 0, in_flight_at_start, begun: Instant::now(), bypass: Some(permit) }
+                let (begun, bypass) = (Instant::now(), Some(permit));
+                Reservation { link: self, bytes: 0, in_flight_at_start, begun, bypass }
             }
         }
     }

@@ -317,7 +317,8 @@ impl<B: Buffer> Follower<'_, B> {
                 Err(None) => {
                     // This member's data differs from the primary's: the primary must copy it.
                     let (position, reply_to) = (item.position, item.reply_to);
-                    tracing::warn!(%pg, position, ship = ?item.ship, "a shipped mutation was refused");
+                    let ship = &item.ship;
+                    tracing::warn!(%pg, position, ?ship, "a shipped mutation was refused");
                     self.give_back(item);
                     self.end_follow(pg);
                     return self.io.refuse(reply_to, Refusal::of(Status::Internal));
